@@ -349,13 +349,15 @@ impl Owner {
         let fact = match seen {
             None => Fact::SeenAbsent,
             Some(DomainState::Off) => Fact::SeenOff,
-            // One that is being ended looks like that for a moment.
+            // Members would take it for proof that its last host has given it away.
             Some(DomainState::On) if self.passage.is_awaiting(&self.desired.motion) => {
                 Fact::SeenPaused
             }
             Some(DomainState::On) => Fact::SeenOn,
             Some(DomainState::Paused) => Fact::SeenPaused,
-            Some(DomainState::Held) => Fact::SeenHeld,
+            // What ran counts as running until it is off; nothing begins to.
+            Some(DomainState::Dying) if self.state == State::On => Fact::SeenOn,
+            Some(DomainState::Held | DomainState::Dying) => Fact::SeenHeld,
         };
         let was_up = matches!(self.state, State::On | State::Paused | State::Held);
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));

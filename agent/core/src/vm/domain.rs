@@ -28,6 +28,8 @@ pub enum DomainState {
     Paused,
     /// By the hypervisor itself.
     Held,
+    /// Its process is being ended, whether the guest ever ran in it or not.
+    Dying,
 }
 
 /// How a domain went off, as its hypervisor has it.

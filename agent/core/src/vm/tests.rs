@@ -429,6 +429,22 @@ fn a_guest_that_was_not_given_away_does_not_run_here_whatever_its_domain_looks_l
 }
 
 #[test]
+fn an_agent_that_begins_while_a_void_arrival_is_ended_does_not_say_that_it_runs() {
+    let from = HostId::from_uuid(vm_id(7).as_uuid());
+    let mut play = Play::new(|vm| vm.motion = Motion::Arriving { attempt: 1, from });
+    play.see(Some(DomainState::Dying));
+    assert_eq!((play.next(), play.state()), (None, VmState::Paused));
+}
+
+#[test]
+fn a_guest_that_ran_is_not_told_as_paused_while_it_ends() {
+    let mut play = Play::new(|_| {});
+    play.see(Some(DomainState::On));
+    play.see(Some(DomainState::Dying));
+    assert_eq!((play.next(), play.state()), (None, VmState::Running));
+}
+
+#[test]
 fn nothing_new_takes_the_place_of_what_came_from_another_host() {
     for in_flight in ["remove", "prepare"] {
         let mut play = expecting();

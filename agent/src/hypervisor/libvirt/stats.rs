@@ -72,6 +72,7 @@ impl StatsRecord {
             sys::VIR_DOMAIN_SHUTOFF | sys::VIR_DOMAIN_CRASHED => DomainState::Off,
             sys::VIR_DOMAIN_PAUSED if self.is_held() => DomainState::Held,
             sys::VIR_DOMAIN_PAUSED | sys::VIR_DOMAIN_PMSUSPENDED => DomainState::Paused,
+            sys::VIR_DOMAIN_SHUTDOWN => DomainState::Dying,
             _ => DomainState::On,
         };
         let ending = if state == DomainState::Off { self.ending() } else { Ending::Unknown };
@@ -203,6 +204,8 @@ mod tests {
         assert_eq!(record.domain().state, DomainState::Paused);
         record.take("state.reason", 5);
         assert_eq!(record.domain().state, DomainState::Held, "for an I/O error");
+        record.take("state.state", 4);
+        assert_eq!(record.domain().state, DomainState::Dying);
         record.take("balloon.rss", 50);
         assert_eq!(record.counters().memory_bytes, 50 << 10);
         assert_eq!(record.dirty_rate(), None);
