@@ -639,7 +639,11 @@ impl Owner {
             (Target::Running, None) => Goal::Run,
         };
         let is_up = matches!(self.state, State::On | State::Paused | State::Held);
+        let is_missing =
+            self.state == State::Absent && self.passage.has_landed(&self.desired.motion);
         match self.passage.goal(&self.desired.motion, goal) {
+            // One that is made anew only to be off would have its last host remove the only disks that there are.
+            Goal::Stop(_) | Goal::Restart(_) | Goal::Pause if is_missing => Goal::Resume,
             // It is not sent either: what may not run ends first, and its journey after it.
             Goal::Leave if is_up && self.hold == Some(StopMode::Force) => goal,
             goal => goal,

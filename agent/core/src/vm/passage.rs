@@ -84,7 +84,9 @@ impl Passage {
             Motion::Given(_) if self.told => Goal::Rest,
             Motion::Given(_) => Goal::Tell,
             Motion::Arriving { .. } => match self.reception {
-                Reception::Fresh | Reception::Opened => Goal::Receive,
+                Reception::Fresh => Goal::Receive,
+                // A hypervisor may open the disks at any moment, also when there is no domain now.
+                Reception::Opened => Goal::Rest,
                 Reception::Renewing => Goal::Remove(StopMode::Force),
                 Reception::Taken => resumed,
             },
@@ -95,6 +97,11 @@ impl Passage {
     /// it away.
     pub(super) fn is_awaiting(&self, motion: &Motion) -> bool {
         matches!(motion, Motion::Arriving { .. }) && self.reception == Reception::Opened
+    }
+
+    /// Whether the VM has just become this host's: its last host keeps its disks until it was seen here.
+    pub(super) fn has_landed(&self, motion: &Motion) -> bool {
+        *motion == Motion::Landed || self.reception == Reception::Taken
     }
 
     /// Whether the journal is to be written before anything else is done.
@@ -146,7 +153,9 @@ impl Passage {
         match (self.reception, state) {
             (Reception::Taken, _) | (_, State::On) => (Opening::Unexpected, Look::No),
             _ if is_unknown => (Opening::NotYet, Look::No),
-            (_, State::Absent | State::Removed) => (Opening::NotYet, Look::No),
+            (Reception::Fresh | Reception::Renewing, State::Absent | State::Removed) => {
+                (Opening::NotYet, Look::No)
+            }
             (Reception::Fresh, State::Prepared) => {
                 self.reception = Reception::Opened;
                 (Opening::Ready, Look::No)

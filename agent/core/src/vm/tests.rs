@@ -424,8 +424,30 @@ fn a_guest_that_was_not_given_away_does_not_run_here_whatever_its_domain_looks_l
     let mut play = expecting();
     play.see(Some(DomainState::On));
     assert_eq!((play.next(), play.state()), (None, VmState::Paused));
+}
+
+/// Host 7 wants to send its guest once more.
+fn ask_again(play: &mut Play) {
+    let from = HostId::from_uuid(vm_id(7).as_uuid());
+    assert_eq!(play.owner.handle_arrive(from, 1), Opening::NotYet);
     play.see(None);
+}
+
+#[test]
+fn disks_that_may_be_written_to_stay_until_their_guest_is_sent_anew() {
+    let mut play = expecting();
+    play.owner.handle_unreachable();
+    play.see(None);
+    assert_eq!(play.next(), None);
+    ask_again(&mut play);
     play.steps(&["remove", "prepare"]);
+}
+
+#[test]
+fn what_is_lost_of_a_guest_that_came_is_not_made_anew_to_be_stopped() {
+    let mut play = Play::new(|vm| (vm.motion, vm.target) = (Motion::Landed, Target::Stopped));
+    play.see(None);
+    assert_eq!((play.next(), play.state()), (None, VmState::Failed));
 }
 
 #[test]
@@ -448,8 +470,7 @@ fn a_guest_that_ran_is_not_told_as_paused_while_it_ends() {
 fn nothing_new_takes_the_place_of_what_came_from_another_host() {
     for in_flight in ["remove", "prepare"] {
         let mut play = expecting();
-        play.see(Some(DomainState::Paused));
-        play.see(None);
+        ask_again(&mut play);
         if in_flight == "prepare" {
             play.steps(&["remove"]);
         }
