@@ -27,8 +27,7 @@ pub type Moves = Vec<(VmId, Option<HostId>)>;
 /// in `plan` for the next.
 pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, Moves> {
     let off_on = |host: &Host| -> Vec<Vm> {
-        // Of one that is between two hosts the other may have the running copy.
-        let is_there = |vm: &&Vm| vm.host == Some(host.id) && vm.migration.is_none();
+        let is_there = |vm: &&Vm| plan.is_up_to(host.id, vm);
         plan.vms_on(host.id).filter(is_there).filter(|vm| is_off(vm, host)).cloned().collect()
     };
     let off = lost.iter().flat_map(|host| off_on(host).into_iter().map(move |vm| (vm, *host)));

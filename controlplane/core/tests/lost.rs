@@ -5,10 +5,11 @@
 mod fixture;
 
 use fixture::{Fixture, host, operation, vm};
-use novacron_controlplane_core::command::{NewClone, StartPolicy, VmAction};
-use novacron_controlplane_core::{Command, placement};
+use novacron_controlplane_core::command::{GivenUp, NewClone, StartPolicy, VmAction};
+use novacron_controlplane_core::{Command, failover, placement};
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::migration::Verdict;
 use novacron_protocol::vm::{ObservedVm, Target, VmState};
 
 fn set(lab: &mut Fixture, host: HostId, connectivity: Connectivity) {
@@ -54,6 +55,27 @@ fn a_host_that_dies_while_a_vm_leaves_it_can_be_removed() {
     assert_eq!(reasons, [placement::Against::Leftover]);
     report_absent(&mut lab, host(2));
     lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap();
+}
+
+#[test]
+fn a_vm_that_stayed_because_its_next_host_died_outlives_its_own_host_too() {
+    let mut lab = moving();
+    lab.add_host(3, 8, 8);
+    set(&mut lab, host(2), Connectivity::Disconnected);
+    let told = lab.state.desired_set(host(1)).unwrap();
+    let verdict = Some(Verdict::Stayed { attempt: 1, reason: "no answer".to_owned() });
+    let runs = ObservedVm::new(vm(1), told.vms[0].revision, VmState::Running);
+    let vms = vec![ObservedVm { verdict, ..runs }];
+    lab.apply(Command::Observe { host: host(1), generation: told.generation, vms }).unwrap();
+    set(&mut lab, host(1), Connectivity::Disconnected);
+    lab.apply(Command::ConfirmDown { host: host(1), vms: GivenUp::All }).unwrap();
+
+    let lost = lab.state.host(host(1)).unwrap();
+    let moves = failover::moves(&mut lab.state.clone(), &[lost]).remove(&host(1)).unwrap();
+    lab.apply(Command::FailOver { host: host(1), generation: lost.generation, moves }).unwrap();
+    let known = lab.state.vm(vm(1)).unwrap();
+    assert_eq!((known.host, &known.migration), (Some(host(3)), &None));
+    report_absent(&mut lab, host(2));
 }
 
 #[test]

@@ -13,6 +13,7 @@ use novacron_protocol::{Generation, HostId, VmId};
 
 use super::Context;
 use crate::event::{EventKind, Object};
+use crate::migration::{Migration, Phase};
 use crate::operation::{OperationStatus, Subject};
 use crate::outcome::{Applied, Outcome, Refusal};
 use crate::placement;
@@ -44,6 +45,17 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Whether nobody but `host` can run `vm`, or will say anything of it soon. Of one that is between two hosts the
+    /// other may have the running copy; one that only has to clear up does so in seconds, unless it is lost as well.
+    pub(crate) fn is_up_to(&self, host: HostId, vm: &Vm) -> bool {
+        let is_over = |it: &Migration| it.phase == Phase::Clearing && !self.is_connected(it.other);
+        vm.host == Some(host) && vm.migration.as_ref().is_none_or(is_over)
+    }
+
+    pub(super) fn is_connected(&self, host: HostId) -> bool {
+        self.hosts.get(&host).is_some_and(|host| host.connectivity == Connectivity::Connected)
+    }
+
     /// Moves one VM, unless something else is wanted by now, or its new host has no room any more.
     fn move_away(
         &mut self,
@@ -52,8 +64,7 @@ impl State {
         (from, from_name): (HostId, &str),
         to: Option<HostId>,
     ) {
-        let is_there = |vm: &&Vm| vm.host == Some(from) && vm.migration.is_none();
-        let Some(vm) = self.vms.get(&id).filter(is_there) else { return };
+        let Some(vm) = self.vms.get(&id).filter(|vm| self.is_up_to(from, vm)) else { return };
         let to = to.filter(|to| *to != from).and_then(|to| self.hosts.get(&to));
         // What was known of its copies when this was decided may have changed.
         let is_only_there = self.hosts.get(&from).is_some_and(|host| vm.is_only_on(host));
@@ -80,6 +91,7 @@ impl State {
 
     /// Takes a VM off a host that cannot be asked, and notes there what is to be removed.
     pub(super) fn leave_behind(&mut self, context: &mut Context, id: VmId, from: HostId) {
+        self.leave_behind_on_other(id);
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let usage = vm.usage();
         let mut left = vm.desired();
@@ -116,7 +128,7 @@ impl State {
     }
 
     /// What the other host of a migration has of a VM is to be removed there, whatever becomes of the VM.
-    pub(super) fn leave_behind_on_other(&mut self, id: VmId) {
+    fn leave_behind_on_other(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
         let Some(other) = vm.migration.as_ref().map(|migration| migration.other) else { return };
         let left = DesiredVm { motion: Motion::Here, errand: None, ..vm.desired_on(other) };

@@ -69,7 +69,6 @@ impl State {
                 self.forget_if_gone(context, id_of_vm);
                 continue;
             }
-            self.leave_behind_on_other(id_of_vm);
             self.leave_behind(context, id_of_vm, id);
             let Some(vm) = self.vms.get_mut(&id_of_vm) else { continue };
             if vm.target == Target::Absent {

@@ -56,6 +56,9 @@ impl State {
         if let Some(migration) = &vm.migration {
             let other = self.host_name(Some(migration.other));
             let message = match migration.phase {
+                Phase::Clearing if !self.is_connected(migration.other) => format!(
+                    "host {other} has an old copy of VM {name} and is not heard; bring it back, or remove it as lost"
+                ),
                 Phase::Clearing => {
                     format!(
                         "host {other} still removes its old copy of VM {name}; that takes seconds"
