@@ -335,6 +335,9 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     wait_worked(&fleet, 2)?;
     let victims = [Victim::Agent, Victim::Libvirtd, Victim::Cable];
     let kills: u32 = env::var("NOVACRON_KILLS").map_or(Ok(6), |text| text.parse())?;
+    let began = Instant::now();
+    migrate(&fleet)?;
+    let undisturbed = began.elapsed();
     let mut moved = 0;
     for kill in 0..kills {
         let victim = victims[kill as usize % victims.len()];
@@ -346,8 +349,7 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
         wait::until("the VM to be sent", LIMIT, || {
             Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
         })?;
-        // Through all of a migration, which takes some seconds, from one kill to the next.
-        let later = Duration::from_millis(u64::from(kill) * 1_700 % 6_000);
+        let later = undisturbed.mul_f64(rand::random());
         let until = Instant::now() + later;
         while Instant::now() < until {
             assert_never_twice(&lab)?;
@@ -368,6 +370,12 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     let uuid = fleet.vm(VM)?.id.to_string();
     let boots = guest::boots(&fleet.console(VM)?, &uuid);
     println!("{kills} kills, {moved} migrations done all the same, {boots} boots in the console");
+    // The guest reads through QEMU, which would not miss a file that was taken from under it.
+    fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+    let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
+    let disk = home.data().join(format!("vms/{uuid}/disk.qcow2"));
+    process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
+    ensure!(fs::metadata(&disk)?.len() > 1 << 20, "nothing that the guest wrote is on its disk");
     lab.take_down()
 }
 
