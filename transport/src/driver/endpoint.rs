@@ -343,12 +343,15 @@ impl Shared {
         let socket = &self.ways.udp;
         let mut received = Received::new();
         let mut events = Vec::new();
-        loop {
-            let mut taken = socket.receive(&mut received).await;
-            for _ in 0..RECEIVES_PER_TURN {
+        'turns: loop {
+            for nth in 0..RECEIVES_PER_TURN {
+                let taken = match nth {
+                    0 => socket.receive(&mut received).await,
+                    _ => socket.try_receive(&mut received),
+                };
                 match taken {
                     Ok(()) => self.route(&received, &mut events),
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue 'turns,
                     // What ICMP says about one peer is no reason to stop listening.
                     Err(error) => {
                         tracing::debug!("cannot receive: {error}");
@@ -356,7 +359,6 @@ impl Shared {
                         break;
                     }
                 }
-                taken = socket.try_receive(&mut received);
             }
             tokio::task::yield_now().await;
         }
@@ -473,6 +475,23 @@ mod tests {
     use super::*;
     use crate::quic::{self, Dial};
     use crate::tls::{self, AcceptorCheck, Expected};
+
+    #[tokio::test]
+    async fn no_packet_is_lost_between_two_turns_of_the_receiver() {
+        let any: SocketAddr = ([127, 0, 0, 1], 0).into();
+        let mut config = EndpointConfig::default();
+        config.min_reset_interval(Duration::ZERO);
+        config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
+        let endpoint = Endpoint::new(config, None, quic::socket(any).unwrap()).unwrap();
+        // Each is of a connection that nobody knows, and is answered with a reset. All wait before the first is read.
+        let stranger = std::net::UdpSocket::bind(any).unwrap();
+        for _ in 0..100 {
+            stranger.send_to(&[0x40; 64], endpoint.local_addr().unwrap()).unwrap();
+        }
+        stranger.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let answers = move || (0..100).take_while(|_| stranger.recv(&mut [0; 64]).is_ok()).count();
+        assert_eq!(tokio::task::spawn_blocking(answers).await.unwrap(), 100);
+    }
 
     #[tokio::test]
     async fn a_connection_whose_way_takes_nothing_any_more_is_lost_in_time() {
