@@ -339,7 +339,7 @@ impl Drop for Leave<'_> {
         if let Some(tunnel) = tunnel {
             self.0.endpoint.ways.undivert(tunnel.peer(), &tunnel);
         }
-        self.0.endpoint.forget(self.0.handle);
+        self.0.endpoint.forget(self.0);
     }
 }
 

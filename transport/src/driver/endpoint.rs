@@ -291,21 +291,21 @@ impl Shared {
         answers
     }
 
-    /// A connection's driver has ended.
-    pub(super) fn forget(&self, handle: ConnectionHandle) {
-        let mut state = self.lock();
-        if self.remove(&mut state, handle) {
+    /// A connection's driver has ended. If it had drained, its handle may be another one's by now.
+    pub(super) fn forget(&self, connection: &connection::Shared) {
+        let (mut state, handle) = (self.lock(), connection.handle);
+        if state.connections.get(&handle).is_some_and(|it| std::ptr::eq(&**it, connection)) {
+            self.remove(&mut state, handle);
             state.quic.handle_event(handle, EndpointEvent::drained());
         }
     }
 
-    fn remove(&self, state: &mut State, handle: ConnectionHandle) -> bool {
-        let removed = state.connections.remove(&handle).is_some();
+    fn remove(&self, state: &mut State, handle: ConnectionHandle) {
+        state.connections.remove(&handle);
         if state.connections.is_empty() {
             self.idle.notify_waiters();
             self.left.notify_waiters();
         }
-        removed
     }
 
     fn admit(
