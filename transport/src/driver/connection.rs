@@ -99,6 +99,8 @@ pub(super) struct State {
     armed: Option<Instant>,
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
+    /// See [`Shared::handle_tunnelled_from`].
+    is_superseded: bool,
     error: Option<ConnectionError>,
 }
 
@@ -269,6 +271,9 @@ impl Shared {
         let ways = &self.endpoint.ways;
         loop {
             let mut state = self.lock();
+            if state.is_superseded {
+                return Poll::Ready(Turn::Drained);
+            }
             if state.gathering {
                 return Poll::Ready(Turn::Gather);
             }
@@ -385,6 +390,7 @@ impl State {
             armed: None,
             endpoint_events: Vec::new(),
             connected: false,
+            is_superseded: false,
             error: None,
         }
     }

@@ -387,7 +387,12 @@ impl Shared {
             let from = Origin { addr, to: None, mark: None };
             self.route_packet(&mut state, now, from, packet)
         };
-        let mut events = packets.into_iter().filter_map(route).collect();
+        let mut events: Events = packets.into_iter().filter_map(route).collect();
+        // Who opens an express has heard us.
+        if !self.ways.is_express(addr) {
+            let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
+            known.for_each(|connection| connection.handle_tunnelled_from(addr));
+        }
         deliver(state, way, &mut events);
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -56,6 +56,8 @@ impl Carrier for Ways {
                 let segment_bytes = transmit.segment_size.unwrap_or(transmit.size);
                 tunnel.try_send(&bytes[..transmit.size], segment_bytes)
             }
+            // Its tunnel has gone, and the packet is lost with it.
+            None if is_made_up(transmit.destination) => Ok(()),
             None => self.udp.try_send(transmit, bytes),
         }
     }
@@ -118,7 +120,14 @@ impl Ways {
     /// An address for a tunnel that was accepted.
     pub(super) fn made_up_address(&self) -> SocketAddr {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed) as u64;
-        let ip = Ipv6Addr::from((0x0100_u128 << 112) | u128::from(number));
+        let ip = Ipv6Addr::from((MADE_UP_PREFIX << 64) | u128::from(number));
         (ip, 1).into()
     }
 }
+
+fn is_made_up(addr: SocketAddr) -> bool {
+    matches!(addr.ip(), IpAddr::V6(ip) if ip.to_bits() >> 64 == MADE_UP_PREFIX)
+}
+
+/// The first 64 bits of `100::/64`.
+const MADE_UP_PREFIX: u128 = 0x0100 << 48;

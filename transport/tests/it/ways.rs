@@ -269,6 +269,18 @@ async fn where_udp_is_blocked_a_session_comes_up_through_tcp() {
 }
 
 #[tokio::test]
+async fn where_only_answers_over_udp_are_blocked_a_session_comes_up_and_outlives_its_probes() {
+    let setting = Setting::new(|network| _ = network.holding_tx.send_replace(true)).await;
+    numbers_survive(setting.sessions(), Class::Event, async {
+        let answers = || setting.network.held.load(Ordering::Relaxed);
+        let before = answers();
+        until(|| answers() > before).await;
+    })
+    .await;
+    assert_eq!(setting.host.stats().way, Way::Tunnel);
+}
+
+#[tokio::test]
 async fn a_session_outlives_the_tcp_connection_that_carries_it() {
     let setting = Setting::new(Network::block_udp).await;
     numbers_survive(setting.sessions(), Class::Event, async {

@@ -1,9 +1,11 @@
 //! Which way a connection's packets go: over UDP or through TCP, and what follows for what is known of the path.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use novacron_transport_core::fallback::{self, Action};
+use quinn::ConnectionError;
 
 use super::{Shared, State};
 use crate::driver::congestion::Path;
@@ -41,6 +43,22 @@ impl Shared {
                 state.take_other_way(now);
             }
         });
+    }
+
+    /// A packet has come through the tunnel that `addr` stands for. QUIC follows nobody to another address during the
+    /// handshake. So a connection whose answers over UDP never arrived is given up without a word, and the peer's next
+    /// packet begins another.
+    pub(in crate::driver) fn handle_tunnelled_from(&self, addr: SocketAddr) {
+        let mut state = self.lock();
+        let quic = &state.quic;
+        if quic.is_handshaking() && quic.remote_address() != addr && quic.stats().frame_rx.acks == 0
+        {
+            state.is_superseded = true;
+            state.end(ConnectionError::TimedOut);
+            drop(state);
+            self.news.announce_end();
+            self.wake();
+        }
     }
 
     pub(super) fn change_way(self: &Arc<Self>, Change { action, dialler, left }: Change) {
