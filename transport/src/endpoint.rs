@@ -35,7 +35,7 @@ pub struct EndpointOptions {
     pub software: String,
     /// A dial that takes longer has failed.
     pub connect_timeout: Duration,
-    /// A peer that is silent for so long is lost.
+    /// A session that was dialled from here is lost, on both sides, after so long a silence.
     pub idle_timeout: Duration,
     pub tcp: Tcp,
 }
@@ -126,6 +126,9 @@ struct Core {
 /// Newcomers that wait for [`Endpoint::accept`]. At the bound further handshakes wait, and beyond
 /// the acceptor's own bound are refused.
 const INCOMING_WAITING_MAX: usize = 64;
+/// How long a transfer to another site waits for its link to come back: an outage of half a minute, after a quarter of
+/// this in which nothing had to be said.
+const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a closing endpoint waits for its last packets to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -138,7 +141,8 @@ impl Endpoint {
     ) -> std::io::Result<Self> {
         let quic = driver::Endpoint::new(
             quic::endpoint_config(&identity.current()),
-            Some(quic::server_config(&identity, options.idle_timeout)),
+            // The shorter of both sides counts, so who dials decides.
+            Some(quic::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
             quic::socket(listen)?,
         )?;
         if options.tcp == Tcp::Served {
@@ -167,18 +171,23 @@ impl Endpoint {
         addr: SocketAddr,
         expected: Option<Peer>,
     ) -> Result<Session, ConnectError> {
-        dial::session(&self.shared.core, addr, expected, Purpose::Everything).await
+        let core = &self.shared.core;
+        dial::session(core, addr, expected, Purpose::Everything, core.options.idle_timeout).await
     }
 
     /// The same for a session of its own that carries much at once, such as a guest. To a peer close by that also
-    /// serves [`Tcp`], it takes half the processor time.
+    /// serves [`Tcp`], it takes half the processor time. To any other it outlives an outage of half a minute.
     pub async fn connect_for_bulk(
         &self,
         addr: SocketAddr,
         expected: Option<Peer>,
     ) -> Result<Session, ConnectError> {
-        let purpose = if dial::is_near(addr).await { Purpose::Bulk } else { Purpose::Everything };
-        dial::session(&self.shared.core, addr, expected, purpose).await
+        let core = &self.shared.core;
+        let (purpose, idle_timeout) = match dial::is_near(addr).await {
+            true => (Purpose::Bulk, core.options.idle_timeout),
+            false => (Purpose::Everything, FAR_BULK_IDLE_TIMEOUT),
+        };
+        dial::session(core, addr, expected, purpose, idle_timeout).await
     }
 
     /// The next session or join; `None` after [`Self::close`]. May be cancelled. An endpoint

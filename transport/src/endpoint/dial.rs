@@ -44,9 +44,11 @@ pub(super) async fn session(
     addr: SocketAddr,
     expected: Option<Peer>,
     purpose: Purpose,
+    idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
     let deadline = core.options.connect_timeout;
-    let attempt = tokio::time::timeout(deadline, attempt(core, addr, expected, purpose));
+    let attempt =
+        tokio::time::timeout(deadline, attempt(core, addr, expected, purpose, idle_timeout));
     attempt.await.unwrap_or_else(|_| {
         Err(ConnectError::Unreachable { addr, detail: format!("no answer within {deadline:?}") })
     })
@@ -57,6 +59,7 @@ async fn attempt(
     addr: SocketAddr,
     expected: Option<Peer>,
     purpose: Purpose,
+    idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
     let own = core.identity.current();
     let expected = match expected {
@@ -65,7 +68,7 @@ async fn attempt(
     };
     let check = AcceptorCheck::new(expected);
     let tls = tls::session_dialler(&own, Arc::clone(&check));
-    let dial = Dial { tls, idle_timeout: core.options.idle_timeout, purpose };
+    let dial = Dial { tls, idle_timeout, purpose };
     let quic = connect(&core.quic, dial, addr, &check).await?;
     let connection = Connection::new(quic, Arc::clone(&core.closing));
     let theirs = peer_certificate(&connection.quic).ok_or_else(|| ConnectError::Untrusted {

@@ -31,8 +31,13 @@ struct Scene {
     _endpoints: [Endpoint; 2],
 }
 
+enum Dialled {
+    Plainly,
+    ForBulk,
+}
+
 /// Runs `test` unless it cannot run here.
-fn on_a_link(name: &str, idle_timeout: Duration, test: impl AsyncFnOnce(&mut Scene)) {
+fn on_a_link(name: &str, dialled: Dialled, test: impl AsyncFnOnce(&mut Scene)) {
     if !Path::new("/dev/net/tun").exists() {
         eprintln!("{name}: skipped: there is no /dev/net/tun");
         return;
@@ -43,7 +48,7 @@ fn on_a_link(name: &str, idle_timeout: Duration, test: impl AsyncFnOnce(&mut Sce
         Err(error) => return eprintln!("{name}: skipped: {error:#}"),
     }
     let runtimes = Runtime::new().unwrap().block_on(async {
-        let mut scene = Scene::new(idle_timeout).await;
+        let mut scene = Scene::new(dialled).await;
         test(&mut scene).await;
         scene.runtimes
     });
@@ -51,7 +56,7 @@ fn on_a_link(name: &str, idle_timeout: Duration, test: impl AsyncFnOnce(&mut Sce
 }
 
 impl Scene {
-    async fn new(idle_timeout: Duration) -> Self {
+    async fn new(dialled: Dialled) -> Self {
         let loss = Loss::percent(0.5);
         let path = LinkConfig::path(Rate::mbps(20.0), Duration::from_millis(40), loss, 1.0);
         let link = Arc::new(Setup::symmetric(path, 1).create().unwrap());
@@ -71,7 +76,7 @@ impl Scene {
             runtime.unwrap()
         });
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
-        let options = EndpointOptions { idle_timeout, tcp: Tcp::Served, ..Default::default() };
+        let options = EndpointOptions { tcp: Tcp::Served, ..Default::default() };
         let bind = |identity| {
             let (store, options) = (IdentityStore::new(identity), options.clone());
             async move { Endpoint::bind(listen, store, options).unwrap() }
@@ -81,7 +86,12 @@ impl Scene {
         let accepting = far.clone();
         let accepted = runtimes[1].spawn(async move { accept_session(&accepting).await });
         let (dialling, address) = (near.clone(), (link.b().address(), PORT).into());
-        let dialled = runtimes[0].spawn(async move { dialling.connect(address, member(1)).await });
+        let dialled = runtimes[0].spawn(async move {
+            match dialled {
+                Dialled::Plainly => dialling.connect(address, member(1)).await,
+                Dialled::ForBulk => dialling.connect_for_bulk(address, member(1)).await,
+            }
+        });
         let (host, member) = (dialled.await.unwrap().unwrap(), accepted.await.unwrap());
         Self { link, host, member, runtimes: runtimes.map(Some), _endpoints: [near, far] }
     }
@@ -94,8 +104,8 @@ impl Scene {
 }
 
 /// Numbers go both ways while `events` happen, and both ends hear more afterwards.
-fn survives(name: &str, idle_timeout: Duration, events: impl AsyncFnOnce(&Scene)) {
-    on_a_link(name, idle_timeout, async |scene| {
+fn survives(name: &str, dialled: Dialled, events: impl AsyncFnOnce(&Scene)) {
+    on_a_link(name, dialled, async |scene| {
         numbers_survive([&scene.host, &scene.member], Class::Bulk, async {
             scene.goes_on().await;
             events(scene).await;
@@ -107,7 +117,7 @@ fn survives(name: &str, idle_timeout: Duration, events: impl AsyncFnOnce(&Scene)
 
 #[test]
 fn another_address() {
-    survives("another_address", 10 * SECOND, async |scene| {
+    survives("another_address", Dialled::Plainly, async |scene| {
         let near = scene.link.a();
         near.add_address(Ipv4Addr::new(10, 78, 0, 9)).unwrap();
         near.remove_address(near.address()).unwrap();
@@ -117,7 +127,7 @@ fn another_address() {
 
 #[test]
 fn a_nat_that_forgets() {
-    survives("a_nat_that_forgets", 10 * SECOND, async |scene| {
+    survives("a_nat_that_forgets", Dialled::Plainly, async |scene| {
         for port_shift in [100, 200, 300] {
             let address = Ipv4Addr::new(10, 78, 0, 77);
             scene.link.set_alias(Some(Alias { address, port_shift }));
@@ -128,7 +138,7 @@ fn a_nat_that_forgets() {
 
 #[test]
 fn large_packets_vanish() {
-    survives("large_packets_vanish", 10 * SECOND, async |scene| {
+    survives("large_packets_vanish", Dialled::Plainly, async |scene| {
         until(|| scene.host.stats().mtu_bytes > 1_400).await;
         scene.link.shrink_mtu(1_300);
         until(|| scene.host.stats().mtu_bytes <= 1_272).await;
@@ -137,7 +147,7 @@ fn large_packets_vanish() {
 
 #[test]
 fn half_a_minute_of_darkness() {
-    survives("half_a_minute_of_darkness", 60 * SECOND, async |scene| {
+    survives("half_a_minute_of_darkness", Dialled::ForBulk, async |scene| {
         scene.link.black_out(30 * SECOND);
         tokio::time::sleep(30 * SECOND).await;
     });
@@ -145,7 +155,7 @@ fn half_a_minute_of_darkness() {
 
 #[test]
 fn udp_blocked_half_way() {
-    survives("udp_blocked_half_way", 10 * SECOND, async |scene| {
+    survives("udp_blocked_half_way", Dialled::Plainly, async |scene| {
         scene.link.set_udp(Udp::Blocked);
         until(|| scene.host.stats().way == Way::Tunnel).await;
         scene.goes_on().await;
@@ -157,7 +167,7 @@ fn udp_blocked_half_way() {
 /// As by `kill -9`, or with its power: no goodbye.
 #[test]
 fn a_peer_that_is_gone() {
-    on_a_link("a_peer_that_is_gone", 10 * SECOND, async |scene| {
+    on_a_link("a_peer_that_is_gone", Dialled::Plainly, async |scene| {
         let Scene { host, member, runtimes, .. } = scene;
         let sending = async { while host.send(Class::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
         let end = async {
