@@ -37,6 +37,8 @@ const SEND_WINDOW: u64 = 128 << 20;
 /// Most that a peer may wait with an acknowledgement. Shorter than QUIC's 25 ms, so that a lost
 /// command that nothing follows is repeated sooner.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
+/// Longest pause between two packets: the peer may have a shorter idle timeout, and a NAT a short memory.
+const KEEP_ALIVE_MAX: Duration = Duration::from_millis(2_500);
 /// Second copies of urgent messages that wait on either side; older ones give way.
 const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 /// Payload of the largest packet to look for: what fits 1,500 bytes with IPv4 and UDP.
@@ -122,7 +124,7 @@ pub(crate) fn client_config(dial: &Dial) -> quinn::ClientConfig {
     let mtu_max = if *purpose == Purpose::Bulk { PACKET_BYTES_MAX } else { MTU_MAX };
     let mut transport = transport(*idle_timeout, mtu_max);
     transport
-        .keep_alive_interval(Some(*idle_timeout / 4))
+        .keep_alive_interval(Some(KEEP_ALIVE_MAX.min(*idle_timeout / 4)))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .max_concurrent_bidi_streams(VarInt::from_u32(CALLS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(ONE_WAY_STREAMS_MAX));
