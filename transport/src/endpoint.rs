@@ -8,6 +8,7 @@ use novacron_protocol::MemberId;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
 use novacron_protocol::wire::hello::{HelloRefusal, Peer};
 use quinn::VarInt;
+use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
@@ -16,8 +17,8 @@ use crate::identity::IdentityStore;
 use crate::join::JoinExchange;
 use crate::quic;
 use crate::revocation::RevokedSet;
-use crate::session::Session;
 use crate::session::connection::EndpointClosing;
+use crate::session::{Agreement, Session};
 use crate::tls;
 
 mod accept;
@@ -38,6 +39,9 @@ pub struct EndpointOptions {
     /// A session that was dialled from here is lost, on both sides, after so long a silence.
     pub idle_timeout: Duration,
     pub tcp: Tcp,
+    /// Where the socket is read, and where sessions with members run once it is known whose they are: there they wait
+    /// for no handshake and no host. With `None` all runs where the endpoint was bound.
+    pub members_runtime: Option<runtime::Handle>,
 }
 
 /// Whether packets may also come through TCP, on the port number of UDP: from peers whose network blocks UDP, and of
@@ -57,6 +61,7 @@ impl Default for EndpointOptions {
             connect_timeout: Duration::from_secs(4),
             idle_timeout: Duration::from_secs(10),
             tcp: Tcp::Closed,
+            members_runtime: None,
         }
     }
 }
@@ -126,8 +131,8 @@ struct Core {
 /// Newcomers that wait for [`Endpoint::accept`]. At the bound further handshakes wait, and beyond
 /// the acceptor's own bound are refused.
 const INCOMING_WAITING_MAX: usize = 64;
-/// How long a transfer to another site waits for its link to come back: an outage of half a minute, after a quarter of
-/// this in which nothing had to be said.
+/// How long a transfer to another site waits for its link to come back: an outage of half a minute, and time to find
+/// a way again.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a closing endpoint waits for its last packets to leave.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -139,12 +144,14 @@ impl Endpoint {
         identity: Arc<IdentityStore>,
         options: EndpointOptions,
     ) -> std::io::Result<Self> {
+        let entered = options.members_runtime.as_ref().map(runtime::Handle::enter);
         let quic = driver::Endpoint::new(
             quic::endpoint_config(&identity.current()),
             // The shorter of both sides counts, so who dials decides.
             Some(quic::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
             quic::socket(listen)?,
         )?;
+        drop(entered);
         if options.tcp == Tcp::Served {
             serve_tcp(&quic, &identity)?;
         }
@@ -227,6 +234,17 @@ fn serve_tcp(quic: &driver::Endpoint, identity: &Arc<IdentityStore>) -> std::io:
 }
 
 impl Core {
+    fn start_session(&self, agreement: Agreement) -> Session {
+        let (Some(runtime), Peer::Member(_)) =
+            (&self.options.members_runtime, agreement.theirs.peer)
+        else {
+            return Session::start(agreement);
+        };
+        let _entered = runtime.enter();
+        agreement.connection.quic.move_to(runtime.clone());
+        Session::start(agreement)
+    }
+
     fn close(&self, reason: CloseReason) {
         let reason = self.closing.get_or_init(|| reason);
         self.quic.close(VarInt::from_u32(reason.code()), reason.text().as_bytes());

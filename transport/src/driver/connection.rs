@@ -20,6 +20,7 @@ use novacron_transport_core::hedge::Hedge;
 use novacron_transport_core::silence::Silence;
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, EndpointEvent, Event, StreamEvent, Transmit};
+use tokio::runtime;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
@@ -93,6 +94,8 @@ pub(super) struct State {
     /// Those who wait until a stream that this side writes has ended, one way or another.
     settling: HashMap<StreamId, Arc<Notify>>,
     driver: Option<Waker>,
+    /// Where the driver is to go on.
+    moving_to: Option<runtime::Handle>,
     /// The driver is to send, but not before others have had the chance to add to it.
     gathering: bool,
     /// When the driver looks again by itself.
@@ -224,14 +227,14 @@ impl Shared {
         }
     }
 
-    /// Runs until the connection and its last packets are gone.
-    async fn drive(self: Arc<Self>) {
-        let _leave = Leave(&self);
+    /// Runs until the connection and its last packets are gone, or gives where to go on.
+    async fn drive(self: &Arc<Self>) -> Option<runtime::Handle> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             let progress = poll_fn(|context| self.turn(context, timer.as_mut())).await;
             match progress {
-                Turn::Drained => return,
+                Turn::Drained => return None,
+                Turn::Move(runtime) => return Some(runtime),
                 Turn::Gather => {
                     tokio::task::yield_now().await;
                     self.lock().gathering = false;
@@ -273,6 +276,9 @@ impl Shared {
             let mut state = self.lock();
             if state.is_superseded {
                 return Poll::Ready(Turn::Drained);
+            }
+            if let Some(runtime) = state.moving_to.take() {
+                return Poll::Ready(Turn::Move(runtime));
             }
             if state.gathering {
                 return Poll::Ready(Turn::Gather);
@@ -335,22 +341,33 @@ const BURSTS_ON_WRITE: usize = 1;
 /// Less than this waits for company before it is sent: a request, its answer, a few of them.
 const GATHER_BYTES_MAX: u64 = 16 << 10;
 
-/// Takes the connection off the endpoint's list when its driver ends, also with its runtime.
-struct Leave<'a>(&'a Shared);
+/// Drives a connection, and takes it off the endpoint's list when it ends, also with its runtime.
+struct Task(Arc<Shared>);
 
-impl Drop for Leave<'_> {
+impl Task {
+    fn spawn(self, runtime: &runtime::Handle) {
+        runtime.spawn(async move {
+            if let Some(next) = self.0.drive().await {
+                self.spawn(&next);
+            }
+        });
+    }
+}
+
+impl Drop for Task {
     fn drop(&mut self) {
         let tunnel = self.0.lock().tunnel.take();
         if let Some(tunnel) = tunnel {
             self.0.endpoint.ways.undivert(tunnel.peer(), &tunnel);
         }
-        self.0.endpoint.forget(self.0);
+        self.0.endpoint.forget(&self.0);
     }
 }
 
 /// Why a turn of the driver ended.
 enum Turn {
     Drained,
+    Move(runtime::Handle),
     /// Others may have something to add.
     Gather,
     SocketFull(SocketAddr),
@@ -386,6 +403,7 @@ impl State {
             inbound: Inbound::new(0),
             settling: HashMap::new(),
             driver: None,
+            moving_to: None,
             gathering: false,
             armed: None,
             endpoint_events: Vec::new(),

@@ -24,7 +24,7 @@ use crate::quic::open_up;
 use crate::session::connection::Connection;
 use crate::session::reader::FrameReader;
 use crate::session::writer::{FrameWriter, framed};
-use crate::session::{Agreement, Session, SessionError};
+use crate::session::{Agreement, SessionError};
 
 /// Handshakes in progress. At the bound newcomers are refused and try again.
 const HANDSHAKES_MAX: usize = 512;
@@ -110,7 +110,7 @@ impl Acceptor {
                 let identity = Arc::clone(&self.core.identity);
                 let revoked = Arc::clone(&self.core.revoked);
                 let agreement = Agreement { connection, version, theirs, identity, shown, revoked };
-                Ok(Incoming::Session(Session::start(agreement)))
+                Ok(Incoming::Session(self.core.start_session(agreement)))
             }
             _ => Err(connection.blame("no known ALPN name")),
         }

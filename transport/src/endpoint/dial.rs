@@ -80,7 +80,7 @@ async fn attempt(
         return Err(ConnectError::Untrusted { addr, detail: "its identity was revoked".into() });
     }
     let version = greet(core, &own, &connection, addr).await?;
-    Ok(Session::start(Agreement {
+    Ok(core.start_session(Agreement {
         connection,
         version,
         theirs,

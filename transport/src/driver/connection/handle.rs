@@ -12,8 +12,9 @@ use novacron_transport_core::pba::Usual;
 use quinn::{ConnectionError, Dir, Side, StreamId, VarInt};
 use quinn_proto::ConnectionHandle;
 use quinn_proto::crypto::ExportKeyingMaterialError;
+use tokio::runtime;
 
-use super::{News, Shared, State};
+use super::{News, Shared, State, Task};
 use crate::driver::endpoint::{self, Way};
 use crate::driver::stream::{RecvStream, SendStream};
 use crate::driver::tunnels::Dialler;
@@ -64,12 +65,17 @@ impl Connection {
             state: Mutex::new(State::new(Instant::now(), quic, dialler)),
             news: News::default(),
         });
-        tokio::spawn(Arc::clone(&shared).drive());
+        Task(Arc::clone(&shared)).spawn(&runtime::Handle::current());
         Self(Arc::new(Handle { shared }))
     }
 
     pub(in crate::driver) fn shared(&self) -> &Arc<Shared> {
         &self.0.shared
+    }
+
+    /// Has it driven on `runtime` from now on.
+    pub(crate) fn move_to(&self, runtime: runtime::Handle) {
+        self.shared().with(|state| state.moving_to = Some(runtime));
     }
 
     /// Opens a stream of `class` to the peer; waits while the peer allows no more.
