@@ -65,28 +65,28 @@ pub fn encode_after<T: Encode>(value: &T, out: &mut impl Write) -> Result<(), Co
 
 /// Decodes one `T` from all of `bytes`, which may be `max` long.
 pub fn decode<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
-    let what = short_name::<T>();
+    let what = short_name::<T>;
     if bytes.len() > max {
         return Err(CodecError::TooLong { len: bytes.len(), max });
     }
     let (value, used) = bounded!(bytes)
-        .map_err(|error| CodecError::Malformed { what, detail: error.to_string() })?;
+        .map_err(|error| CodecError::Malformed { what: what(), detail: error.to_string() })?;
     match bytes.len() - used {
         0 => Ok(value),
-        count => Err(CodecError::Trailing { what, count }),
+        count => Err(CodecError::Trailing { what: what(), count }),
     }
 }
 
 /// Decodes one `T` from the beginning of `bytes`, which may be `max` long, and leaves the rest
 /// alone: for messages whose first fields are fixed for all time.
 pub fn decode_prefix<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
-    let what = short_name::<T>();
+    let what = short_name::<T>;
     if bytes.len() > max {
         return Err(CodecError::TooLong { len: bytes.len(), max });
     }
     bounded!(bytes)
         .map(|(value, _)| value)
-        .map_err(|error| CodecError::Malformed { what, detail: error.to_string() })
+        .map_err(|error| CodecError::Malformed { what: what(), detail: error.to_string() })
 }
 
 /// The type's name without its path, for messages to people.
