@@ -159,7 +159,7 @@ impl Client {
 /// 256 bytes that are not the same twice.
 fn value(client: u64, round: u64) -> String {
     let mut value = format!("{client:08}-{round:012}-");
-    value.extend(std::iter::repeat_n('x', VALUE_BYTES - value.len()));
+    value.push_str(&"x".repeat(VALUE_BYTES - value.len()));
     value
 }
 

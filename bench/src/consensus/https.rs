@@ -107,16 +107,17 @@ impl Https {
         loop {
             let read = self.stream.read_buf(&mut self.buffer).await?;
             ensure!(read > 0, "the member closed the connection");
-            let Some(end) = self.buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") else {
-                continue;
-            };
-            let head = std::str::from_utf8(&self.buffer[..end])?.to_ascii_lowercase();
-            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-            let length: usize = length.context("an answer without a length")?.trim().parse()?;
-            if self.buffer.len() < end + 4 + length {
+            let mut headers = [httparse::EMPTY_HEADER; 16];
+            let mut head = httparse::Response::new(&mut headers);
+            let httparse::Status::Complete(end) = head.parse(&self.buffer)? else { continue };
+            let length =
+                head.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
+            let length = length.context("an answer without a length")?.value;
+            let length: usize = std::str::from_utf8(length)?.parse()?;
+            if self.buffer.len() < end + length {
                 continue;
             }
-            if !head.starts_with("http/1.1 200") {
+            if head.code != Some(200) {
                 bail!("{}", String::from_utf8_lossy(&self.buffer));
             }
             return Ok(());
