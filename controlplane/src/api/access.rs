@@ -5,13 +5,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use axum::Extension;
-use axum::body::{Body, Bytes};
-use axum::extract::{FromRequestParts, Request, State};
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, header};
-use axum::middleware::Next;
-use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
 use novacron_controlplane_core::command::{Actor, RequestKey};
 use novacron_controlplane_core::user::{Role, User};
@@ -71,23 +68,10 @@ impl FromRequestParts<Shared> for Caller {
     }
 }
 
-pub(crate) async fn admit(
-    State(rule): State<Rule>,
-    Extension(api): Extension<Shared>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (mut parts, body) = request.into_parts();
-    match api.admit_parts(rule, &mut parts, body).await {
-        Ok(body) => next.run(Request::from_parts(parts, body)).await,
-        Err(failure) => failure.into_response(),
-    }
-}
-
 impl Api {
     /// Checks the caller and puts what handlers need into the request's extensions. Gives back the
     /// body that is left to read.
-    async fn admit_parts(
+    pub(crate) async fn admit(
         self: &Shared,
         rule: Rule,
         parts: &mut Parts,
@@ -103,7 +87,9 @@ impl Api {
         }
         let whole = read_whole(body).await?;
         caller.request = request_key(&user, parts, &whole)?;
-        parts.extensions.insert(WholeBody(whole));
+        if !whole.is_empty() {
+            parts.extensions.insert(WholeBody(whole));
+        }
         parts.extensions.insert(caller);
         Ok(Body::empty())
     }
@@ -111,18 +97,18 @@ impl Api {
     /// Who asks, if they may do what needs `role`.
     async fn check(self: &Shared, role: Role, parts: &Parts) -> Result<User, Failure> {
         let address = parts.extensions.get::<ClientAddress>().map(|client| client.0);
-        let what = format!("{} {}", parts.method, parts.uri.path());
+        let what = || format!("{} {}", parts.method, parts.uri.path());
         let user = match self.authenticate(&parts.headers, address).await {
             Ok(user) => user,
             Err(denial) => {
                 let address = address.map_or_else(|| "?".to_owned(), |peer| peer.ip().to_string());
-                self.auditor.record(Actor::Unknown { address }, &what, denial.why);
+                self.auditor.record(Actor::Unknown { address }, &what(), denial.why);
                 return Err(denial.failure);
             }
         };
         if user.role < role {
             let detail = format!("user {} is {}; this needs {role}", user.name, user.role);
-            self.auditor.record(actor_of(&user), &what, detail.clone());
+            self.auditor.record(actor_of(&user), &what(), detail.clone());
             return Err(Failure::new(ProblemCode::Forbidden, detail)
                 .hint(format!("use the token of a user with the role {role}")));
         }
@@ -196,6 +182,9 @@ fn bearer_of(headers: &HeaderMap) -> Option<BearerToken> {
 
 /// Reads the body into memory, within its bounds of size and time.
 async fn read_whole(body: Body) -> Result<Bytes, Failure> {
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
     let read = tokio::time::timeout(BODY_TIMEOUT, read_body(body, API_BODY_BYTES_MAX));
     let slow = |_| Failure::new(ProblemCode::RequestTimeout, "the body did not arrive in time");
     read.await.map_err(slow)?

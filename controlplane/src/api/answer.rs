@@ -11,6 +11,10 @@ use serde::Serialize;
 use super::failure::Failure;
 use crate::cluster::View;
 
+/// Room that an answer about one thing does not outgrow.
+const USUAL_BODY_BYTES: usize = 2 << 10;
+const USUAL_HEADERS: usize = 8;
+
 /// What every handler gives.
 pub(crate) type Reply = Result<Answer, Failure>;
 
@@ -23,7 +27,8 @@ pub(crate) struct Answer {
 
 impl Answer {
     pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Self {
-        let body = serde_json::to_vec(value)
+        let mut body = Vec::with_capacity(USUAL_BODY_BYTES);
+        serde_json::to_writer(&mut body, value)
             .expect("answers have string keys and finite numbers, which always serialise");
         Self::bytes(status, "application/json", body)
     }
@@ -37,7 +42,7 @@ impl Answer {
     }
 
     pub(crate) fn bytes(status: StatusCode, media_type: &'static str, body: Vec<u8>) -> Self {
-        let mut headers = HeaderMap::new();
+        let mut headers = HeaderMap::with_capacity(USUAL_HEADERS);
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
         Self { status, headers, body }
     }
@@ -76,6 +81,9 @@ impl Answer {
 
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
-        (self.status, self.headers, Body::from(self.body)).into_response()
+        let mut response = Response::new(Body::from(self.body));
+        *response.status_mut() = self.status;
+        *response.headers_mut() = self.headers;
+        response
     }
 }

@@ -24,18 +24,21 @@ struct Lent {
 }
 
 /// The lender's end.
-pub(crate) struct Rest(oneshot::Receiver<Body>);
+pub(crate) struct Rest(Option<oneshot::Receiver<Body>>);
 
 /// Lends a body to a handler.
 pub(crate) fn lend(body: Body) -> (Body, Rest) {
+    if body.is_end_stream() {
+        return (body, Rest(None));
+    }
     let (rest_tx, rest_rx) = oneshot::channel();
-    (Body::new(Lent { body, rest_tx: Some(rest_tx) }), Rest(rest_rx))
+    (Body::new(Lent { body, rest_tx: Some(rest_tx) }), Rest(Some(rest_rx)))
 }
 
 impl Rest {
     /// Reads and drops what the handler has left of the body.
-    pub(crate) async fn drain(mut self) {
-        let Ok(body) = self.0.try_recv() else { return };
+    pub(crate) async fn drain(self) {
+        let Some(body) = self.0.and_then(|mut rest_rx| rest_rx.try_recv().ok()) else { return };
         let mut stream = body.into_data_stream();
         let draining = async {
             let mut drained = 0;

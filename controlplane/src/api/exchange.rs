@@ -1,15 +1,18 @@
-//! The outermost layer: every request gets an id, every failure becomes a problem.
+//! What is around every handler: a request gets an id and is admitted, every failure becomes a problem.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use futures_util::future::BoxFuture;
 use novacron_protocol::api::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 
-use super::body::{self, Rest};
+use super::access::Rule;
+use super::body;
 use super::failure::Failure;
 use super::{Shared, random};
 
@@ -34,41 +37,58 @@ impl RequestCounts {
     }
 }
 
-pub(crate) async fn exchange(
-    State(api): State<Shared>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+/// A handler with who may call it. It is no layer of the router: those are copied, with all within, for each request.
+#[derive(Clone)]
+pub(crate) struct Guarded {
+    rule: Rule,
+    handler: Arc<dyn Fn(Request, Shared) -> BoxFuture<'static, Response> + Send + Sync>,
+}
+
+impl Guarded {
+    pub(crate) fn new<T>(rule: Rule, handler: impl Handler<T, Shared>) -> Self {
+        Self {
+            rule,
+            handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
+        }
+    }
+}
+
+impl Handler<Self, Shared> for Guarded {
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, request: Request, api: Shared) -> Self::Future {
+        Box::pin(exchange(self, request, api))
+    }
+}
+
+async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Shared) -> Response {
     let id = random::uuid(api.clock.timestamp()).to_string();
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    request.extensions_mut().insert(api.clone());
-    let (request, rest) = lend_body(request);
-    let response = next.run(request).await;
+    let (mut parts, body) = request.into_parts();
+    let (method, uri) = (parts.method.clone(), parts.uri.clone());
+    let (body, rest) = body::lend(body);
+    let response = match api.admit(rule, &mut parts, body).await {
+        Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
+        Err(failure) => failure.into_response(),
+    };
     rest.drain().await;
     let mut response = match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
             let failure = failure_of(&response);
             let (code, detail) = (&failure.problem.code, &failure.problem.detail);
-            tracing::debug!(%id, %method, path, %code, "request refused: {detail}");
+            tracing::debug!(%id, %method, path = uri.path(), %code, "request refused: {detail}");
             render(failure, &id, response)
         }
         _ => response,
     };
     api.requests.count(response.status());
     let headers = response.headers_mut();
-    if let Ok(id) = HeaderValue::from_str(&id) {
+    if let Ok(id) = HeaderValue::try_from(id) {
         headers.insert(REQUEST_ID_HEADER, id);
     }
     // Answers hold secrets and change all the time; no cache may keep or guess at one.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
-}
-
-fn lend_body(request: Request) -> (Request, Rest) {
-    let (parts, body) = request.into_parts();
-    let (body, rest) = body::lend(body);
-    (Request::from_parts(parts, body), rest)
 }
 
 /// For paths that are no route.

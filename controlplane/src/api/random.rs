@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 /// A new UUID v7: it sorts by age, as far as the members' clocks agree.
 pub(crate) fn uuid(at: Timestamp) -> Uuid {
-    uuid::Builder::from_unix_timestamp_millis(at.0, &bytes()).into_uuid()
+    uuid::Builder::from_unix_timestamp_millis(at.0, &rand::random()).into_uuid()
 }
 
 /// 256 random bits from the system.

@@ -5,12 +5,11 @@
 
 use axum::Router;
 use axum::handler::Handler;
-use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodFilter, on};
 use novacron_controlplane_core::user::Role::{Admin, Operator, Viewer};
 
-use super::access::{Rule, admit};
-use super::exchange::{exchange, method_not_allowed, no_such_route};
+use super::access::Rule;
+use super::exchange::{Guarded, method_not_allowed, no_such_route};
 use super::{
     Shared, backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member,
     metrics, migration, openapi, operation, prometheus, snapshot, token, user, vm, volume,
@@ -27,9 +26,8 @@ pub(crate) struct Route {
 pub(crate) fn build(shared: &Shared) -> Router {
     all()
         .router
-        .fallback(no_such_route)
-        .method_not_allowed_fallback(method_not_allowed)
-        .layer(from_fn_with_state(shared.clone(), exchange))
+        .fallback(Guarded::new(Rule::Public, no_such_route))
+        .method_not_allowed_fallback(Guarded::new(Rule::Public, method_not_allowed))
         .with_state(shared.clone())
 }
 
@@ -139,8 +137,7 @@ impl Routes {
             "DELETE" => MethodFilter::DELETE,
             other => unreachable!("no route takes {other}"),
         };
-        let admission = from_fn_with_state(rule, admit);
-        self.router = self.router.route(path, on(filter, handler).route_layer(admission));
+        self.router = self.router.route(path, on(filter, Guarded::new(rule, handler)));
         self.table.push(Route { method, path, rule });
         self
     }
