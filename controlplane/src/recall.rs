@@ -57,9 +57,11 @@ enum RecallError {
 
 /// Asks hosts whenever this member leads a restored cluster. Runs until the member stops.
 pub async fn recall(cluster: Cluster, peers: Peers, clock: Clock) {
-    let mut states = cluster.watch();
-    if states.wait_for(|state| state.restoration().is_some()).await.is_err() {
-        return;
+    let mut states = cluster.watch_throttled();
+    while states.look().restoration().is_none() {
+        if !states.changed().await {
+            return;
+        }
     }
     let caller = Caller { cluster, clock, slots: Semaphore::new(AT_ONCE) };
     let (mut asked, mut answers) = (BTreeSet::new(), FuturesUnordered::new());
