@@ -1,8 +1,8 @@
 //! The admin API: HTTPS and JSON under `/api/v1`.
 //!
 //! ```text
-//! server (TLS, limits) -> exchange (request id, problems) -> access (who, may they; the body)
-//!     -> routes -> one handler per route -> Cluster::{read, propose}
+//! server (TLS, limits) -> routes -> exchange (request id, problems) -> access (who, may they; the body)
+//!     -> one handler per route -> Cluster::{read, propose}
 //! ```
 //! A handler reads one [`View`] of the state and answers from it, or proposes one command and
 //! answers from the state after it. Everything wrong is answered with a problem (RFC 9457), whose
@@ -120,7 +120,7 @@ pub(crate) type Shared = Arc<Api>;
 pub(crate) struct Change {
     pub(crate) outcome: Outcome,
     /// This member's state after it.
-    pub(crate) state: State,
+    pub(crate) state: Arc<State>,
 }
 
 impl Api {

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
+use crate::batcher::{Batcher, Service, Unserved};
 use crate::forward::Forwarder;
 use crate::peers::Peers;
 use crate::raft::{Handle, LogCopy, ProposeRefusal, RaftMetrics, ReadRefusal};
@@ -34,6 +35,8 @@ const TRANSFER_MAX: Duration = Duration::from_secs(3);
 const TRANSFER_TRY: Duration = Duration::from_millis(500);
 /// Between two looks of housekeeping at the state.
 const LOOK_PAUSE: Duration = Duration::from_millis(10);
+/// Batches that wait for this member's driver: as many as the API has connections, so that none waits for another.
+const BATCHES_MAX: usize = 1_024;
 /// What clients are told to wait after `Unavailable`.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -44,6 +47,8 @@ pub struct Cluster {
     raft: Handle,
     peers: Peers,
     clock: Clock,
+    proposals: Arc<Batcher<Proposals>>,
+    reads: Arc<Batcher<Reads>>,
     /// To whoever led when a command was passed on last.
     forwarder: Arc<Mutex<Option<Forwarder>>>,
 }
@@ -62,7 +67,7 @@ pub enum Consistency {
 /// A state to read from.
 #[derive(Debug, Clone)]
 pub struct View {
-    pub state: State,
+    pub state: Arc<State>,
     /// Time since this member last heard from a leader (zero on the leader).
     pub staleness: Duration,
 }
@@ -112,7 +117,9 @@ enum Try {
 
 impl Cluster {
     pub fn new(raft: Handle, peers: Peers, clock: Clock) -> Self {
-        Self { raft, peers, clock, forwarder: Arc::default() }
+        let (proposals, reads) =
+            (Batcher::new(Proposals(raft.clone())), Batcher::new(Reads(raft.clone())));
+        Self { raft, peers, clock, proposals, reads, forwarder: Arc::default() }
     }
 
     /// Proposes and waits until the command is applied. Goes on through leader changes; an
@@ -142,19 +149,19 @@ impl Cluster {
     pub async fn read(&self, consistency: Consistency) -> Result<View, ClusterError> {
         let status = *self.raft.status().borrow();
         let leads = status.leads();
-        match consistency {
-            Consistency::Stale => {}
-            Consistency::Leader if status.ready => {}
+        let state = match consistency {
+            Consistency::Stale => self.state(),
+            Consistency::Leader if status.ready => self.state(),
             Consistency::Leader => {
                 return Err(ClusterError::NotLeader { leader: status.leader });
             }
-            Consistency::Linearizable => self.wait_for_read().await?,
-        }
+            Consistency::Linearizable => self.reads.ask(()).await??,
+        };
         let staleness = match leads {
             true => Duration::ZERO,
             false => status.leader_heard.elapsed(),
         };
-        Ok(View { state: self.state(), staleness })
+        Ok(View { state, staleness })
     }
 
     /// Has somebody else lead: `to`, or whoever is most even with the leader. Gives who leads then.
@@ -208,13 +215,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// What this member has applied; a clone is O(1).
-    pub fn state(&self) -> State {
+    /// What this member has applied.
+    pub fn state(&self) -> Arc<State> {
         self.raft.state().borrow().clone()
     }
 
     /// The applied state after every change.
-    pub fn watch(&self) -> watch::Receiver<State> {
+    pub fn watch(&self) -> watch::Receiver<Arc<State>> {
         self.raft.state()
     }
 
@@ -294,7 +301,12 @@ impl Cluster {
     async fn try_propose(&self, seen: &Status, command: &[u8]) -> Try {
         let written = match seen.leader {
             None => return Try::Again("no leader is known".to_owned()),
-            Some(leader) if leader == seen.member => self.raft.propose(command.to_vec()).await,
+            Some(leader) if leader == seen.member => {
+                match self.proposals.ask(command.to_vec()).await {
+                    Ok(written) => written,
+                    Err(unserved) => return Try::GiveUp(unserved.into()),
+                }
+            }
             Some(leader) => return self.forward(leader, command).await,
         };
         match written {
@@ -335,43 +347,9 @@ impl Cluster {
         current.insert(forwarder.unwrap_or_else(|| Forwarder::new(session.clone()))).clone()
     }
 
-    /// Waits until this member has applied all that was acknowledged before now.
-    async fn wait_for_read(&self) -> Result<(), ClusterError> {
-        let deadline = Instant::now() + PATIENCE;
-        let mut status = self.raft.status();
-        loop {
-            let seen = *status.borrow_and_update();
-            let reason = match timeout(READ_TRY, self.raft.read_index()).await {
-                Ok(Ok(index)) => return self.state_at(index, deadline).await.map(drop),
-                Ok(Err(ReadRefusal::Busy)) => return Err(busy()),
-                Ok(Err(refusal @ ReadRefusal::Stopping)) => {
-                    return Err(unavailable(refusal.to_string()));
-                }
-                Ok(Err(refusal @ ReadRefusal::NoLeader)) => refusal.to_string(),
-                Err(_) => {
-                    "the leader did not answer in time, or is not sure yet that it leads".to_owned()
-                }
-            };
-            if Instant::now() >= deadline {
-                return Err(unavailable(reason));
-            }
-            wait_for_change(&mut status, seen).await?;
-        }
-    }
-
     /// This member's state once it shows what was written.
-    pub async fn state_after(&self, written: LogIndex) -> Result<State, ClusterError> {
-        self.state_at(written, Instant::now() + PATIENCE).await
-    }
-
-    async fn state_at(&self, index: LogIndex, deadline: Instant) -> Result<State, ClusterError> {
-        let mut state = self.raft.state();
-        let reached = state.wait_for(|state| state.applied() >= index);
-        match timeout_at(deadline, reached).await {
-            Ok(Ok(state)) => Ok(state.clone()),
-            Ok(Err(_)) => Err(stopping()),
-            Err(_) => Err(unavailable("this member is behind".to_owned())),
-        }
+    pub async fn state_after(&self, written: LogIndex) -> Result<Arc<State>, ClusterError> {
+        state_at(&self.raft, written, Instant::now() + PATIENCE).await
     }
 }
 
@@ -395,6 +373,87 @@ impl Status {
     /// Whether the same member leads, in the same term.
     pub(crate) fn is_led_as(&self, other: &Self) -> bool {
         (self.leader, self.term) == (other.leader, other.term)
+    }
+}
+
+/// Commands that this member proposes as the leader.
+struct Proposals(Handle);
+
+impl Service for Proposals {
+    type Request = Vec<u8>;
+    type Answer = Result<Written, ProposeRefusal>;
+    const BATCHES_MAX: usize = BATCHES_MAX;
+
+    fn bytes(command: &Vec<u8>) -> usize {
+        command.len()
+    }
+
+    async fn serve(&self, commands: Vec<Vec<u8>>) -> Vec<Self::Answer> {
+        self.0.propose_all(commands).await
+    }
+}
+
+/// Linearizable reads: one state serves all that began before it was asked for.
+struct Reads(Handle);
+
+impl Service for Reads {
+    type Request = ();
+    type Answer = Result<Arc<State>, ClusterError>;
+    const BATCHES_MAX: usize = BATCHES_MAX;
+
+    fn bytes((): &()) -> usize {
+        0
+    }
+
+    async fn serve(&self, reads: Vec<()>) -> Vec<Self::Answer> {
+        vec![latest_state(&self.0).await; reads.len()]
+    }
+}
+
+impl From<Unserved> for ClusterError {
+    fn from(unserved: Unserved) -> Self {
+        match unserved {
+            Unserved::Busy => busy(),
+            Unserved::Unanswered => stopping(),
+        }
+    }
+}
+
+/// The state once it has all that was acknowledged before now.
+async fn latest_state(raft: &Handle) -> Result<Arc<State>, ClusterError> {
+    let deadline = Instant::now() + PATIENCE;
+    let mut status = raft.status();
+    loop {
+        let seen = *status.borrow_and_update();
+        let reason = match timeout(READ_TRY, raft.read_index()).await {
+            Ok(Ok(index)) => return state_at(raft, index, deadline).await,
+            Ok(Err(ReadRefusal::Busy)) => return Err(busy()),
+            Ok(Err(refusal @ ReadRefusal::Stopping)) => {
+                return Err(unavailable(refusal.to_string()));
+            }
+            Ok(Err(refusal @ ReadRefusal::NoLeader)) => refusal.to_string(),
+            Err(_) => {
+                "the leader did not answer in time, or is not sure yet that it leads".to_owned()
+            }
+        };
+        if Instant::now() >= deadline {
+            return Err(unavailable(reason));
+        }
+        wait_for_change(&mut status, seen).await?;
+    }
+}
+
+async fn state_at(
+    raft: &Handle,
+    index: LogIndex,
+    deadline: Instant,
+) -> Result<Arc<State>, ClusterError> {
+    let mut state = raft.state();
+    let reached = state.wait_for(|state| state.applied() >= index);
+    match timeout_at(deadline, reached).await {
+        Ok(Ok(state)) => Ok(state.clone()),
+        Ok(Err(_)) => Err(stopping()),
+        Err(_) => Err(unavailable("this member is behind".to_owned())),
     }
 }
 

@@ -17,6 +17,7 @@ use novacron_transport::{
     Identity, IdentityStore, LinkEvent, Links, RevokedSet, Session, Tcp,
 };
 use tokio::net::TcpListener;
+use tokio::runtime::Handle as Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
@@ -29,7 +30,7 @@ use crate::bootstrap::{self, BootstrapError};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::leader::{HEARD_QUEUE_MAX, Leader};
-use crate::outbound::PeerOutbound;
+use crate::mesh::Mesh;
 use crate::peers::Peers;
 use crate::raft::{Driver, DriverError, DriverOptions, Handle, SegmentStore, StoreError};
 use crate::recall::recall;
@@ -38,14 +39,15 @@ use crate::sessions::{Briefing, Sessions};
 use crate::site_days::SiteDays;
 use crate::snapshot_travel::Arrivals;
 use crate::telemetry::{self, MetricStore};
+use crate::threads;
 
 /// Entries kept behind a snapshot, for members that are a little late.
 const KEEP_ENTRIES: u64 = 2_000;
 /// How long Raft may take to end: it waits for another leader for a second.
 const RAFT_END: Duration = Duration::from_secs(2);
 
-/// How the Raft thread ended; closed without a word when it panicked.
-type DriverEnd = oneshot::Receiver<Result<(), DriverError>>;
+/// How Raft ended.
+type DriverEnd = JoinHandle<Result<(), DriverError>>;
 
 /// Why a member does not run, or no longer.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +70,7 @@ pub enum MemberError {
     SiteDays(std::io::Error),
     #[error("cannot listen on {addr}: {source}")]
     Listen { addr: std::net::SocketAddr, source: std::io::Error },
-    #[error("cannot start the Raft thread: {0}")]
+    #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
     #[error(transparent)]
     Removed(#[from] Removed),
@@ -86,13 +88,16 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = Arc::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
-    let endpoint = bind(&config, &identity)?;
+    let raft_runtime = threads::for_raft().map_err(MemberError::Thread)?;
+    let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
+    let endpoint = bind(&config, &identity, &raft_runtime)?;
     let listener = TcpListener::bind(config.api_listen)
         .await
         .map_err(|source| MemberError::Listen { addr: config.api_listen, source })?;
 
     let peers = Peers::default();
-    let (raft, mut driver_end) = start_driver(&config, own, &peers)?;
+    let mesh = Mesh::new(own, peers.clone());
+    let (raft, mut driver_end) = start_driver(&config, own, &mesh, &raft_runtime)?;
     let cluster = Cluster::new(raft.clone(), peers.clone(), clock);
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission::new(
@@ -115,7 +120,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         silence_max: Duration::from_millis(config.agents.disconnect_after_ms),
     };
     tokio::spawn(leader.run(heard));
-    let sessions = Sessions {
+    let sessions = Arc::new(Sessions {
         cluster: cluster.clone(),
         raft: raft.clone(),
         peers: peers.clone(),
@@ -127,11 +132,14 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         arrivals: Arrivals::default(),
         briefing: Briefing::follow(cluster.clone()),
         site_days: site_days.clone(),
-    };
-    tokio::spawn(sessions.run(endpoint.clone()));
+        mesh,
+        runtime: Runtime::current(),
+        raft_runtime,
+    });
+    tokio::spawn(Arc::clone(&sessions).run(endpoint.clone()));
     let contacts = bootstrap::contacts(&dir)?;
     let contacts = contacts.into_iter().map(|member| (member.id, member.cluster)).collect();
-    let links = keep_links(endpoint.clone(), cluster.clone(), peers.clone(), own, contacts);
+    let links = keep_links(endpoint.clone(), sessions, own, contacts);
     let links = tokio::spawn(links);
     tokio::spawn(keep_revoked(endpoint.clone(), cluster.clone()));
     tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
@@ -158,8 +166,12 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     };
     let tls = Arc::clone(&identity);
     let router = api::router(context);
-    let api =
-        tokio::spawn(api::serve(listener, move || tls.https_server_config(), router, shutdown));
+    let api = api_runtime.spawn(api::serve(
+        listener,
+        move || tls.https_server_config(),
+        router,
+        shutdown,
+    ));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
     tracing::info!(member = %own, quic = %endpoint.local_addr(), api = %config.api_listen, "member runs");
@@ -199,21 +211,26 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     }
 }
 
-fn bind(config: &Config, identity: &Arc<IdentityStore>) -> Result<Endpoint, MemberError> {
+fn bind(
+    config: &Config,
+    identity: &Arc<IdentityStore>,
+    raft_runtime: &Runtime,
+) -> Result<Endpoint, MemberError> {
     let options = EndpointOptions {
         software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
         tcp: Tcp::Served,
+        members_runtime: Some(raft_runtime.clone()),
         ..EndpointOptions::default()
     };
     Endpoint::bind(config.listen, Arc::clone(identity), options)
         .map_err(|source| MemberError::Listen { addr: config.listen, source })
 }
 
-/// Starts Raft on a thread of its own.
 fn start_driver(
     config: &Config,
     own: MemberId,
-    peers: &Peers,
+    mesh: &Mesh,
+    runtime: &Runtime,
 ) -> Result<(Handle, DriverEnd), MemberError> {
     let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir))?;
     let options = DriverOptions {
@@ -225,16 +242,8 @@ fn start_driver(
         keep_entries: KEEP_ENTRIES,
         nonce: rand::random(),
     };
-    let outbound = PeerOutbound::new(peers.clone(), tokio::runtime::Handle::current());
-    let (driver, handle) = Driver::open(options, Box::new(store), outbound)?;
-    let (ended, end) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("raft".to_owned())
-        .spawn(move || {
-            let _ = ended.send(driver.run());
-        })
-        .map_err(MemberError::Thread)?;
-    Ok((handle, end))
+    let (driver, handle) = Driver::open(options, Box::new(store), mesh.clone())?;
+    Ok((handle, runtime.spawn(driver.run())))
 }
 
 /// Waits until another member says that this one was removed; gives that other.
@@ -245,18 +254,17 @@ async fn refused(links: JoinHandle<Option<MemberId>>) -> MemberId {
     }
 }
 
-/// Keeps a dialled session to each other member; Raft's messages and calls leave by these. Ends when
+/// Keeps a dialled session to each other member; calls leave by these. Ends when
 /// one of them refuses this member for good.
 async fn keep_links(
     endpoint: Endpoint,
-    cluster: Cluster,
-    peers: Peers,
+    sessions: Arc<Sessions>,
     own: MemberId,
     contacts: Vec<(MemberId, std::net::SocketAddr)>,
 ) -> Option<MemberId> {
     let (links, mut events) = Links::new(endpoint);
     links.set_members(&contacts);
-    let mut states = cluster.watch_throttled();
+    let mut states = sessions.cluster.watch_throttled();
     let mut known = contacts;
     let mut up: BTreeMap<MemberId, Session> = BTreeMap::new();
     loop {
@@ -273,23 +281,23 @@ async fn keep_links(
             goes_on = states.changed() => goes_on.then_some(())?,
             event = events.recv() => match event? {
                 LinkEvent::Failed(by, error) if is_removal(&error) => return Some(by),
-                event => handle_link(event, &peers, &mut up),
+                event => handle_link(event, &sessions, &mut up),
             },
         }
     }
 }
 
-fn handle_link(event: LinkEvent, peers: &Peers, up: &mut BTreeMap<MemberId, Session>) {
+fn handle_link(event: LinkEvent, sessions: &Arc<Sessions>, up: &mut BTreeMap<MemberId, Session>) {
     match event {
         LinkEvent::Up(id, session) => {
             tracing::info!(member = %id, "connected");
-            peers.insert(session.clone());
+            sessions.handle_dialled(id, session.clone());
             up.insert(id, session);
         }
         LinkEvent::Down(id, reason) => {
             tracing::info!(member = %id, %reason, "disconnected");
             if let Some(session) = up.remove(&id) {
-                peers.remove(&session);
+                sessions.peers.remove(&session);
             }
         }
         LinkEvent::Failed(id, ConnectError::Another { addr, found }) => {

@@ -16,6 +16,7 @@ use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::Message;
 use novacron_protocol::{HostId, MemberId, Term};
 use novacron_transport::{CloseReason, Endpoint, Incoming, IncomingCall, Session, SessionError};
+use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::admission::{Admission, addresses};
@@ -23,6 +24,7 @@ use crate::audit::Auditor;
 use crate::blobs::BlobStore;
 use crate::cluster::Cluster;
 use crate::leader::{Heard, Word};
+use crate::mesh::Mesh;
 use crate::peers::Peers;
 use crate::raft::{Handle, SnapshotRefusal};
 use crate::site_days::SiteDays;
@@ -35,7 +37,7 @@ const JOINS_AT_ONCE: usize = 16;
 const CALLS_AT_ONCE: usize = 64;
 
 /// What answering peers needs.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct Sessions {
     pub cluster: Cluster,
     pub raft: Handle,
@@ -48,6 +50,10 @@ pub struct Sessions {
     pub arrivals: Arrivals,
     pub briefing: watch::Receiver<Briefing>,
     pub site_days: SiteDays,
+    pub mesh: Mesh,
+    /// Where Raft's messages and proposals are taken in, and where all else is.
+    pub raft_runtime: Runtime,
+    pub runtime: Runtime,
 }
 
 /// What every agent is told, at connect and on change.
@@ -87,12 +93,16 @@ impl Briefing {
 
 impl Sessions {
     /// Serves whoever comes in until the endpoint closes.
-    pub async fn run(self, endpoint: Endpoint) {
+    pub async fn run(self: Arc<Self>, endpoint: Endpoint) {
         let joins = Arc::new(Semaphore::new(JOINS_AT_ONCE));
         while let Some(incoming) = endpoint.accept().await {
             match incoming {
                 Incoming::Session(session) => {
-                    tokio::spawn(self.clone().serve(session));
+                    let runtime = match session.peer() {
+                        Peer::Member(_) => &self.raft_runtime,
+                        Peer::Host(_) => &self.runtime,
+                    };
+                    runtime.spawn(Arc::clone(&self).serve(session));
                 }
                 Incoming::Refused(refused) => {
                     let actor = Actor::Unknown { address: refused.from.ip().to_string() };
@@ -110,15 +120,27 @@ impl Sessions {
         }
     }
 
-    async fn serve(self, session: Session) {
+    /// Takes a session that this member has dialled to another.
+    pub fn handle_dialled(self: &Arc<Self>, id: MemberId, session: Session) {
+        self.peers.insert(session.clone());
+        let this = Arc::clone(self);
+        self.raft_runtime.spawn(async move { this.hear_member(&session, id).await });
+    }
+
+    async fn serve(self: Arc<Self>, session: Session) {
         let peer = session.peer();
         tracing::debug!(%peer, addr = %session.remote_addr(), "session up");
         let calls = self.serve_calls(&session);
         let end = match peer {
-            Peer::Member(id) => tokio::select! {
-                end = self.hear_member(&session, id) => end,
-                end = calls => end,
-            },
+            Peer::Member(id) => {
+                self.mesh.handle_accepted(id, &session);
+                let end = tokio::select! {
+                    end = self.hear_member(&session, id) => end,
+                    end = calls => end,
+                };
+                self.mesh.handle_ended(&session);
+                end
+            }
             Peer::Host(id) => {
                 self.peers.insert(session.clone());
                 let mut site = self.site_days.of(id);
@@ -219,14 +241,18 @@ impl Sessions {
         }
     }
 
-    async fn serve_calls(&self, session: &Session) -> SessionError {
+    async fn serve_calls(self: &Arc<Self>, session: &Session) -> SessionError {
         let turns = Arc::new(Semaphore::new(CALLS_AT_ONCE));
         loop {
             let turn = Arc::clone(&turns).acquire_owned().await;
             match session.accept_call().await {
                 Ok(call) => {
-                    let (sessions, session) = (self.clone(), session.clone());
-                    tokio::spawn(async move {
+                    let (sessions, session) = (Arc::clone(self), session.clone());
+                    let runtime = match (call.request(), session.peer()) {
+                        (Request::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
+                        _ => &self.runtime,
+                    };
+                    runtime.spawn(async move {
                         let peer = session.peer();
                         if let Err(error) = sessions.answer(&session, call).await {
                             tracing::debug!(%peer, %error, "call not answered");
@@ -239,7 +265,7 @@ impl Sessions {
         }
     }
 
-    async fn answer(self, session: &Session, mut call: IncomingCall) -> Result<(), SessionError> {
+    async fn answer(&self, session: &Session, mut call: IncomingCall) -> Result<(), SessionError> {
         let (peer, request) = (session.peer(), call.request().clone());
         let response = match (request, peer) {
             (Request::RenewCertificate { csr }, _) => self.renew(peer, &csr),

@@ -1,6 +1,7 @@
 //! The state for work that looks at the whole of it and may come a moment late: as it changes while that
 //! is rare, and now and then while thousands of writes go on.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::State;
@@ -9,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 #[derive(Debug)]
 pub struct ThrottledWatch {
-    states: watch::Receiver<State>,
+    states: watch::Receiver<Arc<State>>,
     /// Least time between two looks.
     pause: Duration,
     looked_at: Instant,
@@ -17,13 +18,13 @@ pub struct ThrottledWatch {
 }
 
 impl ThrottledWatch {
-    pub fn new(states: watch::Receiver<State>, pause: Duration) -> Self {
+    pub fn new(states: watch::Receiver<Arc<State>>, pause: Duration) -> Self {
         let now = Instant::now();
         Self { states, pause, looked_at: now, next_look: now }
     }
 
     /// The present state; [`Self::changed`] waits for another.
-    pub fn look(&mut self) -> watch::Ref<'_, State> {
+    pub fn look(&mut self) -> watch::Ref<'_, Arc<State>> {
         self.looked_at = Instant::now();
         self.next_look = self.looked_at + self.pause;
         self.states.borrow_and_update()

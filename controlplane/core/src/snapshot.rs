@@ -41,7 +41,7 @@ pub const SNAPSHOT_VERSION: u16 = 3;
 const PLAIN_VERSION: u8 = 4;
 
 /// Fields are gathered before they are compressed: each is a few bytes.
-const BUFFER_BYTES: usize = 16 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Everything of a [`State`] that is not derived; written by [`Content`].
 #[derive(Decode)]
@@ -92,8 +92,13 @@ pub struct Beside<T>(pub T);
 impl State {
     /// The state as one sealed record; refused beyond the bound of a record.
     pub fn to_snapshot(&self) -> Result<Vec<u8>, CodecError> {
+        self.to_snapshot_with_pauses(|| ())
+    }
+
+    /// The same, with a call of `pause` after each 64 KiB, some tenths of a millisecond of work.
+    pub fn to_snapshot_with_pauses(&self, pause: fn()) -> Result<Vec<u8>, CodecError> {
         record::seal_written(SNAPSHOT_VERSION, |out| {
-            let encoder = Counted { inner: FrameEncoder::new(out), len: 0 };
+            let encoder = Counted { inner: FrameEncoder::new(out), len: 0, pause };
             let mut plain = BufWriter::with_capacity(BUFFER_BYTES, encoder);
             let Additions(second, fourth) = Additions::of(self);
             let version = plain_version(&second, &fourth);
@@ -231,16 +236,18 @@ impl Additions {
     }
 }
 
-/// Counts what is written.
+/// Counts what is written, and pauses after each piece.
 struct Counted<W> {
     inner: W,
     len: usize,
+    pause: fn(),
 }
 
 impl<W: Write> Write for Counted<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.len += written;
+        (self.pause)();
         Ok(written)
     }
 

@@ -176,7 +176,7 @@ async fn open(
 }
 
 /// Returns when there is no such user any more.
-async fn deleted(mut states: watch::Receiver<Replicated>, user: UserId) {
+async fn deleted(mut states: watch::Receiver<Arc<Replicated>>, user: UserId) {
     let _ = states.wait_for(|state| state.user(user).is_none()).await;
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -128,7 +129,7 @@ fn take_whole_entries<'a>(
 
 /// One client's place in the log. Holds no copy of the state while it waits.
 struct Follower {
-    states: watch::Receiver<Replicated>,
+    states: watch::Receiver<Arc<Replicated>>,
     stopping: Stopping,
     user: UserId,
     scope: Scope,

@@ -271,7 +271,7 @@ pub(super) fn rehearse(
     read: &View,
     command: Command,
 ) -> Result<(Replicated, VmId), Failure> {
-    let mut state = read.state.clone();
+    let mut state = Replicated::clone(&read.state);
     let envelope = Envelope::from_actor(api.clock.timestamp(), caller.actor.clone(), command);
     match state.apply(state.applied().next(), &envelope)? {
         Outcome::Vm { vm, .. } => Ok((state, vm)),

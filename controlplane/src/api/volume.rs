@@ -4,6 +4,7 @@
 //! this member knows what came of it, so that the next request can build on it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -167,7 +168,7 @@ impl Api {
         what: String,
         order: VolumeOrder,
         shows: impl Fn(Option<&Volume>) -> bool,
-    ) -> Result<Replicated, Failure> {
+    ) -> Result<Arc<Replicated>, Failure> {
         let (id, deleted) = match &order {
             VolumeOrder::Create(volume) => (volume.id, None),
             VolumeOrder::Grow { id, .. } => (*id, None),

@@ -1,25 +1,28 @@
 //! What owns raft-rs and the state: a value that is turned.
 //!
 //! One turn: take what came in, learn what has become durable, let raft-rs think ([`ready`]), apply what
-//! is committed and answer who waits, show the outside what has changed ([`publish`]). A thread turns it
+//! is committed and answer who waits, show the outside what has changed ([`publish`]). A task turns it
 //! ([`Driver::run`]), or a simulator that has its own time ([`by_hand`]): the driver reads no clock and
 //! draws no random number. It never waits for the disk: entries and votes go to the log's own thread,
 //! and messages that promise them wait until that has synced ([`in_flight`]); a leader's entries are on
-//! their way to the others meanwhile. Everything that came in during one turn is proposed together,
-//! shares a sync, and, if it is reads, one question to the others. A disk that fails ends the driver: a
+//! their way to the others meanwhile. All that waits ([`intake`]) is proposed together and shares a
+//! sync, or, if it is reads, one question to the others ([`rounds`]). A disk that fails ends the driver: a
 //! retried sync may lie.
 
 mod by_hand;
 mod in_flight;
+mod intake;
 mod news;
 mod publish;
 mod ready;
+mod rounds;
 mod snapshots;
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -31,10 +34,12 @@ use novacron_protocol::wire::raft::{Kind, Message};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 
 pub use self::by_hand::Witness;
 use self::in_flight::InFlight;
+use self::intake::Intake;
 use self::news::CommitNews;
 use self::publish::Story;
 use self::snapshots::SnapshotMaker;
@@ -47,7 +52,7 @@ use super::logger;
 use super::memory::MemoryLog;
 use super::metrics::RaftMetrics;
 use super::pace::{self, Patience};
-use super::proposals::{Mark, ProposeRefusal, ReadRefusal, ReadReply, Waiters};
+use super::proposals::{ProposeRefusal, ReadReply, Waiters};
 use super::store::{LogStore, StoreError};
 use crate::cluster::Status;
 
@@ -56,8 +61,6 @@ use crate::cluster::Status;
 const INBOX_MAX: usize = 8_192;
 /// Inputs taken in one turn before the disk is asked: the upper bound of a batch.
 const BATCH_MAX: usize = 1_024;
-/// Proposals, and reads, that may wait for their end.
-const WAITERS_MAX: usize = 4_096;
 /// Bytes of entries in one append message; a larger entry travels alone.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
 /// Append messages under way to one member: with small ones, enough to keep a distant member busy.
@@ -113,7 +116,7 @@ pub trait Outbound: Send + 'static {
     }
 }
 
-/// Raft on one member. Made with [`Driver::open`], turned by [`Driver::run`] on a thread of its own.
+/// Raft on one member. Made with [`Driver::open`], turned by [`Driver::run`].
 #[expect(missing_debug_implementations, reason = "raft-rs's node has none")]
 pub struct Driver<O> {
     options: DriverOptions,
@@ -129,17 +132,16 @@ pub struct Driver<O> {
     next_tick: Instant,
     deliveries: Deliveries,
     /// Snapshots shown to Raft in this turn, and who wants to know what came of them.
-    arrived: Vec<(LogIndex, oneshot::Sender<Result<(), SnapshotRefusal>>)>,
-    /// Commands, and reads, that came in this turn.
-    proposed: Vec<(Mark, eraftpb::Entry)>,
-    reading: Vec<ReadReply>,
+    arrived: Vec<(State, oneshot::Sender<Result<(), SnapshotRefusal>>)>,
+    proposals: Intake<Vec<Proposal>>,
+    reads: Intake<ReadReply>,
     waiters: Waiters,
     news: CommitNews,
     inbox: Receiver<Input>,
     /// What ended the wait for the next turn.
     woken_by: Option<Input>,
-    inbox_tx: SyncSender<Input>,
-    state_tx: watch::Sender<State>,
+    inbox_tx: Sender<Input>,
+    state_tx: watch::Sender<Arc<State>>,
     status_tx: watch::Sender<Status>,
     progress_tx: watch::Sender<Vec<Progress>>,
     metrics: Arc<RaftMetrics>,
@@ -195,7 +197,9 @@ impl<O: Outbound> Driver<O> {
         let config = raft_config(&options, &memory);
         let node = RawNode::new(&config, memory, &logger::logger())
             .map_err(|error| DriverError::Raft(error.to_string()))?;
-        let (inbox_tx, inbox) = sync_channel(INBOX_MAX);
+        let (inbox_tx, inbox) = channel(INBOX_MAX);
+        let ((proposals_tx, proposals), (reads_tx, reads)) =
+            (channel(INBOX_MAX), channel(INBOX_MAX));
         let metrics = Arc::new(RaftMetrics::default());
         let snapshots = SnapshotMaker::new(&loaded, store.snapshots(), hands);
         let log = match hands {
@@ -208,12 +212,14 @@ impl<O: Outbound> Driver<O> {
                     .map_err(|error| DriverError::Raft(format!("no thread for the log: {error}")))?
             }
         };
-        let (state_tx, state_rx) = watch::channel(state.clone());
+        let (state_tx, state_rx) = watch::channel(Arc::new(state.clone()));
         let (status_tx, status) = watch::channel(Status::idle(options.member, now));
         let (progress_tx, progress) = watch::channel(Vec::new());
         let stop = Arc::new(AtomicBool::new(false));
         let handle = Handle {
             inbox: inbox_tx.clone(),
+            proposals: proposals_tx,
+            reads: reads_tx,
             stop: Arc::clone(&stop),
             state: state_rx,
             status,
@@ -236,8 +242,8 @@ impl<O: Outbound> Driver<O> {
             witness,
             deliveries: Deliveries::default(),
             arrived: Vec::new(),
-            proposed: Vec::new(),
-            reading: Vec::new(),
+            proposals: Intake::new(proposals),
+            reads: Intake::new(reads),
             news: CommitNews::default(),
             inbox,
             woken_by: None,
@@ -260,11 +266,29 @@ impl<O: Outbound> Driver<O> {
         Ok((driver, handle))
     }
 
-    /// Runs until told to stop, or until the disk fails.
-    pub fn run(mut self) -> Result<(), DriverError> {
+    /// Runs until told to stop, or until the disk fails. It holds up its thread while it applies entries, and until
+    /// a leader's snapshot or a change of members is on the disk.
+    pub async fn run(mut self) -> Result<(), DriverError> {
+        let end = self.keep_turning().await;
+        // To let go of the log waits for the disk, which may hang; goodbyes have to leave meanwhile.
+        let _ = tokio::task::spawn_blocking(move || drop(self)).await;
+        end
+    }
+
+    async fn keep_turning(&mut self) -> Result<(), DriverError> {
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         while let Some(next) = self.turn(Instant::now())? {
-            let wait = next.saturating_duration_since(Instant::now());
-            self.woken_by = self.inbox.recv_timeout(wait).ok();
+            // A turn too early does no harm, and setting a timer costs as much.
+            if timer.is_elapsed() || next < timer.deadline().into_std() {
+                timer.as_mut().reset(next.into());
+            }
+            tokio::select! {
+                biased;
+                input = self.inbox.recv() => self.woken_by = input,
+                () = poll_fn(|context| self.proposals.poll_ready(context)) => {}
+                () = poll_fn(|context| self.reads.poll_ready(context)) => {}
+                () = &mut timer => {}
+            }
         }
         Ok(())
     }
@@ -284,6 +308,7 @@ impl<O: Outbound> Driver<O> {
             self.next_tick = now.max(self.next_tick + self.tick);
         }
         self.handle_persisted()?;
+        self.begin_rounds();
         if self.news.poll_due(now) && self.leads() {
             // Heartbeats say less to those that have yet to acknowledge the newest entries.
             self.node.raft.bcast_append();
@@ -294,7 +319,13 @@ impl<O: Outbound> Driver<O> {
             self.waiters.abandon(&ProposeRefusal::Stopping);
             return Ok(None);
         }
-        Ok(self.news.poll_timeout().into_iter().chain([self.next_tick]).min())
+        self.note_ended_rounds();
+        let due = [
+            self.proposals.poll_timeout(now),
+            self.reads.poll_timeout(now),
+            self.news.poll_timeout(),
+        ];
+        Ok(due.into_iter().flatten().chain([self.next_tick]).min())
     }
 
     fn tick(&mut self) {
@@ -319,26 +350,21 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Takes what has come in, and has all commands and all reads of it go together.
     fn take_inputs(&mut self) -> Result<(), DriverError> {
         for _ in 0..BATCH_MAX {
             let next = self.woken_by.take().or_else(|| self.inbox.try_recv().ok());
             let Some(input) = next else { break };
             self.handle_input(input)?;
         }
-        self.propose_gathered();
-        self.read_gathered();
         Ok(())
     }
 
     fn handle_input(&mut self, input: Input) -> Result<(), DriverError> {
         match input {
             Input::Message(message) => self.handle_message(message),
-            Input::Snapshot { message, state, done } => self.handle_snapshot(message, state, done),
-            Input::Propose(proposals) => {
-                proposals.into_iter().for_each(|proposal| self.gather_proposal(proposal));
+            Input::Snapshot { message, state, body, done } => {
+                self.handle_snapshot(message, state, body, done)
             }
-            Input::ReadIndex { reply } => self.gather_read(reply),
             Input::ChangeMembership(change) => self.change_membership(change),
             Input::TransferLead(to) => self.transfer_lead(to),
             Input::SnapshotMade(made) => self.keep_snapshot(made)?,
@@ -353,8 +379,9 @@ impl<O: Outbound> Driver<O> {
         if message.kind == Kind::ReadIndex && !self.leads() {
             return;
         }
-        let from = message.from;
+        let (from, kind) = (message.from, message.kind);
         match self.incoming().message(message) {
+            Ok(question) if kind == Kind::ReadIndex => self.answer_read(question),
             Ok(message) => self.step(message),
             Err(refusal) => self.refuse(from, refusal),
         }
@@ -365,10 +392,10 @@ impl<O: Outbound> Driver<O> {
         &mut self,
         message: Message,
         state: Bytes,
+        body: Result<Box<State>, RecordError>,
         done: oneshot::Sender<Result<(), SnapshotRefusal>>,
     ) {
         let from = message.from;
-        let body = State::from_snapshot(&state);
         let message = match self.incoming().snapshot(message, state) {
             Ok(message) => message,
             Err(refusal) => {
@@ -381,7 +408,7 @@ impl<O: Outbound> Driver<O> {
         let unusable = match body {
             Ok(body) if body.applied() == index => {
                 self.step(message);
-                self.arrived.push((index, done));
+                self.arrived.push((*body, done));
                 return;
             }
             Ok(body) => format!("a snapshot of {} that says it is of {index}", body.applied()),
@@ -418,9 +445,10 @@ impl<O: Outbound> Driver<O> {
     /// Tells the senders of snapshots what came of them. What was taken is durable by now.
     fn answer_arrived(&mut self) {
         let committed = LogIndex(self.node.raft.raft_log.committed);
-        for (index, done) in self.arrived.drain(..) {
+        for (body, done) in self.arrived.drain(..) {
             let passed_over = || SnapshotRefusal::Unusable("a snapshot of no use here".to_owned());
-            let _ = done.send(if committed >= index { Ok(()) } else { Err(passed_over()) });
+            let _ =
+                done.send(if committed >= body.applied() { Ok(()) } else { Err(passed_over()) });
         }
     }
 
@@ -428,89 +456,6 @@ impl<O: Outbound> Driver<O> {
         for (to, status) in self.deliveries.take_ended(self.now) {
             self.node.report_snapshot(to.0, status);
         }
-    }
-
-    fn gather_proposal(&mut self, Proposal { command, reply }: Proposal) {
-        let refusal = if !self.leads() {
-            Some(ProposeRefusal::NotLeader { leader: self.leader() })
-        } else if self.waiters.proposals() >= WAITERS_MAX {
-            self.metrics.refused.increment();
-            Some(ProposeRefusal::Busy)
-        } else if self.ends_at.is_some() {
-            Some(ProposeRefusal::NotLeader { leader: None })
-        } else {
-            None
-        };
-        if let Some(refusal) = refusal {
-            let _ = reply.send(Err(refusal));
-            return;
-        }
-        let mark = self.waiters.mark();
-        let (context, data) = (mark.to_context().into(), command.into());
-        let entry = eraftpb::Entry { context, data, ..eraftpb::Entry::default() };
-        self.waiters.expect_proposal(mark, reply, self.now);
-        self.proposed.push((mark, entry));
-    }
-
-    /// Proposes all of a turn at once: one message to each follower, not one per command.
-    fn propose_gathered(&mut self) {
-        let (marks, entries): (Vec<Mark>, Vec<eraftpb::Entry>) = self.proposed.drain(..).unzip();
-        if entries.is_empty() {
-            return;
-        }
-        let mut message = eraftpb::Message::default();
-        message.set_msg_type(eraftpb::MessageType::MsgPropose);
-        message.from = self.options.member.0;
-        message.set_entries(entries.into());
-        // A follower's raft-rs would pass them on in its own way.
-        let refusal = if !self.leads() {
-            ProposeRefusal::NotLeader { leader: self.leader() }
-        } else if self.node.step(message).is_ok() {
-            return;
-        } else if self.node.raft.lead_transferee.is_some() {
-            ProposeRefusal::HandingOver
-        } else {
-            // Too many bytes wait for their commit.
-            self.metrics.refused.increment();
-            ProposeRefusal::Busy
-        };
-        for mark in marks {
-            self.waiters.refuse(mark, refusal.clone());
-        }
-    }
-
-    fn gather_read(&mut self, reply: ReadReply) {
-        let waiting = self.waiters.reads() + self.reading.len();
-        let refusal = match self.leader() {
-            None => ReadRefusal::NoLeader,
-            Some(_) if waiting >= WAITERS_MAX => {
-                self.metrics.refused.increment();
-                ReadRefusal::Busy
-            }
-            Some(_) => {
-                self.reading.push(reply);
-                return;
-            }
-        };
-        let _ = reply.send(Err(refusal));
-    }
-
-    /// Asks once for all reads of a turn: each began before the question is asked.
-    fn read_gathered(&mut self) {
-        if self.reading.is_empty() {
-            return;
-        }
-        #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::ReadWithoutAsking) {
-            let index = self.state.applied();
-            for reply in self.reading.drain(..) {
-                let _ = reply.send(Ok(index));
-            }
-            return;
-        }
-        let mark = self.waiters.mark();
-        self.waiters.expect_reads(mark, std::mem::take(&mut self.reading));
-        self.node.read_index(mark.to_context());
     }
 
     /// Not before an entry of this term is committed: only then is the last configuration known. And

@@ -1,23 +1,25 @@
 //! How the rest of a member talks to its driver.
 //!
-//! Everything goes through one bounded inbox. At its bound messages are dropped, as a network would,
+//! Everything goes through bounded queues. At their bound messages are dropped, as a network would,
 //! and requests are refused as busy; what must not get lost does not go this way.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, TrySendError};
 
 use bytes::Bytes;
 use novacron_controlplane_core::State;
 use novacron_controlplane_core::membership::{self, Progress, Step};
 use novacron_protocol::codec::CodecError;
+use novacron_protocol::record::RecordError;
 use novacron_protocol::wire::raft::{Entry, Message};
 use novacron_protocol::{LogIndex, MemberId};
+use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 
 use super::configuration::MembershipChange;
 use super::metrics::RaftMetrics;
-use super::proposals::{ProposeRefusal, ProposeReply, ReadRefusal};
+use super::proposals::{ProposeRefusal, ProposeReply, ReadRefusal, ReadReply};
 use super::store::{StoreError, StoredSnapshot};
 use crate::cluster::{Status, Written};
 
@@ -41,11 +43,9 @@ pub(super) enum Input {
     Snapshot {
         message: Message,
         state: Bytes,
+        /// The same as a value: to decode it takes longer than Raft may stand still.
+        body: Result<Box<State>, RecordError>,
         done: oneshot::Sender<Result<(), SnapshotRefusal>>,
-    },
-    Propose(Vec<Proposal>),
-    ReadIndex {
-        reply: oneshot::Sender<Result<LogIndex, ReadRefusal>>,
     },
     ChangeMembership(MembershipChange),
     TransferLead(MemberId),
@@ -81,9 +81,11 @@ pub(super) enum SnapshotFault {
 /// Talks to a driver. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    pub(super) inbox: SyncSender<Input>,
+    pub(super) inbox: Sender<Input>,
+    pub(super) proposals: Sender<Vec<Proposal>>,
+    pub(super) reads: Sender<ReadReply>,
     pub(super) stop: Arc<AtomicBool>,
-    pub(super) state: watch::Receiver<State>,
+    pub(super) state: watch::Receiver<Arc<State>>,
     pub(super) status: watch::Receiver<Status>,
     pub(super) progress: watch::Receiver<Vec<Progress>>,
     pub(super) metrics: Arc<RaftMetrics>,
@@ -101,15 +103,16 @@ impl Handle {
         message: Message,
         state: Bytes,
     ) -> Result<(), SnapshotRefusal> {
-        let input = |done| Input::Snapshot { message, state, done };
-        self.ask(input, SnapshotRefusal::Busy, SnapshotRefusal::Stopping).await
+        let body = State::from_snapshot(&state).map(Box::new);
+        let input = |done| Input::Snapshot { message, state, body, done };
+        Self::ask(&self.inbox, input, SnapshotRefusal::Busy, SnapshotRefusal::Stopping).await
     }
 
     /// Proposes an encoded [`novacron_controlplane_core::Envelope`] and waits until it is applied
     /// here.
     pub async fn propose(&self, command: Vec<u8>) -> Result<Written, ProposeRefusal> {
-        let input = |reply| Input::Propose(vec![Proposal { command, reply }]);
-        self.ask(input, ProposeRefusal::Busy, ProposeRefusal::Stopping).await
+        let input = |reply| vec![Proposal { command, reply }];
+        Self::ask(&self.proposals, input, ProposeRefusal::Busy, ProposeRefusal::Stopping).await
     }
 
     /// The same for many at once; gives as many answers, in their order.
@@ -124,9 +127,9 @@ impl Handle {
                 (Proposal { command, reply }, answer)
             })
             .unzip();
-        let refusal = match self.inbox.try_send(Input::Propose(proposals)) {
+        let refusal = match self.proposals.try_send(proposals) {
             Err(TrySendError::Full(_)) => ProposeRefusal::Busy,
-            Ok(()) | Err(TrySendError::Disconnected(_)) => ProposeRefusal::Stopping,
+            Ok(()) | Err(TrySendError::Closed(_)) => ProposeRefusal::Stopping,
         };
         // The last is answered last: whoever waits for it wakes once.
         let mut written = Vec::with_capacity(answers.len());
@@ -140,23 +143,22 @@ impl Handle {
     /// The index that a linearizable read must wait for. May never be answered when messages get
     /// lost: ask again after a while.
     pub async fn read_index(&self) -> Result<LogIndex, ReadRefusal> {
-        let input = |reply| Input::ReadIndex { reply };
-        self.ask(input, ReadRefusal::Busy, ReadRefusal::Stopping).await
+        Self::ask(&self.reads, |reply| reply, ReadRefusal::Busy, ReadRefusal::Stopping).await
     }
 
-    /// Puts something to the driver and waits for its answer: `busy` when the inbox is full, `stopping`
+    /// Puts something to the driver and waits for its answer: `busy` when `queue` is full, `stopping`
     /// when the driver ends.
-    async fn ask<T, E>(
-        &self,
-        input: impl FnOnce(oneshot::Sender<Result<T, E>>) -> Input,
+    async fn ask<I, T, E>(
+        queue: &Sender<I>,
+        input: impl FnOnce(oneshot::Sender<Result<T, E>>) -> I,
         busy: E,
         stopping: E,
     ) -> Result<T, E> {
         let (reply, answer) = oneshot::channel();
-        match self.inbox.try_send(input(reply)) {
+        match queue.try_send(input(reply)) {
             Ok(()) => answer.await.unwrap_or(Err(stopping)),
             Err(TrySendError::Full(_)) => Err(busy),
-            Err(TrySendError::Disconnected(_)) => Err(stopping),
+            Err(TrySendError::Closed(_)) => Err(stopping),
         }
     }
 
@@ -197,7 +199,7 @@ impl Handle {
     }
 
     /// The applied state, after every batch.
-    pub fn state(&self) -> watch::Receiver<State> {
+    pub fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.clone()
     }
 

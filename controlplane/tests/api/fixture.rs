@@ -94,7 +94,11 @@ impl Member {
             nonce: rand::random(),
         };
         let (driver, handle) = Driver::open(options, Box::new(store), Nowhere).unwrap();
-        let driver = thread::spawn(move || driver.run().unwrap());
+        let driver = thread::spawn(|| {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+            runtime.block_on(driver.run()).unwrap();
+        });
 
         let authority = ClusterAuthority::load(&config.data_dir).unwrap();
         let peers = Peers::default();
@@ -134,7 +138,7 @@ impl Member {
         }
     }
 
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> Arc<State> {
         self.cluster.state()
     }
 

@@ -17,7 +17,7 @@ use novacron_protocol::{LogIndex, MemberId, Term, Timestamp};
 
 use crate::fixture::{
     FIRST_INDEX, Group, Kept, Net, PATIENCE, create_user, eventually, first_snapshot, initialise,
-    open,
+    open, run,
 };
 
 fn message(kind: Kind, from: MemberId, to: MemberId, term: Term) -> Message {
@@ -180,7 +180,7 @@ async fn a_snapshot_is_acknowledged_when_it_is_durable_and_alone_if_a_crash_come
     let mut taken = Box::pin(handle.handle_snapshot(snapshot, body));
     assert!(futures_util::poll!(&mut taken).is_pending());
     handle.handle_message(next);
-    let thread = std::thread::spawn(move || driver.run());
+    let thread = std::thread::spawn(move || run(driver));
     taken.await.unwrap();
     assert_eq!(kept.loaded().snapshot.meta.index, LogIndex(20));
     let mut applied = handle.state();
@@ -197,7 +197,7 @@ async fn a_new_leader_answers_no_read_and_changes_no_member_before_its_own_entry
     snapshot.meta.configuration.voters = vec![id, voter, other];
     let kept = Kept::of(Loaded { hard_state, snapshot, entries: Vec::new() });
     let (driver, handle) = open(&Net::default(), id, Box::new(kept.clone()));
-    let thread = std::thread::spawn(move || driver.run());
+    let thread = std::thread::spawn(move || run(driver));
     let hear = |kind, index| {
         let Term(term) = handle.status().borrow().term;
         let term = Term(term + u64::from(kind == Kind::RequestPreVoteResponse));
@@ -305,7 +305,7 @@ fn first_log(dir: &Path, mut syncs_left: u32) -> Faulty {
 /// Writes until the driver ends; how it ended.
 async fn run_to_end(store: impl LogStore + 'static) -> Result<(), DriverError> {
     let (driver, handle) = open(&Net::default(), MemberId(1), Box::new(store));
-    let thread = std::thread::spawn(move || driver.run());
+    let thread = std::thread::spawn(move || run(driver));
     for n in 1.. {
         let written = handle.propose(create_user(n).encode().unwrap()).await;
         if written.is_err() && thread.is_finished() {
@@ -326,7 +326,7 @@ async fn a_disk_that_fails_to_keep_a_snapshot_ends_the_driver() {
 async fn a_sync_that_fails_ends_the_driver_and_nothing_is_acknowledged_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let (driver, handle) = open(&Net::default(), MemberId(1), Box::new(first_log(dir.path(), 6)));
-    let thread = std::thread::spawn(move || driver.run());
+    let thread = std::thread::spawn(move || run(driver));
     let mut acknowledged = 0;
     for n in 1.. {
         match handle.propose(create_user(n).encode().unwrap()).await {

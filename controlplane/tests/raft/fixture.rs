@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::{
-    Driver, DriverOptions, Handle, HardState, Loaded, LogStore, MembershipChange, Outbound,
-    SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
+    Driver, DriverError, DriverOptions, Handle, HardState, Loaded, LogStore, MembershipChange,
+    Outbound, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::command::{NewMember, NewToken, NewUser, Redemption, RequestKey};
 use novacron_controlplane_core::member::MemberRole;
@@ -229,7 +229,7 @@ impl Group {
     pub(crate) fn start_on(&mut self, id: MemberId, store: Box<dyn LogStore>) {
         let (driver, handle) = open(&self.net, id, store);
         self.net.inner.lock().unwrap().handles.insert(id, handle);
-        self.threads.insert(id, std::thread::spawn(move || driver.run().unwrap()));
+        self.threads.insert(id, std::thread::spawn(move || run(driver).unwrap()));
     }
 
     pub(crate) fn stop(&mut self, id: MemberId) {
@@ -313,7 +313,7 @@ impl Group {
         panic!("{envelope:?} was not acknowledged");
     }
 
-    pub(crate) async fn wait_applied(&self, id: MemberId, index: LogIndex) -> State {
+    pub(crate) async fn wait_applied(&self, id: MemberId, index: LogIndex) -> Arc<State> {
         eventually(|| {
             let state = self.net.handle(id).state().borrow().clone();
             (state.applied() >= index).then_some(state)
@@ -328,6 +328,15 @@ pub(crate) fn open(net: &Net, id: MemberId, store: Box<dyn LogStore>) -> (Driver
 }
 
 /// The same without threads: nothing is written before the test says so.
+/// Runs a driver on this thread, which a disk that stalls may hold up.
+pub(crate) fn run(driver: Driver<Wire>) -> Result<(), DriverError> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap()
+        .block_on(driver.run())
+}
+
 pub(crate) fn open_by_hand(
     net: &Net,
     id: MemberId,

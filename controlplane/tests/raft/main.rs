@@ -69,6 +69,23 @@ async fn who_votes_alone_leads_in_no_term_that_it_could_forget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_and_one_follower_of_five_serve_no_read() {
+    let mut group = Group::of_three().await;
+    group.grow(&[MemberId(4), MemberId(5)]).await;
+    let written = group.write(1).await;
+    let leader = group.net.leader().unwrap();
+    let mut followers = (1..=5).map(MemberId).filter(|id| *id != leader);
+    let reader = followers.next().unwrap();
+    group.wait_applied(reader, written).await;
+    followers.for_each(|id| group.net.cut(id));
+    let reader = group.net.handle(reader);
+    tokio::select! {
+        read = reader.read_index() => assert!(read.is_err(), "the other three may have written more"),
+        () = eventually(|| group.net.leader().is_none().then_some(())) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_see_every_write_acknowledged_before_them() {
     let group = Group::of_three().await;
     for n in 1..=10 {

@@ -163,7 +163,7 @@ impl Member {
     }
 
     pub fn state(&self) -> Option<State> {
-        self.life.as_ref().map(|life| life.handle.state().borrow().clone())
+        self.life.as_ref().map(|life| State::clone(&life.handle.state().borrow()))
     }
 }
 

@@ -1,5 +1,6 @@
 //! What the rest of the member, and its operator, get to see.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane_core::membership::Progress;
@@ -78,7 +79,7 @@ impl<O: Outbound> Driver<O> {
             is_news
         });
         if self.state_tx.borrow().applied() != applied {
-            self.state_tx.send_replace(self.state.clone());
+            self.state_tx.send_replace(Arc::new(self.state.clone()));
         }
         // Many wait for another leader, and none of them for what changes with every entry.
         self.status_tx.send_if_modified(|current| {

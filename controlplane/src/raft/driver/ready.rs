@@ -137,7 +137,8 @@ impl<O: Outbound> Driver<O> {
         // Entries beyond it come with the next sync: nothing durable may speak of them before.
         hard_state.commit = snapshot.meta.index;
         self.log.install(snapshot.clone(), hard_state)?;
-        self.state = snapshot.open().map_err(DriverError::Snapshot)?;
+        let arrived = self.arrived.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
+        self.state = arrived.expect("Raft was shown it in this turn").0.clone();
         self.show_witness();
         tracing::info!(index = %snapshot.meta.index, "installed a snapshot from the leader");
         self.snapshots.note_installed(&snapshot);
@@ -200,7 +201,7 @@ impl<O: Outbound> Driver<O> {
         Ok(self.log.flush(hard_state)?)
     }
 
-    fn send(&mut self, messages: Vec<eraftpb::Message>) {
+    pub(super) fn send(&mut self, messages: Vec<eraftpb::Message>) {
         for message in messages {
             if self.leads() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
                 self.news.handle_told(LogIndex(message.commit));

@@ -90,13 +90,15 @@ impl<O: Outbound> Driver<O> {
         let (store, metrics) = (Arc::clone(&self.snapshots.store), Arc::clone(&self.metrics));
         let make = move || {
             let began = Instant::now();
-            let made = state.to_snapshot().map_err(SnapshotFault::State).and_then(|state| {
+            // Where processors are short, each step of a write would wait for the end of a time slice.
+            let encoded = state.to_snapshot_with_pauses(std::thread::yield_now);
+            let made = encoded.map_err(SnapshotFault::State).and_then(|state| {
                 let snapshot = StoredSnapshot { meta, state: state.into() };
                 store.save(&snapshot).map_err(SnapshotFault::Disk)?;
                 Ok(snapshot)
             });
             metrics.snapshots.observe(began.elapsed());
-            let _ = inbox.send(Input::SnapshotMade(made));
+            let _ = inbox.blocking_send(Input::SnapshotMade(made));
         };
         match self.snapshots.hands {
             Hands::Threads => drop(std::thread::spawn(make)),

@@ -9,6 +9,7 @@ use novacron_controlplane::raft::{
     Handle, ProposeRefusal, ReadRefusal, SnapshotDelivery, SnapshotRefusal,
 };
 use novacron_controlplane_core::Envelope;
+use novacron_controlplane_core::State;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
 use super::Turn;
@@ -132,7 +133,7 @@ impl Waiting {
                 return Some(Self::Read { caller, index });
             }
             Self::Read { caller, .. } => {
-                let state = Box::new(handle.state().borrow().clone());
+                let state = Box::new(State::clone(&handle.state().borrow()));
                 turn.replies.push((caller, Reply::State(state)));
             }
             Self::Snapshot { delivery, answer } => match answer.poll() {

@@ -1,0 +1,122 @@
+//! Rounds between the members: one for all commands that wait, one for all reads.
+
+use raft::eraftpb;
+
+use super::{Driver, Outbound};
+use crate::raft::handle::Proposal;
+use crate::raft::proposals::{Mark, ProposeRefusal, ReadRefusal, ReadReply};
+
+/// Proposals, and reads, that may wait for their end.
+const WAITERS_MAX: usize = 4_096;
+
+impl<O: Outbound> Driver<O> {
+    pub(super) fn begin_rounds(&mut self) {
+        self.note_ended_rounds();
+        let proposals = self.proposals.take(self.now);
+        self.propose(proposals.into_iter().flatten());
+        let reads = self.reads.take(self.now);
+        self.read(reads);
+    }
+
+    pub(super) fn note_ended_rounds(&mut self) {
+        let log = &self.node.raft.raft_log;
+        if !self.leads() || log.committed == log.last_index() {
+            self.proposals.handle_idle();
+        }
+        if self.waiters.reads() == 0 {
+            self.reads.handle_idle();
+        }
+    }
+
+    /// Proposes all at once: one message to each follower, not one per command.
+    fn propose(&mut self, proposals: impl Iterator<Item = Proposal>) {
+        let (marks, entries): (Vec<Mark>, Vec<eraftpb::Entry>) =
+            proposals.filter_map(|proposal| self.admit(proposal)).unzip();
+        if entries.is_empty() {
+            return;
+        }
+        let mut message = eraftpb::Message::default();
+        message.set_msg_type(eraftpb::MessageType::MsgPropose);
+        message.from = self.options.member.0;
+        message.set_entries(entries.into());
+        let refusal = if self.node.step(message).is_ok() {
+            return;
+        } else if self.node.raft.lead_transferee.is_some() {
+            ProposeRefusal::HandingOver
+        } else {
+            // Too many bytes wait for their commit.
+            self.metrics.refused.increment();
+            ProposeRefusal::Busy
+        };
+        for mark in marks {
+            self.waiters.refuse(mark, refusal.clone());
+        }
+    }
+
+    /// The entry for a proposal, unless that is refused.
+    fn admit(&mut self, Proposal { command, reply }: Proposal) -> Option<(Mark, eraftpb::Entry)> {
+        if let Err(refusal) = self.check_room() {
+            let _ = reply.send(Err(refusal));
+            return None;
+        }
+        let mark = self.waiters.mark();
+        self.waiters.expect_proposal(mark, reply, self.now);
+        let (context, data) = (mark.to_context().into(), command.into());
+        Some((mark, eraftpb::Entry { context, data, ..eraftpb::Entry::default() }))
+    }
+
+    fn check_room(&self) -> Result<(), ProposeRefusal> {
+        // A follower's raft-rs would pass it on in its own way.
+        if !self.leads() {
+            Err(ProposeRefusal::NotLeader { leader: self.leader() })
+        } else if self.waiters.proposals() >= WAITERS_MAX {
+            self.metrics.refused.increment();
+            Err(ProposeRefusal::Busy)
+        } else if self.ends_at.is_some() {
+            Err(ProposeRefusal::NotLeader { leader: None })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Asks once for all `reads`: each began before the question is asked.
+    fn read(&mut self, mut reads: Vec<ReadReply>) {
+        if self.leader().is_none() {
+            return reads.into_iter().for_each(|reply| _ = reply.send(Err(ReadRefusal::NoLeader)));
+        }
+        let room = WAITERS_MAX.saturating_sub(self.waiters.reads());
+        for reply in reads.split_off(room.min(reads.len())) {
+            self.metrics.refused.increment();
+            let _ = reply.send(Err(ReadRefusal::Busy));
+        }
+        if reads.is_empty() {
+            return;
+        }
+        #[cfg(feature = "planted")]
+        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::ReadWithoutAsking) {
+            return reads.into_iter().for_each(|reply| _ = reply.send(Ok(self.state.applied())));
+        }
+        let mark = self.waiters.mark();
+        self.waiters.expect_reads(mark, reads);
+        self.node.read_index(mark.to_context());
+    }
+
+    /// Tells a follower what its reads have to wait for. Where the two are a majority nobody else is asked: the follower
+    /// takes no answer of an older term than its own, so neither had voted in a newer one when the reads began.
+    pub(super) fn answer_read(&mut self, question: eraftpb::Message) {
+        let raft = &self.node.raft;
+        let both = [raft.id, question.from].into_iter().collect();
+        if !raft.commit_to_current_term() || !raft.prs().has_quorum(&both) {
+            return self.step(question);
+        }
+        self.send(vec![eraftpb::Message {
+            msg_type: eraftpb::MessageType::MsgReadIndexResp,
+            from: raft.id,
+            to: question.from,
+            term: raft.term,
+            index: raft.raft_log.committed,
+            entries: question.entries,
+            ..eraftpb::Message::default()
+        }]);
+    }
+}
