@@ -363,7 +363,7 @@ impl<O: Outbound> Driver<O> {
         match input {
             Input::Message(message) => self.handle_message(message),
             Input::Snapshot { message, state, body, done } => {
-                self.handle_snapshot(message, state, body, done)
+                self.handle_snapshot(message, state, body, done);
             }
             Input::ChangeMembership(change) => self.change_membership(change),
             Input::TransferLead(to) => self.transfer_lead(to),
