@@ -382,14 +382,16 @@ impl Shared {
     /// Hands packets that came through a tunnel to their connection.
     pub(super) fn route_all(&self, way: Way, addr: SocketAddr, packets: Vec<BytesMut>) {
         let now = Instant::now();
+        // Who opens an express has heard us.
+        let may_be_unheard =
+            packets.iter().any(|it| is_of_handshake(it)) && !self.ways.is_express(addr);
         let mut state = self.lock();
         let route = |packet| {
             let from = Origin { addr, to: None, mark: None };
             self.route_packet(&mut state, now, from, packet)
         };
         let mut events: Events = packets.into_iter().filter_map(route).collect();
-        // Who opens an express has heard us.
-        if !self.ways.is_express(addr) {
+        if may_be_unheard {
             let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
             known.for_each(|connection| connection.handle_tunnelled_from(addr));
         }
@@ -464,6 +466,11 @@ impl std::fmt::Debug for State {
             .field("connections", &self.connections.len())
             .finish_non_exhaustive()
     }
+}
+
+/// Only those have a long header (RFC 9000, section 17.2).
+fn is_of_handshake(packet: &[u8]) -> bool {
+    packet.first().is_some_and(|byte| byte & 0x80 != 0)
 }
 
 /// An address as a dual-stack socket knows it.
