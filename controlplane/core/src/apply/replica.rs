@@ -1,6 +1,5 @@
 //! Copies of VMs' disks on other hosts: given a host, reported, dropped, and begun from.
 
-use novacron_protocol::host::Connectivity;
 use novacron_protocol::replica::{ObservedReplica, ReplicaNews};
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::{HostId, VmId};
@@ -120,8 +119,7 @@ impl State {
 
     /// Whether `keeper` may have all that is left of the disks of `vm`.
     pub(super) fn is_only_in_replica(&self, vm: &Vm, keeper: HostId) -> bool {
-        let own = vm.host.and_then(|host| self.hosts.get(&host));
-        let is_heard = own.is_some_and(|host| host.connectivity == Connectivity::Connected);
+        let is_heard = vm.host.is_some_and(|host| self.is_connected(host));
         !is_heard && vm.replicas.0.whole().is_some_and(|whole| whole.host == keeper)
     }
 
