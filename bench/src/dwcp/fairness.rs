@@ -17,9 +17,16 @@ const PATH: Path = Path { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffe
 const LATE_PATH: Path = Path { rtt_ms: 100, ..PATH };
 
 pub(super) fn run(bench: &mut Bench) -> Result<()> {
-    if bench.wanted(vec![PATH]).is_empty() {
-        return Ok(());
+    if !bench.wanted(vec![PATH]).is_empty() {
+        shares(bench)?;
     }
+    if !bench.wanted(vec![LATE_PATH]).is_empty() {
+        measure(bench, &LATE_PATH.case("late joiner"), late_joiner)?;
+    }
+    Ok(())
+}
+
+fn shares(bench: &mut Bench) -> Result<()> {
     let case = with(PATH.case("fairness"), "against", json!("one tcp-cubic"));
     measure(bench, &case, against_cubic)?;
     let crowds: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
@@ -27,7 +34,7 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
         let case = with(PATH.case("fairness"), "flows", json!(flows));
         measure(bench, &case, |bench, system, seed| among_themselves(bench, system, flows, seed))?;
     }
-    measure(bench, &LATE_PATH.case("late joiner"), late_joiner)
+    Ok(())
 }
 
 fn with(mut case: Value, key: &str, value: Value) -> Value {
