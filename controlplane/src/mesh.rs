@@ -2,7 +2,7 @@
 //! snapshots [on their own](crate::snapshot_travel).
 //!
 //! Any two members dial each other. Both speak on the session that the one with the lower id has dialled, while there is
-//! one: then what QUIC has to acknowledge travels with Raft's answers, and a third of all packets is spared.
+//! one: then what QUIC has to acknowledge travels with Raft's answers.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use tokio::runtime::{Builder, Handle};
 const API_THREADS_MAX: usize = 4;
 
 /// One thread for Raft and all that carries its messages: between a packet and its answer nobody has to be woken, and
-/// nothing waits behind requests or hosts.
+/// no request is in the way. Of hosts it only takes in the packets.
 pub(crate) fn for_raft() -> io::Result<Handle> {
     start("raft", 1)
 }

@@ -40,7 +40,7 @@ pub struct EndpointOptions {
     pub idle_timeout: Duration,
     pub tcp: Tcp,
     /// Where the socket is read, and where sessions with members run once it is known whose they are: there they wait
-    /// for no handshake and no host. With `None` all runs where the endpoint was bound.
+    /// behind no task of a host's. With `None` all runs where the endpoint was bound.
     pub members_runtime: Option<runtime::Handle>,
 }
 

@@ -95,7 +95,7 @@ impl State {
         self.to_snapshot_with_pauses(|| ())
     }
 
-    /// The same, with a call of `pause` after each 64 KiB, some tenths of a millisecond of work.
+    /// The same, with a call of `pause` after each 64 KiB.
     pub fn to_snapshot_with_pauses(&self, pause: fn()) -> Result<Vec<u8>, CodecError> {
         record::seal_written(SNAPSHOT_VERSION, |out| {
             let encoder = Counted { inner: FrameEncoder::new(out), len: 0, pause };

@@ -278,7 +278,7 @@ impl<O: Outbound> Driver<O> {
     async fn keep_turning(&mut self) -> Result<(), DriverError> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         while let Some(next) = self.turn(Instant::now())? {
-            // A turn too early does no harm, and setting a timer costs as much.
+            // A turn too early does no harm, and setting a timer may take a system call.
             if timer.is_elapsed() || next < timer.deadline().into_std() {
                 timer.as_mut().reset(next.into());
             }

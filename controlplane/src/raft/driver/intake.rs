@@ -1,6 +1,6 @@
 //! Commands, or reads, that wait for their round.
 //!
-//! A round between the members costs a hundred times what one more command in it does. So while one is under way,
+//! A round between the members costs dozens of times what one more command in it does. So while one is under way,
 //! those that come wait, wake nobody, and go together in the next: group commit. Who comes alone waits for nothing.
 //! A round that takes long, because members are far away or a message was lost, is not waited for.
 
