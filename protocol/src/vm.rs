@@ -25,7 +25,7 @@ pub use device::{
     LocalNameError, MacAddress, MacAddressError, NetworkCard, serial_of,
 };
 pub use guest::GuestIdentity;
-pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError};
+pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift};
 pub use port::Port;
 pub use spec::{Effect, SpecError, VmSpec};
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::{SnapshotView, VmStatus};
 use novacron_protocol::api::volume::VolumeView;
+use novacron_protocol::vm::Target;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
@@ -42,6 +43,7 @@ fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
     disks(&lab, &fleet)?;
     edits(&fleet)?;
     drift(&lab, &fleet)?;
+    adopted_drift(&lab, &fleet)?;
     hostile(&fleet)?;
     kept_disks(&fleet)?;
     adoption(&lab, &fleet)?;
@@ -382,6 +384,28 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(!shows_it()?, "the change is shown after it was undone");
     ensure!(!virsh(space, &["vcpucount", &domain, "--maximum", "--config"])?.contains('7'));
     Ok(())
+}
+
+/// By its policy a VM stays what virsh has made of it.
+fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
+    let file = lab.dir().join("lenient.toml");
+    fs::write(&file, "name = 'lenient'\nimage = 'tiny'\nmemory = '128MiB'\non_drift = 'adopt'")?;
+    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
+    fleet.wait_booted("lenient", BOOT)?;
+    let domain = fleet.vm("lenient")?.id.to_string();
+    for (done, target, state) in [
+        ("suspend", Target::Paused, VmStatus::Paused),
+        ("resume", Target::Running, VmStatus::Running),
+        ("shutdown", Target::Stopped, VmStatus::Stopped),
+        ("start", Target::Running, VmStatus::Running),
+        ("destroy", Target::Stopped, VmStatus::Stopped),
+    ] {
+        virsh(&lab.hosts[0].space, &[done, &domain])?;
+        wait::for_true(&format!("virsh {done} to be adopted"), BOOT, || {
+            fleet.vm("lenient").map(|vm| (vm.target, vm.state) == (target, state))
+        })?;
+    }
+    fleet.cli.run(&["vm", "delete", "lenient"]).map(drop)
 }
 
 /// What cannot be is refused with the field it is in, and nothing is left of it.

@@ -175,12 +175,13 @@ impl Host {
         stop_mode: StopMode,
     ) -> Result<(), OrderRefusal> {
         self.handle_now(now);
-        let owned = self.owners.get(&vm).ok_or(OrderRefusal::Unknown)?;
+        let owned = self.owners.get_mut(&vm).ok_or(OrderRefusal::Unknown)?;
         let desired = owned.owner.desired();
         if desired.target == Target::Absent {
             return Err(OrderRefusal::Leaving);
         }
         let order = LocalOrder { target, stop_mode, revision: desired.revision };
+        owned.owner.handle_ordered();
         self.unwritten.orders.insert(vm, order);
         Ok(())
     }
@@ -323,9 +324,13 @@ impl Host {
     pub fn handle_timeout(&mut self, now: Duration) {
         self.handle_now(now);
         let mut due = false;
-        for owned in self.owners.values_mut() {
+        for (vm, owned) in &mut self.owners {
             if owned.owner.poll_timeout().is_some_and(|at| at <= now) {
                 owned.owner.handle_timeout(now);
+                if let Some(target) = owned.owner.poll_order(now) {
+                    let DesiredVm { stop_mode, revision, .. } = **owned.owner.desired();
+                    self.unwritten.orders.insert(*vm, LocalOrder { target, stop_mode, revision });
+                }
                 due = true;
             }
         }

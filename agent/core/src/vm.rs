@@ -9,6 +9,7 @@
 //! - A step that *could not be tried* (no member to fetch an image from) keeps the state it had
 //!   with the reason, and is tried again soon.
 //! - A guest that powered itself off though it should run is started again, ever more slowly.
+//! - What somebody else did to a VM is undone, unless its policy adopts it: then it becomes an order.
 //! - A VM that may not run, because no member was heard for too long, is *held* off. That is no
 //!   failure, and comes before every wait.
 //! - A restart is done when the VM was off with the restart pending. That is journalled before it
@@ -17,6 +18,7 @@
 //!   it the hypervisor is asked what is true.
 
 mod domain;
+mod drift;
 pub mod journey;
 mod passage;
 pub mod transition;
@@ -31,6 +33,7 @@ use novacron_protocol::{Generation, HostId};
 
 use crate::desired::Counts;
 pub use domain::{Domain, DomainState, Ending};
+use drift::Drift;
 pub use passage::Opening;
 use passage::{Look, Passage};
 use transition::{Fact, Goal, State, Step};
@@ -124,6 +127,7 @@ pub struct Owner {
     grace_until: Option<Duration>,
     abandon: Abandon,
     passage: Passage,
+    drift: Drift,
     /// The VM has come or gone since the task in flight began: what that leaves is looked at before the next step.
     has_moved: bool,
     /// The revision that the domain is being made from.
@@ -204,6 +208,7 @@ impl Owner {
             grace_until: None,
             abandon: Abandon::No,
             passage: Passage::new(verdict),
+            drift: Drift::default(),
             has_moved: false,
             defining: Generation(0),
             has_snapshots: false,
@@ -235,6 +240,7 @@ impl Owner {
             self.abandon = Abandon::Wanted;
         }
         self.handle_motion(&desired.motion);
+        self.drift.handle_desired(&self.desired, &desired);
         self.desired = desired;
         if self.state == State::Starting {
             // What that is told as depends on what is wanted.
@@ -301,6 +307,7 @@ impl Owner {
             return false;
         }
         self.hold = hold;
+        self.drift.forget();
         self.trouble = None;
         self.attempts = 0;
         if hold.is_some() && self.errand.take().is_some() {
@@ -308,6 +315,11 @@ impl Owner {
             self.errand_failure = UNHEARD.to_owned();
         }
         true
+    }
+
+    /// Somebody on the host has said what the VM should be.
+    pub fn handle_ordered(&mut self) {
+        self.drift.forget();
     }
 
     /// Whether the VM may not run now.
@@ -361,8 +373,16 @@ impl Owner {
         };
         let was_up = matches!(self.state, State::On | State::Paused | State::Held);
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        let (before, was_at_rest) = (self.state, self.is_settled() || self.drift.is_pending());
         self.settle(now, fact);
-        if was_up && self.state.is_halted() && matches!(self.goal(), Goal::Run | Goal::Resume) {
+        if self.state != before && was_at_rest && self.hold.is_none() {
+            self.drift.handle_change(now, &self.desired, self.state, self.ending);
+        }
+        if was_up
+            && !self.drift.is_pending()
+            && self.state.is_halted()
+            && matches!(self.goal(), Goal::Run | Goal::Resume)
+        {
             self.handle_crash(now, up_for);
         }
     }
@@ -477,6 +497,11 @@ impl Owner {
         is_news.then_some(counts)
     }
 
+    /// What somebody has made of the VM, to be ordered on this host.
+    pub fn poll_order(&mut self, now: Duration) -> Option<Target> {
+        self.drift.poll_order(now)
+    }
+
     /// What became of a migration, to be on disk before the next step.
     pub fn poll_verdict(&mut self) -> Option<Verdict> {
         self.passage.poll_verdict()
@@ -490,7 +515,7 @@ impl Owner {
     /// The next task, if it is time for one. The owner is busy until its outcome comes.
     pub fn poll_task(&mut self) -> Option<Task> {
         let held = self.trouble.as_ref().is_some_and(|trouble| trouble.until.is_some());
-        let waits = self.is_counting() || self.passage.is_waiting();
+        let waits = self.is_counting() || self.passage.is_waiting() || self.drift.is_pending();
         if self.left || waits || held || self.state.is_busy() {
             return None;
         }
@@ -519,7 +544,7 @@ impl Owner {
 
     pub fn poll_timeout(&self) -> Option<Duration> {
         let retry = self.trouble.as_ref().and_then(|trouble| trouble.until);
-        [self.grace_until, retry].into_iter().flatten().min()
+        [self.grace_until, retry, self.drift.poll_timeout()].into_iter().flatten().min()
     }
 
     pub fn desired(&self) -> &Arc<DesiredVm> {

@@ -1,4 +1,4 @@
-//! How a VM is treated when the machines around it fail.
+//! How a VM is treated when the machines around it fail, or somebody meddles with it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -36,6 +36,19 @@ pub enum HaPolicy {
     /// disks if it has `replicate`, and else with a disk made anew from its image, for VMs that keep what
     /// matters elsewhere. It runs only while its host hears the members.
     Restart,
+}
+
+/// What becomes of a VM that was started, stopped, paused or resumed on its host, as with `virsh`, or whose guest has
+/// powered itself off.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum OnDrift {
+    /// It is made again what it should be.
+    #[default]
+    Reconcile,
+    /// That is what it should be from then on. A crash is nobody's wish.
+    Adopt,
 }
 
 /// Text that is no such policy.

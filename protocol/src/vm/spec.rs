@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud_init::CloudInit;
 use super::device::{DataDisk, DiskPlace, Display, Firmware, LocalName, NetworkCard, serial_of};
-use super::policy::{HaPolicy, OnDisconnect};
+use super::policy::{HaPolicy, OnDisconnect, OnDrift};
 use crate::limits::{
     DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, VCPUS_MAX, VCPUS_MIN,
 };
@@ -70,6 +70,9 @@ pub struct VmSpec {
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
     pub on_disconnect: OnDisconnect,
+    /// What becomes of it when somebody on its host starts, stops, pauses or resumes it.
+    #[serde(default)]
+    pub on_drift: OnDrift,
     /// What becomes of it when its host is lost.
     #[serde(default)]
     pub ha: HaPolicy,
@@ -128,6 +131,7 @@ impl VmSpec {
             iso: None,
             priority: 0,
             on_disconnect: OnDisconnect::default(),
+            on_drift: OnDrift::default(),
             ha: HaPolicy::default(),
             replicate: None,
         }
@@ -223,9 +227,8 @@ impl VmSpec {
     /// When a change of `field`, or of something in it, begins to count.
     pub fn effect_of(field: &str) -> Effect {
         match field.split('/').next().unwrap_or_default() {
-            "labels" | "host_labels" | "priority" | "on_disconnect" | "ha" | "replicate" => {
-                Effect::Now
-            }
+            "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"
+            | "replicate" => Effect::Now,
             "cpus" | "memory" | "disk" | "disks" => Effect::Live,
             _ => Effect::NextStart,
         }
@@ -239,9 +242,9 @@ impl VmSpec {
     /// The latest that a change from `before` to this begins to count; `None` when they are the same.
     pub fn effect_since(&self, before: &Self) -> Option<Effect> {
         // The same fields as in `effect_of`; any other counts from the next start on.
-        let Self { labels, host_labels, priority, on_disconnect, ha, replicate, .. } =
+        let Self { labels, host_labels, priority, on_disconnect, on_drift, ha, replicate, .. } =
             before.clone();
-        let policies = Self { on_disconnect, ha, replicate, ..self.clone() };
+        let policies = Self { on_disconnect, on_drift, ha, replicate, ..self.clone() };
         let as_before = Self { labels, host_labels, priority, ..policies };
         let Self { cpus, memory, disk, disks, .. } = before.clone();
         match () {

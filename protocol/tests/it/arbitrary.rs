@@ -302,7 +302,9 @@ fn spec() -> impl Strategy<Value = VmSpec> {
     let looks = (one_of(samples::firmware()), one_of(samples::display()));
     let devices = (data_disk(), vec(data_disk(), 0..3), vec(network_card(), 0..3), cloud_init());
     let every = option::of(number(Millis).prop_map(Every));
-    let policies = (any::<u8>(), one_of(samples::on_disconnect()), one_of(samples::ha()), every);
+    let on_drift = one_of(samples::vm_spec()).prop_map(|spec| spec.on_drift);
+    let policies =
+        (any::<u8>(), one_of(samples::on_disconnect()), one_of(samples::ha()), every, on_drift);
     ((sizes, images, machine), (labels(), labels()), looks, devices, policies).prop_map(
         |(
             (sizes, images, machine),
@@ -332,6 +334,7 @@ fn spec() -> impl Strategy<Value = VmSpec> {
                 iso: images.1.map(ImageId),
                 priority: policies.0,
                 on_disconnect: policies.1,
+                on_drift: policies.4,
                 ha: policies.2,
                 replicate: policies.3,
             }

@@ -19,8 +19,8 @@ use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
     CardModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOrigin,
     DiskPlace, Display, Errand, ErrandTask, Firmware, GuestIdentity, HaPolicy, Keeps, LocalName,
-    LocalOrder, NetworkCard, ObservedVm, OnDisconnect, Port, Snapshot, StopMode, Target, VmSpec,
-    VmState,
+    LocalOrder, NetworkCard, ObservedVm, OnDisconnect, OnDrift, Port, Snapshot, StopMode, Target,
+    VmSpec, VmState,
 };
 use novacron_protocol::volume::{Volume, VolumeOrder};
 use novacron_protocol::wire::Class;
@@ -323,13 +323,18 @@ samples!(replica_role: ReplicaRole {
 });
 
 samples!(vm_spec: VmSpec {
-    "first-release": VmSpec { memory_max: None, replicate: None, .. } => spec(),
+    "first-release": VmSpec { memory_max: None, replicate: None, on_drift: OnDrift::Reconcile, .. } =>
+        spec(),
     "memory-max": VmSpec { memory_max: Some(_), .. } => VmSpec {
         memory_max: Some(ByteCount::gib(2)),
         ..spec()
     },
     "replicate": VmSpec { replicate: Some(_), .. } => VmSpec {
         replicate: Some(Every(Millis(900_000))),
+        ..spec()
+    },
+    "on-drift": VmSpec { on_drift: OnDrift::Adopt, .. } => VmSpec {
+        on_drift: OnDrift::Adopt,
         ..spec()
     },
 });
@@ -700,6 +705,7 @@ fn spec() -> VmSpec {
         iso: Some(ImageId(digest())),
         priority: 7,
         on_disconnect: OnDisconnect::StopAfter(Millis(600_000)),
+        on_drift: OnDrift::Reconcile,
         ha: HaPolicy::Restart,
         replicate: None,
     }

@@ -1,5 +1,7 @@
 //! What a host decides, event by event, and over random histories.
 
+mod drift;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use novacron_protocol::vm::{Errand, ErrandTask, HaPolicy, StopMode};

@@ -7,7 +7,7 @@
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::Motion;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, ErrandTask, Keeps, ObservedVm, StopMode, Target, VmSpec,
+    DesiredVm, DiskOrigin, ErrandTask, Keeps, ObservedVm, OnDrift, StopMode, Target, VmSpec,
 };
 use novacron_protocol::{Generation, HostId, VmId};
 
@@ -142,6 +142,8 @@ impl State {
         host.fence = host.generation;
         (left.target, left.stop_mode) = (target, StopMode::Force);
         (left.origin, left.errand, left.revision) = (DiskOrigin::Image, None, host.generation);
+        // Whoever starts it there would have a second copy run.
+        left.spec.on_drift = OnDrift::Reconcile;
         host.leftovers.push(if target == Target::Absent { abridged(left) } else { left });
     }
 

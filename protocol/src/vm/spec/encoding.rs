@@ -10,12 +10,13 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 
-use super::VmSpec;
+use super::{OnDrift, VmSpec};
 
 const CPUS_MAX: u8 = 1;
 const MEMORY_MAX: u8 = 1 << 1;
 const REPLICATE: u8 = 1 << 2;
-const KNOWN: u8 = CPUS_MAX | MEMORY_MAX | REPLICATE;
+const ADOPTS_DRIFT: u8 = 1 << 3;
+const KNOWN: u8 = CPUS_MAX | MEMORY_MAX | REPLICATE | ADOPTS_DRIFT;
 
 impl Encode for VmSpec {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
@@ -25,6 +26,7 @@ impl Encode for VmSpec {
         given |= if self.cpus_max.is_some() { CPUS_MAX } else { 0 };
         given |= if self.memory_max.is_some() { MEMORY_MAX } else { 0 };
         given |= if self.replicate.is_some() { REPLICATE } else { 0 };
+        given |= if self.on_drift == OnDrift::Adopt { ADOPTS_DRIFT } else { 0 };
         given.encode(encoder)?;
         if let Some(max) = self.cpus_max {
             max.encode(encoder)?;
@@ -70,6 +72,7 @@ impl<C> Decode<C> for VmSpec {
             iso: Decode::decode(decoder)?,
             priority: Decode::decode(decoder)?,
             on_disconnect: Decode::decode(decoder)?,
+            on_drift: if given & ADOPTS_DRIFT == 0 { OnDrift::Reconcile } else { OnDrift::Adopt },
             ha: Decode::decode(decoder)?,
         })
     }
