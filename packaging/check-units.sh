@@ -22,5 +22,5 @@ check() {
 check 1.1 novacron-controlplane.service
 # As the member; and is root by id, sees /dev/kvm and all of /proc, and reads disks wherever they are.
 check 2.3 novacron-agent.service
-# May end any process, and reaches nothing else.
-check 1.4 novacron-guard.service
+# May end any process and feed a watchdog, and reaches nothing else.
+check 1.5 novacron-guard.service

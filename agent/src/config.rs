@@ -14,6 +14,7 @@ use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
 use novacron_transport::pba::Caps;
 use serde::{Deserialize, Deserializer, de};
 
+use crate::guard::is_watchdog;
 use crate::hypervisor::{About, Acceleration, Networks};
 
 /// The whole file. Every key but `data_dir` has a default.
@@ -58,6 +59,8 @@ pub struct Config {
     pub pools: BTreeMap<Name, PathBuf>,
     /// What network cards are on that ask for nothing else.
     pub bridge: Option<LocalName>,
+    /// The device that resets this machine before a guest outlives its lease.
+pub watchdog: Option<PathBuf>,
     /// The agent's program and this file, where the agent has to start its guard by itself.
     #[serde(skip)]
     pub guard_program: Option<(PathBuf, PathBuf)>,
@@ -184,6 +187,9 @@ impl Config {
         if !self.hypervisor.contains(':') {
             return Err(format!("hypervisor must be a URI, not {:?}", self.hypervisor));
         }
+if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
+return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
+}
         // With the longest that can be said of them.
         let room = Room { file_system: 100, disk: ByteCount(u64::MAX) };
         let pools = self.pools.keys().map(|pool| (pool.clone(), room)).collect();
@@ -283,6 +289,7 @@ mod tests {
             ("acceleration = 'fast'", "acceleration"),
             ("labels = { 'a b' = 'c' }", "labels"),
             ("link_caps = 'as much as it takes'", "link_caps"),
+("watchdog = '/dev/sda'", "watchdog"),
             ("no_such_key = 1", "no_such_key"),
             ("pools = { 'a/b' = '/p' }", "pools"),
             ("bridge = 'a/b'", "bridge"),

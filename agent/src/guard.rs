@@ -4,24 +4,30 @@
 //! and guests run on; then another host would start them a second time. The guard knows nothing but
 //! the [`LeaseFile`], the clock and the processes: no network, no libvirt, no thread but its own.
 //! An agent takes no lease while there is no guard, so one of the two is always there to act.
+//!
+//! Where it has a watchdog device, it feeds that only while the reset would come before the lease of any guest ends.
+
+mod watchdog;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::{Child, Command, Stdio};
-use std::thread;
 use std::time::Duration;
 
 use novacron_daemon::{clock, systemd};
 use novacron_protocol::VmId;
+use novacron_protocol::lease::KILL_LEAD;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::lease_file::LeaseFile;
+use crate::lease_file::{Held, LeaseFile};
+use watchdog::Watchdog;
+pub(crate) use watchdog::is_watchdog;
 
 /// Held by the guard for as long as it lives.
 const LOCK: &str = "guard.lock";
@@ -30,12 +36,17 @@ pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 /// How often the file is read. Less than the time between the kill and the end of a lease.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Guards the VMs of the agent in `data_dir`; for ever. Waits first while another guard does.
-pub fn run(data_dir: &Path) -> io::Result<Infallible> {
+/// Guards the VMs of the agent in `data_dir` until `stop` comes. Waits first while another guard does.
+pub async fn run(
+    data_dir: &Path,
+    watchdog: Option<&Path>,
+    stop: impl Future<Output = ()>,
+) -> io::Result<()> {
     let lock = File::create(data_dir.join(LOCK))?;
     flock(&lock, FlockOperation::LockExclusive)?;
     let file = LeaseFile::open(data_dir)?;
     let mut held = file.read()?;
+    let (mut watchdog, mut stop) = (watchdog.map(Watchdog::new), pin!(stop));
     systemd::ready("guards");
     tracing::info!(vms = held.guarded.len(), "guards the VMs that need a lease");
     loop {
@@ -44,49 +55,61 @@ pub fn run(data_dir: &Path) -> io::Result<Infallible> {
             // What was known before still counts.
             Err(error) => tracing::error!(%error, "cannot read until when the lease lasts"),
         }
-        let now = clock::since_boot();
-        let over = held.guarded.iter().filter(|vm| held.kill_at(vm) <= now);
-        let over: BTreeSet<VmId> = over.map(|vm| vm.id).collect();
-        if !over.is_empty() {
-            match kill(Path::new(PIDS_DIR), &over) {
-                Ok(killed) => {
-                    for vm in killed {
-                        tracing::warn!(%vm, "killed: its lease is over");
-                    }
-                }
-                Err(error) => tracing::error!(%error, "cannot look for guests to kill"),
-            }
+        let (pids_dir, now) = (Path::new(PIDS_DIR), clock::since_boot());
+        kill(pids_dir, &due(&held, now));
+        let may_go_on =
+            |it: &Watchdog| may_live_until(pids_dir, &held, clock::since_boot() + it.timeout());
+        if let Some(watchdog) = watchdog.as_mut().filter(|it| may_go_on(it)) {
+            watchdog.feed();
         }
         systemd::alive();
-        thread::sleep(INTERVAL);
+        if tokio::time::timeout(INTERVAL, &mut stop).await.is_ok() {
+            return watchdog.filter(may_go_on).map_or(Ok(()), Watchdog::disarm);
+        }
     }
 }
 
-/// Ends the processes that run any of `vms`; gives those that it ended. What it cannot tell or end is no reason to
-/// leave others alone.
-fn kill(pids_dir: &Path, vms: &BTreeSet<VmId>) -> io::Result<Vec<VmId>> {
-    let mut killed = Vec::new();
-    let entries = match fs::read_dir(pids_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(killed),
-        entries => entries?,
-    };
-    let files = entries.flatten().map(|entry| entry.path());
-    for file in files.filter(|file| file.extension().is_some_and(|ending| ending == "pid")) {
-        let ended = guest_of(&file).and_then(|found| {
-            let Some((vm, process)) = found.filter(|(vm, _)| vms.contains(vm)) else {
-                return Ok(None);
-            };
-            match pidfd_send_signal(process, Signal::KILL) {
-                Err(Errno::SRCH) => Ok(None),
-                other => other.map(|()| Some(vm)).map_err(Into::into),
+/// The VMs that may not be left running `at` that time.
+fn due(held: &Held, at: Duration) -> BTreeSet<VmId> {
+    held.guarded.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
+}
+
+/// Whether no guest runs whose lease ends before `reset`.
+fn may_live_until(pids_dir: &Path, held: &Held, reset: Duration) -> bool {
+    guests(pids_dir, &due(held, reset.saturating_sub(KILL_LEAD))).next().is_none()
+}
+
+/// Ends the processes that run any of `vms`.
+fn kill(pids_dir: &Path, vms: &BTreeSet<VmId>) {
+    for (vm, process) in guests(pids_dir, vms) {
+        match pidfd_send_signal(process, Signal::KILL) {
+            Ok(()) => tracing::warn!(%vm, "killed: its lease is over"),
+            Err(Errno::SRCH) => {}
+            Err(error) => {
+                tracing::error!(%vm, %error, "its lease is over, and it cannot be killed");
             }
-        });
-        match ended {
-            Ok(ended) => killed.extend(ended),
-            Err(error) => tracing::error!(file = %file.display(), %error, "may have to be killed"),
         }
     }
-    Ok(killed)
+}
+
+/// The processes that run any of `vms`. What it cannot tell is no reason to leave others alone.
+fn guests(pids_dir: &Path, vms: &BTreeSet<VmId>) -> impl Iterator<Item = (VmId, OwnedFd)> {
+    let entries = (!vms.is_empty()).then(|| fs::read_dir(pids_dir));
+    if let Some(Err(error)) = &entries
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::error!(%error, "cannot look for guests");
+    }
+    let files =
+        entries.and_then(Result::ok).into_iter().flatten().flatten().map(|entry| entry.path());
+    let guest = |file: PathBuf| {
+        guest_of(&file).unwrap_or_else(|error| {
+            tracing::error!(file = %file.display(), %error, "may have to be killed");
+            None
+        })
+    };
+    let noted = files.filter(|file| file.extension().is_some_and(|ending| ending == "pid"));
+    noted.filter_map(guest).filter(|(vm, _)| vms.contains(vm))
 }
 
 /// The guest whose process is noted in `file`, if there is one. Its name says nothing: a domain that was adopted has
@@ -148,9 +171,11 @@ impl Guard {
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
     use std::time::Instant;
 
     use super::*;
+    use crate::lease_file::GuardedVm;
     use crate::testing::vm_id;
 
     /// A process that has the id of `vm` on its command line as QEMU has, noted where libvirt would.
@@ -170,7 +195,12 @@ mod tests {
     #[test]
     fn the_process_of_the_vm_is_killed_and_no_other() {
         let dir = tempfile::tempdir().unwrap();
-        let kill = |ids: [u64; 2]| kill(dir.path(), &ids.map(vm_id).into()).unwrap();
+        let kill = |ids: [u64; 2]| {
+            let vms = ids.map(vm_id).into();
+            let found: Vec<VmId> = guests(dir.path(), &vms).map(|(vm, _)| vm).collect();
+            kill(dir.path(), &vms);
+            found
+        };
         assert_eq!(kill([1, 2]), []);
         let mut guest = guest(dir.path(), vm_id(1));
         fs::write(dir.path().join("broken.pid"), "?").unwrap();
@@ -179,6 +209,21 @@ mod tests {
         assert_eq!(kill([1, 2]), [vm_id(1)]);
         assert!(!guest.wait().unwrap().success());
         assert_eq!(kill([1, 2]), []);
+    }
+
+    #[test]
+    fn a_machine_outlives_the_lease_of_a_guest_only_without_that_guest() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = LeaseFile::open(dir.path()).unwrap();
+        let guarded = GuardedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None };
+        file.write(Some(Duration::ZERO), vec![guarded]).unwrap();
+        let (held, end) = (file.read().unwrap(), novacron_protocol::lease::LIFE);
+        let mut guest = guest(dir.path(), vm_id(1));
+        assert!(may_live_until(dir.path(), &held, end - INTERVAL));
+        assert!(!may_live_until(dir.path(), &held, end));
+        guest.kill().unwrap();
+        guest.wait().unwrap();
+        assert!(may_live_until(dir.path(), &held, end));
     }
 
     #[test]

@@ -99,7 +99,10 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             in_runtime(async { runtime::run(config, systemd::stop_requested()).await })??;
             Ok(())
         }
-        Command::Guard { config } => match guard::run(&config.load()?.data_dir)? {},
+        Command::Guard { config } => {
+            let Config { data_dir, watchdog, .. } = config.load()?;
+            Ok(in_runtime(guard::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
+        }
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;
             println!("{} is valid", config.path.display());

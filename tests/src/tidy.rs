@@ -109,15 +109,18 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
 }
 
-/// `unsafe` outside the modules that may use it: the libvirt driver, and the two ioctls without
-/// which there is no TUN device.
+/// `unsafe` outside the modules that may use it: the libvirt driver, and the ioctls without
+/// which there is no watchdog and no TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
-    let may = ["agent/src/hypervisor/libvirt", "bench/emulator/src/tun.rs"];
+    let may = [
+        "agent/src/hypervisor/libvirt",
+        "agent/src/guard/watchdog.rs",
+        "bench/emulator/src/tun.rs",
+    ];
     if may.iter().any(|module| path.starts_with(module)) {
         return Vec::new();
     }
-    const RULE: &str =
-        "only agent/src/hypervisor/libvirt* and bench/emulator/src/tun.rs may be unsafe";
+    const RULE: &str = "only the libvirt driver, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }
@@ -314,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_is_found_outside_the_libvirt_driver_and_the_tun_device_only() {
+    fn unsafe_is_found_outside_the_libvirt_driver_and_devices_only() {
         let text = "// unsafe { no }\nfn f() { unsafe { g() } }\n";
         assert_eq!(rules(&stray_unsafe("agent/src/main.rs", text)), [(2, "`unsafe {`")]);
         assert_eq!(rules(&stray_unsafe("bench/emulator/src/pump.rs", text)), [(2, "`unsafe {`")]);
