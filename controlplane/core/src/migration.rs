@@ -12,7 +12,8 @@
 //!
 //! The VM's host changes in one place only, between `Moving` or `Recalled` and `Landing`, and only by
 //! the word of the host that had the VM, or because the other one runs it, which it does on that
-//! word alone. Both hosts count the VM until the end.
+//! word alone. Both hosts count the VM until the end. It changes back only when somebody removes the
+//! new host as lost during `Landing`.
 //!
 //! Leases belong to hosts, so the one that a VM needs changes with its host: the old host ends what it
 //! has before it gives the VM away, and the new one lets it go on under its own lease or not at all. A
@@ -173,6 +174,12 @@ impl Vm {
     pub(crate) fn destination(&self) -> Option<HostId> {
         let moving = self.migration.as_ref().filter(|_| self.is_moving());
         moving.map(|migration| migration.other).or(self.host)
+    }
+
+    /// The host that it is being sent to, which may have all of it.
+    pub(crate) fn receiver(&self) -> Option<HostId> {
+        let is_sent = |it: &&Migration| matches!(it.phase, Phase::Moving | Phase::Recalled);
+        self.migration.as_ref().filter(is_sent).map(|migration| migration.other)
     }
 
     /// Whether `report` is of the moment between a guest's arrival and its going on there: nobody has

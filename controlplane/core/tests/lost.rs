@@ -9,8 +9,8 @@ use novacron_controlplane_core::command::{GivenUp, NewClone, StartPolicy, VmActi
 use novacron_controlplane_core::{Command, failover, placement};
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::migration::Verdict;
-use novacron_protocol::vm::{ObservedVm, Target, VmState};
+use novacron_protocol::migration::{Motion, Verdict};
+use novacron_protocol::vm::{Keeps, ObservedVm, Target, VmState};
 
 fn set(lab: &mut Fixture, host: HostId, connectivity: Connectivity) {
     lab.apply(Command::SetConnectivity { hosts: vec![(host, connectivity)] }).unwrap();
@@ -53,8 +53,30 @@ fn a_host_that_dies_while_a_vm_leaves_it_can_be_removed() {
     assert_eq!(lab.state.host(host(2)).unwrap().allocated.vms, 0);
     let reasons = placement::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
     assert_eq!(reasons, [placement::Against::Leftover]);
+    assert_eq!(lab.state.desired_set(host(2)).unwrap().vms[0].keeps, Keeps::All, "it may be whole");
     report_absent(&mut lab, host(2));
     lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap();
+}
+
+#[test]
+fn a_vm_returns_to_its_old_disks_when_the_host_that_it_was_given_to_is_lost() {
+    let mut lab = moving();
+    set(&mut lab, host(2), Connectivity::Disconnected);
+    let told = lab.state.desired_set(host(1)).unwrap();
+    let ran = ObservedVm::new(vm(1), told.vms[0].revision, VmState::Running);
+    let vms = vec![ObservedVm { verdict: Some(Verdict::Left { attempt: 1 }), ..ran }];
+    lab.apply(Command::Observe { host: host(1), generation: told.generation, vms }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
+    lab.now += 60;
+    lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
+
+    let entry = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
+    assert_eq!((entry.motion, entry.target), (Motion::Here, Target::Stopped));
+    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
+    assert!(!lab.state.operation(operation(50)).unwrap().is_open());
+    lab.act(1, VmAction::Start, 51).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    assert!(!lab.state.operation(operation(51)).unwrap().is_open());
 }
 
 #[test]

@@ -127,11 +127,15 @@ impl State {
         self.tell_keepers(id);
     }
 
-    /// What the other host of a migration has of a VM is to be removed there, whatever becomes of the VM.
+    /// What the other host of a migration has of a VM is to be removed there, whatever becomes of the VM. Disks that
+    /// were coming stay as volumes: they may be whole, and there are no others.
     fn leave_behind_on_other(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
         let Some(other) = vm.migration.as_ref().map(|migration| migration.other) else { return };
-        let left = DesiredVm { motion: Motion::Here, errand: None, ..vm.desired_on(other) };
+        let mut left = DesiredVm { motion: Motion::Here, errand: None, ..vm.desired_on(other) };
+        if vm.receiver().is_some() && (vm.target != Target::Absent || vm.keeps_disks) {
+            left.keeps = Keeps::All;
+        }
         self.forget_other_host(id);
         self.note_leftover(other, left, Target::Absent);
     }

@@ -3,13 +3,14 @@
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{HaPolicy, Target};
-use novacron_protocol::{Generation, HostId, Millis, VmId, lease};
+use novacron_protocol::{Generation, HostId, Millis, Name, VmId, lease};
 
 use super::Context;
 use crate::command::GivenUp;
 use crate::event::{EventKind, Object};
 use crate::ha::Disarmed;
 use crate::migration::Phase;
+use crate::operation::{OperationStatus, Subject};
 use crate::outcome::{Applied, Outcome, Refusal};
 use crate::replica::moment;
 use crate::state::State;
@@ -69,40 +70,77 @@ impl State {
                 self.forget_if_gone(context, id_of_vm);
                 continue;
             }
-            self.leave_behind(context, id_of_vm, id);
-            let Some(vm) = self.vms.get_mut(&id_of_vm) else { continue };
-            if vm.target == Target::Absent {
-                self.forget_vm(context, id_of_vm);
-                continue;
+            let migration = self.vms.get(&id_of_vm).and_then(|vm| vm.migration.as_ref());
+            match migration.map(|it| it.phase) {
+                Some(Phase::Landing) => self.give_back(context, id_of_vm, &name),
+                _ => self.lose_disks(context, id_of_vm, (id, &name)),
             }
-            let copied_at = vm.replicas.0.whole().and_then(|replica| replica.at);
-            // One that should begin from a copy and has none would begin with nothing, unasked.
-            let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
-            if vm.spec.ha != HaPolicy::Restart || has_lost_all {
-                vm.target = Target::Stopped;
-            }
-            let mut message = format!("VM {} lost its disk with host {name}", vm.name);
-            if let Some(at) = copied_at {
-                message = format!("{message}; there is a copy of {}", moment(at));
-            }
-            self.emit(context, EventKind::VmChanged, Object::Vm(id_of_vm), message);
         }
         self.forget_host(context, id);
         Ok(Outcome::Host(id))
     }
 
+    /// A VM was never seen on the host that it was given to, so its last one still has its disks.
+    fn give_back(&mut self, context: &mut Context, id: VmId, lost: &Name) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        let stood = vm.standing();
+        let (Some(own), Some(migration)) = (&mut vm.host, &mut vm.migration) else { return };
+        std::mem::swap(own, &mut migration.other);
+        let home = *own;
+        if vm.spec.ha != HaPolicy::Restart && vm.target != Target::Absent {
+            vm.target = Target::Stopped;
+        }
+        vm.seen = None;
+        vm.errand = None;
+        vm.hardware = Generation(0);
+        self.index.restand(vm, stood);
+        let name = vm.name.clone();
+        self.forget_other_host(id);
+        self.touch(id, home);
+        self.change_replicas(id, |replicas| replicas.remove(home));
+        self.tell_keepers(id);
+        if let Some(vm) = self.vms.get_mut(&id) {
+            vm.guarded_from = vm.revision;
+        }
+        let home = self.host_name(Some(home));
+        let reason = format!(
+            "VM {name} is host {home}'s again, with its disks as it left them: host {lost} is lost"
+        );
+        self.emit(context, EventKind::VmChanged, Object::Vm(id), reason.clone());
+        if self.vms.get(&id).is_some_and(|vm| vm.target != Target::Absent) {
+            self.end_operations_of(context, Subject::Vm(id), &OperationStatus::Failed { reason });
+        }
+    }
+
+    fn lose_disks(&mut self, context: &mut Context, id: VmId, (host, name): (HostId, &Name)) {
+        let receiver = self.vms.get(&id).and_then(Vm::receiver).map(|it| self.host_name(Some(it)));
+        self.leave_behind(context, id, host);
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        if vm.target == Target::Absent {
+            return self.forget_vm(context, id);
+        }
+        let copied_at = vm.replicas.0.whole().and_then(|replica| replica.at);
+        // One that should begin from a copy and has none would begin with nothing, unasked.
+        let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
+        if vm.spec.ha != HaPolicy::Restart || has_lost_all {
+            vm.target = Target::Stopped;
+        }
+        let mut message = format!("VM {} lost its disk with host {name}", vm.name);
+        if let Some(at) = copied_at {
+            message = format!("{message}; there is a copy of {}", moment(at));
+        }
+        if let Some(receiver) = receiver {
+            message = format!(
+                "{message}; what had come to host {receiver}, perhaps only a part, stays there as volumes"
+            );
+        }
+        self.emit(context, EventKind::VmChanged, Object::Vm(id), message);
+    }
+
     /// Whether the other host of a migration may have the only good copy of `vm`. One that was to get it and is heard
     /// would have said that it runs there.
     fn may_be_elsewhere(&self, vm: &Vm) -> bool {
-        let Some(migration) = &vm.migration else { return false };
-        let other = self.hosts.get(&migration.other);
-        match migration.phase {
-            Phase::Moving | Phase::Recalled => {
-                other.is_some_and(|other| other.connectivity != Connectivity::Connected)
-            }
-            Phase::Landing => true,
-            Phase::Clearing => false,
-        }
+        vm.receiver().is_some_and(|receiver| !self.is_connected(receiver))
     }
 
     pub(super) fn disarm(&mut self, context: &mut Context, reason: &str) -> Applied {
