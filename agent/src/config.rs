@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ pub struct Config {
     pub port: u16,
     /// Where other hosts reach it, when not at the address that the members see.
     pub advertise: Option<SocketAddr>,
+    /// Connections that share the memory of a guest that leaves, each with a compressor of its own.
+    pub multifd: Option<NonZeroU8>,
     images_dir: Option<PathBuf>,
     vms_dir: Option<PathBuf>,
     /// Most that is kept of VMs that have left, for when they come back.
@@ -60,7 +63,7 @@ pub struct Config {
     /// What network cards are on that ask for nothing else.
     pub bridge: Option<LocalName>,
     /// The device that resets this machine before a guest outlives its lease.
-pub watchdog: Option<PathBuf>,
+    pub watchdog: Option<PathBuf>,
     /// The agent's program and this file, where the agent has to start its guard by itself.
     #[serde(skip)]
     pub guard_program: Option<(PathBuf, PathBuf)>,
@@ -82,6 +85,8 @@ const INTERVAL_MS_MIN: u64 = 100;
 const INTERVAL_MS_MAX: u64 = 3_600_000;
 /// More virtual CPUs a processor than anybody runs.
 const CPU_OVERCOMMIT_MAX: u32 = 64;
+/// The agent compresses on no more threads.
+const MULTIFD_MAX: u8 = 4;
 
 impl Config {
     /// Loads the file at `path` with its overrides, and checks what types cannot say.
@@ -184,12 +189,15 @@ impl Config {
             let found = self.cpu_overcommit;
             return Err(format!("cpu_overcommit must be 1 to {CPU_OVERCOMMIT_MAX}, not {found}"));
         }
+        if let Some(found) = self.multifd.filter(|count| count.get() > MULTIFD_MAX) {
+            return Err(format!("multifd must be 1 to {MULTIFD_MAX}, not {found}"));
+        }
         if !self.hypervisor.contains(':') {
             return Err(format!("hypervisor must be a URI, not {:?}", self.hypervisor));
         }
-if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
-return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
-}
+        if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
+            return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
+        }
         // With the longest that can be said of them.
         let room = Room { file_system: 100, disk: ByteCount(u64::MAX) };
         let pools = self.pools.keys().map(|pool| (pool.clone(), room)).collect();
@@ -289,7 +297,8 @@ mod tests {
             ("acceleration = 'fast'", "acceleration"),
             ("labels = { 'a b' = 'c' }", "labels"),
             ("link_caps = 'as much as it takes'", "link_caps"),
-("watchdog = '/dev/sda'", "watchdog"),
+            ("watchdog = '/dev/sda'", "watchdog"),
+            ("multifd = 5", "multifd"),
             ("no_such_key = 1", "no_such_key"),
             ("pools = { 'a/b' = '/p' }", "pools"),
             ("bridge = 'a/b'", "bridge"),

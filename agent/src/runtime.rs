@@ -181,7 +181,8 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let copies = Copies::new(shelf.clone(), jobs_tx, replicator.troubles());
     let unmounted = shelf.clone();
     let (files, ours, kept) = (vms, images, keepsakes.clone());
-    let departures = Departures::new(&hypervisor, &pool, &uplink, files.clone(), ours, kept);
+    let departures =
+        Departures::new(&hypervisor, &pool, &uplink, files.clone(), ours, kept, config.multifd);
     let threads = |error| io(Path::new("threads"), error);
     let slow = Pool::start(&hypervisor).map_err(threads)?;
     let calls = Calls::new(pool, slow, inputs_tx.clone());

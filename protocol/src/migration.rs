@@ -95,28 +95,36 @@ pub struct MigrationProgress {
 }
 
 /// What the hypervisors of both hosts say to each other, each through a socket of its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum MigrationSocket {
     /// Between their daemons.
     Control,
     Memory,
     Disks,
+    /// A further connection to the socket for memory, by its number: QEMU's multifd.
+    Multifd(u8),
 }
 
 impl MigrationSocket {
+    /// Those that have a file of their own.
     pub const ALL: [Self; 3] = [Self::Control, Self::Memory, Self::Disks];
 
     /// Its file's name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Control => "control",
-            Self::Memory => "memory",
+            Self::Memory | Self::Multifd(_) => "memory",
             Self::Disks => "disks",
         }
     }
 
     /// Whether what is sent is much, and travels compressed.
     pub const fn is_coded(self) -> bool {
-        matches!(self, Self::Memory | Self::Disks)
+        !matches!(self, Self::Control)
+    }
+
+    /// Whether the guest's memory goes through it.
+    pub const fn is_memory(self) -> bool {
+        matches!(self, Self::Memory | Self::Multifd(_))
     }
 }

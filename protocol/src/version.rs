@@ -31,9 +31,11 @@ pub struct VersionRange {
 }
 
 /// What this build speaks.
-pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(5) };
+pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(6) };
 /// From this one on a member hears Raft also on the sessions that it has dialled.
 pub const RAFT_BOTH_WAYS: Version = Version(5);
+/// From this one on an agent takes in the memory of a guest through several connections.
+pub const MULTIFD: Version = Version(6);
 
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

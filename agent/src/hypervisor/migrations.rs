@@ -3,6 +3,7 @@
 //! A guest arrives paused: the hypervisors never let it run by themselves. So whoever calls these
 //! functions decides at which moment which copy may run.
 
+use std::num::NonZeroU8;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -75,6 +76,8 @@ pub struct Route {
     pub places: Vec<(String, String)>,
     /// What the VM should have. What is sent is what the guest has, so one that has others is refused.
     pub disks: Vec<DomainDisk>,
+    /// Connections that share its memory; `None` where it goes through the one that there always is.
+    pub multifd: Option<NonZeroU8>,
 }
 
 impl Route {

@@ -54,8 +54,9 @@ struct Reception {
     room: Room,
     /// What the sender knows that this host has of the VM.
     keepsake: Option<Keepsake>,
-    /// How many bytes of the guest's memory the hypervisor has taken in.
-    taken: watch::Sender<u64>,
+    /// How many bytes of the guest's memory the hypervisor has taken in, by their connection. Each is held back
+    /// on its own: one may have to wait for what another has yet to bring.
+    taken: BTreeMap<MigrationSocket, watch::Sender<u64>>,
 }
 
 /// What another host's agent asks the event loop.
@@ -127,11 +128,15 @@ impl Arrivals {
                 }
             }
             Request::Taken { vm, attempt } => {
-                let from = Sender { host, attempt };
-                match self.reception(vm, from, |reception| reception.taken.subscribe()) {
-                    Some(taken) => return tell_taken(call, taken).await,
-                    None => unavailable("nobody expects this VM".to_owned()),
-                }
+                return tell_taken(
+                    call,
+                    self.taken(vm, Sender { host, attempt }, MigrationSocket::Memory),
+                )
+                .await;
+            }
+            Request::MultifdTaken { vm, attempt, number } => {
+                let socket = MigrationSocket::Multifd(number);
+                return tell_taken(call, self.taken(vm, Sender { host, attempt }, socket)).await;
             }
             Request::Keepsake { vm, attempt } => {
                 match self.find_keepsake(vm, Sender { host, attempt }).await {
@@ -174,7 +179,7 @@ impl Arrivals {
                 let keepsake = before.and_then(|before| before.keepsake);
                 match Room::make(room) {
                     Ok(room) => {
-                        let taken = watch::Sender::default();
+                        let taken = BTreeMap::new();
                         let reception = Reception { from, session_id, room, keepsake, taken };
                         self.rooms().insert(vm, reception);
                         // Without the note what comes is lost with a migration that breaks off.
@@ -270,10 +275,7 @@ impl Arrivals {
             Err(error) => return call.respond(&unavailable(error.to_string())).await,
         };
         let remote = call.open_channel(&Response::Done).await?;
-        let taken = match socket {
-            MigrationSocket::Memory => self.reception(vm, from, |it| it.taken.clone()),
-            MigrationSocket::Control | MigrationSocket::Disks => None,
-        };
+        let taken = self.taken(vm, from, socket);
         let ended = match socket.is_coded() {
             true => tunnel::receive(local, remote, kept, taken.unwrap_or_default()).await,
             false => tunnel::carry(local, remote).await,
@@ -289,6 +291,11 @@ impl Arrivals {
             _ => tracing::debug!(%vm, socket = socket.as_str(), ?ended, "a socket was closed"),
         }
         Ok(())
+    }
+
+    /// Counts what the hypervisor takes in through `socket`.
+    fn taken(&self, vm: VmId, from: Sender, socket: MigrationSocket) -> Option<watch::Sender<u64>> {
+        self.reception(vm, from, |reception| reception.taken.entry(socket).or_default().clone())
     }
 
     /// The signature of what is kept of `vm`, which its streams may refer to from now on. The other host asks
@@ -332,7 +339,7 @@ impl Arrivals {
     ) -> std::io::Result<UnixStream> {
         let path = self.reception(vm, from, |reception| match socket {
             MigrationSocket::Control => None,
-            MigrationSocket::Memory | MigrationSocket::Disks => Some(reception.room.socket(socket)),
+            _ => Some(reception.room.socket(socket)),
         });
         let path = path.ok_or_else(|| std::io::Error::other("nobody expects this VM"))?;
         let path = match path {
@@ -366,8 +373,13 @@ impl Arrivals {
 /// Tells the sender of a guest how much of it was taken in, until that has ended.
 async fn tell_taken(
     call: IncomingCall,
-    mut taken: watch::Receiver<u64>,
+    taken: Option<watch::Sender<u64>>,
 ) -> Result<(), SessionError> {
+    let Some(mut taken) = taken.map(|taken| taken.subscribe()) else {
+        return call.respond(&unavailable("nobody expects this VM".to_owned())).await;
+    };
+    // The question may have come after all that the sender dares to send.
+    taken.mark_changed();
     let (_, mut to_there) = call.open_channel(&Response::Done).await?.split();
     let mut told = 0;
     while taken.changed().await.is_ok() {

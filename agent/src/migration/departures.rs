@@ -4,6 +4,7 @@
 //! host; [`Departures::tell`] gives the VM away, after the journal has that it left.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU8;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use novacron_agent_core::Outcome;
 use novacron_agent_core::vm::journey::{End, Guest, Journey, Step};
 use novacron_protocol::VmId;
 use novacron_protocol::migration::{Departure, MigrationProgress, Motion, downtime_max};
+use novacron_protocol::version::MULTIFD;
 use novacron_protocol::vm::{DesiredVm, Target};
 use novacron_protocol::wire::Class;
 use novacron_protocol::wire::call::{Arrival, Request, Response};
@@ -46,6 +48,7 @@ pub(crate) struct Departures {
     pub(super) vms: VmFiles,
     pub(super) images: Arc<ImageStore>,
     keepsakes: Keepsakes,
+    multifd: Option<NonZeroU8>,
     /// Guests on their way.
     moving: Arc<Mutex<BTreeMap<VmId, Moving>>>,
 }
@@ -97,10 +100,21 @@ impl Departures {
         vms: VmFiles,
         images: Arc<ImageStore>,
         keepsakes: Keepsakes,
+        multifd: Option<NonZeroU8>,
     ) -> Self {
         let (hypervisor, pool) = (Arc::clone(hypervisor), Arc::clone(pool));
         let (endpoint, links) = (uplink.endpoint().clone(), uplink.links());
-        Self { hypervisor, pool, endpoint, links, vms, images, keepsakes, moving: Arc::default() }
+        Self {
+            hypervisor,
+            pool,
+            endpoint,
+            links,
+            vms,
+            images,
+            keepsakes,
+            multifd,
+            moving: Arc::default(),
+        }
     }
 
     /// Has `desired` leave, or finds out that it stays. A VM that is `called_off` in time stays.
@@ -208,7 +222,8 @@ impl Departures {
         }
         let mut places = places::pair(&self.vms.places(vm, &self.images), &theirs);
         places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
-        let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks };
+        let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
+        let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks, multifd };
         let draft = self.keepsakes.begin(vm);
         let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;
         Ok((way.map_err(io)?, outlook))

@@ -50,6 +50,8 @@ struct Carrier {
     attempt: u32,
     draft: Option<Draft>,
     is_control_lost: Arc<AtomicBool>,
+    /// The first connection for memory has come to the hypervisor there.
+    is_memory_open: watch::Sender<bool>,
     /// The guest's pages that the other host has from before, once it has said so.
     known: watch::Receiver<Option<Arc<Index>>>,
 }
@@ -95,6 +97,7 @@ impl Way {
             attempt,
             draft: draft.clone(),
             is_control_lost: Arc::clone(&is_control_lost),
+            is_memory_open: watch::Sender::default(),
             known,
         };
         for socket in MigrationSocket::ALL {
@@ -136,7 +139,13 @@ fn has_ended(process: &OwnedFd) -> bool {
 impl Carrier {
     async fn serve(self, socket: MigrationSocket, listener: UnixListener) {
         let mut carried = JoinSet::new();
+        let mut accepted = 0_u8;
         while let Ok((local, _)) = listener.accept().await {
+            let socket = match (socket, accepted) {
+                (MigrationSocket::Memory, 1..) => MigrationSocket::Multifd(accepted),
+                _ => socket,
+            };
+            accepted = accepted.saturating_add(1);
             let carrier = self.clone();
             carried.spawn(async move {
                 let ended = carrier.carry(socket, local).await;
@@ -156,6 +165,10 @@ impl Carrier {
     async fn carry(&self, socket: MigrationSocket, local: UnixStream) -> io::Result<()> {
         let Self { session, vm, attempt, .. } = self;
         let (vm, attempt) = (*vm, *attempt);
+        if matches!(socket, MigrationSocket::Multifd(_)) {
+            // QEMU before 8.0 tells its connections apart by their order.
+            let _ = self.is_memory_open.subscribe().wait_for(|is_open| *is_open).await;
+        }
         // Few bytes, and the guest stands still for the last of them.
         let class = if socket.is_coded() { Class::Migration } else { Class::Command };
         let known = self.known.borrow().clone().filter(|_| socket.is_coded());
@@ -166,7 +179,11 @@ impl Carrier {
         let (to_there, answer) =
             session.begin_channel(class, &request).await.map_err(io::Error::other)?;
         let from_there = async {
-            match answer.await {
+            let answer = answer.await;
+            if socket == MigrationSocket::Memory {
+                self.is_memory_open.send_replace(true);
+            }
+            match answer {
                 Ok((Response::Done, reader)) => Ok(reader),
                 Ok((answer, _)) => Err(io::Error::other(format!("{answer:?}"))),
                 Err(error) => Err(io::Error::other(error)),
@@ -180,16 +197,20 @@ impl Carrier {
         let scribe = self.draft.as_ref().map(Draft::scribe);
         let (taken_tx, taken) = watch::channel(0);
         // A disk's connection has an answer to each write.
-        let taken = (socket == MigrationSocket::Memory).then_some(taken);
-        let _hearing = taken
-            .is_some()
-            .then(|| AbortOnDropHandle::new(tokio::spawn(self.clone().hear_taken(taken_tx))));
+        let taken = socket.is_memory().then_some(taken);
+        let _hearing = taken.is_some().then(|| {
+            AbortOnDropHandle::new(tokio::spawn(self.clone().hear_taken(socket, taken_tx)))
+        });
         tunnel::send(local, to_there, from_there, session, Past { known, scribe, taken }).await
     }
 
-    /// Hears how much of the guest's memory the hypervisor there has taken in.
-    async fn hear_taken(self, taken_tx: watch::Sender<u64>) {
-        let request = Request::Taken { vm: self.vm, attempt: self.attempt };
+    /// Hears how much of the guest's memory the hypervisor there has taken in through `socket`.
+    async fn hear_taken(self, socket: MigrationSocket, taken_tx: watch::Sender<u64>) {
+        let Self { vm, attempt, .. } = self;
+        let request = match socket {
+            MigrationSocket::Multifd(number) => Request::MultifdTaken { vm, attempt, number },
+            _ => Request::Taken { vm, attempt },
+        };
         if let Ok((Response::Done, told)) =
             self.session.open_channel(Class::Command, &request).await
         {

@@ -100,6 +100,8 @@ pub enum Request {
     /// To the same: these files are the VM's disks as they were `at` that moment. Those that were not sent since the
     /// last whole copy are as they are there.
     ReplicaWhole { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
+    /// As [`Self::Taken`], of what goes through [`MigrationSocket::Multifd`] of this number.
+    MultifdTaken { vm: VmId, attempt: u32, number: u8 },
 }
 
 /// What a host has for a VM that comes to it.

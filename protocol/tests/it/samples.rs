@@ -407,6 +407,8 @@ samples!(request: Request {
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
     },
+    "multifd-taken": Request::MultifdTaken { vm: _, attempt: _, number: _ } =>
+        Request::MultifdTaken { vm: vm(), attempt: 3, number: 2 },
 });
 
 samples!(volume_order: VolumeOrder {
@@ -426,6 +428,7 @@ samples!(migration_socket: MigrationSocket {
     "control": MigrationSocket::Control => MigrationSocket::Control,
     "memory": MigrationSocket::Memory => MigrationSocket::Memory,
     "disks": MigrationSocket::Disks => MigrationSocket::Disks,
+    "multifd": MigrationSocket::Multifd(_) => MigrationSocket::Multifd(2),
 });
 
 samples!(arrival: Arrival {

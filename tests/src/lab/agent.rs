@@ -80,6 +80,13 @@ impl Host {
         Ok(())
     }
 
+    /// Adds a line to the agent's configuration, and starts it anew.
+    pub fn configure(&mut self, line: &str) -> Result<()> {
+        fs::write(&self.config, format!("{}{line}\n", fs::read_to_string(&self.config)?))?;
+        self.agent.kill()?;
+        self.agent.start()
+    }
+
     /// Takes the machine's power: guests, libvirtd and agent are gone at once.
     pub fn power_off(&mut self) -> Result<()> {
         self.space.kill_all()?;

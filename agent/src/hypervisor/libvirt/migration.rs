@@ -142,6 +142,7 @@ impl Connection {
             disks_uri: Some(uri(MigrationSocket::Disks)),
             dest_xml: Some(described(0)?),
             persist_xml: Some(described(sys::VIR_DOMAIN_XML_INACTIVE)?),
+            parallel_connections: route.multifd.map(|count| count.get().into()),
             ..MigrateParameters::default()
         };
         let flags = sys::VIR_MIGRATE_LIVE
@@ -150,7 +151,8 @@ impl Connection {
             | sys::VIR_MIGRATE_PERSIST_DEST
             | sys::VIR_MIGRATE_NON_SHARED_INC
             | sys::VIR_MIGRATE_AUTO_CONVERGE
-            | sys::VIR_MIGRATE_ABORT_ON_ERROR;
+            | sys::VIR_MIGRATE_ABORT_ON_ERROR
+            | route.multifd.map_or(0, |_| sys::VIR_MIGRATE_PARALLEL);
         let stops_first = guest == Guest::Running && self.misses_writes(&xml)?;
         let stopped = Instant::now();
         if stops_first {

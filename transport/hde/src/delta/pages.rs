@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! memory  header:u64 page                       address, and flags in its low bits    (big-endian)
+//! memory  magic:u32 version:u32 flags:u32 slots:u32 count:u32 .. slot:u64* page*      (multifd)
 //! disk    magic:u32 flags:u16 type:u16 cookie:u64 offset:u64 len:u32 page*
 //! disk    the same with another magic and len:u64                                     (since QEMU 8.2)
 //! ```
@@ -33,6 +34,12 @@ pub struct PageFinder {
 /// `RAM_SAVE_FLAG_PAGE | RAM_SAVE_FLAG_CONTINUE` of QEMU's `migration/ram.c`: a page of the same block of
 /// memory as the one before it.
 const PAGE_FLAGS: u8 = 0x28;
+/// Magic and version of `MultiFDPacket_t` in QEMU's `migration/multifd.h`, its length up to the count of its pages, and
+/// what follows that before the slots for their addresses: one for each page of 512 KiB.
+const MULTIFD: [u8; 8] = [0x11, 0x22, 0x33, 0x44, 0, 0, 0, 1];
+const MULTIFD_HEAD_BYTES: usize = 20;
+const MULTIFD_REST_BYTES: u64 = 300;
+const MULTIFD_SLOTS_MAX: u64 = 128;
 /// Magics of requests and the type that writes, as in NBD's `doc/proto.md`.
 const NBD_REQUEST: [u8; 4] = [0x25, 0x60, 0x95, 0x13];
 const NBD_EXTENDED_REQUEST: [u8; 4] = [0x21, 0xe4, 0x1c, 0x71];
@@ -145,6 +152,43 @@ fn header(bytes: &[u8]) -> Option<(usize, u64)> {
             let len = bytes.get(24..32)?.try_into().expect("8 bytes");
             Some((32, written(u64::from_be_bytes(len))))
         }
+        &MULTIFD => {
+            let number = |at| Some(u64::from(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?)));
+            let (slots, count) = (number(12)?, number(16)?);
+            // What is less than a page is passed over first.
+            let announced = MULTIFD_REST_BYTES + 8 * slots + count * PAGE_BYTES as u64;
+            // A connection's greeting begins alike.
+            (count <= slots && slots <= MULTIFD_SLOTS_MAX)
+                .then_some((MULTIFD_HEAD_BYTES, announced))
+        }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_of_multifd_are_found_wherever_the_stream_is_cut() {
+        let mut stream = [&MULTIFD[..], &[0xab; 56]].concat();
+        for (slots, pages) in [(128, &[1, 2][..]), (0, &[]), (128, &[3])] {
+            let end = stream.len() + 1344;
+            stream.extend(MULTIFD);
+            stream.extend([0, slots, pages.len() as u32].into_iter().flat_map(u32::to_be_bytes));
+            stream.resize(end, 0);
+            stream.extend(pages.iter().flat_map(|byte| [*byte; PAGE_BYTES]));
+        }
+        for len in [1, 19, 1000, stream.len()] {
+            let (mut finder, mut found) = (PageFinder::default(), Vec::new());
+            for piece in stream.chunks(len) {
+                finder.push(piece, |part| {
+                    if let Part::Page(page) = part {
+                        found.push((page[0], page[PAGE_BYTES - 1]));
+                    }
+                });
+            }
+            assert_eq!(found, [(1, 1), (2, 2), (3, 3)], "in pieces of {len}");
+        }
     }
 }
