@@ -24,12 +24,8 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let plan = Plan { name: "move".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
+    let lab = working("move")?;
     let fleet = lab.fleet();
-    fleet.import_worker("worker", &lab.guest)?;
-    fleet.cli.run(&["vm", "create", VM, "--image", "worker", "--memory", "256MiB"])?;
-    wait_worked(&fleet, 3)?;
 
     let rounds = env::var("NOVACRON_MIGRATIONS").map_or(Ok(4), |text| text.parse())?;
     let mut took = Vec::new();
@@ -66,6 +62,7 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
         .collect();
     println!("MB sent by h1, then by h2: {}", sent.join(", "));
     let mut downtimes = logged(&lab, "downtime_ms=")?;
+    println!("ms that it stood still, in the same order: {downtimes:?}");
     ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
     downtimes.sort_unstable();
     took.sort_unstable();
@@ -86,6 +83,20 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
         })?;
     }
     lab.take_down()
+}
+
+/// Two hosts and a guest at work. The second sends memory through several connections.
+fn working(name: &str) -> Result<Lab> {
+    let plan = Plan { name: name.to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    let mut lab = Lab::for_test(plan)?;
+    lab.hosts[1].configure("multifd = 2")?;
+    let fleet = lab.fleet();
+    fleet.import_worker("worker", &lab.guest)?;
+    fleet.cli.run(&[
+        "vm", "create", VM, "--image", "worker", "--memory", "256MiB", "--disk", "256MiB",
+    ])?;
+    wait_worked(&fleet, 3)?;
+    Ok(lab)
 }
 
 /// A host is emptied of a guest that runs and of one that is off: one runs on, the other has its data.
@@ -327,12 +338,8 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let plan = Plan { name: "movekill".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
+    let mut lab = working("movekill")?;
     let fleet = lab.fleet();
-    fleet.import_worker("worker", &lab.guest)?;
-    fleet.cli.run(&["vm", "create", VM, "--image", "worker", "--memory", "256MiB"])?;
-    wait_worked(&fleet, 2)?;
     let victims = [Victim::Agent, Victim::Libvirtd, Victim::Cable];
     let kills: u32 = env::var("NOVACRON_KILLS").map_or(Ok(6), |text| text.parse())?;
     let began = Instant::now();
