@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use novacron_transport_core::acp::Acp;
 use novacron_transport_core::fallback::{self, Action};
 use quinn::ConnectionError;
 
@@ -132,7 +133,13 @@ impl State {
         if self.error.is_some() {
             return None;
         }
-        fallback.handle_rtt(self.quic.rtt());
+        // The shortest: between busy hosts the usual one is their schedulers'.
+        let shortest = self.path.look(Acp::min_rtt);
+        fallback.handle_rtt(if shortest.is_zero() {
+            self.quic.rtt()
+        } else {
+            shortest.min(self.quic.rtt())
+        });
         fallback.handle_timeout(since);
         let action = fallback.poll_action()?;
         let dialler = dialler.clone();
