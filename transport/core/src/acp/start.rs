@@ -19,13 +19,15 @@ pub(super) struct Start {
     late_run: u32,
     /// Since when there has been a queue.
     late_since: Option<Duration>,
+    /// Since when every acknowledgement has seen a queue, even a short one.
+    queued_since: Option<Duration>,
     best: f64,
     stalled: u32,
 }
 
 impl Start {
     pub(super) fn new(window: f64) -> Self {
-        Self { window, late_run: 0, late_since: None, best: 0.0, stalled: 0 }
+        Self { window, late_run: 0, late_since: None, queued_since: None, best: 0.0, stalled: 0 }
     }
 
     pub(super) fn window(&self) -> f64 {
@@ -40,6 +42,8 @@ impl Acp {
         let target = steady::queue_target(rate, base);
         let is_late = rtt > base + (target * 2).max(base / 6);
         self.start.late_run = if is_late { self.start.late_run + 1 } else { 0 };
+        let is_queued = rtt > base + (base / 32).max(target).max(QUEUE_MIN);
+        self.start.queued_since = is_queued.then(|| self.start.queued_since.unwrap_or(now));
         // A window that was not used says nothing about a larger one.
         if (self.in_flight + bytes) as f64 >= self.start.window / 2.0 {
             let growth = if rtt > base + target + base / 16 { 1.0 } else { GROWTH_FREE };
@@ -51,7 +55,7 @@ impl Acp {
         }
         let late_since = *self.start.late_since.get_or_insert(now);
         if !self.is_gaining(now) || rtt > base * 2 {
-            if now.saturating_sub(late_since) > base / 3 {
+            if self.is_shared(now) || now.saturating_sub(late_since) > base / 3 {
                 self.join(now, rtt);
             } else {
                 self.settle(now);
@@ -62,8 +66,17 @@ impl Acp {
     /// Whether the delivery rate still grows with the window, although there is a queue: then the
     /// queue is of others', who make room, and leaving now would leave us with next to nothing.
     fn is_gaining(&self, now: Duration) -> bool {
-        let span = (self.base() / 2).max(RATE_SPAN_MIN);
-        self.meter.rate(now, span) > GAINING * self.meter.rate_ago(now, span, span)
+        let (span, gain) = match self.is_shared(now) {
+            true => (self.base(), GAINING_SHARED),
+            false => ((self.base() / 2).max(RATE_SPAN_MIN), GAINING),
+        };
+        self.meter.rate(now, span) > gain * self.meter.rate_ago(now, span, span)
+    }
+
+    /// Whether a queue has lasted for a round trip. On a path of our own it would have ended start-up by then.
+    fn is_shared(&self, now: Duration) -> bool {
+        let lasted = self.start.queued_since.map(|since| now.saturating_sub(since));
+        self.base() >= steady::SHORT && lasted > Some(self.base())
     }
 
     pub(super) fn handle_epoch_starting(
@@ -116,11 +129,16 @@ impl Acp {
 
 /// HyStart++ takes 8 samples; ours are acknowledgement frames, of two packets or more.
 const LATE_ACKS: u32 = 6;
+/// Less may be the schedulers of busy hosts, for a whole round trip.
+const QUEUE_MIN: Duration = Duration::from_millis(5);
 /// Acknowledged bytes add so many times themselves while no queue shows: the window triples. The
 /// queue of one round trip too much is then 0.8 of the path's product, against 0.4 for doubling.
 const GROWTH_FREE: f64 = 2.0;
 /// Growth of half a round trip: 1.4 while a window that doubles finds room, 1.2 while it wins a share
 /// from others, 1 at the end of a path that is ours alone.
 const GAINING: f64 = 1.08;
+/// Growth of a whole round trip, which falls to this at about half of a shared path. Our packets come through it in
+/// waves, and half a round trip would take each trough, or a host that stalls, for the end.
+const GAINING_SHARED: f64 = 1.25;
 /// What is delivered within less says more about lumps of acknowledgements than about the path.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

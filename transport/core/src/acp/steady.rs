@@ -276,7 +276,7 @@ const PEAK_SHARE: f64 = 0.6;
 /// Seconds.
 const PEAK_FADES: f64 = 30.0;
 /// Paths with a shorter round trip keep a shorter queue.
-const SHORT: Duration = Duration::from_millis(20);
+pub(super) const SHORT: Duration = Duration::from_millis(20);
 const TARGET_LAN: Duration = Duration::from_micros(2_500);
 /// Epochs of yielding in vain before we compete. Flows of ours that start together need some, too.
 const CROWD_EPOCHS: u32 = 10;

@@ -73,6 +73,24 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
 }
 
 #[test]
+fn a_late_joiner_is_not_put_off_by_hosts_that_stall() {
+    for seed in 0..24 {
+        let mut network = path(100, 1.0, seed);
+        network.stall = MS(5);
+        network.join_acp(MS(seed * 7), Hosts::LUMPY);
+        let joined = MS(3_000 + seed * 104);
+        network.join_acp(joined, Hosts::LUMPY);
+        let [before, after] = [800, 1_200].map(|ms| {
+            network.run_until(joined + MS(ms));
+            [0, 1].map(|flow| network.flows[flow].receiver.per_second.iter().sum::<u64>())
+        });
+        let [first, late] = [0, 1].map(|flow| (after[flow] - before[flow]) as f64);
+        let share = late / (first + late);
+        assert!((0.4..0.7).contains(&share), "seed {seed}: {share:.2} in round trips 8 to 12");
+    }
+}
+
+#[test]
 fn a_minute_with_cubic_is_shared_fairly() {
     for (buffer_bdp, ours, theirs) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)] {
         // Who meets whose full queue first decides about some seconds, so one run tells little.

@@ -16,6 +16,8 @@ pub(crate) const PACKET_BYTES: u64 = 1500;
 pub(crate) const PAYLOAD_BYTES: u64 = 1472;
 /// An IP packet with an acknowledgement and a clock.
 pub(crate) const ACK_BYTES: u64 = 72;
+/// Linux's `cpu.max` has this period.
+const STALL_EVERY: Duration = Duration::from_millis(100);
 
 /// What the two hosts of a flow add to the path.
 #[derive(Debug, Clone, Copy)]
@@ -76,6 +78,8 @@ pub(crate) enum Way {
 pub(crate) struct Network {
     pub(crate) now: Duration,
     pub(crate) flows: Vec<Flow>,
+    /// For how long all stand still in each [`STALL_EVERY`], as on a machine that is throttled.
+    pub(crate) stall: Duration,
     links: [Link<Cargo>; 2],
     /// When what wakes up next: a flow's sender or receiver.
     wakes: BTreeSet<(Duration, usize, Side)>,
@@ -105,6 +109,7 @@ impl Network {
         Self {
             now: Duration::ZERO,
             flows: Vec::new(),
+            stall: Duration::ZERO,
             links: [Link::new(there, seed), Link::new(back, seed ^ 1)],
             wakes: BTreeSet::new(),
             due: BTreeMap::new(),
@@ -156,6 +161,8 @@ impl Network {
             let wake = self.wakes.first().map(|wake| wake.0);
             let deliveries = self.links.iter().filter_map(Link::poll_timeout);
             let Some(next) = deliveries.chain(wake).min() else { break };
+            let since = Duration::from_nanos((next.as_nanos() % STALL_EVERY.as_nanos()) as u64);
+            let next = next + self.stall.saturating_sub(since);
             if next > end {
                 break;
             }
