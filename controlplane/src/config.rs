@@ -44,6 +44,8 @@ pub struct RaftConfig {
     /// Ticks without a leader before the least patient member stands for election.
     pub election_ticks: u32,
     pub heartbeat_ticks: u32,
+    /// For how long after a heartbeat this member elects nobody, so that a leader may answer reads alone; 0 is off.
+    pub read_lease_ms: u64,
     /// Entries between snapshots.
     pub snapshot_every: u64,
 }
@@ -90,7 +92,13 @@ impl Default for RaftConfig {
     /// Elections after 150 to 200 ms at the least patient of three members, 250 to 300 ms at the
     /// most patient one: a lost leader is replaced within half a second.
     fn default() -> Self {
-        Self { tick_ms: 10, election_ticks: 15, heartbeat_ticks: 3, snapshot_every: 10_000 }
+        Self {
+            tick_ms: 10,
+            election_ticks: 15,
+            heartbeat_ticks: 3,
+            read_lease_ms: 0,
+            snapshot_every: 10_000,
+        }
     }
 }
 
@@ -156,6 +164,12 @@ impl Config {
         }
         if self.raft.election_ticks < self.raft.heartbeat_ticks * 3 {
             return value("raft.election_ticks", "must be at least three heartbeats");
+        }
+        if self.raft.read_lease_ms > 2_000 {
+            return value(
+                "raft.read_lease_ms",
+                "must be 0 to 2000: a lost leader is not replaced before",
+            );
         }
         if self.raft.snapshot_every < 100 {
             return value("raft.snapshot_every", "must be at least 100");

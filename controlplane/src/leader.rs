@@ -306,7 +306,7 @@ fn check_clock(here: Timestamp, cluster: Timestamp) {
 /// before.
 async fn confirmed(raft: Handle) -> bool {
     let confirmed = async {
-        let index = raft.read_index().await.ok()?;
+        let index = raft.confirmed_index().await.ok()?;
         raft.state().wait_for(|state| state.applied() >= index).await.ok().map(drop)
     };
     timeout(CONFIRMATION_PATIENCE, confirmed).await.ok().flatten().is_some()

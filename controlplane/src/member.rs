@@ -238,6 +238,7 @@ fn start_driver(
         tick: config.tick(),
         election_ticks: config.raft.election_ticks as usize,
         heartbeat_ticks: config.raft.heartbeat_ticks as usize,
+        read_lease: Duration::from_millis(config.raft.read_lease_ms),
         snapshot_every: config.raft.snapshot_every,
         keep_entries: KEEP_ENTRIES,
         nonce: rand::random(),

@@ -14,6 +14,7 @@ mod in_flight;
 mod intake;
 mod news;
 mod publish;
+mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
@@ -42,10 +43,11 @@ use self::in_flight::InFlight;
 use self::intake::Intake;
 use self::news::CommitNews;
 use self::publish::Story;
+use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
 use super::configuration::MembershipChange;
 use super::deliveries::{Deliveries, SnapshotDelivery};
-use super::handle::{Handle, Input, Proposal, SnapshotRefusal};
+use super::handle::{Handle, Input, Proposal, Read, SnapshotRefusal};
 use super::incoming::{MessageRefusal, Receiver as Incoming};
 use super::log_writer::LogWriter;
 use super::logger;
@@ -85,6 +87,9 @@ pub struct DriverOptions {
     /// waits some ticks longer.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
+    /// For how long after a heartbeat this member elects nobody, so that its leader may answer reads alone; zero has
+    /// every read ask a majority.
+    pub read_lease: Duration,
     /// Entries after which a snapshot may be made and the log cut; it is, once they outweigh it.
     pub snapshot_every: u64,
     /// Entries kept behind a snapshot, for members that are a little late.
@@ -134,7 +139,10 @@ pub struct Driver<O> {
     /// Snapshots shown to Raft in this turn, and who wants to know what came of them.
     arrived: Vec<(State, oneshot::Sender<Result<(), SnapshotRefusal>>)>,
     proposals: Intake<Vec<Proposal>>,
-    reads: Intake<ReadReply>,
+    reads: Intake<Read>,
+    lease: ReadLease,
+    /// Reads that wait for the next turn, to see whether the lease has outlasted their beginning.
+    leased: Vec<ReadReply>,
     waiters: Waiters,
     news: CommitNews,
     inbox: Receiver<Input>,
@@ -228,6 +236,8 @@ impl<O: Outbound> Driver<O> {
         };
         let mut driver = Self {
             waiters: Waiters::new(options.nonce),
+            lease: ReadLease::new(now, options.read_lease),
+            leased: Vec::new(),
             now,
             next_tick: now + options.tick,
             tick: options.tick,
@@ -297,6 +307,7 @@ impl<O: Outbound> Driver<O> {
     /// latest when this says; `None` when the driver has ended.
     pub fn turn(&mut self, now: Instant) -> Result<Option<Instant>, DriverError> {
         self.now = now;
+        self.lease.handle_now(now);
         self.take_inputs()?;
         self.settle_deliveries();
         if self.ends_at.is_none() && self.stop.load(Ordering::Relaxed) {
@@ -324,6 +335,7 @@ impl<O: Outbound> Driver<O> {
             self.proposals.poll_timeout(now),
             self.reads.poll_timeout(now),
             self.news.poll_timeout(),
+            (!self.leased.is_empty()).then_some(now),
         ];
         Ok(due.into_iter().flatten().chain([self.next_tick]).min())
     }
@@ -430,6 +442,9 @@ impl<O: Outbound> Driver<O> {
         self.heard.insert(MemberId(from), self.now);
         if self.node.raft.leader_id == from {
             self.leader_heard = self.now;
+        }
+        if !self.lease.admit(self.node.raft.term, &message) {
+            return;
         }
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%from, %error, "raft message passed over");

@@ -62,6 +62,21 @@ pub(super) struct Proposal {
     pub(super) reply: ProposeReply,
 }
 
+/// A read that waits for its index.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) proof: Proof,
+    pub(super) reply: ReadReply,
+}
+
+/// What has to show that the leader still leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Proof {
+    Majority,
+    /// Also its lease, if it has one.
+    Any,
+}
+
 /// The log as a member has applied it: its newest snapshot, the entries after that, and the state
 /// that they lead to.
 #[derive(Debug)]
@@ -83,7 +98,7 @@ pub(super) enum SnapshotFault {
 pub struct Handle {
     pub(super) inbox: Sender<Input>,
     pub(super) proposals: Sender<Vec<Proposal>>,
-    pub(super) reads: Sender<ReadReply>,
+    pub(super) reads: Sender<Read>,
     pub(super) stop: Arc<AtomicBool>,
     pub(super) state: watch::Receiver<Arc<State>>,
     pub(super) status: watch::Receiver<Status>,
@@ -143,7 +158,22 @@ impl Handle {
     /// The index that a linearizable read must wait for. May never be answered when messages get
     /// lost: ask again after a while.
     pub async fn read_index(&self) -> Result<LogIndex, ReadRefusal> {
-        Self::ask(&self.reads, |reply| reply, ReadRefusal::Busy, ReadRefusal::Stopping).await
+        self.read(Proof::Any).await
+    }
+
+    /// The same by a majority that is asked now, whatever clocks do.
+    pub async fn confirmed_index(&self) -> Result<LogIndex, ReadRefusal> {
+        self.read(Proof::Majority).await
+    }
+
+    async fn read(&self, proof: Proof) -> Result<LogIndex, ReadRefusal> {
+        Self::ask(
+            &self.reads,
+            |reply| Read { proof, reply },
+            ReadRefusal::Busy,
+            ReadRefusal::Stopping,
+        )
+        .await
     }
 
     /// Puts something to the driver and waits for its answer: `busy` when `queue` is full, `stopping`

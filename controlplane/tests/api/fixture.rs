@@ -89,6 +89,7 @@ impl Member {
             tick: Duration::from_millis(10),
             election_ticks: 20,
             heartbeat_ticks: 2,
+            read_lease: Duration::ZERO,
             snapshot_every: 10_000,
             keep_entries: 10,
             nonce: rand::random(),

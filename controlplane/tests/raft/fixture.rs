@@ -352,6 +352,7 @@ fn options(id: MemberId) -> DriverOptions {
         tick: Duration::from_millis(10),
         election_ticks: 20,
         heartbeat_ticks: 2,
+        read_lease: Duration::ZERO,
         snapshot_every: 100,
         keep_entries: 10,
         nonce: rand::random(),

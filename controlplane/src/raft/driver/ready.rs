@@ -202,7 +202,8 @@ impl<O: Outbound> Driver<O> {
     }
 
     pub(super) fn send(&mut self, messages: Vec<eraftpb::Message>) {
-        for message in messages {
+        for mut message in messages {
+            self.lease.stamp(&mut message);
             if self.leads() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
                 self.news.handle_told(LogIndex(message.commit));
             }

@@ -1,9 +1,10 @@
 //! Rounds between the members: one for all commands that wait, one for all reads.
 
+use novacron_protocol::LogIndex;
 use raft::eraftpb;
 
 use super::{Driver, Outbound};
-use crate::raft::handle::Proposal;
+use crate::raft::handle::{Input, Proof, Proposal};
 use crate::raft::proposals::{Mark, ProposeRefusal, ReadRefusal, ReadReply};
 
 /// Proposals, and reads, that may wait for their end.
@@ -14,8 +15,37 @@ impl<O: Outbound> Driver<O> {
         self.note_ended_rounds();
         let proposals = self.proposals.take(self.now);
         self.propose(proposals.into_iter().flatten());
+        self.answer_leased();
         let reads = self.reads.take(self.now);
-        self.read(reads);
+        let may_lease = !reads.is_empty() && reads.iter().all(|read| read.proof == Proof::Any);
+        let replies = reads.into_iter().map(|read| read.reply).collect();
+        if may_lease && self.has_lease() {
+            // They may have come long after this turn began, to a process that stood still.
+            self.leased = replies;
+            let _ = self.inbox_tx.try_send(Input::Wake);
+        } else {
+            self.read(replies);
+        }
+    }
+
+    fn answer_leased(&mut self) {
+        let replies = std::mem::take(&mut self.leased);
+        if replies.is_empty() || !self.has_lease() {
+            return self.read(replies);
+        }
+        for reply in replies {
+            let _ = reply.send(Ok(LogIndex(self.node.raft.raft_log.committed)));
+        }
+    }
+
+    /// Whether nobody else can have led when this turn began, and this member knows all that is committed.
+    fn has_lease(&self) -> bool {
+        let raft = &self.node.raft;
+        let mut loyal = self.lease.loyal(raft.term).peekable();
+        self.leads()
+            && loyal.peek().is_some()
+            && raft.commit_to_current_term()
+            && raft.prs().has_quorum(&loyal.chain([raft.id]).collect())
     }
 
     pub(super) fn note_ended_rounds(&mut self) {

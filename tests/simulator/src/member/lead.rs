@@ -158,7 +158,7 @@ impl Lead {
         }
         if leases.poll_confirmation() {
             let handle = handle.clone();
-            let answer = Answer::of(async move { handle.read_index().await });
+            let answer = Answer::of(async move { handle.confirmed_index().await });
             self.confirmation = Some((answer, now + CONFIRMATION_PATIENCE));
             led.has_asked = true;
         }

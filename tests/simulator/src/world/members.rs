@@ -33,11 +33,17 @@ pub(super) fn found(case: &Case, dice: &mut Dice) -> Vec<Member> {
     let tick = Duration::from_millis([20, 50, 100][dice.index(3)]);
     let sizes = LogSizes { segment_sectors: 128 << dice.below(3), batch_bytes: 8 << 10 };
     let (snapshot_every, keep_entries) = (dice.within(20..400), dice.within(0..100));
+    // Members need not agree on it, and may promise for longer than they wait for a leader.
+    let lease_ticks = |place: usize| match case.has_leases && case.seed.is_multiple_of(2) {
+        true => [0, 6, 9, 14][(case.seed / 2 + place as u64) as usize % 4],
+        false => 0,
+    };
     let options = |place: usize| DriverOptions {
         member: MemberId(place as u64 + 1),
         tick,
         election_ticks: 10,
         heartbeat_ticks: 3,
+        read_lease: tick * lease_ticks(place),
         snapshot_every,
         keep_entries,
         nonce: 0,
