@@ -87,7 +87,8 @@ impl State {
         let (Some(own), Some(migration)) = (&mut vm.host, &mut vm.migration) else { return };
         std::mem::swap(own, &mut migration.other);
         let home = *own;
-        if vm.spec.ha != HaPolicy::Restart && vm.target != Target::Absent {
+        // Its disks go back in time, which people should know before it runs.
+        if vm.target != Target::Absent {
             vm.target = Target::Stopped;
         }
         vm.seen = None;
