@@ -47,6 +47,7 @@ pub async fn run(
     let file = LeaseFile::open(data_dir)?;
     let mut held = file.read()?;
     let (mut watchdog, mut stop) = (watchdog.map(Watchdog::new), pin!(stop));
+    let sooner = if watchdog.is_some() { watchdog::KILL_SOONER } else { Duration::ZERO };
     systemd::ready("guards");
     tracing::info!(vms = held.guarded.len(), "guards the VMs that need a lease");
     loop {
@@ -56,15 +57,14 @@ pub async fn run(
             Err(error) => tracing::error!(%error, "cannot read until when the lease lasts"),
         }
         let (pids_dir, now) = (Path::new(PIDS_DIR), clock::since_boot());
-        kill(pids_dir, &due(&held, now));
-        let may_go_on =
-            |it: &Watchdog| may_live_until(pids_dir, &held, clock::since_boot() + it.timeout());
-        if let Some(watchdog) = watchdog.as_mut().filter(|it| may_go_on(it)) {
+        kill(pids_dir, &due(&held, now + sooner));
+        let may_go_on = || may_live_until(pids_dir, &held, clock::since_boot() + watchdog::TIMEOUT);
+        if let Some(watchdog) = watchdog.as_mut().filter(|_| may_go_on()) {
             watchdog.feed();
         }
         systemd::alive();
         if tokio::time::timeout(INTERVAL, &mut stop).await.is_ok() {
-            return watchdog.filter(may_go_on).map_or(Ok(()), Watchdog::disarm);
+            return watchdog.filter(|_| may_go_on()).map_or(Ok(()), Watchdog::disarm);
         }
     }
 }

@@ -11,9 +11,9 @@ use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
 /// From the last meal to the reset. Enough for systemd to replace a guard that hangs, and less than what is left of a
 /// lease that is being renewed.
-const TIMEOUT_S: c_int = 10;
-/// Devices round up. One that takes longer would be fed too seldom between two heartbeats.
-const TIMEOUT_MAX: Duration = Duration::from_secs(16);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+/// Guests are killed so much sooner where there is one: they have to be gone before the reset, also on a busy host.
+pub(super) const KILL_SOONER: Duration = Duration::from_secs(2);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
 /// Written last, it has the device stop when it is closed. Any other byte feeds it.
 const MAGIC_CLOSE: &[u8] = b"V";
@@ -23,19 +23,13 @@ const MAGIC_CLOSE: &[u8] = b"V";
 pub(super) struct Watchdog {
     path: PathBuf,
     device: Option<File>,
-    timeout: Duration,
     has_failed: bool,
 }
 
 impl Watchdog {
     /// It counts from its first meal on.
     pub(super) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), device: None, timeout: TIMEOUT_MAX, has_failed: false }
-    }
-
-    /// For how long a meal lets the machine live.
-    pub(super) fn timeout(&self) -> Duration {
-        self.timeout
+        Self { path: path.to_owned(), device: None, has_failed: false }
     }
 
     /// A device that does not work is no reason to stop guarding, and is tried again: its driver may come late.
@@ -58,9 +52,9 @@ impl Watchdog {
     fn open(&mut self) -> io::Result<()> {
         let mut device = File::options().write(true).open(&self.path)?;
         let refusal = match set_timeout(&device) {
-            Ok(timeout) if timeout <= TIMEOUT_MAX => {
+            Ok(timeout) if timeout == TIMEOUT => {
                 tracing::info!(path = %self.path.display(), ?timeout, "the watchdog counts");
-                (self.device, self.timeout) = (Some(device), timeout);
+                self.device = Some(device);
                 return Ok(());
             }
             Ok(timeout) => format!("it waits {timeout:?}"),
@@ -68,7 +62,7 @@ impl Watchdog {
         };
         // To open it has started it.
         device.write_all(MAGIC_CLOSE)?;
-        Err(io::Error::other(format!("cannot be set to {TIMEOUT_S} s: {refusal}")))
+        Err(io::Error::other(format!("cannot be set to {TIMEOUT:?}: {refusal}")))
     }
 }
 
@@ -81,7 +75,7 @@ pub(crate) fn is_watchdog(path: &Path) -> bool {
 /// Gives what the device has made of it.
 #[expect(unsafe_code, reason = "the kernel takes it in no other way")]
 fn set_timeout(device: &File) -> io::Result<Duration> {
-    let mut seconds = TIMEOUT_S;
+    let mut seconds = TIMEOUT.as_secs() as c_int;
     // SAFETY: this request reads and writes one `int`.
     unsafe { ioctl(device, Updater::<WDIOC_SETTIMEOUT, c_int>::new(&mut seconds)) }?;
     Ok(Duration::from_secs(seconds.unsigned_abs().into()))
