@@ -19,8 +19,8 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 pub(super) struct Drift {
     /// What the VM was found to be, and when that is to be ordered.
     found: Option<(Target, Duration)>,
-    /// An order was given, so the VM's next revision may only say the same again.
-    awaits_echo: bool,
+    /// The last order. It may be on its way to the disk yet, and the VM's next revision may only say it again.
+    ordered: Option<Target>,
 }
 
 impl Drift {
@@ -32,25 +32,30 @@ impl Drift {
         state: State,
         ending: Ending,
     ) {
+        let wanted = self.ordered.unwrap_or(desired.target);
         let found = match (state, ending) {
             _ if !is_adopted(desired) => None,
             (State::On, _) => Some(Target::Running),
             // It is being started.
-            (State::Held, _) if desired.target == Target::Stopped => Some(Target::Running),
+            (State::Held, _) if wanted == Target::Stopped => Some(Target::Running),
             (State::Paused, _) => Some(Target::Paused),
             (State::Off, Ending::PoweredOff | Ending::ForcedOff | Ending::Saved) => {
                 Some(Target::Stopped)
             }
             _ => None,
         };
-        let found = found.filter(|found| *found != desired.target);
+        let found = found.filter(|found| *found != wanted);
         self.found = found.map(|found| (found, now + SETTLED_AFTER));
     }
 
     /// Whatever is asked of the VM is newer than what was found.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
-        let is_echo = before.revision != next.revision
-            && std::mem::take(&mut self.awaits_echo)
+        if before.revision == next.revision {
+            // An order has come into force.
+            self.found.take_if(|(found, _)| *found == next.target);
+            return;
+        }
+        let is_echo = self.ordered.take().is_some()
             && *next == DesiredVm { revision: next.revision, ..before.clone() };
         if !is_echo {
             self.forget();
@@ -58,7 +63,7 @@ impl Drift {
     }
 
     pub(super) fn forget(&mut self) {
-        self.found = None;
+        *self = Self::default();
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -69,8 +74,8 @@ impl Drift {
     pub(super) fn poll_order(&mut self, now: Duration) -> Option<Target> {
         let (target, due) = self.found.as_mut().filter(|(_, due)| *due <= now)?;
         *due = now + SETTLED_AFTER;
-        self.awaits_echo = true;
-        Some(*target)
+        self.ordered = Some(*target);
+        self.ordered
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Duration> {

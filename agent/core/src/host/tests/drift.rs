@@ -110,3 +110,11 @@ fn nobody_starts_a_vm_whose_host_has_no_lease() {
     vm.spec.ha = HaPolicy::Restart;
     assert_eq!(Scene::new(vm, OFF).see(ON).outcome(), (None, vec!["destroy"]));
 }
+
+#[test]
+fn a_start_while_the_stop_is_on_its_way_to_the_disk_is_not_undone() {
+    let mut scene = Scene::running();
+    scene.see(OFF).now += Duration::from_secs(2);
+    scene.host.handle_timeout(scene.now);
+    assert_eq!(scene.see(ON).outcome(), (Some(Target::Running), vec![]));
+}
