@@ -196,10 +196,7 @@ fn mark(host: HostId) -> [u8; MARK_BYTES] {
 
 fn leaving<'a>(state: &'a State, host: &Host) -> impl Iterator<Item = &'a Vm> {
     let id = host.id;
-    state.vms_on(id).filter(move |vm| {
-        let phase = vm.migration.as_ref().map(|migration| migration.phase);
-        vm.host == Some(id) && matches!(phase, Some(Phase::Moving | Phase::Recalled))
-    })
+    state.vms_on(id).filter(move |vm| vm.host == Some(id) && vm.receiver().is_some())
 }
 
 /// Why a VM cannot be sent from `host` now, wherever it would go.
