@@ -101,6 +101,11 @@ impl Fallback {
         Self { may_hasten: true, ..Self::default() }
     }
 
+    /// Whether [`Self::handle_rtt`] can still lead to anything.
+    pub fn wants_rtt(&self) -> bool {
+        self.may_hasten
+    }
+
     /// A round trip takes so long.
     pub fn handle_rtt(&mut self, rtt: Duration) {
         if self.may_hasten && self.heard && self.state == State::Direct && rtt < NEAR {

@@ -133,13 +133,15 @@ impl State {
         if self.error.is_some() {
             return None;
         }
-        // The shortest: between busy hosts the usual one is their schedulers'.
-        let shortest = self.path.look(Acp::min_rtt);
-        fallback.handle_rtt(if shortest.is_zero() {
-            self.quic.rtt()
-        } else {
-            shortest.min(self.quic.rtt())
-        });
+        if fallback.wants_rtt() {
+            // The shortest: between busy hosts the usual one is their schedulers'.
+            let shortest = self.path.look(Acp::min_rtt);
+            fallback.handle_rtt(if shortest.is_zero() {
+                self.quic.rtt()
+            } else {
+                shortest.min(self.quic.rtt())
+            });
+        }
         fallback.handle_timeout(since);
         let action = fallback.poll_action()?;
         let dialler = dialler.clone();
