@@ -28,12 +28,10 @@ pub enum Bug {
     TruncateCommitted,
     /// A leader answers any heartbeat, also of a host whose VMs go elsewhere and that does not know it.
     GrantLeaseTwice,
-    /// A leader answers reads alone after its lease for that has ended.
-    ReadAfterLease,
 }
 
 impl Bug {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 10] = [
         Self::AcknowledgeBeforeSync,
         Self::ForgetVote,
         Self::ReadWithoutAsking,
@@ -44,7 +42,6 @@ impl Bug {
         Self::LoseOperation,
         Self::TruncateCommitted,
         Self::GrantLeaseTwice,
-        Self::ReadAfterLease,
     ];
 }
 

@@ -91,12 +91,6 @@ impl ReadLease {
     /// Who had elected no successor of the leader of `term` when this turn began.
     pub(super) fn loyal(&self, term: u64) -> impl Iterator<Item = u64> {
         let clock = self.clock();
-        #[cfg(feature = "planted")]
-        let clock =
-            match novacron_protocol::planted::is(novacron_protocol::planted::Bug::ReadAfterLease) {
-                true => 0,
-                false => clock,
-            };
         let holds = move |(of, end): (u64, u64)| of == term && clock < end && self.ceded != term;
         self.promises.iter().filter(move |(_, promise)| holds(**promise)).map(|(from, _)| *from)
     }
