@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_tests::lab::fleet::Fleet;
+use novacron_tests::lab::guest::worked;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{Lab, Plan, guest, process};
@@ -171,11 +172,7 @@ fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<
     wait::for_true("the guest to be busy", LIMIT, || Ok(fleet.console(VM)?.contains("BUSY")))?;
 
     let from = host_of(&fleet.vm(VM)?)?;
-    let cable = |args: &str| -> Result<String> {
-        let args: Vec<&str> = args.split(' ').collect();
-        process::output(&mut lab.host(&from)?.space.command("tc", &args)?)
-    };
-    cable("qdisc add dev eth0 root tbf rate 8mbit burst 128k latency 50ms")?;
+    narrow(&lab, &from, 8)?;
     let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
     println!("{plan}");
     ensure!(plan.contains("--slow-guest"), "{plan}");
@@ -192,12 +189,51 @@ fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<
         Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
     })?;
     println!("{forecast}");
-    cable("qdisc del dev eth0 root")?;
+    widen(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     let moved = fleet.vm(VM)?;
     ensure!(host_of(&moved)? != from);
     assert_runs_once(&lab, &moved)?;
     lab.take_down()
+}
+
+#[test]
+fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Result<()> {
+    let name = "a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives";
+    if acquire_for_test(name)? == Privilege::Delegated {
+        return Ok(());
+    }
+    let lab = working("mirror")?;
+    let fleet = lab.fleet();
+    let from = host_of(&fleet.vm(VM)?)?;
+    narrow(&lab, &from, 16)?;
+    fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
+    wait::for_true("its memory to follow its disk", LIMIT, || {
+        let progress = fleet.vm(VM)?.migration.and_then(|migration| migration.progress);
+        Ok(progress.is_some_and(|progress| progress.memory_sent.0 > 0))
+    })?;
+    widen(&lab, &from)?;
+    wait_settled(&fleet, VM)?;
+    ensure!(host_of(&fleet.vm(VM)?)? != from);
+    // By then it has read the second half of what it wrote before it arrived.
+    wait_worked(&fleet, 2 * worked(&fleet.console(VM)?))?;
+    let console = fleet.console(VM)?;
+    ensure!(!console.contains(guest::DAMAGED), "{console}");
+    lab.take_down()
+}
+
+/// Lets `host` send no more than so many Mbit/s.
+fn narrow(lab: &Lab, host: &str, mbit: u32) -> Result<()> {
+    tc(lab, host, &format!("qdisc add dev eth0 root tbf rate {mbit}mbit burst 128k latency 50ms"))
+}
+
+fn widen(lab: &Lab, host: &str) -> Result<()> {
+    tc(lab, host, "qdisc del dev eth0 root")
+}
+
+fn tc(lab: &Lab, host: &str, args: &str) -> Result<()> {
+    let args: Vec<&str> = args.split(' ').collect();
+    process::output(&mut lab.host(host)?.space.command("tc", &args)?).map(drop)
 }
 
 fn newest_tick(fleet: &Fleet) -> Result<u64> {
@@ -236,12 +272,6 @@ fn ticks(console: &str) -> Vec<u64> {
     // The newest part of a console may begin in the middle of a line.
     let lines = whole.lines().skip(1);
     lines.filter_map(|line| line.trim().strip_prefix(guest::TICK)?.trim().parse().ok()).collect()
-}
-
-/// How often the guest has read back what it wrote.
-fn worked(console: &str) -> u64 {
-    let number = |line: &str| line.trim().strip_prefix(guest::WORKED)?.trim().parse().ok();
-    console.lines().rev().find_map(number).unwrap_or(0)
 }
 
 fn wait_worked(fleet: &Fleet, rounds: u64) -> Result<()> {

@@ -20,6 +20,7 @@
 mod domain;
 mod drift;
 pub mod journey;
+pub mod mirror;
 mod passage;
 pub mod transition;
 

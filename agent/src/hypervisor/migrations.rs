@@ -39,6 +39,10 @@ pub trait Migrations: Send + Sync {
     /// How long the guest may stand still for its last memory to travel.
     fn allow_downtime(&self, vm: VmId, downtime: Duration) -> Result<(), HypervisorError>;
 
+    /// From now on each write to the guest's disks waits until the other host has it too. Refused by a hypervisor that
+    /// has to know that beforehand, by [`Route::writes_through`].
+    fn write_through(&self, vm: VmId) -> Result<(), HypervisorError>;
+
     /// `None` when the guest is not being sent.
     fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError>;
 
@@ -78,6 +82,8 @@ pub struct Route {
     pub disks: Vec<DomainDisk>,
     /// Connections that share its memory; `None` where it goes through the one that there always is.
     pub multifd: Option<NonZeroU8>,
+    /// As after [`Migrations::write_through`], from the beginning.
+    pub writes_through: bool,
 }
 
 impl Route {

@@ -3,7 +3,7 @@
 //! Two tasks of a VM's owner: [`Departures::leave`] has the guest end here and wait, whole, on the other
 //! host; [`Departures::tell`] gives the VM away, after the journal has that it left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU8;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use novacron_agent_core::Outcome;
 use novacron_agent_core::vm::journey::{End, Guest, Journey, Step};
+use novacron_agent_core::vm::mirror::{Convergence, Mirror};
 use novacron_protocol::VmId;
 use novacron_protocol::migration::{Departure, MigrationProgress, Motion, downtime_max};
 use novacron_protocol::version::MULTIFD;
@@ -51,6 +52,8 @@ pub(crate) struct Departures {
     multifd: Option<NonZeroU8>,
     /// Guests on their way.
     moving: Arc<Mutex<BTreeMap<VmId, Moving>>>,
+    /// Guests that stayed because their disks were stuck: the next time they write through from the beginning.
+    stuck: Arc<Mutex<BTreeSet<VmId>>>,
 }
 
 /// What is known of a guest on its way.
@@ -114,6 +117,7 @@ impl Departures {
             keepsakes,
             multifd,
             moving: Arc::default(),
+            stuck: Arc::default(),
         }
     }
 
@@ -223,7 +227,14 @@ impl Departures {
         let mut places = places::pair(&self.vms.places(vm, &self.images), &theirs);
         places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
         let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
-        let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks, multifd };
+        let writes_through = self.stuck().remove(&vm);
+        let route = Route {
+            dir: room.dir().to_owned(),
+            places,
+            disks: spec.disks,
+            multifd,
+            writes_through,
+        };
         let draft = self.keepsakes.begin(vm);
         let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;
         Ok((way.map_err(io)?, outlook))
@@ -292,7 +303,7 @@ impl Departures {
         // second.
         tokio::select! {
             stood_still = self.await_left(vm, way) => Ok(stood_still),
-            error = self.steer(vm, outlook, called_off, &refusal) => Err(error),
+            error = self.steer(vm, &way.route, outlook, called_off, &refusal) => Err(error),
             sent = sending => {
                 let sent = sent.expect("nobody aborts it");
                 sent.map_err(|error| refusal.into_inner().map_or(error, HypervisorError::Refused))
@@ -337,11 +348,13 @@ impl Departures {
     async fn steer(
         &self,
         vm: VmId,
+        route: &Route,
         mut outlook: Outlook,
         called_off: &CancellationToken,
         refusal: &OnceLock<String>,
     ) -> HypervisorError {
         let (mut allowed, mut idle_looks) = (downtime_max(0), 0);
+        let mut mirror = (!route.writes_through).then(Mirror::default);
         while idle_looks <= IDLE_LOOKS_MAX {
             sleep(LOOK_INTERVAL).await;
             if called_off.is_cancelled() || refusal.get().is_some() {
@@ -361,6 +374,11 @@ impl Departures {
             {
                 let _ = refusal.set(reason);
             }
+            if let Some(convergence) = mirror.as_mut().map(|it| it.handle_progress(&progress))
+                && self.help_mirror(vm, convergence, refusal).await
+            {
+                mirror = None;
+            }
             let next = downtime_max(progress.rounds);
             if next > allowed {
                 allowed = next;
@@ -368,6 +386,30 @@ impl Departures {
             }
         }
         HypervisorError::Busy("the guest is sent no more, and nobody said why".to_owned())
+    }
+
+    /// Has a guest write through whose disks would not arrive otherwise, and says whether it does now.
+    async fn help_mirror(
+        &self,
+        vm: VmId,
+        convergence: Convergence,
+        refusal: &OnceLock<String>,
+    ) -> bool {
+        if convergence == Convergence::Gains {
+            return false;
+        }
+        let Err(error) = ask(&self.pool, move |it| it.write_through(vm)).await else {
+            tracing::info!(%vm, "its disks do not catch up: from now on its writes wait for the other host");
+            return true;
+        };
+        if convergence == Convergence::Stuck {
+            self.stuck().insert(vm);
+            let _ = refusal.set(format!(
+                "the copy of its disks does not catch up with what the guest writes ({error}). Try again: then \
+                 each write waits for the other host from the beginning"
+            ));
+        }
+        false
     }
 
     /// Whether the guest may be slowed down as much as it takes. When no member says no, it may.
@@ -422,6 +464,10 @@ impl Departures {
         if let Err(error) = sent {
             tracing::debug!(%vm, %error, "the console's history was not sent");
         }
+    }
+
+    fn stuck(&self) -> MutexGuard<'_, BTreeSet<VmId>> {
+        self.stuck.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn moving(&self) -> MutexGuard<'_, BTreeMap<VmId, Moving>> {

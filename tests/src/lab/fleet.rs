@@ -103,7 +103,7 @@ impl Fleet {
     pub fn import_worker(&self, image: &str, guest: &Guest) -> Result<()> {
         let (kernel, initrd) = (guest.kernel.to_string_lossy(), guest.initrd.to_string_lossy());
         let disk = guest.blank.to_string_lossy();
-        let cmdline = format!("{} work=24", guest::CMDLINE);
+        let cmdline = format!("{} {}", guest::CMDLINE, guest::AT_WORK);
         let files =
             ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", &cmdline, "--disk", &disk];
         self.cli.run(&[&["image", "import", image], files.as_slice()].concat()).map(drop)

@@ -45,6 +45,8 @@ pub const SEED: &str = "NOVACRON SEED";
 /// What the disk prints when it was booted from; a dot each second follows.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
 pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1";
+/// Added to that, it has the guest work on its disk and 24 MiB of its memory.
+pub const AT_WORK: &str = "work=24";
 
 impl Guest {
     /// The guest from `cache`, built first when it is missing or was built differently.
@@ -82,6 +84,12 @@ pub fn newest_tick(console: &str) -> Option<u64> {
     // Only whole lines: the last one may still be written.
     let (whole, _) = console.rsplit_once('\n')?;
     whole.lines().rev().find_map(|line| line.trim().strip_prefix(TICK)?.trim().parse().ok())
+}
+
+/// How often a guest that works has read back what it wrote.
+pub fn worked(console: &str) -> u64 {
+    let number = |line: &str| line.trim().strip_prefix(WORKED)?.trim().parse().ok();
+    console.lines().rev().find_map(number).unwrap_or(0)
 }
 
 /// How often the guest called `uuid` has come up on this console.

@@ -17,6 +17,7 @@ use novacron_agent_core::vm::journey::{Guest, Here};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use serde_json::{Value, json};
 use virt::domain::{
     Domain, DomainPausedReason, DomainShutoffReason, DomainState, DomainStateReason,
     DomainStateReasonEnum, MigrateParameters,
@@ -41,6 +42,8 @@ const DIRTY_RATE_SECONDS: c_int = 1;
 /// QEMU 9.0, as libvirt writes versions. Its change "physmem: Fix migration dirty bitmap coherency with TCG
 /// memory access" tells what was wrong.
 const SEES_ALL_WRITES: u32 = 9_000_000;
+/// QEMU 8.2, the first with `block-job-change`.
+const CHANGES_MIRRORS: u32 = 8_002_000;
 /// Sockets of libvirt's daemons, the one for QEMU alone first; both may be there after an upgrade.
 const CONTROL_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
 
@@ -91,6 +94,10 @@ impl Migrations for Libvirt {
         })
     }
 
+    fn write_through(&self, vm: VmId) -> Result<(), HypervisorError> {
+        self.call(|connection| connection.write_through(vm))
+    }
+
     fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError> {
         self.call(|connection| {
             let job = Job::of(&connection.domain(vm)?, 0)?;
@@ -118,6 +125,15 @@ impl Migrations for Libvirt {
         let found = CONTROL_SOCKETS.into_iter().find(|path| Path::new(path).exists());
         PathBuf::from(named.or(found).unwrap_or(CONTROL_SOCKETS[1]))
     }
+}
+
+/// What the guest's QEMU itself returns for a command of its machine protocol.
+fn qmp(domain: &Domain, command: &str, arguments: &Value) -> Result<Value, CallError> {
+    let request = json!({ "execute": command, "arguments": arguments });
+    let answer = domain.qemu_monitor_command(&request.to_string(), 0)?;
+    let returned =
+        serde_json::from_str(&answer).ok().and_then(|it: Value| it.get("return").cloned());
+    returned.ok_or_else(|| CallError::Refused(format!("QEMU answers {command} with {answer}")))
 }
 
 impl Connection {
@@ -152,6 +168,7 @@ impl Connection {
             | sys::VIR_MIGRATE_NON_SHARED_INC
             | sys::VIR_MIGRATE_AUTO_CONVERGE
             | sys::VIR_MIGRATE_ABORT_ON_ERROR
+            | if route.writes_through { sys::VIR_MIGRATE_NON_SHARED_SYNCHRONOUS_WRITES } else { 0 }
             | route.multifd.map_or(0, |_| sys::VIR_MIGRATE_PARALLEL);
         let stops_first = guest == Guest::Running && self.misses_writes(&xml)?;
         let stopped = Instant::now();
@@ -165,6 +182,21 @@ impl Connection {
         }
         let job = Job::of(&domain, sys::VIR_DOMAIN_JOB_STATS_COMPLETED).unwrap_or_default();
         Ok(job.progress.downtime_expected.into())
+    }
+
+    /// libvirt has no call for it, and no need to know: it ends with the mirrors.
+    fn write_through(&self, vm: VmId) -> Result<(), CallError> {
+        if self.hypervisor_version()? < CHANGES_MIRRORS {
+            return Err(CallError::Refused("QEMU before 8.2 changes no mirror".to_owned()));
+        }
+        let domain = self.domain(vm)?;
+        let jobs = qmp(&domain, "query-block-jobs", &json!({}))?;
+        for job in jobs.as_array().into_iter().flatten().filter(|job| job["type"] == "mirror") {
+            let change =
+                json!({ "id": job["device"], "type": "mirror", "copy-mode": "write-blocking" });
+            qmp(&domain, "block-job-change", &change)?;
+        }
+        Ok(())
     }
 
     fn whereabouts(&self, vm: VmId) -> Result<Whereabouts, CallError> {
