@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
@@ -17,23 +18,39 @@ use crate::machine;
 use crate::report::Report;
 use crate::samples::median;
 
+mod load;
 mod site;
 
+use load::Load;
 use site::{Sent, Site, Wire};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// Fewer runs
+    /// Fewer runs, and no working guest on the slow link
     #[arg(long)]
     quick: bool,
     /// This link alone
     #[arg(long, value_enum)]
     only: Option<Wire>,
+    /// This guest alone
+    #[arg(long, value_enum)]
+    guest: Option<Load>,
+    /// So many runs of each
+    #[arg(long)]
+    runs: Option<NonZeroUsize>,
     /// Where the figures go [default: bench/migration.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
+/// What is measured, how often, and how often with `--quick`: where it takes seconds, often enough for medians that stay.
+/// The slow link is first: where only the processors count, they have had time to recover from a build.
+const CASES: [(Wire, Load, usize, usize); 4] = [
+    (Wire::Slow, Load::Resting, 3, 1),
+    (Wire::Slow, Load::Working, 1, 0),
+    (Wire::Clean, Load::Resting, 15, 5),
+    (Wire::Clean, Load::Working, 9, 3),
+];
 /// How libvirt's own connections are paced.
 const CONGESTION: [&str; 2] = ["cubic", "bbr"];
 /// How much longer than NovaCron libvirt may take before it is given up: by CUBIC a guest takes ten minutes on
@@ -50,14 +67,16 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut report = Report::default();
     say(&machine::description());
     let _allowed = Allowed::widen().context("let network namespaces choose how TCP is paced")?;
-    // The slow link first: where only the processors count, they have had time to recover from a build.
-    for wire in [Wire::Slow, Wire::Clean] {
-        if arguments.only.is_some_and(|only| only != wire) {
+    for (wire, load, runs, quick_runs) in CASES {
+        let runs =
+            arguments.runs.map_or(if arguments.quick { quick_runs } else { runs }, usize::from);
+        let is_wanted = arguments.only.is_none_or(|only| only == wire)
+            && arguments.guest.is_none_or(|only| only == load);
+        if runs == 0 || !is_wanted {
             continue;
         }
-        say(&format!("{}: hosts and their hypervisors", wire.name()));
-        let mut site = Site::create(wire, &binaries)?;
-        let runs = wire.runs(arguments.quick);
+        say(&format!("{}, {} guest: hosts and their hypervisors", wire.name(), load.name()));
+        let mut site = Site::create(wire, load, &binaries)?;
         let mut sent = BTreeMap::<_, Vec<Sent>>::new();
         let mut note = |system: &str, run: Sent| {
             say(&format!("{system}: {run}"));
@@ -68,14 +87,14 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
             say(&format!("{}: run {run} of {runs}", wire.name()));
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
+            note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
             for congestion in CONGESTION {
                 let theirs = site.send_by_libvirt(congestion, there.took * PATIENCE);
                 let theirs = theirs.with_context(|| format!("migrate by libvirt, {congestion}"))?;
                 note(&libvirt(congestion), theirs);
             }
-            note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
         }
-        add(&mut report, wire, &sent);
+        add(&mut report, wire, load, &sent);
         site.take_down()?;
         report.write(&out)?;
     }
@@ -113,14 +132,16 @@ fn libvirt(congestion: &str) -> String {
 }
 
 /// Adds the medians of what each system sent, and what NovaCron took of libvirt's time.
-fn add(report: &mut Report, wire: Wire, sent: &BTreeMap<String, Vec<Sent>>) {
+fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<Sent>>) {
+    let mut case = wire.case();
+    case["guest"] = json!(load.name());
     let median = |system: &str, of: &dyn Fn(&Sent) -> f64| {
         median(&sent[system].iter().map(of).collect::<Vec<_>>())
     };
     let took = |system: &str| median(system, &|run| run.took.as_secs_f64());
     let bytes = |system: &str| median(system, &|run| run.bytes as f64);
     for (system, runs) in sent {
-        let mut case = wire.case();
+        let mut case = case.clone();
         case["runs"] = json!(runs.len());
         let mut section = report.section(system, case);
         section.add("time_p50", took(system), "s");
@@ -139,9 +160,9 @@ fn add(report: &mut Report, wire: Wire, sent: &BTreeMap<String, Vec<Sent>>) {
         }
     }
     let share = bytes(NOVACRON_BACK) / bytes(NOVACRON) * 100.0;
-    let mut back = report.section(NOVACRON_BACK, wire.case());
+    let mut back = report.section(NOVACRON_BACK, case.clone());
     back.add_with_aim("sent, of what it took there", share, "%", BACK_PERCENT_MAX);
-    let mut section = report.section(NOVACRON, wire.case());
+    let mut section = report.section(NOVACRON, case);
     for congestion in CONGESTION {
         let ratio = took(NOVACRON) / took(&libvirt(congestion));
         let metric = format!("time_p50, of libvirt's with {congestion}");

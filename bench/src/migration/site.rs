@@ -23,6 +23,7 @@ use novacron_tests::lab::{process, teardown};
 use novacron_tests::wait;
 use serde_json::{Value, json};
 
+use super::load::Load;
 use crate::plain;
 
 /// What is between the hosts.
@@ -60,6 +61,7 @@ impl fmt::Display for Sent {
 #[derive(Debug)]
 pub(super) struct Site {
     guest: Guest,
+    load: Load,
     dir: PathBuf,
     hosts: Vec<Host>,
     member: Member,
@@ -87,13 +89,10 @@ const LOSS_PERCENT: f64 = 1.0;
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
-const SIZE: [&str; 2] = ["--memory", "256MiB"];
-/// Noise in the guest's memory, beside what its kernel takes.
-const FILL_MIB: u32 = 96;
 /// How a guest of libvirt's comes back to begin again.
 const QUICKEST: &str = "bbr";
 const REST: Duration = Duration::from_secs(1);
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(300);
 /// A migration that is given up first sends what it has in its buffers, by CUBIC for minutes: not longer.
 const GRACE_S: &str = "5";
 
@@ -102,16 +101,6 @@ impl Wire {
         match self {
             Self::Clean => "clean link",
             Self::Slow => "slow link",
-        }
-    }
-
-    /// How often each system sends its guest: where that takes seconds, often enough for medians that stay.
-    pub(super) fn runs(self, quick: bool) -> usize {
-        match (self, quick) {
-            (Self::Clean, false) => 15,
-            (Self::Clean, true) => 5,
-            (Self::Slow, false) => 3,
-            (Self::Slow, true) => 1,
         }
     }
 
@@ -171,7 +160,7 @@ impl Wire {
 
 impl Site {
     /// Builds everything and starts the guests.
-    pub(super) fn create(wire: Wire, binaries: &Binaries) -> Result<Self> {
+    pub(super) fn create(wire: Wire, load: Load, binaries: &Binaries) -> Result<Self> {
         teardown::down(LAB)?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
         let acceleration = Acceleration::probe(&guest, &binaries.guest_cache())?;
@@ -197,9 +186,10 @@ impl Site {
             hosts.push(host);
         }
         fleet.wait_complete(1, 2, LIMIT)?;
-        let domain = import(&fleet, &hosts[1], &guest, &dir)?;
+        let domain = import(&fleet, &hosts[1], &guest, load, &dir)?;
         let (plain_at, addresses) = (0, wire.addresses());
-        let site = Self { guest, dir, hosts, member, fleet, domain, plain_at, addresses, link };
+        let site =
+            Self { guest, load, dir, hosts, member, fleet, domain, plain_at, addresses, link };
         site.start_guests()?;
         Ok(site)
     }
@@ -207,12 +197,16 @@ impl Site {
     /// `novacron vm migrate` to the second host, which has nothing of the guest.
     pub(super) fn send(&self) -> Result<Sent> {
         let _ = fs::remove_file(self.kept_by(1)?);
+        self.fleet.cli.run(&["vm", "resume", VM])?;
         self.migrate(0)
     }
 
     /// The same back to the first host, which it has left.
     pub(super) fn send_back(&self) -> Result<Sent> {
-        self.migrate(1)
+        let sent = self.migrate(1)?;
+        ensure!(!self.fleet.console(VM)?.contains(guest::DAMAGED), "the guest has arrived damaged");
+        self.fleet.cli.run(&["vm", "pause", VM])?;
+        Ok(sent)
     }
 
     /// `novacron vm migrate`, from its start to its end, and then waits until the host that it leaves is done with it.
@@ -223,13 +217,13 @@ impl Site {
         self.fleet.cli.run(&["vm", "migrate", VM])?;
         let took = began.elapsed();
         let bytes = self.sent_bytes()? - before;
-        let log = fs::read_to_string(self.dir.join(host.name()).join("agent.log"))?;
-        let newest = log.split_whitespace().rev().find_map(|it| it.strip_prefix("downtime_ms="));
-        let downtime = newest.and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
         let kept = self.kept_by(from)?;
         wait::for_true("the old host to be done with the guest", LIMIT, || {
             Ok(kept.exists() && self.fleet.vm(VM)?.migration.is_none())
         })?;
+        let log = fs::read_to_string(self.dir.join(host.name()).join("agent.log"))?;
+        let newest = log.split_whitespace().rev().find_map(|it| it.strip_prefix("downtime_ms="));
+        let downtime = newest.and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
         Ok(Sent { took, downtime, bytes, is_whole: true })
     }
 
@@ -241,10 +235,13 @@ impl Site {
 
     /// `virsh migrate` to the second host over TCP, given up after `limit`.
     pub(super) fn send_by_libvirt(&mut self, congestion: &str, limit: Duration) -> Result<Sent> {
+        virsh(&self.hosts[self.plain_at].space, &["resume", plain::NAME])?;
         if self.plain_at == 1 {
             self.move_plain(QUICKEST, LIMIT)?;
         }
-        self.move_plain(congestion, limit)
+        let sent = self.move_plain(congestion, limit)?;
+        virsh(&self.hosts[self.plain_at].space, &["suspend", plain::NAME])?;
+        Ok(sent)
     }
 
     /// The same to whichever host it is not on.
@@ -266,6 +263,10 @@ impl Site {
         command.args(["virsh", "-q", "-c", "qemu:///system", "migrate", plain::NAME]);
         command.args(["--live", "--p2p", "--copy-storage-inc", "--desturi", &desturi]);
         command.args(["--migrateuri", &memory, "--disks-uri", &disks, "--xml", &domain]);
+        if self.load == Load::Working && matches!(self.link, Link::Emulated { .. }) {
+            // Without these, one that writes faster than the link carries never arrives.
+            command.args(["--auto-converge", "--copy-storage-synchronous-writes"]);
+        }
         let output = command.output().context("start virsh")?;
         let (took, bytes) = (began.elapsed(), self.sent_bytes()? - before);
         let is_whole = output.status.success();
@@ -288,7 +289,8 @@ impl Site {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
         let (blank, disk) = (text(&self.guest.blank), text(&dir.join("disk.qcow2")));
-        let overlay = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b", &blank, &disk];
+        let size = format!("{}M", self.load.disk_mib());
+        let overlay = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b", &blank, &disk, &size];
         self.on(host, "qemu-img", &overlay)?;
         fs::copy(self.dir.join(SEED_IMAGE), dir.join(SEED_IMAGE))?;
         let domain = dir.join("domain.xml");
@@ -296,10 +298,11 @@ impl Site {
         Ok(domain)
     }
 
-    /// Starts both guests on the first host, and waits until their memory and disks are full.
+    /// Starts both guests on the first host, and waits until their memory and disks are full. From then on each runs
+    /// only when it has its turn.
     fn start_guests(&self) -> Result<()> {
         self.fleet.cli.run(&["host", "cordon", "h2"])?;
-        self.fleet.cli.run(&[&["vm", "create", VM, "--image", VM], &SIZE[..]].concat())?;
+        create(&self.fleet, self.load, &[])?;
         self.fleet.cli.run(&["host", "uncordon", "h2"])?;
         // Ours has brought the image along.
         let first = &self.hosts[0];
@@ -307,8 +310,10 @@ impl Site {
         let console = self.plain_dir(first).join("console.log");
         wait::for_true("the guests to be full", LIMIT, || {
             let plain = process::tail(&console, 1 << 16)?;
-            Ok(plain.contains(guest::FILLED) && self.fleet.console(VM)?.contains(guest::FILLED))
-        })
+            Ok(self.load.is_full(&plain) && self.load.is_full(&self.fleet.console(VM)?))
+        })?;
+        virsh(&first.space, &["suspend", plain::NAME])?;
+        self.fleet.cli.run(&["vm", "pause", VM]).map(drop)
     }
 
     pub(super) fn take_down(self) -> Result<()> {
@@ -358,13 +363,13 @@ impl Site {
 
 /// Has the image on both hosts, as the files of libvirt's guest are. Gives the domain of that guest, by a VM of
 /// ours on the second host: both send the same.
-fn import(fleet: &Fleet, second: &Host, guest: &Guest, dir: &Path) -> Result<String> {
+fn import(fleet: &Fleet, second: &Host, guest: &Guest, load: Load, dir: &Path) -> Result<String> {
     let files = [&guest.kernel, &guest.initrd, &guest.blank].map(|it| text(it));
-    let cmdline = format!("{} fill={FILL_MIB}", guest::CMDLINE);
+    let cmdline = load.cmdline();
     let args = ["image", "import", VM, "--kernel", &files[0], "--initrd", &files[1]];
     fleet.cli.run(&[&args[..], &["--disk", &files[2], "--cmdline", &cmdline]].concat())?;
     fleet.cli.run(&["host", "cordon", "h1"])?;
-    fleet.cli.run(&[&["vm", "create", VM, "--image", VM, "--stopped"], &SIZE[..]].concat())?;
+    create(fleet, load, &["--stopped"])?;
     let domain = plain::domain(fleet, &second.space, VM)?;
     let vm_dir = second.data().join("vms").join(fleet.vm(VM)?.id.to_string());
     fs::copy(vm_dir.join(SEED_IMAGE), dir.join(SEED_IMAGE))?;
@@ -372,6 +377,12 @@ fn import(fleet: &Fleet, second: &Host, guest: &Guest, dir: &Path) -> Result<Str
     fleet.cli.run(&["host", "uncordon", "h1"])?;
     let plain_dir = dir.join(second.name()).join(plain::NAME);
     Ok(domain.replace(&text(&vm_dir), &text(&plain_dir)))
+}
+
+fn create(fleet: &Fleet, load: Load, more: &[&str]) -> Result<()> {
+    let disk = format!("{}MiB", load.disk_mib());
+    let create = ["vm", "create", VM, "--image", VM, "--memory", "256MiB", "--disk", &disk];
+    fleet.cli.run(&[&create, more].concat()).map(drop)
 }
 
 fn namespace(end: &End) -> Result<NetNamespace> {
