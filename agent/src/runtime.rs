@@ -45,7 +45,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::config::Config;
 use crate::copier::Copier;
-use crate::disk_capacity::{self, DiskGauge};
+use crate::disk_capacity::{self, DiskGauge, DiskRoom};
 use crate::hypervisor::{self, About, EventSink, HypervisorError, HypervisorEvent, Networks};
 use crate::images::ImageStore;
 use crate::inquiry::{Ask, Inquiries};
@@ -98,14 +98,14 @@ pub(crate) enum Input {
         outcome: Outcome,
     },
     Hypervisor(HypervisorEvent),
-    About(Result<About, HypervisorError>),
+    About(Result<(About, DiskRoom), HypervisorError>),
     Counters(Result<BTreeMap<VmId, VmCounters>, HypervisorError>),
     /// Parts of a domain's definition that somebody else has changed.
     Compared {
         vm: VmId,
         changes: Result<Vec<String>, HypervisorError>,
     },
-    Networks(Result<Option<Networks>, HypervisorError>),
+    Supplies(Result<Option<Networks>, HypervisorError>, Option<DiskRoom>),
     /// The agent of the host `from` asks about a VM that comes from there.
     Asked {
         vm: VmId,
@@ -130,8 +130,8 @@ const INPUTS_PER_TURN: usize = 64;
 /// How often files that nobody needs are looked for, and the inventory is asked for anew. An image
 /// whose last VM went is kept so long: often the next VM wants it again.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(3600);
-/// How often it is looked for bridges and networks that came or went: whoever makes one wants to use it.
-const NETWORKS_INTERVAL: Duration = Duration::from_secs(30);
+/// How often it is looked for bridges, networks and room on disks: whoever makes them wants to use them.
+const SUPPLIES_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the agent until `stop` comes, or until it cannot go on.
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
@@ -214,6 +214,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         reporter: Reporter::default(),
         samples: SampleSender::default(),
         link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
+        about: None,
         inventory: None,
         described: false,
         name,
@@ -272,6 +273,8 @@ struct Agent {
     inventory: Option<HostInventory>,
     /// Whether the hypervisor was asked to, since it answers.
     described: bool,
+    /// What the hypervisor said of itself last.
+    about: Option<About>,
     name: Name,
     /// The last failed dial of each member, to be told once.
     failures: BTreeMap<MemberId, String>,
@@ -303,7 +306,7 @@ impl Agent {
         let mut heartbeats = ticks(self.config.heartbeat_interval());
         let mut samples = ticks(self.config.metrics_interval());
         let mut upkeep = ticks(UPKEEP_INTERVAL);
-        let mut networks = ticks(NETWORKS_INTERVAL);
+        let mut supplies = ticks(SUPPLIES_INTERVAL);
         let mut link_turns = ticks(link::TURN);
         loop {
             self.act();
@@ -314,45 +317,46 @@ impl Agent {
             }
             let timeout = self.core.poll_timeout();
             tokio::select! {
-                Some(input) = inputs_rx.recv() => {
-                    self.handle_input(input, uplink)?;
-                    for _ in 1..INPUTS_PER_TURN {
-                        let Ok(input) = inputs_rx.try_recv() else { break };
-                        self.handle_input(input, uplink)?;
-                    }
-                }
-                Some(event) = links_rx.recv() => self.handle_link(event, uplink),
-                Some(word) = words_rx.recv() => self.handle_word(word, uplink),
-                Some(ask) = self.asks_rx.recv() => match ask {
-                    Ask::Held(answer_tx) => drop(answer_tx.send(self.held())),
-                    Ask::Owns(vm, answer_tx) => {
-                        let is_certain = self.core.held().is_some();
-                        let _ = answer_tx.send(is_certain.then(|| self.core.owns(vm)));
-                    }
-                },
-                Ok(()) = self.volumes_rx.changed() => {
-                    if let Some(inventory) = &mut self.inventory {
-                        inventory.volumes = self.volumes_rx.borrow_and_update().clone();
-                    }
-                }
-                Ok(()) = self.disk_dirs_rx.changed(), if !self.executor.calls.is_describing() => {
-                    self.describe();
-                }
-                () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
-                () = self.reporter.rested() => {}
-                () = self.copies.changed() => {}
-                _ = heartbeats.tick() => {
-                    // A machine that slept has lost time that no timer has seen.
-                    self.core.handle_timeout(clock::since_boot());
-                    self.reporter.beat(uplink, self.heartbeat());
-                }
-                _ = samples.tick() => self.begin_sample(uplink),
-                _ = upkeep.tick() => self.keep_up(),
-                _ = networks.tick(), if self.inventory.is_some() => {
-                    self.executor.calls.look_at_networks();
-                }
-                _ = link_turns.tick(), if self.link.is_some() => self.turn_link(uplink),
-            }
+                            Some(input) = inputs_rx.recv() => {
+                                self.handle_input(input, uplink)?;
+                                for _ in 1..INPUTS_PER_TURN {
+                                    let Ok(input) = inputs_rx.try_recv() else { break };
+                                    self.handle_input(input, uplink)?;
+                                }
+                            }
+                            Some(event) = links_rx.recv() => self.handle_link(event, uplink),
+                            Some(word) = words_rx.recv() => self.handle_word(word, uplink),
+                            Some(ask) = self.asks_rx.recv() => match ask {
+                                Ask::Held(answer_tx) => drop(answer_tx.send(self.held())),
+                                Ask::Owns(vm, answer_tx) => {
+                                    let is_certain = self.core.held().is_some();
+                                    let _ = answer_tx.send(is_certain.then(|| self.core.owns(vm)));
+                                }
+                            },
+                            Ok(()) = self.volumes_rx.changed() => {
+                                if let Some(inventory) = &mut self.inventory {
+                                    inventory.volumes = self.volumes_rx.borrow_and_update().clone();
+                                }
+                            }
+                            Ok(()) = self.disk_dirs_rx.changed(), if !self.executor.calls.is_describing() => {
+                                self.describe();
+                            }
+                            () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
+                            () = self.reporter.rested() => {}
+                            () = self.copies.changed() => {}
+                            _ = heartbeats.tick() => {
+                                // A machine that slept has lost time that no timer has seen.
+                                self.core.handle_timeout(clock::since_boot());
+                                self.reporter.beat(uplink, self.heartbeat());
+                            }
+                            _ = samples.tick() => self.begin_sample(uplink),
+                            _ = upkeep.tick() => self.keep_up(),
+                            _ = supplies.tick(), if self.inventory.is_some() => {
+                                let gauge = self.gauge.clone();
+            self.executor.calls.look_at_supplies(move || gauge.read());
+                            }
+                            _ = link_turns.tick(), if self.link.is_some() => self.turn_link(uplink),
+                        }
         }
     }
 
@@ -409,11 +413,13 @@ impl Agent {
                 tracing::debug!(%vm, %error, "its definition was not compared");
             }
             Input::Counters(counters) => self.handle_counters(now, counters, uplink),
-            Input::Networks(networks) => {
+            Input::Supplies(networks, room) => {
                 // What it had stands as long as the hypervisor is silent.
-                if let (Ok(networks), Some(inventory)) = (networks, &mut self.inventory) {
-                    let pools = inventory.pools();
-                    inventory.labels = self.config.all_labels(&pools, networks.as_ref());
+                if let (Ok(networks), Some(about)) = (networks, &mut self.about) {
+                    about.networks = networks;
+                }
+                if let Some(room) = room {
+                    self.take_inventory(room, uplink);
                 }
             }
             Input::Asked { vm, from, attempt, asked } => match asked {
@@ -460,12 +466,12 @@ impl Agent {
         });
     }
 
-    fn handle_about(&mut self, about: Result<About, HypervisorError>, uplink: &Uplink) {
+    fn handle_about(&mut self, about: Result<(About, DiskRoom), HypervisorError>, uplink: &Uplink) {
         self.executor.calls.handle_described();
         match about {
-            Ok(about) => {
-                let port = uplink.endpoint().local_addr().port();
-                self.inventory = Some(self.inventory_of(about, port));
+            Ok((about, room)) => {
+                self.about = Some(about);
+                self.take_inventory(room, uplink);
             }
             Err(error) => {
                 self.described = false;
@@ -646,6 +652,12 @@ impl Agent {
         };
         let (generation, hypervisor) = (self.core.generation(), self.core.hypervisor());
         Heartbeat { sent: Millis::from(clock::since_boot()), generation, hypervisor, summary }
+    }
+
+    fn take_inventory(&mut self, DiskRoom { disk, pools }: DiskRoom, uplink: &Uplink) {
+        let Some(about) = self.about.clone() else { return };
+        let about = About { disk: about.disk.or(Some(disk)), pools, ..about };
+        self.inventory = Some(self.inventory_of(about, uplink.endpoint().local_addr().port()));
     }
 
     fn inventory_of(&self, about: About, port: u16) -> HostInventory {

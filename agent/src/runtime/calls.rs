@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::{Input, definitions};
 use crate::copier::Copier;
 use crate::disk_capacity::DiskRoom;
-use crate::hypervisor::{About, Hypervisor, HypervisorError};
+use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::pool::{CALL_PATIENCE, GIVEN_UP, Pool, apart};
 
 /// 64 GiB of memory at 100 MB/s; less than an operation has.
@@ -44,10 +44,10 @@ impl Calls {
         });
     }
 
-    /// Ends with [`Input::Networks`].
-    pub(super) fn look_at_networks(&self) {
-        self.ask(Input::Networks(Err(hangs("list its networks"))), |hypervisor| {
-            Input::Networks(hypervisor.networks())
+    /// Ends with [`Input::Supplies`]. `room` finds what the host has for disks.
+    pub(super) fn look_at_supplies(&self, room: impl FnOnce() -> DiskRoom + Send + 'static) {
+        self.ask(Input::Supplies(Err(hangs("list its networks")), None), |hypervisor| {
+            Input::Supplies(hypervisor.networks(), Some(room()))
         });
     }
 
@@ -55,10 +55,7 @@ impl Calls {
     pub(super) fn describe(&mut self, room: impl FnOnce() -> DiskRoom + Send + 'static) {
         if !std::mem::replace(&mut self.is_describing, true) {
             self.ask(Input::About(Err(hangs("describe itself"))), move |hypervisor| {
-                Input::About(hypervisor.about().map(|about| {
-                    let DiskRoom { disk, pools } = room();
-                    About { disk: about.disk.or(Some(disk)), pools, ..about }
-                }))
+                Input::About(hypervisor.about().map(|about| (about, room())))
             });
         }
     }
