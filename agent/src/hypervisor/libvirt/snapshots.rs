@@ -1,5 +1,7 @@
 //! Snapshots of a domain, kept inside its qcow2 disks.
 
+use std::path::Path;
+
 use novacron_protocol::vm::Snapshot;
 use novacron_protocol::{Generation, Timestamp, VmId};
 use virt::domain::Domain;
@@ -8,9 +10,13 @@ use virt::error::ErrorNumber;
 use virt::sys;
 
 use super::CallError;
-use super::adjust::asked_memory;
+use super::adjust::{asked_memory, attribute, disks};
 use super::connection::Connection;
+use crate::copier::free_in;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
+
+/// A file system that has less left is full.
+const FULL_BYTES: u64 = 1 << 20;
 
 impl Connection {
     pub(super) fn snapshots(&self, vm: VmId) -> Result<Vec<Snapshot>, CallError> {
@@ -33,8 +39,16 @@ impl Connection {
         if find(&domain, name).is_ok() {
             return Err(CallError::Refused(format!("there is a snapshot {name} already")));
         }
-        domain.create_snapshot_xml(xml, 0)?;
-        Ok(())
+        let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
+        // QEMU speaks of an I/O error then.
+        let xml = domain.xml_desc(0)?;
+        let mut files = disks(&xml).filter_map(|disk| attribute(disk, "source", "file"));
+        match files.find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
+            Some(file) => {
+                Err(CallError::Refused(format!("no room is left for {file}: {}", error.message())))
+            }
+            None => Err(error.into()),
+        }
     }
 
     pub(super) fn revert(&self, vm: VmId, name: &str) -> Result<Generation, CallError> {

@@ -1,0 +1,60 @@
+//! The disk of a host runs full under a guest at work: people are told, and nothing is lost.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use novacron_protocol::api::vm::{SnapshotView, VmStatus};
+use novacron_tests::lab::fleet::SMALL;
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::{Lab, Plan, guest, process};
+use novacron_tests::wait;
+
+#[test]
+fn a_guest_waits_for_room_on_a_full_disk_and_loses_nothing() -> Result<()> {
+    let name = "a_guest_waits_for_room_on_a_full_disk_and_loses_nothing";
+    if acquire_for_test(name)? == Privilege::Delegated {
+        return Ok(());
+    }
+    let plan = Plan { name: "full".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    let lab = Lab::for_test(plan)?;
+    let (fleet, host) = (lab.fleet(), &lab.hosts[0]);
+    let vms = host.data().join("vms").display().to_string();
+    let sh = |line: &str| process::output(&mut host.space.command("sh", &["-ec", line, &vms])?);
+    sh("mount -t tmpfs -o size=8g,mode=711 tmpfs $0; mkdir $0/.novacron")?;
+    fleet.import_worker("worker", &lab.guest)?;
+    fleet.cli.run(
+        &[&["vm", "create", VM, "--image", "worker", "--disk", "1GiB"], &SMALL[..]].concat(),
+    )?;
+    let worked = || fleet.console(VM).map(|console| guest::worked(&console));
+    wait::for_true("the guest to work", LIMIT, || Ok(worked()? > 0))?;
+
+    sh("mount -o remount,size=$(($(du -sm $0 | cut -f1) + 8))m $0")?;
+    wait::for_true("the guest to wait", LIMIT, || Ok(fleet.vm(VM)?.state == VmStatus::Paused))?;
+    let shown = fleet.cli.run(&["vm", "show", VM])?;
+    ensure!(shown.contains("disk is full"), "{shown}");
+    for verb in [&["vm", "clone", VM, "clone"][..], &["vm", "snapshot", "create", VM, "snapshot"]] {
+        let refusal = fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
+        ensure!(format!("{refusal:#}").contains(&vms), "it does not say what is full: {refusal:#}");
+    }
+    wait::for_true("nothing to be left of the clone", LIMIT, || Ok(fleet.vms()?.len() == 1))?;
+    ensure!(fleet.cli.json::<Vec<SnapshotView>>(&["vm", "snapshot", "list", VM])?.is_empty());
+
+    sh("mount -o remount,size=4g $0")?;
+    let before = worked()?;
+    fleet.cli.run(&["vm", "resume", VM])?;
+    wait::for_true("the guest to read back what it wrote", LIMIT, || {
+        Ok(worked()? > 2 * before + 4)
+    })?;
+    let console = fleet.console(VM)?;
+    ensure!(!console.contains(guest::DAMAGED), "{console}");
+    ensure!(guest::boots(&console, &fleet.vm(VM)?.id.to_string()) == 1, "it was started anew");
+    fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+    wait::for_true("the members to know the room that there is now", LIMIT, || {
+        Ok(fleet.host("h1")?.capacity.is_some_and(|it| (2 << 30..4 << 30).contains(&it.disk.0)))
+    })?;
+    lab.take_down()
+}
+
+const VM: &str = "writer";
+const LIMIT: Duration = Duration::from_secs(90);
