@@ -4,7 +4,7 @@ mod drift;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::vm::{Errand, ErrandTask, HaPolicy, StopMode};
+use novacron_protocol::vm::{Errand, ErrandTask, HaPolicy, OnDisconnect, StopMode};
 use proptest::prelude::*;
 
 use super::*;
@@ -145,6 +145,27 @@ fn a_vm_that_needs_a_lease_runs_only_under_one() {
     assert_eq!((tasks(&mut host), host.poll_timeout()), (Vec::new(), Some(MS * 115_500)));
     host.handle_timeout(MS * 115_500);
     assert_eq!(tasks(&mut host), [(vm_id(1), "destroy")], "5 s before the end of the lease");
+}
+
+#[test]
+fn when_no_member_is_heard_each_vm_does_what_its_policy_says() {
+    let after_a_minute = OnDisconnect::StopAfter((MS * 60_000).into());
+    let policies = [(1, OnDisconnect::Keep), (2, OnDisconnect::Fence), (3, after_a_minute)];
+    let vms = policies.map(|(id, policy)| {
+        let mut vm = desired_vm(id);
+        vm.spec.on_disconnect = policy;
+        vm
+    });
+    let mut host = Host::new(MS, Journal { desired: set(1, vms.into()), ..Journal::default() });
+    host.handle_lease(MS * 1_000, MS * 1_000);
+    let mut done = Vec::new();
+    for second in 1..3_600 {
+        let now = MS * 1_000 * second;
+        host.handle_timeout(now);
+        done.extend(tasks(&mut host).into_iter().map(|task| (second, task)));
+        host.handle_observed(now, &[1, 2, 3].map(|id| Domain::new(vm_id(id), DomainState::On)));
+    }
+    assert_eq!(done, [(16, (vm_id(2), "destroy")), (61, (vm_id(3), "shutdown"))]);
 }
 
 #[test]
