@@ -192,6 +192,9 @@ impl Arrivals {
                 }
             }
             Some(Opening::NotYet) => Arrival::NotYet,
+            Some(Opening::Hindered(why)) => {
+                return unavailable(format!("its new host cannot make room for it: {why}"));
+            }
             Some(Opening::Unexpected) => {
                 return unavailable(
                     "the control plane has not told this host of the VM".to_owned(),
@@ -208,7 +211,7 @@ impl Arrivals {
             let (answer_tx, answer_rx) = oneshot::channel();
             match self.put(vm, from, Asked::Arrive { answer_tx }, answer_rx).await {
                 // The desired set that names the VM may be on its way here.
-                Some(Opening::NotYet | Opening::Unexpected) if Instant::now() < until => {
+                Some(opening) if opening != Opening::Ready && Instant::now() < until => {
                     sleep(ROOM_PAUSE).await;
                 }
                 opening => return opening,

@@ -69,7 +69,7 @@ struct Moving {
 
 /// Dials before the other host counts as out of reach; each takes up to 4 s.
 const DIALS: u32 = 3;
-/// How long the other host may not have heard yet that the VM comes.
+/// How long the other host may not have heard yet that the VM comes, or fail to make room for it.
 const EXPECTED_WITHIN: Duration = Duration::from_secs(30);
 /// Pause between two questions whether there is room, each of which the other host answers when there is, or after
 /// seconds.
@@ -494,7 +494,7 @@ async fn ask_room(
     to: &Departure,
     room: u128,
 ) -> Result<(Vec<(String, String)>, Option<Kept>), String> {
-    let began = Instant::now();
+    let mut at_work = Instant::now();
     loop {
         let request = Request::Arrive { vm, attempt: to.attempt, room };
         let (answer, kept) = tokio::join!(
@@ -509,8 +509,10 @@ async fn ask_room(
             Err(error) if session.ended().is_some() => return Err(error.to_string()),
             Err(error) => Some(error.to_string()),
         };
-        if let Some(reason) = refusal.filter(|_| began.elapsed() > EXPECTED_WITHIN) {
-            return Err(reason);
+        match refusal {
+            None => at_work = Instant::now(),
+            Some(reason) if at_work.elapsed() > EXPECTED_WITHIN => return Err(reason),
+            Some(_) => {}
         }
         sleep(ROOM_PAUSE).await;
     }

@@ -340,6 +340,7 @@ impl World {
                 match agent.handle_arrive(self.now, vm(VM), from, attempt) {
                     Opening::Ready => journey.handle_room(Ok(())),
                     Opening::NotYet => {}
+                    Opening::Hindered(why) => journey.handle_room(Err(why)),
                     Opening::Unexpected => journey.handle_room(Err("not expected".to_owned())),
                 }
             }

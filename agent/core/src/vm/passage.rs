@@ -51,11 +51,13 @@ enum Reception {
 }
 
 /// What the agent of a VM's last host is told when it wants to send the VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Opening {
     Ready,
     /// Room is being made.
     NotYet,
+    /// Room could not be made, for this reason; it is tried again.
+    Hindered(String),
     /// The desired set does not say that it comes from there.
     Unexpected,
 }

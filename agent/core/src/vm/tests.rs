@@ -426,6 +426,19 @@ fn a_guest_that_was_not_given_away_does_not_run_here_whatever_its_domain_looks_l
     assert_eq!((play.next(), play.state()), (None, VmState::Paused));
 }
 
+#[test]
+fn who_wants_to_send_a_guest_hears_why_there_is_no_room_for_it() {
+    let from = HostId::from_uuid(vm_id(7).as_uuid());
+    let mut play = Play::new(|vm| vm.motion = Motion::Arriving { attempt: 1, from });
+    play.see(None);
+    play.steps(&["remove"]);
+    assert_eq!(play.next(), Some("prepare"));
+    play.end(Outcome::Refused("the disk is full".to_owned()));
+    assert_eq!(play.owner.handle_arrive(from, 1), Opening::Hindered("the disk is full".to_owned()));
+    play.pass(FAILED_WAIT.0.as_secs());
+    assert_eq!(play.owner.handle_arrive(from, 1), Opening::NotYet, "the next try may take long");
+}
+
 /// Host 7 wants to send its guest once more.
 fn ask_again(play: &mut Play) {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
