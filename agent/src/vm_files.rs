@@ -261,6 +261,16 @@ impl VmFiles {
         }
     }
 
+    /// Has on the disk what was written to the disks of `vm` so far, by whomever.
+    pub fn sync_disks(&self, vm: VmId) -> io::Result<()> {
+        let dirs =
+            self.dirs.there().filter_map(|(_, dir)| fs::read_dir(dir.join(vm.to_string())).ok());
+        let files = dirs.flatten().flatten().map(|entry| entry.path());
+        let mut disks =
+            files.filter(|file| file.extension().is_some_and(|ending| ending == "qcow2"));
+        disks.try_for_each(|disk| fs::File::open(disk)?.sync_data())
+    }
+
     /// Disks that go with `vm` when it is removed, and were on their way here when that broke off; the largest
     /// first. None of a VM that was here.
     pub fn stranded(&self, vm: &DesiredVm) -> Vec<PathBuf> {

@@ -16,6 +16,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::keepsakes::{Keepsake, Keepsakes};
 use super::migrations_of;
@@ -278,9 +279,16 @@ impl Arrivals {
             Err(error) => return call.respond(&unavailable(error.to_string())).await,
         };
         let remote = call.open_channel(&Response::Done).await?;
-        let taken = self.taken(vm, from, socket);
+        let taken = self.taken(vm, from, socket).unwrap_or_default();
+        let _syncing = (socket == MigrationSocket::Disks).then(|| {
+            AbortOnDropHandle::new(tokio::spawn(write_behind(
+                self.vms.clone(),
+                vm,
+                taken.subscribe(),
+            )))
+        });
         let ended = match socket.is_coded() {
-            true => tunnel::receive(local, remote, kept, taken.unwrap_or_default()).await,
+            true => tunnel::receive(local, remote, kept, taken).await,
             false => tunnel::carry(local, remote).await,
         };
         match &ended {
@@ -393,6 +401,18 @@ async fn tell_taken(
     }
     to_there.finish();
     Ok(())
+}
+
+/// Has disks written out while more of them comes. The hypervisor would do so after the last of it, with the link idle.
+async fn write_behind(vms: VmFiles, vm: VmId, mut taken: watch::Receiver<u64>) {
+    const UNSYNCED_BYTES: u64 = 16 << 20;
+    let mut synced = 0;
+    while taken.wait_for(|taken| taken.abs_diff(synced) >= UNSYNCED_BYTES).await.is_ok() {
+        synced = *taken.borrow();
+        let vms = vms.clone();
+        // The hypervisor's own sync hears of every failure too, and that one counts.
+        let _ = spawn_blocking(move || vms.sync_disks(vm)).await;
+    }
 }
 
 fn unavailable(reason: String) -> Response {
