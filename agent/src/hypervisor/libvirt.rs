@@ -101,14 +101,17 @@ impl Libvirt {
             return Ok(connection);
         }
         // Opened without the lock: where opening hangs, the calls after it must not.
-        let opened = Connection::open(&self.uri, Arc::clone(&self.sink))
-            .map_err(|error| HypervisorError::Unreachable(error.message().to_owned()))?;
-        let opened = Arc::new(opened);
+        let opened = Arc::new(self.open(Arc::clone(&self.sink))?);
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let connection = Arc::clone(held.get_or_insert_with(|| Arc::clone(&opened)));
         drop(held);
         footprint::release_untouched_pages();
         Ok(connection)
+    }
+
+    fn open(&self, sink: EventSink) -> Result<Connection, HypervisorError> {
+        Connection::open(&self.uri, sink)
+            .map_err(|error| HypervisorError::Unreachable(error.message().to_owned()))
     }
 
     /// The connection, unless it is known to be gone.

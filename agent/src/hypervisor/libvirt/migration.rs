@@ -11,6 +11,7 @@ use std::ffi::{CStr, c_int};
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use novacron_agent_core::vm::journey::{Guest, Here};
@@ -49,14 +50,14 @@ const CONTROL_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt
 
 impl Migrations for Libvirt {
     fn send(&self, vm: VmId, guest: Guest, route: &Route) -> Result<Duration, HypervisorError> {
-        self.call(|connection| {
-            connection.send(vm, guest, route).map_err(|error| match error {
-                // It may speak of the other daemon's connection, and not of ours.
-                CallError::Libvirt(error) if connection.is_alive() => {
-                    CallError::Refused(error.message().to_owned())
-                }
-                other => other,
-            })
+        // On a connection of its own: while one call waits, libvirt's client may not send another before a third comes.
+        let connection = self.open(Arc::new(|_| {}))?;
+        connection.send(vm, guest, route).map_err(|error| match error {
+            // It may speak of the other daemon's connection, and not of ours.
+            CallError::Libvirt(error) if connection.is_alive() => {
+                HypervisorError::Refused(error.message().to_owned())
+            }
+            other => other.classify(&connection),
         })
     }
 
