@@ -119,7 +119,7 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 	@fuzz/run.sh $*
 
 .PHONY: bench
-bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde ## Run every benchmark
+bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start ## Run every benchmark
 
 .PHONY: bench-fleet
 bench-fleet: ## Latency, fail-over and memory, beside peers; QUICK=1 is a subset
