@@ -17,6 +17,7 @@ mod departures;
 mod keepsakes;
 mod outlook;
 pub(crate) mod places;
+mod replies;
 mod room;
 mod survey;
 mod way;

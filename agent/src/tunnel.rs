@@ -3,7 +3,6 @@
 mod coded;
 mod outlet;
 
-use std::future::ready;
 use std::io;
 
 use bytes::BytesMut;
@@ -22,21 +21,12 @@ const PIECE_BYTES: usize = 208 << 10;
 /// Carries bytes both ways until both have ended, or one has broken.
 pub(crate) async fn carry(local: UnixStream, remote: Channel) -> io::Result<()> {
     let (from_there, to_there) = remote.split();
-    carry_at_once(local, to_there, ready(Ok(from_there))).await
-}
-
-/// The same with an end that has yet to agree, and to say so by `from_there`.
-pub(crate) async fn carry_at_once(
-    local: UnixStream,
-    to_there: ChannelWriter,
-    from_there: impl Future<Output = io::Result<ChannelReader>>,
-) -> io::Result<()> {
     let (from_here, to_here) = local.into_split();
-    let inwards = async { carry_in(from_there.await?, to_here).await };
-    tokio::try_join!(carry_out(from_here, to_there), inwards).map(drop)
+    tokio::try_join!(carry_out(from_here, to_there), carry_in(from_there, to_here)).map(drop)
 }
 
-async fn carry_out(mut here: OwnedReadHalf, mut there: ChannelWriter) -> io::Result<()> {
+/// Carries bytes to the other machine until they end.
+pub(crate) async fn carry_out(mut here: OwnedReadHalf, mut there: ChannelWriter) -> io::Result<()> {
     loop {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
         if here.read_buf(&mut piece).await? == 0 {

@@ -8,12 +8,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::{VmStatus, VmView};
-use novacron_tests::lab::fleet::Fleet;
+use novacron_protocol::migration::MigrationProgress;
+use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::guest::worked;
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{Lab, Plan, guest, process};
 use novacron_tests::wait;
+use serde_json::Value;
 
 const VM: &str = "mover";
 /// A VM that is off.
@@ -65,6 +67,10 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
     let mut downtimes = logged(&lab, "downtime_ms=")?;
     println!("ms that it stood still, in the same order: {downtimes:?}");
     ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
+    println!(
+        "ms that it stood still before, while its disk set out: {:?}",
+        logged(&lab, "held_ms=")?
+    );
     downtimes.sort_unstable();
     took.sort_unstable();
     println!(
@@ -203,15 +209,23 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let lab = working("mirror")?;
+    let mut lab = working("mirror")?;
     let fleet = lab.fleet();
     let from = host_of(&fleet.vm(VM)?)?;
     narrow(&lab, &from, 16)?;
-    fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
-    wait::for_true("its memory to follow its disk", LIMIT, || {
-        let progress = fleet.vm(VM)?.migration.and_then(|migration| migration.progress);
-        Ok(progress.is_some_and(|progress| progress.memory_sent.0 > 0))
-    })?;
+    let send_until = |what: &str, is_so: fn(MigrationProgress) -> bool| {
+        fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
+        wait::for_true(what, LIMIT, || {
+            Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(is_so))
+        })
+    };
+    // Its writes wait for the other host by then, and must not do so for ever.
+    send_until("it to be well on its way", |progress| progress.elapsed.0 > 6_000)?;
+    strike(&mut lab, usize::from(from == "h1"), Victim::Cable)?;
+    wait_settled(&fleet, VM)?;
+    wait_worked(&fleet, worked(&fleet.console(VM)?) + 1)?;
+
+    send_until("its memory to follow its disk", |progress| progress.memory_sent.0 > 0)?;
     widen(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     ensure!(host_of(&fleet.vm(VM)?)? != from);
@@ -219,6 +233,61 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     wait_worked(&fleet, 2 * worked(&fleet.console(VM)?))?;
     let console = fleet.console(VM)?;
     ensure!(!console.contains(guest::DAMAGED), "{console}");
+    lab.take_down()
+}
+
+/// Writes to one new cluster of its disk after the other.
+const APPENDS: &str = "#!/bin/sh
+while dd if=/bin/busybox of=/dev/vda bs=4k count=1 seek=$((16 * at)) oflag=direct conv=notrunc 2>/dev/null; do
+    at=$((at + 1))
+done &
+echo NOVACRON APPENDS
+";
+
+#[test]
+fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Result<()> {
+    let name = "what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy";
+    if acquire_for_test(name)? == Privilege::Delegated {
+        return Ok(());
+    }
+    let plan = Plan { name: "early".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    let lab = Lab::for_test(plan)?;
+    let fleet = lab.fleet();
+    fleet.import_with_disk("tiny", &lab.guest, "")?;
+    let script = lab.dir().join("appends");
+    fs::write(&script, APPENDS)?;
+    let create =
+        ["vm", "create", VM, "--image", "tiny", "--disk", "2GiB", "--stopped", "--user-data"];
+    fleet.cli.run(&[&create[..], &[&script.to_string_lossy()], &SMALL].concat())?;
+    let on_disk = |vm: &str, program: &str, args: &[&str]| {
+        let vm = fleet.vm(vm)?;
+        let host = lab.host(&host_of(&vm)?)?;
+        let disk = host.data().join(format!("vms/{}/disk.qcow2", vm.id));
+        process::output(host.space.command(program, args)?.arg(disk))
+    };
+    let info: Value = serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
+    let image = info["backing-filename"].as_str().context("it stands on its image")?;
+    let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
+    for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
+        // A disk with thousands of tables takes as long to be looked through as one of terabytes.
+        on_disk(
+            VM,
+            "qemu-img",
+            &["create", "-fqcow2", "-Fraw", "-b", image, "-osize=2G,cluster_size=1k"],
+        )?;
+        on_disk(VM, "qemu-io", &["-tunsafe", "-c", "write -z 1G 1G"])?;
+        fleet.cli.run(&["vm", "start", VM])?;
+        wait::for_true("the guest to write", LIMIT, || {
+            Ok(fleet.console(VM)?.matches("APPENDS").count() == boots)
+        })?;
+        fleet.cli.run(verb)?;
+        fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+        let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
+        let extents: Vec<Value> = serde_json::from_str(&map)?;
+        let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
+        let written: Vec<bool> = extents.iter().map(is_written).collect();
+        ensure!(written[0] && written.iter().rev().is_sorted(), "{verb:?} has left a gap: {map}");
+    }
     lab.take_down()
 }
 

@@ -14,6 +14,7 @@ mod guest;
 mod kvm;
 mod migration;
 mod network;
+mod qemu;
 mod replaced;
 mod screenshot;
 mod snapshots;

@@ -14,6 +14,11 @@ use novacron_protocol::{Bitrate, VmId};
 
 use super::{DomainDisk, HypervisorError};
 
+/// How long a guest may stand still for the mirrors of its disks to begin, and what is said after that.
+pub(crate) const BEGUN_WITHIN: Duration = Duration::from_secs(20);
+pub(crate) const NOT_BEGUN: &str = "its QEMU takes too long to begin a copy of its disks, and would miss what the guest \
+    writes meanwhile; stop the VM for it, or run it on QEMU 10.0.9, 10.1.5, 10.2.2 or later";
+
 /// A hypervisor that can send guests to another one.
 pub trait Migrations: Send + Sync {
     /// Sends a guest with its disks, and waits until that has ended. One that is off is started for it
@@ -39,8 +44,14 @@ pub trait Migrations: Send + Sync {
     /// How long the guest may stand still for its last memory to travel.
     fn allow_downtime(&self, vm: VmId, downtime: Duration) -> Result<(), HypervisorError>;
 
-    /// From now on each write to the guest's disks waits until the other host has it too. Refused by a hypervisor that
-    /// has to know that beforehand, by [`Route::writes_through`].
+    /// Has a guest stand still whose disks are about to be mirrored, if what it writes meanwhile could be missed. Gives
+    /// how many mirrors it waits for; 0 when it was left alone.
+    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, HypervisorError>;
+
+    /// Lets that guest run on if so many mirrors have begun, and says whether they have. Its memory must not have left.
+    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError>;
+
+    /// From now on each write to the guest's disks waits until the other host has it too. Not every hypervisor can do that.
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError>;
 
     /// `None` when the guest is not being sent.
@@ -82,8 +93,6 @@ pub struct Route {
     pub disks: Vec<DomainDisk>,
     /// Connections that share its memory; `None` where it goes through the one that there always is.
     pub multifd: Option<NonZeroU8>,
-    /// As after [`Migrations::write_through`], from the beginning.
-    pub writes_through: bool,
 }
 
 impl Route {

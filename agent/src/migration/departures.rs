@@ -3,7 +3,7 @@
 //! Two tasks of a VM's owner: [`Departures::leave`] has the guest end here and wait, whole, on the other
 //! host; [`Departures::tell`] gives the VM away, after the journal has that it left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use novacron_agent_core::Outcome;
 use novacron_agent_core::vm::journey::{End, Guest, Journey, Step};
-use novacron_agent_core::vm::mirror::{Convergence, Mirror};
+use novacron_agent_core::vm::mirror::{Lag, Mirror};
 use novacron_protocol::VmId;
 use novacron_protocol::migration::{Departure, MigrationProgress, Motion, downtime_max};
 use novacron_protocol::version::MULTIFD;
@@ -30,9 +30,9 @@ use uuid::Uuid;
 use super::keepsakes::Keepsakes;
 use super::outlook::Outlook;
 use super::room::Room;
-use super::way::{Kept, Way};
+use super::way::{Kept, Stage, Way};
 use super::{ask, ask_for_hours, places};
-use crate::hypervisor::migrations::{Route, Whereabouts};
+use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN, Route, Whereabouts};
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::images::{ImageStore, blocking};
 use crate::pool::Pool;
@@ -52,8 +52,6 @@ pub(crate) struct Departures {
     multifd: Option<NonZeroU8>,
     /// Guests on their way.
     moving: Arc<Mutex<BTreeMap<VmId, Moving>>>,
-    /// Guests that stayed because their disks were stuck: the next time they write through from the beginning.
-    stuck: Arc<Mutex<BTreeSet<VmId>>>,
 }
 
 /// What is known of a guest on its way.
@@ -89,6 +87,8 @@ const CONSOLE_WITHIN: Duration = Duration::from_secs(5);
 const NVRAM_WITHIN: Duration = Duration::from_secs(60);
 /// How often progress is asked for, and the downtime judged anew.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// Between two looks while a guest stands still for its mirrors.
+const HELD_PAUSE: Duration = Duration::from_millis(2);
 /// Looks in a row, a minute of them, that find no migration under way: then the call that waits for it
 /// has missed its end. libvirt's client does so when its daemon is killed at the wrong moment.
 const IDLE_LOOKS_MAX: u32 = 120;
@@ -117,7 +117,6 @@ impl Departures {
             keepsakes,
             multifd,
             moving: Arc::default(),
-            stuck: Arc::default(),
         }
     }
 
@@ -227,14 +226,7 @@ impl Departures {
         let mut places = places::pair(&self.vms.places(vm, &self.images), &theirs);
         places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
         let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
-        let writes_through = self.stuck().remove(&vm);
-        let route = Route {
-            dir: room.dir().to_owned(),
-            places,
-            disks: spec.disks,
-            multifd,
-            writes_through,
-        };
+        let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks, multifd };
         let draft = self.keepsakes.begin(vm);
         let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;
         Ok((way.map_err(io)?, outlook))
@@ -299,16 +291,40 @@ impl Departures {
         called_off: &CancellationToken,
     ) -> Result<Duration, HypervisorError> {
         let refusal = OnceLock::new();
+        let left = async {
+            self.begin_mirrors(vm, way).await?;
+            Ok(self.await_left(vm, way).await)
+        };
         // Beside each other: libvirt says nothing of a guest while it ends its process, and that takes a fifth of a
         // second.
         tokio::select! {
-            stood_still = self.await_left(vm, way) => Ok(stood_still),
-            error = self.steer(vm, &way.route, outlook, called_off, &refusal) => Err(error),
+            stood_still = left => stood_still,
+            error = self.steer(vm, outlook, called_off, &refusal) => Err(error),
             sent = sending => {
                 let sent = sent.expect("nobody aborts it");
                 sent.map_err(|error| refusal.into_inner().map_or(error, HypervisorError::Refused))
             }
         }
+    }
+
+    /// Opens the way step by step, so that nothing is missed of what the guest writes while its disks set out.
+    async fn begin_mirrors(&self, vm: VmId, way: &Way) -> Result<(), HypervisorError> {
+        way.await_prepared().await;
+        let held = Instant::now();
+        let mirrors = ask(&self.pool, move |it| it.hold_for_mirrors(vm)).await?;
+        way.enter(Stage::Disks);
+        if mirrors > 0 {
+            while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
+                if held.elapsed() > BEGUN_WITHIN {
+                    return Err(HypervisorError::Refused(NOT_BEGUN.to_owned()));
+                }
+                sleep(HELD_PAUSE).await;
+            }
+            let held_ms = held.elapsed().as_millis();
+            tracing::info!(%vm, held_ms, "it stood still while its disks set out, as its QEMU needs it");
+        }
+        way.enter(Stage::Memory);
+        Ok(())
     }
 
     /// Waits until a guest has left, and gives for how long it has stood still.
@@ -348,13 +364,12 @@ impl Departures {
     async fn steer(
         &self,
         vm: VmId,
-        route: &Route,
         mut outlook: Outlook,
         called_off: &CancellationToken,
         refusal: &OnceLock<String>,
     ) -> HypervisorError {
         let (mut allowed, mut idle_looks) = (downtime_max(0), 0);
-        let mut mirror = (!route.writes_through).then(Mirror::default);
+        let mut mirror = Mirror::default();
         while idle_looks <= IDLE_LOOKS_MAX {
             sleep(LOOK_INTERVAL).await;
             if called_off.is_cancelled() || refusal.get().is_some() {
@@ -374,10 +389,8 @@ impl Departures {
             {
                 let _ = refusal.set(reason);
             }
-            if let Some(convergence) = mirror.as_mut().map(|it| it.handle_progress(&progress))
-                && self.help_mirror(vm, convergence, refusal).await
-            {
-                mirror = None;
+            if let Err(reason) = self.help_mirror(vm, mirror.handle_progress(&progress)).await {
+                let _ = refusal.set(reason);
             }
             let next = downtime_max(progress.rounds);
             if next > allowed {
@@ -388,28 +401,22 @@ impl Departures {
         HypervisorError::Busy("the guest is sent no more, and nobody said why".to_owned())
     }
 
-    /// Has a guest write through whose disks would not arrive otherwise, and says whether it does now.
-    async fn help_mirror(
-        &self,
-        vm: VmId,
-        convergence: Convergence,
-        refusal: &OnceLock<String>,
-    ) -> bool {
-        if convergence == Convergence::Gains {
-            return false;
+    /// Has a guest write through whose disks would not arrive otherwise. Fails with why it has to stay.
+    async fn help_mirror(&self, vm: VmId, lag: Option<Lag>) -> Result<(), String> {
+        let Some(lag) = lag else { return Ok(()) };
+        // Each time, for the mirror of another disk may have begun since.
+        match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
+            (Ok(()), Lag::Begins) => {
+                tracing::info!(%vm, "its disks do not catch up: its writes wait for the other host")
+            }
+            (Err(error), Lag::Stays) => {
+                return Err(format!(
+                    "the copy of its disks does not catch up with the guest, and {error}; send it when it writes less, or is off"
+                ));
+            }
+            _ => {}
         }
-        let Err(error) = ask(&self.pool, move |it| it.write_through(vm)).await else {
-            tracing::info!(%vm, "its disks do not catch up: from now on its writes wait for the other host");
-            return true;
-        };
-        if convergence == Convergence::Stuck {
-            self.stuck().insert(vm);
-            let _ = refusal.set(format!(
-                "the copy of its disks does not catch up with what the guest writes ({error}). Try again: then \
-                 each write waits for the other host from the beginning"
-            ));
-        }
-        false
+        Ok(())
     }
 
     /// Whether the guest may be slowed down as much as it takes. When no member says no, it may.
@@ -464,10 +471,6 @@ impl Departures {
         if let Err(error) = sent {
             tracing::debug!(%vm, %error, "the console's history was not sent");
         }
-    }
-
-    fn stuck(&self) -> MutexGuard<'_, BTreeSet<VmId>> {
-        self.stuck.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn moving(&self) -> MutexGuard<'_, BTreeMap<VmId, Moving>> {

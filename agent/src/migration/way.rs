@@ -15,8 +15,10 @@ use novacron_protocol::VmId;
 use novacron_protocol::migration::MigrationSocket;
 use novacron_protocol::wire::Class;
 use novacron_protocol::wire::call::{Request, Response};
-use novacron_transport::{Body, Session};
+use novacron_transport::{Body, ChannelReader, Session};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -24,6 +26,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::keepsakes::Draft;
+use super::replies::Replies;
 use super::room::Room;
 use crate::hypervisor::migrations::Route;
 use crate::pool;
@@ -37,9 +40,22 @@ pub(super) struct Way {
     draft: Option<Draft>,
     /// The hypervisors' own connection has ended.
     is_control_lost: Arc<AtomicBool>,
+    stage: watch::Sender<Stage>,
     /// Removed with what is in it.
     _room: Room,
     _tunnels: JoinSet<()>,
+}
+
+/// How far a way is open, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    /// The hypervisors talk.
+    Talk,
+    /// The other one says that it is prepared. The one here has not heard it, for then it begins with the disks.
+    Prepared,
+    /// Disks pass. Memory waits, so the guest cannot leave.
+    Disks,
+    Memory,
 }
 
 /// What carries the hypervisor's connections to the other host.
@@ -50,6 +66,7 @@ struct Carrier {
     attempt: u32,
     draft: Option<Draft>,
     is_control_lost: Arc<AtomicBool>,
+    stage: watch::Sender<Stage>,
     /// The first connection for memory has come to the hypervisor there.
     is_memory_open: watch::Sender<bool>,
     /// The guest's pages that the other host has from before, once it has said so.
@@ -91,12 +108,14 @@ impl Way {
             }
         }
         let is_control_lost = Arc::new(AtomicBool::new(false));
+        let stage = watch::Sender::new(Stage::Talk);
         let carrier = Carrier {
             session: session.clone(),
             vm,
             attempt,
             draft: draft.clone(),
             is_control_lost: Arc::clone(&is_control_lost),
+            stage: stage.clone(),
             is_memory_open: watch::Sender::default(),
             known,
         };
@@ -106,7 +125,25 @@ impl Way {
             set_permissions(&path, Permissions::from_mode(0o666))?;
             tunnels.spawn(carrier.clone().serve(socket, listener));
         }
-        Ok(Self { session, route, attempt, draft, is_control_lost, _room: room, _tunnels: tunnels })
+        Ok(Self {
+            session,
+            route,
+            attempt,
+            draft,
+            is_control_lost,
+            stage,
+            _room: room,
+            _tunnels: tunnels,
+        })
+    }
+
+    /// Waits for [`Stage::Prepared`], which lasts until the next is entered.
+    pub(super) async fn await_prepared(&self) {
+        reached(&self.stage, Stage::Prepared).await;
+    }
+
+    pub(super) fn enter(&self, stage: Stage) {
+        self.stage.send_replace(stage);
     }
 
     /// Waits for the end of a guest that has halted to be sent, which is that of its `process`. Says whether it has
@@ -127,6 +164,10 @@ impl Way {
             draft.keep();
         }
     }
+}
+
+async fn reached(now: &watch::Sender<Stage>, stage: Stage) {
+    let _ = now.subscribe().wait_for(|now| *now >= stage).await;
 }
 
 /// Waits for the end of a process, up to a time after which it has not left.
@@ -165,6 +206,14 @@ impl Carrier {
     async fn carry(&self, socket: MigrationSocket, local: UnixStream) -> io::Result<()> {
         let Self { session, vm, attempt, .. } = self;
         let (vm, attempt) = (*vm, *attempt);
+        if socket.is_coded() && *self.stage.borrow() < Stage::Disks {
+            return Err(io::Error::other(
+                "the hypervisor sends before the other one was heard to be prepared",
+            ));
+        }
+        if socket.is_memory() {
+            reached(&self.stage, Stage::Memory).await;
+        }
         if matches!(socket, MigrationSocket::Multifd(_)) {
             // QEMU before 8.0 tells its connections apart by their order.
             let _ = self.is_memory_open.subscribe().wait_for(|is_open| *is_open).await;
@@ -190,7 +239,9 @@ impl Carrier {
             }
         };
         if !socket.is_coded() {
-            let ended = tunnel::carry_at_once(local, to_there, from_there).await;
+            let (from_here, to_here) = local.into_split();
+            let inwards = async { self.carry_replies(from_there.await?, to_here).await };
+            let ended = tokio::try_join!(tunnel::carry_out(from_here, to_there), inwards).map(drop);
             self.is_control_lost.store(true, Ordering::Relaxed);
             return ended;
         }
@@ -202,6 +253,23 @@ impl Carrier {
             AbortOnDropHandle::new(tokio::spawn(self.clone().hear_taken(socket, taken_tx)))
         });
         tunnel::send(local, to_there, from_there, session, Past { known, scribe, taken }).await
+    }
+
+    /// Passes on what the other hypervisor says, but for a moment not that it is prepared.
+    async fn carry_replies(
+        &self,
+        mut there: ChannelReader,
+        mut here: OwnedWriteHalf,
+    ) -> io::Result<()> {
+        let mut replies = Replies::default();
+        while let Some(chunk) = there.chunk().await.map_err(io::Error::other)? {
+            if *self.stage.borrow() == Stage::Talk && replies.push(&chunk) {
+                self.stage.send_replace(Stage::Prepared);
+                reached(&self.stage, Stage::Disks).await;
+            }
+            here.write_all(&chunk).await?;
+        }
+        here.shutdown().await
     }
 
     /// Hears how much of the guest's memory the hypervisor there has taken in through `socket`.

@@ -101,9 +101,14 @@ impl Fleet {
 
     /// A Linux that works on a disk of 32 MiB and on as much memory.
     pub fn import_worker(&self, image: &str, guest: &Guest) -> Result<()> {
+        self.import_with_disk(image, guest, guest::AT_WORK)
+    }
+
+    /// A Linux with a blank disk, and `more` on its kernel's command line.
+    pub fn import_with_disk(&self, image: &str, guest: &Guest, more: &str) -> Result<()> {
         let (kernel, initrd) = (guest.kernel.to_string_lossy(), guest.initrd.to_string_lossy());
         let disk = guest.blank.to_string_lossy();
-        let cmdline = format!("{} {}", guest::CMDLINE, guest::AT_WORK);
+        let cmdline = format!("{} {more}", guest::CMDLINE);
         let files =
             ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", &cmdline, "--disk", &disk];
         self.cli.run(&[&["image", "import", image], files.as_slice()].concat()).map(drop)

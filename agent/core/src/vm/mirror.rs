@@ -18,55 +18,68 @@ pub struct Mirror {
     began: Option<MigrationProgress>,
     /// Stretches in which it lagged, less those after them in which it did not.
     lags: u32,
+    /// The least that was left at the end of a stretch, and how many have ended since.
+    least: Option<(ByteCount, u32)>,
 }
 
-/// How a [`Mirror`] fares.
+/// Of a [`Mirror`] whose guest should write through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Convergence {
-    Gains,
-    /// The guest should write through.
-    Lags,
-    /// It has lagged for so long that waiting is of no use, and memory waits for it.
-    Stuck,
+pub enum Lag {
+    Begins,
+    GoesOn,
+    /// It has come no nearer to its end for so long that waiting is of no use, and memory waits for it.
+    Stays,
 }
 
 const STRETCH_MIN: Millis = Millis(1_000);
 const STRETCHES: u64 = 16;
 /// One may be a second disk that has joined the first.
 const LAGS: u32 = 2;
-const STUCK: u32 = 32;
+const IN_VAIN: u32 = 32;
 
 impl Mirror {
-    /// Takes what the hypervisor says, a few times a second.
-    pub fn handle_progress(&mut self, now: &MigrationProgress) -> Convergence {
+    /// Takes what the hypervisor says, a few times a second. Judges at the end of a stretch.
+    pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<Lag> {
         if now.disk_left == ByteCount::ZERO {
             *self = Self::default();
-            return Convergence::Gains;
+            return None;
         }
         let began = *self.began.get_or_insert(*now);
         let added = now.disk_total.saturating_sub(began.disk_total);
         let sent = (began.disk_left + added).saturating_sub(now.disk_left);
         let is_over = now.elapsed.saturating_sub(began.elapsed) >= STRETCH_MIN
             && sent.0 > began.disk_left.0 / STRETCHES;
-        if is_over {
-            self.lags = self.lags.saturating_add_signed(if added.0 > sent.0 / 2 { 1 } else { -1 });
-            self.began = Some(*now);
+        if !is_over {
+            return None;
         }
+        self.began = Some(*now);
+        let (least, in_vain) = match self.least {
+            Some((least, in_vain)) if now.disk_left >= least => (least, in_vain + 1),
+            _ => (now.disk_left, 0),
+        };
+        self.least = Some((least, in_vain));
+        // Once memory is on its way, all that matters is for how much of its disks the guest will stand still.
+        let holds_up = now.memory_sent == ByteCount::ZERO;
+        if added.0 <= sent.0 / 2 || !(holds_up || now.disk_left > sent) {
+            self.lags = self.lags.saturating_sub(1);
+            return None;
+        }
+        self.lags += 1;
         match self.lags {
-            STUCK.. if now.memory_sent == ByteCount::ZERO => Convergence::Stuck,
-            LAGS.. => Convergence::Lags,
-            _ => Convergence::Gains,
+            ..LAGS => None,
+            LAGS => Some(Lag::Begins),
+            _ if holds_up && in_vain >= IN_VAIN => Some(Lag::Stays),
+            _ => Some(Lag::GoesOn),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Convergence::{Lags, Stuck};
     use super::*;
 
-    /// In which second of an hour a mirror of `mib` first fares `so`. `each` second has MiB that are sent, and written.
-    fn first(so: Convergence, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
+    /// In which second of an hour a mirror of `mib` first lags `so`. `each` second has MiB that are sent, and written.
+    fn first(so: Lag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
         let (mut mirror, mut total, mut left) = (Mirror::default(), mib, mib);
         (0..3_600).find(|&second| {
             let now = MigrationProgress {
@@ -77,30 +90,35 @@ mod tests {
             };
             let (sent, written) = each(second);
             (total, left) = (total + written, (left + written).saturating_sub(sent));
-            mirror.handle_progress(&now) == so
+            mirror.handle_progress(&now) == Some(so)
         })
     }
 
     #[test]
     fn a_guest_that_writes_little_or_in_a_burst_is_left_alone() {
-        assert_eq!(first(Lags, 10_000, |_| (12, 5)), None);
+        assert_eq!(first(Lag::Begins, 10_000, |_| (12, 5)), None);
         let burst = |second| (12, if (60..80).contains(&second) { 100 } else { 0 });
-        assert_eq!(first(Lags, 10_000, burst), None);
+        assert_eq!(first(Lag::Begins, 10_000, burst), None);
     }
 
     #[test]
     fn a_guest_that_writes_as_much_as_is_sent_has_to_write_through() {
-        assert_eq!(first(Lags, 256, |_| (12, 12)), Some(4));
-        assert_eq!(first(Stuck, 256, |_| (12, 12)), Some(64));
+        assert_eq!(first(Lag::Begins, 256, |_| (12, 12)), Some(4));
+        assert_eq!(first(Lag::Stays, 256, |_| (12, 12)), Some(66));
+    }
+
+    #[test]
+    fn a_mirror_that_gains_slowly_is_not_given_up() {
+        assert_eq!(first(Lag::Stays, 5_000, |_| (12, 10)), None);
     }
 
     #[test]
     fn so_has_one_that_always_has_a_block_under_way() {
-        assert_eq!(first(Lags, 1, |_| (1, 1)), Some(2));
+        assert_eq!(first(Lag::Begins, 1, |_| (1, 1)), Some(2));
     }
 
     #[test]
     fn a_link_that_carries_nothing_says_nothing_of_the_guest() {
-        assert_eq!(first(Lags, 256, |_| (0, 1)), None);
+        assert_eq!(first(Lag::Begins, 256, |_| (0, 1)), None);
     }
 }

@@ -3,6 +3,7 @@
 //! libvirt mirrors each disk into its copy until both are the same, writes of the guest included. Then the guest
 //! writes out what its file systems have in memory, if there is an agent in it, and stands still for as long as it
 //! takes to part them all, some milliseconds, so that they are of one moment.
+//! Under some versions of QEMU it also stands still while the mirrors begin.
 //! The domain itself stays on its own disks throughout: whatever breaks, it has lost nothing.
 
 #![allow(unsafe_code)]
@@ -24,6 +25,8 @@ use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::guest;
+use super::qemu::Qemu;
+use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN};
 use crate::hypervisor::xml::{Xml, escape};
 use crate::vm_files::DiskCopy;
 
@@ -96,7 +99,17 @@ impl Connection {
             await_even(&domain, &open, POLL)?;
             standing.hold(vm, &domain, || part(&domain, &open))
         };
-        let copied = mirror(&domain, &open, is_vain).and_then(|()| guest::quieted(&domain, parted));
+        // As when the guest has begun to migrate: libvirt would not let it go on.
+        check_wanted(is_vain)?;
+        let begun = match Qemu(&domain).version()?.misses_early_writes() {
+            true => standing.hold(vm, &domain, || {
+                begin_mirrors(&domain, &open).and_then(|()| await_begun(&domain, &open))
+            }),
+            false => begin_mirrors(&domain, &open),
+        };
+        let copied = begun
+            .and_then(|()| await_ready(&domain, &open, is_vain))
+            .and_then(|()| guest::quieted(&domain, parted));
         if copied.is_err() {
             if !domain.is_active()? {
                 return Err(CallError::Busy("it went off while its disks were copied".to_owned()));
@@ -107,35 +120,52 @@ impl Connection {
     }
 }
 
+fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+    copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
+}
+
+/// Returns when each mirror sees what the guest writes.
+fn await_begun(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+    let deadline = Instant::now() + BEGUN_WITHIN;
+    while Qemu(domain).mirrors_begun()? < copies.len() {
+        // Fails when one has ended.
+        is_ready(domain, copies)?;
+        if Instant::now() > deadline {
+            return Err(CallError::Refused(NOT_BEGUN.to_owned()));
+        }
+        thread::sleep(POLL_STANDING);
+    }
+    Ok(())
+}
+
 /// Returns when each copy is the same as its disk, and stays so.
-fn mirror(
+fn await_ready(
     domain: &Domain,
     copies: &[DiskCopy],
     is_vain: &dyn Fn() -> bool,
 ) -> Result<(), CallError> {
-    for copy in copies {
-        begin_mirror(domain, copy)?;
-    }
-    loop {
-        let xml = domain.xml_desc(0)?;
-        let mut is_ready = true;
-        for copy in copies {
-            match mirror_of(&xml, &copy.from) {
-                None => {
-                    let text = "a disk could not be copied, as when there is no room for it";
-                    return Err(CallError::Refused(text.to_owned()));
-                }
-                Some(ready) => is_ready &= ready == Some("yes"),
-            }
-        }
-        if is_ready {
-            return Ok(());
-        }
-        if is_vain() {
-            return Err(CallError::Busy("nobody wants the copy any more".to_owned()));
-        }
+    while !is_ready(domain, copies)? {
+        check_wanted(is_vain)?;
         thread::sleep(POLL);
     }
+    Ok(())
+}
+
+fn check_wanted(is_vain: &dyn Fn() -> bool) -> Result<(), CallError> {
+    match is_vain() {
+        true => Err(CallError::Busy("nobody wants the copy any more".to_owned())),
+        false => Ok(()),
+    }
+}
+
+fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> Result<bool, CallError> {
+    let xml = domain.xml_desc(0)?;
+    copies.iter().try_fold(true, |all, copy| {
+        let text = "a disk could not be copied, as when there is no room for it";
+        let ready =
+            mirror_of(&xml, &copy.from).ok_or_else(|| CallError::Refused(text.to_owned()))?;
+        Ok(all && ready == Some("yes"))
+    })
 }
 
 /// Parts copies and disks, which nobody writes to.

@@ -18,7 +18,6 @@ use novacron_agent_core::vm::journey::{Guest, Here};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use serde_json::{Value, json};
 use virt::domain::{
     Domain, DomainPausedReason, DomainShutoffReason, DomainState, DomainStateReason,
     DomainStateReasonEnum, MigrateParameters,
@@ -28,6 +27,7 @@ use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
 use super::connection::Connection;
+use super::qemu::Qemu;
 use super::stats::number;
 use super::{CallError, Libvirt, adjust};
 use crate::guard::PIDS_DIR;
@@ -43,8 +43,6 @@ const DIRTY_RATE_SECONDS: c_int = 1;
 /// QEMU 9.0, as libvirt writes versions. Its change "physmem: Fix migration dirty bitmap coherency with TCG
 /// memory access" tells what was wrong.
 const SEES_ALL_WRITES: u32 = 9_000_000;
-/// QEMU 8.2, the first with `block-job-change`.
-const CHANGES_MIRRORS: u32 = 8_002_000;
 /// Sockets of libvirt's daemons, the one for QEMU alone first; both may be there after an upgrade.
 const CONTROL_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
 
@@ -95,8 +93,23 @@ impl Migrations for Libvirt {
         })
     }
 
+    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, HypervisorError> {
+        self.call(|connection| connection.hold_for_mirrors(vm))
+    }
+
+    fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError> {
+        self.call(|connection| {
+            let qemu = Qemu(&connection.domain(vm)?);
+            let have_begun = qemu.mirrors_begun()? >= mirrors;
+            if have_begun {
+                qemu.resume()?;
+            }
+            Ok(have_begun)
+        })
+    }
+
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.call(|connection| connection.write_through(vm))
+        self.call(|connection| Qemu(&connection.domain(vm)?).write_through())
     }
 
     fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError> {
@@ -126,15 +139,6 @@ impl Migrations for Libvirt {
         let found = CONTROL_SOCKETS.into_iter().find(|path| Path::new(path).exists());
         PathBuf::from(named.or(found).unwrap_or(CONTROL_SOCKETS[1]))
     }
-}
-
-/// What the guest's QEMU itself returns for a command of its machine protocol.
-fn qmp(domain: &Domain, command: &str, arguments: &Value) -> Result<Value, CallError> {
-    let request = json!({ "execute": command, "arguments": arguments });
-    let answer = domain.qemu_monitor_command(&request.to_string(), 0)?;
-    let returned =
-        serde_json::from_str(&answer).ok().and_then(|it: Value| it.get("return").cloned());
-    returned.ok_or_else(|| CallError::Refused(format!("QEMU answers {command} with {answer}")))
 }
 
 impl Connection {
@@ -169,7 +173,6 @@ impl Connection {
             | sys::VIR_MIGRATE_NON_SHARED_INC
             | sys::VIR_MIGRATE_AUTO_CONVERGE
             | sys::VIR_MIGRATE_ABORT_ON_ERROR
-            | if route.writes_through { sys::VIR_MIGRATE_NON_SHARED_SYNCHRONOUS_WRITES } else { 0 }
             | route.multifd.map_or(0, |_| sys::VIR_MIGRATE_PARALLEL);
         let stops_first = guest == Guest::Running && self.misses_writes(&xml)?;
         let stopped = Instant::now();
@@ -185,19 +188,20 @@ impl Connection {
         Ok(job.progress.downtime_expected.into())
     }
 
-    /// libvirt has no call for it, and no need to know: it ends with the mirrors.
-    fn write_through(&self, vm: VmId) -> Result<(), CallError> {
-        if self.hypervisor_version()? < CHANGES_MIRRORS {
-            return Err(CallError::Refused("QEMU before 8.2 changes no mirror".to_owned()));
-        }
+    fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, CallError> {
         let domain = self.domain(vm)?;
-        let jobs = qmp(&domain, "query-block-jobs", &json!({}))?;
-        for job in jobs.as_array().into_iter().flatten().filter(|job| job["type"] == "mirror") {
-            let change =
-                json!({ "id": job["device"], "type": "mirror", "copy-mode": "write-blocking" });
-            qmp(&domain, "block-job-change", &change)?;
+        let is_mirrored = |disk: &&str| {
+            disk.contains("<source ")
+                && !disk.contains("<readonly/>")
+                && !disk.contains("<shareable/>")
+        };
+        let mirrors = adjust::disks(&domain.xml_desc(0)?).filter(is_mirrored).count();
+        let may_write = mirrors > 0 && domain.state()?.0 == DomainState::Running.into();
+        if !may_write || !Qemu(&domain).version()?.misses_early_writes() {
+            return Ok(0);
         }
-        Ok(())
+        domain.suspend()?;
+        Ok(mirrors)
     }
 
     fn whereabouts(&self, vm: VmId) -> Result<Whereabouts, CallError> {
