@@ -317,46 +317,46 @@ impl Agent {
             }
             let timeout = self.core.poll_timeout();
             tokio::select! {
-                            Some(input) = inputs_rx.recv() => {
-                                self.handle_input(input, uplink)?;
-                                for _ in 1..INPUTS_PER_TURN {
-                                    let Ok(input) = inputs_rx.try_recv() else { break };
-                                    self.handle_input(input, uplink)?;
-                                }
-                            }
-                            Some(event) = links_rx.recv() => self.handle_link(event, uplink),
-                            Some(word) = words_rx.recv() => self.handle_word(word, uplink),
-                            Some(ask) = self.asks_rx.recv() => match ask {
-                                Ask::Held(answer_tx) => drop(answer_tx.send(self.held())),
-                                Ask::Owns(vm, answer_tx) => {
-                                    let is_certain = self.core.held().is_some();
-                                    let _ = answer_tx.send(is_certain.then(|| self.core.owns(vm)));
-                                }
-                            },
-                            Ok(()) = self.volumes_rx.changed() => {
-                                if let Some(inventory) = &mut self.inventory {
-                                    inventory.volumes = self.volumes_rx.borrow_and_update().clone();
-                                }
-                            }
-                            Ok(()) = self.disk_dirs_rx.changed(), if !self.executor.calls.is_describing() => {
-                                self.describe();
-                            }
-                            () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
-                            () = self.reporter.rested() => {}
-                            () = self.copies.changed() => {}
-                            _ = heartbeats.tick() => {
-                                // A machine that slept has lost time that no timer has seen.
-                                self.core.handle_timeout(clock::since_boot());
-                                self.reporter.beat(uplink, self.heartbeat());
-                            }
-                            _ = samples.tick() => self.begin_sample(uplink),
-                            _ = upkeep.tick() => self.keep_up(),
-                            _ = supplies.tick(), if self.inventory.is_some() => {
-                                let gauge = self.gauge.clone();
-            self.executor.calls.look_at_supplies(move || gauge.read());
-                            }
-                            _ = link_turns.tick(), if self.link.is_some() => self.turn_link(uplink),
-                        }
+                Some(input) = inputs_rx.recv() => {
+                    self.handle_input(input, uplink)?;
+                    for _ in 1..INPUTS_PER_TURN {
+                        let Ok(input) = inputs_rx.try_recv() else { break };
+                        self.handle_input(input, uplink)?;
+                    }
+                }
+                Some(event) = links_rx.recv() => self.handle_link(event, uplink),
+                Some(word) = words_rx.recv() => self.handle_word(word, uplink),
+                Some(ask) = self.asks_rx.recv() => match ask {
+                    Ask::Held(answer_tx) => drop(answer_tx.send(self.held())),
+                    Ask::Owns(vm, answer_tx) => {
+                        let is_certain = self.core.held().is_some();
+                        let _ = answer_tx.send(is_certain.then(|| self.core.owns(vm)));
+                    }
+                },
+                Ok(()) = self.volumes_rx.changed() => {
+                    if let Some(inventory) = &mut self.inventory {
+                        inventory.volumes = self.volumes_rx.borrow_and_update().clone();
+                    }
+                }
+                Ok(()) = self.disk_dirs_rx.changed(), if !self.executor.calls.is_describing() => {
+                    self.describe();
+                }
+                () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
+                () = self.reporter.rested() => {}
+                () = self.copies.changed() => {}
+                _ = heartbeats.tick() => {
+                    // A machine that slept has lost time that no timer has seen.
+                    self.core.handle_timeout(clock::since_boot());
+                    self.reporter.beat(uplink, self.heartbeat());
+                }
+                _ = samples.tick() => self.begin_sample(uplink),
+                _ = upkeep.tick() => self.keep_up(),
+                _ = supplies.tick(), if self.inventory.is_some() => {
+                    let gauge = self.gauge.clone();
+                    self.executor.calls.look_at_supplies(move || gauge.read());
+                }
+                _ = link_turns.tick(), if self.link.is_some() => self.turn_link(uplink),
+            }
         }
     }
 

@@ -314,12 +314,15 @@ impl Departures {
         let mirrors = ask(&self.pool, move |it| it.hold_for_mirrors(vm)).await?;
         way.enter(Stage::Disks);
         if mirrors > 0 {
-            while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
-                if held.elapsed() > BEGUN_WITHIN {
-                    return Err(HypervisorError::Refused(NOT_BEGUN.to_owned()));
+            let released = async {
+                while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
+                    sleep(HELD_PAUSE).await;
                 }
-                sleep(HELD_PAUSE).await;
-            }
+                Ok::<(), HypervisorError>(())
+            };
+            timeout(BEGUN_WITHIN, released)
+                .await
+                .map_err(|_| HypervisorError::Refused(NOT_BEGUN.to_owned()))??;
             let held_ms = held.elapsed().as_millis();
             tracing::info!(%vm, held_ms, "it stood still while its disks set out, as its QEMU needs it");
         }
@@ -407,7 +410,7 @@ impl Departures {
         // Each time, for the mirror of another disk may have begun since.
         match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
             (Ok(()), Lag::Begins) => {
-                tracing::info!(%vm, "its disks do not catch up: its writes wait for the other host")
+                tracing::info!(%vm, "its disks do not catch up: its writes wait for the other host");
             }
             (Err(error), Lag::Stays) => {
                 return Err(format!(

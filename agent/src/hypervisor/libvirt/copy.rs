@@ -54,13 +54,23 @@ impl Standing {
         domain: &Domain,
         work: impl FnOnce() -> Result<(), CallError>,
     ) -> Result<(), CallError> {
-        if domain.state()?.0 != DomainState::Running.into() {
+        let runs = || domain.state().map(|(state, _)| state == DomainState::Running.into());
+        let work = || {
+            work()?;
+            match runs()? {
+                true => {
+                    Err(CallError::Busy("it was resumed while it had to stand still".to_owned()))
+                }
+                false => Ok(()),
+            }
+        };
+        if !runs()? {
             return work();
         }
         self.vms().insert(vm);
         let done = domain.suspend().map_err(CallError::from).and_then(|()| work());
-        // Where this fails, the guest is seen to be paused from now on, and is let go on for that.
-        let _ = domain.resume();
+        // Where this fails twice, the guest is seen to be paused from now on, as if somebody had done that.
+        let _ = domain.resume().or_else(|_| domain.resume());
         self.vms().remove(&vm);
         done
     }
@@ -99,12 +109,8 @@ impl Connection {
             await_even(&domain, &open, POLL)?;
             standing.hold(vm, &domain, || part(&domain, &open))
         };
-        // As when the guest has begun to migrate: libvirt would not let it go on.
-        check_wanted(is_vain)?;
         let begun = match Qemu(&domain).version()?.misses_early_writes() {
-            true => standing.hold(vm, &domain, || {
-                begin_mirrors(&domain, &open).and_then(|()| await_begun(&domain, &open))
-            }),
+            true => begin_standing(vm, &domain, &open, standing, is_vain),
             false => begin_mirrors(&domain, &open),
         };
         let copied = begun
@@ -124,15 +130,41 @@ fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> 
     copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
 }
 
-/// Returns when each mirror sees what the guest writes.
-fn await_begun(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+/// The same while the guest stands still, until each mirror sees what it writes.
+fn begin_standing(
+    vm: VmId,
+    domain: &Domain,
+    copies: &[DiskCopy],
+    standing: &Standing,
+    is_vain: &dyn Fn() -> bool,
+) -> Result<(), CallError> {
+    // QEMU first zeroes a copy that stands on no image. Most of that time goes into making its tables, so a first try,
+    // for which the guest runs, has them made.
+    let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
+    begin_mirrors(domain, &bare)?;
+    await_begun(domain, &bare, || check_wanted(is_vain))?;
+    bare.iter().try_for_each(|copy| end_mirror(domain, &copy.from))?;
+    // As when the guest has begun to migrate: libvirt would not let it go on.
+    check_wanted(is_vain)?;
     let deadline = Instant::now() + BEGUN_WITHIN;
+    standing.hold(vm, domain, || {
+        begin_mirrors(domain, copies)?;
+        await_begun(domain, copies, || match Instant::now() < deadline {
+            true => check_wanted(is_vain),
+            false => Err(CallError::Refused(NOT_BEGUN.to_owned())),
+        })
+    })
+}
+
+fn await_begun(
+    domain: &Domain,
+    copies: &[DiskCopy],
+    check_patience: impl Fn() -> Result<(), CallError>,
+) -> Result<(), CallError> {
     while Qemu(domain).mirrors_begun()? < copies.len() {
         // Fails when one has ended.
         is_ready(domain, copies)?;
-        if Instant::now() > deadline {
-            return Err(CallError::Refused(NOT_BEGUN.to_owned()));
-        }
+        check_patience()?;
         thread::sleep(POLL_STANDING);
     }
     Ok(())

@@ -201,6 +201,11 @@ impl Connection {
             return Ok(0);
         }
         domain.suspend()?;
+        if self.whereabouts(vm)? != Whereabouts::Halted {
+            // Whoever cleared up after it may have found the guest running still.
+            domain.resume()?;
+            return Err(CallError::Refused("the migration has ended meanwhile".to_owned()));
+        }
         Ok(mirrors)
     }
 
