@@ -276,6 +276,9 @@ impl Site {
         if !is_whole {
             let _ = virsh(&here.space, &["domjobabort", plain::NAME]);
             let _ = virsh(&there.space, &["destroy", plain::NAME]);
+            wait::for_true("libvirt to have given up", LIMIT, || {
+                Ok(virsh(&here.space, &["domjobinfo", plain::NAME])?.contains("None"))
+            })?;
         }
         fs::remove_dir_all(self.plain_dir(left))?;
         if is_whole {
