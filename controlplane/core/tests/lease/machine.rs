@@ -240,6 +240,8 @@ impl Machine {
         let Some(host) = &mut self.host else { return };
         for heard in self.heard.drain(..) {
             match heard {
+                // As the agent does: it answers a heartbeat from before a reboot. Seed 7681 has two copies without this.
+                Heard::Lease(sent) if sent > clock => {}
                 Heard::Lease(sent) => {
                     self.answered = self.answered.max(Some(sent));
                     host.handle_lease(clock, sent);
