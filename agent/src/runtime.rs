@@ -606,7 +606,7 @@ impl Agent {
             ToAgent::Desired { set, seal } => self.handle_desired(from, set, seal),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
-                // It answers a heartbeat from before a reboot, when the clock had come further.
+                // A member of an older release may answer a heartbeat from before a reboot.
                 if sent > now {
                     return;
                 }

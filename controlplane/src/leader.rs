@@ -50,6 +50,8 @@ const SKEW_MAX: Millis = Millis(60_000);
 #[derive(Debug)]
 pub struct Heard {
     pub host: HostId,
+    /// The [`Session::stable_id`] of what brought it.
+    pub session: u64,
     pub word: Word,
 }
 
@@ -201,7 +203,7 @@ impl Spell<'_> {
         self.has_news |= !is_beat || !is_connected(&self.leader.raft.state().borrow());
         match heard.word {
             Word::Heartbeat(heartbeat) => {
-                self.fleet.handle_heartbeat(now, heard.host, &heartbeat);
+                self.fleet.handle_heartbeat(now, heard.host, heard.session, &heartbeat);
             }
             Word::Inventory(inventory) => self.fleet.handle_inventory(now, heard.host, inventory),
             Word::Report(report) => self.fleet.handle_report(now, heard.host, report),
@@ -247,8 +249,9 @@ impl Spell<'_> {
             return;
         }
         let state = self.leader.raft.state().borrow().clone();
-        for Grant { host, sent } in self.fleet.leases().handle_confirmed(&state) {
-            let Some(session) = self.leader.peers.session(Peer::Host(host)) else { continue };
+        for Grant { host, session, sent } in self.fleet.leases().handle_confirmed(&state) {
+            let live = self.leader.peers.session(Peer::Host(host));
+            let Some(session) = live.filter(|live| live.stable_id() == session) else { continue };
             if let Err(error) = session.try_send(Class::Lease, &ToAgent::Lease { sent }) {
                 tracing::debug!(%host, %error, "a lease was not sent");
             }

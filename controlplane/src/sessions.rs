@@ -209,7 +209,7 @@ impl Sessions {
                 Ok(FromAgent::Replicas(replicas)) => Word::Replicas(replicas),
                 Err(error) => return violation(session, &error.to_string()),
             };
-            if self.heard.send(Heard { host, word }).await.is_err() {
+            if self.heard.send(Heard { host, session: session.stable_id(), word }).await.is_err() {
                 return session.closed().await;
             }
         }

@@ -78,9 +78,9 @@ impl Fleet {
         }
     }
 
-    pub fn handle_heartbeat(&mut self, now: Duration, host: HostId, heartbeat: &Heartbeat) {
+    pub fn handle_heartbeat(&mut self, now: Duration, host: HostId, session: u64, heartbeat: &Heartbeat) {
         self.handle_heard(now, host);
-        self.leases.handle_heartbeat(host, heartbeat);
+        self.leases.handle_heartbeat(host, session, heartbeat);
     }
 
     fn handle_heard(&mut self, now: Duration, host: HostId) {

@@ -1,14 +1,16 @@
 //! Leases as the leader gives them: no entry of the log, an answer to a heartbeat.
 //!
 //! A lease counts from the moment at which the agent sent its heartbeat, so whoever heard that knows
-//! when it is over, whatever became of the answer ([`novacron_protocol::lease`]). Two rules make
-//! that hold across leaders and moves:
+//! when it is over, whatever became of the answer ([`novacron_protocol::lease`]). Three rules make
+//! that hold across leaders, moves and reboots:
 //!
 //! - A heartbeat is answered only once a majority has confirmed, *after it came in*, that this
 //!   member leads. Whoever leads next was therefore elected later than every heartbeat that was
 //!   ever answered, and waits one whole lease from then.
 //! - A host whose VMs are being moved away gets no lease until the log has decided, and from then on
 //!   only with a desired set that no longer names them.
+//! - The answer goes back on the session that brought the heartbeat, or nowhere. Another session may be of
+//!   another boot, whose clock would make a longer lease of it.
 
 use std::collections::BTreeMap;
 
@@ -35,6 +37,7 @@ pub struct Leases {
 
 #[derive(Debug, Clone, Copy)]
 struct Beat {
+    session: u64,
     sent: Millis,
     generation: Generation,
 }
@@ -43,12 +46,15 @@ struct Beat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
     pub host: HostId,
+    /// The only one that may carry it.
+    pub session: u64,
     pub sent: Millis,
 }
 
 impl Leases {
-    pub fn handle_heartbeat(&mut self, host: HostId, heartbeat: &Heartbeat) {
-        let beat = Beat { sent: heartbeat.sent, generation: heartbeat.generation };
+    /// `session` tells the sessions of `host` apart.
+    pub fn handle_heartbeat(&mut self, host: HostId, session: u64, heartbeat: &Heartbeat) {
+        let beat = Beat { session, sent: heartbeat.sent, generation: heartbeat.generation };
         self.waiting.insert(host, beat);
     }
 
@@ -77,7 +83,7 @@ impl Leases {
         };
         #[cfg(feature = "planted")]
         let may = |beat: &(HostId, Beat)| may(beat) || planted::is(planted::Bug::GrantLeaseTwice);
-        let grant = |(host, beat): (HostId, Beat)| Grant { host, sent: beat.sent };
+        let grant = |(host, Beat { session, sent, .. })| Grant { host, session, sent };
         beats.into_iter().filter(may).map(grant).collect()
     }
 

@@ -64,7 +64,7 @@ fn a_silent_host_is_disconnected_after_the_timeout_and_connected_when_heard() {
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(100) + lease::OVER_AFTER));
     assert_eq!(settle(&mut lab, &mut fleet, at(130)), []);
     assert_eq!(fleet.poll_timeout(&lab.state), None);
-    fleet.handle_heartbeat(at(150), host(1), &heartbeat(0, 0));
+    fleet.handle_heartbeat(at(150), host(1), 1, &heartbeat(0, 0));
     let connected = Command::SetConnectivity { hosts: vec![(host(1), Connectivity::Connected)] };
     assert_eq!(settle(&mut lab, &mut fleet, at(151)), [connected]);
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(160)));
@@ -252,7 +252,7 @@ fn the_first_host_that_is_heard_after_a_silence_of_all_does_not_get_everybodys_v
     settle(&mut lab, &mut fleet, at(2));
     settle(&mut lab, &mut fleet, at(60));
     let mut host_at = |second| {
-        fleet.handle_heartbeat(at(second), other, &heartbeat(second, 0));
+        fleet.handle_heartbeat(at(second), other, 1, &heartbeat(second, 0));
         settle(&mut lab, &mut fleet, at(second));
         lab.state.vm(vm(1)).unwrap().host
     };

@@ -14,7 +14,7 @@ use novacron_controlplane::raft::{
 };
 use novacron_controlplane_core::State;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_protocol::{HostId, MemberId, Term};
+use novacron_protocol::{MemberId, Term};
 
 use self::calls::Calls;
 pub use self::calls::{Caller, Heard};
@@ -56,7 +56,7 @@ pub struct Life {
     /// What it does beside answering, while it leads.
     lead: Option<Lead>,
     /// Words of agents that wait until it is known who leads.
-    words: Vec<(HostId, FromAgent)>,
+    words: Vec<(Connected, FromAgent)>,
     /// Who leads, as agents were told last.
     briefing: (Term, Option<MemberId>),
     /// The log is being written, or a snapshot made.
@@ -151,8 +151,8 @@ impl Member {
         }
         let lead = life.lead.take().filter(|lead| lead.term() == status.term);
         let lead = life.lead.insert(lead.unwrap_or_else(|| Lead::new(status.term, local)));
-        for (host, word) in life.words.drain(..) {
-            lead.hear(local, host, word);
+        for (from, word) in life.words.drain(..) {
+            lead.hear(local, from, word);
         }
         lead.step(local, at, &life.handle, connected)
     }
@@ -173,8 +173,8 @@ impl Life {
     }
 
     /// An agent says something.
-    pub fn hear_agent(&mut self, host: HostId, word: FromAgent) {
-        self.words.push((host, word));
+    pub fn hear_agent(&mut self, from: Connected, word: FromAgent) {
+        self.words.push((from, word));
     }
 
     /// Who leads, as agents are told.

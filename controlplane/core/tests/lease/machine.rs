@@ -240,8 +240,6 @@ impl Machine {
         let Some(host) = &mut self.host else { return };
         for heard in self.heard.drain(..) {
             match heard {
-                // As the agent does: it answers a heartbeat from before a reboot. Seed 7681 has two copies without this.
-                Heard::Lease(sent) if sent > clock => {}
                 Heard::Lease(sent) => {
                     self.answered = self.answered.max(Some(sent));
                     host.handle_lease(clock, sent);
@@ -288,7 +286,7 @@ impl Machine {
 
     fn speak(&mut self, at: usize, clock: Duration, dice: &mut Dice, mail: &mut Vec<(u64, Mail)>) {
         let Some(host) = &self.host else { return };
-        let (to, from) = (self.leader, at);
+        let (to, from, life) = (self.leader, at, self.life);
         if self.now >= self.next_beat {
             self.next_beat = self.now + 1_000;
             let heartbeat = Heartbeat {
@@ -297,7 +295,7 @@ impl Machine {
                 hypervisor: HypervisorHealth::Ready,
                 summary: HostSummary::default(),
             };
-            self.send(self.now, dice, mail, Mail::Heartbeat { to, from, heartbeat });
+            self.send(self.now, dice, mail, Mail::Heartbeat { to, from, life, heartbeat });
         }
         let news = (self.leader, self.session(), host.report_version());
         if self.reported != Some(news)

@@ -87,7 +87,7 @@ struct Leader {
 
 /// What is on its way, to be there at a time.
 pub(crate) enum Mail {
-    Heartbeat { to: usize, from: usize, heartbeat: Heartbeat },
+    Heartbeat { to: usize, from: usize, life: u32, heartbeat: Heartbeat },
     Report { to: usize, from: usize, report: Report },
     Lease { to: usize, life: u32, sent: Duration },
     Desired { to: usize, life: u32, set: DesiredSet },
@@ -275,9 +275,10 @@ impl World {
         let due: Vec<(u64, Mail)> = due;
         for (_, mail) in due {
             match mail {
-                Mail::Heartbeat { to, from, heartbeat } => {
+                Mail::Heartbeat { to, from, life, heartbeat } => {
                     if let Some((leader, at)) = self.listening(to) {
-                        leader.fleet.handle_heartbeat(at, host(from as u128 + 1), &heartbeat);
+                        let from = host(from as u128 + 1);
+                        leader.fleet.handle_heartbeat(at, from, life.into(), &heartbeat);
                     }
                 }
                 Mail::Report { to, from, report } => {
@@ -340,9 +341,9 @@ impl World {
             if leader.deposed.is_some_and(|(deposed, _)| deposed <= begun) {
                 leader.fleet.leases().handle_unconfirmed();
             } else {
-                for Grant { host, sent } in leader.fleet.leases().handle_confirmed(state) {
+                for Grant { host, session, sent } in leader.fleet.leases().handle_confirmed(state) {
                     let to = (1..=HOSTS).position(|n| fixture::host(n) == host).unwrap();
-                    let life = self.machines[to].life;
+                    let life = session.try_into().unwrap();
                     let mail = Mail::Lease { to, life, sent: sent.into() };
                     self.machines[to].send(now, &mut self.dice, &mut self.mail, mail);
                 }

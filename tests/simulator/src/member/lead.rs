@@ -76,9 +76,10 @@ impl Lead {
         self.term
     }
 
-    pub(super) fn hear(&mut self, now: Duration, host: HostId, word: FromAgent) {
+    pub(super) fn hear(&mut self, now: Duration, from: Connected, word: FromAgent) {
+        let Connected { host, session, .. } = from;
         match word {
-            FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, &beat),
+            FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, session, &beat),
             FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, inventory),
             FromAgent::Report(report) => self.fleet.handle_report(now, host, report),
             // Samples, and what the transport wants to know.
@@ -145,8 +146,8 @@ impl Lead {
             let state = handle.state().borrow().clone();
             match answer.poll() {
                 Answer::Ready(Ok(index)) if index <= state.applied() => {
-                    for Grant { host, sent } in leases.handle_confirmed(&state) {
-                        let machine = connected.iter().find(|connected| connected.host == host);
+                    for Grant { host, session, sent } in leases.handle_confirmed(&state) {
+                        let machine = connected.iter().find(|it| (it.host, it.session) == (host, session));
                         let lease = ToAgent::Lease { sent };
                         led.words.extend(machine.map(|connected| (connected.machine, lease)));
                     }

@@ -9,6 +9,7 @@ use novacron_transport_core::backoff::Backoff;
 use super::{Event, World};
 use crate::checks::Violation;
 use crate::machine::{Turn, Work};
+use crate::member::Connected;
 use crate::network::Node;
 use crate::sessions::{Flow, Pair};
 
@@ -166,9 +167,9 @@ impl World {
         if let Flow::Arrives(words) = up
             && !words.is_empty()
         {
-            let host = self.machines[machine].id;
+            let from = Connected { machine, host: self.machines[machine].id, session: number };
             if let Some(life) = &mut self.members[member].life {
-                words.into_iter().for_each(|word| life.hear_agent(host, word));
+                words.into_iter().for_each(|word| life.hear_agent(from, word));
             }
             self.wake(member, self.now);
         }
