@@ -34,7 +34,7 @@ fn every_verb_in_every_state_is_done_or_refused_as_the_table_says() -> Result<()
     for state in VmStatus::ALL {
         let cases = cases(state)?;
         enter(&lab, &fleet, state, &cases).with_context(|| format!("bring VMs to be {state}"))?;
-        ask(&fleet, state, &cases)?;
+        ask(&lab, &fleet, state, &cases)?;
         leave(&lab, &fleet, state)?;
         settle(&fleet, state, &cases)?;
         println!("{state}: {} verbs", cases.len());
@@ -76,9 +76,17 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     let each = |args: &(dyn Fn(&Case) -> Vec<String> + Sync)| {
         at_once(cases, |case| run(&args(case).iter().map(String::as_str).collect::<Vec<_>>()))
     };
-    let create = |flag: &'static str| {
-        each(&move |case| {
-            words(&["vm", "create", &case.vm, "--image", IMAGE, "--memory", "64MiB", flag])
+    let create = |flag: &str| {
+        at_once(cases, |case| {
+            let file = lab.dir().join(format!("{}.toml", case.vm));
+            let model = if state == VmStatus::Failed { "cpu_model = 'Abacus'" } else { "" };
+            let devices = match case.verb {
+                "edit" => "disks = [{ name = 'old', size = '1MiB' }]",
+                "console" => "display = 'vnc'",
+                _ => "",
+            };
+            fs::write(&file, format!("image = '{IMAGE}'\nmemory = '64MiB'\n{model}\n{devices}\n"))?;
+            run(&["vm", "create", &case.vm, "-f", &file.to_string_lossy(), flag])
         })
     };
     match state {
@@ -88,22 +96,15 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
             }
             create("--detach")?;
         }
-        VmStatus::Failed => {
-            let file = lab.dir().join("failed.toml");
-            let hardware = format!("image = '{IMAGE}'\nmemory = '64MiB'\ncpu_model = 'Abacus'\n");
-            for case in cases {
-                fs::write(&file, format!("name = '{}'\n{hardware}", case.vm))?;
-                run(&["vm", "create", "-f", &file.to_string_lossy(), "--detach"])?;
-            }
-        }
         VmStatus::Stopped => create("--stopped")?,
         _ => create("--detach")?,
     }
     let is_off = state == VmStatus::Stopped;
     if is_off || matches!(state, VmStatus::Running | VmStatus::Paused) {
         wait_all(fleet, cases, if is_off { state } else { VmStatus::Running })?;
-        // One with a snapshot stays on its host.
-        let kept = cases.iter().filter(|case| case.verb != "migrate").collect::<Vec<_>>();
+        // One with a snapshot stays on its host, and keeps its disks.
+        let kept: Vec<_> =
+            cases.iter().filter(|case| !matches!(case.verb, "migrate" | "edit")).collect();
         at_once(&kept, |case| run(&["vm", "snapshot", "create", &case.vm, SNAPSHOT]))?;
     }
     match state {
@@ -139,36 +140,50 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
 }
 
 /// Asks for each verb, and compares what the operator is told.
-fn ask(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
+fn ask(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     at_once(cases, |case| {
-        let vm = case.vm.as_str();
-        let clone = format!("{vm}-2");
-        let mut args = match case.verb {
-            "start" | "pause" | "resume" | "reset" | "migrate" | "delete" => {
-                vec!["vm", case.verb, vm]
+        for mut args in commands(lab, case)? {
+            if !is_steady(state) && case.verb != "console" {
+                args.push("--detach".to_owned());
             }
-            "stop" | "restart" => vec!["vm", case.verb, vm, "--force"],
-            "snapshot" => vec!["vm", "snapshot", "create", vm, "another"],
-            "revert" => vec!["vm", "snapshot", "revert", vm, SNAPSHOT],
-            "delete-snapshot" => vec!["vm", "snapshot", "delete", vm, SNAPSHOT],
-            "clone" => vec!["vm", "clone", vm, &clone],
-            verb => anyhow::bail!("this test does not know the verb {verb}"),
-        };
-        if !is_steady(state) {
-            args.push("--detach");
-        }
-        let line = args.join(" ");
-        match (fleet.cli.run(&args), &case.refusal) {
-            (Ok(_), None) => Ok(()),
-            (Err(error), None) => Err(error.context(format!("{state}: {line}"))),
-            (Ok(_), Some(why)) => anyhow::bail!("{state}: {line} was done, though {why}"),
-            (Err(error), Some(why)) => {
-                let said = format!("{error:#}");
-                ensure!(said.contains(why), "{state}: {line}: {said}, not {why}");
-                Ok(())
+            let (line, args) =
+                (args.join(" "), args.iter().map(String::as_str).collect::<Vec<_>>());
+            match (fleet.cli.run(&args), &case.refusal) {
+                (Ok(_), None) => {}
+                (Err(error), None) => return Err(error.context(format!("{state}: {line}"))),
+                (Ok(_), Some(why)) => anyhow::bail!("{state}: {line} was done, though {why}"),
+                (Err(error), Some(why)) => {
+                    let said = format!("{error:#}");
+                    ensure!(said.contains(why), "{state}: {line}: {said}, not {why}");
+                }
             }
         }
+        Ok(())
     })
+}
+
+/// What an operator types for a verb of the table.
+fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
+    let vm = case.vm.as_str();
+    let (clone, picture) = (format!("{vm}-2"), lab.dir().join(format!("{vm}.png")));
+    let picture = picture.to_string_lossy();
+    let lines: &[&[&str]] = match case.verb {
+        "start" | "pause" | "resume" | "reset" | "migrate" | "delete" => &[&["vm", case.verb, vm]],
+        "stop" | "restart" => &[&["vm", case.verb, vm, "--force"]],
+        "snapshot" => &[&["vm", "snapshot", "create", vm, "another"]],
+        "revert" => &[&["vm", "snapshot", "revert", vm, SNAPSHOT]],
+        "delete-snapshot" => &[&["vm", "snapshot", "delete", vm, SNAPSHOT]],
+        "clone" => &[&["vm", "clone", vm, &clone]],
+        "edit" => &[
+            &["vm", "resize", vm, "--cpus", "2"],
+            &["vm", "disk", "attach", vm, "new", "--size", "1MiB"],
+            &["vm", "disk", "resize", vm, "old", "2MiB"],
+            &["vm", "disk", "detach", vm, "old"],
+        ],
+        "console" => &[&["vm", "screenshot", vm, &picture]],
+        verb => anyhow::bail!("this test does not know the verb {verb}"),
+    };
+    Ok(lines.iter().map(|line| words(line)).collect())
 }
 
 /// Takes away what kept the VMs in `state`.

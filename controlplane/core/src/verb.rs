@@ -10,6 +10,9 @@ use crate::command::VmAction;
 use crate::operation::OperationKind;
 use crate::vm::Vm;
 
+const DELETING: &str = "is being deleted";
+const UNHEARD: &str = "is on a host that is not heard; nobody knows what it does now";
+
 /// What an action makes of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Wish {
@@ -58,7 +61,7 @@ pub fn refusal(action: &VmAction, target: Target, status: VmStatus) -> Option<&'
     use VmStatus::{Deleting, Failed, Paused, Stopped, Stopping};
     match (action, status) {
         (VmAction::Delete | VmAction::DeleteAndKeepDisks, _) => None,
-        _ if target == Target::Absent || status == Deleting => Some("is being deleted"),
+        _ if target == Target::Absent || status == Deleting => Some(DELETING),
         (VmAction::Stop(_), _) => None,
         (VmAction::Start, Paused) => Some("is paused; resume it instead"),
         (VmAction::Start, _) => None,
@@ -79,12 +82,29 @@ pub fn refusal(action: &VmAction, target: Target, status: VmStatus) -> Option<&'
 pub fn refusal_to_copy(target: Target, status: VmStatus) -> Option<&'static str> {
     let status = if target == Target::Absent { VmStatus::Deleting } else { status };
     match status {
-        VmStatus::Deleting => Some("is being deleted"),
-        VmStatus::Unknown => Some("is on a host that is not heard; nobody knows what it does now"),
+        VmStatus::Deleting => Some(DELETING),
+        VmStatus::Unknown => Some(UNHEARD),
         VmStatus::Pending | VmStatus::Placed | VmStatus::Preparing => Some("has never run yet"),
         VmStatus::Running | VmStatus::Paused | VmStatus::Stopped => None,
         VmStatus::Failed => Some("has failed; what it does is not certain"),
         VmStatus::Stopping => Some("is just being stopped; wait for that"),
+    }
+}
+
+/// The same for a change of its spec: another size, a disk more or less.
+pub fn refusal_to_edit(target: Target) -> Option<&'static str> {
+    (target == Target::Absent).then_some(DELETING)
+}
+
+/// The same for what needs a guest: its console, its screen, its agent.
+pub fn refusal_to_talk(status: VmStatus) -> Option<&'static str> {
+    match status {
+        VmStatus::Deleting => Some(DELETING),
+        VmStatus::Unknown => Some(UNHEARD),
+        VmStatus::Pending | VmStatus::Placed | VmStatus::Preparing => Some("has never run yet"),
+        VmStatus::Running | VmStatus::Paused | VmStatus::Stopping => None,
+        VmStatus::Stopped => Some("is stopped; there is nobody to talk to"),
+        VmStatus::Failed => Some("has failed; there is nobody to talk to"),
     }
 }
 
@@ -140,6 +160,12 @@ mod tests {
                 Readiness::Soon(why) | Readiness::Never(why) => Some(why),
             };
             line("migrate", status, refusal);
+        }
+        for status in VmStatus::ALL {
+            line("edit", status, refusal_to_edit(usual_target(status)).map(it));
+        }
+        for status in VmStatus::ALL {
+            line("console", status, refusal_to_talk(status).map(it));
         }
         insta::assert_snapshot!("verbs", table);
     }

@@ -15,9 +15,9 @@ use axum::http::StatusCode;
 use axum::response::Response as HttpResponse;
 use novacron_controlplane_core::State as Replicated;
 use novacron_controlplane_core::command::Command;
+use novacron_controlplane_core::verb;
 use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::SCREENSHOT_BYTES_MAX;
 use novacron_protocol::vm::{Display, GuestIdentity, Port};
@@ -183,26 +183,21 @@ async fn deleted(mut states: watch::Receiver<Arc<Replicated>>, user: UserId) {
 /// The host on which there is somebody to talk to.
 fn host_of(state: &Replicated, vm: &Vm, port: Port) -> Result<HostId, Failure> {
     let (name, status) = (&vm.name, vm.status(&state.observed(vm)));
-    let refuse = |detail: String, hint: &str| {
-        Err(Failure::new(ProblemCode::Conflict, detail).hint(hint.to_owned()))
-    };
-    let host = vm.host.and_then(|host| state.host(host));
-    match (host, status) {
-        (Some(host), _) if host.connectivity != Connectivity::Connected => {
-            let (host, how) = (&host.name, host.connectivity);
-            let detail = format!("VM {name} is on host {host}, which is {how}");
-            Err(Failure::new(ProblemCode::NotConnected, detail))
+    let refuse = |code, why: &str| Failure::new(code, format!("VM {name} {why}"));
+    match (vm.host.and_then(|host| state.host(host)), verb::refusal_to_talk(status)) {
+        (Some(host), why) if host.connectivity != Connectivity::Connected => {
+            let failure = refuse(ProblemCode::NotConnected, why.unwrap_or("cannot be reached"));
+            Err(failure.hint(format!("host {} is {}", host.name, host.connectivity)))
         }
-        (Some(_), VmStatus::Running | VmStatus::Paused | VmStatus::Stopping)
-            if port == Port::Vnc && vm.spec.display != Display::Vnc =>
-        {
-            refuse(format!("VM {name} has no screen"), "set its display to `vnc` with `vm edit`")
+        (Some(_), None) if port == Port::Vnc && vm.spec.display != Display::Vnc => {
+            let failure = refuse(ProblemCode::Conflict, "has no screen");
+            Err(failure.hint("set its display to `vnc` with `vm edit`"))
         }
-        (Some(host), VmStatus::Running | VmStatus::Paused | VmStatus::Stopping) => Ok(host.id),
-        _ => refuse(
-            format!("VM {name} is {status}; there is nobody to talk to"),
-            "`vm console --tail` prints what it wrote last",
-        ),
+        (Some(host), None) => Ok(host.id),
+        (_, why) => {
+            let failure = refuse(ProblemCode::Conflict, why.unwrap_or("has no host"));
+            Err(failure.hint("`vm console --tail` prints what it wrote last"))
+        }
     }
 }
 

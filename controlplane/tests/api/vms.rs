@@ -237,7 +237,7 @@ fn a_live_console_takes_a_websocket_and_a_guest_that_is_up() {
         request.header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==").send(None)
     };
     let waits = open("serial").expect(409).problem();
-    assert_eq!(waits.detail, "VM web is pending; there is nobody to talk to");
+    assert_eq!(waits.detail, "VM web has never run yet");
     member.run_vm(vm, host, VmState::Running);
     assert_eq!(open("vnc").expect(409).problem().detail, "VM web has no screen");
     assert_eq!(open("serial").expect(503).problem().code, "not-connected");

@@ -154,8 +154,8 @@ impl State {
         expected: Option<LogIndex>,
     ) -> Applied {
         let vm = self.vm_to_change(id, expected)?;
-        if vm.target == Target::Absent {
-            return Err(Refusal::conflict(format!("VM {} is being deleted", vm.name)));
+        if let Some(why) = verb::refusal_to_edit(vm.target) {
+            return Err(Refusal::conflict(format!("VM {} {why}", vm.name)));
         }
         if vm.migration.is_some() {
             return Err(Refusal::conflict(format!("VM {} is between two hosts", vm.name)));
