@@ -246,6 +246,20 @@ fn a_disk_is_taken_from_a_vm_by_its_name_and_no_other_is_touched() {
 }
 
 #[test]
+fn an_edit_is_sent_again_when_only_the_state_of_its_vm_has_changed() {
+    let authority = FakeAuthority::new();
+    let member = authority.member(|nth, request| match request.method.as_str() {
+        "PUT" if nth < 4 => {
+            Reaction::problem(&Problem::new(ProblemCode::PreconditionFailed, "it has changed"))
+        }
+        "PUT" => Reaction::json(200, &json!({ "changes": [] })),
+        _ => Reaction::json(200, &vm("failed")),
+    });
+    assert_eq!(run(&authority, &[&member], "vm resize web1 --cpus 2").1, Ok(()));
+    assert_eq!(asked(&member).iter().filter(|line| line.starts_with("PUT")).count(), 2);
+}
+
+#[test]
 fn a_volume_that_shares_its_name_is_named_by_its_id() {
     let authority = FakeAuthority::new();
     let volume = |id: &str, host: &str| {

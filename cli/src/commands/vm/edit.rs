@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::spec_file::SpecFile;
 use super::view;
-use crate::client::{Answer, Call, Client};
+use crate::client::{Answer, Call, Client, Reply};
 use crate::failure::Failure;
 use crate::interrupt::Elsewhere;
 use crate::invocation::Invocation;
@@ -144,20 +144,12 @@ pub(super) fn replace(
     detach: Detach,
 ) -> Result<(), Failure> {
     let (id, name) = (read.view.id, &read.view.name);
-    let now: Answer<VmView> = client.get(&format!("/vms/{id}"))?;
-    if now.value["spec"] != read.value["spec"] {
-        let failure = Failure::new(format!("somebody else has changed {name} meanwhile"));
-        return Err(failure.hint(format!("`novacron vm show {name} -o yaml` shows it as it is")));
-    }
-    let target = format!("/vms/{id}/spec");
-    let rehearsal = Call::replace(&format!("{target}?dry_run=true"), &spec, now.view.etag);
-    let plan: Answer<VmPlan> = client.call(&rehearsal)?.json()?;
+    let plan: Answer<VmPlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
     if dry_run || plan.view.changes.is_empty() {
         let people = || Ok(view::plan(invocation, name, &plan.view));
         return invocation.output.show(&plan.value, people);
     }
-    let accepted: Answer<VmAccepted> =
-        client.call(&Call::replace(&target, &spec, now.view.etag))?.json()?;
+    let accepted: Answer<VmAccepted> = put(client, read, &spec, "")?.json()?;
     let operation = wait::part(&accepted.value, accepted.view.operation);
     wait::conclude(invocation, client, operation, detach, |_| {
         let vm: Answer<VmView> = client.get(&format!("/vms/{id}"))?;
@@ -168,6 +160,35 @@ pub(super) fn replace(
         Ok(text)
     })
 }
+
+/// Sends a spec in the place of the one that was `read`. A VM's ETag changes also with what its host says of it, which is
+/// nobody's edit: then it is sent again.
+fn put(
+    client: &Client,
+    read: &Answer<VmView>,
+    spec: &Map<String, Value>,
+    query: &str,
+) -> Result<Reply, Failure> {
+    let (id, name) = (read.view.id, &read.view.name);
+    let mut tries = 0;
+    loop {
+        let now: Answer<VmView> = client.get(&format!("/vms/{id}"))?;
+        if now.value["spec"] != read.value["spec"] {
+            let failure = Failure::new(format!("somebody else has changed {name} meanwhile"));
+            return Err(
+                failure.hint(format!("`novacron vm show {name} -o yaml` shows it as it is"))
+            );
+        }
+        tries += 1;
+        match client.call(&Call::replace(&format!("/vms/{id}/spec{query}"), spec, now.view.etag)) {
+            Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
+            reply => return Ok(reply?),
+        }
+    }
+}
+
+/// A VM that starts goes through fewer states.
+const TRIES_MAX: u32 = 8;
 
 /// Which of `changes` wait for the next start. A host says why as `cpus: ..; disks: ..`, also of earlier changes.
 fn later(changes: &[SpecChange], reason: Option<&str>) -> String {
