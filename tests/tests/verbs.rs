@@ -45,6 +45,7 @@ fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
     drift(&lab, &fleet)?;
     adopted_drift(&lab, &fleet)?;
     hostile(&fleet)?;
+    liar(&fleet)?;
     kept_disks(&fleet)?;
     adoption(&lab, &fleet)?;
     lab.take_down()
@@ -408,22 +409,54 @@ fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "delete", "lenient"]).map(drop)
 }
 
+/// Every text of a spec that becomes a part of XML or of a path, at `@`, with what its refusal names.
+const TEXTS: &[(&str, &str)] = &[
+    ("labels = { @ = 'a' }", "spec.labels"),
+    ("labels = { a = @ }", "spec.labels"),
+    ("host_labels = { @ = 'a' }", "spec.host_labels"),
+    ("host_labels = { a = @ }", "spec.host_labels"),
+    ("cpu_model = @", "spec.cpu_model"),
+    ("machine = @", "spec.machine"),
+    ("firmware = @", "spec.firmware"),
+    ("display = @", "spec.display"),
+    ("iso = @", "there is no image"),
+    ("root = { bus = @ }", "spec.root.bus"),
+    ("root = { cache = @ }", "spec.root.cache"),
+    ("root = { pool = @ }", "spec.root.pool"),
+    ("disks = [{ size = 1, name = @ }]", "spec.disks.0.name"),
+    ("disks = [{ name = 'd', size = 1, bus = @ }]", "spec.disks.0.bus"),
+    ("disks = [{ name = 'd', size = 1, cache = @ }]", "spec.disks.0.cache"),
+    ("disks = [{ name = 'd', size = 1, pool = @ }]", "spec.disks.0.pool"),
+    ("disks = [{ name = 'd', size = 1, volume = @ }]", "spec.disks.0.volume"),
+    ("networks = [{ bridge = @ }]", "spec.networks.0.bridge"),
+    ("networks = [{ network = @ }]", "spec.networks.0.network"),
+    ("networks = [{ mac = @ }]", "spec.networks.0.mac"),
+    ("networks = [{ model = @ }]", "spec.networks.0.model"),
+    ("cloud_init = { hostname = @ }", "spec.cloud_init.hostname"),
+    ("on_disconnect = @", "spec.on_disconnect"),
+    ("on_drift = @", "spec.on_drift"),
+    ("ha = @", "spec.ha"),
+    ("replicate = @", "spec.replicate"),
+];
+
 /// What cannot be is refused with the field it is in, and nothing is left of it.
 fn hostile(fleet: &Fleet) -> Result<()> {
     let file = std::env::temp_dir().join(format!("{LAB}-hostile.toml"));
-    for (line, why) in [
+    let absurd = [
         ("memory = '99999TiB'", "spec.memory"),
         ("disk = '99999TiB'", "spec.disk"),
         ("cpus = 100000", "spec.cpus"),
-        ("labels = { a = '<x>' }", "spec.labels"),
-        ("cpu_model = \"x'/><evil a='\"", "spec.cpu_model"),
-        ("machine = '<!--'", "spec.machine"),
-        ("networks = [{ bridge = '../br0' }]", "spec.networks.0.bridge"),
-        ("networks = [{ mac = \"'/>\" }]", "spec.networks.0.mac"),
-        ("disks = [{ name = '../../etc', size = 1 }]", "spec.disks.0.name"),
         ("cloud_init = { ssh_keys = [\"a\\nroot:x\"] }", "spec.cloud_init.ssh_keys.0"),
         ("root = { pool = 'nowhere' }", "no host has a pool nowhere"),
-    ] {
+    ];
+    let absurd = absurd.map(|(line, why)| (line.to_owned(), why));
+    let injected = [r#""x'/><evil a='\"""#, "'../../etc'"].into_iter().flat_map(|evil| {
+        // A label may look like a path; it never is one.
+        let texts =
+            TEXTS.iter().filter(move |(line, _)| !(line.contains("labels") && evil.contains("..")));
+        texts.map(move |(line, why)| (line.replace('@', evil), *why))
+    });
+    for (line, why) in absurd.into_iter().chain(injected) {
         fs::write(&file, format!("name = 'evil'\nimage = 'tiny'\n{line}\n"))?;
         let refusal = refused(fleet, &["vm", "create", "-f", &file.to_string_lossy()], why);
         fs::remove_file(&file)?;
@@ -431,6 +464,26 @@ fn hostile(fleet: &Fleet) -> Result<()> {
     }
     assert_eq!(fleet.vms()?.len(), 1, "something was left of a VM that cannot be");
     Ok(())
+}
+
+/// A guest's agent that talks nonsense, falls silent, and promises what it does not do, holds nothing up.
+fn liar(fleet: &Fleet) -> Result<()> {
+    let seed = std::env::temp_dir().join(format!("{LAB}-liar"));
+    fs::write(&seed, "#!/bin/sh\ntouch /lie\n")?;
+    let create = ["vm", "create", "liar", "--image", "tiny", "--memory", "128MiB", "--user-data"];
+    let created = fleet.cli.run(&[create.as_slice(), &[&seed.to_string_lossy()]].concat());
+    fs::remove_file(&seed)?;
+    created?;
+    wait::for_true("all its lies about itself", BOOT, || {
+        ensure!(fleet.cli.run(&["vm", "show", "liar"])?.contains("running"));
+        Ok(fleet.console("liar")?.contains("NOVACRON GUEST SILENT"))
+    })?;
+    fleet.cli.run(&["vm", "disk", "attach", "liar", "data", "--size", "1MiB"])?;
+    fleet.cli.run(&["vm", "clone", "liar", "liar-2", "--stopped"])?;
+    fleet.cli.run(&["vm", "delete", "liar-2"])?;
+    fleet.cli.run(&["vm", "stop", "liar", "--within", "2s"])?;
+    assert_eq!(fleet.vm("liar")?.state, VmStatus::Stopped);
+    fleet.cli.run(&["vm", "delete", "liar"]).map(drop)
 }
 
 fn refused(fleet: &Fleet, args: &[&str], why: &str) -> Result<()> {
