@@ -45,13 +45,14 @@ pub struct SessionStats {
 }
 
 impl SessionStats {
-    /// What the path takes, in bytes per second. Before it is measured the window says at least what may
-    /// leave in a round trip.
+    /// What the path takes within its cap, in bytes per second. Before it is measured the window says at least what
+    /// may leave in a round trip.
     pub fn path_bytes_per_s(&self) -> f64 {
-        match self.bandwidth {
+        let path = match self.bandwidth {
             Bitrate::ZERO => self.congestion_window_bytes as f64 / self.rtt.as_secs_f64().max(1e-6),
             Bitrate(bits_per_s) => bits_per_s as f64 / 8.0,
-        }
+        };
+        self.rate_max.map_or(path, |Bitrate(bits_per_s)| path.min(bits_per_s as f64 / 8.0))
     }
 }
 
