@@ -41,6 +41,11 @@ const QUICK_BYTES: usize = 16 << 10;
 /// in during a round trip.
 const AHEAD_BYTES: u64 = 4 << 20;
 const AHEAD_BYTES_PER_S: f64 = 256e6;
+/// How much of a guest's memory may wait here for the link, in its time. The hypervisor takes that for sent when it decides
+/// to halt the guest, which then stands still for it. Less would let the link run dry while processors are busy.
+const BACKLOG: Duration = Duration::from_millis(300);
+/// Shorter blocks would hardly shrink.
+const BACKLOG_BYTES_MIN: usize = 256 << 10;
 /// How much faster the link is taken for with each look that finds it idle, up to 10 Gbyte/s.
 const GROWTH: f64 = 1.25;
 const BYTES_PER_S_MAX: f64 = 1e10;
@@ -91,7 +96,8 @@ async fn code(mut intake: Intake, mut there: ChannelWriter, session: &Session) -
     let mut pace = Pace::default();
     there.write(sender.preamble()).await.map_err(io::Error::other)?;
     while !sender.is_ended() {
-        intake.fill(&mut sender).await?;
+        let room_bytes = pace.backlog_bytes_max().saturating_sub(there.queued_bytes());
+        intake.fill(&mut sender, room_bytes).await?;
         let link = pace.link(session, &there);
         let Some(job) = sender.poll_job(link) else {
             let _ = timeout(PAUSE, there.drained(link.queued_bytes / 2)).await;
@@ -147,11 +153,12 @@ impl Intake {
         }
     }
 
-    /// Takes what is there; waits only when there is nothing to code.
-    async fn fill(&mut self, sender: &mut Sender) -> io::Result<()> {
+    /// Takes what is there, of memory until `room_bytes` wait for coding; waits only when there is nothing to code.
+    async fn fill(&mut self, sender: &mut Sender, room_bytes: usize) -> io::Result<()> {
         for _ in 0..READS_MAX {
+            let is_backlog = self.taken.is_some() && sender.pending_bytes() >= room_bytes;
             // What was kept back may come along with what is read.
-            if sender.wants() < 2 * PIECE_BYTES {
+            if is_backlog || sender.wants() < 2 * PIECE_BYTES {
                 break;
             }
             if self.is_ahead() {
@@ -255,6 +262,10 @@ struct Pace {
 }
 
 impl Pace {
+    fn backlog_bytes_max(&self) -> usize {
+        BACKLOG_BYTES_MIN.max((self.bytes_per_s * BACKLOG.as_secs_f64()) as usize)
+    }
+
     /// While nothing waits for the link it is faster than it could show so far.
     fn link(&mut self, session: &Session, there: &ChannelWriter) -> Link {
         let stats = session.stats();
@@ -290,7 +301,7 @@ mod tests {
 
     use novacron_hde::delta::{PAGE_BYTES, Signature};
     use novacron_protocol::wire::call::{CallRefusal, Request, Response};
-    use novacron_protocol::{ByteCount, ClusterId, Digest, HostId};
+    use novacron_protocol::{Bitrate, ByteCount, ClusterId, Digest, HostId};
     use novacron_transport::{
         ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, Incoming, KeyRequest, Peer,
     };
@@ -446,6 +457,34 @@ mod tests {
         let (sent, ()) = tokio::join!(sending, refused);
         assert!(sent.is_err());
         assert_eq!(guest.read(&mut [0; 9]).await.unwrap_or_default(), 0, "its socket is open");
+    }
+
+    #[tokio::test]
+    async fn little_of_a_guests_memory_waits_for_a_slow_link() {
+        let hosts = Hosts::connect().await;
+        hosts.near.set_rate_max(Some(Bitrate(10_000_000)));
+        let (opened, agreed) = hosts.open_channel().await;
+        let ((mut guest, sent), (mut arrived, received)) =
+            (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
+        let ((from_there, to_there), (taken_tx, taken)) = (opened.split(), watch::channel(0));
+        let past = Past { taken: Some(taken), ..Past::default() };
+        let (mut written, mut come) = (0, vec![0; 3 << 20]);
+        let write = async {
+            let (mut noise, mut page) = (blake3::Hasher::new().finalize_xof(), [0; PAGE_BYTES]);
+            loop {
+                noise.fill(&mut page);
+                guest.write_all(&page).await.unwrap();
+                written += PAGE_BYTES;
+            }
+        };
+        tokio::select! {
+            () = write => unreachable!(),
+            end = send(sent, to_there, ready(Ok(from_there)), &hosts.near, past) => panic!("{end:?}"),
+            end = receive(received, agreed, None, taken_tx) => panic!("{end:?}"),
+            read = arrived.read_exact(&mut come) => read.map(drop).unwrap(),
+        }
+        let waiting = written - come.len();
+        assert!(waiting < 2 << 20, "the guest would stand still for {waiting} bytes");
     }
 
     const GUEST_PAGES: usize = 2000;

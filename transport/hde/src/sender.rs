@@ -132,6 +132,11 @@ impl Sender {
         }
     }
 
+    /// Content that waits for coding.
+    pub fn pending_bytes(&self) -> usize {
+        self.pending.len()
+    }
+
     /// Whether no content waits for coding.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
