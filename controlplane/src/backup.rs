@@ -23,6 +23,7 @@ use crate::blobs::{BlobError, BlobStore, Stored};
 use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::raft::LogCopy;
+use crate::threads::aside;
 
 pub use schedule::keep_backups;
 
@@ -75,13 +76,15 @@ impl Backups {
             Images::LeftOut => Vec::new(),
         };
         let at = UtcTime(self.clock.timestamp());
-        let about = about(&state, snapshot.meta.index, images, &blobs, at);
+        let (first_index, sizes) = (snapshot.meta.index, blobs.clone());
+        let about = aside(move || about(&state, first_index, images, &sizes, at)).await;
+        let log = aside(move || record::seal(LOG_FORMAT, &entries)).await?;
         let about = serde_json::to_vec_pretty(&about).expect("it has string keys and numbers");
         let small = [
             (Part::About, about.into()),
             (Part::Authority, self.authority.to_pem().into()),
             (Part::State, snapshot.state),
-            (Part::Log, record::seal(LOG_FORMAT, &entries)?.into()),
+            (Part::Log, log.into()),
         ];
         let (pieces_tx, pieces_rx) = mpsc::channel(PIECES_MAX);
         let (writer, store) = (Writer { pieces_tx, at }, self.blobs.clone());

@@ -30,3 +30,11 @@ fn start(name: &str, threads: usize) -> io::Result<Handle> {
     std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(handle)
 }
+
+/// Does on another thread what takes as long as the fleet is large: other requests share the caller's.
+pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}

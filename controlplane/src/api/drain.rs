@@ -19,6 +19,7 @@ use super::input::{OptionalJson, Params};
 use super::vm::unexpected;
 use super::{Shared, find, view};
 use crate::cluster::Consistency;
+use crate::threads::aside;
 
 /// Why a host takes no VMs, when nobody says.
 const REASON: &str = "drained by an operator";
@@ -58,8 +59,11 @@ pub(crate) async fn drain(
     }
     if dry_run {
         let read = api.read(Consistency::Linearizable).await?;
-        let host = find::host(&read.state, &host)?;
-        return Ok(Answer::ok(&plan(&read.state, host)).read_from(&read));
+        let answer = move || {
+            let host = find::host(&read.state, &host)?;
+            Ok(Answer::ok(&plan(&read.state, host)).read_from(&read))
+        };
+        return aside(answer).await;
     }
     let operation = api.new_operation();
     let command = |host| Command::DrainHost {

@@ -11,16 +11,20 @@ use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_transport::SessionStats;
 
-use super::Shared;
 use super::answer::Answer;
 use super::cluster::count;
-use super::dwcp;
+use super::{Shared, dwcp};
 use crate::raft::{Durations, RaftMetrics};
+use crate::threads::aside;
 
 /// Show this member's figures in Prometheus' text format.
 #[utoipa::path(get, path = "/metrics", tag = "about", operation_id = "metrics",
     responses((status = 200, description = "Figures", body = String, content_type = "text/plain")))]
 pub(crate) async fn scrape(State(api): State<Shared>) -> Answer {
+    aside(move || expose(&api)).await
+}
+
+fn expose(api: &Shared) -> Answer {
     let (state, status) = (api.cluster.state(), api.cluster.status());
     let mut page = Exposition::default();
     page.gauge("novacron_raft_term", "Raft term", [("", status.term.0)]);
@@ -58,7 +62,7 @@ pub(crate) async fn scrape(State(api): State<Shared>) -> Answer {
     page.counter("novacron_api_requests_total", "API answers by class of status", requests);
     let refused = api.auditor.refusals();
     page.counter("novacron_api_refusals_total", "Logins and rights refused", [("", refused)]);
-    page.dwcp(&api, &state);
+    page.dwcp(api, &state);
     Answer::bytes(StatusCode::OK, "text/plain; version=0.0.4", page.text.into_bytes())
 }
 
