@@ -220,7 +220,7 @@ impl LogStore for SegmentStore {
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
-        self.write(|writing, files, snapshots, mark| {
+        self.write(|writing, files, _, mark| {
             let cut = writing.sync(files)?;
             let standing = writing.standing();
             if mark.is_behind(standing.hard_state) {
@@ -228,7 +228,7 @@ impl LogStore for SegmentStore {
             }
             if let Some(cut) = cut {
                 mark.keep_commit(standing.snapshot.index)?;
-                snapshots.remove_older(standing.snapshot);
+                files.spares.remove_snapshots_before(standing.snapshot);
                 writing.retire(files, cut);
             }
             Ok(())

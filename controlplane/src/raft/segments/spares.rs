@@ -1,14 +1,16 @@
 //! What the next segment is made of: a file of the right length whose blocks are allocated, so that
 //! a write into it changes nothing but its own sectors.
 //!
-//! It is made, and old segments are turned into it, on a thread of its own: that takes longer than
+//! It is made, old segments are turned into it, and old snapshots removed, on a thread of its own: that takes longer than
 //! anybody who waits for a write should. A member that is out of spares makes one on the spot.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use super::record::Place;
 use super::sector::SECTOR_BYTES;
+use super::snapshots::SnapshotFiles;
 use super::writing::{Older, segment_name};
 use crate::raft::disk::Disk;
 
@@ -30,6 +32,8 @@ pub(super) struct Spares {
 enum Job {
     Prepare,
     Retire(Older),
+    /// Snapshots from before this one.
+    RemoveSnapshots(Place),
 }
 
 #[derive(Debug, Clone)]
@@ -84,6 +88,11 @@ impl Spares {
         self.give(Job::Retire(segment));
     }
 
+    /// Removes snapshots from before `place`: to give their blocks back takes milliseconds.
+    pub(super) fn remove_snapshots_before(&self, place: Place) {
+        self.give(Job::RemoveSnapshots(place));
+    }
+
     /// Removes spares that an earlier life has left: how far they were made, nobody knows.
     pub(super) fn remove_leftovers(&self) {
         let names = self.maker.disk.names().unwrap_or_default();
@@ -114,6 +123,9 @@ impl Maker {
             Job::Retire(segment) => self.retire(segment).inspect_err(|_| {
                 self.ready().is_stuck = true;
             }),
+            Job::RemoveSnapshots(place) => {
+                return SnapshotFiles::new(Arc::clone(&self.disk)).remove_older(place);
+            }
         };
         if let Err(error) = done {
             tracing::warn!(%error, "cannot prepare room for the log");
