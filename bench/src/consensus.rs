@@ -8,7 +8,8 @@
 //! - `quic`: the same command as members pass it on to the leader, with the key that makes a repeat
 //!   harmless. This is the replicated core without JSON, as etcd's gRPC is etcd without it.
 //!
-//! etcd is written to over gRPC without TLS and without users. All writes go to the leader, reads to
+//! etcd is written to over gRPC without TLS and without users, by clients that are connected as ours are:
+//! 64 share a connection beside `quic`, each has its own beside `https`. All writes go to the leader, reads to
 //! all three members in turn, for both systems.
 //!
 //! Then leaders get lost, or hand over: see [`failover`].
@@ -110,7 +111,7 @@ fn compare(bench: &mut Bench, lasting: Duration, out: &Path) -> Result<()> {
     let Some(etcd) = Etcd::start(bench)? else { return Ok(()) };
     let leader = etcd.leader()?;
     let mut theirs = Vec::new();
-    for door in [Door::Grpc, Door::GrpcRead] {
+    for door in [Door::GrpcShared, Door::Grpc, Door::GrpcRead] {
         let target = Target::etcd(etcd.clients(), leader, door);
         theirs.push((door, measure(bench, &runtime, &target, etcd.members(), lasting)?));
     }
@@ -224,7 +225,7 @@ fn measure_point(
 /// Ours over theirs, with what is aimed at.
 fn relate(bench: &mut Bench, ours: &[(Door, Vec<Point>)], theirs: &[(Door, Vec<Point>)]) {
     for (door, points) in ours {
-        let peer = if door.is_read() { Door::GrpcRead } else { Door::Grpc };
+        let peer = door.peer();
         let Some((_, peers)) = theirs.iter().find(|(door, _)| *door == peer) else { continue };
         for ((clients, point), peer) in CLIENTS.iter().zip(points).zip(peers) {
             let name = format!("{} over etcd", door.kind());

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use super::grpc::Grpc;
 use super::https::{Admin, Https};
-use super::quic::{Dialler, Quic};
+use super::quic::{CLIENTS_PER_SESSION, Dialler, Quic};
 use crate::fleet::cluster::Cluster;
 
 /// Bytes of a value.
@@ -21,6 +21,8 @@ pub(super) enum Door {
     Https,
     HttpsRead,
     Grpc,
+    /// Clients share connections, as those of [`Self::Quic`] share sessions.
+    GrpcShared,
     GrpcRead,
 }
 
@@ -30,6 +32,7 @@ impl Door {
             Self::Quic => "quic",
             Self::Https | Self::HttpsRead => "https",
             Self::Grpc | Self::GrpcRead => "grpc",
+            Self::GrpcShared => "grpc, shared",
         }
     }
 
@@ -40,7 +43,16 @@ impl Door {
     pub(super) fn system(self) -> &'static str {
         match self {
             Self::Quic | Self::Https | Self::HttpsRead => "novacron",
-            Self::Grpc | Self::GrpcRead => "etcd",
+            Self::Grpc | Self::GrpcShared | Self::GrpcRead => "etcd",
+        }
+    }
+
+    /// The door of etcd's whose clients are connected as those of this one.
+    pub(super) fn peer(self) -> Self {
+        match self {
+            Self::Quic | Self::GrpcShared => Self::GrpcShared,
+            Self::Https | Self::Grpc => Self::Grpc,
+            Self::HttpsRead | Self::GrpcRead => Self::GrpcRead,
         }
     }
 
@@ -83,10 +95,9 @@ impl Target {
         Self { door, addresses, admin: None, dialler: None }
     }
 
-    /// As many clients, each with its own connection, or its share of one where a protocol is made
-    /// for sharing.
+    /// As many clients, each with its own connection or its share of one.
     pub(super) async fn connect(&self, count: usize) -> Result<Vec<Client>> {
-        let mut clients = Vec::new();
+        let mut clients: Vec<Client> = Vec::new();
         for number in 0..count {
             let address = self.addresses[number % self.addresses.len()];
             let link = match (self.door, &self.admin, &self.dialler) {
@@ -96,7 +107,15 @@ impl Target {
                 (Door::Https | Door::HttpsRead, Some(admin), _) => {
                     Link::Https(Box::new(Https::connect(admin, address).await?))
                 }
-                _ => Link::Grpc(Grpc::connect(address, number).await?),
+                _ => Link::Grpc(match clients.last().map(|last| &last.link) {
+                    Some(Link::Grpc(last))
+                        if self.door == Door::GrpcShared
+                            && !number.is_multiple_of(CLIENTS_PER_SESSION) =>
+                    {
+                        last.share(number)
+                    }
+                    _ => Grpc::connect(address, number).await?,
+                }),
             };
             clients.push(Client { door: self.door, link, number: number as u64 });
         }

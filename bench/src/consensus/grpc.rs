@@ -9,7 +9,7 @@ use h2::client::SendRequest;
 use http::{Method, Request, Version};
 use tokio::net::TcpStream;
 
-/// A client with an HTTP/2 connection of its own.
+/// A client of an HTTP/2 connection.
 pub(super) struct Grpc {
     sender: SendRequest<Bytes>,
     address: SocketAddr,
@@ -24,7 +24,12 @@ impl Grpc {
         tokio::spawn(async move {
             let _ = connection.await;
         });
-        Ok(Self { sender, address, key: format!("bench-{number:08}").into_bytes() })
+        Ok(Self { sender, address, key: key(number) })
+    }
+
+    /// Another client of the same connection.
+    pub(super) fn share(&self, number: usize) -> Self {
+        Self { sender: self.sender.clone(), address: self.address, key: key(number) }
     }
 
     /// `PutRequest { key = 1, value = 2 }`.
@@ -70,6 +75,10 @@ impl Grpc {
         ensure!(status == "0", "etcd refuses: {status:?} {:?}", trailers.get("grpc-message"));
         Ok(())
     }
+}
+
+fn key(client: usize) -> Vec<u8> {
+    format!("bench-{client:08}").into_bytes()
 }
 
 /// A length-delimited field of protobuf.

@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 /// Clients that share a session, as the users of one member do.
-const CLIENTS_PER_SESSION: usize = 64;
+pub(super) const CLIENTS_PER_SESSION: usize = 64;
 /// An id that no member of the bench's cluster has.
 const OWN_ID: MemberId = MemberId(900);
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(24 * 3600);
