@@ -28,6 +28,8 @@ FAILOVERS ?= 20
 TRACES ?=
 
 LAB := target/debug/novacron-lab
+# With one test among its targets Cargo gives libraries the features that tests need too, and compiles none twice.
+BUILD := $(CARGO) build --workspace --bins --test tidy
 
 .PHONY: help
 help: ## List the targets
@@ -41,12 +43,12 @@ setup: ## Install what is missing to build, run and test (Debian; nothing when n
 .PHONY: build
 build: ## Build the programs and the lab
 	@scripts/setup.sh build
-	$(CARGO) build --workspace --bins
+	$(BUILD)
 
 .PHONY: demo
 demo: ## Run a fleet of 3 members and 3 hosts with real VMs; ONCE=1 takes it down again
 	@scripts/setup.sh build lab
-	$(CARGO) build --workspace --bins
+	$(BUILD)
 	NOVACRON_BIN_DIR=target/debug $(LAB) demo $(if $(ONCE),--once)
 
 .PHONY: demo-down
@@ -60,15 +62,15 @@ lab-down: ## Take down every lab on this machine, and what killed runs left behi
 .PHONY: test
 test: ## Run every test of the workspace, end to end on real QEMU included
 	@scripts/setup.sh build lab
-	$(CARGO) build --workspace --bins
+	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	scripts/test.sh --workspace
 
 .PHONY: cloud-init-test
 cloud-init-test: ## Boot a whole Debian, whose cloud-init takes name and key from our seed; ten minutes; root
 	@scripts/setup.sh build lab debian
-	$(CARGO) build --workspace --bins
-	NOVACRON_BIN_DIR="$$PWD/target/debug" $(CARGO) test --package novacron-tests --test cloud_init
+	$(BUILD)
+	NOVACRON_BIN_DIR="$$PWD/target/debug" $(CARGO) test --workspace --test cloud_init
 
 .PHONY: check
 check: ## Judge the tree without writing to it: format, lints, licences, rules, units
@@ -77,9 +79,9 @@ check: ## Judge the tree without writing to it: format, lints, licences, rules, 
 	$(CARGO) clippy --workspace --all-targets --locked --quiet -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
 	scripts/check-advisories.sh
-	$(CARGO) test --locked --quiet --package novacron-tests --test tidy
+	$(CARGO) test --locked --quiet --workspace --test tidy
 	packaging/check-units.sh
-	$(CARGO) build --workspace --bins --locked --quiet
+	$(BUILD) --locked --quiet
 	packaging/check-config.sh
 
 .PHONY: advisories
@@ -106,10 +108,10 @@ sim-bugs: ## Build mistakes into the product, one at a time (or BUG alone), and 
 .PHONY: chaos
 chaos: ## Random requests under kill -9, ROUNDS=50 of them; SEED=n replays
 	@scripts/setup.sh build lab
-	$(CARGO) build --workspace --bins
+	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
-	$(CARGO) test --package novacron-tests --test chaos -- --nocapture
+	$(CARGO) test --workspace --test chaos -- --nocapture
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer
