@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 
 use novacron_controlplane_core::command::{NewMember, NewUser};
 use novacron_controlplane_core::user::Role;
-use novacron_controlplane_core::{Actor, Command, Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::join_token::{JoinRole, JoinToken};
 use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::record::{self, RecordError};
+use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::{JoinAnswer, JoinRefusal, JoinRequest, MemberAddress};
 use novacron_protocol::{ClusterId, LogIndex, MemberId, Name, Term, UserId};
@@ -89,7 +90,8 @@ pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, Bo
     };
     let member = NewMember { id: member, name: config.member_name()?, addresses, key };
     let command = Command::Initialise { cluster, name, member, admin: user };
-    let envelope = Envelope::from_actor(clock.timestamp(), Actor::System, command);
+    let envelope =
+        Envelope { version: SUPPORTED.newest, ..Envelope::system(clock.timestamp(), command) };
     let mut state = State::default();
     state.apply(FIRST_INDEX, &envelope).map_err(unexpected)?;
     write_first_log(&dir, &state, MemberId(1), FIRST_TERM)?;

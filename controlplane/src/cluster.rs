@@ -104,6 +104,9 @@ pub enum ClusterError {
     Busy { retry_after: Duration },
     #[error("the request cannot be replicated: {0}")]
     TooLarge(String),
+    /// Not all members are upgraded. The command is not done.
+    #[error("{0}")]
+    TooNew(String),
     #[error("not the leader")]
     NotLeader { leader: Option<MemberId> },
 }
@@ -318,6 +321,9 @@ impl Cluster {
             ) => Try::Again(error.to_string()),
             // Whoever waited here would add to what there is too much of.
             Err(ProposeRefusal::Busy) => Try::GiveUp(busy()),
+            Err(error @ ProposeRefusal::TooNew(_)) => {
+                Try::GiveUp(ClusterError::TooNew(error.to_string()))
+            }
             Err(error @ ProposeRefusal::Stopping) => Try::GiveUp(unavailable(error.to_string())),
         }
     }
@@ -333,6 +339,9 @@ impl Cluster {
             },
             Ok(Proposed::Refused(CallRefusal::Rejected(detail))) => {
                 Try::GiveUp(ClusterError::TooLarge(detail))
+            }
+            Ok(Proposed::Refused(CallRefusal::Forbidden(detail))) => {
+                Try::GiveUp(ClusterError::TooNew(detail))
             }
             Ok(Proposed::Refused(CallRefusal::Busy)) => Try::GiveUp(busy()),
             Ok(Proposed::Refused(refusal)) => Try::Again(refusal.to_string()),
@@ -478,6 +487,7 @@ fn proposed(written: Result<Written, ProposeRefusal>) -> Proposed {
         },
         Err(ProposeRefusal::NotLeader { leader }) => CallRefusal::NotLeader { leader },
         Err(ProposeRefusal::Busy) => CallRefusal::Busy,
+        Err(error @ ProposeRefusal::TooNew(_)) => CallRefusal::Forbidden(error.to_string()),
         Err(error) => CallRefusal::Unavailable(error.to_string()),
     };
     Proposed::Refused(refusal)

@@ -11,15 +11,16 @@ use futures_util::future::join_all;
 use novacron_controlplane_core::autopilot::Autopilot;
 use novacron_controlplane_core::fleet::Fleet;
 use novacron_controlplane_core::lease::Grant;
-use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State, upgrade};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::replica::ObservedReplica;
+use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::Class;
 use novacron_protocol::wire::agent::{Heartbeat, Report, ToAgent};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Generation, HostId, LogIndex, Millis, Term, Timestamp};
+use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Millis, Term, Timestamp};
 use novacron_transport::{ClusterAuthority, Session, SessionError};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -120,6 +121,14 @@ impl Leader {
                 has_news: false,
             };
             spell.run(&mut heard, &mut status).await;
+        }
+    }
+
+    /// The newest version that a member and this one speak.
+    fn version_of(&self, member: MemberId) -> Option<Version> {
+        match member == self.raft.status().borrow().member {
+            true => Some(SUPPORTED.newest),
+            false => self.peers.session(Peer::Member(member)).map(|session| session.version()),
         }
     }
 
@@ -266,6 +275,7 @@ impl Spell<'_> {
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
         commands.extend(self.autopilot.reconcile(clock.now(), clock.timestamp(), state));
+        commands.extend(upgrade::reconcile(state, |member| self.leader.version_of(member)));
         commands
     }
 

@@ -159,6 +159,14 @@ impl Sessions {
     }
 
     async fn hear_member(&self, session: &Session, id: MemberId) -> SessionError {
+        // It would get a vote for entries that it cannot read.
+        let (speaks, needed) = (session.version(), self.cluster.state().version());
+        if speaks < needed {
+            let detail = format!("member {id} speaks {speaks}, the cluster {needed}: upgrade it");
+            tracing::error!("{detail}");
+            session.close(CloseReason::Version(detail));
+            return session.closed().await;
+        }
         loop {
             let bytes = match session.recv().await {
                 Ok((_, bytes)) => bytes,

@@ -28,10 +28,12 @@ pub enum Bug {
     TruncateCommitted,
     /// A leader answers any heartbeat, also of a host whose VMs go elsewhere and that does not know it.
     GrantLeaseTwice,
+    /// A leader of a newer release writes into the log what older members cannot read.
+    WriteTooNew,
 }
 
 impl Bug {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::AcknowledgeBeforeSync,
         Self::ForgetVote,
         Self::ReadWithoutAsking,
@@ -42,6 +44,7 @@ impl Bug {
         Self::LoseOperation,
         Self::TruncateCommitted,
         Self::GrantLeaseTwice,
+        Self::WriteTooNew,
     ];
 }
 

@@ -17,6 +17,13 @@ pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Version(pub u16);
 
+impl Default for Version {
+    /// The first there was.
+    fn default() -> Self {
+        Self(1)
+    }
+}
+
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{}", self.0)
@@ -31,11 +38,13 @@ pub struct VersionRange {
 }
 
 /// What this build speaks.
-pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(6) };
+pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(7) };
 /// From this one on a member hears Raft also on the sessions that it has dialled.
 pub const RAFT_BOTH_WAYS: Version = Version(5);
 /// From this one on an agent takes in the memory of a guest through several connections.
 pub const MULTIFD: Version = Version(6);
+/// From this one on members know the version of their cluster, and none is asked to apply what it cannot read.
+pub const CLUSTER_VERSION: Version = Version(7);
 
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -58,6 +58,8 @@ impl State {
             return answer;
         }
         self.clock = self.clock.max(envelope.at);
+        // Only a cluster's first command can be newer than the cluster.
+        self.version = self.version.max(envelope.version);
         let mut context = Context { actor: envelope.actor.clone(), ordinal: 0 };
         let applied = self.execute(&mut context, &envelope.command);
         if let Some(key) = &envelope.request {
@@ -160,6 +162,7 @@ impl State {
             Command::PlaceReplica { vm, host } => self.place_replica(context, *vm, *host),
             Command::RecallReplicas { host, vms } => self.take_back_replicas(*host, vms),
             Command::ObserveReplicas { host, replicas } => self.observe_replicas(*host, replicas),
+            Command::Upgrade { to } => Ok(self.upgrade(context, *to)),
         }
     }
 

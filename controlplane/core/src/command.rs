@@ -10,7 +10,10 @@ use novacron_protocol::image::ImageBoot;
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::replica::ObservedReplica;
-use novacron_protocol::vm::{DesiredVm, LocalOrder, ObservedVm, Port, StopMode, VmSpec, VmState};
+use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
+use novacron_protocol::vm::{
+    DesiredVm, LocalOrder, ObservedVm, OnDrift, Port, StopMode, VmSpec, VmState,
+};
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, HostId, ImageId, LogIndex, MemberId, Millis, Name,
@@ -19,15 +22,11 @@ use novacron_protocol::{
 
 use crate::user::Role;
 
-/// Newest version of [`Command`] this build writes and reads. Variants are only ever appended;
-/// a change to an existing one needs a new variant.
-pub const COMMAND_VERSION: u16 = 1;
-
 /// A command with who asked, when, and what makes a repeat of it recognisable.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Envelope {
-    /// [`COMMAND_VERSION`] of the release that wrote it.
-    pub version: u16,
+    /// [`Command::version`]: no leader takes it into the log of an older cluster.
+    pub version: Version,
     /// The proposing member's clock. `apply` never lets the state's clock go back.
     pub at: Timestamp,
     pub actor: Actor,
@@ -63,6 +62,7 @@ pub enum Actor {
     },
 }
 
+/// Variants are only ever appended. What is new in them is named in [`Command::version`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
     /// The first command of a cluster.
@@ -297,6 +297,25 @@ pub enum Command {
         host: HostId,
         replicas: Vec<ObservedReplica>,
     },
+    /// All members speak `to`: it is the cluster's version from now on.
+    Upgrade {
+        to: Version,
+    },
+}
+
+impl Command {
+    /// The oldest version that a cluster has to have for it.
+    pub fn version(&self) -> Version {
+        let of_spec = |spec: &VmSpec| match spec.on_drift {
+            OnDrift::Reconcile => Version::default(),
+            OnDrift::Adopt => CLUSTER_VERSION,
+        };
+        match self {
+            Self::CreateVm(new) => of_spec(&new.spec),
+            Self::SetSpec { spec, .. } => of_spec(spec),
+            _ => Version::default(),
+        }
+    }
 }
 
 /// VMs of a host that is down that are started anew elsewhere.
@@ -406,8 +425,8 @@ pub enum VmAction {
 /// Bytes that are no command this release knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeCommandError {
-    #[error("a command of version {version}; this release knows up to {COMMAND_VERSION}")]
-    TooNew { version: u16 },
+    #[error("a command of version {version}; this release knows up to {}", SUPPORTED.newest)]
+    TooNew { version: Version },
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
@@ -420,7 +439,7 @@ impl Envelope {
 
     /// A command on behalf of `actor`.
     pub fn from_actor(at: Timestamp, actor: Actor, command: Command) -> Self {
-        Self { version: COMMAND_VERSION, at, actor, request: None, command }
+        Self { version: command.version(), at, actor, request: None, command }
     }
 
     /// The same, recognisable when it comes again.
@@ -440,11 +459,15 @@ impl Envelope {
         }
     }
 
-    /// Reads a command. One of a newer release is told apart from one that is damaged: the version
-    /// is the first field for all time.
+    /// The version of an encoded one: it is the first field for all time.
+    pub fn version_of(bytes: &[u8]) -> Result<Version, CodecError> {
+        codec::decode_prefix(bytes, COMMAND_BYTES_MAX)
+    }
+
+    /// Reads a command. One of a newer release is told apart from one that is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeCommandError> {
-        let version: u16 = codec::decode_prefix(bytes, COMMAND_BYTES_MAX)?;
-        if version > COMMAND_VERSION {
+        let version = Self::version_of(bytes)?;
+        if version > SUPPORTED.newest {
             return Err(DecodeCommandError::TooNew { version });
         }
         Ok(codec::decode(bytes, COMMAND_BYTES_MAX)?)

@@ -90,6 +90,7 @@ pub enum EventKind {
     VmOrdered,
     VolumeChanged,
     VmReplicaPlaced,
+    ClusterUpgraded,
 }
 
 impl EventKind {
@@ -140,6 +141,7 @@ impl EventKind {
             Self::VmOrdered => "vm.ordered",
             Self::VolumeChanged => "host.volume-changed",
             Self::VmReplicaPlaced => "vm.replica-placed",
+            Self::ClusterUpgraded => "cluster.upgraded",
         }
     }
 }

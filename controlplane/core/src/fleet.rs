@@ -78,7 +78,13 @@ impl Fleet {
         }
     }
 
-    pub fn handle_heartbeat(&mut self, now: Duration, host: HostId, session: u64, heartbeat: &Heartbeat) {
+    pub fn handle_heartbeat(
+        &mut self,
+        now: Duration,
+        host: HostId,
+        session: u64,
+        heartbeat: &Heartbeat,
+    ) {
         self.handle_heard(now, host);
         self.leases.handle_heartbeat(host, session, heartbeat);
     }

@@ -37,6 +37,7 @@ pub mod snapshot;
 pub mod state;
 mod table;
 pub mod token;
+pub mod upgrade;
 pub mod user;
 pub mod verb;
 pub mod vm;

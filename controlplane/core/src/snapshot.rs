@@ -1,6 +1,6 @@
 //! The state as bytes: what a snapshot holds and what equality by hash is computed over.
 //!
-//! A plain record, of version 1, 2 or 4, has the state itself. A snapshot is a record of version 3: the same
+//! A plain record, of version 1, 2, 4 or 5, has the state itself. A snapshot is a record of version 3: the same
 //! behind a byte with that version, compressed with LZ4. Members keep one in memory and send it to others.
 
 use std::collections::BTreeMap;
@@ -14,6 +14,7 @@ use lz4_flex::frame::{FrameDecoder, FrameEncoder};
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::record::{self, RecordError};
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::Target;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
@@ -38,7 +39,7 @@ use crate::vm::Vm;
 /// The format of a snapshot.
 pub const SNAPSHOT_VERSION: u16 = 3;
 /// The newest of a plain record, and of any.
-const PLAIN_VERSION: u8 = 4;
+const PLAIN_VERSION: u8 = 5;
 
 /// Fields are gathered before they are compressed: each is a few bytes.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -68,21 +69,16 @@ struct Image1 {
     returned: Vec<(HostId, Timestamp)>,
 }
 
-/// What version 2 has after all of version 1.
-#[derive(Default, Encode, Decode)]
-struct Addition2 {
-    held_memory: Vec<(VmId, ByteCount)>,
-}
-
-/// What version 4 has after that.
-#[derive(Default, Encode, Decode)]
-struct Addition4 {
-    replicas: Vec<(VmId, Replicas)>,
-}
-
-/// All that a state has more than version 1 holds.
+/// What a state has more than version 1 holds. A record has as many of these as its version knows, after all else.
 #[derive(Default)]
-struct Additions(Addition2, Addition4);
+struct Additions {
+    /// Since version 2.
+    held_memory: Vec<(VmId, ByteCount)>,
+    /// Since 4.
+    replicas: Vec<(VmId, Replicas)>,
+    /// Since 5.
+    cluster_version: Version,
+}
 
 /// Something that VMs or hosts have only since version 2: it is written after all of them, as a part of an
 /// addition, and not with each.
@@ -100,16 +96,9 @@ impl State {
         record::seal_written(SNAPSHOT_VERSION, |out| {
             let encoder = Counted { inner: FrameEncoder::new(out), len: 0, pause };
             let mut plain = BufWriter::with_capacity(BUFFER_BYTES, encoder);
-            let Additions(second, fourth) = Additions::of(self);
-            let version = plain_version(&second, &fourth);
-            plain.write_all(&[version]).map_err(torn)?;
-            codec::encode_after(&Content(self), &mut plain)?;
-            if version >= 2 {
-                codec::encode_after(&second, &mut plain)?;
-            }
-            if version >= 4 {
-                codec::encode_after(&fourth, &mut plain)?;
-            }
+            let additions = Additions::of(self);
+            plain.write_all(&[additions.version()]).map_err(torn)?;
+            codec::encode_after(&(Content(self), additions), &mut plain)?;
             let plain = plain.into_inner().map_err(|error| torn(error.into_error()))?;
             if plain.len > RECORD_BYTES_MAX {
                 return Err(CodecError::TooLong { len: plain.len, max: RECORD_BYTES_MAX });
@@ -120,12 +109,8 @@ impl State {
 
     /// The state as a plain record, of the oldest version that can hold it.
     pub fn to_plain_record(&self) -> Result<Vec<u8>, CodecError> {
-        let Additions(second, fourth) = Additions::of(self);
-        match plain_version(&second, &fourth) {
-            version @ 1 => record::seal(version.into(), &Content(self)),
-            version @ 2 => record::seal(version.into(), &(Content(self), second)),
-            version => record::seal(version.into(), &(Content(self), second, fourth)),
-        }
+        let additions = Additions::of(self);
+        record::seal(additions.version().into(), &(Content(self), additions))
     }
 
     /// The state that a snapshot, or a plain record, holds.
@@ -138,7 +123,7 @@ impl State {
         let decoder = FrameDecoder::new(payload);
         decoder.take(RECORD_BYTES_MAX as u64).read_to_end(&mut plain).map_err(torn)?;
         match plain.split_first().map(|(version, content)| (*version, content)) {
-            Some((version @ (1 | 2 | PLAIN_VERSION), content)) => {
+            Some((version @ (1 | 2 | 4..=PLAIN_VERSION), content)) => {
                 Ok(Self::from_plain(version.into(), content)?)
             }
             Some((version, _)) => {
@@ -149,17 +134,8 @@ impl State {
     }
 
     fn from_plain(version: u16, payload: &[u8]) -> Result<Self, CodecError> {
-        let (mut image, additions): (Image1, Additions) = match version {
-            ..=1 => (codec::decode(payload, RECORD_BYTES_MAX)?, Additions::default()),
-            2 => {
-                let (image, second) = codec::decode(payload, RECORD_BYTES_MAX)?;
-                (image, Additions(second, Addition4::default()))
-            }
-            _ => {
-                let (image, second, fourth) = codec::decode(payload, RECORD_BYTES_MAX)?;
-                (image, Additions(second, fourth))
-            }
-        };
+        let (mut image, additions) = Additions::decode_after_image(version, payload)?;
+        let version = additions.cluster_version;
         additions.add_to(&mut image);
         let index = Index::of(&image);
         let finished = image.operations.iter().filter(|operation| !operation.is_open());
@@ -167,6 +143,7 @@ impl State {
             applied: image.applied,
             clock: image.clock,
             cluster: image.cluster,
+            version,
             last_member: image.last_member,
             remove_dead_after: image.remove_dead_after,
             finished: finished.map(|operation| (operation.changed, operation.id)).collect(),
@@ -208,30 +185,60 @@ impl State {
     }
 }
 
-/// The oldest version of a plain record that can hold a state with this beside it.
-fn plain_version(second: &Addition2, fourth: &Addition4) -> u8 {
-    match (second.held_memory.is_empty(), fourth.replicas.is_empty()) {
-        (_, false) => PLAIN_VERSION,
-        (false, true) => 2,
-        (true, true) => 1,
-    }
-}
-
 impl Additions {
     fn of(state: &State) -> Self {
         let holds = state.vms.values().filter(|vm| vm.held_memory != Beside::default());
         let held_memory = holds.map(|vm| (vm.id, vm.held_memory.0)).collect();
         let copied = state.vms.values().filter(|vm| vm.replicas != Beside::default());
         let replicas = copied.map(|vm| (vm.id, vm.replicas.0.clone())).collect();
-        Self(Addition2 { held_memory }, Addition4 { replicas })
+        Self { held_memory, replicas, cluster_version: state.version }
+    }
+
+    fn decode_after_image(version: u16, payload: &[u8]) -> Result<(Image1, Self), CodecError> {
+        let mut it = Self::default();
+        let image;
+        match version {
+            ..=1 => image = codec::decode(payload, RECORD_BYTES_MAX)?,
+            2 => (image, it.held_memory) = codec::decode(payload, RECORD_BYTES_MAX)?,
+            3..=4 => {
+                (image, it.held_memory, it.replicas) = codec::decode(payload, RECORD_BYTES_MAX)?;
+            }
+            5.. => {
+                (image, it.held_memory, it.replicas, it.cluster_version) =
+                    codec::decode(payload, RECORD_BYTES_MAX)?;
+            }
+        }
+        Ok((image, it))
+    }
+
+    /// The oldest version of a plain record that can hold them.
+    fn version(&self) -> u8 {
+        match self {
+            _ if self.cluster_version != Version::default() => 5,
+            _ if !self.replicas.is_empty() => 4,
+            _ if !self.held_memory.is_empty() => 2,
+            _ => 1,
+        }
     }
 
     fn add_to(self, image: &mut Image1) {
-        let held: BTreeMap<VmId, ByteCount> = self.0.held_memory.into_iter().collect();
-        let mut replicas: BTreeMap<VmId, Replicas> = self.1.replicas.into_iter().collect();
+        let held: BTreeMap<VmId, ByteCount> = self.held_memory.into_iter().collect();
+        let mut replicas: BTreeMap<VmId, Replicas> = self.replicas.into_iter().collect();
         for vm in &mut image.vms {
             vm.held_memory = Beside(held.get(&vm.id).copied().unwrap_or_default());
             vm.replicas = Beside(replicas.remove(&vm.id).unwrap_or_default());
+        }
+    }
+}
+
+impl Encode for Additions {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let Self { held_memory, replicas, cluster_version } = self;
+        match self.version() {
+            ..=1 => Ok(()),
+            2 => held_memory.encode(encoder),
+            3..=4 => (held_memory, replicas).encode(encoder),
+            5.. => (held_memory, replicas, cluster_version).encode(encoder),
         }
     }
 }

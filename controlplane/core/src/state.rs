@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use imbl::{OrdMap, OrdSet};
 use novacron_protocol::replica::DesiredReplica;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredSet, MacAddress, Target, VmState};
 use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
@@ -39,6 +40,7 @@ pub struct State {
     /// The latest time stamped into a command; never goes back.
     pub(crate) clock: Timestamp,
     pub(crate) cluster: Option<Cluster>,
+    pub(crate) version: Version,
     pub(crate) members: OrdMap<MemberId, Member>,
     /// Ids of members are never used again.
     pub(crate) last_member: MemberId,
@@ -121,6 +123,11 @@ impl State {
     /// The latest time any command carried.
     pub fn clock(&self) -> Timestamp {
         self.clock
+    }
+
+    /// The cluster's version, which all members speak ([`crate::upgrade`]).
+    pub fn version(&self) -> Version {
+        self.version
     }
 
     /// `None` before the first command.

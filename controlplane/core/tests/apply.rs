@@ -18,6 +18,7 @@ use novacron_controlplane_core::vm::Observed;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::join_token::JoinRole;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, Target, VmSpec, VmState,
 };
@@ -526,9 +527,9 @@ fn members_come_by_learning_and_go_with_their_identity_revoked() {
 #[test]
 fn a_command_of_a_newer_release_is_told_apart_from_a_damaged_one() {
     let mut envelope = Envelope::system(Timestamp(0), Command::CreateVm(new_vm(1, "web")));
-    envelope.version = 999;
+    envelope.version = Version(999);
     let bytes = envelope.encode().unwrap();
-    assert_eq!(Envelope::decode(&bytes), Err(DecodeCommandError::TooNew { version: 999 }));
+    assert_eq!(Envelope::decode(&bytes), Err(DecodeCommandError::TooNew { version: Version(999) }));
     assert!(matches!(Envelope::decode(&[1, 200]), Err(DecodeCommandError::Codec(_))));
 }
 

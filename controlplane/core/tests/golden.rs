@@ -29,6 +29,7 @@ use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::replica::{Every, ObservedReplica, ReplicaNews};
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DataDisk, DesiredVm, DiskBus, DiskCache, LocalOrder, ObservedVm, Port, StopMode, Target,
     VmState,
@@ -236,6 +237,7 @@ samples!(commands: Command {
             news: ReplicaNews::Kept(Some(Timestamp(1_700_000_000_000))),
         }],
     },
+    "upgrade": Command::Upgrade { .. } => Command::Upgrade { to: Version(7) },
 });
 
 samples!(actors: Actor {
@@ -398,6 +400,7 @@ samples!(event_kinds: EventKind {
     "vm.ordered": EventKind::VmOrdered => EventKind::VmOrdered,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
+    "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
 });
 
 #[test]
@@ -514,6 +517,13 @@ fn a_snapshot_of_the_fourth_version_has_not_changed_and_gives_its_state_back() {
     lab.edit(1, copied, 90).unwrap();
     lab.add_host(3, 8, 8);
     lab.apply(Command::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
+    insta::assert_snapshot!(snapshot_of(&lab.state));
+}
+
+#[test]
+fn a_snapshot_of_the_fifth_version_has_not_changed_and_gives_its_state_back() {
+    let mut lab = Fixture::new();
+    lab.apply(Command::Upgrade { to: Version(7) }).unwrap();
     insta::assert_snapshot!(snapshot_of(&lab.state));
 }
 

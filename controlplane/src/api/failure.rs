@@ -130,6 +130,8 @@ impl From<ClusterError> for Failure {
                 Self::new(ProblemCode::TooManyRequests, error.to_string()).retry_after(retry_after)
             }
             ClusterError::TooLarge(detail) => Self::new(ProblemCode::BodyTooLarge, detail),
+            ClusterError::TooNew(detail) => Self::new(ProblemCode::Conflict, detail)
+                .hint("upgrade and start all members; `novacron doctor` shows their releases"),
             ClusterError::NotLeader { .. } => {
                 Self::new(ProblemCode::NotLeader, "this member is not the leader")
             }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane_core::outcome::Applied;
+use novacron_protocol::version::Version;
 use novacron_protocol::{LogIndex, MemberId};
 use tokio::sync::oneshot;
 
@@ -21,6 +22,9 @@ pub enum ProposeRefusal {
     /// Not done: the lead is being handed over. Ask again in a moment.
     #[error("the lead is being handed over")]
     HandingOver,
+    /// Not done: some member could not read it.
+    #[error("this needs {0} of the protocol, which not all members are known to speak")]
+    TooNew(Version),
     /// Perhaps done, under another leader: ask again with the same request key.
     #[error("lost the lead before it was known to be done")]
     Lost,

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_controlplane::raft::{
-    DriverError, Handle, HardState, Loaded, LogStore, MembershipChange, SegmentStore,
-    SnapshotRefusal, SnapshotStore, StoreError, StoredSnapshot,
+    DriverError, Handle, HardState, Loaded, LogStore, MembershipChange, ProposeRefusal,
+    SegmentStore, SnapshotRefusal, SnapshotStore, StoreError, StoredSnapshot,
 };
-use novacron_controlplane_core::command::COMMAND_VERSION;
-use novacron_controlplane_core::{Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, Kind, Message, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term, Timestamp};
 
@@ -416,16 +416,28 @@ async fn a_leader_whose_disk_stalls_keeps_the_lead_and_acknowledges_nothing_mean
 async fn an_entry_of_a_newer_release_ends_the_driver_with_what_to_install() {
     let (snapshot, hard_state) = first_snapshot();
     let mut newer = create_user(1);
-    newer.version = COMMAND_VERSION + 1;
+    newer.version = Version(SUPPORTED.newest.0 + 1);
     let entries = vec![entry(LogIndex(2), hard_state.term, &newer)];
     let kept = Kept::of(Loaded { hard_state, snapshot, entries });
     let end = anyhow::Error::new(run_to_end(kept).await.unwrap_err());
     let expected = format!(
         "entry 2 is of a newer release; install it on this member: a command of version {}; this \
-         release knows up to {COMMAND_VERSION}",
-        newer.version
+         release knows up to {}",
+        newer.version, SUPPORTED.newest
     );
     assert_eq!(format!("{end:#}"), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_newer_than_the_cluster_is_refused_until_that_is_upgraded() {
+    let group = Group::of_three().await;
+    group.write(1).await;
+    let newer = Envelope { version: SUPPORTED.newest, ..create_user(2) };
+    let leader = group.net.handle(eventually(|| group.net.leader()).await);
+    let refused = leader.propose(newer.encode().unwrap()).await.unwrap_err();
+    assert_eq!(refused, ProposeRefusal::TooNew(SUPPORTED.newest));
+    group.propose(Envelope::system(Timestamp(1), Command::Upgrade { to: SUPPORTED.newest })).await;
+    group.propose(newer).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,6 +40,7 @@ pub enum Rule {
     GenerationsGrow,
     NothingIsHaltedUnasked,
     OperationsEnd,
+    MembersCanRead,
     MembersStart,
     MembersRunOn,
     CalmBringsAgreement,
@@ -77,6 +78,7 @@ impl Rule {
             Self::GenerationsGrow => "generations never go back",
             Self::NothingIsHaltedUnasked => "no VM is halted that nobody wanted halted",
             Self::OperationsEnd => "every accepted operation ends",
+            Self::MembersCanRead => "no member has to apply what is newer than its release",
             Self::MembersStart => "a member starts from whatever a power cut left",
             Self::MembersRunOn => "a member ends only when its disk fails",
             Self::CalmBringsAgreement => {

@@ -31,6 +31,8 @@ pub enum Ask {
 pub enum Reply {
     Written(Written),
     State(Box<State>),
+    /// Not done: not all members are upgraded.
+    TooNew,
     /// Perhaps done, perhaps not.
     Unavailable,
 }

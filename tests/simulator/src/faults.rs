@@ -72,6 +72,8 @@ pub enum Kind {
         whom: Whom,
         ahead_s: i64,
     },
+    /// A member is of the release before this one, from the beginning; the end of that is its upgrade.
+    OlderRelease(Whom),
     /// A host reaches no member.
     HostApart {
         host: usize,
@@ -123,8 +125,8 @@ impl Kind {
 const SORTS: u64 = 20;
 /// How long a host is away when that is long: mostly longer than its lease lasts.
 const LONG: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(180);
-/// A host that is lost for good is lost within so long, so that short runs see it too.
-const LOST_WITHIN: Duration = Duration::from_secs(300);
+/// What happens once, a host's loss for good or an upgrade, does within so long, so that short runs see it too.
+const ONCE_WITHIN: Duration = Duration::from_secs(300);
 
 /// Faults within `span`. Each seed has its own mix of sorts, and its own pace: rare faults leave time for
 /// what takes long, frequent ones meet each other.
@@ -151,12 +153,19 @@ pub fn plan(dice: &mut Dice, span: Range<Duration>, members: usize, hosts: usize
         faults.push(Fault { number: faults.len(), at, until: (at + lasts).min(span.end), kind });
     }
     if dice.chance(500) {
-        let (at, kind) = (dice.duration(span.start..LOST_WITHIN), Kind::HostLost { host: 0 });
+        let (at, kind) = (dice.duration(span.start..ONCE_WITHIN), Kind::HostLost { host: 0 });
         faults.push(Fault { number: faults.len(), at, until: span.end, kind });
     }
     if dice.chance(500) {
         let (at, until, kind) = (span.end, span.end, Kind::LeaderLostLast);
         faults.push(Fault { number: faults.len(), at, until, kind });
+    }
+    if dice.chance(300) {
+        for member in 0..members {
+            let (at, until) = (Duration::ZERO, dice.duration(span.start..ONCE_WITHIN));
+            let kind = Kind::OlderRelease(Whom::Member(member));
+            faults.push(Fault { number: faults.len(), at, until, kind });
+        }
     }
     faults
 }
@@ -256,6 +265,7 @@ impl fmt::Display for Kind {
             Self::WallClock { whom, ahead_s } => {
                 write!(f, "the wall clock of {whom} is {ahead_s} s ahead")
             }
+            Self::OlderRelease(whom) => write!(f, "{whom} is not upgraded yet"),
             Self::HostApart { host } => write!(f, "host {} reaches no member", host + 1),
             Self::HostApartFrom { host, whom } => {
                 write!(f, "host {} does not reach {whom}", host + 1)

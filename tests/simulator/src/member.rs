@@ -13,13 +13,14 @@ use novacron_controlplane::raft::{
     Driver, DriverError, DriverOptions, Handle, LogSizes, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane_core::State;
+use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{MemberId, Term};
 
 use self::calls::Calls;
 pub use self::calls::{Caller, Heard};
 use self::lead::Lead;
-pub use self::lead::{Connected, Led};
+pub use self::lead::{Connected, Led, Peers};
 use self::outbox::{Outbox, Sent};
 use crate::client::Reply;
 use crate::clock::Clock;
@@ -34,6 +35,8 @@ pub struct Member {
     pub disk: SimDisk,
     pub clock: Clock,
     pub notes: Notes,
+    /// The newest version of the release that is installed.
+    pub speaks: Version,
     options: DriverOptions,
     sizes: LogSizes,
     dice: Dice,
@@ -82,6 +85,7 @@ impl Member {
             disk: SimDisk::default(),
             clock: Clock::new(),
             notes: Notes::default(),
+            speaks: SUPPORTED.newest,
             options,
             sizes,
             dice,
@@ -138,7 +142,7 @@ impl Member {
     }
 
     /// Does what a leader does beside answering, if it leads.
-    pub fn lead(&mut self, now: Duration, connected: &[Connected]) -> Led {
+    pub fn lead(&mut self, now: Duration, peers: Peers<'_>) -> Led {
         let (local, at) = (self.clock.read(now), self.clock.timestamp(now));
         let Some(life) = &mut self.life else { return Led::default() };
         let status = *life.handle.status().borrow();
@@ -154,7 +158,7 @@ impl Member {
         for (from, word) in life.words.drain(..) {
             lead.hear(local, from, word);
         }
-        lead.step(local, at, &life.handle, connected)
+        lead.step(local, at, &life.handle, peers)
     }
 
     /// What it says of itself, if it runs.

@@ -3,6 +3,7 @@
 //! The Raft configuration is changed by the leader's membership loop, through Raft's own entries;
 //! applying one brings the roles here in line with it.
 
+use novacron_protocol::version::Version;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
@@ -122,6 +123,15 @@ impl State {
         };
         self.emit(context, EventKind::AutopilotChanged, Object::Cluster, message);
         Ok(Outcome::Done)
+    }
+
+    pub(super) fn upgrade(&mut self, context: &mut Context, to: Version) -> Outcome {
+        if to > self.version {
+            self.version = to;
+            let message = format!("all members speak {to}; none can go back to an older release");
+            self.emit(context, EventKind::ClusterUpgraded, Object::Cluster, message);
+        }
+        Outcome::Done
     }
 
     pub(super) fn transfer_lead(&mut self, context: &mut Context, to: Option<MemberId>) -> Applied {

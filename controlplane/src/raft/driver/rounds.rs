@@ -1,5 +1,6 @@
 //! Rounds between the members: one for all commands that wait, one for all reads.
 
+use novacron_controlplane_core::Envelope;
 use novacron_protocol::LogIndex;
 use raft::eraftpb;
 
@@ -85,7 +86,7 @@ impl<O: Outbound> Driver<O> {
 
     /// The entry for a proposal, unless that is refused.
     fn admit(&mut self, Proposal { command, reply }: Proposal) -> Option<(Mark, eraftpb::Entry)> {
-        if let Err(refusal) = self.check_room() {
+        if let Err(refusal) = self.check_room().and_then(|()| self.check_version(&command)) {
             let _ = reply.send(Err(refusal));
             return None;
         }
@@ -106,6 +107,22 @@ impl<O: Outbound> Driver<O> {
             Err(ProposeRefusal::NotLeader { leader: None })
         } else {
             Ok(())
+        }
+    }
+
+    /// An entry that a member cannot read ends it, and would end all older ones at once.
+    fn check_version(&self, command: &[u8]) -> Result<(), ProposeRefusal> {
+        #[cfg(feature = "planted")]
+        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::WriteTooNew) {
+            return Ok(());
+        }
+        match Envelope::version_of(command).unwrap_or_default() {
+            version if version <= self.state.version() => Ok(()),
+            version if self.node.raft.apply_to_current_term() => {
+                Err(ProposeRefusal::TooNew(version))
+            }
+            // The upgrade may be among what this new leader has yet to apply.
+            _ => Err(ProposeRefusal::NotLeader { leader: None }),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use novacron_controlplane_core::command::{NewVm, StartPolicy, VmAction};
 use novacron_controlplane_core::{Command, Outcome};
-use novacron_protocol::vm::{HaPolicy, StopMode, VmSpec};
+use novacron_protocol::vm::{HaPolicy, OnDrift, StopMode, VmSpec};
 use novacron_protocol::{ByteCount, OperationId, VcpuCount, VmId};
 
 use super::{Reply, Wish};
@@ -96,6 +96,10 @@ impl Fleet {
         let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), origin::image_id()));
         if self.has_leases && dice.chance(600) {
             spec.ha = HaPolicy::Restart;
+        }
+        if self.made.is_multiple_of(3) {
+            // Older members cannot read it.
+            spec.on_drift = OnDrift::Adopt;
         }
         let start = if dice.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };
         let name = format!("vm-{}-{}", self.place, self.made).parse().expect("it is a name");

@@ -45,6 +45,7 @@ impl Names {
             Reply::State(state) => Answer::Seen(owner(state, name)),
             Reply::Written(written) => judge(written),
             Reply::Unavailable => unreachable!("it is asked again"),
+            Reply::TooNew => unreachable!("names are as old as the protocol"),
         };
         self.known = match (act, answer) {
             (Act::Take(user), Answer::Done) => Some((name.to_owned(), user)),

@@ -117,6 +117,9 @@ impl Waiting {
         match self {
             Self::Write { caller, answer } => match answer.poll() {
                 Answer::Ready(Ok(written)) => turn.replies.push((caller, Reply::Written(written))),
+                Answer::Ready(Err(ProposeRefusal::TooNew(_))) => {
+                    turn.replies.push((caller, Reply::TooNew));
+                }
                 Answer::Ready(Err(_)) => turn.replies.push((caller, Reply::Unavailable)),
                 answer => return Some(Self::Write { caller, answer }),
             },

@@ -9,7 +9,8 @@ use novacron_controlplane::raft::{Handle, ProposeRefusal, ReadRefusal};
 use novacron_controlplane_core::autopilot::Autopilot;
 use novacron_controlplane_core::fleet::Fleet;
 use novacron_controlplane_core::lease::Grant;
-use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State, upgrade};
+use novacron_protocol::version::Version;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
@@ -56,6 +57,14 @@ pub struct Connected {
     pub session: u64,
 }
 
+/// Whom a leader speaks with.
+#[derive(Debug, Clone, Copy)]
+pub struct Peers<'a> {
+    pub hosts: &'a [Connected],
+    /// By place: in which version, if it runs.
+    pub members: &'a [Option<Version>],
+}
+
 impl Lead {
     /// `now` is the member's own clock.
     pub(super) fn new(term: Term, now: Duration) -> Self {
@@ -94,11 +103,11 @@ impl Lead {
         now: Duration,
         at: Timestamp,
         handle: &Handle,
-        connected: &[Connected],
+        peers: Peers<'_>,
     ) -> Led {
         let mut led = Led::default();
-        self.give_leases(now, handle, connected, &mut led);
-        self.act(now, at, handle, connected, &mut led);
+        self.give_leases(now, handle, peers.hosts, &mut led);
+        self.act(now, at, handle, peers, &mut led);
         led
     }
 
@@ -107,7 +116,7 @@ impl Lead {
         now: Duration,
         at: Timestamp,
         handle: &Handle,
-        connected: &[Connected],
+        peers: Peers<'_>,
         led: &mut Led,
     ) {
         let proposals = std::mem::take(&mut self.proposals).into_iter().map(Answer::poll);
@@ -121,11 +130,12 @@ impl Lead {
         }
         let state = states.borrow().clone();
         self.acted_on = state.applied();
-        self.tell(&state, connected, led);
+        self.tell(&state, peers.hosts, led);
         handle.step_membership(&state);
         self.autopilot.handle_group(now, &handle.progress().borrow());
         let mut commands = self.fleet.reconcile(now, at, &state);
         commands.extend(self.autopilot.reconcile(now, at, &state));
+        commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
         self.propose(at, handle, commands);
         self.patient_until = now + PROPOSAL_PATIENCE;
         let next = self.fleet.poll_timeout(&state).unwrap_or(Duration::MAX);
@@ -147,7 +157,8 @@ impl Lead {
             match answer.poll() {
                 Answer::Ready(Ok(index)) if index <= state.applied() => {
                     for Grant { host, session, sent } in leases.handle_confirmed(&state) {
-                        let machine = connected.iter().find(|it| (it.host, it.session) == (host, session));
+                        let machine =
+                            connected.iter().find(|it| (it.host, it.session) == (host, session));
                         let lease = ToAgent::Lease { sent };
                         led.words.extend(machine.map(|connected| (connected.machine, lease)));
                     }

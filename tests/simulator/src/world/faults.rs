@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use novacron_protocol::version::{SUPPORTED, Version};
+
 use super::{Event, World};
 use crate::checks::Violation;
 use crate::disk::Leftover;
@@ -29,6 +31,7 @@ impl World {
             Kind::FullDisk(_) => member.disk.set_full(true),
             Kind::ClockRate { permille, .. } => member.clock.set_rate(now, permille),
             Kind::WallClock { ahead_s, .. } => member.clock.set_wall(ahead_s * 1000),
+            Kind::OlderRelease(_) => member.speaks = Version(SUPPORTED.newest.0 - 1),
             Kind::AgentStops { host } => self.stop_agent(host),
             Kind::HostFalls { host } => {
                 self.machines[host].fall();
@@ -78,6 +81,13 @@ impl World {
             Kind::FullDisk(_) => member.disk.set_full(false),
             Kind::ClockRate { .. } => member.clock.set_rate(now, 1000),
             Kind::WallClock { .. } => member.clock.set_wall(0),
+            Kind::OlderRelease(_) => {
+                member.speaks = SUPPORTED.newest;
+                if member.life.is_some() && !member.disk.is_dead() {
+                    self.end_life(struck);
+                    self.agenda.plan(now, Event::Start(struck));
+                }
+            }
             Kind::AgentStops { host } | Kind::HostFalls { host } => {
                 self.agenda.plan(now, Event::StartAgent(host));
             }
@@ -101,6 +111,7 @@ impl World {
         | Kind::Pause(whom)
         | Kind::SlowDisk { whom, .. }
         | Kind::FullDisk(whom)
+        | Kind::OlderRelease(whom)
         | Kind::ClockRate { whom, .. }
         | Kind::WallClock { whom, .. }
         | Kind::HostApartFrom { whom, .. }

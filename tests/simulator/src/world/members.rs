@@ -16,7 +16,7 @@ use crate::client::Reply;
 use crate::dice::Dice;
 use crate::disk::Leftover;
 use crate::faults::Kind;
-use crate::member::{Connected, Heard, Led, Life, Member, Turn};
+use crate::member::{Connected, Heard, Led, Life, Member, Peers, Turn};
 use crate::network::Node;
 use crate::origin;
 
@@ -119,6 +119,10 @@ impl World {
         self.checks.see_notes(place, member.take_notes())?;
         let Some(life) = &member.life else { return Ok(()) };
         for state in life.take_states() {
+            if state.version() > member.speaks {
+                let detail = format!("member {} at {}", place + 1, state.applied());
+                return Err(Rule::MembersCanRead.broken(detail));
+            }
             self.checks.see_state(place, &state)?;
         }
         let status = *life.handle.status().borrow();
@@ -179,10 +183,14 @@ impl World {
             session,
         });
         let connected: Vec<Connected> = machines.collect();
+        let own = self.members[place].speaks;
+        let speaks = |other: &Member| other.life.as_ref().map(|_| own.min(other.speaks));
+        let versions: Vec<_> = self.members.iter().map(speaks).collect();
         let member = &mut self.members[place];
         let Some(life) = &mut member.life else { return };
         let (briefing, is_news) = (life.briefing(), life.take_news());
-        let Led { words, has_asked } = member.lead(self.now, &connected);
+        let Led { words, has_asked } =
+            member.lead(self.now, Peers { hosts: &connected, members: &versions });
         if has_asked {
             self.wake(place, self.now + REACTION);
         }
@@ -288,7 +296,7 @@ impl World {
     }
 
     /// The process of a member is gone, and its sessions.
-    fn end_life(&mut self, place: usize) {
+    pub(super) fn end_life(&mut self, place: usize) {
         self.members[place].life = None;
         for machine in 0..self.machines.len() {
             self.hang_up((machine, place));
