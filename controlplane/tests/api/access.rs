@@ -20,7 +20,9 @@ fn refusals(member: &Member) -> Vec<String> {
 #[test]
 fn who_cannot_prove_who_they_are_is_refused_and_audited() {
     let member = Member::start();
-    let (user, secret) = member.admin.rsplit_once('_').unwrap();
+    // The secret may have underscores of its own.
+    let (user, secret) = member.admin.split_at("nc_".len() + 32);
+    let secret = &secret[1..];
     let forged = URL_SAFE_NO_PAD.encode([0; 32]);
     let other_cluster = Member::start().admin.clone();
     for token in [
