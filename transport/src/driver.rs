@@ -30,6 +30,7 @@
 //! | [`socket`] | UDP with segmentation offload |
 //! | [`tunnel`] | packets through TCP, where UDP is blocked or a processor the limit |
 //! | [`tunnels`] | opens and accepts these |
+//! | [`lull`] | fewer acknowledgements for what TCP has acknowledged |
 //!
 //! A lock order holds throughout: the endpoint's state is never locked while a connection's is.
 
@@ -40,6 +41,7 @@ mod endpoint;
 mod forecast;
 mod goodput;
 mod inbound;
+mod lull;
 mod outgoing;
 #[cfg(test)]
 mod scene;

@@ -30,10 +30,12 @@ use super::endpoint::{self, Way};
 use super::forecast::Forecast;
 use super::goodput::Goodput;
 use super::inbound::{Inbound, Read};
+use super::lull::Lull;
 use super::outgoing::{Offer, Outgoing};
 use super::tunnel::Tunnel;
 use super::tunnels::Dialler;
 use super::turn::{Progress, Unsent, remember};
+use super::ways::Carrier as _;
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
@@ -72,6 +74,7 @@ pub(super) struct State {
     /// The one that this connection has opened.
     pub(super) tunnel: Option<Arc<Tunnel>>,
     pub(super) silence: Silence,
+    pub(super) lull: Lull,
     /// The next packet goes over UDP, to see whether an answer comes that way.
     pub(super) probing: bool,
     pub(super) ass: Ass,
@@ -183,10 +186,14 @@ impl Shared {
         // through the tunnel would change it back.
         let is_new = state.remote != state.quic.remote_address();
         let is_short = state.quic.stats().udp_rx.bytes - before < GATHER_BYTES_MAX;
-        if is_short && !is_new && !state.has_more() {
+        let is_express = way == Way::Tunnel && self.endpoint.ways.is_express(state.remote);
+        let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
+        if may_wait && is_short {
             // Whoever reads this may answer at once, and acknowledgements travel along.
-            state.dispatch(Instant::now(), &self.news);
+            state.dispatch(now, &self.news);
             self.transmit_soon(state);
+        } else if may_wait && is_express && state.lull.handle_packets(now) {
+            state.dispatch(now, &self.news);
         } else {
             // Acknowledgements, and what they let leave, need not wait for the driver's turn.
             self.transmit_now(state, BURSTS_ON_ARRIVAL);
@@ -291,6 +298,7 @@ impl Shared {
                 self.change_way(change);
                 continue;
             }
+            state.lull.handle_timeout(now);
             // In this order: a goodbye has to leave before the time to say it is over.
             let mut progress = state.transmit(now, ways, BURSTS_PER_TURN);
             if state.handle_timeouts(now) && progress != Progress::More {
@@ -385,6 +393,7 @@ impl State {
             fallback: dialler.map(|dialler| (dialler.fallback(), dialler)),
             tunnel: None,
             silence: Silence::default(),
+            lull: Lull::default(),
             probing: false,
             quic,
             epoch: now,

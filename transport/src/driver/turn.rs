@@ -60,7 +60,10 @@ impl State {
         let own = [self.ass.poll_timeout(), self.hedge.poll_timeout(), self.silence.poll_timeout()];
         let own = own.into_iter().flatten().min();
         let own = own.map(|at| self.epoch + at);
-        [self.next_alarm(), self.path.timeout(), own].into_iter().flatten().min()
+        [self.next_alarm(), self.path.timeout(), self.lull.poll_timeout(), own]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// When a turn is due even though nothing can be sent: silence has to be noticed.
