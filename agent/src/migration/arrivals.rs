@@ -12,6 +12,7 @@ use novacron_protocol::migration::MigrationSocket;
 use novacron_protocol::wire::call::{Arrival, CallRefusal, Request, Response};
 use novacron_protocol::{HostId, VmId};
 use novacron_transport::{IncomingCall, SessionError};
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -76,8 +77,11 @@ const WHOLE_PAUSE: Duration = Duration::from_millis(2);
 /// What a hypervisor takes in of a guest, or the time that passes, before the sender hears of it.
 const TAKEN_BYTES: u64 = 1 << 20;
 const TAKEN_PAUSE: Duration = Duration::from_millis(2);
-/// Pause between two looks whether there is.
+/// Pause between two looks whether there is room.
 const ROOM_PAUSE: Duration = Duration::from_millis(10);
+/// What may wait for the hypervisor here, as far as `net.core.wmem_max` allows: a whole write to a disk, so that neither
+/// wakes the other for each fifth of one.
+const SOCKET_BYTES: usize = 1 << 20;
 
 impl Arrivals {
     pub(crate) fn new(
@@ -360,7 +364,9 @@ impl Arrivals {
                 None => return Err(std::io::Error::other("the hypervisor here does not migrate")),
             },
         };
-        UnixStream::connect(path).await
+        let local = UnixStream::connect(path).await?;
+        set_socket_send_buffer_size(&local, SOCKET_BYTES)?;
+        Ok(local)
     }
 
     /// Puts a question to the event loop; `None` when that has ended.
