@@ -10,7 +10,7 @@
 //! The agents talk to each other directly, with the certificates that they have. Who may send what to
 //! whom is in the desired sets, so a host takes VMs only from where the control plane sends them.
 //!
-//! The host that a VM leaves keeps what it sent for a while ([`Keepsakes`]): a VM that comes back refers to it.
+//! The host that a VM leaves keeps its pages for a while ([`Keepsakes`]): a VM that comes back refers to it.
 
 mod arrivals;
 mod departures;

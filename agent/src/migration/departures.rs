@@ -33,7 +33,7 @@ use super::room::Room;
 use super::way::{Kept, Stage, Way};
 use super::{ask, ask_for_hours, places};
 use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN, Route, Whereabouts};
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::hypervisor::{DiskKind, Hypervisor, HypervisorError};
 use crate::images::{ImageStore, blocking};
 use crate::pool::Pool;
 use crate::uplink::Uplink;
@@ -227,7 +227,8 @@ impl Departures {
         places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
         let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
         let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks, multifd };
-        let draft = self.keepsakes.begin(vm);
+        let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
+        let draft = self.keepsakes.begin(vm, own.map(|disk| disk.path.clone()).collect());
         let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;
         Ok((way.map_err(io)?, outlook))
     }

@@ -1,19 +1,21 @@
-//! What this host keeps of guests that have left: the pages of memory and disks that it sent. One that comes
-//! back brings only others.
+//! What this host keeps of guests that have left: the pages of their memory and disks. One that comes back brings
+//! only others.
 //!
 //! ```text
-//! leaves    hypervisor ──> tunnel ──> other host
+//! leaves    its memory ──> tunnel ──> other host
 //!                             └ Scribe ──> a thread, memory ──> draft ──signed──> <vm>
+//! has left  the files of its disks ───────────────────────────────┘
 //! returns   its signature ──> other host, which names pages that it finds in it
 //!           its pages ──> tunnel ──> hypervisor
 //!
 //! <vm>      page* signature pages_len:u64                                         (little-endian)
 //! ```
 //! Pages are content without a place, found by hashes and checked when they are put back. So a keepsake may be
-//! old, damaged, or have only a part: that costs bytes on the link, and never a guest. Hence what comes faster
+//! old, damaged, or have only a part: that costs bytes on the link, and never a guest. Hence memory that comes faster
 //! than the disk takes it is left out, and all of it gives way to whoever needs the disk.
 
 mod buffers;
+mod disks;
 mod pages;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -37,6 +39,7 @@ use uuid::Uuid;
 use crate::files;
 use crate::hypervisor::libvirt::release_freed_memory;
 use buffers::Buffers;
+use disks::Disks;
 use pages::PageFile;
 
 /// All that this host keeps, in a directory of its own.
@@ -65,7 +68,7 @@ pub(crate) struct Draft {
     buffers: Arc<Buffers>,
 }
 
-/// Takes down one stream of a guest.
+/// Takes down one stream of a guest's memory.
 #[derive(Debug)]
 pub(crate) struct Scribe {
     notes_tx: SyncSender<Note>,
@@ -121,8 +124,9 @@ impl Keepsakes {
         keepsakes
     }
 
-    /// Begins to take down what is sent of `vm`; `None` where that is not wanted or not possible.
-    pub(crate) fn begin(&self, vm: VmId) -> Option<Draft> {
+    /// Begins to take down what is sent of `vm`, which has the files `disks`; `None` where that is not wanted or not
+    /// possible.
+    pub(crate) fn begin(&self, vm: VmId, disks: Vec<PathBuf>) -> Option<Draft> {
         if self.bytes_max == ByteCount::ZERO {
             return None;
         }
@@ -131,7 +135,7 @@ impl Keepsakes {
         let draft = Draft { notes_tx, streams: Arc::default(), has_left: Arc::default(), buffers };
         let has_left = Arc::clone(&draft.has_left);
         let begun = Writer::create(self, vm).and_then(|writer| {
-            let work = move || writer.run(&notes_rx, &has_left);
+            let work = move || writer.run(&disks, &notes_rx, &has_left);
             thread::Builder::new().name("keepsake".to_owned()).spawn(work)
         });
         begun.inspect_err(|error| tracing::warn!(%vm, %error, "nothing is kept of it")).ok()?;
@@ -167,15 +171,18 @@ impl Keepsakes {
     /// Has the file `draft` be what is kept of `vm`, unless there is more already. Gives its length.
     fn keep(&self, vm: VmId, draft: &Path) -> io::Result<u64> {
         fs::set_permissions(draft, fs::Permissions::from_mode(MODE))?;
-        // Its signature takes room too.
-        let len_max = (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX);
-        let len = fs::metadata(draft)?.len().min(len_max);
+        let len = fs::metadata(draft)?.len().min(self.pages_bytes_max());
         let len = len - len % PAGE_BYTES as u64;
         if !self.find(vm).is_ok_and(|(kept, _)| kept.len >= len) {
             self.publish(vm, draft, len)?;
             self.make_room()?;
         }
         Ok(len)
+    }
+
+    /// Of one keepsake, whose signature takes room too.
+    fn pages_bytes_max(&self) -> u64 {
+        (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX)
     }
 
     /// Signs the first `len` bytes of the file at `path` and has them be what is kept of `vm`, whole also after a loss
@@ -318,7 +325,7 @@ impl Base for Keepsake {
 }
 
 impl Draft {
-    /// For one more of the guest's streams.
+    /// For one more stream of the guest's memory.
     pub(crate) fn scribe(&self) -> Scribe {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
         let note = Note::new(stream, 0, Arc::clone(&self.buffers));
@@ -380,6 +387,8 @@ struct Writer {
     /// Of the pages so far, and what they may come to before the next look.
     len: u64,
     len_max: u64,
+    /// What memory may take: it comes first, and less of the disks has changed when the guest comes back.
+    memory_bytes_max: u64,
     /// What it grows by with each look; 0 since there was no room for more.
     growth: u64,
     looked: Instant,
@@ -411,20 +420,25 @@ impl Writer {
             file,
             len: 0,
             len_max: 0,
+            memory_bytes_max: keepsakes.pages_bytes_max(),
             growth: GROWTH_BYTES,
             looked: Instant::now(),
             streams: BTreeMap::new(),
         })
     }
 
-    fn run(mut self, notes_rx: &Receiver<Note>, has_left: &AtomicBool) {
+    fn run(mut self, disks: &[PathBuf], notes_rx: &Receiver<Note>, has_left: &AtomicBool) {
         let vm = self.vm;
+        let bytes_max = self.keepsakes.pages_bytes_max();
+        let disks = Disks::open(disks, bytes_max);
+        self.memory_bytes_max = bytes_max - disks.allocated_bytes().min(bytes_max / 2);
         let written = self.write(notes_rx).and_then(|held| {
             if !has_left.load(Ordering::Acquire) {
                 return Ok(());
             }
             thread::sleep(FAREWELL);
             held.into_iter().try_for_each(|note| self.take(&note))?;
+            self.take_disks(disks)?;
             if self.len > 0 { self.publish() } else { Ok(()) }
         });
         match written {
@@ -462,12 +476,8 @@ impl Writer {
 
     fn take(&mut self, note: &Note) -> io::Result<()> {
         // Its first page may have begun in the note before.
-        let len = self.len + (note.len + PAGE_BYTES) as u64;
-        if len > self.len_max && self.growth > 0 {
-            self.look()?;
-        }
-        if len > self.len_max {
-            // At the bound the rest of the guest passes by.
+        let bytes = note.len + PAGE_BYTES;
+        if self.len + bytes as u64 > self.memory_bytes_max || !self.has_room(bytes)? {
             return Ok(());
         }
         let stream = self.streams.entry(note.stream).or_default();
@@ -488,9 +498,33 @@ impl Writer {
         written
     }
 
+    fn take_disks(&mut self, mut disks: Disks) -> io::Result<()> {
+        while let Some(pages) = disks.next_pages() {
+            if !self.has_room(pages.len() * PAGE_BYTES)? {
+                break;
+            }
+            for page in pages {
+                self.file.push(page)?;
+                self.len += page.len() as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// For so many more bytes. At the bound the rest of the guest is left out.
+    fn has_room(&mut self, bytes: usize) -> io::Result<bool> {
+        let len = self.len + bytes as u64;
+        if len > self.len_max && self.growth > 0 {
+            self.look()?;
+        }
+        Ok(len <= self.len_max)
+    }
+
     /// Has the disk take what was written, and looks whether there is room for more.
     fn look(&mut self) -> io::Result<()> {
         self.looked = Instant::now();
+        // One that was removed would grow unseen.
+        fs::metadata(&self.path)?;
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
@@ -522,7 +556,7 @@ mod tests {
 
     /// Keeps `pages` pages of `vm`, which has left, or stays.
     fn note(keepsakes: &Keepsakes, vm: VmId, pages: u8, has_left: bool) {
-        let draft = keepsakes.begin(vm).unwrap();
+        let draft = keepsakes.begin(vm, Vec::new()).unwrap();
         let mut scribe = draft.scribe();
         (0..pages).for_each(|byte| scribe.note(&page(byte)));
         if has_left {
@@ -568,7 +602,28 @@ mod tests {
         keepsakes.forget(vm_id(1));
         assert_eq!(kept(&keepsakes), []);
         assert!(keepsake.read_at(0, &mut page).is_ok(), "a migration under way needs it");
-        assert!(Keepsakes::open(dir.path().to_owned(), ByteCount::ZERO).begin(vm_id(1)).is_none());
+        let unwanted = Keepsakes::open(dir.path().to_owned(), ByteCount::ZERO);
+        assert!(unwanted.begin(vm_id(1), Vec::new()).is_none());
+    }
+
+    #[test]
+    fn disks_are_kept_from_their_files_and_memory_leaves_room_for_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, room) = (dir.path().join("disk"), 3 * GROWTH_BYTES);
+        let keepsakes = Keepsakes::open(dir.path().join("keepsakes"), ByteCount(room));
+        fs::write(&disk, vec![7; room as usize]).unwrap();
+        let draft = keepsakes.begin(vm_id(1), vec![disk]).unwrap();
+        let (mut scribe, memory) = (draft.scribe(), Bytes::from(page(1).repeat(500)));
+        (0..room / memory.len() as u64).for_each(|_| scribe.note(&memory));
+        draft.keep();
+        drop((draft, scribe));
+        wait(|| keepsakes.entries().iter().all(|(_, vm)| vm.is_some()));
+        let (keepsake, _) = keepsakes.find(vm_id(1)).unwrap();
+        let byte_at = |offset| {
+            let mut byte = [0];
+            keepsake.read_at(offset, &mut byte).map(|()| byte[0]).unwrap()
+        };
+        assert_eq!([0, room / 3, room / 2, keepsake.len() - 1].map(byte_at), [1, 1, 7, 7]);
     }
 
     #[test]

@@ -86,7 +86,7 @@ const KNOWN_WITHIN: Duration = Duration::from_secs(30);
 const SHORT_BYTES: usize = 512 << 10;
 
 impl Way {
-    /// Takes in the hypervisor's connections to `room`. What it sends goes into `draft`, too.
+    /// Takes in the hypervisor's connections to `room`. Memory that it sends goes into `draft`, too.
     pub(super) async fn open(
         session: Session,
         (vm, attempt): (VmId, u32),
@@ -245,7 +245,7 @@ impl Carrier {
             self.is_control_lost.store(true, Ordering::Relaxed);
             return ended;
         }
-        let scribe = self.draft.as_ref().map(Draft::scribe);
+        let scribe = self.draft.as_ref().filter(|_| socket.is_memory()).map(Draft::scribe);
         let (taken_tx, taken) = watch::channel(0);
         // A disk's connection has an answer to each write.
         let taken = socket.is_memory().then_some(taken);

@@ -504,7 +504,7 @@ mod tests {
 
     /// What `keepsakes` has of a VM whose `stream` has left.
     async fn leave(hosts: &Hosts, keepsakes: &Keepsakes, stream: &[u8]) -> (Keepsake, Arc<Index>) {
-        let draft = keepsakes.begin(vm_id(1)).unwrap();
+        let draft = keepsakes.begin(vm_id(1), Vec::new()).unwrap();
         let past = Past { scribe: Some(draft.scribe()), ..Past::default() };
         let (arrived, sent, ended) = hosts.carry(stream, past, None).await;
         ended.unwrap();

@@ -1,0 +1,79 @@
+//! The disks of a guest that leaves. Their files have all that is sent of them, so nothing of that is taken down on its way.
+
+use std::fs::File;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::PathBuf;
+
+use novacron_hde::delta::PAGE_BYTES;
+use rustix::fs::{SeekFrom, seek};
+
+const PART_BYTES: usize = 256 * PAGE_BYTES;
+/// The unit of `st_blocks`, by stat(2).
+const BLOCK_BYTES: u64 = 512;
+
+/// Open files: they can be read although the VM's old copy is removed meanwhile.
+#[derive(Debug)]
+pub(super) struct Disks {
+    /// The one that is being read is last.
+    files: Vec<File>,
+    offset: u64,
+    bytes_left: u64,
+    part: Vec<u8>,
+}
+
+impl Disks {
+    /// At most `bytes_max` will be read. What cannot be opened or read is left out: its pool may be why the guest leaves.
+    pub(super) fn open(paths: &[PathBuf], bytes_max: u64) -> Self {
+        let files = paths.iter().rev().filter_map(|path| File::open(path).ok()).collect();
+        Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }
+    }
+
+    /// What they take of their file systems.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        let files = self.files.iter().filter_map(|file| file.metadata().ok());
+        files.map(|file| file.blocks() * BLOCK_BYTES).sum()
+    }
+
+    /// The next pages, `None` after the last; holes and zeros are left out. A guest's pages lie in qcow2 where pages of
+    /// the file do.
+    pub(super) fn next_pages(&mut self) -> Option<Vec<&[u8]>> {
+        self.part.resize(PART_BYTES, 0);
+        loop {
+            let file = self.files.last().filter(|_| self.bytes_left > 0)?;
+            if let Ok(data) = seek(file, SeekFrom::Data(self.offset))
+                && let offset = data - data % PAGE_BYTES as u64
+                && let Ok(read @ PAGE_BYTES..) = file.read_at(&mut self.part, offset)
+            {
+                let len = read - read % PAGE_BYTES;
+                self.offset = offset + len as u64;
+                self.bytes_left = self.bytes_left.saturating_sub(len as u64);
+                let pages = self.part[..len].chunks_exact(PAGE_BYTES);
+                return Some(pages.filter(|page| **page != [0; PAGE_BYTES]).collect());
+            }
+            self.files.pop();
+            self.offset = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_are_read_past_holes_and_after_their_files_were_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["root", "missing", "data"].map(|name| dir.path().join(name));
+        let root = File::create(&paths[0]).unwrap();
+        root.write_all_at(&[[1; PAGE_BYTES], [0; PAGE_BYTES]].concat(), 0).unwrap();
+        root.write_all_at(&[2; PAGE_BYTES], 1 << 40).unwrap();
+        std::fs::write(&paths[2], [3; PAGE_BYTES + 9]).unwrap();
+        let mut disks = Disks::open(&paths, u64::MAX);
+        drop(dir);
+        let mut found = Vec::new();
+        while let Some(pages) = disks.next_pages() {
+            found.extend(pages.iter().map(|page| (page[0], page[PAGE_BYTES - 1])));
+        }
+        assert_eq!(found, [(1, 1), (2, 2), (3, 3)]);
+    }
+}
