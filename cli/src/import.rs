@@ -6,7 +6,6 @@
 //! A rerun finds what is there already and goes on behind it.
 
 mod format;
-mod qcow2;
 mod upload;
 
 use std::fs::File;

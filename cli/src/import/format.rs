@@ -1,25 +1,18 @@
-//! What kind of file this is, from its first bytes, and whether a qcow2 disk is all there.
-//!
-//! A disk that refers to another file is refused: that file is on this machine, and on a host the
-//! same path would be somebody else's.
+//! What kind of file this is, from its first bytes, and whether a qcow2 disk can be an image.
 
 use std::fs::File;
-use std::io::{self, Read, Seek as _};
+use std::io::{Read, Seek as _};
+use std::os::unix::fs::FileExt as _;
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::image::FileRole;
+use novacron_qcow2::{self as qcow2, Unfit};
 
-use super::{Part, Source, qcow2, unreadable};
+use super::{Part, Source, unreadable};
 use crate::failure::Failure;
 
-const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
-/// Length of the header of qcow2 version 3 up to its incompatible features; of version 2, 72.
-const HEADER_LEN: usize = 80;
-/// Incompatible feature bit of qcow2: the data is in another file (QEMU docs/interop/qcow2.txt).
-const EXTERNAL_DATA: u64 = 1 << 2;
-
-/// What is wrong with a disk, and what to do about it.
-type WhyNot = (&'static str, &'static str);
+/// Enough for the longest of the beginnings that are known.
+const HEAD_BYTES: usize = 32;
 
 /// Formats that would be taken for a raw disk, and then not boot.
 const FOREIGN: [(&[u8], &str, &str); 8] = [
@@ -44,59 +37,35 @@ pub(super) fn inspect(source: &Source, file: &mut File) -> Result<(FileRole, Byt
         Part::Disk => {}
     }
     let path = source.path.display();
-    let mut head = Vec::with_capacity(HEADER_LEN);
+    let mut head = Vec::with_capacity(HEAD_BYTES);
     let mut read = || {
-        file.take(HEADER_LEN as u64).read_to_end(&mut head)?;
+        file.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
         file.rewind()
     };
     read().map_err(|error| unreadable(&source.path, &error))?;
     if let Some((_, what, hint)) = FOREIGN.iter().find(|(magic, ..)| head.starts_with(magic)) {
         return Err(Failure::new(format!("{path} is {what}, not a raw or qcow2 disk")).hint(*hint));
     }
-    if !head.starts_with(QCOW2_MAGIC) {
+    if !head.starts_with(qcow2::MAGIC) {
         return Ok((FileRole::RawDisk, ByteCount::ZERO));
     }
-    let size = qcow2_virtual_size(&head)
-        .map_err(|(why, hint)| Failure::new(format!("{path} {why}")).hint(hint))?;
-    let measure = || -> io::Result<_> {
-        Ok((ByteCount(file.metadata()?.len()), qcow2::needed(file, &head)?))
-    };
-    let (len, needed) = measure().map_err(|error| unreadable(&source.path, &error))?;
-    if len < needed {
-        let missing = needed.saturating_sub(len);
-        let text = format!("{path} is truncated: at least {missing} are missing behind its {len}");
-        return Err(Failure::new(text).hint("download or copy it again, and compare its checksum"));
+    let len = file.metadata().map_err(|error| unreadable(&source.path, &error))?.len();
+    match qcow2::inspect(len, |at, buffer| file.read_exact_at(buffer, at)) {
+        Ok(size) => Ok((FileRole::Qcow2Disk, size)),
+        Err(qcow2::Error::Read(error)) => Err(unreadable(&source.path, &error)),
+        Err(qcow2::Error::Unfit(why)) => Err(Failure::new(format!("{path} {why}")).hint(hint(why))),
     }
-    Ok((FileRole::Qcow2Disk, size))
 }
 
-/// The size of the disk as a guest sees it, or why the file is no disk of its own.
-fn qcow2_virtual_size(head: &[u8]) -> Result<ByteCount, WhyNot> {
-    const BROKEN: &str = "check it with `qemu-img check`";
-    let short = ("ends within its qcow2 header", BROKEN);
-    let word = |at: usize| -> Result<u32, WhyNot> {
-        let bytes = head.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
-        bytes.map(u32::from_be_bytes).ok_or(short)
-    };
-    let long = |at: usize| -> Result<u64, WhyNot> {
-        Ok((u64::from(word(at)?) << 32) | u64::from(word(at + 4)?))
-    };
-    let version = word(4)?;
-    if !(2..=3).contains(&version) {
-        return Err(("is a qcow disk of a version other than 2 and 3", CONVERT));
-    }
-    if long(8)? != 0 || word(16)? != 0 {
-        return Err(("has a backing file, which the hosts do not have", CONVERT));
-    }
-    if word(32)? != 0 {
-        return Err(("is encrypted", CONVERT));
-    }
-    if version == 3 && long(72)? & EXTERNAL_DATA != 0 {
-        return Err(("keeps its data in another file, which the hosts do not have", CONVERT));
-    }
-    match long(24)? {
-        0 => Err(("has a qcow2 header with a size of 0", BROKEN)),
-        size => Ok(ByteCount(size)),
+fn hint(unfit: Unfit) -> &'static str {
+    match unfit {
+        Unfit::Truncated { .. } => "download or copy it again, and compare its checksum",
+        Unfit::ShortHeader | Unfit::Empty | Unfit::Damaged => "check it with `qemu-img check`",
+        Unfit::NotQcow2
+        | Unfit::Version
+        | Unfit::BackingFile
+        | Unfit::ExternalData
+        | Unfit::Encrypted => CONVERT,
     }
 }
 
@@ -107,16 +76,10 @@ mod tests {
 
     fn header(version: u32) -> Vec<u8> {
         let mut head = vec![0; 104];
-        head[..4].copy_from_slice(QCOW2_MAGIC);
+        head[..4].copy_from_slice(qcow2::MAGIC);
         head[4..8].copy_from_slice(&version.to_be_bytes());
         head[20..24].copy_from_slice(&16_u32.to_be_bytes());
         head[24..32].copy_from_slice(&(10_u64 << 30).to_be_bytes());
-        head
-    }
-
-    fn with(version: u32, at: usize, byte: u8) -> Vec<u8> {
-        let mut head = header(version);
-        head[at] = byte;
         head
     }
 
@@ -137,27 +100,6 @@ mod tests {
             assert_eq!(inspected(&header(version)), Ok(expected));
         }
         assert_eq!(inspected(&header(2)[..72]), Ok((FileRole::Qcow2Disk, ByteCount::gib(10))));
-    }
-
-    #[test]
-    fn a_disk_that_is_not_whole_in_itself_is_refused() {
-        for (head, cause) in [
-            (with(3, 15, 1), "has a backing file"),
-            (with(3, 19, 1), "has a backing file"),
-            (with(2, 35, 1), "is encrypted"),
-            (with(3, 79, 4), "keeps its data in another file"),
-            (with(3, 7, 4), "a version other than"),
-            (with(3, 7, 1), "a version other than"),
-            (header(3)[..79].to_vec(), "ends within its qcow2 header"),
-            (header(2)[..20].to_vec(), "ends within its qcow2 header"),
-            (QCOW2_MAGIC.to_vec(), "ends within its qcow2 header"),
-        ] {
-            let failure = inspected(&head).unwrap_err().to_string();
-            assert!(failure.contains(cause), "{failure}");
-        }
-        let mut empty = header(3);
-        empty[24..32].fill(0);
-        assert!(inspected(&empty).unwrap_err().to_string().contains("a size of 0"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use novacron_hde::delta::{self, Cut, Signature};
 use novacron_protocol::image::{Chunk, FileRole, ImageFile, ManifestFile};
+use novacron_protocol::limits::CHUNK_BYTES;
 
 use super::*;
 
@@ -177,6 +178,37 @@ async fn an_image_is_whole_or_it_is_said_what_is_wrong() {
     absent.files[0].chunks[0].digest = Digest::of(b"absent");
     let error = store.verify(absent).await.unwrap_err();
     assert!(matches!(error, BlobError::Missing(_)), "{error}");
+}
+
+#[tokio::test]
+async fn a_disk_that_was_cut_off_is_no_image_although_its_digests_are_right() {
+    const CLUSTER: usize = 64 << 10;
+    // Its L1 table lies across two chunks, and names an L2 table behind it.
+    let (l1_at, l2_at) = (CHUNK_BYTES as usize - 8, CHUNK_BYTES as usize + CLUSTER);
+    let mut disk = vec![0; l2_at + CLUSTER];
+    disk[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+    (disk[23], disk[39]) = (16, 2);
+    for (at, number) in [(24, 1 << 30), (40, l1_at), (l1_at + 8, l2_at)] {
+        disk[at..at + 8].copy_from_slice(&(number as u64).to_be_bytes());
+    }
+    let (_directory, store) = store();
+    let verify = async |content: &[u8]| {
+        let mut chunks = Vec::new();
+        for part in content.chunks(CHUNK_BYTES as usize) {
+            chunks.push(Chunk { digest: put_content(&store, part).await, len: part.len() as u32 });
+        }
+        let file = ImageFile {
+            role: FileRole::Qcow2Disk,
+            digest: Digest::of(content),
+            size: ByteCount(content.len() as u64),
+            virtual_size: ByteCount::gib(1),
+        };
+        let files = vec![ManifestFile { file, chunks }];
+        store.verify(Manifest { files, cmdline: String::new() }).await
+    };
+    verify(&disk).await.unwrap();
+    let error = verify(&disk[..disk.len() - 9]).await.unwrap_err().to_string();
+    assert!(error.contains("the disk is truncated: at least 9 B are missing"), "{error}");
 }
 
 /// As if it had been stored so long ago.

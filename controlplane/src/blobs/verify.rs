@@ -1,7 +1,9 @@
-//! Whether the blobs of an image are what its manifest says, down to its disk's header.
+//! Whether the blobs of an image are what its manifest says, down to its disk's tables.
 
 use novacron_protocol::Digest;
 use novacron_protocol::image::{FileRole, Manifest, ManifestFile};
+use novacron_protocol::limits::CHUNK_BYTES;
+use novacron_qcow2 as qcow2;
 
 use super::{BlobError, Inner};
 
@@ -12,15 +14,12 @@ pub(super) fn image(inner: &Inner, manifest: &Manifest) -> Result<(), BlobError>
 
 fn check_file(inner: &Inner, file: &ManifestFile) -> Result<(), BlobError> {
     let mut hasher = blake3::Hasher::new();
-    for (at, chunk) in file.chunks.iter().enumerate() {
+    for chunk in &file.chunks {
         let content = inner.content(&chunk.digest)?;
         if content.len() as u64 != u64::from(chunk.len) {
             let message =
                 format!("chunk {} has {} bytes, not {}", chunk.digest, content.len(), chunk.len);
             return Err(BlobError::Invalid(message));
-        }
-        if at == 0 {
-            check_head(file, &content)?;
         }
         hasher.update(&content);
     }
@@ -30,15 +29,15 @@ fn check_file(inner: &Inner, file: &ManifestFile) -> Result<(), BlobError> {
             format!("the {:?} has the digest {found}, not {}", file.file.role, file.file.digest);
         return Err(BlobError::Invalid(message));
     }
-    Ok(())
+    check_disk(inner, file)
 }
 
-/// Checks what placement and the agents rely on of a file's beginning.
-fn check_head(file: &ManifestFile, head: &[u8]) -> Result<(), BlobError> {
-    let file = &file.file;
+/// Checks what placement and the agents rely on.
+fn check_disk(inner: &Inner, whole: &ManifestFile) -> Result<(), BlobError> {
+    let file = &whole.file;
     let expected = match file.role {
         FileRole::RawDisk => file.size.0,
-        FileRole::Qcow2Disk => qcow2_virtual_size(head).map_err(BlobError::Invalid)?,
+        FileRole::Qcow2Disk => qcow2_virtual_size(inner, whole)?,
         FileRole::Kernel | FileRole::Initrd => 0,
     };
     if file.virtual_size.0 == expected {
@@ -51,64 +50,25 @@ fn check_head(file: &ManifestFile, head: &[u8]) -> Result<(), BlobError> {
     Err(BlobError::Invalid(message))
 }
 
-/// The size a guest sees of a qcow2 disk (docs/interop/qcow2.txt of QEMU). A disk that refers to
-/// another file is refused: QEMU would open that file on the host, whatever it is.
-fn qcow2_virtual_size(head: &[u8]) -> Result<u64, String> {
-    const MAGIC: u32 = 0x5146_49fb;
-    const EXTERNAL_DATA_FILE: u64 = 1 << 2;
-    let word = |at: usize| -> Option<u32> {
-        head.get(at..at + 4)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
-    };
-    let long = |at: usize| -> Option<u64> {
-        head.get(at..at + 8)?.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))
-    };
-    let cut = || "the qcow2 header is cut short".to_owned();
-    if word(0) != Some(MAGIC) {
-        return Err("the disk is not qcow2".to_owned());
-    }
-    let version = word(4).ok_or_else(cut)?;
-    if !(2..=3).contains(&version) {
-        return Err(format!("qcow2 version {version} is not known"));
-    }
-    if long(8).ok_or_else(cut)? != 0 {
-        return Err("the qcow2 disk has a backing file; flatten it first".to_owned());
-    }
-    if version == 3 && long(72).ok_or_else(cut)? & EXTERNAL_DATA_FILE != 0 {
-        return Err("the qcow2 disk has an external data file; convert it first".to_owned());
-    }
-    long(24).ok_or_else(cut)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proptest::prelude::*;
-
-    fn header(version: u32, backing: u64, size: u64, incompatible: u64) -> Vec<u8> {
-        let mut head = vec![0; 104];
-        head[0..4].copy_from_slice(b"QFI\xfb");
-        head[4..8].copy_from_slice(&version.to_be_bytes());
-        head[8..16].copy_from_slice(&backing.to_be_bytes());
-        head[24..32].copy_from_slice(&size.to_be_bytes());
-        head[72..80].copy_from_slice(&incompatible.to_be_bytes());
-        head
-    }
-
-    #[test]
-    fn a_disk_that_opens_other_files_is_refused() {
-        assert_eq!(qcow2_virtual_size(&header(3, 0, 7 << 30, 0)), Ok(7 << 30));
-        assert_eq!(qcow2_virtual_size(&header(2, 0, 7 << 30, 4)), Ok(7 << 30));
-        assert!(qcow2_virtual_size(&header(3, 512, 7, 0)).unwrap_err().contains("backing"));
-        assert!(qcow2_virtual_size(&header(3, 0, 7, 4)).unwrap_err().contains("external"));
-        assert!(qcow2_virtual_size(&header(9, 0, 7, 0)).is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn hostile_headers_never_panic(mut head: Vec<u8>) {
-            let _ = qcow2_virtual_size(&head);
-            head.splice(0..0, *b"QFI\xfb\0\0\0\x03");
-            let _ = qcow2_virtual_size(&head);
+/// The size that a guest sees of a qcow2 disk that can be an image.
+fn qcow2_virtual_size(inner: &Inner, file: &ManifestFile) -> Result<u64, BlobError> {
+    // The chunk that was read last, and its number.
+    let (mut content, mut number) = (Vec::new(), None);
+    let inspected = qcow2::inspect(file.file.size.0, |mut at, mut buffer| {
+        while !buffer.is_empty() {
+            let wanted = (at / CHUNK_BYTES) as usize;
+            if number != Some(wanted) {
+                (content, number) = (inner.content(&file.chunks[wanted].digest)?, Some(wanted));
+            }
+            let rest = &content[(at % CHUNK_BYTES) as usize..];
+            let len = rest.len().min(buffer.len());
+            buffer[..len].copy_from_slice(&rest[..len]);
+            (at, buffer) = (at + len as u64, &mut buffer[len..]);
         }
-    }
+        Ok(())
+    });
+    inspected.map(|size| size.0).map_err(|error| match error {
+        qcow2::Error::Unfit(why) => BlobError::Invalid(format!("the disk {why}")),
+        qcow2::Error::Read(error) => error,
+    })
 }

@@ -1,22 +1,15 @@
-//! How long the file of a qcow2 disk has to be: a download that was cut off has a whole header, and a disk
-//! that breaks under its guests.
+//! How long the file of a disk has to be.
 //!
-//! The tables of a disk name all that its file has (docs/interop/qcow2.txt of QEMU), so it reaches at least
-//! behind the last of that. One table is read at a time, and no more in all than the file has.
+//! The tables of a disk name all that its file has, so it reaches at least behind the last of that. One table is read at a
+//! time, and no more in all than the file has.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::FileExt as _;
+use crate::header::{Extent, Header};
+use crate::{Error, Unfit};
 
-use novacron_protocol::ByteCount;
-
-/// Bytes of a header that are looked at; version 2 has 72 of them.
-const HEADER_LEN: usize = 80;
-const CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
+/// Of the shortest header.
+const LEN_MIN: u64 = 72;
 /// QEMU opens no disk with a larger table.
 const TABLE_BYTES_MAX: u64 = 32 << 20;
-/// Incompatible feature bit: entries of L2 tables have a second half.
-const EXTENDED_L2: u64 = 1 << 4;
 /// Of an entry: where in the file that is which it names.
 const OFFSET: u64 = (1 << 56) - (1 << 9);
 const IS_COMPRESSED: u64 = 1 << 62;
@@ -25,91 +18,76 @@ const IS_ZERO: u64 = 1;
 /// What the length of a compressed cluster is counted in; it may end within the last of them.
 const SECTOR: u64 = 512;
 
-/// The least length of `file`, a disk that begins with `head`.
-pub(super) fn needed(file: &File, head: &[u8]) -> io::Result<ByteCount> {
-    let mut header = [0; HEADER_LEN];
-    let len = head.len().min(HEADER_LEN);
-    header[..len].copy_from_slice(&head[..len]);
-    let word =
-        |at: usize| u64::from(u32::from_be_bytes([0, 1, 2, 3].map(|byte| header[at + byte])));
-    let long = |at: usize| (word(at) << 32) | word(at + 4);
-
-    let cluster_bits = u32::try_from(word(20)).ok().filter(|bits| CLUSTER_BITS.contains(bits));
-    let cluster_bits = cluster_bits.ok_or_else(damaged)?;
-    let file_len = file.metadata()?.len();
-    let mut disk = Disk {
-        file,
-        file_len,
-        unread: file_len,
-        needed: 72,
-        cluster_bits,
-        has_halves: word(4) == 3 && long(72) & EXTENDED_L2 != 0,
-        virtual_size: long(24),
-    };
+/// The least length of the file that begins with `header`, and has `file_len` bytes.
+pub(crate) fn needed<E>(
+    header: &Header,
+    file_len: u64,
+    read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+) -> Result<u64, Error<E>> {
+    let mut disk = Disk { header, read_at, file_len, unread: file_len, needed: LEN_MIN };
     let cluster = disk.cluster();
-    for block in disk.table(long(48), word(56) * cluster)? {
+    for block in disk.table(header.refcounts)? {
         disk.need(block & OFFSET, if block == 0 { 0 } else { cluster });
     }
-    let mut guest_at = 0;
-    for entry in disk.table(long(40), word(36) * 8)? {
-        if entry & OFFSET != 0 {
-            disk.need_all_of(entry & OFFSET, guest_at)?;
-        }
-        guest_at += disk.clusters_per_table() * cluster;
+    let seen_by_table = cluster / if header.has_halves { 16 } else { 8 } * cluster;
+    let entries = disk.table(header.l1)?.into_iter().zip(0..);
+    let mut tables: Vec<_> =
+        entries.map(|(entry, at)| (entry & OFFSET, at * seen_by_table)).collect();
+    tables.retain(|(at, _)| *at != 0);
+    // As they lie in the file: a reader may have to fetch much for each jump.
+    tables.sort_unstable();
+    for (at, guest_at) in tables {
+        disk.need_all_of(at, guest_at)?;
     }
-    Ok(ByteCount(disk.needed))
+    Ok(disk.needed)
 }
 
-struct Disk<'a> {
-    file: &'a File,
+struct Disk<'a, R> {
+    header: &'a Header,
+    read_at: R,
     file_len: u64,
     /// Bytes of tables that there can still be, as no two of them overlap.
     unread: u64,
     /// The least length of the file, by what was read so far.
     needed: u64,
-    cluster_bits: u32,
-    has_halves: bool,
-    virtual_size: u64,
 }
 
-impl Disk<'_> {
+impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> Disk<'_, R> {
     fn cluster(&self) -> u64 {
-        1 << self.cluster_bits
-    }
-
-    fn clusters_per_table(&self) -> u64 {
-        self.cluster() / if self.has_halves { 16 } else { 8 }
+        1 << self.header.cluster_bits
     }
 
     fn need(&mut self, at: u64, len: u64) {
         self.needed = self.needed.max(at.saturating_add(len));
     }
 
-    /// Entries of the table at `at`, as far as the file has them.
-    fn table(&mut self, at: u64, len: u64) -> io::Result<Vec<u64>> {
+    /// Entries of a table, as far as the file has them.
+    fn table(&mut self, Extent { at, len }: Extent) -> Result<Vec<u64>, Error<E>> {
         self.need(at, len);
         let there = len.min(self.file_len.saturating_sub(at));
-        self.unread = self.unread.checked_sub(there).ok_or_else(damaged)?;
+        self.unread = self.unread.checked_sub(there).ok_or(Unfit::Damaged)?;
         if len > TABLE_BYTES_MAX {
-            return Err(damaged());
+            return Err(Unfit::Damaged.into());
         }
         let mut content = vec![0; usize::try_from(there).expect("32 MiB fit")];
-        self.file.read_exact_at(&mut content, at)?;
+        if there > 0 {
+            (self.read_at)(at, &mut content).map_err(Error::Read)?;
+        }
         let (entries, _) = content.as_chunks();
         Ok(entries.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
     }
 
     /// Needs the L2 table at `at` and the clusters that it names, which the guest sees from `guest_at` on.
-    fn need_all_of(&mut self, at: u64, mut guest_at: u64) -> io::Result<()> {
+    fn need_all_of(&mut self, at: u64, mut guest_at: u64) -> Result<(), Error<E>> {
         let cluster = self.cluster();
-        let entries = self.table(at, cluster)?;
-        for entry in entries.chunks(if self.has_halves { 2 } else { 1 }) {
+        let entries = self.table(Extent { at, len: cluster })?;
+        for entry in entries.chunks(if self.header.has_halves { 2 } else { 1 }) {
             // The last cluster may be in the file only as far as the guest sees it.
-            let seen = self.virtual_size.saturating_sub(guest_at).min(cluster);
+            let seen = self.header.virtual_size.saturating_sub(guest_at).min(cluster);
             guest_at += cluster;
             match *entry {
                 [entry, ..] if entry & IS_COMPRESSED != 0 => {
-                    let len_at = 62 - (self.cluster_bits - 8);
+                    let len_at = 62 - (self.header.cluster_bits - 8);
                     let sectors = (entry & (IS_COMPRESSED - 1)) >> len_at;
                     let first = (entry & ((1 << len_at) - 1)) / SECTOR;
                     self.need((first + sectors) * SECTOR, 1);
@@ -129,10 +107,6 @@ impl Disk<'_> {
     }
 }
 
-fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "its qcow2 tables are damaged")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,11 +114,11 @@ mod tests {
     use std::process::Command;
 
     /// The least length of a file with that content.
-    fn needed_of(content: &[u8]) -> io::Result<u64> {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("disk");
-        fs::write(&path, content).unwrap();
-        needed(&File::open(path).unwrap(), content).map(|needed| needed.0)
+    fn needed_of(content: &[u8]) -> Result<u64, Error<()>> {
+        needed(&Header::parse(content)?, content.len() as u64, |at, buffer| {
+            buffer.copy_from_slice(&content[at as usize..][..buffer.len()]);
+            Ok(())
+        })
     }
 
     /// A disk of 700 bytes in clusters of 512: header, refcounts and their table, L1, L2, two clusters.
@@ -177,23 +151,19 @@ mod tests {
     #[test]
     fn tables_that_make_no_sense_end_soon_and_never_in_a_panic() {
         let whole = disk();
-        let file = tempfile::tempfile().unwrap();
-        file.write_all_at(&whole, 0).unwrap();
         for at in 0..whole.len() {
             for byte in [1, 0x80, 0xff] {
-                file.write_all_at(&[byte], at as u64).unwrap();
-                let mut head = whole[..HEADER_LEN].to_vec();
-                head.get_mut(at).into_iter().for_each(|it| *it = byte);
-                let _ = needed(&file, &head);
+                let mut damaged = whole.clone();
+                damaged[at] = byte;
+                let _ = needed_of(&damaged);
             }
-            file.write_all_at(&whole[at..=at], at as u64).unwrap();
         }
         let mut twice = whole;
         twice[36..40].copy_from_slice(&64_u32.to_be_bytes());
         for at in (3 * 512..4 * 512).step_by(8) {
             twice.copy_within(3 * 512..3 * 512 + 8, at);
         }
-        assert!(needed_of(&twice).unwrap_err().to_string().contains("damaged"));
+        assert_eq!(needed_of(&twice), Err(Unfit::Damaged.into()));
     }
 
     #[test]
