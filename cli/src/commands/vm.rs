@@ -54,6 +54,17 @@ pub(crate) enum Verb {
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
     },
+    /// Create the VM of a file, or change it to be as the file says
+    #[command(after_help = "Examples:
+  novacron vm plan -f vm.toml
+  novacron vm apply -f vm.toml")]
+    Apply {
+        /// The VM as a file; its `name` says which
+        #[arg(short, long, value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        detach: Detach,
+    },
     /// Give a VM more or less of something
     #[command(after_help = "Examples:
   novacron vm resize web1 --cpus 4 --memory 8GiB")]
@@ -335,7 +346,8 @@ pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Create(create) => self::create(invocation, &client, *create),
         Verb::Edit(edit) => edit::edit(invocation, &client, &edit),
-        Verb::Plan { file } => edit::plan(invocation, &client, &file),
+        Verb::Plan { file } => edit::apply(invocation, &client, &file, true, Detach::default()),
+        Verb::Apply { file, detach } => edit::apply(invocation, &client, &file, false, detach),
         Verb::Resize { vm, sizes, detach } => {
             edit::resize(invocation, &client, &vm, &sizes, detach)
         }
@@ -488,13 +500,25 @@ fn create(invocation: &Invocation, client: &Client, create: Create) -> Result<()
     file.complete(client)?;
     let start = start_choice(create.stopped);
     let request = json!({ "name": name, "spec": file.spec, "start": start });
-    if create.dry_run {
-        let run: Answer<VmDryRun> = client.post("/vms?dry_run=true", &request)?;
-        let people = || Ok(view::dry_run(invocation, &name, &run.view));
+    post(invocation, client, &name, &request, create.dry_run, create.detach)
+}
+
+/// Asks for a new VM.
+fn post(
+    invocation: &Invocation,
+    client: &Client,
+    name: &Name,
+    request: &Value,
+    dry_run: bool,
+    detach: Detach,
+) -> Result<(), Failure> {
+    if dry_run {
+        let run: Answer<VmDryRun> = client.post("/vms?dry_run=true", request)?;
+        let people = || Ok(view::dry_run(invocation, name, &run.view));
         return invocation.output.show(&run.value, people);
     }
-    let accepted: Answer<VmAccepted> = client.post("/vms", &request)?;
-    see_through(invocation, client, &name, accepted, create.detach)
+    let accepted: Answer<VmAccepted> = client.post("/vms", request)?;
+    see_through(invocation, client, name, accepted, detach)
 }
 
 const fn start_choice(stopped: bool) -> StartChoice {

@@ -1,4 +1,4 @@
-//! Changing what a VM should have: `edit`, `resize` and `plan`.
+//! Changing what a VM should have: `edit`, `resize`, `plan` and `apply`.
 
 use std::env;
 use std::fs::{self, OpenOptions};
@@ -9,7 +9,7 @@ use std::process::Command;
 
 use clap::Args;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::{SpecChange, VmAccepted, VmDryRun, VmPlan, VmView};
+use novacron_protocol::api::vm::{SpecChange, VmAccepted, VmPlan, VmView};
 use novacron_protocol::vm::Effect;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
@@ -115,8 +115,14 @@ pub(super) fn resize(
     replace(invocation, client, &read, spec, false, detach)
 }
 
-/// Says what creating or editing the VM of a file would do.
-pub(super) fn plan(invocation: &Invocation, client: &Client, path: &Path) -> Result<(), Failure> {
+/// Creates or edits the VM of a file; a `dry_run` says what that would do.
+pub(super) fn apply(
+    invocation: &Invocation,
+    client: &Client,
+    path: &Path,
+    dry_run: bool,
+    detach: Detach,
+) -> Result<(), Failure> {
     let mut file = SpecFile::read(path)?;
     file.complete(client)?;
     let Some(name) = file.name else {
@@ -124,11 +130,10 @@ pub(super) fn plan(invocation: &Invocation, client: &Client, path: &Path) -> Res
         return Err(failure.hint("add a line like: name = \"web1\""));
     };
     match client.get::<VmView>(&format!("/vms/{name}")) {
-        Ok(read) => replace(invocation, client, &read, file.spec, true, Detach::default()),
+        Ok(read) => replace(invocation, client, &read, file.spec, dry_run, detach),
         Err(error) if error.is(ProblemCode::NotFound) => {
             let request = json!({ "name": name, "spec": file.spec });
-            let run: Answer<VmDryRun> = client.post("/vms?dry_run=true", &request)?;
-            invocation.output.show(&run.value, || Ok(view::dry_run(invocation, &name, &run.view)))
+            super::post(invocation, client, &name, &request, dry_run, detach)
         }
         Err(error) => Err(error.into()),
     }
