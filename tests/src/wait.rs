@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Between two looks at a state: short beside what is waited for, long beside one look.
-const PAUSE: Duration = Duration::from_millis(50);
+/// Between two looks at a state: short beside what is waited for,
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+/// and so many times as long as the last look. Most start a program, and take the processor from what is waited for.
+const PAUSE_LOOKS: u32 = 3;
 
 /// Looks until `look` gives a value, and fails with what was waited for when `limit` has passed.
 ///
@@ -19,6 +22,7 @@ pub fn until<T>(
 ) -> Result<T> {
     let start = Instant::now();
     loop {
+        let looked = Instant::now();
         let seen = look();
         if let Ok(Some(value)) = seen {
             return Ok(value);
@@ -29,7 +33,7 @@ pub fn until<T>(
                 Ok(_) => bail!("waited {limit:?} for {what}"),
             }
         }
-        thread::sleep(PAUSE);
+        thread::sleep((looked.elapsed() * PAUSE_LOOKS).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
