@@ -54,7 +54,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const GATHER: Duration = Duration::from_millis(100);
 /// Pause after an image could not be copied.
 const RETRY: Duration = Duration::from_secs(2);
-/// How often damage, and blobs that no image needs, are looked for.
+/// How often damage, and blobs that no image needs, are looked for. A look that did not get through is repeated after
+/// [`RETRY`], and then ever later: a member that has just started may not have heard the others yet.
 const TIDY_INTERVAL: Duration = Duration::from_secs(3600);
 /// Blobs that were stored or promised within this time stay: their import may still go on, over a
 /// slow line for hours.
@@ -65,7 +66,7 @@ pub async fn replicate(blobs: BlobStore, cluster: Cluster, peers: Peers, clock: 
     let mut states = cluster.watch();
     let copier = Copier { cluster, peers, blobs, clock };
     let mut last_failure = None;
-    let mut tidy_at = Instant::now();
+    let (mut tidy_at, mut retry_in) = (Instant::now(), RETRY);
     loop {
         let mut failure = None;
         for (image, holders) in copier.lacking() {
@@ -80,8 +81,12 @@ pub async fn replicate(blobs: BlobStore, cluster: Cluster, peers: Peers, clock: 
         last_failure = failure;
         // Also while an image cannot be copied: it may be the disk that is full.
         if Instant::now() >= tidy_at {
-            copier.tidy().await;
-            tidy_at = Instant::now() + TIDY_INTERVAL;
+            let pause;
+            (pause, retry_in) = match copier.tidy().await {
+                true => (TIDY_INTERVAL, RETRY),
+                false => (retry_in, TIDY_INTERVAL.min(2 * retry_in)),
+            };
+            tidy_at = Instant::now() + pause;
         }
         if last_failure.is_some() {
             tokio::time::sleep(RETRY).await;
@@ -130,18 +135,21 @@ impl Copier {
 
     /// Mends the images that are held here, and removes what none of them needs. Which those are is asked
     /// of the leader: a member that lags behind, or has just started, does not know of the newest. What
-    /// goes of one that is still being copied is fetched again.
-    async fn tidy(&self) {
-        let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return };
+    /// goes of one that is still being copied is fetched again. Says whether all of them are whole.
+    async fn tidy(&self) -> bool {
+        let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;
-        let mut needed = BTreeSet::new();
+        let (mut needed, mut are_whole) = (BTreeSet::new(), true);
         for image in view.state.images().filter(|image| image.holders.contains(&this)) {
             match self.mend(image).await {
-                Ok(blobs) => needed.extend(blobs),
+                Ok((blobs, is_whole)) => {
+                    needed.extend(blobs);
+                    are_whole &= is_whole;
+                }
                 Err(error) => {
                     let name = &image.name;
                     tracing::warn!(%error, "image {name} is damaged here, and no blob is removed");
-                    return;
+                    return false;
                 }
             }
         }
@@ -154,16 +162,18 @@ impl Copier {
             }
             Err(error) => tracing::warn!(%error, "cannot look for unneeded blobs"),
         }
+        are_whole
     }
 
-    /// Fetches what is gone of an image that is held here: it was damaged. Gives all blobs it needs.
-    async fn mend(&self, image: &Image) -> Result<BTreeSet<Digest>, CopyError> {
+    /// Fetches what is gone of an image that is held here: it was damaged. Gives all blobs it needs, and whether they are here.
+    async fn mend(&self, image: &Image) -> Result<(BTreeSet<Digest>, bool), CopyError> {
         self.fetch_from_any(image.id.0, &image.holders).await?;
         let needed = self.blobs.blobs_of([image.id]).await?;
-        if let Err(error) = self.fetch_all(needed.iter().copied(), &image.holders).await {
+        let fetched = self.fetch_all(needed.iter().copied(), &image.holders).await;
+        if let Err(error) = &fetched {
             tracing::warn!(%error, "image {} is damaged here; import it again", image.name);
         }
-        Ok(needed)
+        Ok((needed, fetched.is_ok()))
     }
 
     /// Fetches those of `digests` that are not here.
