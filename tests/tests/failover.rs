@@ -69,8 +69,28 @@ fn a_protected_vm_outlives_its_host_and_never_runs_twice() -> Result<()> {
         })?;
         watch.check()?;
     }
+    by_the_operators_word(&mut lab)?;
     watch.end()?;
     lab.take_down()
+}
+
+/// While HA is disarmed silence moves nothing, and the word of somebody who knows does.
+fn by_the_operators_word(lab: &mut Lab) -> Result<()> {
+    let fleet = lab.fleet();
+    let host =
+        || Ok::<_, anyhow::Error>(fleet.vm(VM)?.host.context("it has one")?.name.to_string());
+    let from = host()?;
+    let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+    fleet.cli.run(&["ha", "disarm"])?;
+    let lost = Instant::now();
+    inflict(lab, at, Loss::Power)?;
+    wait::for_true("more than a lease to pass", LIMIT, || Ok(lost.elapsed() > OUTLASTS_A_LEASE))?;
+    ensure!((host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown), "it was given up");
+    fleet.cli.run(&["host", "confirm-down", &from])?;
+    wait::for_true("the VM to run elsewhere", LIMIT, || {
+        Ok(host()? != from && fleet.vm(VM)?.state == VmStatus::Running)
+    })?;
+    fleet.cli.run(&["ha", "arm"]).map(drop)
 }
 
 fn inflict(lab: &mut Lab, at: usize, loss: Loss) -> Result<()> {
@@ -132,4 +152,5 @@ impl Watch {
 }
 
 const VM: &str = "web";
+const OUTLASTS_A_LEASE: Duration = Duration::from_secs(25);
 const LIMIT: Duration = Duration::from_secs(120);
