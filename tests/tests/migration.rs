@@ -190,11 +190,15 @@ fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<
     ensure!(host_of(&stayed)? == from);
     assert_runs_once(&lab, &stayed)?;
 
-    fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
-    let forecast = wait::until("a forecast", LIMIT, || {
-        Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
-    })?;
-    println!("{forecast}");
+    let send = || {
+        fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
+        wait::until("a forecast", LIMIT, || {
+            Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
+        })
+    };
+    send()?;
+    call_off(&lab, &fleet)?;
+    println!("{}", send()?);
     widen(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     let moved = fleet.vm(VM)?;
@@ -219,6 +223,8 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
             Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(is_so))
         })
     };
+    send_until("its disk to set out", |progress| progress.disk_total.0 > 0)?;
+    call_off(&lab, &fleet)?;
     // Its writes wait for the other host by then, and must not do so for ever.
     send_until("it to be well on its way", |progress| progress.elapsed.0 > 6_000)?;
     strike(&mut lab, usize::from(from == "h1"), Victim::Cable)?;
@@ -289,6 +295,29 @@ fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Res
         ensure!(written[0] && written.iter().rev().is_sorted(), "{verb:?} has left a gap: {map}");
     }
     lab.take_down()
+}
+
+/// Cancels the migration under way: the guest runs on where it was, and the other host has no domain left.
+fn call_off(lab: &Lab, fleet: &Fleet) -> Result<()> {
+    let vm = fleet.vm(VM)?;
+    let (uuid, home) = (vm.id.to_string(), host_of(&vm)?);
+    let boots = guest::boots(&fleet.console(VM)?, &uuid);
+    let began = Instant::now();
+    fleet.cli.run(&[
+        "operation",
+        "cancel",
+        &vm.operation.context("it is on its way")?.id.to_string(),
+    ])?;
+    wait_settled(fleet, VM)?;
+    println!("called off in {:.1?}", began.elapsed());
+    for host in &lab.hosts {
+        let runs: Vec<bool> = host.domains()?.iter().map(|domain| domain.is_running).collect();
+        ensure!(runs == vec![true; usize::from(host.name() == home)], "{}: {runs:?}", host.name());
+    }
+    let tick = newest_tick(fleet)?;
+    wait::for_true("the guest to tick on", LIMIT, || Ok(newest_tick(fleet)? > tick))?;
+    ensure!(guest::boots(&fleet.console(VM)?, &uuid) <= boots, "it was started anew");
+    Ok(())
 }
 
 /// Lets `host` send no more than so many Mbit/s.
