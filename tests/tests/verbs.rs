@@ -16,6 +16,7 @@ use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{Lab, Plan, guest, process};
 use novacron_tests::wait;
+use rustix::process::{Pid, Signal, kill_process};
 
 const LAB: &str = "verb";
 const VM: &str = "verb-one";
@@ -36,6 +37,7 @@ fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
 
     seeded(&lab, &fleet)?;
     console(&fleet)?;
+    screen(&lab, &fleet)?;
     clones(&lab, &fleet)?;
     pause_and_reset(&fleet)?;
     snapshots(&fleet)?;
@@ -70,7 +72,10 @@ fn seeded(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let file = file.to_string_lossy();
     fleet.cli.run(&["vm", "plan", "-f", &file])?;
     ensure!(fleet.vms()?.is_empty(), "a plan made something");
-    fleet.cli.run(&["vm", "create", "-f", &file])?;
+    fleet.cli.run(&["vm", "apply", "-f", &file])?;
+    let operations = fleet.operations()?.len();
+    fleet.cli.run(&["vm", "apply", "-f", &file])?;
+    assert_eq!(fleet.operations()?.len(), operations, "the same file has changed something");
     let seed = format!("{} www \"{KEY}\"", guest::SEED);
     wait::for_true("the guest's name and key", BOOT, || Ok(fleet.console(VM)?.contains(&seed)))?;
     wait::for_true("its script", BOOT, || Ok(fleet.console(VM)?.contains("SCRIPT of www")))?;
@@ -125,6 +130,23 @@ fn console(fleet: &Fleet) -> Result<()> {
     let events = fleet.cli.run(&["event", "list"])?;
     ensure!(events.contains(&format!("the serial console of VM {VM} was opened")), "{events}");
     Ok(())
+}
+
+/// A viewer on the operator's machine is greeted by the guest's screen.
+fn screen(lab: &Lab, fleet: &Fleet) -> Result<()> {
+    const PORT: &str = "5999";
+    let mut command = fleet.cli.command(&["vm", "vnc", VM, "--port", PORT]);
+    let mut relay = command.stdout(Stdio::null()).spawn()?;
+    let (entry, viewer) =
+        (lab.network.net.entry(), format!("head -c 8 </dev/tcp/127.0.0.1/{PORT}"));
+    let greeted = wait::for_true("the greeting of VNC", BOOT, || {
+        let mut command = Command::new("timeout");
+        command.arg("10").args(&entry).args(["bash", "-c", &viewer]);
+        Ok(process::output(&mut command)? == "RFB 003.")
+    });
+    kill_process(Pid::from_child(&relay), Signal::TERM)?;
+    relay.wait()?;
+    greeted
 }
 
 fn pause_and_reset(fleet: &Fleet) -> Result<()> {
@@ -205,7 +227,10 @@ fn live_edits(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let boots = boots(fleet)?;
     let file = lab.dir().join("larger.toml");
     fs::write(&file, spec(&[("data", "96MiB"), ("more", "32MiB"), ("most", "48MiB")]))?;
-    let text = fleet.cli.run(&["vm", "edit", VM, "-f", &file.to_string_lossy()])?;
+    let file = file.to_string_lossy();
+    let plan = fleet.cli.run(&["vm", "edit", VM, "-f", &file, "--dry-run"])?;
+    assert_eq!(fleet.cli.run(&["vm", "plan", "-f", &file])?, plan);
+    let text = fleet.cli.run(&["vm", "apply", "-f", &file])?;
     ensure!(!fleet.vm(VM)?.needs_restart, "{text}");
     let sizes = virsh(space, &["domblkinfo", &domain, "--all"])?;
     for size in [96_u64 << 20, 32 << 20, 48 << 20] {
@@ -302,6 +327,13 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
         fs::write(&xml, domain(name, more))?;
         virsh(space, &["define", &xml.to_string_lossy()])?;
     }
+    let theirs = virsh(space, &["dumpxml", "odd"])?;
+    let namesake = ["vm", "create", "odd", "--image", "tiny", "--memory", "128MiB"];
+    refused(fleet, &namesake, "has the name odd; it is left alone")?;
+    let ours = fleet.vm("odd")?.id.to_string();
+    fleet.cli.run(&["vm", "delete", "odd"])?;
+    assert_eq!(virsh(space, &["dumpxml", "odd"])?, theirs, "it was touched for its name");
+    assert_eq!(host.files_about(&ours)?, Vec::<std::path::PathBuf>::new());
     virsh(space, &["start", "Old One"])?;
     let run = || virsh(space, &["domid", "Old One"]);
     let (id, before) = (virsh(space, &["domuuid", "Old One"])?, run()?);
