@@ -17,6 +17,7 @@ use novacron_protocol::wire::call::{CallRefusal, Request, Response};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, ImageId, MemberId};
 use novacron_transport::SessionError;
+use novacron_transport_core::backoff::Backoff;
 use tokio::time::{Instant, timeout_at};
 
 use super::collect::Collected;
@@ -54,9 +55,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const GATHER: Duration = Duration::from_millis(100);
 /// Pause after an image could not be copied.
 const RETRY: Duration = Duration::from_secs(2);
-/// How often damage, and blobs that no image needs, are looked for. A look that did not get through is repeated after
-/// [`RETRY`], and then ever later: a member that has just started may not have heard the others yet.
+/// How often damage, and blobs that no image needs, are looked for.
 const TIDY_INTERVAL: Duration = Duration::from_secs(3600);
+/// After a look that did not get through: a member that has just started may not have heard the others yet.
+const TIDY_AGAIN: Backoff = Backoff { first: RETRY, max: TIDY_INTERVAL };
 /// Blobs that were stored or promised within this time stay: their import may still go on, over a
 /// slow line for hours.
 const IMPORT_LIFE: Duration = Duration::from_secs(24 * 3600);
@@ -66,7 +68,7 @@ pub async fn replicate(blobs: BlobStore, cluster: Cluster, peers: Peers, clock: 
     let mut states = cluster.watch();
     let copier = Copier { cluster, peers, blobs, clock };
     let mut last_failure = None;
-    let (mut tidy_at, mut retry_in) = (Instant::now(), RETRY);
+    let (mut tidy_at, mut in_vain) = (Instant::now(), 0);
     loop {
         let mut failure = None;
         for (image, holders) in copier.lacking() {
@@ -82,9 +84,9 @@ pub async fn replicate(blobs: BlobStore, cluster: Cluster, peers: Peers, clock: 
         // Also while an image cannot be copied: it may be the disk that is full.
         if Instant::now() >= tidy_at {
             let pause;
-            (pause, retry_in) = match copier.tidy().await {
-                true => (TIDY_INTERVAL, RETRY),
-                false => (retry_in, TIDY_INTERVAL.min(2 * retry_in)),
+            (pause, in_vain) = match copier.tidy().await {
+                true => (TIDY_INTERVAL, 0),
+                false => (TIDY_AGAIN.delay(in_vain, rand::random()), in_vain + 1),
             };
             tidy_at = Instant::now() + pause;
         }
@@ -171,7 +173,7 @@ impl Copier {
         let needed = self.blobs.blobs_of([image.id]).await?;
         let fetched = self.fetch_all(needed.iter().copied(), &image.holders).await;
         if let Err(error) = &fetched {
-            tracing::warn!(%error, "image {} is damaged here; import it again", image.name);
+            tracing::warn!(%error, "image {} is damaged here; import it again if that stays so", image.name);
         }
         Ok((needed, fetched.is_ok()))
     }
