@@ -154,8 +154,8 @@ fn entries(dir: &Path) -> io::Result<Vec<std::path::PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Nothing of a file that has just gone.
-fn taken(file: &Path) -> u64 {
+/// Bytes of its file system that a file takes, holes left out. Nothing of one that has just gone.
+pub(crate) fn taken(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |found| found.blocks() * STAT_BLOCK_BYTES)
 }
 

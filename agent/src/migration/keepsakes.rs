@@ -36,8 +36,8 @@ use novacron_protocol::{ByteCount, VmId};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::files;
 use crate::hypervisor::libvirt::release_freed_memory;
+use crate::{disk_capacity, files};
 use buffers::Buffers;
 use disks::Disks;
 use pages::PageFile;
@@ -430,8 +430,9 @@ impl Writer {
     fn run(mut self, disks: &[PathBuf], notes_rx: &Receiver<Note>, has_left: &AtomicBool) {
         let vm = self.vm;
         let bytes_max = self.keepsakes.pages_bytes_max();
+        let disks_bytes: u64 = disks.iter().map(|disk| disk_capacity::taken(disk)).sum();
+        self.memory_bytes_max = bytes_max - disks_bytes.min(bytes_max / 2);
         let disks = Disks::open(disks, bytes_max);
-        self.memory_bytes_max = bytes_max - disks.allocated_bytes().min(bytes_max / 2);
         let written = self.write(notes_rx).and_then(|held| {
             if !has_left.load(Ordering::Acquire) {
                 return Ok(());

@@ -1,7 +1,6 @@
 //! What it would take to send a VM, found out without sending it: for two seconds the link to the other host is
 //! filled with bytes that are worth nothing, while it is measured how fast the guest writes to its memory.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::departures::Departures;
 use super::outlook::Outlook;
+use crate::disk_capacity;
 use crate::hypervisor::DiskKind;
 use crate::images::blocking;
 use crate::pool::CALL_PATIENCE;
@@ -73,9 +73,7 @@ impl Departures {
         let weighed = blocking(move || {
             let disks = vms.domain_spec(&desired, &images)?.disks.into_iter();
             let own = disks.filter(|disk| disk.kind == DiskKind::Own);
-            let found = own.filter_map(|disk| std::fs::metadata(&disk.path).ok());
-            // Files have holes, and blocks of 512 bytes.
-            Ok(ByteCount(found.map(|it| it.blocks() * 512).sum()))
+            Ok(ByteCount(own.map(|disk| disk_capacity::taken(&disk.path)).sum()))
         });
         (memory, weighed.await.unwrap_or_default())
     }

@@ -1,15 +1,13 @@
 //! The disks of a guest that leaves. Their files have all that is sent of them, so nothing of that is taken down on its way.
 
 use std::fs::File;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use novacron_hde::delta::PAGE_BYTES;
 use rustix::fs::{SeekFrom, seek};
 
 const PART_BYTES: usize = 256 * PAGE_BYTES;
-/// The unit of `st_blocks`, by stat(2).
-const BLOCK_BYTES: u64 = 512;
 
 /// Open files: they can be read although the VM's old copy is removed meanwhile.
 #[derive(Debug)]
@@ -26,12 +24,6 @@ impl Disks {
     pub(super) fn open(paths: &[PathBuf], bytes_max: u64) -> Self {
         let files = paths.iter().rev().filter_map(|path| File::open(path).ok()).collect();
         Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }
-    }
-
-    /// What they take of their file systems.
-    pub(super) fn allocated_bytes(&self) -> u64 {
-        let files = self.files.iter().filter_map(|file| file.metadata().ok());
-        files.map(|file| file.blocks() * BLOCK_BYTES).sum()
     }
 
     /// The next pages, `None` after the last; holes and zeros are left out. A guest's pages lie in qcow2 where pages of
