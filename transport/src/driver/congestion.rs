@@ -116,7 +116,7 @@ impl Path {
         self.left_to_tcp.store(is_left, Ordering::Relaxed);
     }
 
-    fn is_left_to_tcp(&self) -> bool {
+    pub(super) fn is_left_to_tcp(&self) -> bool {
         self.left_to_tcp.load(Ordering::Relaxed)
     }
 

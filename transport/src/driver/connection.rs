@@ -35,7 +35,6 @@ use super::outgoing::{Offer, Outgoing};
 use super::tunnel::Tunnel;
 use super::tunnels::Dialler;
 use super::turn::{Progress, Unsent, remember};
-use super::ways::Carrier as _;
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
@@ -186,13 +185,12 @@ impl Shared {
         // through the tunnel would change it back.
         let is_new = state.remote != state.quic.remote_address();
         let is_short = state.quic.stats().udp_rx.bytes - before < GATHER_BYTES_MAX;
-        let is_express = way == Way::Tunnel && self.endpoint.ways.is_express(state.remote);
         let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
         if may_wait && is_short {
             // Whoever reads this may answer at once, and acknowledgements travel along.
             state.dispatch(now, &self.news);
             self.transmit_soon(state);
-        } else if may_wait && is_express && state.lull.handle_packets(now) {
+        } else if may_wait && state.path.is_left_to_tcp() && state.lull.handle_packets(now) {
             state.dispatch(now, &self.news);
         } else {
             // Acknowledgements, and what they let leave, need not wait for the driver's turn.
