@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::lease;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
@@ -82,9 +83,9 @@ fn by_the_operators_word(lab: &mut Lab) -> Result<()> {
     let from = host()?;
     let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
     fleet.cli.run(&["ha", "disarm"])?;
-    let lost = Instant::now();
     inflict(lab, at, Loss::Power)?;
-    wait::for_true("more than a lease to pass", LIMIT, || Ok(lost.elapsed() > OUTLASTS_A_LEASE))?;
+    let lost = Instant::now();
+    wait::for_true("more than a lease to pass", LIMIT, || Ok(lost.elapsed() > FAILED_OVER))?;
     ensure!((host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown), "it was given up");
     fleet.cli.run(&["host", "confirm-down", &from])?;
     wait::for_true("the VM to run elsewhere", LIMIT, || {
@@ -152,5 +153,6 @@ impl Watch {
 }
 
 const VM: &str = "web";
-const OUTLASTS_A_LEASE: Duration = Duration::from_secs(25);
+/// By then an armed fleet has started the VM elsewhere.
+const FAILED_OVER: Duration = lease::OVER_AFTER.saturating_add(Duration::from_secs(10));
 const LIMIT: Duration = Duration::from_secs(120);
