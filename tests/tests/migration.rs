@@ -7,6 +7,8 @@ use std::io::Read as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use novacron_protocol::Bitrate;
+use novacron_protocol::api::migration::MigrationPlan;
 use novacron_protocol::api::vm::{VmStatus, VmView};
 use novacron_protocol::migration::MigrationProgress;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
@@ -182,6 +184,9 @@ fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<
     let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
     println!("{plan}");
     ensure!(plan.contains("--slow-guest"), "{plan}");
+    let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
+    let link = plan.progress.bandwidth;
+    ensure!((Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link), "it is taken to carry {link}");
     let refused = fleet.cli.run(&["vm", "migrate", VM]).err().context("it was sent")?;
     println!("{refused:#}");
     ensure!(format!("{refused:#}").contains("--slow-guest"), "{refused:#}");

@@ -47,6 +47,7 @@ mod outgoing;
 mod scene;
 mod socket;
 mod stream;
+mod throughput;
 #[cfg(test)]
 mod trials;
 mod tunnel;

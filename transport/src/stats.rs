@@ -25,7 +25,7 @@ pub struct SessionStats {
     pub sent_packets: u64,
     pub lost_packets: u64,
     pub congestion_window_bytes: u64,
-    /// What ACP takes our share of the path for; zero before the first sample.
+    /// Our share of the path, as ACP has measured it or as a full express shows; zero before the first sample.
     pub bandwidth: Bitrate,
     /// What leaves while there is enough to send.
     pub pacing_rate: Bitrate,

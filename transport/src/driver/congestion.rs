@@ -11,9 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use novacron_protocol::Bitrate;
 use novacron_transport_core::acp::{Acp, Persistence};
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics};
+
+use super::throughput::Throughput;
 
 /// A window that switches quinn-proto's pacing off, which it does beyond 4 GiB.
 const OPEN: u64 = 1 << 40;
@@ -31,7 +34,9 @@ pub(crate) struct AcpFactory;
 impl ControllerFactory for AcpFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let acp = Acp::new(Duration::ZERO, current_mtu);
-        let state = Mutex::new(State { acp, overdraft: 0, on_credit: false, acked: None });
+        let throughput = Throughput::default();
+        let state =
+            Mutex::new(State { acp, throughput, overdraft: 0, on_credit: false, acked: None });
         let (open, left_to_tcp) = (AtomicBool::new(true), AtomicBool::new(false));
         let path = Arc::new(Path { epoch: now, open, left_to_tcp, state });
         Box::new(Congestion { path, acked: None })
@@ -53,6 +58,7 @@ pub(super) struct Path {
 #[derive(Debug)]
 struct State {
     acp: Acp,
+    throughput: Throughput,
     /// Bytes that may leave although the gate is shut.
     overdraft: u64,
     /// What leaves now does so by that.
@@ -76,6 +82,7 @@ impl State {
         let Some(Acked { now, in_flight, newest }) = self.acked.take() else { return };
         if let Some((bytes, sent)) = newest {
             self.acp.handle_acked(now, sent, bytes);
+            self.throughput.handle_acked(now, bytes, in_flight);
         }
         self.acp.handle_acks_end(now, in_flight, clock);
     }
@@ -161,6 +168,13 @@ impl Path {
     /// The peer's address is another.
     pub(super) fn changed(&self, now: Instant) {
         self.lock().acp.handle_path_changed(self.since(now));
+    }
+
+    /// Our share of the bottleneck, as far as it is known.
+    pub(super) fn bandwidth(&self) -> Bitrate {
+        let state = self.lock();
+        let carried = state.throughput.rate().filter(|_| self.is_left_to_tcp());
+        carried.unwrap_or_else(|| state.acp.bandwidth())
     }
 
     /// Looks at ACP itself.

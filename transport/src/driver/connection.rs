@@ -576,6 +576,7 @@ impl State {
         let goodput = self.goodput.rate(now);
         let streams = self.outgoing.len();
         let [in_one_second, in_five_seconds] = self.forecast.predictions(since);
+        let bandwidth = self.path.bandwidth();
         self.path.look(|acp| SessionStats {
             way,
             rtt: quic.path.rtt,
@@ -586,7 +587,7 @@ impl State {
             sent_packets: quic.path.sent_packets,
             lost_packets: quic.path.lost_packets,
             congestion_window_bytes: acp.cwnd_bytes(),
-            bandwidth: acp.bandwidth(),
+            bandwidth,
             pacing_rate: acp.pacing_rate(),
             congestion: acp.state(),
             rate_max: self.policy.site_cap,

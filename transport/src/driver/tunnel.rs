@@ -42,7 +42,7 @@ impl Wrap {
     /// Bytes that wait to be written, those in the kernel that have not been sent, and those read at once. The burst
     /// that crosses the bound is still taken. One fills it: what waits longer belongs to the scheduler. Where no link
     /// is slow, that costs less time than going to and fro for each burst.
-    const fn queue_bytes_max(self) -> usize {
+    pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
             Self::Tls => 64 << 10,
             Self::Plain => 256 << 10,

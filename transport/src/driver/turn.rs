@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::Class;
-use novacron_transport_core::acp::Acp;
 use novacron_transport_core::silence::Silence;
 use quinn_proto::{FrameStats, Transmit};
 
@@ -229,7 +228,7 @@ impl State {
     /// Tells PBA what the path carries, and ASS what to expect of it.
     fn look_ahead(&mut self, now: Instant) {
         let since = self.since(now);
-        let bandwidth = self.path.look(Acp::bandwidth);
+        let bandwidth = self.path.bandwidth();
         let sent = self.quic.stats().udp_tx.bytes;
         if self.forecast.sample(since, bandwidth, sent) && bandwidth > Bitrate::ZERO {
             self.ass.handle_bandwidth(bandwidth);
