@@ -147,6 +147,11 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         Err(HypervisorError::NotFound)
     }
 
+    /// The same of its guest as that is now; `None` while it is off.
+    fn live_definition(&self, _vm: VmId) -> Result<Option<String>, HypervisorError> {
+        Ok(None)
+    }
+
     /// A call hangs and was given up; those to come must not meet what it hangs on.
     fn handle_hang(&self) {}
 
@@ -198,8 +203,8 @@ pub enum HypervisorError {
 pub enum HypervisorEvent {
     /// A domain came, went, or changed what it does.
     Domain(VmId),
-    /// Somebody has defined a domain anew; it may have been us.
-    Defined(VmId),
+    /// Somebody has defined a domain anew, or plugged a device in or out; it may have been us.
+    Changed(VmId),
     /// The connection to the hypervisor is gone.
     Lost,
 }

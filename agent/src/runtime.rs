@@ -403,7 +403,7 @@ impl Agent {
                 self.executor.departures.handle_domain_event(vm);
                 self.core.handle_domain_event(now, vm);
             }
-            Input::Hypervisor(HypervisorEvent::Defined(vm)) => self.turns.want(vm),
+            Input::Hypervisor(HypervisorEvent::Changed(vm)) => self.turns.want(vm),
             Input::Hypervisor(HypervisorEvent::Lost) => self.core.handle_hypervisor_lost(now),
             Input::About(about) => self.handle_about(about, uplink),
             Input::Compared { vm, changes: Ok(changes) } => {

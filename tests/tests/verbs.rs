@@ -285,6 +285,8 @@ fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(!fleet.vm(VM)?.needs_restart);
     ensure!(virsh(space, &["domblkinfo", &domain, "--all"])?.contains(&(64_u64 << 20).to_string()));
     wait::for_true("no volume", BOOT, || Ok(volumes()?.is_empty()))?;
+    let shown = fleet.cli.run(&["vm", "show", VM])?;
+    ensure!(!shown.contains("its definition"), "its own changes count as somebody's: {shown}");
     assert_eq!(self::boots(fleet)?, boots);
     Ok(())
 }
@@ -410,11 +412,16 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
         })?;
     }
     let domain = vm.id.to_string();
+    let shows = |text: &str| Ok(fleet.cli.run(&["vm", "show", VM])?.contains(text));
+    let stranger = lab.dir().join("stranger.raw");
+    fs::write(&stranger, [0; 4096])?;
+    virsh(space, &["attach-disk", &domain, &stranger.to_string_lossy(), "vdx", "--live"])?;
+    wait::for_true("somebody's disk to be seen", BOOT, || shows("its definition (live disk)"))?;
     virsh(space, &["setvcpus", &domain, "7", "--maximum", "--config"])?;
-    let shows_it = || Ok(fleet.cli.run(&["vm", "show", VM])?.contains("its definition (vcpu)"));
-    wait::for_true("somebody's change to be seen", BOOT, shows_it)?;
+    wait::for_true("somebody's change to be seen", BOOT, || shows("(live disk, vcpu)"))?;
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-    ensure!(!shows_it()?, "the change is shown after it was undone");
+    ensure!(!shows("its definition")?, "the change is shown after it was undone");
+    ensure!(!virsh(space, &["domblklist", &domain])?.contains("stranger"));
     ensure!(!virsh(space, &["vcpucount", &domain, "--maximum", "--config"])?.contains('7'));
     Ok(())
 }

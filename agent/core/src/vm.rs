@@ -289,7 +289,7 @@ impl Owner {
         let changed = match changes {
             [] => String::new(),
             parts => cut(format!(
-                "somebody on its host changed its definition ({}), as `virsh edit` does; its next start undoes that",
+                "somebody on its host changed its definition ({}), as virsh does; its next start undoes that",
                 parts.join(", ")
             )),
         };

@@ -6,13 +6,19 @@ use bincode::{Decode, Encode};
 use novacron_protocol::Digest;
 use roxmltree::{Document, Node};
 
-/// A digest for each kind of part, by its tag in libvirt's XML: `memory`, `disk`, `interface`.
+/// A digest for each kind of part, by its tag in libvirt's XML: `memory`, `disk`, `interface`; and for each kind that can
+/// be plugged into a guest alone, as by `virsh --live`: `live disk`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Definition(BTreeMap<String, Digest>);
 
 /// Where we keep notes of our own; holds no part of the machine.
 const METADATA: &str = "metadata";
 const DEVICES: &str = "devices";
+const LIVE: &str = "live ";
+/// Devices that a guest takes while it runs, with the element and attribute that tell one from another; without those
+/// they are counted. Much else in them is the hypervisor's own business, and changes by itself.
+const PLUGGED: [(&str, &str, &str); 3] =
+    [("disk", "target", "dev"), ("hostdev", "alias", "name"), ("interface", "mac", "address")];
 
 impl Definition {
     /// Of XML as libvirt writes it, which writes the same of what has not changed.
@@ -31,11 +37,38 @@ impl Definition {
         Ok(Self(digests.collect()))
     }
 
-    /// Tags of the parts that are not what they were in `before`.
+    /// With the CPUs and devices of a guest, by its own XML or by that which it will be started from.
+    pub fn with_guest(mut self, xml: &str) -> Result<Self, roxmltree::Error> {
+        let document = Document::parse(xml)?;
+        let domain = document.root_element();
+        let cpus = child(domain, "vcpu").and_then(|cpus| cpus.attribute("current").or(cpus.text()));
+        self.0.insert(format!("{LIVE}vcpu"), Digest::of(cpus.unwrap_or_default().as_bytes()));
+        for (tag, element, attribute) in PLUGGED {
+            let devices = child(domain, DEVICES).into_iter().flat_map(|it| it.children());
+            let name = |device| child(device, element).and_then(|it| it.attribute(attribute));
+            let mut names: Vec<&str> = devices
+                .filter(|it| it.has_tag_name(tag))
+                .map(|it| name(it).unwrap_or(tag))
+                .collect();
+            names.sort_unstable();
+            self.0.insert(format!("{LIVE}{tag}"), Digest::of(names.join(" ").as_bytes()));
+        }
+        Ok(self)
+    }
+
+    /// Tags of the parts that are not what they were in `before`; those of a guest where both know of one.
     pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<&'a str> {
         let tags = self.0.keys().chain(before.0.keys().filter(|tag| !self.0.contains_key(*tag)));
-        tags.filter(|tag| self.0.get(*tag) != before.0.get(*tag)).map(String::as_str).collect()
+        let has_changed = |tag: &&String| match (self.0.get(*tag), before.0.get(*tag)) {
+            (Some(now), Some(before)) => now != before,
+            _ => !tag.starts_with(LIVE),
+        };
+        tags.filter(has_changed).map(String::as_str).collect()
     }
+}
+
+fn child<'a, 'i>(parent: Node<'a, 'i>, tag: &str) -> Option<Node<'a, 'i>> {
+    parent.children().find(|it| it.has_tag_name(tag))
 }
 
 #[cfg(test)]
@@ -58,5 +91,22 @@ mod tests {
         let other = definition(1, "<disk><source file='/b'/></disk><hostdev/>");
         assert_eq!(other.changes_since(&before), ["disk", "hostdev", "interface"]);
         assert!(Definition::of("<domain").is_err());
+    }
+
+    #[test]
+    fn of_a_guest_it_counts_what_is_plugged_in_and_not_what_libvirt_adds_to_that() {
+        let bare = definition(1, "");
+        let guest = |cpus: &str, devices: &str| {
+            let xml = format!("<domain>{cpus}<devices>{devices}</devices></domain>");
+            bare.clone().with_guest(&xml).unwrap()
+        };
+        let (two, disk) = ("<vcpu>2</vcpu>", "<disk><target dev='vda'/></disk>");
+        let before = guest(two, disk);
+        let started = guest(two, "<disk><alias name='a'/><target dev='vda'/></disk><console/>");
+        assert_eq!(started.changes_since(&before), Vec::<&str>::new());
+        let other = guest("<vcpu current='1'>2</vcpu>", "<hostdev/>");
+        assert_eq!(other.changes_since(&before), ["live disk", "live hostdev", "live vcpu"]);
+        assert_eq!(bare.changes_since(&before), Vec::<&str>::new(), "it is off");
+        assert_eq!(before.changes_since(&bare), Vec::<&str>::new(), "nothing was noted of it");
     }
 }

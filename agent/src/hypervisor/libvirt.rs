@@ -356,6 +356,10 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.definition(vm))
     }
 
+    fn live_definition(&self, vm: VmId) -> Result<Option<String>, HypervisorError> {
+        self.call(|connection| connection.live_definition(vm))
+    }
+
     /// The client of a connection on which a call hangs is not trusted with another.
     fn handle_hang(&self) {
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);

@@ -9,7 +9,8 @@ use novacron_agent_core::Outcome;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 
-use super::{Input, definitions};
+use super::Input;
+use super::definitions::{self, Guest};
 use crate::copier::Copier;
 use crate::disk_capacity::DiskRoom;
 use crate::hypervisor::{Hypervisor, HypervisorError};
@@ -106,7 +107,7 @@ impl Calls {
             let _hold = copier.hold(vm);
             let reverted = hypervisor.revert(vm, &snapshot);
             if reverted.is_ok() {
-                definitions::note(&copier.vms, hypervisor, vm);
+                definitions::note(&copier.vms, hypervisor, vm, Guest::Settled);
             }
             reverted.map_or_else(HypervisorError::into_outcome, Outcome::Reverted)
         });

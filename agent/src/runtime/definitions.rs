@@ -20,7 +20,7 @@ pub(super) struct Turns {
 const PER_LOOK: usize = 4;
 
 impl Turns {
-    /// The hypervisor says that this one was defined anew.
+    /// The hypervisor says that this one was changed.
     pub(super) fn want(&mut self, vm: VmId) {
         self.wanted.insert(vm);
     }
@@ -40,9 +40,25 @@ impl Turns {
     }
 }
 
+/// How a guest stands to what the agent has asked of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guest {
+    /// It has all of that, or will when it starts.
+    Settled,
+    /// It may let go of a disk or a CPU at any time, which is nobody's doing.
+    Lagging,
+}
+
 /// Notes that the domain is as the agent made it. If that fails, its own changes count as somebody else's.
-pub(super) fn note(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId) {
-    let noted = read(hypervisor, vm).and_then(|definition| {
+pub(super) fn note(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: Guest) {
+    let noted = hypervisor.definition(vm).and_then(|defined| {
+        let definition = match guest {
+            Guest::Settled => {
+                let live = hypervisor.live_definition(vm)?;
+                digest(&defined, Some(live.as_ref().unwrap_or(&defined)))?
+            }
+            Guest::Lagging => digest(&defined, None)?,
+        };
         vms.note_definition(vm, &definition).map_err(|error| refused(&error))
     });
     if let Err(error) = noted {
@@ -57,7 +73,7 @@ pub(super) fn changes(
     hypervisor: &dyn Hypervisor,
     vm: VmId,
 ) -> Result<Vec<String>, HypervisorError> {
-    let now = read(hypervisor, vm)?;
+    let now = digest(&hypervisor.definition(vm)?, hypervisor.live_definition(vm)?.as_deref())?;
     let Some(noted) = vms.noted_definition(vm).map_err(|error| refused(&error))? else {
         vms.note_definition(vm, &now).map_err(|error| refused(&error))?;
         return Ok(Vec::new());
@@ -65,8 +81,12 @@ pub(super) fn changes(
     Ok(now.changes_since(&noted).into_iter().map(str::to_owned).collect())
 }
 
-fn read(hypervisor: &dyn Hypervisor, vm: VmId) -> Result<Definition, HypervisorError> {
-    Definition::of(&hypervisor.definition(vm)?).map_err(|error| refused(&error))
+fn digest(defined: &str, guest: Option<&str>) -> Result<Definition, HypervisorError> {
+    let definition = Definition::of(defined).and_then(|definition| match guest {
+        Some(xml) => definition.with_guest(xml),
+        None => Ok(definition),
+    });
+    definition.map_err(|error| refused(&error))
 }
 
 fn refused(error: &dyn std::error::Error) -> HypervisorError {
@@ -79,7 +99,7 @@ mod tests {
     use crate::testing::vm_id;
 
     #[test]
-    fn every_vm_has_its_turn_and_one_that_was_defined_anew_has_it_now() {
+    fn every_vm_has_its_turn_and_one_that_was_changed_has_it_now() {
         let mut turns = Turns::default();
         turns.handle_look(&[]);
         assert_eq!(turns.take(), BTreeSet::new());

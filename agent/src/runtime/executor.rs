@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Input;
 use super::calls::Calls;
-use super::definitions;
+use super::definitions::{self, Guest};
 use super::keeper::Keeper;
 use crate::copier::Copier;
 use crate::hypervisor::{Hypervisor, HypervisorError};
@@ -118,7 +118,7 @@ impl Executor {
                     }
                     hypervisor.define(&spec)?;
                     if has_files {
-                        definitions::note(&vms, hypervisor, vm);
+                        definitions::note(&vms, hypervisor, vm, Guest::Settled);
                     }
                     Ok(())
                 });
@@ -191,7 +191,9 @@ impl Executor {
                     }
                     let released = match has_files {
                         true => {
-                            definitions::note(&vms, hypervisor, vm);
+                            let guest =
+                                if adjusted.is_ok() { Guest::Settled } else { Guest::Lagging };
+                            definitions::note(&vms, hypervisor, vm, guest);
                             vms.release_detached(&desired).map_err(HypervisorError::from)
                         }
                         false => Ok(()),

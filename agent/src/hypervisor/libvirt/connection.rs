@@ -6,7 +6,8 @@
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
+use std::mem::transmute;
 use std::path::Path;
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
@@ -29,7 +30,8 @@ use crate::hypervisor::{EventSink, HypervisorEvent};
 /// An open connection. Dropping it ends its events and closes it.
 pub(super) struct Connection {
     connect: Connect,
-    lifecycle: Option<c_int>,
+    /// Of its callbacks.
+    registrations: Vec<c_int>,
 }
 
 /// The host, as libvirt counts it.
@@ -49,11 +51,11 @@ impl Connection {
     pub(super) fn open(uri: &str, sink: EventSink) -> Result<Self, Error> {
         start_event_loop()?;
         let connect = Connect::open(Some(uri))?;
-        let mut connection = Self { connect, lifecycle: None };
+        let mut connection = Self { connect, registrations: Vec::new() };
         // Neither is offered by every driver, `test:` for one needs no keep-alive.
         let _ = connection.connect.set_keep_alive(KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT);
         connection.watch_close(&sink);
-        connection.lifecycle = Some(connection.watch_domains(&sink)?);
+        connection.watch_domains(&sink)?;
         Ok(connection)
     }
 
@@ -327,20 +329,37 @@ impl Connection {
         Ok(records)
     }
 
-    fn watch_domains(&self, sink: &EventSink) -> Result<c_int, Error> {
-        let opaque = Box::into_raw(Box::new(EventSink::clone(sink)));
-        // SAFETY: a lifecycle callback has this one's signature, as libvirt-domain.h says where it
-        // asks for the cast. `opaque` is owned by the registration, which ends with `free_sink`.
+    fn watch_domains(&mut self, sink: &EventSink) -> Result<(), Error> {
+        type Any = sys::virConnectDomainEventGenericCallback;
+        let lifecycle: sys::virConnectDomainEventCallback = Some(on_lifecycle);
+        let device: sys::virConnectDomainEventDeviceAddedCallback = Some(on_device);
+        // SAFETY: each has the signature of its events, as libvirt-domain.h says where it asks for the cast; that of a
+        // device which was removed is the same.
         unsafe {
-            let callback: sys::virConnectDomainEventCallback = Some(on_lifecycle);
-            let callback = std::mem::transmute::<
-                sys::virConnectDomainEventCallback,
-                sys::virConnectDomainEventGenericCallback,
-            >(callback);
+            let lifecycle = transmute::<sys::virConnectDomainEventCallback, Any>(lifecycle);
+            let device = transmute::<sys::virConnectDomainEventDeviceAddedCallback, Any>(device);
+            self.register(sys::VIR_DOMAIN_EVENT_ID_LIFECYCLE, lifecycle, sink)?;
+            self.register(sys::VIR_DOMAIN_EVENT_ID_DEVICE_ADDED, device, sink)?;
+            self.register(sys::VIR_DOMAIN_EVENT_ID_DEVICE_REMOVED, device, sink)
+        }
+    }
+
+    /// # Safety
+    ///
+    /// `callback` has the signature that libvirt calls for `event`, and takes its last argument for an [`EventSink`].
+    unsafe fn register(
+        &mut self,
+        event: sys::virDomainEventID,
+        callback: sys::virConnectDomainEventGenericCallback,
+        sink: &EventSink,
+    ) -> Result<(), Error> {
+        let opaque = Box::into_raw(Box::new(EventSink::clone(sink)));
+        // SAFETY: `opaque` is owned by the registration, which ends with `free_sink`.
+        unsafe {
             let id = sys::virConnectDomainEventRegisterAny(
                 self.connect.as_ptr(),
                 std::ptr::null_mut(),
-                sys::VIR_DOMAIN_EVENT_ID_LIFECYCLE as c_int,
+                event as c_int,
                 callback,
                 opaque.cast(),
                 Some(free_sink),
@@ -349,8 +368,9 @@ impl Connection {
                 drop(Box::from_raw(opaque));
                 return Err(Error::last_error());
             }
-            Ok(id)
+            self.registrations.push(id);
         }
+        Ok(())
     }
 
     /// Drivers without a daemon have no such callback, and cannot close.
@@ -407,7 +427,7 @@ impl Drop for Connection {
         // SAFETY: the connection is still open; registrations hold references to it, which would
         // keep it open for ever. That one of them is gone already is no harm.
         unsafe {
-            if let Some(id) = self.lifecycle {
+            for id in self.registrations.drain(..) {
                 sys::virConnectDomainEventDeregisterAny(self.connect.as_ptr(), id);
             }
             sys::virConnectUnregisterCloseCallback(self.connect.as_ptr(), Some(on_close));
@@ -422,20 +442,37 @@ unsafe extern "C" fn on_lifecycle(
     _detail: c_int,
     opaque: *mut c_void,
 ) -> c_int {
-    let mut uuid = [0_u8; 16];
-    // SAFETY: libvirt hands in a domain that lives during the call, room for a UUID is 16 bytes
-    // (VIR_UUID_BUFLEN), and `opaque` is what was registered with this callback.
+    // SAFETY: libvirt hands in a domain that lives during the call, and what was registered with this callback.
     unsafe {
-        if sys::virDomainGetUUID(domain, uuid.as_mut_ptr()) == 0 {
-            let sink = &*opaque.cast::<EventSink>();
-            let vm = VmId::from_uuid(Uuid::from_bytes(uuid));
-            if event == sys::VIR_DOMAIN_EVENT_DEFINED as c_int {
-                sink(HypervisorEvent::Defined(vm));
-            }
-            sink(HypervisorEvent::Domain(vm));
+        if event == sys::VIR_DOMAIN_EVENT_DEFINED as c_int {
+            tell(domain, opaque, HypervisorEvent::Changed);
         }
+        tell(domain, opaque, HypervisorEvent::Domain);
     }
     0
+}
+
+unsafe extern "C" fn on_device(
+    _connect: sys::virConnectPtr,
+    domain: sys::virDomainPtr,
+    _alias: *const c_char,
+    opaque: *mut c_void,
+) {
+    // SAFETY: as above.
+    unsafe { tell(domain, opaque, HypervisorEvent::Changed) }
+}
+
+/// # Safety
+///
+/// `domain` is alive, and `sink` an [`EventSink`].
+unsafe fn tell(domain: sys::virDomainPtr, sink: *mut c_void, event: fn(VmId) -> HypervisorEvent) {
+    let mut uuid = [0_u8; 16];
+    // SAFETY: room for a UUID is 16 bytes (VIR_UUID_BUFLEN).
+    unsafe {
+        if sys::virDomainGetUUID(domain, uuid.as_mut_ptr()) == 0 {
+            (*sink.cast::<EventSink>())(event(VmId::from_uuid(Uuid::from_bytes(uuid))));
+        }
+    }
 }
 
 unsafe extern "C" fn on_close(_connect: sys::virConnectPtr, _reason: c_int, opaque: *mut c_void) {

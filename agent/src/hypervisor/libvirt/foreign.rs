@@ -44,6 +44,13 @@ impl Connection {
         let flags = sys::VIR_DOMAIN_XML_INACTIVE | sys::VIR_DOMAIN_XML_SECURE;
         Ok(self.domain(vm)?.xml_desc(flags)?)
     }
+
+    pub(super) fn live_definition(&self, vm: VmId) -> Result<Option<String>, CallError> {
+        let domain = self.domain(vm)?;
+        let xml = domain.xml_desc(0)?;
+        // Asked afterwards: of one that has just gone off, that was the other definition.
+        Ok(domain.is_active()?.then_some(xml))
+    }
 }
 
 fn describe(id: VmId, domain: &Domain, kind: DomainType) -> Result<ForeignDomain, CallError> {
