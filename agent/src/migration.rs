@@ -13,6 +13,7 @@
 //! The host that a VM leaves keeps its pages for a while ([`Keepsakes`]): a VM that comes back refers to it.
 
 mod arrivals;
+pub(crate) mod cards;
 mod departures;
 mod keepsakes;
 mod outlook;

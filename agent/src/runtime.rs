@@ -59,7 +59,7 @@ use crate::pool::Pool;
 use crate::replicas::{Replicator, Shelf};
 use crate::seals::Seals;
 use crate::uplink::{Uplink, Word};
-use crate::vm_files::{VmFiles, make_dir};
+use crate::vm_files::{self, VmFiles, make_dir};
 use calls::{Calls, Question};
 use copies::Copies;
 use definitions::Turns;
@@ -424,8 +424,10 @@ impl Agent {
             }
             Input::Asked { vm, from, attempt, asked } => match asked {
                 Asked::Arrive { answer_tx } => {
+                    let opening = self.core.handle_arrive(now, vm, from, attempt);
+                    let cards = self.core.vm(vm).map(|(desired, _)| vm_files::cards(desired));
                     // Who asked may have gone.
-                    let _ = answer_tx.send(self.core.handle_arrive(now, vm, from, attempt));
+                    let _ = answer_tx.send((opening, cards.unwrap_or_default()));
                 }
                 Asked::TakeOver { answer_tx } => {
                     let taken = self.core.handle_taken(now, vm, from, attempt);

@@ -117,12 +117,7 @@ impl VmFiles {
             kernel,
             disks: self.domain_disks(vm, images)?,
             leaving: self.detached(vm)?.into_iter().map(|(.., path)| real(path)).collect(),
-            cards: spec
-                .networks
-                .iter()
-                .enumerate()
-                .map(|(at, card)| plug(vm.id, at, card))
-                .collect(),
+            cards: cards(vm),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
         })
@@ -562,6 +557,11 @@ fn real(path: PathBuf) -> PathBuf {
 /// The name of a data disk, from that of its file.
 fn data_disk_name(file: &str) -> Option<Name> {
     file.strip_prefix("data-")?.strip_suffix(".qcow2")?.parse().ok()
+}
+
+/// The network cards that `vm` should have.
+pub(crate) fn cards(vm: &DesiredVm) -> Vec<DomainCard> {
+    vm.spec.networks.iter().enumerate().map(|(at, card)| plug(vm.id, at, card)).collect()
 }
 
 fn plug(vm: VmId, at: usize, card: &NetworkCard) -> DomainCard {

@@ -205,8 +205,15 @@ fn render_disk(xml: &mut Xml, disk: &DomainDisk, spec: &DomainSpec, names: &mut 
     xml.close("disk");
 }
 
-fn render_card(xml: &mut Xml, card: &DomainCard) {
-    let (kind, source) = match &card.link {
+/// An `interface` on `link` that has `parts` beside that, which are XML.
+pub(crate) fn card_on(link: &CardLink, parts: &str) -> String {
+    let mut xml = Xml::default();
+    open_card(&mut xml, link);
+    format!("{}{parts}</interface>", xml.into_text())
+}
+
+fn open_card(xml: &mut Xml, link: &CardLink) {
+    let (kind, source) = match link {
         CardLink::Bridge(bridge) | CardLink::OpenVswitch(bridge) => {
             ("bridge", Some(("bridge", bridge.as_str())))
         }
@@ -214,13 +221,17 @@ fn render_card(xml: &mut Xml, card: &DomainCard) {
         CardLink::HostDefault | CardLink::User => ("user", None),
     };
     xml.open("interface", &[("type", kind)]);
-    xml.empty("mac", &[("address", &card.mac.to_string())]);
     if let Some(source) = source {
         xml.empty("source", &[source]);
     }
-    if let CardLink::OpenVswitch(_) = card.link {
+    if let CardLink::OpenVswitch(_) = link {
         xml.empty("virtualport", &[("type", "openvswitch")]);
     }
+}
+
+fn render_card(xml: &mut Xml, card: &DomainCard) {
+    open_card(xml, &card.link);
+    xml.empty("mac", &[("address", &card.mac.to_string())]);
     if let Some(vlan) = card.vlan {
         xml.open("vlan", &[]);
         xml.empty("tag", &[("id", &vlan.to_string())]);

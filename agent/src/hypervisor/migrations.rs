@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use novacron_agent_core::vm::journey::{Guest, Here};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
+use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{Bitrate, VmId};
 
-use super::{DomainDisk, HypervisorError};
+use super::{CardLink, DomainDisk, HypervisorError};
 
 /// How long a guest may stand still for the mirrors of its disks to begin, and what is said after that.
 pub(crate) const BEGUN_WITHIN: Duration = Duration::from_secs(20);
@@ -67,6 +68,9 @@ pub trait Migrations: Send + Sync {
     /// that was started only for that is off again.
     fn reclaim(&self, vm: VmId, guest: Guest) -> Result<Here, HypervisorError>;
 
+    /// What a card that comes from another host and wishes for `link` is plugged into here. That carries traffic then.
+    fn plug(&self, link: &CardLink) -> Result<CardLink, HypervisorError>;
+
     /// Where this host's hypervisor takes in others.
     fn control_socket(&self) -> PathBuf;
 }
@@ -89,6 +93,8 @@ pub struct Route {
     pub dir: PathBuf,
     /// Paths here, and what the same is called there.
     pub places: Vec<(String, String)>,
+    /// Cards that are plugged into something of that host's choosing there.
+    pub cards: Vec<(MacAddress, CardLink)>,
     /// What the VM should have. What is sent is what the guest has, so one that has others is refused.
     pub disks: Vec<DomainDisk>,
     /// Connections that share its memory; `None` where it goes through the one that there always is.

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::keepsakes::{Keepsake, Keepsakes};
-use super::migrations_of;
 use super::room::Room;
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use super::{cards, migrations_of};
+use crate::hypervisor::{CardLink, DomainCard, Hypervisor, HypervisorError};
 use crate::images::ImageStore;
 use crate::pool;
 use crate::runtime::Input;
@@ -64,8 +64,8 @@ struct Reception {
 /// What another host's agent asks the event loop.
 #[derive(Debug)]
 pub(crate) enum Asked {
-    /// To send the VM.
-    Arrive { answer_tx: oneshot::Sender<Opening> },
+    /// To send the VM. The answer has its cards, too.
+    Arrive { answer_tx: oneshot::Sender<(Opening, Vec<DomainCard>)> },
     /// To take the VM for its own.
     TakeOver { answer_tx: oneshot::Sender<bool> },
 }
@@ -176,47 +176,63 @@ impl Arrivals {
     }
 
     async fn arrive(&self, vm: VmId, from: Sender, session_id: u64, room: u128) -> Response {
-        Response::Arrival(match self.await_opening(vm, from).await {
-            Some(Opening::Ready) => {
-                // It asks again for the same room when it has not heard the answer. It may have heard of the
-                // keepsake, and refer to it.
-                let before = self.rooms().remove(&vm).filter(|before| before.from == from);
-                let keepsake = before.and_then(|before| before.keepsake);
-                match Room::make(room) {
-                    Ok(room) => {
-                        let taken = BTreeMap::new();
-                        let reception = Reception { from, session_id, room, keepsake, taken };
-                        self.rooms().insert(vm, reception);
-                        // Without the note what comes is lost with a migration that breaks off.
-                        let _ = self.vms.note_arriving(vm);
-                        Arrival::Ready(self.vms.places(vm, &self.images))
-                    }
-                    Err(error) => {
-                        return unavailable(format!("cannot make room for its sockets: {error}"));
-                    }
-                }
-            }
-            Some(Opening::NotYet) => Arrival::NotYet,
-            Some(Opening::Hindered(why)) => {
+        let cards = match self.await_opening(vm, from).await {
+            Some((Opening::Ready, cards)) => cards,
+            Some((Opening::NotYet, _)) => return Response::Arrival(Arrival::NotYet),
+            Some((Opening::Hindered(why), _)) => {
                 return unavailable(format!("its new host cannot make room for it: {why}"));
             }
-            Some(Opening::Unexpected) => {
+            Some((Opening::Unexpected, _)) => {
                 return unavailable(
                     "the control plane has not told this host of the VM".to_owned(),
                 );
             }
             None => return unavailable("the agent stops".to_owned()),
-        })
+        };
+        let mut places = self.vms.places(vm, &self.images);
+        match self.plug(cards).await {
+            Ok(default) => places.extend(default.as_ref().and_then(cards::place)),
+            Err(error) => return unavailable(format!("its new host cannot connect it: {error}")),
+        }
+        // It asks again for the same room when it has not heard the answer. It may have heard of the
+        // keepsake, and refer to it.
+        let before = self.rooms().remove(&vm).filter(|before| before.from == from);
+        let keepsake = before.and_then(|before| before.keepsake);
+        let room = match Room::make(room) {
+            Ok(room) => room,
+            Err(error) => return unavailable(format!("cannot make room for its sockets: {error}")),
+        };
+        let taken = BTreeMap::new();
+        self.rooms().insert(vm, Reception { from, session_id, room, keepsake, taken });
+        // Without the note what comes is lost with a migration that breaks off.
+        let _ = self.vms.note_arriving(vm);
+        Response::Arrival(Arrival::Ready(places))
+    }
+
+    /// Has what `cards` will be plugged into carry traffic. Gives this host's default, if one of them wishes for that.
+    async fn plug(&self, cards: Vec<DomainCard>) -> Result<Option<CardLink>, HypervisorError> {
+        let hypervisor = Arc::clone(&self.hypervisor);
+        let plugged = pool::apart(move || {
+            let mut default = None;
+            for card in cards {
+                let link = migrations_of(&*hypervisor)?.plug(&card.link)?;
+                if card.link == CardLink::HostDefault {
+                    default = Some(link);
+                }
+            }
+            Ok(default)
+        });
+        plugged.await?
     }
 
     /// Asks the event loop until there is room, or the other host wants to hear something.
-    async fn await_opening(&self, vm: VmId, from: Sender) -> Option<Opening> {
+    async fn await_opening(&self, vm: VmId, from: Sender) -> Option<(Opening, Vec<DomainCard>)> {
         let until = Instant::now() + ROOM_WITHIN;
         loop {
             let (answer_tx, answer_rx) = oneshot::channel();
             match self.put(vm, from, Asked::Arrive { answer_tx }, answer_rx).await {
                 // The desired set that names the VM may be on its way here.
-                Some(opening) if opening != Opening::Ready && Instant::now() < until => {
+                Some((opening, _)) if opening != Opening::Ready && Instant::now() < until => {
                     sleep(ROOM_PAUSE).await;
                 }
                 opening => return opening,
@@ -455,13 +471,19 @@ mod tests {
             while let Some(Input::Asked { asked: Asked::Arrive { answer_tx }, .. }) =
                 inputs_rx.recv().await
             {
-                answer_tx.send(openings.next().unwrap_or(Opening::NotYet)).unwrap();
+                answer_tx.send((openings.next().unwrap_or(Opening::NotYet), Vec::new())).unwrap();
             }
         };
         let questions = async {
-            assert_eq!(arrivals.await_opening(vm_id(1), from).await, Some(Opening::Ready));
+            assert_eq!(
+                arrivals.await_opening(vm_id(1), from).await,
+                Some((Opening::Ready, vec![]))
+            );
             let began = Instant::now();
-            assert_eq!(arrivals.await_opening(vm_id(1), from).await, Some(Opening::NotYet));
+            assert_eq!(
+                arrivals.await_opening(vm_id(1), from).await,
+                Some((Opening::NotYet, vec![]))
+            );
             assert!(began.elapsed() < 2 * ROOM_WITHIN, "the other host waits no longer");
         };
         tokio::select! {

@@ -31,7 +31,7 @@ use super::keepsakes::Keepsakes;
 use super::outlook::Outlook;
 use super::room::Room;
 use super::way::{Kept, Stage, Way};
-use super::{ask, ask_for_hours, places};
+use super::{ask, ask_for_hours, cards, places};
 use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN, Route, Whereabouts};
 use crate::hypervisor::{DiskKind, Hypervisor, HypervisorError};
 use crate::images::{ImageStore, blocking};
@@ -226,7 +226,8 @@ impl Departures {
         let mut places = places::pair(&self.vms.places(vm, &self.images), &theirs);
         places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
         let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
-        let route = Route { dir: room.dir().to_owned(), places, disks: spec.disks, multifd };
+        let (dir, cards) = (room.dir().to_owned(), cards::moves(&spec.cards, &theirs));
+        let route = Route { dir, places, cards, disks: spec.disks, multifd };
         let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
         let draft = self.keepsakes.begin(vm, own.map(|disk| disk.path.clone()).collect());
         let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;

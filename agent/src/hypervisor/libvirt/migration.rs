@@ -29,11 +29,11 @@ use virt::sys;
 use super::connection::Connection;
 use super::qemu::Qemu;
 use super::stats::number;
-use super::{CallError, Libvirt, adjust};
+use super::{CallError, Libvirt, adjust, network};
 use crate::guard::PIDS_DIR;
-use crate::hypervisor::HypervisorError;
 use crate::hypervisor::migrations::{Migrations, Route, Whereabouts};
-use crate::migration::places;
+use crate::hypervisor::{CardLink, HypervisorError};
+use crate::migration::{cards, places};
 
 /// A migration that was called off ends within milliseconds; libvirt waits up to 15 s for QEMU.
 const ABORT_LIMIT: Duration = Duration::from_secs(20);
@@ -134,6 +134,10 @@ impl Migrations for Libvirt {
         self.call(|connection| connection.reclaim(vm, guest))
     }
 
+    fn plug(&self, link: &CardLink) -> Result<CardLink, HypervisorError> {
+        self.call(|connection| network::plug(connection, link, self.bridge.as_ref()))
+    }
+
     fn control_socket(&self) -> PathBuf {
         let named = self.uri.split(['?', '&']).find_map(|part| part.strip_prefix("socket="));
         let found = CONTROL_SOCKETS.into_iter().find(|path| Path::new(path).exists());
@@ -153,7 +157,8 @@ impl Connection {
         }
         let described = |flags| -> Result<String, CallError> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
-            Ok(places::translate(&domain.xml_desc(flags | secrets)?, &route.places))
+            let xml = places::translate(&domain.xml_desc(flags | secrets)?, &route.places);
+            cards::replug(&xml, &route.cards).map_err(|error| CallError::Refused(error.to_string()))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
         let control = route.socket(MigrationSocket::Control);
