@@ -213,9 +213,28 @@ fn boot_disk() -> Vec<u8> {
     disk
 }
 
+/// A CD that boots the same: no file system, only the boot record and catalogue of El Torito 1.0.
+pub fn boot_cd() -> Vec<u8> {
+    const SECTOR: usize = 2048;
+    let mut cd = vec![0; 32 * SECTOR];
+    let mut put = |sector: usize, offset: usize, bytes: &[u8]| {
+        cd[sector * SECTOR + offset..][..bytes.len()].copy_from_slice(bytes);
+    };
+    // The record says that the catalogue is in sector 18.
+    put(17, 0, b"\0CD001\x01EL TORITO SPECIFICATION");
+    put(17, 0x47, &[18]);
+    // Its header, whose words add up to zero; then: boot one sector of 512 bytes from sector 19.
+    put(18, 0, &[1]);
+    put(18, 0x1c, &[0xaa, 0x55, 0x55, 0xaa]);
+    put(18, 0x20, &[0x88, 0, 0, 0, 0, 0, 1, 0, 19]);
+    put(19, 0, &boot_disk()[..512]);
+    cd
+}
+
 const BLANK_BYTES: u64 = 32 << 20;
-/// For the power button, for disks, for the balloon, for the guest's agent, and for the seed.
-const MODULES: [&str; 12] = [
+/// For the power button, for disks, for the balloon, for the guest's agent, and for the seed. Those for SCSI and
+/// networks, the last seven, are loaded by who needs them.
+const MODULES: [&str; 19] = [
     "button",
     "evdev",
     "virtio_ring",
@@ -228,6 +247,13 @@ const MODULES: [&str; 12] = [
     "virtio_console",
     "cdrom",
     "isofs",
+    "scsi_common",
+    "scsi_mod",
+    "sd_mod",
+    "virtio_scsi",
+    "failover",
+    "net_failover",
+    "virtio_net",
 ];
 const WORK: &str = include_str!("../../guest/work");
 const AGENT: &str = include_str!("../../guest/agent");

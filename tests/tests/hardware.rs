@@ -1,0 +1,137 @@
+//! What a spec can ask for beyond a tiny guest's needs, on real QEMU: the guest finds all of it, and takes it along to
+//! another host.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use novacron_tests::lab::agent::Host;
+use novacron_tests::lab::fleet::Fleet;
+use novacron_tests::lab::hypervisor::{Driver, virsh};
+use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::{Lab, Plan, guest, process};
+use novacron_tests::wait;
+
+const VM: &str = "outfit";
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// Host N is 10.0.0.N on `br0`, 10.0.1.N on its libvirt's network, and 10.0.2.N on its default, which is another bridge
+/// on each.
+const SPEC: &str = r#"
+name = "outfit"
+image = "tiny"
+memory = "256MiB"
+cpu_model = "Nehalem"
+firmware = "uefi"
+iso = "cd"
+root = { cache = "writethrough", pool = "fast" }
+disks = [
+    { name = "data", size = "3MiB", cache = "none", pool = "fast" },
+    { name = "logs", size = "5MiB", bus = "scsi" },
+]
+networks = [{ bridge = "br0", mac = "52:54:00:12:34:56" }, { network = "lan" }, {}]
+
+[cloud_init]
+user_data = '''
+#!/bin/sh
+for it in scsi_common scsi_mod sd_mod virtio_scsi failover net_failover virtio_net; do insmod /lib/$it.ko; done
+[ -d /sys/firmware/efi ] && echo FOUND UEFI
+grep -q Nehalem /proc/cpuinfo && echo FOUND Nehalem
+echo FOUND $(cat /sys/class/net/eth0/address)
+echo FOUND $(cat /sys/block/vdb/serial) of $(cat /sys/block/vdb/size) sectors
+until [ -e /dev/sda ]; do sleep 0.1; done
+echo FOUND a SCSI disk of $(cat /sys/block/sda/size) sectors
+for card in 0 1 2; do ip address add 10.0.$card.9/24 dev eth$card; ip link set eth$card up; done
+for disk in vda vdb sda; do echo $disk | dd of=/dev/$disk conv=fsync 2>/dev/null; done
+disks() { for disk in vda vdb sda; do dd if=/dev/$disk count=1 iflag=direct 2>/dev/null | head -n 1; done; }
+for host in 1 2; do
+    for card in 0 1 2; do until ping -c 1 -W 1 10.0.$card.$host >/dev/null; do sleep 0.1; done; done
+    echo FOUND h$host with $(disks)
+done &
+'''
+"#;
+
+#[test]
+fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
+    let name = "a_guest_finds_the_hardware_of_its_spec_and_takes_it_along";
+    if acquire_for_test(name)? == Privilege::Delegated {
+        return Ok(());
+    }
+    let plan = Plan { name: "outfit".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    let mut lab = Lab::for_test(plan)?;
+    let fleet = lab.fleet();
+    fleet.import_with_disk("tiny", &lab.guest, "")?;
+    let cd = lab.dir().join("cd.iso");
+    fs::write(&cd, guest::boot_cd())?;
+    fleet.cli.run(&["image", "import", "cd", "--disk", &cd.to_string_lossy()])?;
+
+    equip(&fleet, &mut lab.hosts[0])?;
+    create(&lab, &fleet, SPEC)?;
+    let found = |what: &str| {
+        wait::for_true(&format!("the guest to find {what}"), LIMIT, || {
+            Ok(fleet.console(VM)?.contains(&format!("FOUND {what}")))
+        })
+    };
+    let disks = ["data of 6144 sectors", "a SCSI disk of 10240 sectors", "h1 with vda vdb sda"];
+    ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
+
+    let refusal = fleet.cli.run(&["vm", "migrate", VM]).err().context("h2 has none of that")?;
+    println!("{refusal:#}");
+    equip(&fleet, &mut lab.hosts[1])?;
+    fleet.cli.run(&["vm", "migrate", VM])?;
+    found("h2 with vda vdb sda")?;
+    let id = fleet.vm(VM)?.id.to_string();
+    let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
+    ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
+
+    fleet.cli.run(&["vm", "restart", VM, "--force"])?;
+    wait::for_true("a boot there", LIMIT, || Ok(guest::boots(&fleet.console(VM)?, &id) > 0))?;
+    fleet.cli.run(&["vm", "delete", VM])?;
+    wait::for_true("nothing to be left of it", LIMIT, || {
+        Ok(lab.hosts[0].files_about(&id)?.is_empty() && lab.hosts[1].files_about(&id)?.is_empty())
+    })?;
+
+    boots_from_its_cd(&lab, &fleet)?;
+    lab.take_down()
+}
+
+/// As one that is to be installed does.
+fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
+    fleet.cli.run(&["image", "import", "empty", "--disk", &lab.guest.blank.to_string_lossy()])?;
+    let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\niso = 'cd'\n\
+                root = { bus = 'sata' }\nnetworks = [{ model = 'e1000e' }]";
+    create(lab, fleet, spec)?;
+    wait::for_true("a boot from the CD", LIMIT, || {
+        Ok(fleet.console("new")?.contains(guest::DISK_READY))
+    })
+}
+
+fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {
+    let file = lab.dir().join("vm.toml");
+    fs::write(&file, spec)?;
+    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()]).map(drop)
+}
+
+/// Gives a host the bridges, the network and the pool of [`SPEC`].
+fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
+    // The `/sys` that it has tells of the real machine's interfaces.
+    let own = "mkdir /run/sys; mount -t sysfs sysfs /run/sys
+               for it in class/net devices/virtual/net; do mount --bind /run/sys/$it /sys/$it; done";
+    process::output(&mut host.space.command("sh", &["-ec", own])?)?;
+    let default = format!("own{}", host.number);
+    for (card, bridge) in ["br0", "br1", &default].into_iter().enumerate() {
+        let net = &host.space.net;
+        net.ip(&["link", "add", bridge, "up", "type", "bridge"])?;
+        net.ip(&["address", "add", &format!("10.0.{card}.{}/24", host.number), "dev", bridge])?;
+    }
+    let (lan, pool) = (host.space.dir().join("lan.xml"), host.space.dir().join("fast"));
+    let xml = "<network><name>lan</name><forward mode='bridge'/><bridge name='br1'/></network>";
+    fs::write(&lan, xml)?;
+    virsh(&host.space, &["net-define", &lan.to_string_lossy()])?;
+    fs::create_dir(&pool)?;
+    host.configure(&format!("bridge = '{default}'\npools = {{ fast = '{}' }}", pool.display()))?;
+    wait::for_true("the host to tell what it has", LIMIT, || {
+        let shown = fleet.cli.run(&["host", "show", &host.name()])?;
+        Ok(["br0", "lan", "fast"].iter().all(|it| shown.contains(it)))
+    })
+}
