@@ -92,6 +92,7 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     })?;
 
     boots_from_its_cd(&lab, &fleet)?;
+    takes_disks_of_other_buses(&fleet)?;
     lab.take_down()
 }
 
@@ -104,6 +105,17 @@ fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     wait::for_true("a boot from the CD", LIMIT, || {
         Ok(fleet.console("new")?.contains(guest::DISK_READY))
     })
+}
+
+/// While it runs where QEMU can, and else the operator is told.
+fn takes_disks_of_other_buses(fleet: &Fleet) -> Result<()> {
+    for (bus, waits) in [("scsi", false), ("sata", true)] {
+        let said =
+            fleet.cli.run(&["vm", "disk", "attach", "new", bus, "--size", "1MiB", "--bus", bus])?;
+        assert_eq!(fleet.vm("new")?.needs_restart, waits, "{said}");
+        assert_eq!(said.contains("from its next start on: disks"), waits, "{said}");
+    }
+    Ok(())
 }
 
 fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {

@@ -142,7 +142,7 @@ fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
         render_disk(xml, disk, spec, &mut names);
     }
     if spec.disks.iter().any(|disk| disk.bus == DiskBus::Scsi) {
-        xml.empty("controller", &[("type", "scsi"), ("model", "virtio-scsi")]);
+        xml.empty("controller", &SCSI_CONTROLLER);
     }
     xml.empty("controller", &[("type", "usb"), ("model", "none")]);
     for card in &spec.cards {
@@ -179,6 +179,13 @@ fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
 pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) -> String {
     let mut xml = Xml::default();
     render_disk(&mut xml, disk, spec, names);
+    xml.into_text()
+}
+
+/// What a guest needs before its first SCSI disk.
+pub(super) fn scsi_controller() -> String {
+    let mut xml = Xml::default();
+    xml.empty("controller", &SCSI_CONTROLLER);
     xml.into_text()
 }
 
@@ -316,6 +323,7 @@ const VIDEO: &str = "vga";
 const ARCH: &str = std::env::consts::ARCH;
 /// Models that are no model but a way to follow the host's.
 const CPU_MODES: [&str; 3] = ["host-model", "host-passthrough", "maximum"];
+const SCSI_CONTROLLER: [(&str, &str); 2] = [("type", "scsi"), ("model", "virtio-scsi")];
 /// Balloon, random numbers, SCSI, the guest's agent and a screen.
 const OTHER_DEVICES: usize = 5;
 /// Disks that a guest can be given while it runs.

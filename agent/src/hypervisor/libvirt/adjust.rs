@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use novacron_protocol::vm::DiskBus;
 use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;
@@ -105,13 +106,19 @@ fn adjust_disks(
     let mut names =
         DeviceNames::without(live.iter().filter_map(|disk| attribute(disk, "target", "dev")));
     let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
+    let attach = |xml: &str| domain.attach_device_flags(xml, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop);
+    let mut has_scsi = xml.contains("<controller type='scsi'");
     for disk in own() {
         let path = disk.path.to_string_lossy();
-        let what = disk.name.as_ref().map_or("disk", |name| name.as_str());
+        // By the field of the spec that it is in.
+        let what = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
         match live.iter().find(|live| attribute(live, "source", "file") == Some(&escape(&path))) {
             None => {
-                let xml = domain_xml::disk(disk, spec, &mut names);
-                note(what, domain.attach_device_flags(&xml, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop));
+                if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
+                    // By itself libvirt would add one that fits no free port.
+                    note(what, attach(&domain_xml::scsi_controller()));
+                }
+                note(what, attach(&domain_xml::disk(disk, spec, &mut names)));
             }
             Some(_) => {
                 let Some(size) = disk.size else { continue };
