@@ -33,8 +33,8 @@ impl State {
         if let Some(why) = verb::refusal_to_copy(source.target, status) {
             return Err(Refusal::conflict(format!("VM {} {why}", source.name)));
         }
-        let host = source.host.filter(|_| source.migration.is_none());
-        let Some(host) = host.and_then(|host| self.hosts.get(&host)) else {
+        self.check_arrived(source)?;
+        let Some(host) = source.host.and_then(|host| self.hosts.get(&host)) else {
             return Err(Refusal::conflict(format!("VM {} is between two hosts", source.name)));
         };
         let made_of = (source.boot.clone(), source.iso.clone());

@@ -50,8 +50,8 @@ impl State {
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Only what is certain to run, or to be off, can be sent; and one thing at a time.
-    fn check_movable(&self, vm: &Vm) -> Result<(), Refusal> {
+    /// Refuses what has to wait until the last migration of `vm` is over, and says for what.
+    pub(super) fn check_arrived(&self, vm: &Vm) -> Result<(), Refusal> {
         let name = &vm.name;
         if let Some(migration) = &vm.migration {
             let other = self.host_name(Some(migration.other));
@@ -64,10 +64,17 @@ impl State {
                         "host {other} still removes its old copy of VM {name}; that takes seconds"
                     )
                 }
-                _ => format!("VM {name} is between two hosts already"),
+                _ => format!("VM {name} is between two hosts"),
             };
             return Err(Refusal::conflict(message));
         }
+        Ok(())
+    }
+
+    /// Only what is certain to run, or to be off, can be sent; and one thing at a time.
+    fn check_movable(&self, vm: &Vm) -> Result<(), Refusal> {
+        self.check_arrived(vm)?;
+        let name = &vm.name;
         // What a VM is says more than what it was asked for, and is the same in every such case.
         if let Readiness::Soon(reason) | Readiness::Never(reason) = vm.readiness(&self.observed(vm))
         {

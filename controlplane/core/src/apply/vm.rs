@@ -157,9 +157,7 @@ impl State {
         if let Some(why) = verb::refusal_to_edit(vm.target) {
             return Err(Refusal::conflict(format!("VM {} {why}", vm.name)));
         }
-        if vm.migration.is_some() {
-            return Err(Refusal::conflict(format!("VM {} is between two hosts", vm.name)));
-        }
+        self.check_arrived(vm)?;
         let (boot, iso) = self.check_spec(spec)?;
         if spec.image != vm.spec.image {
             let message = "a VM keeps its image; create another one from the new image";
