@@ -93,13 +93,14 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
 
     boots_from_its_cd(&lab, &fleet)?;
     takes_disks_of_other_buses(&fleet)?;
+    snapshots_outlast_changes(&fleet)?;
     lab.take_down()
 }
 
 /// As one that is to be installed does.
 fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["image", "import", "empty", "--disk", &lab.guest.blank.to_string_lossy()])?;
-    let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\niso = 'cd'\n\
+    let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\ncpus_max = 2\niso = 'cd'\n\
                 root = { bus = 'sata' }\nnetworks = [{ model = 'e1000e' }]";
     create(lab, fleet, spec)?;
     wait::for_true("a boot from the CD", LIMIT, || {
@@ -116,6 +117,30 @@ fn takes_disks_of_other_buses(fleet: &Fleet) -> Result<()> {
         assert_eq!(said.contains("from its next start on: disks"), waits, "{said}");
     }
     Ok(())
+}
+
+/// None is taken that cannot be reverted to, none is half reverted to, and each can be deleted.
+fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
+    let run = |line: &str| fleet.cli.run(&line.split(' ').collect::<Vec<_>>());
+    let refused = |line: &str, why: &str| {
+        let refusal = run(line).err().with_context(|| format!("{line} was done"))?;
+        ensure!(format!("{refusal:#}").contains(why), "{refusal:#}");
+        Ok(())
+    };
+    run("vm stop new --force")?;
+    run("vm start new")?;
+    run("vm snapshot create new before")?;
+    run("vm resize new --cpus 2")?;
+    refused("vm snapshot create new after", "it has got CPUs while it ran")?;
+    run("vm stop new --force")?;
+    run("vm disk detach new scsi")?;
+    run("vm start new")?;
+    refused("vm snapshot revert new before", "a disk that was detached since")?;
+    run("vm disk attach new scsi --size 1MiB --bus scsi")?;
+    refused("vm snapshot revert new before", "a disk that was detached since")?;
+    run("vm snapshot delete new before")?;
+    run("vm snapshot create new before")?;
+    run("vm snapshot revert new before").map(drop)
 }
 
 fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {

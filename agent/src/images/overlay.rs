@@ -65,6 +65,15 @@ pub fn is_open(path: &Path) -> bool {
     matches!(looked, Err(ImageError::Refused(text)) if says_so(&text))
 }
 
+/// Whether it is certain that there is no snapshot `name` in a disk, which may be open.
+pub fn lacks_snapshot(path: &Path, name: &str) -> bool {
+    let mut command = Command::new("qemu-img");
+    command.args(["measure", "--force-share", "-f", "qcow2", "-O", "raw", "-l"]);
+    let looked = run(command.arg(format!("snapshot.name={name}")).arg(path), &late());
+    matches!(path.try_exists(), Ok(false))
+        || looked.is_err_and(|error| error.to_string().contains("Failed to load snapshot"))
+}
+
 /// Has the disk at `path` stand on nothing: what it has of its image is copied into it.
 pub fn stand_alone(path: &Path) -> Result<(), ImageError> {
     let mut command = Command::new("qemu-img");

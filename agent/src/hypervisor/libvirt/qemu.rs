@@ -64,6 +64,15 @@ impl Qemu<'_> {
         self.ask::<Value>("cont", &json!({})).map(drop)
     }
 
+    /// Takes a snapshot out of each of the guest's disks that has it. libvirt has to be told.
+    pub(super) fn delete_snapshot(&self, name: &str) -> Result<(), CallError> {
+        let line = json!({ "command-line": format!("delvm {name}") });
+        match self.ask::<String>("human-monitor-command", &line)?.trim() {
+            "" => Ok(()),
+            complaint => Err(CallError::Refused(complaint.to_owned())),
+        }
+    }
+
     fn mirrors(&self) -> Result<impl Iterator<Item = BlockJob>, CallError> {
         let jobs: Vec<BlockJob> = self.ask("query-block-jobs", &json!({}))?;
         Ok(jobs.into_iter().filter(|job| job.kind == "mirror"))

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use novacron_protocol::vm::Snapshot;
 use novacron_protocol::{Generation, Timestamp, VmId};
+use roxmltree::{Document, Node};
 use virt::domain::Domain;
 use virt::domain_snapshot::DomainSnapshot;
 use virt::error::ErrorNumber;
@@ -12,8 +13,10 @@ use virt::sys;
 use super::CallError;
 use super::adjust::{asked_memory, attribute, disks};
 use super::connection::Connection;
+use super::qemu::Qemu;
 use crate::copier::free_in;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
+use crate::images::overlay;
 
 /// A file system that has less left is full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -39,6 +42,11 @@ impl Connection {
         if find(&domain, name).is_ok() {
             return Err(CallError::Refused(format!("there is a snapshot {name} already")));
         }
+        // libvirt would take it; but to revert it has QEMU load the guest before it has plugged those in.
+        if domain.is_active()? && domain.xml_desc(0)?.contains("enabled='yes' hotpluggable='yes'") {
+            let why = "it has got CPUs while it ran, and could not be reverted to that; restart or stop it first";
+            return Err(CallError::Refused(why.to_owned()));
+        }
         let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
         // QEMU speaks of an I/O error then.
         let xml = domain.xml_desc(0)?;
@@ -53,7 +61,14 @@ impl Connection {
 
     pub(super) fn revert(&self, vm: VmId, name: &str) -> Result<Generation, CallError> {
         let domain = self.domain(vm)?;
-        find(&domain, name)?.revert(0)?;
+        let snapshot = find(&domain, name)?;
+        // libvirt would end the guest and revert some of its disks before it finds out.
+        let is_gone = |file: &String| overlay::lacks_snapshot(Path::new(file), name);
+        if let Some(file) = files_of(&snapshot.xml_desc(0)?).into_iter().find(is_gone) {
+            let why = format!("a part of it is in a disk that was detached since: {file}");
+            return Err(CallError::Refused(why));
+        }
+        snapshot.revert(0)?;
         if domain.is_active()? {
             // libvirt leaves a guest as much memory as it had at that moment, when some may have been on its way out.
             let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
@@ -79,8 +94,33 @@ impl Connection {
     }
 
     pub(super) fn delete_snapshot(&self, vm: VmId, name: &str) -> Result<(), CallError> {
-        Ok(find(&self.domain(vm)?, name)?.delete(0)?)
+        let domain = self.domain(vm)?;
+        let snapshot = find(&domain, name)?;
+        match snapshot.delete(0) {
+            // libvirt looks for its disks by their devices' names, which are others once disks have come or gone.
+            Err(error)
+                if error.code() == ErrorNumber::OperationUnsupported.into()
+                    && domain.is_active()? =>
+            {
+                Qemu(&domain).delete_snapshot(name)?;
+                Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
+            }
+            deleted => Ok(deleted?),
+        }
     }
+}
+
+/// The files that a snapshot described by `xml` is kept in.
+fn files_of(xml: &str) -> Vec<String> {
+    let Ok(document) = Document::parse(xml) else { return Vec::new() };
+    let is_real =
+        |it: &Node<'_, '_>| it.has_tag_name("domain") && it.attribute("type") != Some("test");
+    let then = document.root_element().children().filter(is_real).flat_map(|it| it.descendants());
+    let is_written = |disk: &Node<'_, '_>| !disk.children().any(|it| it.has_tag_name("readonly"));
+    let parts =
+        then.filter(|it| it.has_tag_name("disk")).filter(is_written).flat_map(|it| it.children());
+    let sources = parts.filter(|it| it.has_tag_name("source"));
+    sources.filter_map(|it| it.attribute("file")).map(str::to_owned).collect()
 }
 
 fn find(domain: &Domain, name: &str) -> Result<DomainSnapshot, CallError> {
@@ -106,5 +146,17 @@ mod tests {
     fn the_text_of_an_element_is_found() {
         let xml = "<domainsnapshot>\n  <name>a</name>\n  <state>running</state>\n</domainsnapshot>";
         assert_eq!((leaf(xml, "state"), leaf(xml, "creationTime")), ("running", ""));
+    }
+
+    #[test]
+    fn a_snapshot_is_in_the_disks_that_its_guest_wrote_to() {
+        let disk = |file: &str, more: &str| format!("<disk><source file='{file}'/>{more}</disk>");
+        let own = disk("/a&amp;b", "<backingStore><source file='/image'/></backingStore>");
+        let (seed, earlier) = (disk("/seed", "<readonly/>"), disk("/earlier", ""));
+        let xml = format!(
+            "<domainsnapshot><domain type='kvm'><devices>{own}{seed}</devices></domain>\
+             <inactiveDomain><devices>{earlier}</devices></inactiveDomain></domainsnapshot>"
+        );
+        assert_eq!(files_of(&xml), ["/a&b"]);
     }
 }
