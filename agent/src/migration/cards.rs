@@ -46,15 +46,19 @@ fn default_of(places: &[(String, String)]) -> Option<CardLink> {
     name.parse().ok().map(link)
 }
 
-/// A domain's `xml` with the cards of `moves` on their links. One on QEMU's own network stays there: that is on every
-/// host, and its guest keeps its address.
+/// A domain's `xml` with the cards of `moves` on their links, as far as they are on the bridge or network `from`, this
+/// host's default. Any other waits for the next start to be what the spec says, or is on QEMU's own network, which every
+/// host has.
 pub(crate) fn replug(
     xml: &str,
+    from: &str,
     moves: &[(MacAddress, CardLink)],
 ) -> Result<String, roxmltree::Error> {
     let document = Document::parse(xml)?;
+    let is_default =
+        |it: Node<'_, '_>| it.attribute("network").or(it.attribute("bridge")) == Some(from);
     let is_plugged =
-        |it: &Node<'_, '_>| it.has_tag_name("interface") && it.attribute("type") != Some("user");
+        |it: &Node<'_, '_>| it.has_tag_name("interface") && it.children().any(is_default);
     let (mut out, mut done) = (String::with_capacity(xml.len()), 0);
     for card in document.descendants().filter(is_plugged) {
         let mac = card.children().find(|part| part.has_tag_name("mac"));
@@ -95,11 +99,11 @@ mod tests {
             )
         };
         let on_br0 = |number| xml("bridge", number, "<source bridge='br0'/><virtualport/>");
-        let domain =
-            |first: &str| format!("<domain>{first}{}{}</domain>", on_br0(2), xml("user", 3, ""));
+        let not_yet = xml("bridge", 3, "<source bridge='br1'/>");
+        let domain = |first: &str| format!("<domain>{first}{}{not_yet}</domain>", on_br0(2));
 
         let theirs = [place(&CardLink::Network("default".parse().unwrap())).unwrap()];
-        let there = replug(&domain(&on_br0(1)), &moves(&cards, &theirs)).unwrap();
+        let there = replug(&domain(&on_br0(1)), "br0", &moves(&cards, &theirs)).unwrap();
         let there: String = there.lines().map(str::trim).collect();
         assert_eq!(there, domain(&xml("network", 1, "<source network='default'/>")));
         assert_eq!(moves(&cards, &[]), [], "an older agent tells of none");

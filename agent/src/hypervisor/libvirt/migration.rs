@@ -50,7 +50,8 @@ impl Migrations for Libvirt {
     fn send(&self, vm: VmId, guest: Guest, route: &Route) -> Result<Duration, HypervisorError> {
         // On a connection of its own: while one call waits, libvirt's client may not send another before a third comes.
         let connection = self.open(Arc::new(|_| {}))?;
-        connection.send(vm, guest, route).map_err(|error| match error {
+        let default = network::default_name(self.bridge.as_ref());
+        connection.send(vm, guest, route, default).map_err(|error| match error {
             // It may speak of the other daemon's connection, and not of ours.
             CallError::Libvirt(error) if connection.is_alive() => {
                 HypervisorError::Refused(error.message().to_owned())
@@ -146,7 +147,14 @@ impl Migrations for Libvirt {
 }
 
 impl Connection {
-    fn send(&self, vm: VmId, guest: Guest, route: &Route) -> Result<Duration, CallError> {
+    /// `default` is the bridge or network that cards are on which ask for none.
+    fn send(
+        &self,
+        vm: VmId,
+        guest: Guest,
+        route: &Route,
+        default: &str,
+    ) -> Result<Duration, CallError> {
         let domain = self.domain(vm)?;
         if guest == Guest::Off {
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
@@ -158,7 +166,8 @@ impl Connection {
         let described = |flags| -> Result<String, CallError> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
             let xml = places::translate(&domain.xml_desc(flags | secrets)?, &route.places);
-            cards::replug(&xml, &route.cards).map_err(|error| CallError::Refused(error.to_string()))
+            cards::replug(&xml, default, &route.cards)
+                .map_err(|error| CallError::Refused(error.to_string()))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
         let control = route.socket(MigrationSocket::Control);

@@ -59,6 +59,11 @@ pub(super) fn plug(
     }
 }
 
+/// The bridge or network that [`plug`] takes for the default, where there is one.
+pub(super) fn default_name(bridge: Option<&LocalName>) -> &str {
+    bridge.map_or(DEFAULT, LocalName::as_str)
+}
+
 /// A guest should get out wherever it is: by libvirt's own network where that works, and else by
 /// what QEMU has.
 fn host_default(connection: &Connection) -> CardLink {
