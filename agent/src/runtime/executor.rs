@@ -183,6 +183,8 @@ impl Executor {
                     let spec = vms.domain_spec(&desired, &images)?;
                     if has_files {
                         vms.make_new_disks(&desired)?;
+                        // For an agent that ends half-way.
+                        definitions::note(&vms, hypervisor, vm, Guest::Lagging);
                     }
                     let adjusted = hypervisor.adjust(&spec);
                     if whole && adjusted.is_ok() {

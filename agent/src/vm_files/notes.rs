@@ -17,7 +17,7 @@ const BASES: &str = "bases";
 const POOLS: &str = "pools";
 const ARRIVING: &str = "arriving";
 const DEFINITION: &str = "definition";
-const DEFINITION_FORMAT: u16 = 1;
+const DEFINITION_FORMAT: u16 = 2;
 
 impl VmFiles {
     /// Notes that the disks of `vm` are being copied from `source`: what there is of them is not whole.
