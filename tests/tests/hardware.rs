@@ -140,7 +140,10 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     refused("vm snapshot revert new before", "a disk that was detached since")?;
     run("vm snapshot delete new before")?;
     run("vm snapshot create new before")?;
-    run("vm snapshot revert new before").map(drop)
+    run("vm snapshot revert new before")?;
+    run("vm snapshot delete new before")?;
+    run("vm disk attach new back --volume new-scsi --bus scsi")?;
+    refused("vm snapshot create new before", "has an old snapshot before of its own")
 }
 
 fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {

@@ -65,13 +65,17 @@ pub fn is_open(path: &Path) -> bool {
     matches!(looked, Err(ImageError::Refused(text)) if says_so(&text))
 }
 
-/// Whether it is certain that there is no snapshot `name` in a disk, which may be open.
-pub fn lacks_snapshot(path: &Path, name: &str) -> bool {
+/// Whether there is a snapshot `name` in a disk, which may be open or gone; `None` when it cannot be read.
+pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
+    if !path.try_exists().ok()? {
+        return Some(false);
+    }
     let mut command = Command::new("qemu-img");
     command.args(["measure", "--force-share", "-f", "qcow2", "-O", "raw", "-l"]);
-    let looked = run(command.arg(format!("snapshot.name={name}")).arg(path), &late());
-    matches!(path.try_exists(), Ok(false))
-        || looked.is_err_and(|error| error.to_string().contains("Failed to load snapshot"))
+    match run(command.arg(format!("snapshot.name={name}")).arg(path), &late()) {
+        Ok(()) => Some(true),
+        Err(error) => error.to_string().contains("Failed to load snapshot").then_some(false),
+    }
 }
 
 /// Has the disk at `path` stand on nothing: what it has of its image is copied into it.

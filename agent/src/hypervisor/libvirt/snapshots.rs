@@ -16,10 +16,13 @@ use super::connection::Connection;
 use super::qemu::Qemu;
 use crate::copier::free_in;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
-use crate::images::overlay;
+use crate::images::overlay::has_snapshot;
 
 /// A file system that has less left is full.
 const FULL_BYTES: u64 = 1 << 20;
+/// In the XML of a guest that has got a CPU while it ran. libvirt takes a snapshot of it; but to revert it has QEMU load
+/// the guest before it has plugged that in, which ends both.
+const PLUGGED_CPU: &str = "enabled='yes' hotpluggable='yes'";
 
 impl Connection {
     pub(super) fn snapshots(&self, vm: VmId) -> Result<Vec<Snapshot>, CallError> {
@@ -42,16 +45,21 @@ impl Connection {
         if find(&domain, name).is_ok() {
             return Err(CallError::Refused(format!("there is a snapshot {name} already")));
         }
-        // libvirt would take it; but to revert it has QEMU load the guest before it has plugged those in.
-        if domain.is_active()? && domain.xml_desc(0)?.contains("enabled='yes' hotpluggable='yes'") {
+        let now = domain.xml_desc(0)?;
+        if domain.is_active()? && now.contains(PLUGGED_CPU) {
             let why = "it has got CPUs while it ran, and could not be reverted to that; restart or stop it first";
             return Err(CallError::Refused(why.to_owned()));
         }
+        let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
+        let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
+        // One that was a volume meanwhile has what was deleted meanwhile, and would be reverted to that.
+        if let Some(file) = files().find(|it| has_snapshot(Path::new(it), name) == Some(true)) {
+            let why = format!("{file} has an old snapshot {name} of its own; choose another name");
+            return Err(CallError::Refused(why));
+        }
         let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
         // QEMU speaks of an I/O error then.
-        let xml = domain.xml_desc(0)?;
-        let mut files = disks(&xml).filter_map(|disk| attribute(disk, "source", "file"));
-        match files.find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
+        match files().find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
             Some(file) => {
                 Err(CallError::Refused(format!("no room is left for {file}: {}", error.message())))
             }
@@ -62,9 +70,14 @@ impl Connection {
     pub(super) fn revert(&self, vm: VmId, name: &str) -> Result<Generation, CallError> {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
+        let xml = snapshot.xml_desc(0)?;
+        if xml.contains(PLUGGED_CPU) {
+            let why = "its guest had got CPUs while it ran, and QEMU cannot bring that back";
+            return Err(CallError::Refused(why.to_owned()));
+        }
         // libvirt would end the guest and revert some of its disks before it finds out.
-        let is_gone = |file: &String| overlay::lacks_snapshot(Path::new(file), name);
-        if let Some(file) = files_of(&snapshot.xml_desc(0)?).into_iter().find(is_gone) {
+        let is_gone = |file: &String| has_snapshot(Path::new(file), name) == Some(false);
+        if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
             let why = format!("a part of it is in a disk that was detached since: {file}");
             return Err(CallError::Refused(why));
         }
@@ -100,7 +113,8 @@ impl Connection {
             // libvirt looks for its disks by their devices' names, which are others once disks have come or gone.
             Err(error)
                 if error.code() == ErrorNumber::OperationUnsupported.into()
-                    && domain.is_active()? =>
+                    && domain.is_active()?
+                    && !files_of(&snapshot.xml_desc(0)?).is_empty() =>
             {
                 Qemu(&domain).delete_snapshot(name)?;
                 Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
@@ -110,17 +124,19 @@ impl Connection {
     }
 }
 
-/// The files that a snapshot described by `xml` is kept in.
+/// The disks' files that a snapshot described by `xml` is kept inside of.
 fn files_of(xml: &str) -> Vec<String> {
+    fn of<'a>(disk: Node<'a, '_>, tag: &str, attribute: &str) -> Option<&'a str> {
+        disk.children().find(|it| it.has_tag_name(tag))?.attribute(attribute)
+    }
     let Ok(document) = Document::parse(xml) else { return Vec::new() };
+    let inside = document.descendants().filter(|it| it.attribute("snapshot") == Some("internal"));
+    let devices: Vec<&str> = inside.filter_map(|it| it.attribute("name")).collect();
     let is_real =
         |it: &Node<'_, '_>| it.has_tag_name("domain") && it.attribute("type") != Some("test");
     let then = document.root_element().children().filter(is_real).flat_map(|it| it.descendants());
-    let is_written = |disk: &Node<'_, '_>| !disk.children().any(|it| it.has_tag_name("readonly"));
-    let parts =
-        then.filter(|it| it.has_tag_name("disk")).filter(is_written).flat_map(|it| it.children());
-    let sources = parts.filter(|it| it.has_tag_name("source"));
-    sources.filter_map(|it| it.attribute("file")).map(str::to_owned).collect()
+    let kept = then.filter(|it| of(*it, "target", "dev").is_some_and(|dev| devices.contains(&dev)));
+    kept.filter_map(|disk| of(disk, "source", "file")).map(str::to_owned).collect()
 }
 
 fn find(domain: &Domain, name: &str) -> Result<DomainSnapshot, CallError> {
@@ -149,12 +165,16 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_in_the_disks_that_its_guest_wrote_to() {
-        let disk = |file: &str, more: &str| format!("<disk><source file='{file}'/>{more}</disk>");
-        let own = disk("/a&amp;b", "<backingStore><source file='/image'/></backingStore>");
-        let (seed, earlier) = (disk("/seed", "<readonly/>"), disk("/earlier", ""));
+    fn a_snapshot_is_in_the_disks_that_it_names_as_they_were_then() {
+        let disk = |dev: &str, file: &str| {
+            let below = "<backingStore><source file='/image'/></backingStore>";
+            format!("<disk><source file='{file}'/>{below}<target dev='{dev}'/></disk>")
+        };
+        let (own, seed, earlier) =
+            (disk("vda", "/a&amp;b"), disk("vdb", "/seed"), disk("vda", "/c"));
         let xml = format!(
-            "<domainsnapshot><domain type='kvm'><devices>{own}{seed}</devices></domain>\
+            "<domainsnapshot><disks><disk name='vda' snapshot='internal'/><disk name='vdb' snapshot='no'/></disks>\
+             <domain type='kvm'><devices>{own}{seed}</devices></domain>\
              <inactiveDomain><devices>{earlier}</devices></inactiveDomain></domainsnapshot>"
         );
         assert_eq!(files_of(&xml), ["/a&b"]);
