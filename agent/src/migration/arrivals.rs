@@ -16,7 +16,7 @@ use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::keepsakes::{Keepsake, Keepsakes};
@@ -72,6 +72,8 @@ pub(crate) enum Asked {
 
 /// How long an answer may wait until there is room. The other host waits 10 s for it, and asks again.
 const ROOM_WITHIN: Duration = Duration::from_secs(5);
+/// The same for one that waits until a keepsake is written.
+const KEEPSAKE_WITHIN: Duration = Duration::from_secs(8);
 /// Pause between two looks whether all of a guest is here, which stands still meanwhile.
 const WHOLE_PAUSE: Duration = Duration::from_millis(2);
 /// What a hypervisor takes in of a guest, or the time that passes, before the sender hears of it.
@@ -332,13 +334,15 @@ impl Arrivals {
     /// The signature of what is kept of `vm`, which its streams may refer to from now on. The other host asks
     /// for it along with the room.
     async fn find_keepsake(&self, vm: VmId, from: Sender) -> Option<Vec<u8>> {
-        let until = Instant::now() + ROOM_WITHIN;
+        let asked = Instant::now();
         while self.reception(vm, from, |_| ()).is_none() {
-            if Instant::now() > until {
+            if asked.elapsed() > ROOM_WITHIN {
                 return None;
             }
             sleep(ROOM_PAUSE).await;
         }
+        // Of a guest that has only just left. After that all of it travels.
+        let _ = timeout_at(asked + KEEPSAKE_WITHIN, self.keepsakes.finished(vm)).await;
         let keepsakes = self.keepsakes.clone();
         let (keepsake, signature) = spawn_blocking(move || keepsakes.find(vm)).await.ok()?.ok()?;
         self.reception(vm, from, |reception| reception.keepsake = Some(keepsake))?;

@@ -33,6 +33,7 @@ use bytes::{Bytes, BytesMut};
 use novacron_hde::delta::{Base, Cut, PAGE_BYTES, PageFinder, Part, SignatureBuilder};
 use novacron_hde::limits::{SIGNATURE_BYTES_MAX, SIGNATURE_HASHES_MAX};
 use novacron_protocol::{ByteCount, VmId};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -48,6 +49,15 @@ pub(crate) struct Keepsakes {
     dir: PathBuf,
     bytes_max: ByteCount,
     buffers: Arc<Buffers>,
+    /// Whose keepsakes are being written, once for each writer.
+    unfinished: watch::Sender<Vec<VmId>>,
+}
+
+/// Has a VM count as one whose keepsake is being written.
+#[derive(Debug)]
+struct Unfinished {
+    all: watch::Sender<Vec<VmId>>,
+    vm: VmId,
 }
 
 /// The pages of a guest that was here. They can be read until this is dropped, also when they were removed.
@@ -116,7 +126,8 @@ const PART_BYTES: usize = 256 << 10;
 impl Keepsakes {
     /// Keeps at most `bytes_max` in `dir`, nothing when that is 0.
     pub(crate) fn open(dir: PathBuf, bytes_max: ByteCount) -> Self {
-        let keepsakes = Self { dir, bytes_max, buffers: Arc::default() };
+        let keepsakes =
+            Self { dir, bytes_max, buffers: Arc::default(), unfinished: watch::Sender::default() };
         // Drafts of an agent that has ended.
         for (path, _) in keepsakes.entries().into_iter().filter(|(_, vm)| vm.is_none()) {
             let _ = files::remove(&path);
@@ -135,7 +146,11 @@ impl Keepsakes {
         let draft = Draft { notes_tx, streams: Arc::default(), has_left: Arc::default(), buffers };
         let has_left = Arc::clone(&draft.has_left);
         let begun = Writer::create(self, vm).and_then(|writer| {
-            let work = move || writer.run(&disks, &notes_rx, &has_left);
+            let unfinished = Unfinished::new(self, vm);
+            let work = move || {
+                writer.run(&disks, &notes_rx, &has_left);
+                drop(unfinished);
+            };
             thread::Builder::new().name("keepsake".to_owned()).spawn(work)
         });
         begun.inspect_err(|error| tracing::warn!(%vm, %error, "nothing is kept of it")).ok()?;
@@ -151,7 +166,7 @@ impl Keepsakes {
         let draft = self.draft();
         let has_one = fs::create_dir_all(&self.dir).is_ok()
             && disks.iter().any(|disk| fs::rename(disk, &draft).is_ok());
-        let keepsakes = self.clone();
+        let (keepsakes, unfinished) = (self.clone(), Unfinished::new(self, vm));
         let keep = move || {
             match keepsakes.keep(vm, &draft) {
                 Ok(bytes) => tracing::info!(%vm, bytes, "what came of it is kept for the next try"),
@@ -159,6 +174,7 @@ impl Keepsakes {
             }
             // It is not there any more when it was published.
             let _ = files::remove(&draft);
+            drop(unfinished);
         };
         if has_one {
             let thread = thread::Builder::new().name("keepsake".to_owned());
@@ -202,6 +218,12 @@ impl Keepsakes {
         file.write_all_at(&len.to_le_bytes(), len + signature.len() as u64)?;
         file.sync_data()?;
         fs::rename(path, self.path(vm))
+    }
+
+    /// Waits until nothing more of `vm` is being written.
+    pub(crate) async fn finished(&self, vm: VmId) {
+        // It cannot be closed: `self` has a sender.
+        let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
     }
 
     /// What is kept of `vm`, and its signature.
@@ -311,6 +333,23 @@ impl Keepsakes {
         entries
             .map(|it| (it.path(), it.file_name().to_str().and_then(|it| it.parse().ok())))
             .collect()
+    }
+}
+
+impl Unfinished {
+    fn new(keepsakes: &Keepsakes, vm: VmId) -> Self {
+        keepsakes.unfinished.send_modify(|all| all.push(vm));
+        Self { all: keepsakes.unfinished.clone(), vm }
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        self.all.send_modify(|all| {
+            if let Some(at) = all.iter().position(|vm| *vm == self.vm) {
+                all.swap_remove(at);
+            }
+        });
     }
 }
 
@@ -553,6 +592,19 @@ mod tests {
 
     fn page(byte: u8) -> Bytes {
         [&[0, 0, 0, 0, 0, 0, 0, 0x28][..], &[byte; PAGE_BYTES]].concat().into()
+    }
+
+    #[tokio::test]
+    async fn who_waits_for_what_is_being_written_finds_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::mib(64));
+        let draft = keepsakes.begin(vm_id(1), Vec::new()).unwrap();
+        draft.scribe().note(&page(1));
+        keepsakes.finished(vm_id(2)).await;
+        draft.keep();
+        drop(draft);
+        keepsakes.finished(vm_id(1)).await;
+        assert_eq!(keepsakes.find(vm_id(1)).unwrap().0.len, PAGE_BYTES as u64);
     }
 
     /// Keeps `pages` pages of `vm`, which has left, or stays.
