@@ -44,7 +44,8 @@ pub const THAWED: &str = "NOVACRON GUEST THAWED";
 pub const SEED: &str = "NOVACRON SEED";
 /// What the disk prints when it was booted from; a dot each second follows.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
-pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1";
+/// An emulated kernel that waits for a processor among twenty others takes its timer for broken, if it checks that.
+pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check";
 /// Added to that, it has the guest work on its disk and 24 MiB of its memory.
 pub const AT_WORK: &str = "work=24";
 
