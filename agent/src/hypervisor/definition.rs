@@ -6,6 +6,8 @@ use bincode::{Decode, Encode};
 use novacron_protocol::Digest;
 use roxmltree::{Document, Node};
 
+use super::xml::{element, elements};
+
 /// A digest for each kind of part, by its tag in libvirt's XML: `memory`, `disk`, `interface`; and for each kind that can
 /// be plugged into a guest alone, as by `virsh --live`: `live disk`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -41,11 +43,12 @@ impl Definition {
     pub fn with_guest(mut self, xml: &str) -> Result<Self, roxmltree::Error> {
         let document = Document::parse(xml)?;
         let domain = document.root_element();
-        let cpus = child(domain, "vcpu").and_then(|cpus| cpus.attribute("current").or(cpus.text()));
+        let cpus =
+            element(domain, "vcpu").and_then(|cpus| cpus.attribute("current").or(cpus.text()));
         self.0.insert(format!("{LIVE}vcpu"), Digest::of(cpus.unwrap_or_default().as_bytes()));
-        for (tag, element, attribute) in PLUGGED {
-            let devices = child(domain, DEVICES).into_iter().flat_map(|it| it.children());
-            let name = |device| child(device, element).and_then(|it| it.attribute(attribute));
+        for (tag, part, attribute) in PLUGGED {
+            let devices = element(domain, DEVICES).into_iter().flat_map(elements);
+            let name = |device| element(device, part).and_then(|it| it.attribute(attribute));
             let mut names: Vec<&str> = devices
                 .filter(|it| it.has_tag_name(tag))
                 .map(|it| name(it).unwrap_or(tag))
@@ -65,10 +68,6 @@ impl Definition {
         };
         tags.filter(has_changed).map(String::as_str).collect()
     }
-}
-
-fn child<'a, 'i>(parent: Node<'a, 'i>, tag: &str) -> Option<Node<'a, 'i>> {
-    parent.children().find(|it| it.has_tag_name(tag))
 }
 
 #[cfg(test)]

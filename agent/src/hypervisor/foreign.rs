@@ -15,6 +15,7 @@ use novacron_protocol::{ByteCount, ImageId, Name, VcpuCount};
 use roxmltree::{Document, Node};
 
 use super::domain_xml::DomainType;
+use super::xml::{element, elements};
 
 /// What a description says.
 #[derive(Debug, PartialEq, Eq)]
@@ -244,14 +245,6 @@ impl Reading {
         let parsed = text.map(str::parse).transpose();
         parsed.map_err(|error| self.obstacles.push(format!("{what}: {error}"))).ok()?
     }
-}
-
-fn elements<'a, 'input>(node: Node<'a, 'input>) -> impl Iterator<Item = Node<'a, 'input>> {
-    node.children().filter(Node::is_element)
-}
-
-fn element<'a, 'input>(node: Node<'a, 'input>, tag: &str) -> Option<Node<'a, 'input>> {
-    elements(node).find(|child| child.tag_name().name() == tag)
 }
 
 fn text<'a>(node: Node<'a, '_>) -> &'a str {

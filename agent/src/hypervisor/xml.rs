@@ -1,6 +1,8 @@
-//! The one place where text becomes XML: whatever comes in stays text, whoever it came from.
+//! The one place where text becomes XML: whatever comes in stays text, whoever it came from. And ways into what was parsed.
 
 use std::fmt::Write as _;
+
+use roxmltree::Node;
 
 /// Lines of XML, indented. Tags and names of attributes are ours; all else is escaped.
 #[derive(Debug, Default)]
@@ -46,6 +48,18 @@ impl Xml {
         self.text.push_str(end);
         self.text.push('\n');
     }
+}
+
+/// The elements right inside `node`.
+pub(crate) fn elements<'a, 'input>(
+    node: Node<'a, 'input>,
+) -> impl Iterator<Item = Node<'a, 'input>> {
+    node.children().filter(Node::is_element)
+}
+
+/// The first of them that is a `tag`.
+pub(crate) fn element<'a, 'input>(node: Node<'a, 'input>, tag: &str) -> Option<Node<'a, 'input>> {
+    elements(node).find(|child| child.tag_name().name() == tag)
 }
 
 /// Text for content and attributes alike. Characters that XML 1.0 cannot carry become U+FFFD.

@@ -6,6 +6,7 @@
 use novacron_protocol::vm::MacAddress;
 use roxmltree::{Document, Node};
 
+use crate::hypervisor::xml::{element, elements};
 use crate::hypervisor::{CardLink, DomainCard, domain_xml};
 
 /// The name of that place.
@@ -61,11 +62,11 @@ pub(crate) fn replug(
         |it: &Node<'_, '_>| it.has_tag_name("interface") && it.children().any(is_default);
     let (mut out, mut done) = (String::with_capacity(xml.len()), 0);
     for card in document.descendants().filter(is_plugged) {
-        let mac = card.children().find(|part| part.has_tag_name("mac"));
+        let mac = element(card, "mac");
         let mac = mac.and_then(|mac| mac.attribute("address")?.parse::<MacAddress>().ok());
         let Some((_, link)) = moves.iter().find(|(moved, _)| Some(*moved) == mac) else { continue };
         let stays = |part: &Node<'_, '_>| !OF_LINK.contains(&part.tag_name().name());
-        let parts = card.children().filter(Node::is_element).filter(stays);
+        let parts = elements(card).filter(stays);
         let rest: String = parts.map(|part| &xml[part.range()]).collect();
         out += &xml[done..card.range().start];
         out += &domain_xml::card_on(link, &rest);

@@ -16,6 +16,7 @@ use super::connection::Connection;
 use super::qemu::Qemu;
 use crate::copier::free_in;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
+use crate::hypervisor::xml::element;
 use crate::images::overlay::has_snapshot;
 
 /// A file system that has less left is full.
@@ -126,10 +127,8 @@ impl Connection {
 
 /// The disks' files that a snapshot described by `xml` is kept inside of.
 fn files_of(xml: &str) -> Vec<String> {
-    fn of<'a>(disk: Node<'a, '_>, tag: &str, attribute: &str) -> Option<&'a str> {
-        disk.children().find(|it| it.has_tag_name(tag))?.attribute(attribute)
-    }
     let Ok(document) = Document::parse(xml) else { return Vec::new() };
+    let of = |disk, tag, attribute: &str| element(disk, tag)?.attribute(attribute);
     let inside = document.descendants().filter(|it| it.attribute("snapshot") == Some("internal"));
     let devices: Vec<&str> = inside.filter_map(|it| it.attribute("name")).collect();
     let is_real =
