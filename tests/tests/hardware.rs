@@ -76,7 +76,9 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
 
     let refusal = fleet.cli.run(&["vm", "migrate", VM]).err().context("h2 has none of that")?;
-    println!("{refusal:#}");
+    for lack in ["no bridge br0", "no network lan", "no pool fast"] {
+        ensure!(format!("{refusal:#}").contains(lack), "{refusal:#}");
+    }
     equip(&fleet, &mut lab.hosts[1])?;
     fleet.cli.run(&["vm", "migrate", VM])?;
     found("h2 with vda vdb sda")?;
@@ -84,8 +86,11 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
     ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
 
+    // Its console has come along, with the first boot on it.
+    let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
+    wait::for_true("what it wrote on the first host", LIMIT, || Ok(boots()? == 1))?;
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-    wait::for_true("a boot there", LIMIT, || Ok(guest::boots(&fleet.console(VM)?, &id) > 0))?;
+    wait::for_true("a boot there", LIMIT, || Ok(boots()? == 2))?;
     fleet.cli.run(&["vm", "delete", VM])?;
     wait::for_true("nothing to be left of it", LIMIT, || {
         Ok(lab.hosts[0].files_about(&id)?.is_empty() && lab.hosts[1].files_about(&id)?.is_empty())
