@@ -72,7 +72,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         "bytes",
     );
     print!("{}", report.table());
-    make_parent(&out)?;
     report.write(&out)?;
     let svg = out.with_extension("svg");
     write(&svg, &plot.draw())?;
@@ -84,13 +83,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 }
 
 fn write(path: &Path, text: &str) -> Result<()> {
-    make_parent(path)?;
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
-}
-
-fn make_parent(path: &Path) -> Result<()> {
-    let Some(parent) = path.parent() else { return Ok(()) };
-    fs::create_dir_all(parent).with_context(|| format!("make {}", parent.display()))
 }
 
 /// Everybody on one trace, so many seconds ahead.

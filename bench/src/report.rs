@@ -66,6 +66,9 @@ impl Report {
             text.push_str(&serde_json::to_string(figure).context("write a figure")?);
             text.push('\n');
         }
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
+        }
         let fresh = path.with_extension("jsonl.new");
         fs::write(&fresh, text).with_context(|| format!("write {}", fresh.display()))?;
         fs::rename(&fresh, path).with_context(|| format!("write {}", path.display()))
