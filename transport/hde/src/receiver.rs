@@ -231,8 +231,8 @@ impl Receiver {
 /// Expands the next `payload` of a zstd stream to the `len` bytes that it was declared to be.
 fn go_on(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> {
     // With a byte to spare: what expands to more than was declared fills it.
-    let mut content = vec![0; len + 1];
-    let mut output = OutBuffer::around(&mut content[..]);
+    let mut content = Vec::with_capacity(len + 1);
+    let mut output = OutBuffer::around(&mut content);
     let mut input = InBuffer::around(payload);
     loop {
         let before = (input.pos(), output.pos());
@@ -242,6 +242,5 @@ fn go_on(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> 
         }
     }
     let is_whole = input.pos() == payload.len() && output.pos() == len;
-    content.truncate(len);
     is_whole.then(|| content.into())
 }
