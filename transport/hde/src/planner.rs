@@ -59,6 +59,14 @@ pub(crate) struct Progress {
     pub(crate) running: Option<Choice>,
 }
 
+/// The content that a plan looks at.
+#[derive(Debug, Clone, Copy)]
+struct Stretch {
+    bytes: f64,
+    /// All that the stream has yet to bring; infinite while that is unknown.
+    left_bytes: f64,
+}
+
 /// Lengths of blocks. The first is so short that a link of any speed soon has something to do.
 pub(crate) const LENS: [usize; 5] = [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// What is learnt from: a shorter piece tells more of what was around it than of its kind.
@@ -73,15 +81,20 @@ const QUEUE_SECONDS_MAX: f64 = 4.0;
 const BLOCK_SECONDS: f64 = 20e-6;
 /// How much longer coding is taken to last: a link that runs dry costs more than a stronger level brings.
 const CAUTION: f64 = 1.2;
+/// The same for a zstd stream that has yet to begin: fast levels are closer to each other than two blocks are, and going
+/// to and fro between them makes each of them slower.
+const CAUTION_ANEW: f64 = 1.4;
 /// What a compressor has beside its tables.
 const BUFFER_BYTES: usize = 3 << 20;
 /// Those take so many bytes at most for each of the content that it knows to be left,
-const TABLE_SHARE: f64 = 16.0;
+const TABLE_SHARE: f64 = 2.0;
 /// and it makes so many a second.
 const TABLE_BYTES_PER_S: f64 = 3.3e9;
 /// Share of all that was sent which comes again, where copies are kept: the mean of many contents without any and some
 /// that are full of them.
 const COPIES: f64 = 0.05;
+/// Share of a short stream's beginning that what follows would refer to.
+const RECALLED: f64 = 1.0 / 3.0;
 /// How far a plan looks ahead.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 /// Content that all but repeats itself loses that at first.
@@ -112,18 +125,21 @@ impl Planner {
             return Plan { choice, len: pending.min(len_of(choice)) };
         }
         let ahead = match whole {
-            // Nothing is known of this content: find out, quickly.
-            _ if progress.content_bytes == 0 => pending.min(LENS[0]),
+            // Nothing is known of this content: find out, quickly. That takes two blocks, for the first has nothing to
+            // refer to.
+            _ if progress.content_bytes <= LENS[0] as u64 => pending.min(LENS[0]),
             Whole::Yes => pending,
             // A stream that has come far goes on for long.
             Whole::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
         };
+        let left_bytes = if whole == Whole::Yes { pending as f64 } else { f64::INFINITY };
+        let stretch = Stretch { bytes: ahead as f64, left_bytes };
         let mut best = (f64::INFINITY, Plan { choice: Choice::Raw, len: pending });
         for at in self.usable() {
             let (choice, estimate) = (PRIORS[at].choice, self.estimates.of(at));
             for len in LENS.into_iter().filter(|len| *len <= len_of(choice)) {
                 let len = len.min(pending);
-                let seconds = Self::seconds(at, estimate, len, ahead as f64, link, progress);
+                let seconds = Self::seconds(at, estimate, len, stretch, link, progress);
                 if seconds < best.0 {
                     best = (seconds, Plan { choice, len });
                 }
@@ -132,31 +148,32 @@ impl Planner {
         best.1
     }
 
-    /// How long it takes until the peer has `ahead` more bytes, all coded with the choice at `at` in blocks of
+    /// How long it takes until the peer has all of `stretch`, coded with the choice at `at` in blocks of
     /// `len`. Coding, sending and expanding go on at the same time, so the slowest of them decides.
     fn seconds(
         at: usize,
         estimate: Estimate,
         len: usize,
-        ahead: f64,
+        stretch: Stretch,
         link: Link,
         progress: Progress,
     ) -> f64 {
-        let choice = PRIORS[at].choice;
+        let (choice, ahead) = (PRIORS[at].choice, stretch.bytes);
         let Estimate { seconds_per_byte: coding, ratio } = estimate;
         let expanding = PRIORS[at].expanding_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
         // How often it begins with nothing to refer to, and the time to make tables.
-        let (anew, tables) = match choice {
-            Choice::Raw => (0.0, 0.0),
-            Choice::Lz4 => (ahead / len, 0.0),
-            Choice::Zstd(_) if progress.running == Some(choice) => (0.0, 0.0),
+        let (anew, tables, caution) = match choice {
+            Choice::Raw => (0.0, 0.0, CAUTION),
+            Choice::Lz4 => (ahead / len, 0.0, CAUTION),
+            Choice::Zstd(_) if progress.running == Some(choice) => (0.0, 0.0, CAUTION),
             // All of the stream will have use of them.
-            Choice::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0),
+            Choice::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CAUTION),
             Choice::Zstd(_) => {
                 let tables = choice.compressor_bytes().saturating_sub(BUFFER_BYTES) as f64;
-                (1.0, tables.min(TABLE_SHARE * ahead) / TABLE_BYTES_PER_S)
+                let tables = tables.min(TABLE_SHARE * stretch.left_bytes);
+                (1.0, BLOCK_SECONDS + tables / TABLE_BYTES_PER_S, CAUTION_ANEW)
             }
         };
         let forgotten = memory_bytes(choice, progress.content_bytes as f64);
@@ -165,7 +182,7 @@ impl Planner {
 
         // The link and the peer begin when the first block is coded.
         let begin = (link.queued_bytes as f64 / bytes_per_s).max(tables + coding * len);
-        let coded = tables + CAUTION * coding * ahead + blocks + (sending + expanding) * len;
+        let coded = tables + caution * coding * ahead + blocks + (sending + expanding) * len;
         let sent = begin + sending * ahead + lost + blocks + expanding * len;
         let expanded = begin + sending * len + expanding * ahead;
         coded.max(sent).max(expanded)
@@ -175,10 +192,13 @@ impl Planner {
     pub(crate) fn handle(&mut self, choice: Choice, header: Header, took: Duration) {
         let len = header.content_len() as f64;
         let Some(at) = choice.index().filter(|_| len >= LEARNT_FROM_BYTES_MIN) else { return };
+        // The first of a stream takes time to make tables as well, and has nothing to refer to.
+        let is_first = matches!(header, Header::Zstd { place: Place::First, .. });
+        if is_first && len <= LENS[0] as f64 {
+            return;
+        }
         self.estimates.handle_ratio(at, header.body_len() as f64 / len);
         let seconds_per_byte = took.as_secs_f64() / len;
-        // The first of a stream takes time to make tables as well.
-        let is_first = matches!(header, Header::Zstd { place: Place::First, .. });
         if !is_first || seconds_per_byte < self.estimates.of(at).seconds_per_byte {
             self.estimates.handle_seconds(at, seconds_per_byte);
         }
@@ -223,7 +243,7 @@ fn memory_bytes(choice: Choice, so_far: f64) -> f64 {
         Choice::Zstd(2..) => COPIES * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
         _ => 0.0,
     };
-    (f64::from(kib << 10) + copies).min(so_far)
+    (f64::from(kib << 10) + copies).min(RECALLED * so_far)
 }
 
 #[cfg(test)]
@@ -257,6 +277,26 @@ mod tests {
         let planner = Planner::new(Options::default());
         let (dry, full) = (plan(&planner, 50.0, 0, None), plan(&planner, 50.0, 8 * MIB, None));
         assert!(level(full) > level(dry), "{full} {dry}");
+    }
+
+    #[test]
+    fn the_first_block_of_a_stream_is_not_taken_for_what_follows() {
+        let mut planner = Planner::new(Options::default());
+        let ratio = |planner: &Planner| planner.estimates.of(COUNT - 1).ratio;
+        let before = ratio(&planner);
+        let block = |place| Header::Zstd { place, len: LENS[0], payload_len: 300, check: None };
+        planner.handle(Choice::Zstd(3), block(Place::First), Duration::from_micros(50));
+        assert!((ratio(&planner) - before).abs() < f64::EPSILON);
+        planner.handle(Choice::Zstd(3), block(Place::Later), Duration::from_micros(50));
+        assert!(ratio(&planner) < before / 5.0);
+    }
+
+    #[test]
+    fn a_link_does_not_run_dry_while_large_tables_are_made() {
+        let link = Link { bytes_per_s: 50e6 / 8.0, queued_bytes: LENS[0] };
+        let progress = Progress { content_bytes: LENS[0] as u64, running: None };
+        let plan = Planner::new(Options::default()).plan(8 * MIB, Whole::No, link, progress);
+        assert!(plan.choice.compressor_bytes() <= 16 * MIB, "{plan:?}");
     }
 
     #[test]

@@ -132,6 +132,7 @@ impl Compressor {
         zstd.reset(ResetDirective::SessionOnly).ok()?;
         zstd.set_parameter(CParameter::CompressionLevel(level.into())).ok()?;
         zstd.set_parameter(CParameter::WindowLog(window_log(level))).ok()?;
+        zstd.set_parameter(CParameter::HashLog(hash_log(level, left))).ok()?;
         zstd.set_parameter(CParameter::ContentSizeFlag(false)).ok()?;
         zstd.set_pledged_src_size(left).ok().map(drop)
     }
@@ -162,6 +163,21 @@ fn window_log(level: i8) -> u32 {
         2..=16 => WINDOW_LOG_MAX - 1,
         _ => WINDOW_LOG_MAX,
     }
+}
+
+/// Entries of a level's hash table, as a power of two; 0 for its own habit. That is two for each byte of a short content,
+/// and to clear them takes as long as to code it. One for every fourth byte finds as much.
+fn hash_log(level: i8, left: Option<u64>) -> u32 {
+    let habit = match level {
+        ..=2 => return 0,
+        3 => 17,
+        4 => 18,
+        5 | 6 => 19,
+        7 | 8 => 20,
+        _ => 21,
+    };
+    let enough = left.map(|left| (left / 4).max(1 << 14).ilog2());
+    enough.filter(|enough| *enough < habit).unwrap_or(0)
 }
 
 impl Job {
