@@ -2,7 +2,7 @@
 //!
 //! Both send the same guest (the same kernel and devices, as much noise in its memory and on its disk) over the
 //! same link in the same run, between the same two libvirtds. By NovaCron it then goes back to the host that it
-//! left. libvirt uses TCP, once with CUBIC, which is what a host has unless somebody changed it, and once with BBR.
+//! left. libvirt uses TCP, in each of the ways of [`Peer`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,9 +19,11 @@ use crate::report::Report;
 use crate::samples::median;
 
 mod load;
+mod peer;
 mod site;
 
 use load::Load;
+use peer::Peer;
 use site::{Sent, Site, Wire};
 
 #[derive(Debug, clap::Args)]
@@ -51,8 +53,6 @@ const CASES: [(Wire, Load, usize, usize); 4] = [
     (Wire::Clean, Load::Resting, 15, 5),
     (Wire::Clean, Load::Working, 9, 3),
 ];
-/// How libvirt's own connections are paced.
-const CONGESTION: [&str; 2] = ["cubic", "bbr"];
 /// How much longer than NovaCron libvirt may take before it is given up: by CUBIC a guest takes ten minutes on
 /// the slow link.
 const PATIENCE: u32 = 6;
@@ -88,10 +88,11 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
-            for congestion in CONGESTION {
-                let theirs = site.send_by_libvirt(congestion, there.took * PATIENCE);
-                let theirs = theirs.with_context(|| format!("migrate by libvirt, {congestion}"))?;
-                note(&libvirt(congestion), theirs);
+            // None is always the one that follows NovaCron.
+            let peers = wire.peers();
+            for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
+                let theirs = site.send_by_libvirt(peer, there.took * PATIENCE);
+                note(peer.name(), theirs.with_context(|| format!("migrate by {}", peer.name()))?);
             }
         }
         add(&mut report, wire, load, &sent);
@@ -103,7 +104,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Lets network namespaces use what [`CONGESTION`] names, for as long as this lives: they may only choose
+/// Lets network namespaces pace TCP as each [`Peer`] does, for as long as this lives: they may only choose
 /// among what the machine allows to everybody.
 struct Allowed {
     before: String,
@@ -114,7 +115,8 @@ impl Allowed {
 
     fn widen() -> Result<Self> {
         let before = fs::read_to_string(Self::FILE)?;
-        fs::write(Self::FILE, format!("{} {}", before.trim(), CONGESTION.join(" ")))?;
+        let wanted = [Peer::Cubic, Peer::Bbr].map(Peer::congestion);
+        fs::write(Self::FILE, format!("{} {}", before.trim(), wanted.join(" ")))?;
         Ok(Self { before })
     }
 }
@@ -125,10 +127,6 @@ impl Drop for Allowed {
             say(&format!("{} stays wider than it was: {error}", Self::FILE));
         }
     }
-}
-
-fn libvirt(congestion: &str) -> String {
-    format!("libvirt-{congestion}")
 }
 
 /// Adds the medians of what each system sent, and what NovaCron took of libvirt's time.
@@ -163,9 +161,9 @@ fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<
     let mut back = report.section(NOVACRON_BACK, case.clone());
     back.add_with_aim("sent, of what it took there", share, "%", BACK_PERCENT_MAX);
     let mut section = report.section(NOVACRON, case);
-    for congestion in CONGESTION {
-        let ratio = took(NOVACRON) / took(&libvirt(congestion));
-        let metric = format!("time_p50, of libvirt's with {congestion}");
-        section.add_with_aim(&metric, ratio, "x", wire.ratio_max(congestion));
+    for &peer in wire.peers() {
+        let ratio = took(NOVACRON) / took(peer.name());
+        let metric = format!("time_p50, of {}", peer.name());
+        section.add_with_aim(&metric, ratio, "x", wire.ratio_max(peer));
     }
 }

@@ -24,6 +24,7 @@ use novacron_tests::wait;
 use serde_json::{Value, json};
 
 use super::load::Load;
+use super::peer::{self, Peer};
 use crate::plain;
 
 /// What is between the hosts.
@@ -90,8 +91,11 @@ const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
 /// How a guest of libvirt's comes back to begin again.
-const QUICKEST: &str = "bbr";
+const QUICKEST: Peer = Peer::Bbr;
 const REST: Duration = Duration::from_secs(1);
+/// Before a migration whose time is compared. A machine that is virtual itself gives memory back to its host 2 s after it was
+/// freed, and to touch that again takes twenty times as long: without this, whoever is done first is spared what others pay.
+const COOLING: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(300);
 /// A migration that is given up first sends what it has in its buffers, by CUBIC for minutes: not longer.
 const GRACE_S: &str = "5";
@@ -108,12 +112,20 @@ impl Wire {
         (self == Self::Slow).then_some(RATE_MBPS)
     }
 
-    /// The most that NovaCron may take of the time that libvirt takes with this `congestion` control.
-    pub(super) fn ratio_max(self, congestion: &str) -> f64 {
-        match (self, congestion) {
+    /// Encryption shows only where processors are the limit.
+    pub(super) fn peers(self) -> &'static [Peer] {
+        match self {
+            Self::Clean => &[Peer::Cubic, Peer::Bbr, Peer::Tls],
+            Self::Slow => &[Peer::Cubic, Peer::Bbr],
+        }
+    }
+
+    /// The most that NovaCron may take of the time that `peer` takes.
+    pub(super) fn ratio_max(self, peer: Peer) -> f64 {
+        match (self, peer) {
             (Self::Clean, _) => 1.2,
-            (Self::Slow, "cubic") => 0.2,
-            (Self::Slow, _) => 1.0,
+            (Self::Slow, Peer::Cubic | Peer::Tls) => 0.2,
+            (Self::Slow, Peer::Bbr) => 1.0,
         }
     }
 
@@ -188,6 +200,8 @@ impl Site {
         fleet.wait_complete(1, 2, LIMIT)?;
         let domain = import(&fleet, &hosts[1], &guest, load, &dir)?;
         let (plain_at, addresses) = (0, wire.addresses());
+        let configured: Vec<_> = hosts.iter().map(|host| host.space.dir().join("etc")).collect();
+        peer::write_certificates(&configured, &addresses)?;
         let site =
             Self { guest, load, dir, hosts, member, fleet, domain, plain_at, addresses, link };
         site.start_guests()?;
@@ -198,6 +212,7 @@ impl Site {
     pub(super) fn send(&self) -> Result<Sent> {
         let _ = fs::remove_file(self.kept_by(1)?);
         self.fleet.cli.run(&["vm", "resume", VM])?;
+        thread::sleep(COOLING);
         self.migrate(0)
     }
 
@@ -234,18 +249,20 @@ impl Site {
     }
 
     /// `virsh migrate` to the second host over TCP, given up after `limit`.
-    pub(super) fn send_by_libvirt(&mut self, congestion: &str, limit: Duration) -> Result<Sent> {
+    pub(super) fn send_by_libvirt(&mut self, peer: Peer, limit: Duration) -> Result<Sent> {
         virsh(&self.hosts[self.plain_at].space, &["resume", plain::NAME])?;
         if self.plain_at == 1 {
             self.move_plain(QUICKEST, LIMIT)?;
         }
-        let sent = self.move_plain(congestion, limit)?;
+        thread::sleep(COOLING);
+        let sent = self.move_plain(peer, limit)?;
         virsh(&self.hosts[self.plain_at].space, &["suspend", plain::NAME])?;
         Ok(sent)
     }
 
     /// The same to whichever host it is not on.
-    fn move_plain(&mut self, congestion: &str, limit: Duration) -> Result<Sent> {
+    fn move_plain(&mut self, peer: Peer, limit: Duration) -> Result<Sent> {
+        let congestion = peer.congestion();
         for host in &self.hosts {
             let set = format!("echo {congestion} > /proc/sys/net/ipv4/tcp_congestion_control");
             self.on(host, "sh", &["-c", &set])?;
@@ -263,6 +280,9 @@ impl Site {
         command.args(["virsh", "-q", "-c", "qemu:///system", "migrate", plain::NAME]);
         command.args(["--live", "--p2p", "--copy-storage-inc", "--desturi", &desturi]);
         command.args(["--migrateuri", &memory, "--disks-uri", &disks, "--xml", &domain]);
+        if peer == Peer::Tls {
+            command.arg("--tls");
+        }
         if self.load == Load::Working && matches!(self.link, Link::Emulated { .. }) {
             // Without these, one that writes faster than the link carries never arrives.
             command.args(["--auto-converge", "--copy-storage-synchronous-writes"]);

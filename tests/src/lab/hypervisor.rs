@@ -245,9 +245,10 @@ fn libvirtd_conf(number: u8) -> String {
 const QEMU: &str = "qemu-system-x86_64";
 
 /// One user, no labels, no control groups: the hosts share one machine's kernel files, and a
-/// killed libvirtd must leave nothing behind.
+/// killed libvirtd must leave nothing behind. Certificates for `virsh migrate --tls` lie beside this file.
 const QEMU_CONF: &str = "\
 user = \"root\"
+migrate_tls_x509_cert_dir = \"/etc/libvirt\"
 group = \"root\"
 stdio_handler = \"file\"
 security_driver = \"none\"
