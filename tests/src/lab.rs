@@ -24,6 +24,7 @@ pub mod fleet;
 pub mod guest;
 pub mod hypervisor;
 pub mod interrupt;
+pub mod link_ends;
 pub mod member;
 pub mod namespace;
 pub mod network;

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use novacron_link::LinkConfig;
+use novacron_tests::lab::link_ends;
 
 use crate::direction::{Direction, Path, Traffic};
 use crate::end::End;
 use crate::gate::{Alias, Translation, Udp};
 use crate::pump::Pump;
-use crate::registry::{self, Names};
+use crate::registry::Names;
 
 /// What to build.
 #[derive(Debug, Clone, PartialEq)]
@@ -48,7 +49,7 @@ pub struct Emulator {
 
 impl Emulator {
     fn create(setup: Setup) -> Result<Self> {
-        registry::sweep()?;
+        link_ends::sweep()?;
         let names = Names::claim();
         let made = Self::build(setup, &names);
         match made {

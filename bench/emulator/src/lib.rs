@@ -53,4 +53,4 @@ pub use direction::{Direction, Traffic};
 pub use emulator::{Emulator, Setup};
 pub use end::End;
 pub use gate::{Alias, Udp};
-pub use registry::{guard_against_interrupts, sweep, take_down};
+pub use registry::{guard_against_interrupts, take_down};

@@ -1,14 +1,12 @@
 //! Which namespaces belong to which program, so that nothing outlives its maker.
-//!
-//! A namespace's name has its maker's pid in it. A program that was killed leaves its namespaces
-//! behind (their devices and pumps are gone with it); the next one that makes a link sweeps them.
+//! What a program that was killed leaves behind, [`link_ends::sweep`] removes.
 
-use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{process, thread};
 
 use anyhow::{Context, Result};
+use novacron_tests::lab::link_ends;
 use novacron_tests::lab::namespace::NetNamespace;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -23,8 +21,7 @@ pub(crate) struct Names([String; 2]);
 
 impl Names {
     pub(crate) fn claim() -> Self {
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let names = ["a", "b"].map(|end| format!("{PREFIX}{}-{number}{end}", process::id()));
+        let names = link_ends::names(COUNT.fetch_add(1, Ordering::Relaxed));
         live().extend(names.clone());
         Self(names)
     }
@@ -71,17 +68,6 @@ pub fn take_down() {
     remove(&names);
 }
 
-/// Removes what programs left behind that are no more.
-pub fn sweep() -> Result<()> {
-    let is_orphan = |name: &str| {
-        maker_of(name).is_some_and(|maker| !Path::new("/proc").join(maker.to_string()).exists())
-    };
-    for namespace in NetNamespace::existing(is_orphan)? {
-        namespace.remove().with_context(|| format!("remove namespace {}", namespace.name()))?;
-    }
-    Ok(())
-}
-
 fn remove(names: &[String]) {
     let ours = NetNamespace::existing(|name| names.iter().any(|own| own == name));
     for namespace in ours.unwrap_or_default() {
@@ -91,32 +77,6 @@ fn remove(names: &[String]) {
     }
 }
 
-/// The pid in a namespace's name, if it is one of ours.
-fn maker_of(namespace: &str) -> Option<u32> {
-    let (pid, rest) = namespace.strip_prefix(PREFIX)?.split_once('-')?;
-    let number = rest.strip_suffix(['a', 'b'])?;
-    number.parse::<u32>().ok()?;
-    pid.parse().ok()
-}
-
 fn live() -> MutexGuard<'static, Vec<String>> {
     LIVE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-const PREFIX: &str = "nclink-";
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_namespace_names_its_maker_and_foreign_ones_do_not() {
-        let names = Names::claim();
-        assert_eq!(maker_of(names.a()), Some(process::id()));
-        assert_eq!(maker_of(names.b()), Some(process::id()));
-        for foreign in ["nclink-", "nclink-x-0a", "nclink-7-a", "nclink-7-0c", "nc-demo", "7-0a"] {
-            assert_eq!(maker_of(foreign), None, "{foreign}");
-        }
-        names.release();
-    }
 }

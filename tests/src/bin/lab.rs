@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use novacron_tests::demo::{self, Ending};
 use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{self, Privilege};
-use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, teardown};
+use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, link_ends, teardown};
 
 /// A NovaCron fleet on one machine, for show and for tests
 #[derive(Parser)]
@@ -78,6 +78,7 @@ fn run() -> Result<()> {
         Command::Demo { once: false } => demo::run(Ending::LeaveRunning),
         Command::Up { name, members, hosts, driver } => up(name, members, hosts, driver),
         Command::Down { all: true, .. } => {
+            link_ends::sweep()?;
             for name in teardown::existing()? {
                 teardown::down(&name)?;
                 println!("lab {name} is gone");

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use novacron_tests::lab::link_ends;
 
 mod calibrate;
 mod ceiling;
@@ -35,7 +36,7 @@ fn main() -> ExitCode {
                 Command::Run(arguments) => run::run(&arguments),
                 Command::Calibrate(arguments) => calibrate::run(&arguments),
                 Command::Ceiling(arguments) => ceiling::run(&arguments),
-                Command::Sweep => novacron_emulator::sweep().map(|()| ExitCode::SUCCESS),
+                Command::Sweep => link_ends::sweep().map(|()| ExitCode::SUCCESS),
             }
         });
     done.unwrap_or_else(|error| {
