@@ -55,16 +55,10 @@ pub(crate) struct Planner {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Progress {
     pub(crate) content_bytes: u64,
+    /// Content that has yet to be coded, once the stream's end is known. Only then tables can be made to fit.
+    pub(crate) left_bytes: Option<u64>,
     /// The choice that finds what the next block has in common with those before it; others begin anew.
     pub(crate) running: Option<Choice>,
-}
-
-/// The content that a plan looks at.
-#[derive(Debug, Clone, Copy)]
-struct Stretch {
-    bytes: f64,
-    /// All that the stream has yet to bring; infinite while that is unknown.
-    left_bytes: f64,
 }
 
 /// Lengths of blocks. The first is so short that a link of any speed soon has something to do.
@@ -132,14 +126,12 @@ impl Planner {
             // A stream that has come far goes on for long.
             Whole::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
         };
-        let left_bytes = if whole == Whole::Yes { pending as f64 } else { f64::INFINITY };
-        let stretch = Stretch { bytes: ahead as f64, left_bytes };
         let mut best = (f64::INFINITY, Plan { choice: Choice::Raw, len: pending });
         for at in self.usable() {
             let (choice, estimate) = (PRIORS[at].choice, self.estimates.of(at));
             for len in LENS.into_iter().filter(|len| *len <= len_of(choice)) {
                 let len = len.min(pending);
-                let seconds = Self::seconds(at, estimate, len, stretch, link, progress);
+                let seconds = Self::seconds(at, estimate, len, ahead as f64, link, progress);
                 if seconds < best.0 {
                     best = (seconds, Plan { choice, len });
                 }
@@ -148,17 +140,17 @@ impl Planner {
         best.1
     }
 
-    /// How long it takes until the peer has all of `stretch`, coded with the choice at `at` in blocks of
+    /// How long it takes until the peer has `ahead` more bytes, all coded with the choice at `at` in blocks of
     /// `len`. Coding, sending and expanding go on at the same time, so the slowest of them decides.
     fn seconds(
         at: usize,
         estimate: Estimate,
         len: usize,
-        stretch: Stretch,
+        ahead: f64,
         link: Link,
         progress: Progress,
     ) -> f64 {
-        let (choice, ahead) = (PRIORS[at].choice, stretch.bytes);
+        let choice = PRIORS[at].choice;
         let Estimate { seconds_per_byte: coding, ratio } = estimate;
         let expanding = PRIORS[at].expanding_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
@@ -172,7 +164,8 @@ impl Planner {
             Choice::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CAUTION),
             Choice::Zstd(_) => {
                 let tables = choice.compressor_bytes().saturating_sub(BUFFER_BYTES) as f64;
-                let tables = tables.min(TABLE_SHARE * stretch.left_bytes);
+                let left = progress.left_bytes.map_or(f64::INFINITY, |left| left as f64);
+                let tables = tables.min(TABLE_SHARE * left);
                 (1.0, BLOCK_SECONDS + tables / TABLE_BYTES_PER_S, CAUTION_ANEW)
             }
         };
@@ -254,7 +247,7 @@ mod tests {
 
     fn plan(planner: &Planner, mbit: f64, queued_bytes: usize, running: Option<Choice>) -> Choice {
         let link = Link { bytes_per_s: mbit * 1e6 / 8.0, queued_bytes };
-        let progress = Progress { content_bytes: 64 << 20, running };
+        let progress = Progress { content_bytes: 64 << 20, left_bytes: None, running };
         planner.plan(8 * MIB, Whole::No, link, progress).choice
     }
 
@@ -294,9 +287,13 @@ mod tests {
     #[test]
     fn a_link_does_not_run_dry_while_large_tables_are_made() {
         let link = Link { bytes_per_s: 50e6 / 8.0, queued_bytes: LENS[0] };
-        let progress = Progress { content_bytes: LENS[0] as u64, running: None };
-        let plan = Planner::new(Options::default()).plan(8 * MIB, Whole::No, link, progress);
-        assert!(plan.choice.compressor_bytes() <= 16 * MIB, "{plan:?}");
+        let compressor_bytes = |left_bytes| {
+            let progress = Progress { content_bytes: LENS[0] as u64, left_bytes, running: None };
+            let plan = Planner::new(Options::default()).plan(LENS[0], Whole::Yes, link, progress);
+            plan.choice.compressor_bytes()
+        };
+        assert!(compressor_bytes(None) <= 16 * MIB, "it is only flushed");
+        assert!(compressor_bytes(Some(LENS[0] as u64)) > 16 * MIB, "at its end tables are small");
     }
 
     #[test]

@@ -194,7 +194,8 @@ impl Sender {
             return self.job(Task::Pass, content);
         }
         let running = self.compressor.as_ref().and_then(Compressor::running);
-        let progress = Progress { content_bytes: self.stats.content_bytes, running };
+        let left_bytes = self.left_bytes();
+        let progress = Progress { content_bytes: self.stats.content_bytes, left_bytes, running };
         let plan = self.planner.plan(self.pending.len(), whole, link, progress);
         let len = match plan.choice {
             // As it came: to join pieces is to copy them.
@@ -226,10 +227,14 @@ impl Sender {
         self.job(Task::End { content_len: self.content_len }, Bytes::new())
     }
 
+    /// All content that waits for coding, once no more can come.
+    fn left_bytes(&self) -> Option<u64> {
+        (self.phase == Phase::Finishing).then_some(self.pending.len() as u64)
+    }
+
     fn job(&mut self, task: Task, content: Bytes) -> Job {
         let compressor = self.compressor.take().expect("the block before was handled");
-        let left = content.len() + self.pending.len();
-        let left = (self.phase == Phase::Finishing).then_some(left as u64);
+        let left = self.left_bytes().map(|left| left + content.len() as u64);
         Job { content, task, checks: self.checks, left, compressor }
     }
 
