@@ -50,7 +50,7 @@ pub(crate) struct Arguments {
 const CASES: [(Wire, Load, usize, usize); 4] = [
     (Wire::Slow, Load::Resting, 3, 1),
     (Wire::Slow, Load::Working, 1, 0),
-    (Wire::Clean, Load::Resting, 15, 5),
+    (Wire::Clean, Load::Resting, 15, 3),
     (Wire::Clean, Load::Working, 9, 3),
 ];
 /// How much longer than NovaCron libvirt may take before it is given up: by CUBIC a guest takes ten minutes on
@@ -88,7 +88,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
-            // None is always the one that follows NovaCron.
+            // Each run begins with another peer, so that no single one always follows NovaCron.
             let peers = wire.peers();
             for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
                 let theirs = site.send_by_libvirt(peer, there.took * PATIENCE);
