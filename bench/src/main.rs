@@ -8,6 +8,7 @@
 //! Everything it starts listens on loopback and is gone when it ends, however it ends: see
 //! [`workspace`].
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -80,6 +81,9 @@ struct ConsensusArguments {
     /// Only this part
     #[arg(long, value_enum)]
     only: Option<consensus::Part>,
+    /// With so many clients
+    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
+    clients: Vec<NonZeroUsize>,
     /// How often each kind of leader is lost
     #[arg(long, default_value_t = 20)]
     rounds: usize,

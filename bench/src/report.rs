@@ -22,7 +22,14 @@ pub(crate) struct Figure {
     value: f64,
     unit: Cow<'static, str>,
     #[serde(skip)]
-    aim: Option<f64>,
+    aim: Option<Aim>,
+}
+
+/// Where a figure should be.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Aim {
+    AtMost(f64),
+    AtLeast(f64),
 }
 
 /// All figures of a run, in the order in which they were taken.
@@ -77,11 +84,7 @@ impl Report {
     pub(crate) fn table(&self) -> String {
         let mut table = row(["case", "system", "metric", "value", "unit", "aim"]);
         for figure in &self.figures {
-            let aim = match figure.aim {
-                Some(aim) if figure.value <= aim => format!("<= {} met", number(aim)),
-                Some(aim) => format!("<= {} MISSED", number(aim)),
-                None => String::new(),
-            };
+            let aim = figure.aim.map(|aim| aim.verdict(figure.value)).unwrap_or_default();
             table.push_str(&row([
                 &label(&figure.case),
                 &figure.system,
@@ -95,6 +98,16 @@ impl Report {
     }
 }
 
+impl Aim {
+    fn verdict(self, value: f64) -> String {
+        let (sign, bound, is_met) = match self {
+            Self::AtMost(bound) => ("<=", bound, value <= bound),
+            Self::AtLeast(bound) => (">=", bound, value >= bound),
+        };
+        format!("{sign} {} {}", number(bound), if is_met { "met" } else { "MISSED" })
+    }
+}
+
 impl Section<'_> {
     pub(crate) fn add(&mut self, metric: &str, value: f64, unit: &'static str) {
         self.push(metric, value, unit, None);
@@ -102,17 +115,22 @@ impl Section<'_> {
 
     /// A figure that should not be above `aim`.
     pub(crate) fn add_with_aim(&mut self, metric: &str, value: f64, unit: &'static str, aim: f64) {
-        self.push(metric, value, unit, Some(aim));
+        self.push(metric, value, unit, Some(Aim::AtMost(aim)));
     }
 
     /// Median, 99th percentile and worst, in milliseconds; the aim is for the 99th.
     pub(crate) fn add_latency(&mut self, metric: &str, samples: &Samples, p99_aim_ms: Option<f64>) {
         self.add(&format!("{metric}_p50"), ms(samples.percentile(50)), "ms");
-        self.push(&format!("{metric}_p99"), ms(samples.percentile(99)), "ms", p99_aim_ms);
+        self.push(
+            &format!("{metric}_p99"),
+            ms(samples.percentile(99)),
+            "ms",
+            p99_aim_ms.map(Aim::AtMost),
+        );
         self.add(&format!("{metric}_max"), ms(samples.max()), "ms");
     }
 
-    fn push(&mut self, metric: &str, value: f64, unit: &'static str, aim: Option<f64>) {
+    pub(crate) fn push(&mut self, metric: &str, value: f64, unit: &'static str, aim: Option<Aim>) {
         // Three decimals are below the noise of every one of them.
         let value = (value * 1000.0).round() / 1000.0;
         self.report.figures.retain(|figure| {
