@@ -343,7 +343,7 @@ impl Shared {
         let socket = &self.ways.udp;
         let mut received = Received::new();
         let mut events = Vec::new();
-        loop {
+        'turns: loop {
             for nth in 0..RECEIVES_PER_TURN {
                 let taken = match nth {
                     0 => socket.receive(&mut received).await,
@@ -351,7 +351,8 @@ impl Shared {
                 };
                 match taken {
                     Ok(()) => self.route(&received, &mut events),
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                    // Others have their turn while this waits for the next.
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue 'turns,
                     // What ICMP says about one peer is no reason to stop listening.
                     Err(error) => {
                         tracing::debug!("cannot receive: {error}");
