@@ -259,10 +259,10 @@ impl Cluster {
     }
 
     /// The leader's answers to commands that another member passes on.
-    pub async fn answer_proposals(&self, commands: Vec<Vec<u8>>) -> Vec<Proposed> {
+    pub async fn answer_proposals(&self, commands: &[Vec<u8>]) -> Vec<Proposed> {
         let (mut sound, mut refused) = (Vec::new(), Vec::new());
         for command in commands {
-            let stamped = self.stamp(&command);
+            let stamped = self.stamp(command);
             refused.push(stamped.map(|command| sound.push(command)).err());
         }
         let mut written = self.raft.propose_all(sound).await.into_iter().map(proposed);

@@ -274,8 +274,12 @@ impl Sessions {
     }
 
     async fn answer(&self, session: &Session, mut call: IncomingCall) -> Result<(), SessionError> {
-        let (peer, request) = (session.peer(), call.request().clone());
-        let response = match (request, peer) {
+        let peer = session.peer();
+        if let (Request::Propose { commands }, Peer::Member(_)) = (call.request(), peer) {
+            let proposed = self.cluster.answer_proposals(commands).await;
+            return call.respond(&Response::Proposed(proposed)).await;
+        }
+        let response = match (call.request().clone(), peer) {
             (Request::RenewCertificate { csr }, _) => self.renew(peer, &csr),
             (Request::Blob { digest }, _) => return self.blobs.answer(session, call, digest).await,
             (Request::CodedBlob { digest, signature }, _) => {
@@ -290,9 +294,6 @@ impl Sessions {
             }
             (Request::MaySlow { vm }, Peer::Host(_)) => {
                 Response::MaySlow(self.cluster.state().may_slow(vm))
-            }
-            (Request::Propose { commands }, Peer::Member(_)) => {
-                Response::Proposed(self.cluster.answer_proposals(commands).await)
             }
             (Request::TransferLead { to }, Peer::Member(_)) => match self.cluster.hand_over(to) {
                 Ok(()) => Response::Done,

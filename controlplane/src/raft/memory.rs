@@ -105,7 +105,9 @@ impl MemoryLog {
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
         let count = usize::try_from(index.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
-        let kept = self.entries.split_off(count.min(self.entries.len()));
+        // It will be as long again, and would be copied each time that it doubles.
+        let mut kept = VecDeque::with_capacity(self.entries.len());
+        kept.extend(self.entries.drain(count.min(self.entries.len())..));
         let cut = std::mem::replace(&mut self.entries, kept);
         self.bytes -= cut.iter().map(weight).sum::<u64>();
         if let Some(last) = cut.back() {

@@ -26,6 +26,7 @@ pub(super) struct Writing {
     /// Entries up to here may go once what is staged is durable.
     cut: Option<LogIndex>,
     /// Reused from write to write.
+    content: Vec<u8>,
     frames: Vec<u8>,
 }
 
@@ -74,8 +75,18 @@ impl Writing {
         older: VecDeque<Older>,
         standing: Standing,
     ) -> Self {
-        let (staged, frames) = (Vec::new(), Vec::new());
-        Self { log, segment, older, standing, written: standing, staged, cut: None, frames }
+        let (staged, content, frames) = (Vec::new(), Vec::new(), Vec::new());
+        Self {
+            log,
+            segment,
+            older,
+            standing,
+            written: standing,
+            staged,
+            cut: None,
+            content,
+            frames,
+        }
     }
 
     /// Where the log stands once everything staged is written.
@@ -152,7 +163,7 @@ impl Writing {
     /// The batch that takes the next record, which brings the log to where it stands now.
     fn batch(&mut self, sizes: LogSizes) -> &mut Batch {
         if self.staged.last().is_none_or(|batch| batch.content.len() >= sizes.batch_bytes) {
-            self.staged.push(Batch::new());
+            self.staged.push(Batch::new(std::mem::take(&mut self.content)));
         }
         let batch = self.staged.last_mut().expect("one was just made");
         batch.standing = self.standing;
@@ -184,8 +195,9 @@ impl Writing {
         segment.next_batch += 1;
         segment.last = segment.last.max(batch.last);
         self.written = batch.standing;
+        self.content = batch.content;
         if self.frames.capacity() > FRAMES_KEPT_BYTES {
-            self.frames = Vec::new();
+            (self.content, self.frames) = Default::default();
         }
         Ok(())
     }
@@ -234,8 +246,11 @@ impl Segment {
 }
 
 impl Batch {
-    fn new() -> Self {
-        Self { content: vec![0; 4], standing: Standing::default(), last: LogIndex(0) }
+    /// In the memory of `content`.
+    fn new(mut content: Vec<u8>) -> Self {
+        content.clear();
+        content.resize(4, 0);
+        Self { content, standing: Standing::default(), last: LogIndex(0) }
     }
 
     /// The whole content, its length in front.
