@@ -34,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const TRANSFER_MAX: Duration = Duration::from_secs(3);
 const TRANSFER_TRY: Duration = Duration::from_millis(500);
 /// Between two looks of housekeeping at the state.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// Batches that wait for this member's driver: as many as the API has connections, so that none waits for another.
 const BATCHES_MAX: usize = 1_024;
 /// What clients are told to wait after `Unavailable`.
