@@ -172,7 +172,6 @@ impl Api {
         envelope.request = caller.request;
         let written = self.cluster.propose(envelope).await?;
         let outcome = written.applied?;
-        // Takes one heartbeat, some 100 ms, unless this member's disk stalls.
         let state =
             self.cluster.state_after(written.index).await.map_err(|error| {
                 Failure::from(error).hint("it is done; another member can show it")

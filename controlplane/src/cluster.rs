@@ -358,7 +358,12 @@ impl Cluster {
 
     /// This member's state once it shows what was written.
     pub async fn state_after(&self, written: LogIndex) -> Result<Arc<State>, ClusterError> {
-        state_at(&self.raft, written, Instant::now() + PATIENCE).await
+        // A follower would hear of the commit with the next round, or milliseconds later. So it asks.
+        tokio::select! {
+            biased;
+            state = state_at(&self.raft, written, Instant::now() + PATIENCE) => state,
+            Ok(Ok(state)) = self.reads.ask(()) => Ok(state),
+        }
     }
 }
 
