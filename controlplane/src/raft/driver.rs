@@ -382,6 +382,7 @@ impl<O: Outbound> Driver<O> {
             Input::SnapshotMade(made) => self.keep_snapshot(made)?,
             Input::CopyLog(reply) => self.copy_log(reply),
             Input::Wake => {}
+            Input::Crowd => self.proposals.open(),
         }
         Ok(())
     }

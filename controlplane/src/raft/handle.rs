@@ -23,6 +23,9 @@ use super::proposals::{ProposeRefusal, ProposeReply, ReadRefusal, ReadReply};
 use super::store::{StoreError, StoredSnapshot};
 use crate::cluster::{Status, Written};
 
+/// Commands that cost about as much as the round that takes them along.
+const CROWD: usize = 24;
+
 /// Why a snapshot from another member was not taken.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotRefusal {
@@ -53,6 +56,8 @@ pub(super) enum Input {
     CopyLog(oneshot::Sender<LogCopy>),
     /// Look at the log: there is progress.
     Wake,
+    /// So many commands have come at once that they are not to wait for the round under way.
+    Crowd,
 }
 
 /// An encoded command that somebody waits for.
@@ -146,6 +151,9 @@ impl Handle {
             Err(TrySendError::Full(_)) => ProposeRefusal::Busy,
             Ok(()) | Err(TrySendError::Closed(_)) => ProposeRefusal::Stopping,
         };
+        if answers.len() >= CROWD {
+            let _ = self.inbox.try_send(Input::Crowd);
+        }
         // The last is answered last: whoever waits for it wakes once.
         let mut written = Vec::with_capacity(answers.len());
         for answer in answers.into_iter().rev() {

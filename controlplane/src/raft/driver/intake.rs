@@ -2,7 +2,8 @@
 //!
 //! A round between the members costs dozens of times what one more command in it does. So while one is under way,
 //! those that come wait, wake nobody, and go together in the next: group commit. Who comes alone waits for nothing.
-//! A round that takes long, because members are far away or a message was lost, is not waited for.
+//! A round that takes long, because members are far away or a message was lost, is not waited for. Nor does a
+//! crowd wait, which is worth a round of its own.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -28,8 +29,8 @@ impl<T> Intake<T> {
         Self { queue, first: None, closed_until: None }
     }
 
-    /// No round is under way.
-    pub(super) fn handle_idle(&mut self) {
+    /// No round is under way, or the next is not to wait for it.
+    pub(super) fn open(&mut self) {
         self.closed_until = None;
     }
 
@@ -75,7 +76,7 @@ mod tests {
         come(2);
         assert!(intake.take(now).is_empty());
         come(3);
-        intake.handle_idle();
+        intake.open();
         assert_eq!(intake.poll_timeout(now), Some(now));
         assert_eq!(intake.take(now), [2, 3]);
 

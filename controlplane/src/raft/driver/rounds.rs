@@ -52,10 +52,10 @@ impl<O: Outbound> Driver<O> {
     pub(super) fn note_ended_rounds(&mut self) {
         let log = &self.node.raft.raft_log;
         if !self.leads() || log.committed == log.last_index() {
-            self.proposals.handle_idle();
+            self.proposals.open();
         }
         if self.waiters.reads() == 0 {
-            self.reads.handle_idle();
+            self.reads.open();
         }
     }
 
