@@ -3,11 +3,11 @@
 //! One turn: take what came in, learn what has become durable, let raft-rs think ([`ready`]), apply what
 //! is committed and answer who waits, show the outside what has changed ([`publish`]). A task turns it
 //! ([`Driver::run`]), or a simulator that has its own time ([`by_hand`]): the driver reads no clock and
-//! draws no random number. It never waits for the disk: entries and votes go to the log's own thread,
+//! draws no random number. It never waits for the disk: entries and votes go to the log's writer,
 //! and messages that promise them wait until that has synced ([`in_flight`]); a leader's entries are on
 //! their way to the others meanwhile. All that waits ([`intake`]) is proposed together and shares a
-//! sync, or, if it is reads, one question to the others ([`rounds`]). A disk that fails ends the driver: a
-//! retried sync may lie.
+//! sync, or, if it is reads, one question to the others ([`rounds`]), of whom only a majority has to hear at
+//! once ([`thrift`]). A disk that fails ends the driver: a retried sync may lie.
 
 mod by_hand;
 mod in_flight;
@@ -18,6 +18,7 @@ mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
+mod thrift;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -45,6 +46,7 @@ use self::news::CommitNews;
 use self::publish::Story;
 use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
+use self::thrift::Thrift;
 use super::configuration::MembershipChange;
 use super::deliveries::{Deliveries, SnapshotDelivery};
 use super::handle::{Handle, Input, Proposal, Read, SnapshotRefusal};
@@ -145,6 +147,7 @@ pub struct Driver<O> {
     leased: Vec<ReadReply>,
     waiters: Waiters,
     news: CommitNews,
+    thrift: Thrift,
     inbox: Receiver<Input>,
     /// What ended the wait for the next turn.
     woken_by: Option<Input>,
@@ -255,6 +258,7 @@ impl<O: Outbound> Driver<O> {
             proposals: Intake::new(proposals),
             reads: Intake::new(reads),
             news: CommitNews::default(),
+            thrift: Thrift::default(),
             inbox,
             woken_by: None,
             inbox_tx,
@@ -325,6 +329,7 @@ impl<O: Outbound> Driver<O> {
             self.node.raft.bcast_append();
         }
         self.handle_ready()?;
+        self.thrift.poll_due(now).into_iter().for_each(|message| self.transmit(message));
         self.answer_arrived();
         if self.is_done() {
             self.waiters.abandon(&ProposeRefusal::Stopping);
@@ -335,6 +340,7 @@ impl<O: Outbound> Driver<O> {
             self.proposals.poll_timeout(now),
             self.reads.poll_timeout(now),
             self.news.poll_timeout(),
+            self.thrift.poll_timeout(),
             (!self.leased.is_empty()).then_some(now),
         ];
         Ok(due.into_iter().flatten().chain([self.next_tick]).min())
@@ -447,8 +453,25 @@ impl<O: Outbound> Driver<O> {
         if !self.lease.admit(self.node.raft.term, &message) {
             return;
         }
+        if self.is_awaited(&message) {
+            self.thrift.handle_in_time(&message);
+        }
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%from, %error, "raft message passed over");
+        }
+    }
+
+    /// Whether a message answers a round that is still under way.
+    fn is_awaited(&self, message: &eraftpb::Message) -> bool {
+        let raft = &self.node.raft;
+        match message.get_msg_type() {
+            eraftpb::MessageType::MsgAppendResponse => {
+                !message.reject && message.index > raft.raft_log.committed
+            }
+            eraftpb::MessageType::MsgHeartbeatResponse => {
+                raft.read_only.pending_read_index.contains_key(&message.context[..])
+            }
+            _ => false,
         }
     }
 

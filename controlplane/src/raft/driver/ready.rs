@@ -207,14 +207,23 @@ impl<O: Outbound> Driver<O> {
             if self.leads() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
                 self.news.handle_told(LogIndex(message.commit));
             }
-            let to = message.to;
-            let state = message.get_snapshot().data.clone();
-            let message = convert::message_to_wire(message);
-            if message.snapshot.is_some() {
-                self.send_snapshot(message, state);
-            } else if !self.outbound.send(message) {
-                self.node.report_unreachable(to);
-            }
+            let raft = &self.node.raft;
+            let are_enough = |others: &[u64]| {
+                raft.prs().has_quorum(&others.iter().copied().chain([raft.id]).collect())
+            };
+            let is_spare = self.leads() && self.thrift.is_spare(&message, are_enough);
+            self.thrift.pass(self.now, message, is_spare).for_each(|it| self.transmit(it));
+        }
+    }
+
+    pub(super) fn transmit(&mut self, message: eraftpb::Message) {
+        let to = message.to;
+        let state = message.get_snapshot().data.clone();
+        let message = convert::message_to_wire(message);
+        if message.snapshot.is_some() {
+            self.send_snapshot(message, state);
+        } else if !self.outbound.send(message) {
+            self.node.report_unreachable(to);
         }
     }
 
