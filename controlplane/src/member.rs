@@ -32,7 +32,7 @@ use crate::config::Config;
 use crate::leader::{HEARD_QUEUE_MAX, Leader};
 use crate::mesh::Mesh;
 use crate::peers::Peers;
-use crate::raft::{Driver, DriverError, DriverOptions, Handle, SegmentStore, StoreError};
+use crate::raft::{Driver, DriverError, DriverOptions, Handle, Pair, SegmentStore, StoreError};
 use crate::recall::recall;
 use crate::removal::{self, Removed};
 use crate::sessions::{Briefing, Sessions};
@@ -88,7 +88,9 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = Arc::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
-    let raft_runtime = threads::for_raft().map_err(MemberError::Thread)?;
+    // Raft and all that carries its messages share a runtime: between a packet and its answer nobody has to be woken.
+    let pair = Pair::start().map_err(MemberError::Thread)?;
+    let raft_runtime = pair.runtime().clone();
     let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
     let endpoint = bind(&config, &identity, &raft_runtime)?;
     let listener = TcpListener::bind(config.api_listen)
@@ -97,7 +99,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
 
     let peers = Peers::default();
     let mesh = Mesh::new(own, peers.clone());
-    let (raft, mut driver_end) = start_driver(&config, own, &mesh, &raft_runtime)?;
+    let (raft, mut driver_end) = start_driver(&config, own, &mesh, &pair)?;
     let cluster = Cluster::new(raft.clone(), peers.clone(), clock);
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission::new(
@@ -230,7 +232,7 @@ fn start_driver(
     config: &Config,
     own: MemberId,
     mesh: &Mesh,
-    runtime: &Runtime,
+    pair: &Pair,
 ) -> Result<(Handle, DriverEnd), MemberError> {
     let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir))?;
     let options = DriverOptions {
@@ -243,8 +245,8 @@ fn start_driver(
         keep_entries: KEEP_ENTRIES,
         nonce: rand::random(),
     };
-    let (driver, handle) = Driver::open(options, Box::new(store), mesh.clone())?;
-    Ok((handle, runtime.spawn(driver.run())))
+    let (driver, handle) = Driver::open(pair, options, Box::new(store), mesh.clone())?;
+    Ok((handle, pair.runtime().spawn(driver.run())))
 }
 
 /// Waits until another member says that this one was removed; gives that other.

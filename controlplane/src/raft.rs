@@ -22,6 +22,7 @@ mod mark;
 mod memory;
 mod metrics;
 mod pace;
+mod pair;
 mod proposals;
 mod segments;
 mod store;
@@ -34,6 +35,7 @@ pub use disk::{Disk, DiskFile};
 pub use driver::{Driver, DriverError, DriverOptions, Outbound, Witness};
 pub use handle::{Handle, LogCopy, SnapshotRefusal};
 pub use metrics::{Distribution, Durations, RaftMetrics};
+pub use pair::Pair;
 pub use proposals::{ProposeRefusal, ReadRefusal};
 pub use segments::{LogSizes, SECTOR_BYTES, SegmentStore};
 pub use store::{

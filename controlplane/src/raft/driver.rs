@@ -56,6 +56,7 @@ use super::logger;
 use super::memory::MemoryLog;
 use super::metrics::RaftMetrics;
 use super::pace::{self, Patience};
+use super::pair::Pair;
 use super::proposals::{ProposeRefusal, ReadReply, Waiters};
 use super::store::{LogStore, StoreError};
 use crate::cluster::Status;
@@ -100,7 +101,7 @@ pub struct DriverOptions {
     pub nonce: u64,
 }
 
-/// Who does what takes long, beside the driver: writes the log, makes snapshots.
+/// Who makes snapshots, and does what else takes long, beside the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hands {
     /// Threads of their own.
@@ -185,17 +186,19 @@ pub enum DriverError {
 }
 
 impl<O: Outbound> Driver<O> {
-    /// Opens the log, restores the state and joins the group as whoever the log says it is.
+    /// Opens the log, restores the state and joins the group as whoever the log says it is. It is to
+    /// [run](Self::run) on `pair`, which writes the log.
     pub fn open(
+        pair: &Pair,
         options: DriverOptions,
         store: Box<dyn LogStore>,
         outbound: O,
     ) -> Result<(Self, Handle), DriverError> {
-        Self::open_with(Hands::Threads, Instant::now(), options, store, outbound, None)
+        Self::open_with(Some(pair.clone()), Instant::now(), options, store, outbound, None)
     }
 
     fn open_with(
-        hands: Hands,
+        pair: Option<Pair>,
         now: Instant,
         options: DriverOptions,
         mut store: Box<dyn LogStore>,
@@ -212,17 +215,9 @@ impl<O: Outbound> Driver<O> {
         let ((proposals_tx, proposals), (reads_tx, reads)) =
             (channel(INBOX_MAX), channel(INBOX_MAX));
         let metrics = Arc::new(RaftMetrics::default());
+        let hands = if pair.is_some() { Hands::Threads } else { Hands::Callers };
         let snapshots = SnapshotMaker::new(&loaded, store.snapshots(), hands);
-        let log = match hands {
-            Hands::Callers => LogWriter::by_hand(store, Arc::clone(&metrics)),
-            Hands::Threads => {
-                let waker = inbox_tx.clone();
-                // A full inbox wakes the driver as well, and it looks at the log every turn.
-                let wake = move || drop(waker.try_send(Input::Wake));
-                LogWriter::start(store, Arc::clone(&metrics), wake)
-                    .map_err(|error| DriverError::Raft(format!("no thread for the log: {error}")))?
-            }
-        };
+        let log = LogWriter::new(store, pair, Arc::clone(&metrics), inbox_tx.clone());
         let (state_tx, state_rx) = watch::channel(Arc::new(state.clone()));
         let (status_tx, status) = watch::channel(Status::idle(options.member, now));
         let (progress_tx, progress) = watch::channel(Vec::new());

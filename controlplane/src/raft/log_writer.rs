@@ -1,56 +1,50 @@
-//! The thread that writes the log, so that a slow disk holds up no message.
+//! Writes the log beside the driver, so that a slow disk holds up no message.
 //!
-//! Jobs are done in order. Those that wait together share one sync: while the disk is busy with one
-//! batch, the next gathers. What is durable is told by [`LogWriter::progress`]; after a failure
-//! nothing more is written.
+//! Jobs are done in order, as an errand of the [`Pair`]. Those that wait together share one sync: while the disk is busy
+//! with one batch, the next gathers. What is durable is told by [`LogWriter::progress`]; after a failure nothing more is
+//! written.
 //!
-//! A driver that is turned by hand has no such thread: its jobs wait for [`LogWriter::work`].
+//! A driver that is turned by hand has no threads: its jobs wait for [`LogWriter::work`].
 
-use std::ops::ControlFlow;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::LogIndex;
 use novacron_protocol::wire::raft::SnapshotMeta;
 use raft::eraftpb;
+use tokio::sync::mpsc::Sender;
 
 use super::convert;
+use super::handle::Input;
 use super::metrics::RaftMetrics;
+use super::pair::Pair;
 use super::store::{HardState, LogStore, StoreError, StoredSnapshot};
 
-/// Jobs whose work shares one sync, at most.
-const JOBS_MAX: usize = 1_024;
+/// A sync that an operator should hear of: writes wait for it.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// Gives the thread its work, and knows how far it got.
+/// Takes work for the log, and knows how far it got.
 #[derive(Debug)]
 pub(super) struct LogWriter {
     shared: Arc<Shared>,
-    hands: Hands,
+    pair: Option<Pair>,
 }
 
-/// Who writes.
 #[derive(Debug)]
-enum Hands {
-    Thread {
-        jobs: Option<Sender<Job>>,
-        thread: Option<JoinHandle<()>>,
-    },
-    /// Whoever turns the driver.
-    Caller {
-        jobs: Vec<Job>,
-        worker: Worker,
-    },
-}
-
-#[derive(Debug, Default)]
 struct Shared {
-    done: Mutex<Done>,
+    /// Locked for as long as jobs are done; `None` after a failure, and after the end.
+    store: Mutex<Option<Box<dyn LogStore>>>,
+    ledger: Mutex<Ledger>,
+    metrics: Arc<RaftMetrics>,
+    /// The driver's, which is woken when an errand has made progress.
+    inbox_tx: Sender<Input>,
 }
 
 #[derive(Debug, Default)]
-struct Done {
+struct Ledger {
+    waiting: Vec<Job>,
+    /// An errand is under way, and will find what waits.
+    has_errand: bool,
     /// The highest number given to [`LogWriter::append`] of which everything is on disk.
     persisted: u64,
     failure: Option<StoreError>,
@@ -58,68 +52,37 @@ struct Done {
 
 #[derive(Debug)]
 enum Job {
-    Append {
-        number: u64,
-        entries: Vec<eraftpb::Entry>,
-        hard_state: Option<HardState>,
-    },
-    Compact {
-        meta: SnapshotMeta,
-        cut: LogIndex,
-    },
-    Install {
-        snapshot: StoredSnapshot,
-        hard_state: HardState,
-        done: SyncSender<()>,
-    },
-    /// Answered once this and everything before it is durable.
-    Flush {
-        hard_state: HardState,
-        done: SyncSender<()>,
-    },
+    Append { number: u64, entries: Vec<eraftpb::Entry>, hard_state: Option<HardState> },
+    Compact { meta: SnapshotMeta, cut: LogIndex },
+    Install { snapshot: StoredSnapshot, hard_state: HardState },
+    Flush { hard_state: HardState },
 }
 
 impl LogWriter {
-    /// Starts the thread. `wake` is called whenever there is progress, on that thread: it must not
-    /// block.
-    pub(super) fn start(
+    /// Without a `pair`, whoever gives it jobs has to call [`Self::work`].
+    pub(super) fn new(
         store: Box<dyn LogStore>,
+        pair: Option<Pair>,
         metrics: Arc<RaftMetrics>,
-        wake: impl Fn() + Send + 'static,
-    ) -> std::io::Result<Self> {
-        let (jobs, todo) = channel();
-        let shared = Arc::new(Shared::default());
-        let worker = Worker { store, metrics, shared: Arc::clone(&shared) };
-        let thread = std::thread::Builder::new()
-            .name("raft-log".to_owned())
-            .spawn(move || worker.run(&todo, wake))?;
-        let hands = Hands::Thread { jobs: Some(jobs), thread: Some(thread) };
-        Ok(Self { shared, hands })
-    }
-
-    /// Without a thread: whoever gives it jobs has to call [`Self::work`].
-    pub(super) fn by_hand(store: Box<dyn LogStore>, metrics: Arc<RaftMetrics>) -> Self {
-        let shared = Arc::new(Shared::default());
-        let worker = Worker { store, metrics, shared: Arc::clone(&shared) };
-        Self { shared, hands: Hands::Caller { jobs: Vec::new(), worker } }
+        inbox_tx: Sender<Input>,
+    ) -> Self {
+        let (store, ledger) = (Mutex::new(Some(store)), Mutex::default());
+        Self { shared: Arc::new(Shared { store, ledger, metrics, inbox_tx }), pair }
     }
 
     /// Whether jobs wait for [`Self::work`].
     pub(super) fn waits(&self) -> bool {
-        matches!(&self.hands, Hands::Caller { jobs, .. } if !jobs.is_empty())
+        !lock(&self.shared.ledger).waiting.is_empty()
     }
 
-    /// Does all jobs that wait, in one sync.
-    pub(super) fn work(&mut self) {
-        if let Hands::Caller { jobs, worker } = &mut self.hands {
-            // Its failure is found with the next look at its progress.
-            let _ = worker.work_off(std::mem::take(jobs));
-        }
+    /// Returns when all jobs that were given are done. Their failure is found with the next look at the progress.
+    pub(super) fn work(&self) {
+        self.shared.work();
     }
 
     /// Writes entries and hard state; `number` counts up.
     pub(super) fn append(
-        &mut self,
+        &self,
         number: u64,
         entries: Vec<eraftpb::Entry>,
         hard_state: Option<HardState>,
@@ -127,143 +90,121 @@ impl LogWriter {
         self.give(Job::Append { number, entries, hard_state });
     }
 
-    pub(super) fn compact(&mut self, meta: SnapshotMeta, cut: LogIndex) {
+    pub(super) fn compact(&self, meta: SnapshotMeta, cut: LogIndex) {
         self.give(Job::Compact { meta, cut });
     }
 
     /// Replaces everything by a snapshot; returns when it is durable.
     pub(super) fn install(
-        &mut self,
+        &self,
         snapshot: StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError> {
-        self.wait_for(|done| Job::Install { snapshot, hard_state, done })
+        self.wait_for(Job::Install { snapshot, hard_state })
     }
 
     /// Returns when everything given so far, and this hard state, is durable.
-    pub(super) fn flush(&mut self, hard_state: HardState) -> Result<(), StoreError> {
-        self.wait_for(|done| Job::Flush { hard_state, done })
+    pub(super) fn flush(&self, hard_state: HardState) -> Result<(), StoreError> {
+        self.wait_for(Job::Flush { hard_state })
     }
 
     /// The highest number of which everything is durable; fails once the disk has failed.
     pub(super) fn progress(&self) -> Result<u64, StoreError> {
-        let mut done = self.shared.lock();
-        match done.failure.take() {
-            Some(failure) => Err(failure),
-            None => Ok(done.persisted),
+        let mut ledger = lock(&self.shared.ledger);
+        ledger.failure.take().map_or(Ok(ledger.persisted), Err)
+    }
+
+    fn give(&self, job: Job) {
+        let mut ledger = lock(&self.shared.ledger);
+        ledger.waiting.push(job);
+        if let Some(pair) = &self.pair
+            && !std::mem::replace(&mut ledger.has_errand, true)
+        {
+            let shared = Arc::clone(&self.shared);
+            pair.send(move || shared.work_off());
         }
     }
 
-    fn give(&mut self, job: Job) {
-        match &mut self.hands {
-            // When the thread has ended, its failure is found with the next look at its progress.
-            Hands::Thread { jobs: Some(jobs), .. } => drop(jobs.send(job)),
-            Hands::Thread { jobs: None, .. } => {}
-            Hands::Caller { jobs, .. } => jobs.push(job),
-        }
-    }
-
-    fn wait_for(&mut self, job: impl FnOnce(SyncSender<()>) -> Job) -> Result<(), StoreError> {
-        let (done, is_done) = sync_channel(1);
-        self.give(job(done));
+    fn wait_for(&self, job: Job) -> Result<(), StoreError> {
+        self.give(job);
         self.work();
-        match is_done.recv() {
-            Ok(()) => Ok(()),
-            Err(_) => Err(self.shared.lock().failure.take().unwrap_or_else(|| {
-                StoreError::Failed("the thread that writes it has ended".to_owned())
-            })),
-        }
+        self.progress().map(drop)
     }
 }
 
 impl Drop for LogWriter {
-    /// Writes what was given, and lets go of the log.
+    /// Lets go of the log. What threads were given is written before.
     fn drop(&mut self) {
-        if let Hands::Thread { jobs, thread } = &mut self.hands {
-            *jobs = None;
-            if let Some(thread) = thread.take() {
-                let _ = thread.join();
-            }
+        if self.pair.is_some() {
+            self.work();
         }
+        *lock(&self.shared.store) = None;
     }
 }
 
 impl Shared {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Done> {
-        self.done.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[derive(Debug)]
-struct Worker {
-    store: Box<dyn LogStore>,
-    metrics: Arc<RaftMetrics>,
-    shared: Arc<Shared>,
-}
-
-impl Worker {
-    fn run(mut self, todo: &Receiver<Job>, wake: impl Fn()) {
-        while let Ok(first) = todo.recv() {
-            let more = std::iter::from_fn(|| todo.try_recv().ok()).take(JOBS_MAX - 1);
-            let jobs: Vec<Job> = std::iter::once(first).chain(more).collect();
-            let end = self.work_off(jobs);
-            wake();
-            if end.is_break() {
-                return;
-            }
+    /// Works until nothing waits.
+    fn work_off(&self) {
+        let mut has_more = true;
+        while has_more {
+            self.work();
+            let mut ledger = lock(&self.ledger);
+            has_more = !ledger.waiting.is_empty();
+            ledger.has_errand = has_more;
+            drop(ledger);
+            // A full inbox wakes the driver as well, and it looks at the log every turn.
+            let _ = self.inbox_tx.try_send(Input::Wake);
         }
     }
 
-    /// Does all of `jobs`; after a failure there is nothing more to do.
-    fn work_off(&mut self, jobs: Vec<Job>) -> ControlFlow<()> {
-        match self.work(jobs) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(failure) => {
-                self.shared.lock().failure = Some(failure);
-                ControlFlow::Break(())
-            }
+    /// Does all jobs that wait, in one sync.
+    fn work(&self) {
+        let mut place = lock(&self.store);
+        let jobs = std::mem::take(&mut lock(&self.ledger).waiting);
+        if jobs.is_empty() && place.is_some() {
+            return;
+        }
+        let failed = || StoreError::Failed("it has failed before".to_owned());
+        let written = place.take().ok_or_else(failed).and_then(|mut store| {
+            let number = self.write(&mut *store, jobs)?;
+            *place = Some(store);
+            Ok(number)
+        });
+        let mut ledger = lock(&self.ledger);
+        match written {
+            Ok(number) => ledger.persisted = number.unwrap_or(ledger.persisted),
+            Err(failure) => _ = ledger.failure.get_or_insert(failure),
         }
     }
 
-    /// Does all of `jobs`; those that wait for an answer get it after the sync.
-    fn work(&mut self, jobs: Vec<Job>) -> Result<(), StoreError> {
-        let mut number = self.shared.lock().persisted;
-        let mut waiting = Vec::new();
+    /// Gives the last number among `jobs`.
+    fn write(&self, store: &mut dyn LogStore, jobs: Vec<Job>) -> Result<Option<u64>, StoreError> {
+        let mut last = None;
         for job in jobs {
             match job {
-                Job::Append { number: of, entries, hard_state } => {
+                Job::Append { number, entries, hard_state } => {
                     let entries: Vec<_> = entries.into_iter().map(convert::entry_to_wire).collect();
-                    self.store.append(&entries, hard_state);
-                    number = of;
+                    store.append(&entries, hard_state);
+                    last = Some(number);
                 }
-                Job::Compact { meta, cut } => self.store.compact(&meta, cut),
-                Job::Install { snapshot, hard_state, done } => {
-                    self.store.install_snapshot(&snapshot, hard_state)?;
-                    waiting.push(done);
+                Job::Compact { meta, cut } => store.compact(&meta, cut),
+                Job::Install { snapshot, hard_state } => {
+                    store.install_snapshot(&snapshot, hard_state)?;
                 }
-                Job::Flush { hard_state, done } => {
-                    self.store.append(&[], Some(hard_state));
-                    waiting.push(done);
-                }
+                Job::Flush { hard_state } => store.append(&[], Some(hard_state)),
             }
         }
         let began = Instant::now();
-        self.store.sync()?;
-        self.note_sync(began.elapsed());
-        self.shared.lock().persisted = number;
-        for done in waiting {
-            let _ = done.send(());
-        }
-        Ok(())
-    }
-
-    fn note_sync(&self, took: Duration) {
+        store.sync()?;
+        let took = began.elapsed();
         self.metrics.syncs.observe(took);
         if took >= SLOW_SYNC {
             tracing::warn!(took_ms = took.as_millis() as u64, "the disk is slow to sync the log");
         }
+        Ok(last)
     }
 }
 
-/// A sync that an operator should hear of: writes wait for it.
-const SLOW_SYNC: Duration = Duration::from_millis(500);
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

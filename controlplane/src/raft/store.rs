@@ -138,7 +138,7 @@ pub enum StoreError {
     Unavailable { path: PathBuf, detail: String },
 }
 
-/// A durable log. Used by one thread.
+/// A durable log. Used by one thread at a time.
 pub trait LogStore: Send + std::fmt::Debug {
     /// Everything that was kept, verified. Called once, before anything else.
     fn load(&mut self) -> Result<Loaded, StoreError>;

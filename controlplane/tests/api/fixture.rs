@@ -15,7 +15,7 @@ use novacron_controlplane::cluster::Cluster;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::peers::Peers;
 use novacron_controlplane::raft::{
-    Driver, DriverOptions, Handle, Outbound, SegmentStore, SnapshotDelivery,
+    Driver, DriverOptions, Handle, Outbound, Pair, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane::telemetry::MetricStore;
 use novacron_controlplane_core::command::{NewToken, Redemption};
@@ -94,11 +94,10 @@ impl Member {
             keep_entries: 10,
             nonce: rand::random(),
         };
-        let (driver, handle) = Driver::open(options, Box::new(store), Nowhere).unwrap();
-        let driver = thread::spawn(|| {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-            runtime.block_on(driver.run()).unwrap();
+        let pair = Pair::start().unwrap();
+        let (driver, handle) = Driver::open(&pair, options, Box::new(store), Nowhere).unwrap();
+        let driver = thread::spawn(move || {
+            pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap().unwrap();
         });
 
         let authority = ClusterAuthority::load(&config.data_dir).unwrap();

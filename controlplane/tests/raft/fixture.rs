@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::{
     Driver, DriverError, DriverOptions, Handle, HardState, Loaded, LogStore, MembershipChange,
-    Outbound, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
+    Outbound, Pair, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::command::{NewMember, NewToken, NewUser, Redemption, RequestKey};
 use novacron_controlplane_core::member::MemberRole;
@@ -322,21 +322,21 @@ impl Group {
     }
 }
 
-/// A driver with that log, not running yet.
-pub(crate) fn open(net: &Net, id: MemberId, store: Box<dyn LogStore>) -> (Driver<Wire>, Handle) {
-    Driver::open(options(id), store, wire(net, id)).unwrap()
+/// A driver that is not running yet, and its threads.
+pub(crate) type Opened = (Driver<Wire>, Pair);
+
+pub(crate) fn open(net: &Net, id: MemberId, store: Box<dyn LogStore>) -> (Opened, Handle) {
+    let pair = Pair::start().unwrap();
+    let (driver, handle) = Driver::open(&pair, options(id), store, wire(net, id)).unwrap();
+    ((driver, pair), handle)
 }
 
-/// The same without threads: nothing is written before the test says so.
-/// Runs a driver on this thread, which a disk that stalls may hold up.
-pub(crate) fn run(driver: Driver<Wire>) -> Result<(), DriverError> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .build()
-        .unwrap()
-        .block_on(driver.run())
+/// Waits for the driver's end.
+pub(crate) fn run((driver, pair): Opened) -> Result<(), DriverError> {
+    pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap()
 }
 
+/// A driver without threads: nothing is written before the test says so.
 pub(crate) fn open_by_hand(
     net: &Net,
     id: MemberId,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use novacron_controlplane_core::State;
 
-use super::{Driver, DriverError, DriverOptions, Hands, Outbound};
+use super::{Driver, DriverError, DriverOptions, Outbound};
 use crate::raft::handle::Handle;
 use crate::raft::store::LogStore;
 
@@ -22,7 +22,7 @@ impl<O: Outbound> Driver<O> {
         outbound: O,
         witness: Witness,
     ) -> Result<(Self, Handle), DriverError> {
-        Self::open_with(Hands::Callers, now, options, store, outbound, Some(witness))
+        Self::open_with(None, now, options, store, outbound, Some(witness))
     }
 
     pub(super) fn show_witness(&mut self) {
