@@ -55,8 +55,9 @@ struct Point {
 
 pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &Path) -> Result<()> {
     let turns = if arguments.quick { 3 } else { 10 };
+    // One thread: two would spend on waking each other what the members need.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(1)
         .enable_all()
         .build()
         .context("start a runtime for clients")?;
