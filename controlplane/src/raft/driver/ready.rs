@@ -211,7 +211,9 @@ impl<O: Outbound> Driver<O> {
             let are_enough = |others: &[u64]| {
                 raft.prs().has_quorum(&others.iter().copied().chain([raft.id]).collect())
             };
-            let is_spare = self.leads() && self.thrift.is_spare(&message, are_enough);
+            // While the lead changes hands nothing is written, until the heir has caught up.
+            let may_wait = self.leads() && raft.lead_transferee.is_none();
+            let is_spare = may_wait && self.thrift.is_spare(&message, are_enough);
             self.thrift.pass(self.now, message, is_spare).for_each(|it| self.transmit(it));
         }
     }
