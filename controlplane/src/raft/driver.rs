@@ -141,7 +141,7 @@ pub struct Driver<O> {
     deliveries: Deliveries,
     /// Snapshots shown to Raft in this turn, and who wants to know what came of them.
     arrived: Vec<(State, oneshot::Sender<Result<(), SnapshotRefusal>>)>,
-    proposals: Intake<Vec<Proposal>>,
+    proposals: Intake<Proposal>,
     reads: Intake<Read>,
     lease: ReadLease,
     /// Reads that wait for the next turn, to see whether the lease has outlasted their beginning.

@@ -60,10 +60,10 @@ pub(super) enum Input {
     Crowd,
 }
 
-/// An encoded command that somebody waits for.
+/// Encoded commands that somebody waits for.
 #[derive(Debug)]
 pub(super) struct Proposal {
-    pub(super) command: Vec<u8>,
+    pub(super) commands: Vec<Vec<u8>>,
     pub(super) reply: ProposeReply,
 }
 
@@ -102,7 +102,7 @@ pub(super) enum SnapshotFault {
 #[derive(Debug, Clone)]
 pub struct Handle {
     pub(super) inbox: Sender<Input>,
-    pub(super) proposals: Sender<Vec<Proposal>>,
+    pub(super) proposals: Sender<Proposal>,
     pub(super) reads: Sender<Read>,
     pub(super) stop: Arc<AtomicBool>,
     pub(super) state: watch::Receiver<Arc<State>>,
@@ -131,8 +131,7 @@ impl Handle {
     /// Proposes an encoded [`novacron_controlplane_core::Envelope`] and waits until it is applied
     /// here.
     pub async fn propose(&self, command: Vec<u8>) -> Result<Written, ProposeRefusal> {
-        let input = |reply| vec![Proposal { command, reply }];
-        Self::ask(&self.proposals, input, ProposeRefusal::Busy, ProposeRefusal::Stopping).await
+        self.propose_all(vec![command]).await.pop().expect("each command has an answer")
     }
 
     /// The same for many at once; gives as many answers, in their order.
@@ -140,27 +139,15 @@ impl Handle {
         &self,
         commands: Vec<Vec<u8>>,
     ) -> Vec<Result<Written, ProposeRefusal>> {
-        let (proposals, answers): (Vec<_>, Vec<_>) = commands
-            .into_iter()
-            .map(|command| {
-                let (reply, answer) = oneshot::channel();
-                (Proposal { command, reply }, answer)
-            })
-            .unzip();
-        let refusal = match self.proposals.try_send(proposals) {
+        let (count, (reply, answers)) = (commands.len(), oneshot::channel());
+        let refusal = match self.proposals.try_send(Proposal { commands, reply }) {
             Err(TrySendError::Full(_)) => ProposeRefusal::Busy,
             Ok(()) | Err(TrySendError::Closed(_)) => ProposeRefusal::Stopping,
         };
-        if answers.len() >= CROWD {
+        if count >= CROWD {
             let _ = self.inbox.try_send(Input::Crowd);
         }
-        // The last is answered last: whoever waits for it wakes once.
-        let mut written = Vec::with_capacity(answers.len());
-        for answer in answers.into_iter().rev() {
-            written.push(answer.await.unwrap_or_else(|_| Err(refusal.clone())));
-        }
-        written.reverse();
-        written
+        answers.await.unwrap_or_else(|_| vec![Err(refusal); count])
     }
 
     /// The index that a linearizable read must wait for. May never be answered when messages get

@@ -6,13 +6,14 @@
 use bytes::Bytes;
 use novacron_controlplane_core::Envelope;
 use novacron_controlplane_core::apply::Configuration;
-use novacron_protocol::LogIndex;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
 use novacron_protocol::wire::raft::Message;
+use novacron_protocol::{LogIndex, Term};
 use raft::{SnapshotStatus, eraftpb};
 
 use super::{Driver, DriverError, Outbound};
+use crate::cluster::Written;
 use crate::raft::store::StoredSnapshot;
 use crate::raft::{configuration, convert};
 
@@ -160,7 +161,8 @@ impl<O: Outbound> Driver<O> {
                     let envelope = Envelope::decode(&entry.data)
                         .map_err(|source| DriverError::Entry { index, source })?;
                     let applied = self.state.apply(index, &envelope);
-                    let took = self.waiters.applied(self.now, &entry.context, index, applied);
+                    let written = Written { index, applied };
+                    let took = self.waiters.applied(self.now, Term(entry.term), written);
                     if let Some(took) = took {
                         self.metrics.commits.observe(took);
                     }

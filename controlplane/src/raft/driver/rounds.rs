@@ -1,21 +1,21 @@
 //! Rounds between the members: one for all commands that wait, one for all reads.
 
 use novacron_controlplane_core::Envelope;
-use novacron_protocol::LogIndex;
+use novacron_protocol::{LogIndex, Term};
 use raft::eraftpb;
 
 use super::{Driver, Outbound};
 use crate::raft::handle::{Input, Proof, Proposal};
-use crate::raft::proposals::{Mark, ProposeRefusal, ReadRefusal, ReadReply};
+use crate::raft::proposals::{Answers, ProposeRefusal, ReadRefusal, ReadReply};
 
-/// Proposals, and reads, that may wait for their end.
+/// Commands, and reads, that may wait for their end.
 const WAITERS_MAX: usize = 4_096;
 
 impl<O: Outbound> Driver<O> {
     pub(super) fn begin_rounds(&mut self) {
         self.note_ended_rounds();
         let proposals = self.proposals.take(self.now);
-        self.propose(proposals.into_iter().flatten());
+        self.propose(proposals);
         self.answer_leased();
         let reads = self.reads.take(self.now);
         let may_lease = !reads.is_empty() && reads.iter().all(|read| read.proof == Proof::Any);
@@ -60,47 +60,60 @@ impl<O: Outbound> Driver<O> {
     }
 
     /// Proposes all at once: one message to each follower, not one per command.
-    fn propose(&mut self, proposals: impl Iterator<Item = Proposal>) {
-        let (marks, entries): (Vec<Mark>, Vec<eraftpb::Entry>) =
-            proposals.filter_map(|proposal| self.admit(proposal)).unzip();
+    fn propose(&mut self, proposals: Vec<Proposal>) {
+        let mut entries = Vec::with_capacity(proposals.iter().map(|it| it.commands.len()).sum());
+        let admit = |Proposal { commands, reply }| {
+            let refusals =
+                commands.into_iter().map(|command| self.admit(command, &mut entries).err());
+            Answers::new(reply, refusals)
+        };
+        let answers: Vec<Answers> = proposals.into_iter().map(admit).collect();
+        let raft = &self.node.raft;
+        let first = (Term(raft.term), LogIndex(raft.raft_log.last_index()).next());
+        match self.append(entries) {
+            Ok(()) => self.waiters.expect_entries(self.now, first, answers),
+            Err(refusal) => answers.into_iter().for_each(|answers| answers.send(&refusal)),
+        }
+    }
+
+    /// Adds the entry for a command to those of its round, unless that is refused.
+    fn admit(
+        &self,
+        command: Vec<u8>,
+        round: &mut Vec<eraftpb::Entry>,
+    ) -> Result<(), ProposeRefusal> {
+        self.check_room(round.len())?;
+        self.check_version(&command)?;
+        round.push(eraftpb::Entry { data: command.into(), ..eraftpb::Entry::default() });
+        Ok(())
+    }
+
+    /// Has Raft put all of `entries` at the end of the log, or none.
+    fn append(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeRefusal> {
         if entries.is_empty() {
-            return;
+            return Ok(());
         }
         let mut message = eraftpb::Message::default();
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         message.from = self.options.member.0;
         message.set_entries(entries.into());
-        let refusal = if self.node.step(message).is_ok() {
-            return;
+        if self.node.step(message).is_ok() {
+            Ok(())
         } else if self.node.raft.lead_transferee.is_some() {
-            ProposeRefusal::HandingOver
+            Err(ProposeRefusal::HandingOver)
         } else {
             // Too many bytes wait for their commit.
             self.metrics.refused.increment();
-            ProposeRefusal::Busy
-        };
-        for mark in marks {
-            self.waiters.refuse(mark, refusal.clone());
+            Err(ProposeRefusal::Busy)
         }
     }
 
-    /// The entry for a proposal, unless that is refused.
-    fn admit(&mut self, Proposal { command, reply }: Proposal) -> Option<(Mark, eraftpb::Entry)> {
-        if let Err(refusal) = self.check_room().and_then(|()| self.check_version(&command)) {
-            let _ = reply.send(Err(refusal));
-            return None;
-        }
-        let mark = self.waiters.mark();
-        self.waiters.expect_proposal(mark, reply, self.now);
-        let (context, data) = (mark.to_context().into(), command.into());
-        Some((mark, eraftpb::Entry { context, data, ..eraftpb::Entry::default() }))
-    }
-
-    fn check_room(&self) -> Result<(), ProposeRefusal> {
+    /// For one more command beside so many of its round.
+    fn check_room(&self, admitted: usize) -> Result<(), ProposeRefusal> {
         // A follower's raft-rs would pass it on in its own way.
         if !self.leads() {
             Err(ProposeRefusal::NotLeader { leader: self.leader() })
-        } else if self.waiters.proposals() >= WAITERS_MAX {
+        } else if self.waiters.commands() + admitted >= WAITERS_MAX {
             self.metrics.refused.increment();
             Err(ProposeRefusal::Busy)
         } else if self.ends_at.is_some() {
