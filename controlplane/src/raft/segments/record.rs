@@ -127,11 +127,12 @@ pub(super) fn push(record: &Record, out: &mut Vec<u8>) {
 }
 
 fn push_body<T: Encode>(kind: u8, body: &T, out: &mut Vec<u8>) {
-    let body = codec::encode(body).expect("what a log holds has an encoding");
-    let len = u32::try_from(body.len()).expect("commands have a bound far below 4 GiB");
-    out.extend(len.to_le_bytes());
-    out.push(kind);
-    out.extend(body);
+    let at = out.len();
+    out.extend([0, 0, 0, 0, kind]);
+    let body_at = out.len();
+    codec::encode_after(body, out).expect("what a log holds has an encoding");
+    let len = u32::try_from(out.len() - body_at).expect("commands have a bound far below 4 GiB");
+    out[at..at + 4].copy_from_slice(&len.to_le_bytes());
 }
 
 /// The records in the content of a batch.
