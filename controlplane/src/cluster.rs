@@ -510,8 +510,7 @@ fn unavailable(reason: String) -> ClusterError {
     ClusterError::Unavailable { reason, retry_after: RETRY_AFTER }
 }
 
-/// Its id sorts by age: what members keep of requests changes in one place then.
-fn fresh_key() -> RequestKey {
-    let id = Uuid::now_v7();
-    RequestKey { id: RequestId::from_uuid(id), fingerprint: Digest::of(id.as_bytes()) }
+/// For a request that brings none. No other request has its id, so it needs no fingerprint.
+pub fn fresh_key() -> RequestKey {
+    RequestKey { id: RequestId::from_uuid(Uuid::new_v4()), fingerprint: Digest([0; 32]) }
 }

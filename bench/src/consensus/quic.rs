@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use novacron_controlplane::cluster::fresh_key;
 use novacron_controlplane::forward::Forwarder;
-use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::outcome::{self, Applied};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::wire::call::Proposed;
-use novacron_protocol::{Digest, HostId, MemberId, RequestId, Timestamp};
+use novacron_protocol::{HostId, MemberId, Timestamp};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, KeyRequest,
 };
 use tokio::sync::Mutex;
-use uuid::Uuid;
 
 /// Clients that share a session, as the users of one member do.
 pub(super) const CLIENTS_PER_SESSION: usize = 64;
@@ -74,10 +73,8 @@ impl Quic {
     /// Has any command done, or refused, by the replicated state.
     pub(crate) async fn propose(&self, command: Command) -> Result<Applied> {
         // The leader stamps the time itself.
-        let id = Uuid::now_v7();
-        let key =
-            RequestKey { id: RequestId::from_uuid(id), fingerprint: Digest::of(id.as_bytes()) };
-        let envelope = Envelope::from_actor(Timestamp(0), Actor::Member(OWN_ID), command).once(key);
+        let envelope =
+            Envelope::from_actor(Timestamp(0), Actor::Member(OWN_ID), command).once(fresh_key());
         match self.leader.propose(envelope.encode()?).await? {
             Proposed::Applied { outcome, .. } => Ok(outcome::decode_applied(&outcome)?),
             Proposed::Refused(refusal) => bail!("the leader refuses: {refusal}"),
