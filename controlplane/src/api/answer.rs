@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::failure::Failure;
 use crate::cluster::View;
 
-/// Room that an answer about one thing does not outgrow.
-const USUAL_BODY_BYTES: usize = 2 << 10;
+/// Room that an answer about one thing seldom outgrows.
+const USUAL_BODY_BYTES: usize = 1 << 10;
 const USUAL_HEADERS: usize = 8;
 
 /// What every handler gives.
@@ -50,29 +50,30 @@ impl Answer {
     /// Says how old the state is that was read.
     #[must_use]
     pub(crate) fn read_from(self, view: &View) -> Self {
-        let staleness = view.staleness.as_millis().to_string();
-        self.after(&view.state).header(HeaderName::from_static(STALENESS_HEADER), &staleness)
+        let staleness = u64::try_from(view.staleness.as_millis()).unwrap_or(u64::MAX);
+        self.after(&view.state)
+            .header(const { HeaderName::from_static(STALENESS_HEADER) }, staleness)
     }
 
     /// Says which state was read.
     #[must_use]
     pub(crate) fn after(self, state: &State) -> Self {
-        self.header(HeaderName::from_static(INDEX_HEADER), &state.applied().to_string())
+        self.header(const { HeaderName::from_static(INDEX_HEADER) }, state.applied().0)
     }
 
     #[must_use]
     pub(crate) fn etag(self, changed: LogIndex) -> Self {
-        self.header(header::ETAG, &format!("\"{changed}\""))
+        self.header(header::ETAG, format!("\"{changed}\""))
     }
 
     /// Says where to follow an operation.
     #[must_use]
     pub(crate) fn follow(self, operation: OperationId) -> Self {
-        self.header(header::LOCATION, &format!("{PREFIX}/operations/{operation}"))
+        self.header(header::LOCATION, format!("{PREFIX}/operations/{operation}"))
     }
 
-    fn header(mut self, name: HeaderName, value: &str) -> Self {
-        if let Ok(value) = HeaderValue::from_str(value) {
+    fn header(mut self, name: HeaderName, value: impl TryInto<HeaderValue>) -> Self {
+        if let Ok(value) = value.try_into() {
             self.headers.insert(name, value);
         }
         self

@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
 use novacron_protocol::api::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
+use uuid::Uuid;
 
 use super::access::Rule;
 use super::body;
@@ -62,7 +63,7 @@ impl Handler<Self, Shared> for Guarded {
 }
 
 async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Shared) -> Response {
-    let id = random::uuid(api.clock.timestamp()).to_string();
+    let id = random::uuid(api.clock.timestamp());
     let (mut parts, body) = request.into_parts();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
     let (body, rest) = body::lend(body);
@@ -76,14 +77,15 @@ async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Sha
             let failure = failure_of(&response);
             let (code, detail) = (&failure.problem.code, &failure.problem.detail);
             tracing::debug!(%id, %method, path = uri.path(), %code, "request refused: {detail}");
-            render(failure, &id, response)
+            render(failure, id, response)
         }
         _ => response,
     };
     api.requests.count(response.status());
     let headers = response.headers_mut();
-    if let Ok(id) = HeaderValue::try_from(id) {
-        headers.insert(REQUEST_ID_HEADER, id);
+    if let Ok(id) = HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
+    {
+        headers.insert(const { HeaderName::from_static(REQUEST_ID_HEADER) }, id);
     }
     // Answers hold secrets and change all the time; no cache may keep or guess at one.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -120,8 +122,8 @@ fn failure_of(response: &Response) -> Failure {
 }
 
 /// Writes the problem out. Headers that the refused response had, such as `Allow`, stay.
-fn render(mut failure: Failure, id: &str, refused: Response) -> Response {
-    failure.problem.request_id = id.to_owned();
+fn render(mut failure: Failure, id: Uuid, refused: Response) -> Response {
+    failure.problem.request_id = id.to_string();
     let mut headers = refused.headers().clone();
     headers.remove(header::CONTENT_LENGTH);
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::Timestamp;
 
 /// A moment, written `2025-03-01T12:30:05.250Z` (RFC 3339 section 5.6), always in UTC and always
 /// with milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(try_from = "String")]
 #[cfg_attr(
     feature = "openapi",
     derive(utoipa::ToSchema),
@@ -33,15 +33,34 @@ impl From<Timestamp> for UtcTime {
     }
 }
 
-impl fmt::Display for UtcTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl UtcTime {
+    /// Gives its text to `take`. Most answers of the API have several, and `format!` takes as long as all else in them.
+    fn with_text<T>(self, take: impl FnOnce(&str) -> T) -> T {
         let ms = self.0.0.min(LAST_MS);
         let (year, month, day) = civil_from_days(ms / DAY_MS);
         let (second, milli) = (ms % DAY_MS / 1000, ms % 1000);
         let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-        let text =
-            format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z");
-        f.pad(&text)
+        let mut text = *b"0000-00-00T00:00:00.000Z";
+        let fields = text.split_mut(|byte| *byte != b'0');
+        for (digits, mut number) in fields.zip([year, month, day, hour, minute, second, milli]) {
+            for digit in digits.iter_mut().rev() {
+                *digit += (number % 10) as u8;
+                number /= 10;
+            }
+        }
+        take(str::from_utf8(&text).expect("it is ASCII"))
+    }
+}
+
+impl fmt::Display for UtcTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.with_text(|text| f.pad(text))
+    }
+}
+
+impl Serialize for UtcTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.with_text(|text| serializer.serialize_str(text))
     }
 }
 
@@ -58,12 +77,6 @@ impl TryFrom<String> for UtcTime {
 
     fn try_from(text: String) -> Result<Self, TimeError> {
         text.parse()
-    }
-}
-
-impl From<UtcTime> for String {
-    fn from(time: UtcTime) -> Self {
-        time.to_string()
     }
 }
 
