@@ -70,7 +70,7 @@ impl Backups {
         images: Images,
     ) -> Result<mpsc::Receiver<io::Result<Bytes>>, BackupFault> {
         let LogCopy { snapshot, entries, state } =
-            self.cluster.copy_log().await.ok_or(BackupFault::Busy)?;
+            self.cluster.copy_log().await.ok_or(BackupFault::Busy)??;
         let blobs = match images {
             Images::Included => self.blobs_of(&state).await?,
             Images::LeftOut => Vec::new(),

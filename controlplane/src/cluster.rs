@@ -7,6 +7,7 @@ use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::outcome::{self, Applied};
 use novacron_controlplane_core::{Envelope, State, membership};
 use novacron_daemon::Clock;
+use novacron_protocol::codec::CodecError;
 use novacron_protocol::wire::Class;
 use novacron_protocol::wire::call::{CallRefusal, Proposed, Request, Response};
 use novacron_protocol::wire::hello::Peer;
@@ -243,7 +244,7 @@ impl Cluster {
     }
 
     /// What a backup is made of; `None` while this member has too much to do.
-    pub async fn copy_log(&self) -> Option<LogCopy> {
+    pub async fn copy_log(&self) -> Option<Result<LogCopy, CodecError>> {
         self.raft.copy_log().await
     }
 

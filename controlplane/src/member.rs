@@ -41,6 +41,8 @@ use crate::snapshot_travel::Arrivals;
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
 
+/// Between two snapshots in a burst of writes: a hundred times what one of a small fleet takes.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 /// Entries kept behind a snapshot, for members that are a little late.
 const KEEP_ENTRIES: u64 = 2_000;
 /// How long Raft may take to end: it waits for another leader for a second.
@@ -242,6 +244,7 @@ fn start_driver(
         heartbeat_ticks: config.raft.heartbeat_ticks as usize,
         read_lease: Duration::from_millis(config.raft.read_lease_ms),
         snapshot_every: config.raft.snapshot_every,
+        snapshot_pause: SNAPSHOT_PAUSE,
         keep_entries: KEEP_ENTRIES,
         nonce: rand::random(),
     };

@@ -95,6 +95,8 @@ pub struct DriverOptions {
     pub read_lease: Duration,
     /// Entries after which a snapshot may be made and the log cut; it is, once they outweigh it.
     pub snapshot_every: u64,
+    /// Between two snapshots, as long as the log on the disk stays within its bound.
+    pub snapshot_pause: Duration,
     /// Entries kept behind a snapshot, for members that are a little late.
     pub keep_entries: u64,
     /// Random per start of the process: makes marks of reads unique, and patiences differ.

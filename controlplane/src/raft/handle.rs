@@ -53,7 +53,7 @@ pub(super) enum Input {
     ChangeMembership(MembershipChange),
     TransferLead(MemberId),
     SnapshotMade(Result<StoredSnapshot, SnapshotFault>),
-    CopyLog(oneshot::Sender<LogCopy>),
+    CopyLog(oneshot::Sender<Result<LogCopy, CodecError>>),
     /// Look at the log: there is progress.
     Wake,
     /// So many commands have come at once that they are not to wait for the round under way.
@@ -188,7 +188,7 @@ impl Handle {
     }
 
     /// What a backup is made of, all of one instant. `None` when the driver is busy or has ended.
-    pub async fn copy_log(&self) -> Option<LogCopy> {
+    pub async fn copy_log(&self) -> Option<Result<LogCopy, CodecError>> {
         let (reply, copy) = oneshot::channel();
         self.inbox.try_send(Input::CopyLog(reply)).ok()?;
         copy.await.ok()

@@ -1,7 +1,8 @@
-//! The log as raft-rs reads it: all in memory, so that reading can never fail.
+//! The log as raft-rs reads it: in memory, so that reading can never fail.
 //!
 //! raft-rs panics when a read of its storage fails, so nothing is read from disk while it runs. What
-//! is here is durable, or on its way to the disk: Raft itself keeps the two apart.
+//! is here is durable, or on its way to the disk: Raft itself keeps the two apart. In a burst of writes only the log's end is here, and the
+//! snapshot does not reach up to it: who is further behind waits for a new one.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -13,6 +14,9 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::convert;
 use super::store::{Loaded, StoredSnapshot};
 
+/// Entries that are freed in a tenth of a millisecond.
+const FORGOTTEN_AT_ONCE: u64 = 1_024;
+
 pub(super) struct MemoryLog {
     hard_state: HardState,
     /// The newest snapshot: what a follower that needs an older entry is sent.
@@ -20,8 +24,9 @@ pub(super) struct MemoryLog {
     /// Index and term before the first entry kept.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// What the entries weigh.
+    /// What the entries weigh, and what those weigh that are forgotten though no snapshot has them.
     bytes: u64,
+    forgotten_bytes: u64,
     /// The configuration as of what is applied.
     configuration: ConfState,
     /// A member needs a snapshot that does not exist yet.
@@ -35,6 +40,7 @@ impl MemoryLog {
             loaded.entries.iter().cloned().map(convert::entry_from_wire).collect();
         Self {
             bytes: entries.iter().map(weight).sum(),
+            forgotten_bytes: 0,
             hard_state: convert::hard_state_from_wire(loaded.hard_state),
             snapshot: loaded.snapshot.clone(),
             base: (meta.index.0, meta.term.0),
@@ -60,6 +66,11 @@ impl MemoryLog {
     /// What the entries weigh.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The same with those that only the disk has.
+    pub(super) fn bytes_on_disk(&self) -> u64 {
+        self.bytes + self.forgotten_bytes
     }
 
     pub(super) fn configuration(&self) -> &ConfState {
@@ -88,7 +99,7 @@ impl MemoryLog {
     pub(super) fn install(&mut self, snapshot: StoredSnapshot) {
         let meta = &snapshot.meta;
         self.entries.clear();
-        self.bytes = 0;
+        (self.bytes, self.forgotten_bytes) = (0, 0);
         self.base = (meta.index.0, meta.term.0);
         self.configuration = convert::configuration_from_wire(&meta.configuration);
         self.hard_state.commit = self.hard_state.commit.max(meta.index.0);
@@ -104,6 +115,7 @@ impl MemoryLog {
         index: LogIndex,
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
+        self.forgotten_bytes = 0;
         let count = usize::try_from(index.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         // It will be as long again, and would be copied each time that it doubles.
         let mut kept = VecDeque::with_capacity(self.entries.len());
@@ -116,11 +128,26 @@ impl MemoryLog {
         (std::mem::replace(&mut self.snapshot, snapshot), cut)
     }
 
-    /// The newest snapshot and the entries after it, up to `last`.
-    pub(super) fn after_snapshot(&self, last: LogIndex) -> (StoredSnapshot, Vec<Entry>) {
+    /// Lets go of applied entries up to and including `index` without a snapshot; of so many as take no time.
+    pub(super) fn forget(&mut self, index: LogIndex) {
+        let count = index.0.saturating_sub(self.base.0).min(FORGOTTEN_AT_ONCE) as usize;
+        for entry in self.entries.drain(..count) {
+            self.base = (entry.index, entry.term);
+            self.bytes -= weight(&entry);
+            self.forgotten_bytes += weight(&entry);
+        }
+    }
+
+    /// The newest snapshot and the entries after it, up to `last`; `None` when some of them are forgotten.
+    pub(super) fn after_snapshot(&self, last: LogIndex) -> Option<(StoredSnapshot, Vec<Entry>)> {
         let first = self.snapshot.meta.index.0 + 1;
         let wanted = |entry: &&Entry| (first..=last.0).contains(&entry.index);
-        (self.snapshot.clone(), self.entries.iter().filter(wanted).cloned().collect())
+        let entries = || self.entries.iter().filter(wanted).cloned().collect();
+        self.follows_snapshot().then(|| (self.snapshot.clone(), entries()))
+    }
+
+    fn follows_snapshot(&self) -> bool {
+        self.base.0 <= self.snapshot.meta.index.0
     }
 
     fn last(&self) -> u64 {
@@ -175,7 +202,8 @@ impl Storage for MemoryLog {
     }
 
     /// With its body, so that a message always has the one that it speaks of. A member takes no
-    /// snapshot from before it was in the group: a newer one is asked for.
+    /// snapshot from before it was in the group, and has no use for one after which entries are missing: a newer one
+    /// is asked for.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let StoredSnapshot { meta, state } = &self.snapshot;
         let configuration = &meta.configuration;
@@ -184,7 +212,7 @@ impl Storage for MemoryLog {
             .iter()
             .chain(&configuration.learners)
             .chain(&configuration.voters_outgoing);
-        if meta.index.0 < request_index || !ids.any(|id| id.0 == to) {
+        if meta.index.0 < request_index || !self.follows_snapshot() || !ids.any(|id| id.0 == to) {
             self.snapshot_wanted.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         }

@@ -48,7 +48,7 @@ pub struct LogSizes {
     pub batch_bytes: usize,
 }
 
-/// Segments of 16 MiB hold some 50,000 small entries; two or three are in use.
+/// Segments of 16 MiB hold some 50,000 small entries; two or three are in use, eight in a burst of writes.
 const SIZES: LogSizes = LogSizes { segment_sectors: 32_768, batch_bytes: 4 << 20 };
 
 /// What all parts of a log share.

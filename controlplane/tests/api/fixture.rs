@@ -91,6 +91,7 @@ impl Member {
             heartbeat_ticks: 2,
             read_lease: Duration::ZERO,
             snapshot_every: 10_000,
+            snapshot_pause: Duration::ZERO,
             keep_entries: 10,
             nonce: rand::random(),
         };

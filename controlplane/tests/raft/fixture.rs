@@ -39,6 +39,8 @@ pub(crate) struct Inner {
     pub(crate) snapshots: u32,
     /// Snapshots get lost, known to their sender.
     pub(crate) lose_snapshots: bool,
+    /// Of members that start from now on.
+    pub(crate) snapshot_pause: Duration,
     /// Snapshots are on their way for as long as this is set.
     pub(crate) hold_snapshots: bool,
 }
@@ -327,7 +329,7 @@ pub(crate) type Opened = (Driver<Wire>, Pair);
 
 pub(crate) fn open(net: &Net, id: MemberId, store: Box<dyn LogStore>) -> (Opened, Handle) {
     let pair = Pair::start().unwrap();
-    let (driver, handle) = Driver::open(&pair, options(id), store, wire(net, id)).unwrap();
+    let (driver, handle) = Driver::open(&pair, options(net, id), store, wire(net, id)).unwrap();
     ((driver, pair), handle)
 }
 
@@ -343,10 +345,10 @@ pub(crate) fn open_by_hand(
     store: Box<dyn LogStore>,
 ) -> (Driver<Wire>, Handle) {
     let witness = Box::new(|_: &State| {});
-    Driver::open_by_hand(Instant::now(), options(id), store, wire(net, id), witness).unwrap()
+    Driver::open_by_hand(Instant::now(), options(net, id), store, wire(net, id), witness).unwrap()
 }
 
-fn options(id: MemberId) -> DriverOptions {
+fn options(net: &Net, id: MemberId) -> DriverOptions {
     DriverOptions {
         member: id,
         tick: Duration::from_millis(10),
@@ -354,6 +356,7 @@ fn options(id: MemberId) -> DriverOptions {
         heartbeat_ticks: 2,
         read_lease: Duration::ZERO,
         snapshot_every: 100,
+        snapshot_pause: net.inner.lock().unwrap().snapshot_pause,
         keep_entries: 10,
         nonce: rand::random(),
     }

@@ -228,3 +228,48 @@ async fn a_killed_member_does_not_forget_that_others_vote() {
     group.net.heal();
     group.write(2).await;
 }
+
+/// Three members that have made one snapshot, and put off the next.
+async fn group_in_a_burst() -> Group {
+    let mut group = Group::new();
+    group.net.inner.lock().unwrap().snapshot_pause = Duration::from_secs(3600);
+    group.start(MemberId(1));
+    group.grow(&[MemberId(2), MemberId(3)]).await;
+    group
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_missed_a_burst_gets_a_snapshot_that_was_put_off() {
+    let group = group_in_a_burst().await;
+    let leader = group.net.handle(group.net.leader().unwrap());
+    let late =
+        if leader.status().borrow().member == MemberId(3) { MemberId(2) } else { MemberId(3) };
+    group.net.cut_for_long(late).await;
+    let made = leader.metrics().snapshots.distribution().count;
+    let mut last = LogIndex(0);
+    for n in 1..=350 {
+        last = group.write(n).await;
+    }
+    assert!(
+        leader.metrics().snapshots.distribution().count <= made + 1,
+        "only the first of a life is not put off"
+    );
+    group.net.heal();
+    assert_eq!(group.wait_applied(late, last).await.users().count(), 351);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_burst_leaves_only_on_the_disk_is_in_a_backup_and_there_after_a_restart() {
+    let mut group = group_in_a_burst().await;
+    let mut last = LogIndex(0);
+    for n in 1..=350 {
+        last = group.write(n).await;
+    }
+    let id = group.net.leader().unwrap();
+    let copy = group.net.handle(id).copy_log().await.unwrap().unwrap();
+    assert!(copy.entries.is_empty() && copy.snapshot.meta.index >= last);
+    assert!(copy.snapshot.open().unwrap() == copy.state);
+    (1..=3).for_each(|id| group.stop(MemberId(id)));
+    (1..=3).for_each(|id| group.start(MemberId(id)));
+    assert_eq!(group.wait_applied(id, last).await.users().count(), 351);
+}

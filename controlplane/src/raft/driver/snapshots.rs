@@ -1,11 +1,15 @@
 //! Snapshots of the member's own making: serialised and written beside the driver, from a clone of the
 //! state.
+//!
+//! One costs as much as thousands of writes. In a burst they would follow each other several times a second, so the next
+//! is put off (decision 31): entries leave the memory as if it had been made, and stay on the disk until it is.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use novacron_protocol::LogIndex;
 use novacron_protocol::Term;
+use novacron_protocol::codec::CodecError;
 use novacron_protocol::wire::raft::SnapshotMeta;
 use tokio::sync::oneshot;
 
@@ -17,8 +21,10 @@ use crate::raft::store::{Loaded, SnapshotStore, StoredSnapshot};
 /// Entries weigh this much more than the last snapshot, which is compressed, before the next is made: what
 /// snapshots cost stays a fraction of what writing costs, however large the state is.
 const WEIGHT: u64 = 5;
-/// Entries of this weight are cut in any case: they are in memory, and a start has to read them.
+/// Entries of this weight are cut in any case: they are in memory.
 const LOG_BYTES_MAX: u64 = 8 << 20;
+/// With entries of this weight no snapshot is put off: a start has to read and apply them.
+const LOG_BYTES_ON_DISK_MAX: u64 = 96 << 20;
 
 /// Entries of this weight are kept for members that are behind; with more they need a snapshot.
 const LOG_BYTES_KEPT_MAX: u64 = 64 << 20;
@@ -37,13 +43,23 @@ pub(super) struct SnapshotMaker {
     tried: LogIndex,
     /// Bytes of the last one.
     last_bytes: u64,
+    /// When the last one of this life was begun.
+    last_begun: Option<Instant>,
 }
 
 impl SnapshotMaker {
     pub(super) fn new(loaded: &Loaded, store: Arc<dyn SnapshotStore>, hands: Hands) -> Self {
         let last_bytes = loaded.snapshot.state.len() as u64;
         let tried = LogIndex(0);
-        Self { store, hands, waiting: None, is_under_way: false, tried, last_bytes }
+        Self {
+            store,
+            hands,
+            waiting: None,
+            is_under_way: false,
+            tried,
+            last_bytes,
+            last_begun: None,
+        }
     }
 
     pub(super) fn waits(&self) -> bool {
@@ -71,21 +87,33 @@ impl<O: Outbound> Driver<O> {
         if self.snapshots.is_under_way || since == 0 || self.is_joint() {
             return;
         }
-        let outweighs = memory.bytes() >= (self.snapshots.last_bytes * WEIGHT).min(LOG_BYTES_MAX);
+        let bytes = memory.bytes_on_disk();
+        let outweighs = bytes >= (self.snapshots.last_bytes * WEIGHT).min(LOG_BYTES_MAX);
         let is_due = since >= self.options.snapshot_every && outweighs;
-        if !is_due && !memory.take_snapshot_wanted() {
-            return;
+        let is_recent = |begun| self.now < begun + self.options.snapshot_pause;
+        let is_put_off =
+            self.snapshots.last_begun.is_some_and(is_recent) && bytes < LOG_BYTES_ON_DISK_MAX;
+        if memory.take_snapshot_wanted() || (is_due && !is_put_off) {
+            self.begin_snapshot(self.snapshot_meta());
+        } else if is_due {
+            let cut = self.cut_for(applied);
+            self.node.mut_store().forget(cut);
         }
-        let Ok(term) = raft::Storage::term(self.node.store(), applied.0) else { return };
-        let configuration = convert::configuration_to_wire(self.node.store().configuration());
-        let meta = SnapshotMeta { index: applied, term: Term(term), configuration };
-        self.begin_snapshot(meta);
+    }
+
+    /// Of a snapshot of what is applied.
+    fn snapshot_meta(&self) -> SnapshotMeta {
+        let (index, memory) = (self.state.applied(), self.node.store());
+        let term =
+            raft::Storage::term(memory, index.0).expect("no cut goes beyond what is applied");
+        let configuration = convert::configuration_to_wire(memory.configuration());
+        SnapshotMeta { index, term: Term(term), configuration }
     }
 
     fn begin_snapshot(&mut self, meta: SnapshotMeta) {
         let began = Instant::now();
         self.snapshots.is_under_way = true;
-        self.snapshots.tried = meta.index;
+        (self.snapshots.tried, self.snapshots.last_begun) = (meta.index, Some(self.now));
         let (state, inbox) = (self.state.clone(), self.inbox_tx.clone());
         let (store, metrics) = (Arc::clone(&self.snapshots.store), Arc::clone(&self.metrics));
         let make = move || {
@@ -107,15 +135,20 @@ impl<O: Outbound> Driver<O> {
         self.metrics.snapshot_pauses.observe(began.elapsed());
     }
 
-    /// For a backup. Entries are taken apart beside the driver: here they are only counted once more.
-    pub(super) fn copy_log(&self, reply: oneshot::Sender<LogCopy>) {
-        let state = self.state.clone();
-        let (snapshot, entries) = self.node.store().after_snapshot(state.applied());
+    /// For a backup. Entries are taken apart beside the driver: here they are only counted once more. Where some are on the
+    /// disk only, the copy has a snapshot of its own and no entries.
+    pub(super) fn copy_log(&self, reply: oneshot::Sender<Result<LogCopy, CodecError>>) {
+        let (state, meta) = (self.state.clone(), self.snapshot_meta());
+        let log = self.node.store().after_snapshot(state.applied());
         let copy = move || {
+            let (snapshot, entries) = match log {
+                Some(log) => log,
+                None => (StoredSnapshot { meta, state: state.to_snapshot()?.into() }, Vec::new()),
+            };
             let entries = entries.into_iter().map(convert::entry_to_wire).collect();
-            let _ = reply.send(LogCopy { snapshot, entries, state });
+            Ok(LogCopy { snapshot, entries, state })
         };
-        self.do_aside(copy);
+        self.do_aside(move || _ = reply.send(copy()));
     }
 
     /// A state too large for a snapshot is not fatal: the log is still whole. A disk that fails is.

@@ -17,8 +17,9 @@ use crate::raft::disk::Disk;
 const PREFIX: &str = "spare-";
 /// Zeros written at once. What the log has to write meanwhile waits for one such piece.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Old segments kept as spares. While as many become free as are filled, none has to be made.
-const KEPT_MAX: usize = 3;
+/// Old segments kept as spares. While as many become free as are filled, none has to be made: so many are filled
+/// between two snapshots in a burst of writes.
+const KEPT_MAX: usize = 7;
 
 /// The spares of one log, and who makes them.
 #[derive(Debug)]

@@ -45,6 +45,7 @@ pub(super) fn found(case: &Case, dice: &mut Dice) -> Vec<Member> {
         heartbeat_ticks: 3,
         read_lease: tick * lease_ticks(place),
         snapshot_every,
+        snapshot_pause: Duration::from_secs(case.seed % 3 * 40),
         keep_entries,
         nonce: 0,
     };
