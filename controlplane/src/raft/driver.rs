@@ -529,8 +529,8 @@ impl<O: Outbound> Driver<O> {
             });
     }
 
-    /// With a disk that hangs a leader sends heartbeats and applies nothing: no host would get a lease, and
-    /// nobody else would lead.
+    /// With a disk that hangs a leader needs all of a majority beside itself, and cannot change who the members are. It
+    /// still sends heartbeats, so nobody else would lead.
     fn yield_if_stuck(&mut self) {
         let is_stuck = |since| self.now.saturating_duration_since(since) >= DISK_PATIENCE;
         let is_handing_over = self.node.raft.lead_transferee.is_some();

@@ -15,7 +15,7 @@ use super::convert;
 use super::store::{Loaded, StoredSnapshot};
 
 /// Entries that are freed in a tenth of a millisecond.
-const FORGOTTEN_AT_ONCE: u64 = 1_024;
+const FORGOTTEN_AT_ONCE: usize = 1_024;
 
 pub(super) struct MemoryLog {
     hard_state: HardState,
@@ -88,8 +88,7 @@ impl MemoryLog {
     /// Appends, replacing what conflicts.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
-        let keep = first.index.saturating_sub(self.base.0 + 1);
-        let keep = usize::try_from(keep).unwrap_or(usize::MAX).min(self.entries.len());
+        let keep = self.count_up_to(LogIndex(first.index.saturating_sub(1)));
         self.bytes -= self.entries.drain(keep..).map(|entry| weight(&entry)).sum::<u64>();
         self.bytes += entries.iter().map(weight).sum::<u64>();
         self.entries.extend(entries.iter().cloned());
@@ -116,10 +115,9 @@ impl MemoryLog {
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
         self.forgotten_bytes = 0;
-        let count = usize::try_from(index.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         // It will be as long again, and would be copied each time that it doubles.
         let mut kept = VecDeque::with_capacity(self.entries.len());
-        kept.extend(self.entries.drain(count.min(self.entries.len())..));
+        kept.extend(self.entries.drain(self.count_up_to(index)..));
         let cut = std::mem::replace(&mut self.entries, kept);
         self.bytes -= cut.iter().map(weight).sum::<u64>();
         if let Some(last) = cut.back() {
@@ -130,7 +128,7 @@ impl MemoryLog {
 
     /// Lets go of applied entries up to and including `index` without a snapshot; of so many as take no time.
     pub(super) fn forget(&mut self, index: LogIndex) {
-        let count = index.0.saturating_sub(self.base.0).min(FORGOTTEN_AT_ONCE) as usize;
+        let count = self.count_up_to(index).min(FORGOTTEN_AT_ONCE);
         for entry in self.entries.drain(..count) {
             self.base = (entry.index, entry.term);
             self.bytes -= weight(&entry);
@@ -140,10 +138,20 @@ impl MemoryLog {
 
     /// The newest snapshot and the entries after it, up to `last`; `None` when some of them are forgotten.
     pub(super) fn after_snapshot(&self, last: LogIndex) -> Option<(StoredSnapshot, Vec<Entry>)> {
-        let first = self.snapshot.meta.index.0 + 1;
-        let wanted = |entry: &&Entry| (first..=last.0).contains(&entry.index);
-        let entries = || self.entries.iter().filter(wanted).cloned().collect();
+        let entries = || self.between(self.snapshot.meta.index, last).cloned().collect();
         self.follows_snapshot().then(|| (self.snapshot.clone(), entries()))
+    }
+
+    /// The entries after `before`, up to and including `last`, as far as they are here.
+    pub(super) fn between(&self, before: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
+        let end = self.count_up_to(last);
+        self.entries.range(self.count_up_to(before).min(end)..end)
+    }
+
+    /// How many are here up to and including `index`.
+    fn count_up_to(&self, index: LogIndex) -> usize {
+        let count = usize::try_from(index.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
+        count.min(self.entries.len())
     }
 
     fn follows_snapshot(&self) -> bool {

@@ -381,32 +381,54 @@ impl LogStore for Stalling {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_keeps_the_lead_and_acknowledges_nothing_meanwhile() {
+/// Three members of which the first leads, and what stalls the disk of each.
+async fn group_with_stalling_disks() -> (Group, [Arc<AtomicBool>; 3]) {
     let mut group = Group::of_three().await;
     group.write(1).await;
-    let leader = MemberId(1);
     for id in 1..=3 {
         group.stop(MemberId(id));
     }
-    let stalled = Arc::new(AtomicBool::new(false));
-    for id in (1..=3).map(MemberId) {
+    let stalls = [1, 2, 3].map(MemberId).map(|id| {
+        let stalled = Arc::new(AtomicBool::new(false));
         let inner = Kept::of(SegmentStore::open(&group.log(id)).unwrap().load().unwrap());
         group.start_on(id, Box::new(Stalling { inner, stalled: Arc::clone(&stalled) }));
-    }
+        stalled
+    });
     group.write(2).await;
-    group.net.handle(group.net.leader().unwrap()).transfer_lead(leader);
-    eventually(|| (group.net.leader() == Some(leader)).then_some(())).await;
+    group.net.handle(group.net.leader().unwrap()).transfer_lead(MemberId(1));
+    eventually(|| (group.net.leader() == Some(MemberId(1))).then_some(())).await;
     group.write(3).await;
-    let handle = group.net.handle(leader);
-    let term = handle.status().borrow().term;
+    (group, stalls)
+}
+
+/// So many that snapshots are made meanwhile, of more than the leader's log has.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_stalls_acknowledges_what_both_others_have() {
+    let (group, [stalled, ..]) = group_with_stalling_disks().await;
+    let handle = group.net.handle(MemberId(1));
     stalled.store(true, Ordering::Relaxed);
+    let commands = (4..300).map(|n| create_user(n).encode().unwrap()).collect();
+    let written = tokio::time::timeout(PATIENCE, handle.propose_all(commands)).await;
+    stalled.store(false, Ordering::Relaxed);
+    assert!(written.unwrap().iter().all(Result::is_ok));
+    let last = group.write(300).await;
+    let state = group.wait_applied(MemberId(1), last).await;
+    assert_eq!(state.users().count(), 301);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_disks_that_stall_cost_no_election_and_nothing_is_acknowledged_meanwhile() {
+    let (group, stalls) = group_with_stalling_disks().await;
+    let handle = group.net.handle(MemberId(1));
+    let term = handle.status().borrow().term;
+    let stall = |is| stalls[..2].iter().for_each(|stalled| stalled.store(is, Ordering::Relaxed));
+    stall(true);
     let proposal = handle.propose(create_user(4).encode().unwrap());
     // Several elections' worth.
     let early = tokio::time::timeout(Duration::from_secs(2), proposal).await;
     let status = *handle.status().borrow();
     // Before anything is judged: a driver whose disk stalls never ends.
-    stalled.store(false, Ordering::Relaxed);
+    stall(false);
     assert!(early.is_err(), "acknowledged before it was durable: {early:?}");
     assert!(status.leads() && status.term == term, "a stalled disk cost an election: {status:?}");
     group.write(5).await;
@@ -457,8 +479,10 @@ async fn a_leader_whose_disk_hangs_has_another_member_lead() {
     assert_eq!(group.net.leader(), Some(MemberId(1)));
     hangs.store(true, Ordering::Relaxed);
     let written = group.write(1).await;
-    let leader = group.net.leader();
+    let mut status = group.net.handle(MemberId(2)).status();
+    let another = status.wait_for(|now| now.leader.is_some_and(|leader| leader != MemberId(1)));
+    let has_changed = tokio::time::timeout(PATIENCE, another).await.is_ok();
     hangs.store(false, Ordering::Relaxed);
-    assert!(leader.is_some_and(|leader| leader != MemberId(1)), "{leader:?}");
+    assert!(has_changed);
     group.wait_applied(MemberId(1), written).await;
 }

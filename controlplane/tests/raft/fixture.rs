@@ -344,7 +344,7 @@ pub(crate) fn open_by_hand(
     id: MemberId,
     store: Box<dyn LogStore>,
 ) -> (Driver<Wire>, Handle) {
-    let witness = Box::new(|_: &State| {});
+    let witness = Box::new(|_: &State, _| {});
     Driver::open_by_hand(Instant::now(), options(net, id), store, wire(net, id), witness).unwrap()
 }
 

@@ -134,8 +134,9 @@ impl Checks {
         Err(Rule::OneVotePerTerm.broken(detail))
     }
 
-    /// What a member says of itself.
-    pub fn see_status(&mut self, status: &Status) -> Result<(), Violation> {
+    /// What the member at `place` says of itself.
+    pub fn see_status(&mut self, place: usize, status: &Status) -> Result<(), Violation> {
+        self.logs.see_term(place, status.term);
         if !status.leads() {
             return Ok(());
         }
@@ -152,9 +153,14 @@ impl Checks {
         notes.into_iter().try_for_each(|note| self.logs.see(place, note))
     }
 
-    /// The state of the member at `place` after an entry.
-    pub fn see_state(&mut self, place: usize, state: &State) -> Result<(), Violation> {
-        self.logs.see_applied(place, state.applied())?;
+    /// The state of the member at `place` after an entry of the term `entry`, or after a snapshot.
+    pub fn see_state(
+        &mut self,
+        place: usize,
+        state: &State,
+        entry: Option<Term>,
+    ) -> Result<(), Violation> {
+        self.logs.see_applied(place, state.applied(), entry)?;
         for voter in self.fleet.new_voters(state) {
             self.logs.check_voter(voter, state.applied())?;
         }

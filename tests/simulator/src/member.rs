@@ -52,7 +52,7 @@ pub struct Life {
     driver: Driver<Outbox>,
     pub handle: Handle,
     outbox: Outbox,
-    states: Arc<Mutex<Vec<State>>>,
+    states: Arc<Mutex<Vec<Shown>>>,
     pub calls: Calls,
     /// When it is turned next.
     pub due: Duration,
@@ -78,6 +78,9 @@ pub struct Turn {
     pub installed: Vec<SnapshotDelivery>,
 }
 
+/// A state, and the term of the entry that led to it; `None` for that of a snapshot.
+type Shown = (State, Option<Term>);
+
 impl Member {
     pub fn new(place: usize, options: DriverOptions, sizes: LogSizes, dice: Dice) -> Self {
         Self {
@@ -101,10 +104,10 @@ impl Member {
         let store = SegmentStore::open_on(Arc::new(self.disk.clone()), self.sizes);
         let store = Box::new(Recorder::new(store, self.notes.clone()));
         let options = DriverOptions { nonce: self.dice.roll(), ..self.options.clone() };
-        let (outbox, states) = (Outbox::default(), Arc::<Mutex<Vec<State>>>::default());
+        let (outbox, states) = (Outbox::default(), Arc::<Mutex<Vec<Shown>>>::default());
         let shown = Arc::clone(&states);
-        let witness = Box::new(move |state: &State| {
-            shown.lock().unwrap_or_else(PoisonError::into_inner).push(state.clone());
+        let witness = Box::new(move |state: &State, entry| {
+            shown.lock().unwrap_or_else(PoisonError::into_inner).push((state.clone(), entry));
         });
         let local = epoch + self.clock.read(now);
         let (driver, handle) =
@@ -172,7 +175,7 @@ impl Member {
 }
 
 impl Life {
-    pub fn take_states(&self) -> Vec<State> {
+    pub fn take_states(&self) -> Vec<Shown> {
         std::mem::take(&mut *self.states.lock().unwrap_or_else(PoisonError::into_inner))
     }
 

@@ -4,13 +4,14 @@
 use std::time::Instant;
 
 use novacron_controlplane_core::State;
+use novacron_protocol::Term;
 
 use super::{Driver, DriverError, DriverOptions, Outbound};
 use crate::raft::handle::Handle;
 use crate::raft::store::LogStore;
 
-/// Is shown the state after each entry, and after a snapshot took its place.
-pub type Witness = Box<dyn FnMut(&State) + Send>;
+/// Is shown the state after each entry, with the term of that, and after a snapshot took its place.
+pub type Witness = Box<dyn FnMut(&State, Option<Term>) + Send>;
 
 impl<O: Outbound> Driver<O> {
     /// As [`Driver::open`]. [`Driver::turn`] then moves it on, [`Self::write_log`] and
@@ -25,9 +26,9 @@ impl<O: Outbound> Driver<O> {
         Self::open_with(None, now, options, store, outbound, Some(witness))
     }
 
-    pub(super) fn show_witness(&mut self) {
+    pub(super) fn show_witness(&mut self, entry: Option<Term>) {
         if let Some(witness) = &mut self.witness {
-            witness(&self.state);
+            witness(&self.state, entry);
         }
     }
 

@@ -1,7 +1,7 @@
 //! What raft-rs wants done: send, keep, apply.
 //!
-//! Keeping is begun here and ends in [`Driver::handle_persisted`]. raft-rs applies nothing that is not
-//! durable on this member as well.
+//! Keeping is begun here and ends in [`Driver::handle_persisted`]. What a majority has kept is applied, whether this
+//! member is one of them or not.
 
 use bytes::Bytes;
 use novacron_controlplane_core::Envelope;
@@ -41,6 +41,7 @@ impl<O: Outbound> Driver<O> {
             // Where nothing is in flight, what needs no disk counts as kept at once.
             self.handle_persisted()?;
         }
+        self.apply_ahead_of_disk()?;
         if self.leads() {
             self.news.handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
         }
@@ -140,16 +141,26 @@ impl<O: Outbound> Driver<O> {
         self.log.install(snapshot.clone(), hard_state)?;
         let arrived = self.arrived.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
         self.state = arrived.expect("Raft was shown it in this turn").0.clone();
-        self.show_witness();
+        self.show_witness(None);
         tracing::info!(index = %snapshot.meta.index, "installed a snapshot from the leader");
         self.snapshots.note_installed(&snapshot);
         self.node.mut_store().install(snapshot);
         Ok(())
     }
 
+    /// raft-rs holds committed entries back until they are durable here, and a leader's disk that stalls would hold up
+    /// every write (Ongaro's thesis, section 10.2.1). Only a change of members has to wait for it.
+    fn apply_ahead_of_disk(&mut self) -> Result<(), DriverError> {
+        let committed = LogIndex(self.node.raft.raft_log.committed);
+        let entries = self.node.store().between(self.state.applied(), committed);
+        let is_command =
+            |entry: &&eraftpb::Entry| entry.get_entry_type() == eraftpb::EntryType::EntryNormal;
+        self.apply(entries.take_while(is_command).cloned().collect())
+    }
+
     fn apply(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), DriverError> {
         for entry in entries {
-            let index = LogIndex(entry.index);
+            let (term, index) = (Term(entry.term), LogIndex(entry.index));
             if index <= self.state.applied() {
                 continue;
             }
@@ -161,8 +172,7 @@ impl<O: Outbound> Driver<O> {
                     let envelope = Envelope::decode(&entry.data)
                         .map_err(|source| DriverError::Entry { index, source })?;
                     let applied = self.state.apply(index, &envelope);
-                    let written = Written { index, applied };
-                    let took = self.waiters.applied(self.now, Term(entry.term), written);
+                    let took = self.waiters.applied(self.now, term, Written { index, applied });
                     if let Some(took) = took {
                         self.metrics.commits.observe(took);
                     }
@@ -171,7 +181,7 @@ impl<O: Outbound> Driver<O> {
                     self.apply_configuration(index, &entry.context)?;
                 }
             }
-            self.show_witness();
+            self.show_witness(Some(term));
         }
         Ok(())
     }

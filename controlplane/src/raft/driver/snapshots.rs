@@ -184,7 +184,9 @@ impl<O: Outbound> Driver<O> {
     /// being sent an older snapshot, go on with the entries after that: they would never catch up by one snapshot
     /// after the other.
     fn cut_for(&self, index: LogIndex) -> LogIndex {
-        let cut = LogIndex(index.0.saturating_sub(self.options.keep_entries));
+        // raft-rs has yet to read what was applied ahead of the disk.
+        let read = self.node.raft.raft_log.applied;
+        let cut = LogIndex(index.0.saturating_sub(self.options.keep_entries).min(read));
         if !self.leads() || self.node.store().bytes() >= LOG_BYTES_KEPT_MAX {
             return cut;
         }

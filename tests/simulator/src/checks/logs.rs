@@ -2,7 +2,7 @@
 //! disk has confirmed.
 
 use novacron_controlplane::raft::HardState;
-use novacron_protocol::{LogIndex, MemberId, RequestId};
+use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
 use super::{Rule, Violation};
 use crate::recorder::{Note, Print};
@@ -24,8 +24,11 @@ pub(super) struct Logs {
 struct Log {
     base: u64,
     entries: Vec<Print>,
+    /// The last entry that was on this disk, and sure to stay, when the member applied it.
     applied: u64,
     hard_state: HardState,
+    /// The member's, of which the disk may not have heard yet.
+    term: Term,
 }
 
 impl Log {
@@ -104,14 +107,34 @@ impl Logs {
         Ok(())
     }
 
-    pub(super) fn see_applied(&mut self, place: usize, index: LogIndex) -> Result<(), Violation> {
-        let log = &mut self.members[place];
-        log.applied = log.applied.max(index.0);
-        let Some(print) = log.get(index.0).copied() else { return Ok(()) };
+    pub(super) fn see_term(&mut self, place: usize, term: Term) {
+        self.members[place].term = term;
+    }
+
+    /// An entry of the term `entry`, or a snapshot. The member's own disk needs not have that entry yet.
+    pub(super) fn see_applied(
+        &mut self,
+        place: usize,
+        index: LogIndex,
+        entry: Option<Term>,
+    ) -> Result<(), Violation> {
+        let (log, member) = (&mut self.members[place], place + 1);
+        let Some(term) = entry else {
+            log.applied = log.applied.max(index.0);
+            return Ok(());
+        };
+        let seen = at(&mut self.seen, index.0).iter().find(|print| print.term == term);
+        let Some(print) = seen.copied() else {
+            let detail = format!("member {member} applies entry {index}, which no disk has");
+            return Err(Rule::CommittedStays.broken(detail));
+        };
+        // A disk that is terms behind may yet be told to replace it, and then to put it back.
+        if log.get(index.0) == Some(&print) && log.hard_state.term == log.term {
+            log.applied = log.applied.max(index.0);
+        }
         let committed = at(&mut self.committed, index.0);
         match committed.replace(print) {
             Some(before) if before != print => {
-                let member = place + 1;
                 let detail =
                     format!("member {member} applies another entry {index} than others did");
                 Err(Rule::CommittedStays.broken(detail))

@@ -119,15 +119,15 @@ impl World {
         let member = &self.members[place];
         self.checks.see_notes(place, member.take_notes())?;
         let Some(life) = &member.life else { return Ok(()) };
-        for state in life.take_states() {
+        self.checks.see_status(place, &life.handle.status().borrow())?;
+        for (state, entry) in life.take_states() {
             if state.version() > member.speaks {
                 let detail = format!("member {} at {}", place + 1, state.applied());
                 return Err(Rule::MembersCanRead.broken(detail));
             }
-            self.checks.see_state(place, &state)?;
+            self.checks.see_state(place, &state, entry)?;
         }
-        let status = *life.handle.status().borrow();
-        self.checks.see_status(&status)
+        Ok(())
     }
 
     /// Carries out what a turn led to.
