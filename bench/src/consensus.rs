@@ -12,6 +12,9 @@
 //! 64 share a connection beside `quic`, each has its own beside `https`. All writes go to the leader, reads to
 //! all three members in turn, for both systems.
 //!
+//! Beside the reads of many clients, `health` shows what no read over `https` can exceed: `GET /health` needs no token
+//! and asks no other member.
+//!
 //! Then leaders get lost, or hand over: see [`failover`].
 
 use anyhow::Result;

@@ -20,6 +20,8 @@ pub(super) enum Door {
     Quic,
     Https,
     HttpsRead,
+    /// Nothing is asked of the cluster.
+    HttpsHealth,
     Grpc,
     /// Clients share connections, as those of [`Self::Quic`] share sessions.
     GrpcShared,
@@ -30,19 +32,23 @@ impl Door {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Quic => "quic",
-            Self::Https | Self::HttpsRead => "https",
+            Self::Https | Self::HttpsRead | Self::HttpsHealth => "https",
             Self::Grpc | Self::GrpcRead => "grpc",
             Self::GrpcShared => "grpc, shared",
         }
     }
 
     pub(super) fn kind(self) -> &'static str {
-        if self.is_read() { "read" } else { "write" }
+        match self {
+            Self::Quic | Self::Https | Self::Grpc | Self::GrpcShared => "write",
+            Self::HttpsRead | Self::GrpcRead => "read",
+            Self::HttpsHealth => "health",
+        }
     }
 
     pub(super) fn system(self) -> &'static str {
         match self {
-            Self::Quic | Self::Https | Self::HttpsRead => "novacron",
+            Self::Quic | Self::Https | Self::HttpsRead | Self::HttpsHealth => "novacron",
             Self::Grpc | Self::GrpcShared | Self::GrpcRead => "etcd",
         }
     }
@@ -52,12 +58,12 @@ impl Door {
         match self {
             Self::Quic | Self::GrpcShared => Self::GrpcShared,
             Self::Https | Self::Grpc => Self::Grpc,
-            Self::HttpsRead | Self::GrpcRead => Self::GrpcRead,
+            Self::HttpsRead | Self::HttpsHealth | Self::GrpcRead => Self::GrpcRead,
         }
     }
 
     pub(super) fn is_read(self) -> bool {
-        matches!(self, Self::HttpsRead | Self::GrpcRead)
+        matches!(self, Self::HttpsRead | Self::HttpsHealth | Self::GrpcRead)
     }
 }
 
@@ -74,7 +80,9 @@ impl Target {
     pub(super) fn ours(cluster: &Cluster, leader: usize, door: Door) -> Result<Self> {
         let site = &cluster.sites[leader];
         let addresses = match door {
-            Door::HttpsRead => cluster.sites.iter().map(|site| site.api).collect(),
+            Door::HttpsRead | Door::HttpsHealth => {
+                cluster.sites.iter().map(|site| site.api).collect()
+            }
             Door::Quic => vec![site.quic],
             _ => vec![site.api],
         };
@@ -104,7 +112,7 @@ impl Target {
                 (Door::Quic, _, Some(dialler)) => {
                     Link::Quic(dialler.client(address, number).await?)
                 }
-                (Door::Https | Door::HttpsRead, Some(admin), _) => {
+                (Door::Https | Door::HttpsRead | Door::HttpsHealth, Some(admin), _) => {
                     Link::Https(Box::new(Https::connect(admin, address).await?))
                 }
                 _ => Link::Grpc(match clients.last().map(|last| &last.link) {
@@ -167,6 +175,7 @@ impl Client {
         let value = if is_read { String::new() } else { value(self.number, round) };
         match &mut self.link {
             Link::Quic(quic) => quic.write(&value).await,
+            Link::Https(https) if self.door == Door::HttpsHealth => https.get("/health").await,
             Link::Https(https) if is_read => https.read().await,
             Link::Https(https) => https.write(&value).await,
             Link::Grpc(grpc) if is_read => grpc.range().await,

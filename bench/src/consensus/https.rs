@@ -58,6 +58,8 @@ pub(crate) struct Https {
     stream: TlsStream<TcpStream>,
     head: String,
     path: String,
+    /// The request for the host.
+    show: Arc<str>,
     buffer: Vec<u8>,
 }
 
@@ -69,7 +71,8 @@ impl Https {
         let stream = admin.connector.connect(name, tcp).await.context("speak TLS")?;
         let head = format!("host: {address}\r\nauthorization: Bearer {}\r\n", admin.token);
         let path = format!("/api/v1/hosts/{}", admin.host);
-        Ok(Self { stream, head, path, buffer: Vec::new() })
+        let show = get(&path, &head).into();
+        Ok(Self { stream, head, path, show, buffer: Vec::new() })
     }
 
     pub(super) async fn write(&mut self, value: &str) -> Result<()> {
@@ -84,14 +87,12 @@ impl Https {
     }
 
     pub(super) async fn read(&mut self) -> Result<()> {
-        let path = self.path.clone();
-        self.get(&path).await
+        self.exchange(&Arc::clone(&self.show)).await
     }
 
     /// Reads whatever `path` names, to its end.
     pub(crate) async fn get(&mut self, path: &str) -> Result<()> {
-        let request = format!("GET {path} HTTP/1.1\r\n{}\r\n", self.head);
-        self.exchange(&request).await
+        self.exchange(&get(path, &self.head)).await
     }
 
     /// What the last answer said.
@@ -123,4 +124,8 @@ impl Https {
             return Ok(());
         }
     }
+}
+
+fn get(path: &str, head: &str) -> String {
+    format!("GET {path} HTTP/1.1\r\n{head}\r\n")
 }

@@ -66,8 +66,12 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
     let etcd = Etcd::start(bench)?;
     for door in [Door::Quic, Door::Https, Door::HttpsRead] {
         for count in arguments.clients.iter().map(|count| count.get()) {
-            let target = Target::ours(&cluster, cluster.leader()?, door)?;
-            let mut loads = vec![Load::connect(&runtime, &target, &cluster.members, count)?];
+            let has_ceiling = door == Door::HttpsRead && count >= MANY_CLIENTS;
+            let mut loads = Vec::new();
+            for door in [door].into_iter().chain(has_ceiling.then_some(Door::HttpsHealth)) {
+                let target = Target::ours(&cluster, cluster.leader()?, door)?;
+                loads.push(Load::connect(&runtime, &target, &cluster.members, count)?);
+            }
             if let Some(etcd) = &etcd {
                 let target = Target::etcd(etcd.clients(), etcd.leader()?, door.peer());
                 loads.push(Load::connect(&runtime, &target, etcd.members(), count)?);
@@ -77,8 +81,8 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
             }
             let points: Vec<Point> = loads.into_iter().map(Load::finish).collect();
             points.iter().for_each(|point| point.report(bench));
-            if let [ours, theirs] = &points[..] {
-                ours.relate(bench, theirs);
+            if let Some((theirs, ours)) = points.split_last().filter(|_| etcd.is_some()) {
+                ours.iter().for_each(|ours| ours.relate(bench, theirs));
             }
         }
         bench.write(out)?;
@@ -213,7 +217,8 @@ impl Point {
         let (writes, are_many) = (!self.door.is_read(), self.clients >= MANY_CLIENTS);
         let mut section = bench.section("novacron", case);
         let rate = self.per_second / etcd.per_second.max(1.0);
-        section.push("rate_ratio", rate, "x", are_many.then_some(Aim::AtLeast(5.0)));
+        let aim = (are_many && self.door != Door::HttpsHealth).then_some(Aim::AtLeast(5.0));
+        section.push("rate_ratio", rate, "x", aim);
         let aim = (writes && self.clients == 1).then_some(Aim::AtMost(0.5));
         section.push("p50_ratio", self.ms(50) / etcd.ms(50), "x", aim);
         let aim = (writes && are_many).then_some(Aim::AtMost(0.25));
