@@ -65,12 +65,14 @@ impl<O: Outbound> Driver<O> {
             ready: leads && raft.apply_to_current_term(),
             leader_heard: self.leader_heard,
         };
+        if self.state_tx.borrow().applied() != status.applied {
+            self.state_tx.send_replace(Arc::new(self.state.clone()));
+        }
         let before = *self.status_tx.borrow();
         if before.leader == Some(self.options.member) && !leads {
             self.waiters.abandon(&ProposeRefusal::Lost);
         }
         self.tell_story(before, status);
-        let applied = self.state.applied();
         self.heard.retain(|id, _| self.node.raft.prs().get(id.0).is_some());
         let progress = self.progress();
         self.progress_tx.send_if_modified(|current| {
@@ -78,9 +80,6 @@ impl<O: Outbound> Driver<O> {
             *current = progress;
             is_news
         });
-        if self.state_tx.borrow().applied() != applied {
-            self.state_tx.send_replace(Arc::new(self.state.clone()));
-        }
         // Many wait for another leader, and none of them for what changes with every entry.
         self.status_tx.send_if_modified(|current| {
             let before = std::mem::replace(current, status);

@@ -1,7 +1,7 @@
 //! What raft-rs wants done: send, keep, apply.
 //!
-//! Keeping is begun here and ends in [`Driver::handle_persisted`]. What a majority has kept is applied, whether this
-//! member is one of them or not.
+//! Keeping is begun here and ends in [`Driver::handle_persisted`]. A follower applies only what is durable on its own
+//! disk too, so one that hangs shows as lag; a leader applies what any majority has.
 
 use bytes::Bytes;
 use novacron_controlplane_core::Envelope;
@@ -41,8 +41,8 @@ impl<O: Outbound> Driver<O> {
             // Where nothing is in flight, what needs no disk counts as kept at once.
             self.handle_persisted()?;
         }
-        self.apply_ahead_of_disk()?;
         if self.leads() {
+            self.apply_ahead_of_disk()?;
             self.news.handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
         }
         self.make_snapshot_when_due();

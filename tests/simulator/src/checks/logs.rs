@@ -24,8 +24,10 @@ pub(super) struct Logs {
 struct Log {
     base: u64,
     entries: Vec<Print>,
-    /// The last entry that was on this disk, and sure to stay, when the member applied it.
+    /// The last entry that the member has applied and this disk has for good.
     applied: u64,
+    /// The last that it has applied in this life: the next sync brings it.
+    ahead: u64,
     hard_state: HardState,
     /// The member's, of which the disk may not have heard yet.
     term: Term,
@@ -50,7 +52,7 @@ impl Logs {
         match note {
             Note::Begins(index) => {
                 let log = &mut self.members[place];
-                log.base = index.0;
+                (log.base, log.ahead) = (index.0, 0);
                 log.entries.clear();
                 Ok(())
             }
@@ -98,6 +100,7 @@ impl Logs {
             let detail = format!("member {member} had {before:?} on its disk and has {now:?}");
             return Err(Rule::OneVotePerTerm.broken(detail));
         }
+        log.applied = log.applied.max(log.ahead);
         if log.last() < log.applied {
             let (last, applied) = (log.last(), log.applied);
             let detail =
@@ -128,6 +131,7 @@ impl Logs {
             let detail = format!("member {member} applies entry {index}, which no disk has");
             return Err(Rule::CommittedStays.broken(detail));
         };
+        log.ahead = index.0;
         // A disk that is terms behind may yet be told to replace it, and then to put it back.
         if log.get(index.0) == Some(&print) && log.hard_state.term == log.term {
             log.applied = log.applied.max(index.0);
