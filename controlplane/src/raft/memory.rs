@@ -85,6 +85,11 @@ impl MemoryLog {
         self.snapshot.meta.index
     }
 
+    /// The index before the first entry that is here.
+    pub(super) fn base(&self) -> LogIndex {
+        LogIndex(self.base.0)
+    }
+
     /// Appends, replacing what conflicts.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
@@ -154,7 +159,8 @@ impl MemoryLog {
         count.min(self.entries.len())
     }
 
-    fn follows_snapshot(&self) -> bool {
+    /// Whether all entries after the snapshot are here.
+    pub(super) fn follows_snapshot(&self) -> bool {
         self.base.0 <= self.snapshot.meta.index.0
     }
 

@@ -273,3 +273,18 @@ async fn what_a_burst_leaves_only_on_the_disk_is_in_a_backup_and_there_after_a_r
     (1..=3).for_each(|id| group.start(MemberId(id)));
     assert_eq!(group.wait_applied(id, last).await.users().count(), 351);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_was_put_off_is_made_before_the_members_change() {
+    let group = group_in_a_burst().await;
+    for n in 1..=350 {
+        group.write(n).await;
+    }
+    let id = group.net.leader().unwrap();
+    let leader = group.net.handle(id);
+    let made = || leader.metrics().snapshots.distribution().count;
+    let (before, gone) = (made(), if id == MemberId(3) { MemberId(2) } else { MemberId(3) });
+    group.propose(Envelope::system(Timestamp(3), Command::RemoveMember { member: gone })).await;
+    group.change(MembershipChange::Remove(gone), None).await;
+    eventually(|| (made() > before).then_some(())).await;
+}

@@ -190,6 +190,7 @@ impl<O: Outbound> Driver<O> {
         let change = configuration::change_from_context(context)
             .map_err(|source| DriverError::Entry { index, source: source.into() })?;
         self.persist_commit(index)?;
+        self.make_snapshot_that_was_put_off();
         let configuration = self
             .node
             .apply_conf_change(&change)

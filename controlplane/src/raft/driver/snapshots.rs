@@ -96,8 +96,17 @@ impl<O: Outbound> Driver<O> {
         if memory.take_snapshot_wanted() || (is_due && !is_put_off) {
             self.begin_snapshot(self.snapshot_meta());
         } else if is_due {
-            let cut = self.cut_for(applied);
+            // Members may be as late as they may on average between two snapshots.
+            let cut = self.cut_for(LogIndex(applied.0 - self.options.snapshot_every / 2));
             self.node.mut_store().forget(cut);
+        }
+    }
+
+    /// Before the members change: none can be made while they are exchanged, and the end of that may need the vote of
+    /// one that needs a snapshot.
+    pub(super) fn make_snapshot_that_was_put_off(&mut self) {
+        if !self.node.store().follows_snapshot() && !self.snapshots.is_under_way {
+            self.begin_snapshot(self.snapshot_meta());
         }
     }
 
@@ -151,7 +160,7 @@ impl<O: Outbound> Driver<O> {
         self.do_aside(move || _ = reply.send(copy()));
     }
 
-    /// A state too large for a snapshot is not fatal: the log is still whole. A disk that fails is.
+    /// A state too large for a snapshot is not fatal: the log is still whole, and no more of it is forgotten. A disk that fails is.
     pub(super) fn keep_snapshot(
         &mut self,
         made: Result<StoredSnapshot, SnapshotFault>,
@@ -162,6 +171,7 @@ impl<O: Outbound> Driver<O> {
             Err(SnapshotFault::Disk(error)) => return Err(error.into()),
             Err(SnapshotFault::State(error)) => {
                 tracing::error!(%error, "cannot make a snapshot; the log grows");
+                self.snapshots.last_begun = None;
                 return Ok(());
             }
         };
@@ -169,7 +179,7 @@ impl<O: Outbound> Driver<O> {
             return Ok(());
         }
         let began = Instant::now();
-        let cut = self.cut_for(snapshot.meta.index);
+        let cut = self.cut_for(snapshot.meta.index).max(self.node.store().base());
         self.log.compact(snapshot.meta.clone(), cut);
         tracing::debug!(index = %snapshot.meta.index, "made a snapshot");
         self.snapshots.last_bytes = snapshot.state.len() as u64;
