@@ -54,7 +54,8 @@ impl Dialler {
             let session = endpoint.connect(address, None).await.context("dial the leader")?;
             sessions.push((endpoint, Forwarder::new(session)));
         }
-        Ok(Quic { leader: sessions[at].1.clone(), host: self.host })
+        let (endpoint, leader) = sessions[at].clone();
+        Ok(Quic { leader, host: self.host, _endpoint: endpoint })
     }
 }
 
@@ -63,6 +64,8 @@ impl Dialler {
 pub(crate) struct Quic {
     leader: Forwarder,
     host: HostId,
+    /// The session ends with it.
+    _endpoint: Endpoint,
 }
 
 impl Quic {

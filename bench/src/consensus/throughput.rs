@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -149,6 +149,12 @@ impl<'a> Load<'a> {
         self.cpu_seconds += cpu_seconds(self.members)? - cpu;
         self.written_bytes += written(self.members)? - bytes;
         self.latencies.extend(latencies);
+        ensure!(
+            !self.latencies.is_empty(),
+            "no {} by {} succeeds",
+            self.door.kind(),
+            self.door.name()
+        );
         Ok(())
     }
 
