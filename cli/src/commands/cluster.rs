@@ -138,8 +138,23 @@ fn status(invocation: &Invocation, cluster: &ClusterView, members: &[MemberView]
         .push("images", Cell::new(counts.images))
         .push("operations", Cell::new(format!("{} open", counts.operations_open)))
         .push("log", Cell::new(log))
-        .push("release", Cell::new(&cluster.version));
+        .push("release", release_cell(cluster));
     invocation.output.fields(&fields)
+}
+
+/// The release, and whether an upgrade to it still waits for somebody.
+fn release_cell(cluster: &ClusterView) -> Cell {
+    let ClusterView { version: release, member, .. } = cluster;
+    match cluster.protocol {
+        Some(protocol) if protocol.cluster < protocol.member => {
+            let text = format!(
+                "{release} on {}; the cluster speaks protocol v{}, and v{} once all members are upgraded and heard",
+                member.name, protocol.cluster, protocol.member
+            );
+            Cell::toned(text, Tone::Warn)
+        }
+        _ => Cell::new(release),
+    }
 }
 
 /// `2 of 3 voters (m1, m2; m3 is learner), survives the loss of 0`.
@@ -210,6 +225,10 @@ mod tests {
                 .map(ToString::to_string)
                 .collect();
         assert_eq!(urls, ["https://10.0.0.1:7411"; 2], "one on its way out is not dialled");
+        let protocol = serde_json::from_value(json!({ "cluster": 7, "member": 8 })).unwrap();
+        let upgrading =
+            status(&invocation(), &ClusterView { protocol, ..cluster.clone() }, &members);
+        assert!(upgrading.contains("0.1.0 on m1; the cluster speaks protocol v7, and v8 once all"));
         let lost = ClusterView { leader: None, ..cluster };
         assert!(status(&invocation(), &lost, &members).contains("leader:      none"));
     }

@@ -5,9 +5,10 @@ use novacron_controlplane_core::State as Replicated;
 use novacron_controlplane_core::member::MemberRole;
 use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::{ClusterCounts, ClusterView, Health};
+use novacron_protocol::api::cluster::{ClusterCounts, ClusterView, Health, ProtocolVersions};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::version::SUPPORTED;
 
 use super::answer::{Answer, Reply};
 use super::failure::Failure;
@@ -34,6 +35,7 @@ pub(crate) async fn show(State(api): State<Shared>, params: Params) -> Reply {
         applied: state.applied(),
         counts: counts(state),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
     };
     Ok(Answer::ok(&view).read_from(&read))
 }

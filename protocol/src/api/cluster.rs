@@ -23,6 +23,19 @@ pub struct ClusterView {
     pub counts: ClusterCounts,
     /// Release of the answering member.
     pub version: String,
+    /// `null` from a member of a release that does not tell.
+    #[serde(default)]
+    pub protocol: Option<ProtocolVersions>,
+}
+
+/// How far an upgrade is: what a release brings is refused while `cluster` is below `member`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProtocolVersions {
+    /// The version that all members are known to speak.
+    pub cluster: u16,
+    /// The newest that the answering member speaks.
+    pub member: u16,
 }
 
 /// How many there are of each.
