@@ -46,7 +46,7 @@ pub struct RaftConfig {
     pub heartbeat_ticks: u32,
     /// For how long after a heartbeat this member elects nobody, so that a leader may answer reads alone; 0 is off.
     pub read_lease_ms: u64,
-    /// Entries between snapshots.
+    /// Entries between snapshots, at least.
     pub snapshot_every: u64,
 }
 
