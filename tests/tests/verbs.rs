@@ -411,6 +411,9 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
             Ok(runs && fleet.vm(VM)?.state == VmStatus::Running)
         })?;
     }
+    // QEMU's emulator may crash when a device is plugged into a guest that boots.
+    let before = newest_tick(fleet)?;
+    wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))?;
     let domain = vm.id.to_string();
     let shows = |text: &str| Ok(fleet.cli.run(&["vm", "show", VM])?.contains(text));
     let stranger = lab.dir().join("stranger.raw");
