@@ -99,7 +99,7 @@ impl Fleet {
         self.cli.run(&["image", "import", image, "--disk", &disk]).map(drop)
     }
 
-    /// A Linux that works on a disk of 32 MiB and on as much memory.
+    /// A Linux that works all over its disk, and on some of its memory.
     pub fn import_worker(&self, image: &str, guest: &Guest) -> Result<()> {
         self.import_with_disk(image, guest, guest::AT_WORK)
     }
