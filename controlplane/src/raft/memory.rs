@@ -184,8 +184,7 @@ impl Storage for MemoryLog {
         if low <= self.base.0 {
             return Err(StorageError::Compacted.into());
         }
-        let at = |index: u64| usize::try_from(index - self.base.0 - 1).unwrap_or(usize::MAX);
-        let end = at(high).min(self.entries.len());
+        let wanted = self.between(LogIndex(low - 1), LogIndex(high.saturating_sub(1)));
         let budget = max_size.into().unwrap_or(u64::MAX);
         let mut used = 0_u64;
         let within = |entry: &&Entry| {
@@ -193,7 +192,7 @@ impl Storage for MemoryLog {
             used += weight(entry);
             first || used <= budget
         };
-        Ok(self.entries.range(at(low).min(end)..end).take_while(within).cloned().collect())
+        Ok(wanted.take_while(within).cloned().collect())
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
