@@ -401,14 +401,23 @@ async fn group_with_stalling_disks() -> (Group, [Arc<AtomicBool>; 3]) {
     (group, stalls)
 }
 
-/// So many that snapshots are made meanwhile, of more than the leader's log has.
+/// So many that a snapshot is made meanwhile, of more than the leader's log has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_stalls_acknowledges_what_both_others_have() {
     let (group, [stalled, ..]) = group_with_stalling_disks().await;
     let handle = group.net.handle(MemberId(1));
     stalled.store(true, Ordering::Relaxed);
     let commands = (4..300).map(|n| create_user(n).encode().unwrap()).collect();
-    let written = tokio::time::timeout(PATIENCE, handle.propose_all(commands)).await;
+    let made = || handle.metrics().snapshots.distribution().count;
+    let before = made();
+    let written = tokio::time::timeout(PATIENCE, async {
+        let written = handle.propose_all(commands).await;
+        while made() == before {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        written
+    })
+    .await;
     stalled.store(false, Ordering::Relaxed);
     assert!(written.unwrap().iter().all(Result::is_ok));
     let last = group.write(300).await;
