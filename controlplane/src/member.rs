@@ -41,7 +41,7 @@ use crate::snapshot_travel::Arrivals;
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
 
-/// Between two snapshots in a burst of writes: a hundred times what one of a small fleet takes.
+/// Between two snapshots in a burst of writes (decision 31); set by hand.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 /// Entries kept behind a snapshot, for members that are a little late.
 const KEEP_ENTRIES: u64 = 2_000;

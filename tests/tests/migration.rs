@@ -224,7 +224,7 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     narrow(&lab, &from, 16)?;
     let send_until = |what: &str, is_so: fn(MigrationProgress) -> bool| {
         fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
-        // A full disk takes 134 s on this link, and twice that beside what the guest writes through.
+        // A full disk takes 134 s on this link, and longer beside what the guest writes through.
         wait::for_true(what, 3 * LIMIT, || {
             Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(is_so))
         })

@@ -14,7 +14,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::convert;
 use super::store::{Loaded, StoredSnapshot};
 
-/// Entries that are freed in a tenth of a millisecond.
+/// In one turn: to free all that are due would hold it up.
 const FORGOTTEN_AT_ONCE: usize = 1_024;
 
 pub(super) struct MemoryLog {
@@ -131,7 +131,7 @@ impl MemoryLog {
         (std::mem::replace(&mut self.snapshot, snapshot), cut)
     }
 
-    /// Lets go of applied entries up to and including `index` without a snapshot; of so many as take no time.
+    /// Lets go of applied entries up to and including `index` without a snapshot, [`FORGOTTEN_AT_ONCE`] at most.
     pub(super) fn forget(&mut self, index: LogIndex) {
         let count = self.count_up_to(index).min(FORGOTTEN_AT_ONCE);
         for entry in self.entries.drain(..count) {
