@@ -5,15 +5,15 @@
 //! ```
 //! Each line is one acceptance of what the transport must show. All systems do the same work (see
 //! `novacron-workload`) in the same run, taking turns, so that a change of the machine's mood hits
-//! all of them.
+//! all of them. A slow link leaves the processors mostly idle, so several are measured side by side.
 
-use std::cell::Cell;
 use std::fs;
 use std::path::{Path as FilePath, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::machine;
 use crate::report::Report;
@@ -41,7 +41,7 @@ mod verdicts;
 use figures::Figures;
 use link::Path;
 use programs::Programs;
-use runs::Medians;
+use runs::{Cell, Figure, Medians, Schedule};
 use system::System;
 
 /// What can be measured.
@@ -90,6 +90,12 @@ pub(crate) struct Arguments {
     /// Times that each is measured; the median is told [default: 5, or 1 with --quick]
     #[arg(long)]
     runs: Option<usize>,
+    /// The same for the peers [default: as --runs]
+    #[arg(long)]
+    peer_runs: Option<usize>,
+    /// Links of so many Mbit/s in all are measured side by side; with 0 each has the machine to itself
+    #[arg(long, value_name = "MBIT_S", default_value_t = 500.0)]
+    side_by_side: f64,
     /// Directory of recorded links, CSV files of `run,second,mbps`
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
@@ -111,11 +117,12 @@ pub(crate) struct Bench {
     workspace: Workspace,
     report: Report,
     systems: Vec<System>,
-    runs: usize,
+    schedule: Schedule,
     quick: bool,
     filter: Filter,
     traces: Option<PathBuf>,
-    dirs: Cell<usize>,
+    dirs: AtomicUsize,
+    out: PathBuf,
 }
 
 /// The paths that were asked for; all when none was.
@@ -134,7 +141,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         return write_docs(&out);
     }
     place::require_root()?;
-    let mut bench = Bench::new(&arguments, &target)?;
+    let mut bench = Bench::new(&arguments, &target, out.clone())?;
     if arguments.merge && out.exists() {
         bench.report.resume(&out)?;
     }
@@ -151,9 +158,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
             Line::Trace => traces::run(&mut bench)?,
             Line::Loopback => loopback::run(&mut bench)?,
         }
-        // After each line: what was measured outlives a failure of what comes next.
-        bench.report.write(&out)?;
     }
+    bench.report.write(&out)?;
     let figures = Figures::read(&out)?;
     let plots = figures.plot(&target.join("bench/dwcp"))?;
     println!("\n{}\n", figures.verdicts());
@@ -211,13 +217,18 @@ impl Filter {
 }
 
 impl Bench {
-    fn new(arguments: &Arguments, target: &FilePath) -> Result<Self> {
+    fn new(arguments: &Arguments, target: &FilePath, out: PathBuf) -> Result<Self> {
+        let runs = arguments.runs.unwrap_or(if arguments.quick { 1 } else { 5 });
         Ok(Self {
             programs: Programs::obtain()?,
             workspace: Workspace::create(target)?,
             report: Report::default(),
             systems: chosen(&System::ALL, &arguments.systems),
-            runs: arguments.runs.unwrap_or(if arguments.quick { 1 } else { 5 }),
+            schedule: Schedule {
+                runs,
+                peer_runs: arguments.peer_runs.unwrap_or(runs),
+                side_by_side_mbps: arguments.side_by_side,
+            },
             quick: arguments.quick,
             filter: Filter {
                 rates_mbps: arguments.rate.clone(),
@@ -226,7 +237,8 @@ impl Bench {
                 buffers_bdp: arguments.buffer.clone(),
             },
             traces: arguments.traces.clone(),
-            dirs: Cell::new(0),
+            dirs: AtomicUsize::new(0),
+            out,
         })
     }
 
@@ -256,34 +268,40 @@ impl Bench {
         if wanted.is_empty() { self.filter.named(buffer) } else { wanted }
     }
 
-    /// Every run of every system: one after the other, each run beginning with another.
-    fn turns(&self, systems: &[System]) -> Vec<(usize, System)> {
-        let turn = |run: usize| {
-            let mut turn = systems.to_vec();
-            turn.rotate_left(run % systems.len().max(1));
-            turn.into_iter().map(move |system| (run + 1, system))
-        };
-        (0..self.runs).flat_map(turn).collect()
-    }
-
     /// A directory that nothing else uses.
     fn new_dir(&self, name: &str) -> Result<PathBuf> {
-        let number = self.dirs.replace(self.dirs.get() + 1);
+        let number = self.dirs.fetch_add(1, Ordering::Relaxed);
         let dir = self.workspace.dir().join(format!("{number:04}-{name}"));
         fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
         Ok(dir)
     }
 
-    /// Keeps the figures of a case, and shows them.
-    fn report(&mut self, case: &Value, medians: &Medians) {
-        let medians = medians.all();
+    /// Makes all runs of a cell, each by `once` with its seed. Keeps their medians, and shows them.
+    fn measure(
+        &mut self,
+        cell: &Cell<'_>,
+        once: impl Fn(&Self, System, u64) -> Result<Vec<Figure>> + Sync,
+    ) -> Result<()> {
+        let heading = table::heading(&cell.case);
+        let runs = self.schedule.run(cell, |system, run| {
+            let who = format!("{heading}: {} run {run}", system.as_str());
+            let figures = once(self, system, run as u64);
+            match &figures {
+                Ok(figures) => say(&format!("{who}: {}", table::run(figures))),
+                Err(error) => say(&format!("{who} failed: {error:#}")),
+            }
+            figures.unwrap_or_else(|_| cell.failed.to_vec())
+        });
+        let medians = runs.into_iter().collect::<Medians>().all();
         for median in &medians {
-            let mut case = case.clone();
+            let mut case = cell.case.clone();
             case["runs"] = median.runs.into();
             let mut section = self.report.section(median.system.as_str(), case);
             section.add(median.metric, median.value, median.unit);
         }
-        println!("{}", table::case(case, &medians));
+        println!("{}", table::case(&cell.case, &medians));
+        // What was measured outlives a failure of what comes next.
+        self.report.write(&self.out)
     }
 }
 

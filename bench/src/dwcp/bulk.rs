@@ -10,7 +10,7 @@ use super::exchange::{Exchange, Plan};
 use super::link::{Network, Path};
 use super::ping::Ping;
 use super::system::System;
-use crate::samples::{Samples, ms};
+use crate::samples::Samples;
 
 /// What came of it after the warm-up.
 #[derive(Debug)]
@@ -41,13 +41,6 @@ pub(super) fn transfer(
     // The last datagrams of the window are on their way back.
     thread::sleep(path.rtt());
     Ok(Transfer { mbps: told.mbps(0, from_us, to_us), rtt: ping.round_trips(from_us, to_us)? })
-}
-
-impl Transfer {
-    pub(super) fn summary(&self) -> String {
-        let (p50, p95) = (ms(self.rtt.percentile(50)), ms(self.rtt.percentile(95)));
-        format!("{:.1} Mbit/s, round trip p50 {p50:.0} p95 {p95:.0} ms", self.mbps)
-    }
 }
 
 pub(super) fn micros(duration: Duration) -> u64 {

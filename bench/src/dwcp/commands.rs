@@ -9,12 +9,12 @@ use anyhow::Result;
 use novacron_workload::Span;
 use novacron_workload::arguments::Bulk;
 
+use super::Bench;
 use super::bulk::{SLACK, micros};
 use super::exchange::{Commands, Exchange, Plan};
 use super::link::{Network, Path};
-use super::runs::Medians;
+use super::runs::{Cell, Figure};
 use super::system::System;
-use super::{Bench, say};
 use crate::samples::{Samples, ms};
 
 pub(super) fn run(bench: &mut Bench) -> Result<()> {
@@ -32,28 +32,13 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
 }
 
 fn measure(bench: &mut Bench, path: Path) -> Result<()> {
-    let case = path.case("command");
-    let mut medians = Medians::default();
-    for (run, system) in bench.turns(&bench.systems()) {
-        match once(bench, system, path, run as u64) {
-            Ok(seen) => {
-                let p99 = |commands: &Commands| ms(commands.one_way.percentile(99));
-                say(&format!(
-                    "{}: {} run {run}: one-way p99 {:.1} ms idle, {:.1} ms beside bulk; bulk {:.1} then {:.1} Mbit/s",
-                    super::table::heading(&case),
-                    system.as_str(),
-                    p99(&seen.idle),
-                    p99(&seen.beside),
-                    seen.bulk_alone_mbps,
-                    seen.bulk_beside_mbps,
-                ));
-                seen.add_to(&mut medians, system);
-            }
-            Err(error) => medians.fail(system, "bulk_beside", "Mbit/s", &error),
-        }
-    }
-    bench.report(&case, &medians);
-    Ok(())
+    let cell = Cell {
+        case: path.case("command"),
+        systems: &bench.systems(),
+        rate_mbps: path.rate_mbps,
+        failed: &[("bulk_beside", 0.0, "Mbit/s")],
+    };
+    bench.measure(&cell, |bench, system, seed| Ok(once(bench, system, path, seed)?.figures()))
 }
 
 /// What was seen of one system in one run.
@@ -90,18 +75,20 @@ fn once(bench: &Bench, system: System, path: Path, seed: u64) -> Result<Seen> {
 }
 
 impl Seen {
-    fn add_to(&self, medians: &mut Medians, system: System) {
+    fn figures(&self) -> Vec<Figure> {
         let p99 = |samples: &Samples| ms(samples.percentile(99));
-        medians.add(system, "idle_one_way_p99", p99(&self.idle.one_way), "ms");
-        for (percent, metric) in PERCENTILES {
-            medians.add(system, metric, ms(self.beside.one_way.percentile(percent)), "ms");
-        }
-        let added = p99(&self.beside.one_way) - p99(&self.idle.one_way);
-        medians.add(system, "added_one_way_p99", added, "ms");
-        medians.add(system, "round_trip_p99", p99(&self.beside.round_trip), "ms");
-        medians.add(system, "unanswered", self.beside.unanswered as f64, "commands");
-        medians.add(system, "bulk_alone", self.bulk_alone_mbps, "Mbit/s");
-        medians.add(system, "bulk_beside", self.bulk_beside_mbps, "Mbit/s");
+        let one_way =
+            |(percent, metric)| (metric, ms(self.beside.one_way.percentile(percent)), "ms");
+        let mut figures = vec![
+            ("idle_one_way_p99", p99(&self.idle.one_way), "ms"),
+            ("added_one_way_p99", p99(&self.beside.one_way) - p99(&self.idle.one_way), "ms"),
+            ("round_trip_p99", p99(&self.beside.round_trip), "ms"),
+            ("unanswered", self.beside.unanswered as f64, "commands"),
+            ("bulk_alone", self.bulk_alone_mbps, "Mbit/s"),
+            ("bulk_beside", self.bulk_beside_mbps, "Mbit/s"),
+        ];
+        figures.extend(PERCENTILES.map(one_way));
+        figures
     }
 }
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 
+use super::Bench;
 use super::bulk::{SLACK, micros};
 use super::exchange::{Exchange, Plan, Told};
 use super::link::{Network, Path};
-use super::runs::Medians;
+use super::runs::{Cell, Figure};
 use super::system::System;
-use super::{Bench, say};
 
 const PATH: Path = Path { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };
 const LATE_PATH: Path = Path { rtt_ms: 100, ..PATH };
@@ -21,18 +21,18 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
         shares(bench)?;
     }
     if !bench.wanted(vec![LATE_PATH]).is_empty() {
-        measure(bench, &LATE_PATH.case("late joiner"), late_joiner)?;
+        measure(bench, LATE_PATH.case("late joiner"), late_joiner)?;
     }
     Ok(())
 }
 
 fn shares(bench: &mut Bench) -> Result<()> {
     let case = with(PATH.case("fairness"), "against", json!("one tcp-cubic"));
-    measure(bench, &case, against_cubic)?;
+    measure(bench, case, against_cubic)?;
     let crowds: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
     for &flows in crowds {
         let case = with(PATH.case("fairness"), "flows", json!(flows));
-        measure(bench, &case, |bench, system, seed| among_themselves(bench, system, flows, seed))?;
+        measure(bench, case, |bench, system, seed| among_themselves(bench, system, flows, seed))?;
     }
     Ok(())
 }
@@ -42,37 +42,20 @@ fn with(mut case: Value, key: &str, value: Value) -> Value {
     case
 }
 
-type Figures = Vec<(&'static str, f64, &'static str)>;
-
 fn measure(
     bench: &mut Bench,
-    case: &Value,
-    once: impl Fn(&Bench, System, u64) -> Result<Figures>,
+    case: Value,
+    once: impl Fn(&Bench, System, u64) -> Result<Vec<Figure>> + Sync,
 ) -> Result<()> {
-    let mut medians = Medians::default();
     let mut systems = bench.systems();
     if bench.quick {
         systems.retain(|system| QUICK.contains(system));
     }
-    for (run, system) in bench.turns(&systems) {
-        match once(bench, system, run as u64) {
-            Ok(figures) => {
-                for (metric, value, unit) in figures {
-                    let who = system.as_str();
-                    let about = super::table::heading(case);
-                    say(&format!("{about}: {who} run {run}: {metric} {value:.3} {unit}"));
-                    medians.add(system, metric, value, unit);
-                }
-            }
-            Err(error) => say(&format!("{} failed: {error:#}", system.as_str())),
-        }
-    }
-    bench.report(case, &medians);
-    Ok(())
+    bench.measure(&Cell { case, systems: &systems, rate_mbps: PATH.rate_mbps, failed: &[] }, once)
 }
 
 /// One flow of `system` and one of the kernel's CUBIC, begun together.
-fn against_cubic(bench: &Bench, system: System, seed: u64) -> Result<Figures> {
+fn against_cubic(bench: &Bench, system: System, seed: u64) -> Result<Vec<Figure>> {
     let length = if bench.quick { Duration::from_secs(15) } else { Duration::from_secs(60) };
     let network = Network::create(PATH.config(), seed)?;
     let windows = Some(PATH.window_bytes());
@@ -92,7 +75,7 @@ fn against_cubic(bench: &Bench, system: System, seed: u64) -> Result<Figures> {
 }
 
 /// Flows of one system, begun one after the other; the second half counts.
-fn among_themselves(bench: &Bench, system: System, flows: u8, seed: u64) -> Result<Figures> {
+fn among_themselves(bench: &Bench, system: System, flows: u8, seed: u64) -> Result<Vec<Figure>> {
     let length = if bench.quick { Duration::from_secs(12) } else { Duration::from_secs(40) };
     let network = Network::create(PATH.config(), seed)?;
     let windows = Some(PATH.window_bytes());
@@ -111,7 +94,7 @@ fn among_themselves(bench: &Bench, system: System, flows: u8, seed: u64) -> Resu
 }
 
 /// A second flow joins a first that has the path to itself: when it has its share.
-fn late_joiner(bench: &Bench, system: System, seed: u64) -> Result<Figures> {
+fn late_joiner(bench: &Bench, system: System, seed: u64) -> Result<Vec<Figure>> {
     let network = Network::create(LATE_PATH.config(), seed)?;
     let windows = Some(LATE_PATH.window_bytes());
     let mut exchange = Exchange::start(bench, system, network.places(), windows)?;

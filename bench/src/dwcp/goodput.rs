@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::Bench;
 use super::bulk::{self, Transfer};
 use super::link::Path;
-use super::runs::Medians;
-use super::{Bench, say};
+use super::runs::Cell;
 use crate::samples::ms;
 
 /// Line 1: every rate, round trip and loss, with a buffer of one bandwidth-delay product.
@@ -59,29 +59,23 @@ pub(super) fn queueing(bench: &mut Bench) -> Result<()> {
 }
 
 fn measure(bench: &mut Bench, name: &str, path: Path, window: Duration) -> Result<()> {
-    let mut medians = Medians::default();
-    let case = path.case(name);
-    for (run, system) in bench.turns(&bench.systems()) {
-        // A hole in the stream holds back a round trip's bytes, which the window's ends may cut.
-        let window = window.max(path.rtt() * if bench.quick { 30 } else { 40 });
-        match bulk::transfer(bench, system, path, window, run as u64) {
-            Ok(transfer) => {
-                let (who, what) = (system.as_str(), transfer.summary());
-                say(&format!("{}: {who} run {run}: {what}", super::table::heading(&case)));
-                let Transfer { mbps, rtt } = &transfer;
-                medians.add(system, "goodput", *mbps, "Mbit/s");
-                medians.add(system, "share", path.share(*mbps) * 100.0, "%");
-                medians.add(system, "rtt_p50", ms(rtt.percentile(50)), "ms");
-                medians.add(system, "rtt_p95", ms(rtt.percentile(95)), "ms");
-            }
-            Err(error) => {
-                medians.fail(system, "goodput", "Mbit/s", &error);
-                medians.add(system, "share", 0.0, "%");
-            }
-        }
-    }
-    bench.report(&case, &medians);
-    Ok(())
+    let cell = Cell {
+        case: path.case(name),
+        systems: &bench.systems(),
+        rate_mbps: path.rate_mbps,
+        failed: &[("goodput", 0.0, "Mbit/s"), ("share", 0.0, "%")],
+    };
+    // A hole in the stream holds back a round trip's bytes, which the window's ends may cut.
+    let window = window.max(path.rtt() * if bench.quick { 30 } else { 40 });
+    bench.measure(&cell, |bench, system, seed| {
+        let Transfer { mbps, rtt } = bulk::transfer(bench, system, path, window, seed)?;
+        Ok(vec![
+            ("goodput", mbps, "Mbit/s"),
+            ("share", path.share(mbps) * 100.0, "%"),
+            ("rtt_p50", ms(rtt.percentile(50)), "ms"),
+            ("rtt_p95", ms(rtt.percentile(95)), "ms"),
+        ])
+    })
 }
 
 const RATES_MBPS: [f64; 3] = [20.0, 100.0, 500.0];

@@ -11,11 +11,11 @@ use novacron_protocol::wire::Class;
 use novacron_workload::clock::now_us;
 use serde_json::{Value, json};
 
+use super::Bench;
 use super::exchange::{Exchange, Plan};
 use super::place::Loopback;
-use super::runs::Medians;
+use super::runs::{Cell, Figure};
 use super::system::System;
-use super::{Bench, say};
 
 pub(super) fn run(bench: &mut Bench) -> Result<()> {
     let loopback = Loopback::create(&bench.new_dir("loopback")?)?;
@@ -23,8 +23,7 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
     for &streams in streams {
         let systems = bench.systems();
         let case = json!({ "name": "loopback", "mtu_bytes": 1500, "streams": streams });
-        let plan = plan(streams, None);
-        measure(bench, &loopback, &case, &systems, |_| plan.clone())?;
+        measure(bench, &loopback, case, &systems, &plan(streams, None))?;
     }
     if bench.quick {
         return Ok(());
@@ -34,7 +33,7 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
         let case = json!({
             "name": "loopback", "mtu_bytes": 1500, "streams": 1, "class": class.as_str(),
         });
-        measure(bench, &loopback, &case, &systems, |_| plan(1, Some(class)))?;
+        measure(bench, &loopback, case, &systems, &plan(1, Some(class)))?;
     }
     Ok(())
 }
@@ -46,29 +45,16 @@ fn plan(streams: u8, class: Option<Class>) -> Plan {
 fn measure(
     bench: &mut Bench,
     loopback: &Loopback,
-    case: &Value,
+    case: Value,
     systems: &[System],
-    plan_of: impl Fn(System) -> Plan,
+    plan: &Plan,
 ) -> Result<()> {
-    let mut medians = Medians::default();
-    for (run, system) in bench.turns(systems) {
-        match once(bench, loopback, system, &plan_of(system)) {
-            Ok((mbps, cpu)) => {
-                say(&format!(
-                    "loopback: {} run {run}: {mbps:.0} Mbit/s, {cpu:.2} CPU s/GB",
-                    system.as_str()
-                ));
-                medians.add(system, "goodput", mbps, "Mbit/s");
-                medians.add(system, "cpu", cpu, "CPU s/GB");
-            }
-            Err(error) => medians.fail(system, "goodput", "Mbit/s", &error),
-        }
-    }
-    bench.report(case, &medians);
-    Ok(())
+    let failed = &[("goodput", 0.0, "Mbit/s")];
+    let cell = Cell { case, systems, rate_mbps: f64::INFINITY, failed };
+    bench.measure(&cell, |bench, system, _| once(bench, loopback, system, plan))
 }
 
-fn once(bench: &Bench, loopback: &Loopback, system: System, plan: &Plan) -> Result<(f64, f64)> {
+fn once(bench: &Bench, loopback: &Loopback, system: System, plan: &Plan) -> Result<Vec<Figure>> {
     let mut exchange = Exchange::start(bench, system, &loopback.places(), None)?;
     exchange.send(bench, plan)?;
     thread::sleep(WARM_UP);
@@ -80,7 +66,10 @@ fn once(bench: &Bench, loopback: &Loopback, system: System, plan: &Plan) -> Resu
         after.iter().zip(&before).map(|(after, before)| after.seconds_since(*before)).sum();
     let mbps = told.mbps(0, from_us, to_us);
     let gigabytes = mbps * (to_us - from_us) as f64 / 1e6 / 8e3;
-    Ok((mbps, used / gigabytes.max(f64::MIN_POSITIVE)))
+    Ok(vec![
+        ("goodput", mbps, "Mbit/s"),
+        ("cpu", used / gigabytes.max(f64::MIN_POSITIVE), "CPU s/GB"),
+    ])
 }
 
 const WARM_UP: Duration = Duration::from_secs(1);

@@ -1,13 +1,77 @@
 //! Several runs of the same measurement, of which the median is told.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{panic, thread};
 
-use super::say;
+use serde_json::Value;
+
 use super::system::System;
 use crate::samples::median;
 
+/// What a run came to: a metric, its value and its unit.
+pub(super) type Figure = (&'static str, f64, &'static str);
+
+/// One case that systems are compared in.
+#[derive(Debug)]
+pub(super) struct Cell<'a> {
+    pub(super) case: Value,
+    pub(super) systems: &'a [System],
+    /// What its link carries; infinite where only the processors limit.
+    pub(super) rate_mbps: f64,
+    /// What a run counts as that came to nothing.
+    pub(super) failed: &'a [Figure],
+}
+
+/// How often systems run, and how many at once.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Schedule {
+    pub(super) runs: usize,
+    pub(super) peer_runs: usize,
+    /// The links that are in use at one time carry so much together, unless there is only one.
+    pub(super) side_by_side_mbps: f64,
+}
+
+/// A link slower than this costs the processors as much: each packet then wakes somebody.
+const RATE_MBPS_MIN: f64 = 40.0;
+
+impl Schedule {
+    /// Gives what `once` gave for every run of every system.
+    pub(super) fn run<T: Send>(
+        self,
+        cell: &Cell<'_>,
+        once: impl Fn(System, usize) -> T + Sync,
+    ) -> Vec<(System, T)> {
+        let (turns, taken) = (self.turns(cell.systems), AtomicUsize::new(0));
+        let lane = || -> Vec<(System, T)> {
+            let next = || turns.get(taken.fetch_add(1, Ordering::Relaxed));
+            std::iter::from_fn(next).map(|&(system, run)| (system, once(system, run))).collect()
+        };
+        thread::scope(|scope| {
+            let lanes: Vec<_> =
+                (0..self.lanes(cell.rate_mbps)).map(|_| scope.spawn(lane)).collect();
+            let ended = lanes.into_iter().map(thread::ScopedJoinHandle::join);
+            ended.flat_map(|runs| runs.unwrap_or_else(|why| panic::resume_unwind(why))).collect()
+        })
+    }
+
+    /// Every run of every system, counted from 1, each run beginning with another system.
+    fn turns(self, systems: &[System]) -> Vec<(System, usize)> {
+        let runs_of = |system| if system == System::Novacron { self.runs } else { self.peer_runs };
+        let turn = |run: usize| {
+            let turn = systems.iter().cycle().skip(run - 1).take(systems.len());
+            turn.filter(move |system| run <= runs_of(**system)).map(move |system| (*system, run))
+        };
+        (1..=self.runs.max(self.peer_runs)).flat_map(turn).collect()
+    }
+
+    fn lanes(self, rate_mbps: f64) -> usize {
+        ((self.side_by_side_mbps / rate_mbps.max(RATE_MBPS_MIN)) as usize).max(1)
+    }
+}
+
 /// What was measured in each run, by system and metric.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Medians {
     samples: BTreeMap<(System, &'static str), Metric>,
 }
@@ -28,30 +92,20 @@ pub(crate) struct Median {
     pub(crate) runs: usize,
 }
 
+impl FromIterator<(System, Vec<Figure>)> for Medians {
+    fn from_iter<I: IntoIterator<Item = (System, Vec<Figure>)>>(runs: I) -> Self {
+        let mut samples = BTreeMap::new();
+        for (system, figures) in runs {
+            for (metric, value, unit) in figures {
+                let empty = || Metric { values: Vec::new(), unit };
+                samples.entry((system, metric)).or_insert_with(empty).values.push(value);
+            }
+        }
+        Self { samples }
+    }
+}
+
 impl Medians {
-    pub(super) fn add(
-        &mut self,
-        system: System,
-        metric: &'static str,
-        value: f64,
-        unit: &'static str,
-    ) {
-        let empty = || Metric { values: Vec::new(), unit };
-        self.samples.entry((system, metric)).or_insert_with(empty).values.push(value);
-    }
-
-    /// A run that came to nothing counts as nothing, and is told of.
-    pub(super) fn fail(
-        &mut self,
-        system: System,
-        metric: &'static str,
-        unit: &'static str,
-        error: &anyhow::Error,
-    ) {
-        say(&format!("{} failed: {error:#}", system.as_str()));
-        self.add(system, metric, 0.0, unit);
-    }
-
     pub(super) fn all(&self) -> Vec<Median> {
         let median = |(&(system, metric), samples): (&(System, &'static str), &Metric)| Median {
             system,
@@ -68,12 +122,21 @@ impl Medians {
 mod tests {
     use super::*;
 
+    const SCHEDULE: Schedule = Schedule { runs: 3, peer_runs: 2, side_by_side_mbps: 500.0 };
+
     #[test]
-    fn a_failed_run_counts_as_nothing() {
-        let mut medians = Medians::default();
-        medians.add(System::TcpBbr, "goodput", 5.0, "Mbit/s");
-        medians.fail(System::TcpBbr, "goodput", "Mbit/s", &anyhow::anyhow!("it broke"));
-        let all = medians.all();
-        assert!(all[0].value.abs() < f64::EPSILON && all[0].runs == 2, "{all:?}");
+    fn every_run_is_made_once_and_the_median_is_of_all() {
+        let systems = &[System::Novacron, System::TcpBbr];
+        let cell = Cell { case: Value::Null, systems, rate_mbps: 100.0, failed: &[] };
+        let runs = SCHEDULE.run(&cell, |_, run| vec![("goodput", run as f64, "Mbit/s")]);
+        let medians = runs.into_iter().collect::<Medians>().all();
+        let found: Vec<_> = medians.iter().map(|it| (it.system, it.value, it.runs)).collect();
+        assert_eq!(found, [(System::Novacron, 2.0, 3), (System::TcpBbr, 1.0, 2)]);
+    }
+
+    #[test]
+    fn the_faster_a_link_the_fewer_run_side_by_side() {
+        let lanes = [1.0, 20.0, 100.0, 500.0, f64::INFINITY].map(|rate| SCHEDULE.lanes(rate));
+        assert_eq!(lanes, [12, 12, 5, 1, 1]);
     }
 }

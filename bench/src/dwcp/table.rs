@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use super::commands::PERCENTILES;
-use super::runs::Median;
+use super::runs::{Figure, Median};
 use super::system::System;
 use crate::report::number;
 
@@ -50,6 +50,13 @@ pub(super) fn case(case: &Value, medians: &[Median]) -> String {
         }
     }
     text
+}
+
+/// The figures of one run, in a line.
+pub(super) fn run(figures: &[Figure]) -> String {
+    let shown = figures.iter().filter(|(metric, ..)| is_shown(metric));
+    let shown = shown.map(|(metric, value, unit)| format!("{metric} {} {unit}", number(*value)));
+    shown.collect::<Vec<_>>().join(", ")
 }
 
 /// The rest of a distribution is for its plot.

@@ -11,12 +11,12 @@ use novacron_link::trace::{self, Run};
 use novacron_link::{LinkConfig, Loss};
 use serde_json::json;
 
+use super::Bench;
 use super::bulk::{SLACK, micros};
 use super::exchange::{Exchange, Plan};
 use super::link::{Network, payload_mbps, window_bytes};
-use super::runs::Medians;
+use super::runs::{Cell, Figure};
 use super::system::System;
-use super::{Bench, say};
 
 /// Of each file, runs that are far apart: neighbours were taken on the same drive.
 pub(super) fn run(bench: &mut Bench) -> Result<()> {
@@ -63,23 +63,17 @@ fn measure(bench: &mut Bench, file: &str, trace: &Run, window: Duration) -> Resu
         "name": "trace", "trace": file, "trace_run": trace.id, "rtt_ms": RTT.as_millis() as u64,
         "buffer_bdp": 1.0,
     });
-    let mut medians = Medians::default();
-    for (run, system) in bench.turns(&bench.systems()) {
-        match once(bench, trace, window, system, run as u64) {
-            Ok((mbps, share)) => {
-                let who = system.as_str();
-                say(&format!(
-                    "trace {file} {}: {who} run {run}: {mbps:.1} Mbit/s, {share:.1} % of the offer",
-                    trace.id
-                ));
-                medians.add(system, "goodput", mbps, "Mbit/s");
-                medians.add(system, "share", share, "%");
-            }
-            Err(error) => medians.fail(system, "share", "%", &error),
-        }
-    }
-    bench.report(&case, &medians);
-    Ok(())
+    let cell = Cell {
+        case,
+        systems: &bench.systems(),
+        rate_mbps: mean_mbps(trace),
+        failed: &[("share", 0.0, "%")],
+    };
+    bench.measure(&cell, |bench, system, seed| once(bench, trace, window, system, seed))
+}
+
+fn mean_mbps(trace: &Run) -> f64 {
+    trace.rate().mean().unwrap_or_default() as f64 / 1e6
 }
 
 /// Goodput, and its share of what the link offered in the same time.
@@ -89,11 +83,10 @@ fn once(
     window: Duration,
     system: System,
     seed: u64,
-) -> Result<(f64, f64)> {
+) -> Result<Vec<Figure>> {
     let rate = trace.rate();
-    let mean_mbps = rate.mean().unwrap_or_default() as f64 / 1e6;
     let network = Network::create(LinkConfig::path(rate.clone(), RTT, Loss::None, 1.0), seed)?;
-    let windows = Some(window_bytes(mean_mbps, RTT, 4.0));
+    let windows = Some(window_bytes(mean_mbps(trace), RTT, 4.0));
     let mut exchange = Exchange::start(bench, system, network.places(), windows)?;
     let length = WARM_UP + window;
     let began_us = exchange.send(bench, &Plan::bulk(1, Duration::ZERO, length + SLACK))?;
@@ -106,7 +99,7 @@ fn once(
     let offered = rate.bytes_between(from, from + Duration::from_secs_f64(seconds));
     let offered = payload_mbps(offered.unwrap_or_default() as f64);
     let mbps = bytes as f64 * 8.0 / 1e6 / seconds.max(f64::MIN_POSITIVE);
-    Ok((mbps, bytes as f64 * 100.0 / offered.max(1.0)))
+    Ok(vec![("goodput", mbps, "Mbit/s"), ("share", bytes as f64 * 100.0 / offered.max(1.0), "%")])
 }
 
 const RTT: Duration = Duration::from_millis(50);
