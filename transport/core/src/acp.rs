@@ -199,6 +199,7 @@ impl Acp {
         }
         if let Some(measure) = self.epoch.finish(now, batch.newest, self.transit.waited()) {
             self.transit.handle_epoch();
+            self.pacer.handle_epoch();
             self.epoch = Epoch::new(now, measure.rtt, self.transit.waited());
             self.queue = measure.rtt.saturating_sub(base);
             self.lump *= LUMP_KEPT;
@@ -234,6 +235,7 @@ impl Acp {
     /// There was budget and nothing to send.
     pub fn handle_app_limited(&mut self, now: Duration) {
         self.app_limited_at = Some(now);
+        self.pacer.handle_idle();
         self.epoch.handle_app_limited();
     }
 

@@ -113,3 +113,11 @@ fn busy_hosts_cost_what_they_are_late_and_no_more() {
         check(mbps, rtt_ms, percent, 2.0, Hosts::LUMPY, Duration::from_millis(4));
     }
 }
+
+/// Each end waits for a processor two thirds of the time. The queue is then as long as its pauses.
+#[test]
+fn hosts_that_share_their_processors_fill_a_path() {
+    for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {
+        check(mbps, 50, percent, 1.0, Hosts::CROWDED, Duration::from_millis(25));
+    }
+}

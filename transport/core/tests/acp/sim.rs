@@ -2,6 +2,7 @@
 //! acknowledges as quinn does, and the schedulers of both.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use novacron_link::{Link, LinkConfig};
@@ -18,12 +19,16 @@ pub(crate) const PAYLOAD_BYTES: u64 = 1472;
 pub(crate) const ACK_BYTES: u64 = 72;
 /// Linux's `cpu.max` has this period.
 const STALL_EVERY: Duration = Duration::from_millis(100);
+/// Linux's scheduler lets a thread run about so long while others wait.
+const SLICE: Duration = Duration::from_millis(3);
 
 /// What the two hosts of a flow add to the path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hosts {
     /// A wake-up is late by up to this much, uniformly.
     pub(crate) noise: Duration,
+    /// After up to a [`SLICE`] others have the processor for up to this long, both uniformly.
+    pub(crate) preemption: Duration,
     /// Timers fire at multiples of this.
     pub(crate) granularity: Duration,
     /// Packets per acknowledgement while they keep coming.
@@ -34,6 +39,7 @@ pub(crate) struct Hosts {
 impl Hosts {
     pub(crate) const QUIET: Self = Self {
         noise: Duration::from_micros(50),
+        preemption: Duration::ZERO,
         granularity: Duration::from_millis(1),
         ack_every: 2,
         max_ack_delay: Duration::from_millis(5),
@@ -41,6 +47,8 @@ impl Hosts {
     pub(crate) const BUSY: Self = Self { noise: Duration::from_millis(2), ..Self::QUIET };
     /// A machine at its limit.
     pub(crate) const LATE: Self = Self { noise: Duration::from_millis(6), ..Self::QUIET };
+    /// More wants to run than there are processors, as on a hypervisor whose guests are busy.
+    pub(crate) const CROWDED: Self = Self { preemption: Duration::from_millis(10), ..Self::BUSY };
     pub(crate) const LUMPY: Self = Self { ack_every: 10, ..Self::BUSY };
 }
 
@@ -84,6 +92,8 @@ pub(crate) struct Network {
     /// When what wakes up next: a flow's sender or receiver.
     wakes: BTreeSet<(Duration, usize, Side)>,
     due: BTreeMap<(usize, Side), Duration>,
+    /// When each has a processor next, or still has it.
+    slices: BTreeMap<(usize, Side), Range<Duration>>,
     random: Random,
 }
 
@@ -113,6 +123,7 @@ impl Network {
             links: [Link::new(there, seed), Link::new(back, seed ^ 1)],
             wakes: BTreeSet::new(),
             due: BTreeMap::new(),
+            slices: BTreeMap::new(),
             random: Random::new(seed),
         }
     }
@@ -155,6 +166,20 @@ impl Network {
         self.flows[flow].hosts.noise.mul_f64(self.random.fraction())
     }
 
+    /// When one that has woken up gets a processor, unless that is now.
+    fn preempt(&mut self, flow: usize, side: Side) -> Option<Duration> {
+        let preemption = self.flows[flow].hosts.preemption;
+        if preemption.is_zero() {
+            return None;
+        }
+        let slice = self.slices.entry((flow, side)).or_default();
+        if self.now >= slice.end {
+            let start = self.now + preemption.mul_f64(self.random.fraction());
+            *slice = start..start + SLICE.mul_f64(self.random.fraction());
+        }
+        (self.now < slice.start).then_some(slice.start)
+    }
+
     /// Lets time pass until `end`.
     pub(crate) fn run_until(&mut self, end: Duration) {
         loop {
@@ -195,6 +220,10 @@ impl Network {
         {
             self.wakes.pop_first();
             self.due.remove(&(flow, side));
+            if let Some(back) = self.preempt(flow, side) {
+                self.wake(flow, side, back);
+                continue;
+            }
             match side {
                 Side::Sender => self.run_sender(flow),
                 Side::Receiver => self.run_receiver(flow),
