@@ -22,6 +22,8 @@ use crate::pool::CALL_PATIENCE;
 
 /// Until a congestion control has found out what a link on the other side of the world carries.
 const FILLED_FOR: Duration = Duration::from_secs(2);
+/// In so many a link may not be full yet.
+const START_ROUND_TRIPS: u32 = 8;
 /// A link that carries these sooner is fast enough for any guest.
 const NOISE_BYTES: u64 = 256 << 20;
 /// How long a guest is measured at most; it takes a second.
@@ -87,7 +89,29 @@ async fn fill(session: &Session) -> Result<Bitrate, String> {
         Ok((Response::Done, _)) => Ok(ByteCount(NOISE_BYTES) / began.elapsed()),
         Ok((Response::Refused(refusal), _)) => Err(refusal.to_string()),
         Ok(_) => Err("the other host's answer makes no sense".to_owned()),
-        Err(SessionError::Timeout(_)) => Ok(session.stats().bandwidth),
+        Err(SessionError::Timeout(_)) => {
+            let stats = session.stats();
+            let most = rate_max(ByteCount(stats.delivered_bytes), stats.rtt_min);
+            Ok(stats.bandwidth.min(most))
+        }
         Err(error) => Err(error.to_string()),
+    }
+}
+
+/// The most that a link carries which has delivered so much while it was filled. What a session says is of a moment, and
+/// that may be the one in which TCP lets go of all that has waited behind a lost packet.
+fn rate_max(delivered: ByteCount, rtt: Duration) -> Bitrate {
+    delivered / FILLED_FOR.saturating_sub(rtt * START_ROUND_TRIPS).max(FILLED_FOR / 8)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_near_link_carries_what_it_has_delivered_and_a_far_one_may_have_been_full_only_at_the_end()
+    {
+        let rate = |rtt_ms| rate_max(ByteCount(2_000_000), Duration::from_millis(rtt_ms));
+        assert_eq!([0, 125, 600].map(rate), [8, 16, 64].map(Bitrate::mbit));
     }
 }

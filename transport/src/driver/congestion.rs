@@ -35,8 +35,14 @@ impl ControllerFactory for AcpFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let acp = Acp::new(Duration::ZERO, current_mtu);
         let throughput = Throughput::default();
-        let state =
-            Mutex::new(State { acp, throughput, overdraft: 0, on_credit: false, acked: None });
+        let state = Mutex::new(State {
+            acp,
+            throughput,
+            delivered_bytes: 0,
+            overdraft: 0,
+            on_credit: false,
+            acked: None,
+        });
         let (open, left_to_tcp) = (AtomicBool::new(true), AtomicBool::new(false));
         let path = Arc::new(Path { epoch: now, open, left_to_tcp, state });
         Box::new(Congestion { path, acked: None })
@@ -59,6 +65,7 @@ pub(super) struct Path {
 struct State {
     acp: Acp,
     throughput: Throughput,
+    delivered_bytes: u64,
     /// Bytes that may leave although the gate is shut.
     overdraft: u64,
     /// What leaves now does so by that.
@@ -81,6 +88,7 @@ impl State {
     fn settle(&mut self, clock: Option<Duration>) {
         let Some(Acked { now, in_flight, newest }) = self.acked.take() else { return };
         if let Some((bytes, sent)) = newest {
+            self.delivered_bytes += bytes;
             self.acp.handle_acked(now, sent, bytes);
             self.throughput.handle_acked(now, bytes, in_flight);
         }
@@ -175,6 +183,11 @@ impl Path {
         let state = self.lock();
         let carried = state.throughput.rate().filter(|_| self.is_left_to_tcp());
         carried.unwrap_or_else(|| state.acp.bandwidth())
+    }
+
+    /// Bytes of all packets that were acknowledged.
+    pub(super) fn delivered_bytes(&self) -> u64 {
+        self.lock().delivered_bytes
     }
 
     /// Looks at ACP itself.

@@ -576,13 +576,14 @@ impl State {
         let goodput = self.goodput.rate(now);
         let streams = self.outgoing.len();
         let [in_one_second, in_five_seconds] = self.forecast.predictions(since);
-        let bandwidth = self.path.bandwidth();
+        let (bandwidth, delivered_bytes) = (self.path.bandwidth(), self.path.delivered_bytes());
         self.path.look(|acp| SessionStats {
             way,
             rtt: quic.path.rtt,
             rtt_min: acp.min_rtt(),
             mtu_bytes: quic.path.current_mtu,
             sent_bytes: quic.udp_tx.bytes,
+            delivered_bytes,
             received_bytes: quic.udp_rx.bytes,
             sent_packets: quic.path.sent_packets,
             lost_packets: quic.path.lost_packets,
