@@ -92,7 +92,7 @@ const RECALLED: f64 = 1.0 / 3.0;
 /// How far a plan looks ahead.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 /// Content that all but repeats itself loses that at first.
-const ANEW_RATIO_MIN: f64 = 0.1;
+const ANEW_RATIO_MIN: f64 = 0.3;
 
 impl Planner {
     pub(crate) fn new(options: Options) -> Self {
@@ -159,7 +159,8 @@ impl Planner {
         let (anew, tables, caution) = match choice {
             Choice::Raw => (0.0, 0.0, CAUTION),
             Choice::Lz4 => (ahead / len, 0.0, CAUTION),
-            Choice::Zstd(_) if progress.running == Some(choice) => (0.0, 0.0, CAUTION),
+            // It can still be left when the link does run dry.
+            Choice::Zstd(_) if progress.running == Some(choice) => (0.0, 0.0, 1.0),
             // All of the stream will have use of them.
             Choice::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CAUTION),
             Choice::Zstd(_) => {
