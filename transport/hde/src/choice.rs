@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// One way to code a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// One way to code a block; the slower is the greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Choice {
     /// As it is.
     Raw,

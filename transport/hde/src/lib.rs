@@ -22,6 +22,7 @@ pub mod limits;
 mod planner;
 mod probe;
 mod receiver;
+mod rivalry;
 mod rope;
 mod sender;
 pub mod telemetry;

@@ -12,6 +12,7 @@ use crate::block::{Header, Place};
 use crate::choice::{COUNT, Choice, PRIORS};
 use crate::estimate::{Estimate, Estimates};
 use crate::limits::{BLOCK_BYTES_MAX, COMPRESSOR_BYTES_MAX, QUEUE_BYTES_MAX, WINDOW_LOG_MAX};
+use crate::rivalry::Rivalry;
 
 /// What is known of the way to the peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -48,6 +49,7 @@ pub(crate) struct Plan {
 #[derive(Debug, Clone)]
 pub(crate) struct Planner {
     estimates: Estimates,
+    rivalry: Rivalry,
     options: Options,
 }
 
@@ -96,7 +98,7 @@ const ANEW_RATIO_MIN: f64 = 0.3;
 
 impl Planner {
     pub(crate) fn new(options: Options) -> Self {
-        Self { estimates: Estimates::default(), options }
+        Self { estimates: Estimates::default(), rivalry: Rivalry::default(), options }
     }
 
     /// Coded bytes that may wait for the link before coding pauses, after `sent_bytes`.
@@ -127,7 +129,7 @@ impl Planner {
             Whole::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
         };
         let mut best = (f64::INFINITY, Plan { choice: Choice::Raw, len: pending });
-        for at in self.usable() {
+        for at in self.usable(progress.content_bytes) {
             let (choice, estimate) = (PRIORS[at].choice, self.estimates.of(at));
             for len in LENS.into_iter().filter(|len| *len <= len_of(choice)) {
                 let len = len.min(pending);
@@ -182,6 +184,21 @@ impl Planner {
         coded.max(sent).max(expanded)
     }
 
+    /// What else to code a block with, only to compare: the link has to have work for longer than both take.
+    pub(crate) fn rival(&self, plan: Plan, link: Link, content_bytes: u64) -> Option<Choice> {
+        let rival = self.rivalry.rival(plan.choice, content_bytes)?;
+        let seconds_per_byte =
+            |choice: Choice| Some(self.estimates.of(choice.index()?).seconds_per_byte);
+        let seconds = (seconds_per_byte(plan.choice)? + seconds_per_byte(rival)?) * plan.len as f64;
+        let has_time = link.queued_bytes as f64 > seconds * link.bytes_per_s;
+        (self.options.fixed.is_none() && plan.len >= LENS[2] && has_time).then_some(rival)
+    }
+
+    /// A block after so much content came to these bytes with the planned choice and with its rival.
+    pub(crate) fn handle_compared(&mut self, content_bytes: u64, coded: [(Choice, usize); 2]) {
+        self.rivalry.handle_compared(content_bytes, coded);
+    }
+
     /// Learns from a block that was coded with `choice`, in `took` of processor time.
     pub(crate) fn handle(&mut self, choice: Choice, header: Header, took: Duration) {
         let len = header.content_len() as f64;
@@ -198,9 +215,12 @@ impl Planner {
         }
     }
 
-    fn usable(&self) -> impl Iterator<Item = usize> {
+    fn usable(&self, content_bytes: u64) -> impl Iterator<Item = usize> {
         let max = self.options.compressor_bytes_max.min(COMPRESSOR_BYTES_MAX);
-        (0..COUNT).filter(move |at| PRIORS[*at].choice.compressor_bytes() <= max)
+        let is_usable = move |choice: Choice| {
+            choice.compressor_bytes() <= max && self.rivalry.allows(choice, content_bytes)
+        };
+        (0..COUNT).filter(move |at| is_usable(PRIORS[*at].choice))
     }
 }
 

@@ -17,7 +17,7 @@ use bytes::{Buf as _, Bytes};
 use crate::block::{self, Checks};
 use crate::choice::Choice;
 use crate::limits::{BLOCK_BYTES_MAX, PENDING_BYTES_MAX};
-use crate::planner::{LENS, Link, Options, Planner, Progress, Whole};
+use crate::planner::{LENS, Link, Options, Plan, Planner, Progress, Whole};
 use crate::probe::{self, Look, NoiseProbe};
 use crate::rope::Rope;
 use crate::work::{Coded, Compressor, Job, Task};
@@ -208,9 +208,11 @@ impl Sender {
         {
             self.pending.unshift(content.split_off(at));
         }
-        let task = match look {
-            Look::Noise => Task::Try(running.unwrap_or(plan.choice)),
-            _ => Task::Code(plan.choice),
+        let plan = Plan { len: content.len(), ..plan };
+        let task = match (look, self.planner.rival(plan, link, self.stats.content_bytes)) {
+            (Look::Noise, _) => Task::Try(running.unwrap_or(plan.choice)),
+            (_, Some(rival)) => Task::Compare(plan.choice, rival),
+            (_, None) => Task::Code(plan.choice),
         };
         self.job(task, content)
     }
@@ -244,6 +246,10 @@ impl Sender {
             && choice != Choice::Raw
         {
             self.planner.handle(choice, coded.header, took);
+        }
+        if let Task::Compare(choice, rival) = coded.task {
+            let lens = [(choice, coded.body.len()), (rival, coded.rival_len.unwrap_or(usize::MAX))];
+            self.planner.handle_compared(self.stats.content_bytes, lens);
         }
         let len = coded.header.content_len() as f64;
         if matches!(coded.task, Task::Try(_)) && (coded.body.len() as f64) < REPEATS * len {

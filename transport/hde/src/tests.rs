@@ -276,3 +276,24 @@ proptest! {
         let _ = decode(&bytes.into(), 50, 1 << 20);
     }
 }
+
+#[test]
+fn text_full_of_ids_is_not_left_to_levels_that_make_more_of_it() {
+    let line = |id: &[u8]| {
+        let id = uuid::Uuid::from_slice(id).unwrap();
+        format!(
+            "<domain type='kvm'><uuid>{id}</uuid><source file='/vms/{id}/disk.qcow2'/></domain>\n"
+        )
+    };
+    let content: Bytes = noise(3, 1 << 20).chunks(16).map(line).collect::<String>().into();
+    let len = |fixed| {
+        let busy = Link { bytes_per_s: 1e6, queued_bytes: 100_000 };
+        let options = Options { fixed, compressor_bytes_max: 16 << 20 };
+        let stream = encode(&content, Checks::ByDigest, options, busy);
+        assert_eq!(decode(&stream, 1 << 20, 1 << 30).unwrap(), content);
+        stream.len()
+    };
+    let [plain, ours, strong] = [Some(Choice::Zstd(1)), None, Some(Choice::Zstd(9))].map(len);
+    println!("{plain} {ours} {strong}");
+    assert!(plain < strong && ours < plain.midpoint(strong), "{plain} {ours} {strong}");
+}

@@ -23,6 +23,8 @@ pub struct Job {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Task {
     Code(Choice),
+    /// The same, and with a second choice whose block is only measured.
+    Compare(Choice, Choice),
     /// It looks like noise, but may repeat what came long before.
     Try(Choice),
     /// Compression was not tried: it is noise.
@@ -46,6 +48,8 @@ pub struct Coded {
     /// The content itself where it was not compressed, not a copy.
     pub(crate) body: Bytes,
     pub(crate) task: Task,
+    /// What the second choice of a comparison has made of the content.
+    pub(crate) rival_len: Option<usize>,
     pub(crate) compressor: Compressor,
 }
 
@@ -180,6 +184,13 @@ fn hash_log(level: i8, left: Option<u64>) -> u32 {
     enough.filter(|enough| *enough < habit).unwrap_or(0)
 }
 
+/// Bytes of `content` alone when it is coded with `choice`; `None` when it does not shrink.
+fn coded_len(choice: Choice, content: &[u8]) -> Option<usize> {
+    let left = Some(content.len() as u64);
+    let (_, payload) = Compressor::default().compress(choice, content, left, Checks::ByDigest)?;
+    Some(payload.len())
+}
+
 impl Job {
     /// Content that it stands for.
     pub fn content_len(&self) -> usize {
@@ -191,22 +202,26 @@ impl Job {
 
     /// Whether there is more to do than to look at the content.
     pub fn compresses(&self) -> bool {
-        matches!(self.task, Task::Code(choice) | Task::Try(choice) if choice != Choice::Raw)
+        matches!(self.task, Task::Code(choice) | Task::Compare(choice, _) | Task::Try(choice) if choice != Choice::Raw)
     }
 
     /// Does the work. Its processor time is what [`crate::Sender::handle_coded`] wants to know.
     pub fn run(self) -> Coded {
         let Self { content, task, checks, left, mut compressor } = self;
+        let rival_len = match task {
+            Task::Compare(_, rival) => coded_len(rival, &content),
+            _ => None,
+        };
         let (header, body) = match task {
             Task::End { content_len } => (Header::End { content_len }, Bytes::new()),
             Task::Fill { len } => (Header::Fill { len, byte: content[0] }, Bytes::new()),
             Task::Copy { len, offset } => (Header::Copy { len, offset }, Bytes::new()),
             Task::Pass => (Header::Raw { len: content.len() }, content),
-            Task::Code(choice) | Task::Try(choice) => {
+            Task::Code(choice) | Task::Compare(choice, _) | Task::Try(choice) => {
                 let compressed = compressor.compress(choice, &content, left, checks);
                 compressed.unwrap_or((Header::Raw { len: content.len() }, content))
             }
         };
-        Coded { header, body, task, compressor }
+        Coded { header, body, task, rival_len, compressor }
     }
 }
