@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use novacron_protocol::codec;
+use novacron_protocol::wire::telemetry::Batch;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;
 
@@ -45,7 +46,6 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let disk = disk_image(dir, &tree)?;
     say("samples this machine");
     let batches = samples::of_this_machine(SAMPLED, SAMPLED_EVERY)?;
-    let encoded: Result<Vec<Vec<u8>>, _> = batches.iter().map(codec::encode).collect();
     let memory = middle(&memory, max);
     let disk = middle(&disk, max);
     let compressed = zstd::encode_all(&disk[..], 9).context("compress")?;
@@ -53,15 +53,26 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
         // As if it had all waited for a link. By itself it has a coder of its own, see `samples`.
-        Corpus { name: "telemetry", content: encoded?.concat().into() },
-        Corpus { name: "libvirt xml", content: xml()? },
+        Corpus {
+            name: "telemetry",
+            content: middle(&encode(&samples::of_full_host(&batches))?, max),
+        },
+        Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
+        // Over before much can be learnt of them.
+        Corpus { name: "short telemetry", content: encode(&batches)? },
+        Corpus { name: "short xml", content: xml()? },
     ];
     for corpus in &corpora {
         say(&format!("{}: {} bytes", corpus.name, corpus.content.len()));
         ensure!(!corpus.content.is_empty(), "{} is empty", corpus.name);
     }
     Ok(corpora)
+}
+
+fn encode(batches: &[Batch]) -> Result<Bytes> {
+    let encoded: Result<Vec<Vec<u8>>, _> = batches.iter().map(codec::encode).collect();
+    Ok(encoded?.concat().into())
 }
 
 /// At most `max` bytes from the middle: the beginning of a memory or disk is not typical of it.
@@ -150,9 +161,7 @@ fn disk_image(dir: &Path, tree: &Path) -> Result<Bytes> {
 fn xml() -> Result<Bytes> {
     let mut text = String::new();
     for words in [&["capabilities"][..], &["dumpxml", "test"], &["net-dumpxml", "default"]] {
-        let output =
-            process::output(Command::new("virsh").args(["-c", "test:///default"]).args(words));
-        text.push_str(&output.context("ask libvirt's test driver")?);
+        text.push_str(&ask_test_driver(words)?);
     }
     for dir in ["/usr/share/libvirt/schemas", "/usr/share/libvirt/cpu_map"] {
         let Ok(entries) = fs::read_dir(dir) else { continue };
@@ -164,4 +173,27 @@ fn xml() -> Result<Bytes> {
         }
     }
     Ok(text.into_bytes().into())
+}
+
+/// The domains of a fleet, `len` bytes of them: that of libvirt's test host, each with a name, an id, a disk and an address of
+/// its own.
+fn domains(len: usize) -> Result<Bytes> {
+    let [domain, uuid] = ["dumpxml", "domuuid"].map(|verb| ask_test_driver(&[verb, "test"]));
+    let (domain, uuid) = (domain?, uuid?);
+    let of_its_own = |number: u32| {
+        let id = samples::vm_id(number);
+        let [.., a, b, c] = id.as_bytes();
+        let domain = domain
+            .replace("<name>test", &format!("<name>vm{number}"))
+            .replace(uuid.trim(), &id.to_string())
+            .replace("diskimage1", &format!("{id}/disk.qcow2"))
+            .replace("aa:bb:cc:dd:ee:ff", &format!("52:54:00:{a:02x}:{b:02x}:{c:02x}"));
+        domain.into_bytes()
+    };
+    Ok((0..).flat_map(of_its_own).take(len).collect())
+}
+
+fn ask_test_driver(words: &[&str]) -> Result<String> {
+    let output = process::output(Command::new("virsh").args(["-c", "test:///default"]).args(words));
+    output.context("ask libvirt's test driver")
 }

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use novacron_agent_core::telemetry::{VmCounters, VmRates};
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
+use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::wire::agent::FromAgent;
-use novacron_protocol::wire::telemetry::{Batch, HostSample};
+use novacron_protocol::wire::telemetry::{Batch, HostSample, VmSample};
 use novacron_protocol::{Timestamp, VmId, codec};
 use serde_json::json;
 
@@ -48,6 +49,22 @@ pub(crate) fn of_this_machine(count: usize, every: Duration) -> Result<Vec<Batch
         thread::sleep(every.saturating_sub(began.elapsed().saturating_sub(now)));
     }
     Ok(batches)
+}
+
+/// As many batches of a host with all the VMs it can have. Each does what one of `batches` did, from another moment on.
+pub(super) fn of_full_host(batches: &[Batch]) -> Vec<Batch> {
+    let Some(models) = batches.last().map(|last| &last.vms) else { return Vec::new() };
+    let mut vms: Vec<_> =
+        (0..).map(vm_id).zip(models.iter().cycle()).take(VMS_PER_HOST_MAX).collect();
+    vms.sort_by_key(|(vm, _)| *vm);
+    let batch = |(at, batch): (usize, &Batch)| {
+        let sample = |(later, &(vm, model)): (usize, &(VmId, &VmSample))| {
+            let then = &batches[(at + later) % batches.len()].vms;
+            VmSample { vm, ..*then.iter().find(|then| then.vm == model.vm).unwrap_or(model) }
+        };
+        Batch { vms: vms.iter().enumerate().map(sample).collect(), ..*batch }
+    };
+    batches.iter().enumerate().map(batch).collect()
 }
 
 /// Bytes of a batch: as it is, with zstd, and coded.
@@ -133,9 +150,9 @@ fn processes() -> BTreeMap<VmId, VmCounters> {
     numbers.filter_map(|pid| Some((vm_id(pid), process(pid)?))).take(500).collect()
 }
 
-/// As random as an id made by a member, and the same for the same process.
-fn vm_id(pid: u32) -> VmId {
-    let digest = novacron_protocol::Digest::of(&pid.to_le_bytes());
+/// As random as an id made by a member, and the same for the same number.
+pub(super) fn vm_id(number: u32) -> VmId {
+    let digest = novacron_protocol::Digest::of(&number.to_le_bytes());
     let bytes = digest.0.first_chunk().expect("a digest has 32 bytes");
     VmId::from_uuid(uuid::Uuid::from_bytes(*bytes))
 }
