@@ -40,7 +40,8 @@ pub(super) fn transfer(
     let to_us = from_us + micros(window);
     // The last datagrams of the window are on their way back.
     thread::sleep(path.rtt());
-    Ok(Transfer { mbps: told.mbps(0, from_us, to_us), rtt: ping.round_trips(from_us, to_us)? })
+    let mbps = told.mbps(0, from_us, to_us).min(path.goodput_max_mbps());
+    Ok(Transfer { mbps, rtt: ping.round_trips(from_us, to_us)? })
 }
 
 pub(super) fn micros(duration: Duration) -> u64 {

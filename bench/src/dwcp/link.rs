@@ -64,6 +64,11 @@ impl Path {
     pub(super) fn share(self, mbps: f64) -> f64 {
         mbps / payload_mbps(self.rate_mbps)
     }
+
+    /// The most that can arrive. More is seen by who is handed what has waited behind a lost packet since before.
+    pub(super) fn goodput_max_mbps(self) -> f64 {
+        payload_mbps(self.rate_mbps) * (1.0 - self.loss_percent / 100.0)
+    }
 }
 
 /// Of a link's rate, what is left for applications.
