@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use bytes::Bytes;
 use novacron_hde::{Choice, Options};
 use novacron_tests::lab::binaries::workspace as tree;
 use serde_json::json;
@@ -71,6 +72,9 @@ const REPEATED_SECONDS_MAX: f64 = 1.5;
 /// Short ones are coded more often, until that took so long: a millisecond is soon disturbed.
 const REPEATED_SECONDS_MIN: f64 = 0.3;
 const ROUNDS_MAX: usize = 30;
+/// So many fixed choices are measured again beside ours, until that has had the processor for so long.
+const FINALISTS: usize = 2;
+const FINAL_SECONDS: f64 = 3.0;
 /// Over loopback all choices are tried in turn, so often.
 const LOOPBACK_TURNS: usize = 4;
 /// The aim: time of ours over that of the best fixed choice.
@@ -101,30 +105,53 @@ pub(crate) fn run(arguments: HdeArguments) -> Result<()> {
 }
 
 fn over_links(report: &mut Report, corpus: &Corpus, scale: Scale) -> Result<()> {
-    let mut measured: Vec<(String, Vec<Vec<Block>>)> = Vec::new();
+    let mut measured: Vec<(Fixed, Vec<Vec<Block>>)> = Vec::new();
     for fixed in Fixed::all(scale.levels) {
         let rounds = rounds(&corpus.content, fixed, scale.rounds)
             .with_context(|| format!("code with {}", fixed.name()))?;
-        measured.push((fixed.name(), rounds));
+        measured.push((fixed, rounds));
     }
     for mbit in LINKS {
         let bytes_per_s = f64::from(mbit) * 1e6 / 8.0;
-        let outcomes: Vec<(String, Outcome)> = measured
+        let replay = |blocks: &Vec<Block>| pipeline::replay(blocks, bytes_per_s);
+        let mut outcomes: Vec<(Fixed, Outcome)> = measured
             .iter()
-            .filter_map(|(name, rounds)| {
-                let outcomes = rounds.iter().map(|blocks| pipeline::replay(blocks, bytes_per_s));
-                let quickest = outcomes.min_by(|one, other| one.seconds.total_cmp(&other.seconds));
-                Some((name.clone(), quickest?))
+            .filter_map(|(fixed, rounds)| {
+                Some((*fixed, rounds.iter().map(replay).reduce(quicker)?))
             })
             .collect();
-        let ours = least(scale.rounds, || pipeline::ours(&corpus.content, bytes_per_s))?;
-        compare(report, corpus, &format!("{mbit} Mbit/s"), &outcomes, ours);
+        outcomes.sort_by(|(_, one), (_, other)| one.seconds.total_cmp(&other.seconds));
+        let ours = hold_final(&corpus.content, bytes_per_s, &mut outcomes[..FINALISTS])?;
+        let named: Vec<_> = outcomes.iter().map(|(fixed, it)| (fixed.name(), *it)).collect();
+        compare(report, corpus, &format!("{mbit} Mbit/s"), &named, ours);
     }
     Ok(())
 }
 
+/// Measures ours, in turns with the best fixed choices: the machine changes its speed by more than they differ. Of each the
+/// quickest round counts.
+fn hold_final(
+    content: &Bytes,
+    bytes_per_s: f64,
+    finalists: &mut [(Fixed, Outcome)],
+) -> Result<Outcome> {
+    let mut ours = pipeline::ours(content, bytes_per_s)?;
+    let turns = ((FINAL_SECONDS / ours.processor_seconds) as usize).min(ROUNDS_MAX);
+    for _ in 0..turns {
+        for (fixed, best) in &mut *finalists {
+            *best = quicker(*best, pipeline::replay(&fixed.measure(content)?, bytes_per_s));
+        }
+        ours = quicker(ours, pipeline::ours(content, bytes_per_s)?);
+    }
+    Ok(ours)
+}
+
+fn quicker(one: Outcome, other: Outcome) -> Outcome {
+    if other.seconds < one.seconds { other } else { one }
+}
+
 /// What each block took, in a few rounds. Of these the quickest counts, as of ours.
-fn rounds(content: &bytes::Bytes, fixed: Fixed, at_least: usize) -> Result<Vec<Vec<Block>>> {
+fn rounds(content: &Bytes, fixed: Fixed, at_least: usize) -> Result<Vec<Vec<Block>>> {
     let mut rounds = vec![fixed.measure(content)?];
     let seconds = rounds[0].iter().map(|block| block.coding_seconds + block.expanding_seconds);
     for _ in 1..rounds_of(seconds.sum(), at_least) {
@@ -150,10 +177,7 @@ fn over_loopback(report: &mut Report, corpus: &Corpus, scale: Scale) -> Result<(
         turn.push(run(None, none.wire_bytes as f64 / none.seconds)?);
         turns.push(turn);
     }
-    let quickest = |at: usize| {
-        let outcomes = turns.iter().map(|turn| turn[at]);
-        outcomes.min_by(|one, other| one.seconds.total_cmp(&other.seconds))
-    };
+    let quickest = |at: usize| turns.iter().map(|turn| turn[at]).reduce(quicker);
     let ours = quickest(choices.len()).context("measure our own way")?;
     let name = |(at, choice): (usize, &Choice)| Some((choice.to_string(), quickest(at)?));
     let outcomes: Vec<_> = choices.iter().enumerate().filter_map(name).collect();
@@ -173,10 +197,7 @@ fn rounds_of(seconds: f64, rounds: usize) -> usize {
 fn least(rounds: usize, run: impl Fn() -> Result<Outcome>) -> Result<Outcome> {
     let mut best = run()?;
     for _ in 1..rounds_of(best.processor_seconds, rounds) {
-        let again = run()?;
-        if again.seconds < best.seconds {
-            best = again;
-        }
+        best = quicker(best, run()?);
     }
     Ok(best)
 }
