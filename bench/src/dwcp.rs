@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::machine;
 use crate::report::Report;
-use crate::workspace::Workspace;
+use crate::workspace::{self, Workspace};
 
 mod bulk;
 mod commands;
@@ -94,7 +94,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     peer_runs: Option<usize>,
     /// Links of so many Mbit/s in all are measured side by side; with 0 each has the machine to itself
-    #[arg(long, value_name = "MBIT_S", default_value_t = 500.0)]
+    #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
     /// Directory of recorded links, CSV files of `run,second,mbps`
     #[arg(long, env = "TRACES")]
@@ -286,6 +286,7 @@ impl Bench {
         let runs = self.schedule.run(cell, |system, run| {
             let who = format!("{heading}: {} run {run}", system.as_str());
             let figures = once(self, system, run as u64);
+            workspace::halt_if_interrupted();
             match &figures {
                 Ok(figures) => say(&format!("{who}: {}", table::run(figures))),
                 Err(error) => say(&format!("{who} failed: {error:#}")),

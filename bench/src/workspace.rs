@@ -27,6 +27,8 @@ pub(crate) struct Workspace {
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+/// Held from a signal until the process ends.
+static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {
     /// Waits for its turn, removes what a killed run left, and cleans up from now on.
@@ -42,6 +44,7 @@ impl Workspace {
         thread::spawn(move || {
             if let Some(signal) = signals.forever().next() {
                 eprintln!("\ninterrupted: cleaning up");
+                let _ending = INTERRUPTED.lock();
                 clean();
                 process::exit(128 + signal);
             }
@@ -63,6 +66,11 @@ impl Drop for Workspace {
     fn drop(&mut self) {
         clean();
     }
+}
+
+/// Does not return once the run was interrupted: what has failed by that is no figure, and nothing is to begin any more.
+pub(crate) fn halt_if_interrupted() {
+    drop(INTERRUPTED.lock());
 }
 
 /// Has `pid` killed when the run ends.
