@@ -50,6 +50,8 @@ pub(crate) struct Plan {
 pub(crate) struct Planner {
     estimates: Estimates,
     rivalry: Rivalry,
+    /// What the stream's first block came to, which had nothing to refer to.
+    first_bytes: f64,
     options: Options,
 }
 
@@ -93,12 +95,15 @@ const COPIES: f64 = 0.05;
 const RECALLED: f64 = 1.0 / 3.0;
 /// How far a plan looks ahead.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
-/// Content that all but repeats itself loses that at first.
-const ANEW_RATIO_MIN: f64 = 0.3;
 
 impl Planner {
     pub(crate) fn new(options: Options) -> Self {
-        Self { estimates: Estimates::default(), rivalry: Rivalry::default(), options }
+        Self {
+            estimates: Estimates::default(),
+            rivalry: Rivalry::default(),
+            first_bytes: 0.0,
+            options,
+        }
     }
 
     /// Coded bytes that may wait for the link before coding pauses, after `sent_bytes`.
@@ -130,10 +135,10 @@ impl Planner {
         };
         let mut best = (f64::INFINITY, Plan { choice: Choice::Raw, len: pending });
         for at in self.usable(progress.content_bytes) {
-            let (choice, estimate) = (PRIORS[at].choice, self.estimates.of(at));
+            let choice = PRIORS[at].choice;
             for len in LENS.into_iter().filter(|len| *len <= len_of(choice)) {
                 let len = len.min(pending);
-                let seconds = Self::seconds(at, estimate, len, ahead as f64, link, progress);
+                let seconds = self.seconds(at, len, ahead as f64, link, progress);
                 if seconds < best.0 {
                     best = (seconds, Plan { choice, len });
                 }
@@ -144,16 +149,9 @@ impl Planner {
 
     /// How long it takes until the peer has `ahead` more bytes, all coded with the choice at `at` in blocks of
     /// `len`. Coding, sending and expanding go on at the same time, so the slowest of them decides.
-    fn seconds(
-        at: usize,
-        estimate: Estimate,
-        len: usize,
-        ahead: f64,
-        link: Link,
-        progress: Progress,
-    ) -> f64 {
+    fn seconds(&self, at: usize, len: usize, ahead: f64, link: Link, progress: Progress) -> f64 {
         let choice = PRIORS[at].choice;
-        let Estimate { seconds_per_byte: coding, ratio } = estimate;
+        let Estimate { seconds_per_byte: coding, ratio } = self.estimates.of(at);
         let expanding = PRIORS[at].expanding_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
@@ -173,7 +171,9 @@ impl Planner {
             }
         };
         let forgotten = memory_bytes(choice, progress.content_bytes as f64);
-        let lost = anew * forgotten * ratio.max(ANEW_RATIO_MIN) / bytes_per_s;
+        // Content that all but repeats itself has to say once more what it is that it repeats.
+        let repeated = self.first_bytes - ratio * LENS[0] as f64;
+        let lost = anew * (forgotten * ratio).max(repeated) / bytes_per_s;
         let blocks = BLOCK_SECONDS * ahead / len;
 
         // The link and the peer begin when the first block is coded.
@@ -184,13 +184,13 @@ impl Planner {
         coded.max(sent).max(expanded)
     }
 
-    /// What else to code a block with, only to compare: the link has to have work for longer than both take.
+    /// What else to code a block with, only to compare: the link has to have work for twice as long as both take.
     pub(crate) fn rival(&self, plan: Plan, link: Link, content_bytes: u64) -> Option<Choice> {
         let rival = self.rivalry.rival(plan.choice, content_bytes)?;
         let seconds_per_byte =
             |choice: Choice| Some(self.estimates.of(choice.index()?).seconds_per_byte);
         let seconds = (seconds_per_byte(plan.choice)? + seconds_per_byte(rival)?) * plan.len as f64;
-        let has_time = link.queued_bytes as f64 > seconds * link.bytes_per_s;
+        let has_time = link.queued_bytes as f64 > 2.0 * seconds * link.bytes_per_s;
         (self.options.fixed.is_none() && plan.len >= LENS[2] && has_time).then_some(rival)
     }
 
@@ -206,6 +206,7 @@ impl Planner {
         // The first of a stream takes time to make tables as well, and has nothing to refer to.
         let is_first = matches!(header, Header::Zstd { place: Place::First, .. });
         if is_first && len <= LENS[0] as f64 {
+            self.first_bytes = header.body_len() as f64;
             return;
         }
         self.estimates.handle_ratio(at, header.body_len() as f64 / len);
@@ -303,6 +304,23 @@ mod tests {
         assert!((ratio(&planner) - before).abs() < f64::EPSILON);
         planner.handle(Choice::Zstd(3), block(Place::Later), Duration::from_micros(50));
         assert!(ratio(&planner) < before / 5.0);
+    }
+
+    #[test]
+    fn content_that_repeats_a_long_beginning_is_not_begun_anew_for_a_small_gain() {
+        let stays = |first_len| {
+            let mut planner = Planner::new(Options::default());
+            let (choice, took) = (Choice::Zstd(2), Duration::from_micros(500));
+            let block =
+                |place, len, payload_len| Header::Zstd { place, len, payload_len, check: None };
+            planner.handle(choice, block(Place::First, LENS[0], first_len), took);
+            (0..20).for_each(|_| planner.handle(choice, block(Place::Later, MIB, 4_000), took));
+            let link = Link { bytes_per_s: 5e6 / 8.0, queued_bytes: 100_000 };
+            let progress =
+                Progress { content_bytes: 3 << 20, left_bytes: None, running: Some(choice) };
+            planner.plan(8 * MIB, Whole::No, link, progress).choice == choice
+        };
+        assert_eq!([200, 18_000].map(stays), [false, true]);
     }
 
     #[test]
