@@ -3,12 +3,15 @@
 //! Radio links lose 5 % at any rate, and slowing down for that only wastes them (TCP CUBIC keeps 0.4
 //! of 200 Mbit/s there). So the usual share of lost packets is learnt, and only what is clearly more
 //! counts as a sign of congestion: four standard deviations of a binomial count, two points at least.
+//! The usual share is a count, too, and at first of few packets: the test is that of two proportions, pooled.
 
 /// The usual loss, and a look at the packets since the last verdict.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LossFloor {
     /// Usual share of lost bytes; `None` before the first sample.
     usual: Option<f64>,
+    /// Packets that it was learnt from.
+    learnt_from: f64,
     delivered: u64,
     lost: u64,
     /// Samples in a row that were above the usual, and the least share lost in them.
@@ -40,7 +43,10 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let usual = self.usual.get_or_insert(share.min(SHARE_MAX));
-        let deviation = (usual.max(SHARE_MIN) * (1.0 - *usual) / packets).sqrt();
+        let weight = packets / (packets + self.learnt_from);
+        let pooled = *usual + weight * (share - *usual);
+        let variance = pooled.max(SHARE_MIN) * (1.0 - pooled);
+        let deviation = (variance * (1.0 / packets + 1.0 / self.learnt_from.max(1.0))).sqrt();
         if share > *usual + (4.0 * deviation).max(EXCESS_MIN) {
             self.excess_least =
                 if self.excess_run == 0 { share } else { share.min(self.excess_least) };
@@ -56,7 +62,8 @@ impl LossFloor {
         self.excess_run = 0;
         // Slowly up, so that our own probing does not become the usual; quickly down.
         let gain = if share < *usual { 1.0 / 4.0 } else { 1.0 / 16.0 };
-        *usual = (*usual + gain * (share - *usual)).min(SHARE_MAX);
+        *usual = (*usual + weight.max(gain) * (share - *usual)).min(SHARE_MAX);
+        self.learnt_from += packets;
         Verdict::Usual
     }
 
@@ -107,6 +114,15 @@ mod tests {
             (0..40).map(|_| floor.handle_epoch(900_000, 100_000, 1_000)).collect();
         assert!(verdicts[1..7].iter().all(|verdict| *verdict == Verdict::Excess), "{verdicts:?}");
         assert!(verdicts[8..].iter().all(|verdict| *verdict == Verdict::Usual), "{verdicts:?}");
+    }
+
+    #[test]
+    fn a_lucky_beginning_is_not_taken_for_the_usual() {
+        let mut floor = LossFloor::default();
+        assert_eq!(floor.handle_epoch(99_000, 1_000, 1_000), Verdict::Usual);
+        for packets in [300, 900, 2_700, 2_700] {
+            assert_eq!(floor.handle_epoch(950 * packets, 50 * packets, 1_000), Verdict::Usual);
+        }
     }
 
     #[test]

@@ -92,6 +92,17 @@ fn fast_paths_are_filled_with_a_short_queue() {
     }
 }
 
+/// Some runs lose little of their first hundred packets.
+#[test]
+fn a_far_path_that_loses_much_is_filled_however_it_begins() {
+    let (rtt, s) = (Duration::from_millis(300), Duration::from_secs);
+    for seed in 0..60 {
+        let config = LinkConfig::path(Rate::mbps(20.0), rtt, Loss::percent(5.0), 1.0);
+        let figures = measure(config, 20.0, Hosts::BUSY, s(8), s(16), seed);
+        assert!(figures.goodput >= 0.95, "seed {seed}: {figures:?}");
+    }
+}
+
 #[test]
 fn a_deep_buffer_is_left_empty() {
     for (mbps, rtt_ms, percent) in [(20.0, 50, 0.0), (100.0, 50, 1.0), (100.0, 150, 0.0)] {
