@@ -43,10 +43,12 @@ impl LossFloor {
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
         let usual = self.usual.get_or_insert(share.min(SHARE_MAX));
-        let weight = packets / (packets + self.learnt_from);
+        // What no radio loses needs no benefit of the doubt.
+        let learnt_from = if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.learnt_from };
+        let weight = packets / (packets + learnt_from);
         let pooled = *usual + weight * (share - *usual);
         let variance = pooled.max(SHARE_MIN) * (1.0 - pooled);
-        let deviation = (variance * (1.0 / packets + 1.0 / self.learnt_from.max(1.0))).sqrt();
+        let deviation = (variance * (1.0 / packets + 1.0 / learnt_from.max(1.0))).sqrt();
         if share > *usual + (4.0 * deviation).max(EXCESS_MIN) {
             self.excess_least =
                 if self.excess_run == 0 { share } else { share.min(self.excess_least) };
@@ -81,6 +83,8 @@ impl LossFloor {
 const SAMPLE_PACKETS_MIN: f64 = 100.0;
 /// A path that loses more is not to be filled but to be left alone.
 const SHARE_MAX: f64 = 0.2;
+/// More is seldom chance, and mostly a buffer that overflows.
+pub(super) const SHARE_RANDOM_MAX: f64 = 0.08;
 /// Keeps the deviation of a path that never lost anything above zero.
 const SHARE_MIN: f64 = 0.001;
 /// BBRv3 bears as much (`BBRLossThresh`).

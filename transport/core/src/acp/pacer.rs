@@ -64,6 +64,11 @@ impl Pacer {
         self.late_usual = (self.late_usual * 3 + late) / 4;
     }
 
+    /// The path's buffer may not hold what makes up for a pause.
+    pub(super) fn handle_overflow(&mut self) {
+        self.late_usual = Duration::ZERO;
+    }
+
     /// There is nothing to send: nobody is late who comes back after a long time.
     pub(super) fn handle_idle(&mut self) {
         self.waits_for = Awaited::Data;

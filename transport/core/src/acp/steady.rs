@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::epoch::Measure;
-use super::loss::Verdict;
+use super::loss::{SHARE_RANDOM_MAX, Verdict};
 use super::{Acp, Phase};
 
 /// The steady law's own state.
@@ -121,6 +121,9 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
 impl Acp {
     pub(super) fn handle_epoch(&mut self, now: Duration, measure: &Measure) {
         let loss = self.loss.handle_epoch(measure.delivered, measure.lost, self.mtu);
+        if loss == Verdict::Excess || self.loss.usual() > SHARE_RANDOM_MAX {
+            self.pacer.handle_overflow();
+        }
         match &mut self.phase {
             Phase::Starting => self.handle_epoch_starting(now, measure, loss),
             Phase::Settling { .. } => {}
