@@ -21,7 +21,7 @@ pub struct SessionStats {
     /// Largest packet, without IP and UDP headers.
     pub mtu_bytes: u16,
     pub sent_bytes: u64,
-    /// Those of them that the peer has acknowledged, since they last began to take another path.
+    /// Those of them that the peer has acknowledged.
     pub delivered_bytes: u64,
     pub received_bytes: u64,
     pub sent_packets: u64,

@@ -173,9 +173,12 @@ impl Path {
         at.map(|at| self.epoch + at)
     }
 
-    /// The peer's address is another.
-    pub(super) fn changed(&self, now: Instant) {
-        self.lock().acp.handle_path_changed(self.since(now));
+    /// Packets take this path instead of `old`, which is the same one where only the peer's port has changed.
+    pub(super) fn follow(&self, now: Instant, old: &Self) {
+        let delivered_bytes = old.delivered_bytes();
+        let mut state = self.lock();
+        state.delivered_bytes = delivered_bytes;
+        state.acp.handle_path_changed(self.since(now));
     }
 
     /// Our share of the bottleneck, as far as it is known.
@@ -185,7 +188,7 @@ impl Path {
         carried.unwrap_or_else(|| state.acp.bandwidth())
     }
 
-    /// Bytes of all packets that were acknowledged.
+    /// Bytes of all packets that were acknowledged, on this path and those before it.
     pub(super) fn delivered_bytes(&self) -> u64 {
         self.lock().delivered_bytes
     }

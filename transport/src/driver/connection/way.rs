@@ -104,14 +104,14 @@ impl State {
     pub(super) fn follow_path(&mut self, now: Instant) {
         if self.remote != self.quic.remote_address() {
             self.remote = self.quic.remote_address();
-            self.path = Path::of(&self.quic);
             self.handle_new_path(now);
         }
     }
 
     /// Packets take another path, even if the peer's address is the same.
     fn handle_new_path(&mut self, now: Instant) {
-        self.path.changed(now);
+        let old = std::mem::replace(&mut self.path, Path::of(&self.quic));
+        self.path.follow(now, &old);
         self.hedge.handle_new_path(self.since(now));
         self.forecast.handle_new_path();
     }
@@ -120,7 +120,6 @@ impl State {
     /// on the old one holds nothing up.
     fn take_other_way(&mut self, now: Instant) {
         self.quic.path_changed(now);
-        self.path = Path::of(&self.quic);
         self.handle_new_path(now);
         // What is due leaves at once.
         self.quic.ping();
