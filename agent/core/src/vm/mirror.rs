@@ -5,8 +5,8 @@
 //! writes a single block in every round trip. Such a guest has to *write through*: each write waits for the other host.
 //!
 //! That cannot be taken back, so a burst must not cause it. The way is judged in stretches, each of a second and a
-//! sixteenth of what is left at least. The mirror *lags* in one in which the guest added more than half of what was sent,
-//! which is QEMU's own rule for memory.
+//! sixteenth of what is left at least, and of all that QEMU has under way at once. The mirror *lags* in one in which
+//! the guest added more than half of what was sent, which is QEMU's own rule for memory.
 
 use novacron_protocol::migration::MigrationProgress;
 use novacron_protocol::{ByteCount, Millis};
@@ -33,6 +33,8 @@ pub enum Lag {
 
 const STRETCH_MIN: Millis = Millis(1_000);
 const STRETCHES: u64 = 16;
+/// What a mirror sends before it counts again what the guest has added: in a shorter stretch that may seem to be nothing.
+const UNDER_WAY: ByteCount = ByteCount::mib(16);
 /// One may be a second disk that has joined the first.
 const LAGS: u32 = 2;
 const IN_VAIN: u32 = 32;
@@ -47,8 +49,8 @@ impl Mirror {
         let began = *self.began.get_or_insert(*now);
         let added = now.disk_total.saturating_sub(began.disk_total);
         let sent = (began.disk_left + added).saturating_sub(now.disk_left);
-        let is_over = now.elapsed.saturating_sub(began.elapsed) >= STRETCH_MIN
-            && sent.0 > began.disk_left.0 / STRETCHES;
+        let enough = ByteCount(began.disk_left.0 / STRETCHES).max(began.disk_left.min(UNDER_WAY));
+        let is_over = now.elapsed.saturating_sub(began.elapsed) >= STRETCH_MIN && sent >= enough;
         if !is_over {
             return None;
         }
@@ -105,6 +107,12 @@ mod tests {
     fn a_guest_that_writes_as_much_as_is_sent_has_to_write_through() {
         assert_eq!(first(Lag::Begins, 256, |_| (12, 12)), Some(4));
         assert_eq!(first(Lag::Stays, 256, |_| (12, 12)), Some(66));
+    }
+
+    #[test]
+    fn so_has_one_on_a_small_disk_whose_writes_are_counted_only_now_and_then() {
+        let in_lumps = |second| (2, if second % 8 == 7 { 16 } else { 0 });
+        assert_eq!(first(Lag::Begins, 64, in_lumps), Some(16));
     }
 
     #[test]
