@@ -29,7 +29,7 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let lab = working("move")?;
+    let lab = working("move", 256)?;
     let fleet = lab.fleet();
 
     let rounds = env::var("NOVACRON_MIGRATIONS").map_or(Ok(4), |text| text.parse())?;
@@ -95,15 +95,16 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
 }
 
 /// Two hosts and a guest at work. The second sends memory through several connections.
-fn working(name: &str) -> Result<Lab> {
+fn working(name: &str, disk_mib: u64) -> Result<Lab> {
     let plan = Plan { name: name.to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     let mut lab = Lab::for_test(plan)?;
     lab.hosts[1].configure("multifd = 2")?;
     let fleet = lab.fleet();
     fleet.import_worker("worker", &lab.guest)?;
-    fleet.cli.run(&[
-        "vm", "create", VM, "--image", "worker", "--memory", "256MiB", "--disk", "256MiB",
-    ])?;
+    let disk = format!("{disk_mib}MiB");
+    fleet
+        .cli
+        .run(&["vm", "create", VM, "--image", "worker", "--memory", "256MiB", "--disk", &disk])?;
     wait_worked(&fleet, 3)?;
     Ok(lab)
 }
@@ -218,14 +219,15 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let mut lab = working("mirror")?;
+    // A full one takes 34 s on this link.
+    let disk_mib = 64;
+    let mut lab = working("mirror", disk_mib)?;
     let fleet = lab.fleet();
     let from = host_of(&fleet.vm(VM)?)?;
     narrow(&lab, &from, 16)?;
     let send_until = |what: &str, is_so: fn(MigrationProgress) -> bool| {
         fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
-        // A full disk takes 134 s on this link, and longer beside what the guest writes through.
-        wait::for_true(what, 3 * LIMIT, || {
+        wait::for_true(what, 2 * LIMIT, || {
             Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(is_so))
         })
     };
@@ -241,8 +243,8 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     widen(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     ensure!(host_of(&fleet.vm(VM)?)? != from);
-    // By then it has read the second half of what it wrote before it arrived.
-    wait_worked(&fleet, 2 * worked(&fleet.console(VM)?))?;
+    // By then it has read all of its disk.
+    wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
     let console = fleet.console(VM)?;
     ensure!(!console.contains(guest::DAMAGED), "{console}");
     lab.take_down()
@@ -472,7 +474,7 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let mut lab = working("movekill")?;
+    let mut lab = working("movekill", 256)?;
     let fleet = lab.fleet();
     let victims = [Victim::Agent, Victim::Libvirtd, Victim::Cable];
     let kills: u32 = env::var("NOVACRON_KILLS").map_or(Ok(6), |text| text.parse())?;
