@@ -26,7 +26,8 @@ pub struct Link {
 /// What one sender may use.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Memory of the compressor, at most [`COMPRESSOR_BYTES_MAX`].
+    /// Memory of the compressor, at most [`COMPRESSOR_BYTES_MAX`]. While a block is coded twice to compare levels there is a
+    /// second one, of zstd 6 at most.
     pub compressor_bytes_max: usize,
     /// Only this choice: for comparisons.
     pub fixed: Option<Choice>,

@@ -294,6 +294,5 @@ fn text_full_of_ids_is_not_left_to_levels_that_make_more_of_it() {
         stream.len()
     };
     let [plain, ours, strong] = [Some(Choice::Zstd(1)), None, Some(Choice::Zstd(9))].map(len);
-    println!("{plain} {ours} {strong}");
     assert!(plain < strong && ours < plain.midpoint(strong), "{plain} {ours} {strong}");
 }
