@@ -125,7 +125,7 @@ fn busy_hosts_cost_what_they_are_late_and_no_more() {
     }
 }
 
-/// Each end waits for a processor two thirds of the time. The queue is then as long as its pauses.
+/// Each end waits for a processor most of the time. The queue is then as long as its pauses.
 #[test]
 fn hosts_that_share_their_processors_fill_a_path() {
     for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {
