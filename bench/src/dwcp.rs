@@ -41,7 +41,7 @@ mod verdicts;
 use figures::Figures;
 use link::Path;
 use programs::Programs;
-use runs::{Cell, Figure, Medians, Schedule};
+use runs::{Cell, Figure, Schedule};
 use system::System;
 
 /// What can be measured.
@@ -283,7 +283,7 @@ impl Bench {
         once: impl Fn(&Self, System, u64) -> Result<Vec<Figure>> + Sync,
     ) -> Result<()> {
         let heading = table::heading(&cell.case);
-        let runs = self.schedule.run(cell, |system, run| {
+        let medians = self.schedule.run(cell, |system, run| {
             let who = format!("{heading}: {} run {run}", system.as_str());
             let figures = once(self, system, run as u64);
             workspace::halt_if_interrupted();
@@ -291,9 +291,9 @@ impl Bench {
                 Ok(figures) => say(&format!("{who}: {}", table::run(figures))),
                 Err(error) => say(&format!("{who} failed: {error:#}")),
             }
-            figures.unwrap_or_else(|_| cell.failed.to_vec())
+            figures.ok()
         });
-        let medians = runs.into_iter().collect::<Medians>().all();
+        let medians = medians.all();
         for median in &medians {
             let mut case = cell.case.clone();
             case["runs"] = median.runs.into();

@@ -36,16 +36,17 @@ pub(super) struct Schedule {
 const RATE_MBPS_MIN: f64 = 40.0;
 
 impl Schedule {
-    /// Gives what `once` gave for every run of every system.
-    pub(super) fn run<T: Send>(
+    /// Makes every run of every system by `once`, which gives nothing for one that has failed.
+    pub(super) fn run(
         self,
         cell: &Cell<'_>,
-        once: impl Fn(System, usize) -> T + Sync,
-    ) -> Vec<(System, T)> {
+        once: impl Fn(System, usize) -> Option<Vec<Figure>> + Sync,
+    ) -> Medians {
         let (turns, taken) = (self.turns(cell.systems), AtomicUsize::new(0));
-        let lane = || -> Vec<(System, T)> {
+        let figures = |system, run| once(system, run).unwrap_or_else(|| cell.failed.to_vec());
+        let lane = || -> Vec<_> {
             let next = || turns.get(taken.fetch_add(1, Ordering::Relaxed));
-            std::iter::from_fn(next).map(|&(system, run)| (system, once(system, run))).collect()
+            std::iter::from_fn(next).map(|&(system, run)| (system, figures(system, run))).collect()
         };
         thread::scope(|scope| {
             let lanes: Vec<_> =
@@ -125,13 +126,14 @@ mod tests {
     const SCHEDULE: Schedule = Schedule { runs: 3, peer_runs: 2, side_by_side_mbps: 500.0 };
 
     #[test]
-    fn every_run_is_made_once_and_the_median_is_of_all() {
+    fn every_run_is_made_once_and_one_that_fails_counts_as_nothing() {
         let systems = &[System::Novacron, System::TcpBbr];
-        let cell = Cell { case: Value::Null, systems, rate_mbps: 100.0, failed: &[] };
-        let runs = SCHEDULE.run(&cell, |_, run| vec![("goodput", run as f64, "Mbit/s")]);
-        let medians = runs.into_iter().collect::<Medians>().all();
+        let failed = &[("goodput", 0.0, "Mbit/s")];
+        let cell = Cell { case: Value::Null, systems, rate_mbps: 100.0, failed };
+        let once = |_, run| (run > 1).then(|| vec![("goodput", run as f64, "Mbit/s")]);
+        let medians = SCHEDULE.run(&cell, once).all();
         let found: Vec<_> = medians.iter().map(|it| (it.system, it.value, it.runs)).collect();
-        assert_eq!(found, [(System::Novacron, 2.0, 3), (System::TcpBbr, 1.0, 2)]);
+        assert_eq!(found, [(System::Novacron, 2.0, 3), (System::TcpBbr, 0.0, 2)]);
     }
 
     #[test]
