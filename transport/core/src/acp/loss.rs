@@ -130,6 +130,17 @@ mod tests {
     }
 
     #[test]
+    fn a_short_beginning_does_not_excuse_more_than_a_radio_loses() {
+        let after_a_lucky_beginning = |lost: u64| {
+            let mut floor = LossFloor::default();
+            floor.handle_epoch(99_000, 1_000, 1_000);
+            floor.handle_epoch(1_000_000 - lost, lost, 1_000)
+        };
+        let verdicts = [75_000, 85_000].map(after_a_lucky_beginning);
+        assert_eq!(verdicts, [Verdict::Usual, Verdict::Suspect]);
+    }
+
+    #[test]
     fn a_few_packets_are_no_evidence() {
         let mut floor = LossFloor::default();
         assert_eq!(floor.handle_epoch(10_000, 5_000, 1_000), Verdict::Open);

@@ -210,6 +210,11 @@ mod tests {
     }
 
     #[test]
+    fn a_buffer_that_overflows_is_sent_no_longer_bursts() {
+        assert_eq!(after_pauses(Pacer::handle_overflow), [40_000; 20]);
+    }
+
+    #[test]
     fn slow_paths_send_two_packets_at_once() {
         let mut pacer = pacer(100e3);
         assert_eq!(pacer.ready_at(), Some(MS(30)));
