@@ -126,6 +126,12 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
             }),
         ),
         (
+            3,
+            cells.worst("share of the link with long buffers", "%", "queueing", "share", |_| {
+                Some(AtLeast(95.0))
+            }),
+        ),
+        (
             4,
             cells.worst("Jain's index beside TCP CUBIC", "", "fairness", "jain", |case| {
                 case.contains_key("against").then_some(AtLeast(0.85))
