@@ -15,9 +15,9 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
 
-use crate::machine;
 use crate::report::Report;
 use crate::workspace::{self, Workspace};
+use crate::{machine, usage};
 
 mod bulk;
 mod commands;
@@ -41,7 +41,7 @@ mod verdicts;
 use figures::Figures;
 use link::Path;
 use programs::Programs;
-use runs::{Cell, Figure, Schedule};
+use runs::{Attempt, Cell, Figure, Schedule};
 use system::System;
 
 /// What can be measured.
@@ -96,6 +96,9 @@ pub(crate) struct Arguments {
     /// Links of so many Mbit/s in all are measured side by side; with 0 each has the machine to itself
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
+    /// A run is made up to so many times while the machine's own host takes its processors away
+    #[arg(long, default_value_t = 3)]
+    attempts: usize,
     /// Directory of recorded links, CSV files of `run,second,mbps`
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
@@ -228,6 +231,7 @@ impl Bench {
                 runs,
                 peer_runs: arguments.peer_runs.unwrap_or(runs),
                 side_by_side_mbps: arguments.side_by_side,
+                attempts: arguments.attempts,
             },
             quick: arguments.quick,
             filter: Filter {
@@ -284,14 +288,15 @@ impl Bench {
     ) -> Result<()> {
         let heading = table::heading(&cell.case);
         let medians = self.schedule.run(cell, |system, run| {
-            let who = format!("{heading}: {} run {run}", system.as_str());
-            let figures = once(self, system, run as u64);
+            let (figures, steal_percent) = usage::with_steal(|| once(self, system, run as u64));
             workspace::halt_if_interrupted();
+            let who =
+                format!("{heading}: {} run {run}, steal {steal_percent:.1} %", system.as_str());
             match &figures {
                 Ok(figures) => say(&format!("{who}: {}", table::run(figures))),
-                Err(error) => say(&format!("{who} failed: {error:#}")),
+                Err(error) => say(&format!("{who}, failed: {error:#}")),
             }
-            figures.ok()
+            Attempt { figures: figures.ok(), steal_percent }
         });
         let medians = medians.all();
         for median in &medians {

@@ -100,9 +100,21 @@ impl Disturbance {
     }
 }
 
+/// Does `work`, and says for how much of that time the machine's own host has given its processors to others, in percent.
+pub(crate) fn with_steal<T>(work: impl FnOnce() -> T) -> (T, f64) {
+    let before = MachineTicks::read();
+    let outcome = work();
+    let share = |(before, after): (MachineTicks, MachineTicks)| {
+        let all = after.all.saturating_sub(before.all).max(1);
+        after.stolen.saturating_sub(before.stolen) as f64 * 100.0 / all as f64
+    };
+    (outcome, before.ok().zip(MachineTicks::read().ok()).map_or(0.0, share))
+}
+
 #[derive(Debug)]
 struct MachineTicks {
     busy: u64,
+    stolen: u64,
     all: u64,
 }
 
@@ -115,7 +127,7 @@ impl MachineTicks {
             line.split_ascii_whitespace().take(8).filter_map(|field| field.parse().ok()).collect();
         let all = ticks.iter().sum();
         let idle: u64 = ticks.iter().skip(3).take(2).sum();
-        Ok(Self { busy: all - idle, all })
+        Ok(Self { busy: all - idle, stolen: ticks.get(7).copied().unwrap_or(0), all })
     }
 }
 

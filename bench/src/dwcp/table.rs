@@ -39,7 +39,7 @@ pub(super) fn case(case: &Value, medians: &[Median]) -> String {
         }
     }
     let ratio = |(metric, unit): &(&str, &str)| {
-        let ours = find(System::Novacron, metric)?;
+        let ours = find(System::Novacron, metric).filter(|_| *metric != "steal")?;
         let best = best_peer(medians, metric, unit)?;
         (best > 0.0).then(|| format!("{:.2} x", ours / best))
     };
