@@ -22,6 +22,7 @@ mod fixed;
 mod image;
 mod loopback;
 mod pipeline;
+mod qemu;
 mod samples;
 
 use corpus::Corpus;

@@ -2,11 +2,9 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -15,9 +13,9 @@ use novacron_protocol::wire::telemetry::Batch;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;
 
+use super::qemu::Qemu;
 use super::samples;
 use crate::fleet::say;
-use crate::workspace;
 
 /// Content to send, by name.
 #[derive(Debug)]
@@ -26,14 +24,11 @@ pub(crate) struct Corpus {
     pub(crate) content: Bytes,
 }
 
-/// How long a guest may take to boot under emulation on a busy machine.
-const BOOT_PATIENCE: Duration = Duration::from_secs(180);
 /// Real files that a guest has in memory and a disk image holds.
 const FILES_BYTES: u64 = 120 << 20;
 /// Batches of samples: those of three hours, taken faster.
 const SAMPLED: usize = 1_080;
 const SAMPLED_EVERY: Duration = Duration::from_millis(20);
-const GUEST_MIB: usize = 384;
 const PAGE_BYTES: usize = 4096;
 
 /// Makes all corpora, none longer than `max` bytes.
@@ -41,11 +36,15 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let tree = dir.join("files");
     copy_files(&tree).context("collect real files")?;
     say("boots a guest and takes its memory");
-    let memory = guest_memory(cache, dir, &tree)?;
+    let guest = Guest::obtain(cache)?;
+    let memory = guest_memory(&guest, dir, &tree)?;
     say("makes a disk image");
     let disk = disk_image(dir, &tree)?;
-    say("samples this machine");
-    let batches = samples::of_this_machine(SAMPLED, SAMPLED_EVERY)?;
+    say("samples two guests, and this machine's processes");
+    let of_guests = guest_samples(&guest, dir)?;
+    let of_processes = samples::of_this_machine(SAMPLED, SAMPLED_EVERY)?;
+    let of_full_host =
+        |batches| encode(&samples::of_full_host(batches)).map(|content| middle(&content, max));
     let memory = middle(&memory, max);
     let disk = middle(&disk, max);
     let compressed = zstd::encode_all(&disk[..], 9).context("compress")?;
@@ -53,14 +52,12 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
         // As if it had all waited for a link. By itself it has a coder of its own, see `samples`.
-        Corpus {
-            name: "telemetry",
-            content: middle(&encode(&samples::of_full_host(&batches))?, max),
-        },
+        Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
-        // Over before much can be learnt of them.
-        Corpus { name: "short telemetry", content: encode(&batches)? },
+        // Over before much can be learnt of them. Most processes are the kernel's, whose samples are all zeros.
+        Corpus { name: "idle telemetry", content: of_full_host(&of_processes)? },
+        Corpus { name: "short telemetry", content: encode(&of_processes)? },
         Corpus { name: "short xml", content: xml()? },
     ];
     for corpus in &corpora {
@@ -104,43 +101,25 @@ fn copy_files(tree: &Path) -> Result<()> {
 }
 
 /// The memory of the tiny guest, with the files in its page cache.
-fn guest_memory(cache: &Path, dir: &Path, tree: &Path) -> Result<Bytes> {
-    let guest = Guest::obtain(cache)?;
+fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     let initrd = dir.join("initrd");
     fs::copy(&guest.initrd, &initrd)?;
     // A kernel unpacks archives one after the other.
     let append = format!("find . -type f | cpio --quiet -o -H newc >> {}", initrd.display());
     process::output(Command::new("sh").args(["-c", &append]).current_dir(tree))?;
-    let (serial, dump) = (dir.join("serial"), dir.join("memory"));
-    let mut qemu = Command::new("qemu-system-x86_64")
-        .args(["-machine", "q35,accel=tcg", "-m", &GUEST_MIB.to_string(), "-display", "none"])
-        .arg("-kernel")
-        .arg(&guest.kernel)
-        .arg("-initrd")
-        .arg(&initrd)
-        .args(["-append", guest::CMDLINE, "-monitor", "stdio", "-serial"])
-        .arg(format!("file:{}", serial.display()))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .context("start qemu-system-x86_64")?;
-    workspace::adopt(qemu.id());
-    let deadline = Instant::now() + BOOT_PATIENCE;
-    while !fs::read_to_string(&serial).is_ok_and(|console| console.contains(guest::READY)) {
-        ensure!(qemu.try_wait()?.is_none(), "QEMU ended before its guest was up");
-        ensure!(Instant::now() < deadline, "the guest did not boot within {BOOT_PATIENCE:?}");
-        thread::sleep(Duration::from_millis(100));
-    }
-    let monitor = qemu.stdin.as_mut().context("QEMU's monitor")?;
-    let bytes = GUEST_MIB << 20;
-    writeln!(monitor, "pmemsave 0 {bytes} \"{}\"\nquit", dump.display())?;
-    qemu.wait()?;
-    let memory = fs::read(&dump).context("read the guest's memory")?;
-    ensure!(memory.len() == bytes, "the dump has {} bytes", memory.len());
+    let qemu = Qemu::boot(&Guest { initrd, ..guest.clone() }, "", &dir.join("full"))?;
+    let memory = qemu.into_memory(&dir.join("memory"))?;
     // Much of it was freed, and says so in each page.
     let mut seen = HashSet::new();
     let distinct = memory.chunks_exact(PAGE_BYTES).filter(|page| seen.insert(*page));
     Ok(distinct.flatten().copied().collect())
+}
+
+/// Samples of a guest that idles and of one that works on its memory and its disk.
+fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<Batch>> {
+    let idle = Qemu::boot(guest, "", &dir.join("idle"))?;
+    let at_work = Qemu::boot(guest, guest::AT_WORK, &dir.join("at-work"))?;
+    samples::of_processes(|| vec![idle.pid(), at_work.pid()], SAMPLED, SAMPLED_EVERY)
 }
 
 /// A qcow2 with a file system full of the files.

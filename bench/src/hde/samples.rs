@@ -1,8 +1,7 @@
 //! Telemetry: batches as the agent makes them, and what the ways to send them cost.
 //!
-//! Each process of this machine stands for a VM: its counters are the kernel's, the rates the agent's.
+//! A process stands for a VM, be it a QEMU or any other: its counters are the kernel's, the rates the agent's.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,16 +24,25 @@ const EVERY: Duration = Duration::from_millis(100);
 /// Where the batches' clock begins, and its step: an agent's interval is 10 s.
 const BEGIN_MS: u64 = 1_760_000_000_000;
 const STEP_MS: u64 = 10_000;
-const TICK_NS: u64 = 10_000_000;
 const PAGE_BYTES: u64 = 4096;
 
-/// Samples this machine `count` times.
+/// Samples this machine and all its processes `count` times.
 pub(crate) fn of_this_machine(count: usize, every: Duration) -> Result<Vec<Batch>> {
+    of_processes(all_processes, count, every)
+}
+
+/// The same with only those that `pids` names at each time.
+pub(super) fn of_processes(
+    pids: impl Fn() -> Vec<u32>,
+    count: usize,
+    every: Duration,
+) -> Result<Vec<Batch>> {
     let (mut rates, mut batches) = (VmRates::default(), Vec::new());
     let (began, mut last) = (Instant::now(), Traffic::default());
     for at in 0..count {
         let (now, traffic) = (began.elapsed(), traffic());
-        let vms = rates.handle_counters(now, processes());
+        let counters = pids().into_iter().filter_map(|pid| Some((vm_id(pid), process(pid)?)));
+        let vms = rates.handle_counters(now, counters.collect());
         let per_s =
             |now: u64, then: u64| (now.saturating_sub(then) as f64 / every.as_secs_f64()) as u64;
         let host = HostSample {
@@ -143,11 +151,9 @@ fn coded(batches: &[Batch]) -> Result<(usize, f64)> {
     Ok((bytes, seconds))
 }
 
-/// The counters of each process, by an id made of its number.
-fn processes() -> BTreeMap<VmId, VmCounters> {
+fn all_processes() -> Vec<u32> {
     let numbers = fs::read_dir("/proc").into_iter().flatten();
-    let numbers = numbers.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    numbers.filter_map(|pid| Some((vm_id(pid), process(pid)?))).take(500).collect()
+    numbers.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).take(500).collect()
 }
 
 /// As random as an id made by a member, and the same for the same number.
@@ -167,13 +173,23 @@ fn process(pid: u32) -> Option<VmCounters> {
         line.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
     };
     Some(VmCounters {
-        cpu_time_ns: (fields.get(11)? + fields.get(12)?) * TICK_NS,
+        cpu_time_ns: processor_ns(pid),
         memory_bytes: fields.get(21)? * PAGE_BYTES,
         disk_read_bytes: of("read_bytes:"),
         disk_write_bytes: of("write_bytes:"),
         net_rx_bytes: of("rchar:"),
         net_tx_bytes: of("wchar:"),
     })
+}
+
+/// Of all its threads, as finely as libvirt tells it: `stat` counts in ticks of 10 ms.
+fn processor_ns(pid: u32) -> u64 {
+    let of_thread = |thread: fs::DirEntry| {
+        let schedstat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        schedstat.split(' ').next()?.parse::<u64>().ok()
+    };
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    threads.flatten().filter_map(of_thread).sum()
 }
 
 #[derive(Debug, Clone, Copy, Default)]
