@@ -76,8 +76,8 @@ const ROUNDS_MAX: usize = 30;
 /// So many fixed choices are measured again beside ours, until that has had the processor for so long.
 const FINALISTS: usize = 2;
 const FINAL_SECONDS: f64 = 3.0;
-/// Over loopback all choices are tried in turn, so often.
-const LOOPBACK_TURNS: usize = 4;
+/// Over loopback, where real time counts, so often.
+const LOOPBACK_TURNS: usize = 12;
 /// The aim: time of ours over that of the best fixed choice.
 const AIM: f64 = 1.05;
 
@@ -164,25 +164,28 @@ fn rounds(content: &Bytes, fixed: Fixed, at_least: usize) -> Result<Vec<Vec<Bloc
 fn over_loopback(report: &mut Report, corpus: &Corpus, scale: Scale) -> Result<()> {
     // Slower levels code below a tenth of what loopback carries.
     let choices = Choice::all().filter(|choice| !matches!(choice, Choice::Zstd(4..)));
-    let choices: Vec<Choice> = choices.collect();
     let run = |fixed, bytes_per_s| {
         let options = Options { fixed, ..Options::default() };
         least(scale.rounds, || loopback::run(&corpus.content, options, bytes_per_s))
     };
-    let mut turns = Vec::new();
+    let of = |choice: Choice| Ok((choice, run(Some(choice), f64::INFINITY)?));
+    let mut outcomes = choices.map(of).collect::<Result<Vec<_>>>()?;
+    let (_, none) = *outcomes.first().context("measure sending as it is")?;
+    let mut bytes_per_s = none.wire_bytes as f64 / none.seconds;
+    outcomes.sort_by(|(_, one), (_, other)| one.seconds.total_cmp(&other.seconds));
+    let mut ours = run(None, bytes_per_s)?;
     // What disturbs the machine for a moment is to hit all alike.
     for _ in 0..LOOPBACK_TURNS {
-        let fixed = choices.iter().map(|choice| run(Some(*choice), f64::INFINITY));
-        let mut turn = fixed.collect::<Result<Vec<Outcome>>>()?;
-        let none = turn.first().context("measure sending as it is")?;
-        turn.push(run(None, none.wire_bytes as f64 / none.seconds)?);
-        turns.push(turn);
+        for (choice, best) in &mut outcomes[..FINALISTS] {
+            *best = quicker(*best, run(Some(*choice), f64::INFINITY)?);
+            if *choice == Choice::Raw {
+                bytes_per_s = best.wire_bytes as f64 / best.seconds;
+            }
+        }
+        ours = quicker(ours, run(None, bytes_per_s)?);
     }
-    let quickest = |at: usize| turns.iter().map(|turn| turn[at]).reduce(quicker);
-    let ours = quickest(choices.len()).context("measure our own way")?;
-    let name = |(at, choice): (usize, &Choice)| Some((choice.to_string(), quickest(at)?));
-    let outcomes: Vec<_> = choices.iter().enumerate().filter_map(name).collect();
-    compare(report, corpus, "loopback", &outcomes, ours);
+    let named: Vec<_> = outcomes.iter().map(|(choice, it)| (choice.to_string(), *it)).collect();
+    compare(report, corpus, "loopback", &named, ours);
     Ok(())
 }
 
