@@ -119,7 +119,8 @@ fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
 fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<Batch>> {
     let idle = Qemu::boot(guest, "", &dir.join("idle"))?;
     let at_work = Qemu::boot(guest, guest::AT_WORK, &dir.join("at-work"))?;
-    samples::of_processes(|| vec![idle.pid(), at_work.pid()], SAMPLED, SAMPLED_EVERY)
+    let pids = [idle.pid()?, at_work.pid()?];
+    samples::of_processes(|| pids.to_vec(), SAMPLED, SAMPLED_EVERY)
 }
 
 /// A qcow2 with a file system full of the files.

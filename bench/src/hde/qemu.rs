@@ -1,21 +1,22 @@
 //! The tiny guest under a QEMU of its own, without libvirt.
 
 use std::fs;
-use std::io::Write as _;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::io::{self, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use novacron_tests::lab::guest::{self, Guest};
 
-use crate::workspace;
+use crate::program::Program;
 
 /// A guest that is up. It is killed when this is dropped.
 #[derive(Debug)]
 pub(super) struct Qemu {
-    child: Child,
+    program: Program,
+    monitor: PathBuf,
 }
 
 /// How long a guest may take to boot under emulation on a busy machine.
@@ -26,53 +27,44 @@ impl Qemu {
     /// Boots `guest` with these `words` on its kernel's command line, and with its files in `dir`, which is made.
     pub(super) fn boot(guest: &Guest, words: &str, dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir)?;
-        let (serial, disk) = (dir.join("serial"), dir.join("disk"));
+        let [serial, disk, monitor] = ["serial", "disk", "monitor"].map(|name| dir.join(name));
         fs::copy(&guest.blank, &disk)?;
-        let child = Command::new("qemu-system-x86_64")
-            .args(["-machine", "q35,accel=tcg", "-m", &MEMORY_MIB.to_string(), "-display", "none"])
-            .arg("-kernel")
-            .arg(&guest.kernel)
-            .arg("-initrd")
-            .arg(&guest.initrd)
-            .args(["-append", &format!("{} {words}", guest::CMDLINE), "-monitor", "stdio"])
-            .args(["-drive", &format!("file={},format=raw,if=virtio", disk.display())])
-            .args(["-serial", &format!("file:{}", serial.display())])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .spawn()
-            .context("start qemu-system-x86_64")?;
-        workspace::adopt(child.id());
-        let mut qemu = Self { child };
+        let options = [
+            ("-machine", "q35,accel=tcg".to_owned()),
+            ("-m", MEMORY_MIB.to_string()),
+            ("-display", "none".to_owned()),
+            ("-kernel", guest.kernel.display().to_string()),
+            ("-initrd", guest.initrd.display().to_string()),
+            ("-append", format!("{} {words}", guest::CMDLINE)),
+            ("-drive", format!("file={},format=raw,if=virtio", disk.display())),
+            ("-serial", format!("file:{}", serial.display())),
+            ("-monitor", format!("unix:{},server=on,wait=off", monitor.display())),
+        ];
+        let mut argv = vec!["qemu-system-x86_64".to_owned()];
+        argv.extend(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value]));
+        let mut program = Program::start("QEMU", &argv, &[], &dir.join("log"))?;
         let deadline = Instant::now() + BOOT_PATIENCE;
         while !fs::read_to_string(&serial).is_ok_and(|console| console.contains(guest::READY)) {
-            ensure!(qemu.child.try_wait()?.is_none(), "QEMU ended before its guest was up");
+            program.expect_running()?;
             ensure!(Instant::now() < deadline, "the guest did not boot within {BOOT_PATIENCE:?}");
             thread::sleep(Duration::from_millis(100));
         }
-        Ok(qemu)
+        Ok(Self { program, monitor })
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.child.id()
+    pub(super) fn pid(&self) -> Result<u32> {
+        self.program.pid()
     }
 
     /// Ends the guest and gives all of its memory, by way of the file `dump`.
-    pub(super) fn into_memory(mut self, dump: &Path) -> Result<Vec<u8>> {
-        let monitor = self.child.stdin.as_mut().context("QEMU's monitor")?;
+    pub(super) fn into_memory(self, dump: &Path) -> Result<Vec<u8>> {
+        let mut monitor = UnixStream::connect(&self.monitor).context("reach QEMU's monitor")?;
         let bytes = MEMORY_MIB << 20;
         writeln!(monitor, "pmemsave 0 {bytes} \"{}\"\nquit", dump.display())?;
-        self.child.wait()?;
+        // It hangs up when it has done both; the length of the dump says how that went.
+        let _ = io::copy(&mut monitor, &mut io::sink());
         let memory = fs::read(dump).context("read the guest's memory")?;
         ensure!(memory.len() == bytes, "the dump has {} bytes", memory.len());
         Ok(memory)
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        // Both fail only for one that has ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        workspace::release(self.pid());
     }
 }
