@@ -97,8 +97,9 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
     /// A run is made up to so many times while the machine's own host takes its processors away
-    #[arg(long, default_value_t = 3)]
-    attempts: usize,
+    /// [default: 3, or 1 with --quick]
+    #[arg(long)]
+    attempts: Option<usize>,
     /// Directory of recorded links, CSV files of `run,second,mbps`
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
@@ -231,7 +232,7 @@ impl Bench {
                 runs,
                 peer_runs: arguments.peer_runs.unwrap_or(runs),
                 side_by_side_mbps: arguments.side_by_side,
-                attempts: arguments.attempts,
+                attempts: arguments.attempts.unwrap_or(if arguments.quick { 1 } else { 3 }),
             },
             quick: arguments.quick,
             filter: Filter {
