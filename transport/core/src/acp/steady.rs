@@ -118,6 +118,14 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
     }
 }
 
+/// A shorter queue is none, and the path has room.
+///
+/// Hosts take longer for each packet the faster they send, up to some 0.7 ms, which looks like a queue and is most of the target
+/// of a fast flow. On a far path that need not hold it back: there even the first step of a rise would make twice as much.
+fn queue_least(target: Duration, turn: Duration) -> Duration {
+    turn.mul_f64(RISE_MIN / 2.0).clamp(target / 4, target * 3 / 4)
+}
+
 impl Acp {
     pub(super) fn handle_epoch(&mut self, now: Duration, measure: &Measure) {
         let loss = self.loss.handle_epoch(measure.delivered, measure.lost, self.mtu);
@@ -183,7 +191,7 @@ impl Acp {
                     self.steady.crowd = None;
                 }
             }
-            if queue >= target / 4 {
+            if queue >= queue_least(target, turn) {
                 self.steady.idle_run = 0;
                 let gain = if self.steady.contest > 0 { 1.0 } else { FOLLOW_GAIN };
                 // Much more than was sent is somebody else's pause, not ours to keep; and much less
@@ -214,7 +222,7 @@ impl Acp {
         self.steady.idle_run += 1;
         self.rate = self.rate.max(measure.passed);
         if let Some(doublings) = self.steady.idle_run.checked_sub(RISE_AFTER + 1) {
-            let first = (0.5 * target.as_secs_f64() / turn.as_secs_f64()).clamp(0.005, 0.05);
+            let first = (0.5 * target.as_secs_f64() / turn.as_secs_f64()).clamp(RISE_MIN, 0.05);
             let step = (first * f64::from(1_u32 << doublings.min(8))).min(RISE_MAX);
             self.rate *= 1.0 + step;
             // The queue that this makes in the end is ours.
@@ -266,6 +274,7 @@ const FOLLOW_GAIN: f64 = 0.5;
 const FOLLOW_MAX: f64 = 1.05;
 /// Epochs without a queue before the rate rises in steps of its own.
 const RISE_AFTER: u32 = 2;
+const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
 /// Who sent less than this share of what was allowed had nothing to send.
 const STARVED: f64 = 0.9;

@@ -71,6 +71,18 @@ fn a_rate_that_changes_each_second_is_followed() {
 }
 
 #[test]
+fn hosts_that_take_longer_under_load_do_not_hide_room_on_a_far_path() {
+    let rate = Rate::Trace { mbps: vec![300.0, 500.0], step: S(8) };
+    let mut network = Network::new(LinkConfig { rate, ..path(500.0, 300) }, 1);
+    network.join_acp(S(0), Hosts::QUIET);
+    network.run_until(S(7));
+    network.lengthen(Duration::from_micros(450));
+    network.run_until(S(13));
+    let mbps = network.flows[0].receiver.per_second[12] as f64 * 12e3 / 1e6;
+    assert!(mbps >= 475.0, "{mbps} Mbit/s");
+}
+
+#[test]
 fn a_lan_is_not_limited_by_the_controller() {
     // 2 Gbit/s and 100 us: what one core of a simulator can carry in a test, with schedulers that are
     // late by less than on a loaded machine.

@@ -260,6 +260,12 @@ impl Network {
         }
     }
 
+    /// Every packet to the receivers takes so much longer from now on.
+    pub(crate) fn lengthen(&mut self, by: Duration) {
+        let config = self.links[0].config().clone();
+        self.links[0].set_config(self.now, LinkConfig { delay: config.delay + by, ..config });
+    }
+
     /// How long a packet that enters the bottleneck now would wait there.
     pub(crate) fn queue_delay(&self, rate_mbps: f64) -> Duration {
         let bytes = self.links[0].counters().queue_bytes as f64;
