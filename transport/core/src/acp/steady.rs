@@ -64,7 +64,8 @@ impl Steady {
     fn filter(&mut self, queue: Duration) -> (Duration, Duration) {
         // Our own corrections bend the curve of the queue; jitter breaks it.
         if let [Some(first), Some(second)] = self.last_queues {
-            let kink = second.abs_diff((first + queue) / 2);
+            // So does a path whose rate falls, once and by much more: for seconds no queue would be believed.
+            let kink = second.abs_diff((first + queue) / 2).min(self.deviation * 2 + JITTER_USUAL);
             self.deviation = (self.deviation * 7 + kink) / 8;
         }
         self.last_queues = [self.last_queues[1], Some(queue)];
@@ -312,3 +313,16 @@ const SQUEEZED: f64 = 0.6;
 const LOOK_EVERY: Duration = Duration::from_secs(4);
 const LOOK_TURNS_CONTEST: u32 = 2;
 const LOOK_MARGIN: Duration = Duration::from_millis(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_long_queue_is_not_taken_for_jitter() {
+        let mut steady = Steady::default();
+        let believed =
+            [2, 2, 2, 100, 2, 2, 15].map(|ms| steady.filter(Duration::from_millis(ms)).0);
+        assert_eq!(believed[6], Duration::from_millis(15));
+    }
+}
