@@ -138,7 +138,8 @@ impl Acp {
             Phase::Settling { .. } => {}
             Phase::Steady => self.handle_epoch_steady(now, measure, loss),
             Phase::Looking { until, .. } => {
-                if now >= *until {
+                // A look at a long queue is planned long, and the queue may go at once: when a dip of the path ends.
+                if now >= *until || self.queue <= LOOK_MARGIN {
                     self.base.handle_looked(now);
                     self.phase = Phase::Steady;
                     self.steady.skip = 1;
@@ -225,7 +226,9 @@ impl Acp {
         if let Some(doublings) = self.steady.idle_run.checked_sub(RISE_AFTER + 1) {
             let first = (0.5 * target.as_secs_f64() / turn.as_secs_f64()).clamp(RISE_MIN, 0.05);
             let step = (first * f64::from(1_u32 << doublings.min(8))).min(RISE_MAX);
-            self.rate *= 1.0 + step;
+            // What was ours a moment ago is most often there again after a gap.
+            let is_coming_back = self.rate < COMING_BACK * self.steady.peak;
+            self.rate *= if is_coming_back { 2.0 } else { 1.0 + step };
             // The queue that this makes in the end is ours.
             self.steady.peace = self.steady.peace.max(PEACE_EPOCHS_RISEN);
         }
@@ -277,6 +280,8 @@ const FOLLOW_MAX: f64 = 1.05;
 const RISE_AFTER: u32 = 2;
 const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
+/// Below this share of the rate that was ours, a rise doubles: that still ends short of it.
+const COMING_BACK: f64 = 0.4;
 /// Who sent less than this share of what was allowed had nothing to send.
 const STARVED: f64 = 0.9;
 /// What schedulers make the queue seem to differ.

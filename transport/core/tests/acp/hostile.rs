@@ -71,6 +71,16 @@ fn a_rate_that_changes_each_second_is_followed() {
 }
 
 #[test]
+fn after_a_deep_dip_the_path_is_full_again_within_a_second() {
+    let rate = Rate::Trace { mbps: vec![100.0, 100.0, 100.0, 2.0, 2.0, 100.0, 100.0], step: S(1) };
+    let mut network = Network::new(LinkConfig { rate, ..path(100.0, 50) }, 1);
+    network.join_acp(S(0), Hosts::QUIET);
+    network.run_until(S(7));
+    let mbps = network.flows[0].receiver.per_second[6] as f64 * 12e3 / 1e6;
+    assert!(mbps >= 90.0, "{mbps} Mbit/s");
+}
+
+#[test]
 fn hosts_that_take_longer_under_load_do_not_hide_room_on_a_far_path() {
     let rate = Rate::Trace { mbps: vec![300.0, 500.0], step: S(8) };
     let mut network = Network::new(LinkConfig { rate, ..path(500.0, 300) }, 1);
