@@ -1,5 +1,5 @@
-//! Start-up: the window triples each round trip, and doubles once a queue of our own shows, until the
-//! path is full.
+//! Start-up: the window triples each round trip, and doubles once a queue shows, until the path is
+//! full.
 //!
 //! It ends when a queue shows (several acknowledgements in a row that are late, as HyStart++ does, RFC
 //! 9406), when the delivery rate stops growing (BBR: less than 25 % in three round trips), or when
@@ -44,12 +44,9 @@ impl Acp {
         self.start.late_run = if is_late { self.start.late_run + 1 } else { 0 };
         let is_queued = rtt > base + (base / 32).max(target).max(QUEUE_MIN);
         self.start.queued_since = is_queued.then(|| self.start.queued_since.unwrap_or(now));
-        let is_shared = self.is_shared(now);
         // A window that was not used says nothing about a larger one.
         if (self.in_flight + bytes) as f64 >= self.start.window / 2.0 {
-            // Who joins a full path meets a queue with the first packets, and is far from a share then.
-            let is_near_the_end = rtt > base + target + base / 16 && !is_shared;
-            let growth = if is_near_the_end { 1.0 } else { GROWTH_FREE };
+            let growth = if rtt > base + target + base / 16 { 1.0 } else { GROWTH_FREE };
             let grown = self.start.window + growth * bytes as f64;
             self.start.window = grown.min(super::WINDOW_MAX);
         }
@@ -57,9 +54,8 @@ impl Acp {
             return;
         }
         let late_since = *self.start.late_since.get_or_insert(now);
-        let rtt_max = if is_shared { base.mul_f64(RTT_MAX_SHARED) } else { base * 2 };
-        if !self.is_gaining(now) || rtt > rtt_max {
-            if is_shared || now.saturating_sub(late_since) > base / 3 {
+        if !self.is_gaining(now) || rtt > base * 2 {
+            if self.is_shared(now) || now.saturating_sub(late_since) > base / 3 {
                 self.join(now, rtt);
             } else {
                 self.settle(now);
@@ -135,7 +131,7 @@ impl Acp {
 const LATE_ACKS: u32 = 6;
 /// Less may be the schedulers of busy hosts, for a whole round trip.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
-/// Acknowledged bytes add so many times themselves while no queue of ours shows: the window triples. The
+/// Acknowledged bytes add so many times themselves while no queue shows: the window triples. The
 /// queue of one round trip too much is then 0.8 of the path's product, against 0.4 for doubling.
 const GROWTH_FREE: f64 = 2.0;
 /// Growth of half a round trip: 1.4 while a window that doubles finds room, 1.2 while it wins a share
@@ -144,8 +140,5 @@ const GAINING: f64 = 1.08;
 /// Growth of a whole round trip, which falls to this at about half of a shared path. Our packets come through it in
 /// waves, and half a round trip would take each trough, or a host that stalls, for the end.
 const GAINING_SHARED: f64 = 1.25;
-/// Who joins stops at this multiple of the bare round trip. The sample is a round trip old, and the window has grown to
-/// about half of what all have in flight meanwhile.
-const RTT_MAX_SHARED: f64 = 1.5;
 /// What is delivered within less says more about lumps of acknowledgements than about the path.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

@@ -280,8 +280,8 @@ const FOLLOW_MAX: f64 = 1.05;
 const RISE_AFTER: u32 = 2;
 const RISE_MIN: f64 = 0.005;
 const RISE_MAX: f64 = 0.5;
-/// Below this share of the rate that was ours, a rise doubles: that still ends short of it.
-const COMING_BACK: f64 = 0.4;
+/// Below this share of the rate that was ours, a rise doubles. At 0.4 the first of eight flows took the others for a gap.
+const COMING_BACK: f64 = 0.08;
 /// Who sent less than this share of what was allowed had nothing to send.
 const STARVED: f64 = 0.9;
 /// What schedulers make the queue seem to differ.

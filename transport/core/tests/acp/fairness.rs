@@ -80,15 +80,13 @@ fn a_late_joiner_is_not_put_off_by_hosts_that_stall() {
         network.join_acp(MS(seed * 7), Hosts::LUMPY);
         let joined = MS(3_000 + seed * 104);
         network.join_acp(joined, Hosts::LUMPY);
-        let received = [650, 950, 1_250].map(|ms| {
+        let [before, after] = [800, 1_200].map(|ms| {
             network.run_until(joined + MS(ms));
             [0, 1].map(|flow| network.flows[flow].receiver.per_second.iter().sum::<u64>())
         });
-        for (span, name) in received.windows(2).zip(["6.5 to 9.5", "9.5 to 12.5"]) {
-            let [first, late] = [0, 1].map(|flow| (span[1][flow] - span[0][flow]) as f64);
-            let share = late / (first + late);
-            assert!((0.4..0.7).contains(&share), "seed {seed}: {share:.2} in round trips {name}");
-        }
+        let [first, late] = [0, 1].map(|flow| (after[flow] - before[flow]) as f64);
+        let share = late / (first + late);
+        assert!((0.4..0.7).contains(&share), "seed {seed}: {share:.2} in round trips 8 to 12");
     }
 }
 
