@@ -123,8 +123,9 @@ pub(super) fn queue_target(rate: f64, base: Duration) -> Duration {
 ///
 /// Hosts take longer for each packet the faster they send, up to some 0.7 ms, which looks like a queue and is most of the target
 /// of a fast flow. On a far path that need not hold it back: there even the first step of a rise would make twice as much.
-fn queue_least(target: Duration, turn: Duration) -> Duration {
-    turn.mul_f64(RISE_MIN / 2.0).clamp(target / 4, target * 3 / 4)
+/// A slow flow's packets come so seldom that each acknowledgement waits for its timer: there less than two packets are none.
+fn queue_least(target: Duration, turn: Duration, packet: Duration) -> Duration {
+    turn.mul_f64(RISE_MIN / 2.0).max(packet * 2).clamp(target / 4, target * 3 / 4)
 }
 
 impl Acp {
@@ -139,7 +140,9 @@ impl Acp {
             Phase::Steady => self.handle_epoch_steady(now, measure, loss),
             Phase::Looking { until, .. } => {
                 // A look at a long queue is planned long, and the queue may go at once: when a dip of the path ends.
-                if now >= *until || self.queue <= LOOK_MARGIN {
+                let (until, base) = (*until, self.base());
+                let least = queue_least(queue_target(self.rate, base), base, self.packet_time());
+                if now >= until || self.queue <= least.max(LOOK_MARGIN) {
                     self.base.handle_looked(now);
                     self.phase = Phase::Steady;
                     self.steady.skip = 1;
@@ -193,7 +196,7 @@ impl Acp {
                     self.steady.crowd = None;
                 }
             }
-            if queue >= queue_least(target, turn) {
+            if queue >= queue_least(target, turn, self.packet_time()) {
                 self.steady.idle_run = 0;
                 let gain = if self.steady.contest > 0 { 1.0 } else { FOLLOW_GAIN };
                 // Much more than was sent is somebody else's pause, not ours to keep; and much less
@@ -213,6 +216,11 @@ impl Acp {
         {
             self.look(now, if is_over { LOOK_TURNS_CONTEST } else { 1 });
         }
+    }
+
+    /// From one packet to the next.
+    fn packet_time(&self) -> Duration {
+        Duration::from_secs_f64(self.mtu as f64 / self.rate.max(1.0))
     }
 
     /// No queue: the path has room.

@@ -81,6 +81,17 @@ fn after_a_deep_dip_the_path_is_full_again_within_a_second() {
 }
 
 #[test]
+fn acknowledgements_that_wait_for_their_timer_do_not_keep_a_flow_slow() {
+    let mbps = [30.0, 30.0, 30.0, 0.5, 0.5, 0.5, 30.0, 30.0].to_vec();
+    let rate = Rate::Trace { mbps, step: S(1) };
+    let mut network = Network::new(LinkConfig { rate, ..path(30.0, 50) }, 1);
+    network.join_acp(S(0), Hosts { ack_every: 10, ..Hosts::QUIET });
+    network.run_until(S(8));
+    let mbps = network.flows[0].receiver.per_second[7] as f64 * 12e3 / 1e6;
+    assert!(mbps >= 27.0, "{mbps} Mbit/s");
+}
+
+#[test]
 fn hosts_that_take_longer_under_load_do_not_hide_room_on_a_far_path() {
     let rate = Rate::Trace { mbps: vec![300.0, 500.0], step: S(8) };
     let mut network = Network::new(LinkConfig { rate, ..path(500.0, 300) }, 1);
