@@ -15,7 +15,7 @@ pub(super) struct Steady {
     idle_run: u32,
     /// Epochs to let pass: their packets were sent before the last decision.
     skip: u32,
-    /// Epochs in which the rate must not rise, after more loss than usual.
+    /// Epochs in which the rate must not rise, after more loss than usual, unless a queue shows.
     hold: u32,
     hold_next: u32,
     crowd: Option<Crowd>,
@@ -184,6 +184,10 @@ impl Acp {
             && self.steady.peace_squeezed == 0;
         if (is_pressed || is_squeezed) && self.base() >= CONTEST_RTT_MIN {
             self.steady.begin_contest();
+        }
+        if queue >= target {
+            // This path warns before it loses.
+            (self.steady.hold, self.steady.hold_next) = (0, 0);
         }
         if loss == Verdict::Excess {
             self.handle_excess(measure);

@@ -71,6 +71,17 @@ fn a_rate_that_changes_each_second_is_followed() {
 }
 
 #[test]
+fn buffers_that_overflowed_before_do_not_delay_a_rise() {
+    let rate = Rate::Trace { mbps: vec![160.0, 40.0], step: S(1) };
+    let mut network = Network::new(LinkConfig::path(rate, MS(50), Loss::None, 0.5), 1);
+    network.join_acp(S(0), Hosts::QUIET);
+    network.run_until(S(21));
+    let packets: u64 = network.flows[0].receiver.per_second[10..].iter().step_by(2).sum();
+    let mbps = packets as f64 / 6.0 * 12e3 / 1e6;
+    assert!(mbps >= 95.0, "{mbps} Mbit/s");
+}
+
+#[test]
 fn after_a_deep_dip_the_path_is_full_again_within_a_second() {
     let rate = Rate::Trace { mbps: vec![100.0, 100.0, 100.0, 2.0, 2.0, 100.0, 100.0], step: S(1) };
     let mut network = Network::new(LinkConfig { rate, ..path(100.0, 50) }, 1);
