@@ -113,9 +113,10 @@ impl Acp {
     }
 
     /// The path is full, and others are on it. They make room while we do not; what is in flight over
-    /// a round trip is what we shall get in the next one.
+    /// a round trip is what we shall get in the next one, unless a full buffer has dropped much of it.
     fn join(&mut self, now: Duration, rtt: Duration) {
-        self.rate = self.in_flight as f64 / rtt.as_secs_f64();
+        let most = JOINING_MAX * self.meter.rate(now, self.base() / 2);
+        self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
         self.enter_steady(now);
         self.steady.begin_contest();
     }
@@ -123,7 +124,7 @@ impl Acp {
     pub(super) fn enter_steady(&mut self, now: Duration) {
         self.phase = Phase::Steady;
         self.epoch = Epoch::new(now, self.base(), self.transit.waited());
-        self.steady.handle_entered();
+        self.steady.handle_entered(now, self.base());
     }
 }
 
@@ -140,5 +141,7 @@ const GAINING: f64 = 1.08;
 /// Growth of a whole round trip, which falls to this at about half of a shared path. Our packets come through it in
 /// waves, and half a round trip would take each trough, or a host that stalls, for the end.
 const GAINING_SHARED: f64 = 1.25;
+/// Times what was delivered in half a round trip, in which a window that doubles grows by 1.4.
+const JOINING_MAX: f64 = 1.5;
 /// What is delivered within less says more about lumps of acknowledgements than about the path.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

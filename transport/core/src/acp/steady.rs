@@ -18,6 +18,8 @@ pub(super) struct Steady {
     /// Epochs in which the rate must not rise, after more loss than usual, unless a queue shows.
     hold: u32,
     hold_next: u32,
+    /// Not before then is the bare round trip doubted again.
+    trusted_until: Duration,
     crowd: Option<Crowd>,
     /// The queues of the last two epochs, and how much one lies off the line between its neighbours:
     /// on a path with jitter a part of what looks like a queue is none.
@@ -56,8 +58,11 @@ impl Steady {
         self.crowd.is_some()
     }
 
-    pub(super) fn handle_entered(&mut self) {
-        *self = Self { skip: 1, competed: self.competed, peak: self.peak, ..Self::default() };
+    pub(super) fn handle_entered(&mut self, now: Duration, base: Duration) {
+        let Self { competed, peak, .. } = *self;
+        // What the phase before has lost is still being found out.
+        let trusted_until = now + base * LOSSES_KNOWN_TURNS;
+        *self = Self { skip: 1, competed, peak, trusted_until, ..Self::default() };
     }
 
     /// The part of `queue` that is not jitter, and what jitter may add to it.
@@ -191,6 +196,9 @@ impl Acp {
         }
         if loss == Verdict::Excess {
             self.handle_excess(measure);
+            if queue < target {
+                self.doubt(now, turn);
+            }
         } else if queue > high {
             self.yield_to(now, measure);
         } else {
@@ -273,6 +281,15 @@ impl Acp {
         self.steady.hold = self.steady.hold_next;
     }
 
+    /// Loss without a queue: the buffer is short, or it has been full since we came and passes for the bare path. Then we
+    /// would starve those who know better; a pause shows it.
+    fn doubt(&mut self, now: Duration, turn: Duration) {
+        if now >= self.steady.trusted_until {
+            self.steady.trusted_until = now + turn * DOUBT_EVERY_TURNS;
+            self.phase = Phase::Looking { until: now + self.base(), gain: DOUBT_GAIN };
+        }
+    }
+
     /// Empties our part of the queue for a moment.
     fn look(&mut self, now: Duration, turns: u32) {
         let queue = self.queue + LOOK_MARGIN;
@@ -330,6 +347,10 @@ const SQUEEZED: f64 = 0.6;
 const LOOK_EVERY: Duration = Duration::from_secs(4);
 const LOOK_TURNS_CONTEST: u32 = 2;
 const LOOK_MARGIN: Duration = Duration::from_millis(1);
+/// Together at most 1.6 % of a path whose buffer is short indeed.
+const DOUBT_GAIN: f64 = 0.2;
+const DOUBT_EVERY_TURNS: u32 = 50;
+const LOSSES_KNOWN_TURNS: u32 = 5;
 
 #[cfg(test)]
 mod tests {

@@ -53,6 +53,21 @@ fn eight_flows_of_ours_share_alike() {
     }
 }
 
+/// The last ones have never seen the path without a full buffer.
+#[test]
+fn eight_flows_that_come_one_after_the_other_share_alike() {
+    for seed in 0..8 {
+        let mut network = path(40, 1.0, seed);
+        let hosts = Hosts { ack_every: 8, noise: Duration::from_micros(300), ..Hosts::QUIET };
+        for flow in 0..8 {
+            network.join_acp(MS(503 * flow), hosts);
+        }
+        network.run_until(S(40));
+        let index = jain(&network, 20);
+        assert!(index >= 0.95, "seed {seed}: {index}");
+    }
+}
+
 #[test]
 fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
     for seed in [3, 4, 5] {
