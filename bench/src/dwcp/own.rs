@@ -144,12 +144,16 @@ impl Carrier for Host {
     async fn bulk(&self, feed: Feed) -> Result<()> {
         // Any request will do.
         let request = Request::Blob { digest: Digest([0; 32]) };
-        let (_, channel) = self.session.open_channel(self.class, &request).await?;
-        let (mut reader, mut writer) = channel.split();
-        for chunk in feed {
-            writer.write(chunk).await?;
-        }
-        writer.finish();
+        // As a migration does, it writes without waiting a round trip for the answer.
+        let (mut writer, answer) = self.session.begin_channel(self.class, &request).await?;
+        let write = async move {
+            for chunk in feed {
+                writer.write(chunk).await?;
+            }
+            writer.finish();
+            anyhow::Ok(())
+        };
+        let ((), (_, mut reader)) = tokio::try_join!(write, async { Ok(answer.await?) })?;
         // Ends when all has arrived.
         while reader.chunk().await?.is_some() {}
         Ok(())
