@@ -347,7 +347,7 @@ const SQUEEZED: f64 = 0.6;
 const LOOK_EVERY: Duration = Duration::from_secs(4);
 const LOOK_TURNS_CONTEST: u32 = 2;
 const LOOK_MARGIN: Duration = Duration::from_millis(1);
-/// Together at most 1.6 % of a path whose buffer is short indeed.
+/// A path whose buffer is short indeed pays for each pause: most of a round trip, or of two, in fifty.
 const DOUBT_GAIN: f64 = 0.2;
 const DOUBT_EVERY_TURNS: u32 = 50;
 const LOSSES_KNOWN_TURNS: u32 = 5;
