@@ -1,18 +1,28 @@
 //! Requests that are served together.
 //!
 //! To wake another thread, or to call another member, costs far more than one more request does. So the first that
-//! comes lets all tasks have their turn that can run now, and takes along what they bring. No timer is involved: who
-//! comes alone waits for nobody, and batches grow with the load.
+//! comes lets all tasks have their turn that can run now, and takes along what they bring. So batches grow with the load.
+//!
+//! Those of one batch are answered together and tend to come back together. One that is ahead of the others would have
+//! a round between the members for itself, again and again: it waits for their *company* instead. Who comes alone after
+//! one that was alone waits for nobody.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use tokio::sync::oneshot;
+use tokio::task::yield_now;
+use tokio::time::timeout;
 
 /// Requests in one batch.
 const BATCH_MAX: usize = 512;
 /// Requests that wait for their batch. One more is refused: its client can come back, or ask another member.
 const WAITING_MAX: usize = 2_048;
+/// A batch waits until it has three quarters of the last one, but for no more than these: beside them a round costs little.
+const COMPANY_MAX: usize = 64;
+/// Nor for longer. Timers are rounded up to whole milliseconds.
+const PATIENCE: Duration = Duration::from_micros(500);
 
 /// What serves a batch.
 pub(crate) trait Service: Send + Sync + 'static {
@@ -48,12 +58,22 @@ struct Queue<S: Service> {
     /// Those under way, and the one that gathers.
     batches: usize,
     is_gathering: bool,
+    /// So many are expected for the next batch.
+    company: usize,
+    /// Dropped when they are there.
+    company_tx: Option<oneshot::Sender<()>>,
 }
 
 impl<S: Service> Batcher<S> {
     pub(crate) fn new(service: S) -> Arc<Self> {
-        let queue = Mutex::new(Queue { waiting: Vec::new(), batches: 0, is_gathering: false });
-        Arc::new(Self { service, queue })
+        let queue = Queue {
+            waiting: Vec::new(),
+            batches: 0,
+            is_gathering: false,
+            company: 0,
+            company_tx: None,
+        };
+        Arc::new(Self { service, queue: Mutex::new(queue) })
     }
 
     pub(crate) fn service(&self) -> &S {
@@ -81,7 +101,11 @@ impl<S: Service> Batcher<S> {
     }
 
     async fn serve_batch(self: Arc<Self>) {
-        tokio::task::yield_now().await;
+        yield_now().await;
+        let company = self.queue().expect_company();
+        if let Some(company) = company {
+            let _ = timeout(PATIENCE, company).await;
+        }
         let (batch, replies) = self.change(Queue::take_batch);
         if !batch.is_empty() {
             let answers = self.service.serve(batch).await;
@@ -114,7 +138,19 @@ impl<S: Service> Queue<S> {
             return Err(Unserved::Busy);
         }
         self.waiting.push((request, reply));
+        if self.waiting.len() >= self.company {
+            self.company_tx = None;
+        }
         Ok(())
+    }
+
+    /// What ends when the company is there; `None` when it is already.
+    fn expect_company(&mut self) -> Option<oneshot::Receiver<()>> {
+        (self.waiting.len() < self.company).then(|| {
+            let (company_tx, company) = oneshot::channel();
+            self.company_tx = Some(company_tx);
+            company
+        })
     }
 
     /// Nobody waits any more for what its client has given up.
@@ -132,6 +168,7 @@ impl<S: Service> Queue<S> {
             bytes <= COMMAND_BYTES_MAX
         });
         let count = fitting.count().max(self.waiting.len().min(1));
+        self.company = (count * 3 / 4).min(COMPANY_MAX);
         self.waiting.drain(..count).unzip()
     }
 }
@@ -139,6 +176,7 @@ impl<S: Service> Queue<S> {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -164,6 +202,33 @@ mod tests {
         let batcher = Batcher::new(Count);
         let asked = [10, COMMAND_BYTES_MAX + 1, 1, 2].map(|len| batcher.ask(len));
         assert_eq!(join_all(asked).await, [1, 1, 2, 2].map(Ok));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_ahead_of_the_last_batch_waits_for_its_company() {
+        let batcher = Batcher::new(Count);
+        let come = |count| join_all((0..count).map(|_| batcher.ask(1)));
+        come(8).await;
+        let began = Instant::now();
+        let late = async {
+            for _ in 0..10 {
+                yield_now().await;
+            }
+            come(5).await
+        };
+        assert_eq!(tokio::join!(batcher.ask(1), late), (Ok(6), vec![Ok(6); 5]));
+        assert_eq!(began.elapsed(), Duration::ZERO, "it left when they were there");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn company_that_does_not_come_is_waited_for_once() {
+        let batcher = Batcher::new(Count);
+        join_all([1; 8].map(|len| batcher.ask(len))).await;
+        for waited_ms in [1, 0, 0] {
+            let began = Instant::now();
+            assert_eq!(batcher.ask(1).await, Ok(1));
+            assert_eq!(began.elapsed().as_millis(), waited_ms);
+        }
     }
 
     #[test]
