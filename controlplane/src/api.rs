@@ -1,7 +1,7 @@
 //! The admin API: HTTPS and JSON under `/api/v1`.
 //!
 //! ```text
-//! server (TLS, limits) -> routes -> exchange (request id, problems) -> access (who, may they; the body)
+//! server (TLS, HTTP, limits) -> routes -> exchange (request id, problems) -> access (who, may they; the body)
 //!     -> one handler per route -> Cluster::{read, propose}
 //! ```
 //! A handler reads one [`View`] of the state and answers from it, or proposes one command and
@@ -45,6 +45,7 @@ mod vm;
 mod volume;
 
 pub mod bearer;
+pub mod cork;
 pub mod openapi;
 pub mod server;
 

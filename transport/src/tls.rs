@@ -230,7 +230,7 @@ pub(crate) fn https(identity: &Arc<IdentityStore>) -> ServerConfig {
     let mut config = server_builder()
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     without_resumption(&mut config);
     config
 }

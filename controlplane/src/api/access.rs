@@ -19,6 +19,7 @@ use novacron_protocol::{ByteCount, Digest, RequestId, UserId};
 use super::bearer::BearerToken;
 use super::failure::Failure;
 use super::input::{WholeBody, bad_header};
+use super::server::Connection;
 use super::{Api, Shared};
 use crate::cluster::Consistency;
 
@@ -42,10 +43,6 @@ impl Rule {
         }
     }
 }
-
-/// The address that a request came from; put into its extensions by [`super::server`].
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ClientAddress(pub(crate) SocketAddr);
 
 /// Somebody who has proven who they are and may do what the route does.
 #[derive(Debug, Clone)]
@@ -96,7 +93,7 @@ impl Api {
 
     /// Who asks, if they may do what needs `role`.
     async fn check(self: &Shared, role: Role, parts: &Parts) -> Result<User, Failure> {
-        let address = parts.extensions.get::<ClientAddress>().map(|client| client.0);
+        let address = Connection::of(parts).map(|connection| connection.client);
         let what = || format!("{} {}", parts.method, parts.uri.path());
         let user = match self.authenticate(&parts.headers, address).await {
             Ok(user) => user,

@@ -83,8 +83,11 @@ async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Sha
     };
     api.requests.count(response.status());
     let headers = response.headers_mut();
-    if let Ok(id) = HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
+    if let Ok(mut id) =
+        HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
     {
+        // HTTP/2 would remember each, and forget for it the headers that do come again.
+        id.set_sensitive(true);
         headers.insert(const { HeaderName::from_static(REQUEST_ID_HEADER) }, id);
     }
     // Answers hold secrets and change all the time; no cache may keep or guess at one.

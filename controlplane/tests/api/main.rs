@@ -6,6 +6,7 @@ mod access;
 mod backup;
 mod fixture;
 mod hosts;
+mod http2;
 mod images;
 mod input;
 mod reading;

@@ -46,7 +46,7 @@ impl IdentityStore {
         self.current.subscribe()
     }
 
-    /// TLS 1.3 configuration of an HTTPS server (ALPN `http/1.1`) that shows the current
+    /// TLS 1.3 configuration of an HTTPS server (ALPN `h2`, `http/1.1`) that shows the current
     /// certificate to each new client and asks for none.
     pub fn https_server_config(self: &Arc<Self>) -> Arc<rustls::ServerConfig> {
         Arc::new(tls::https(self))
