@@ -2,18 +2,15 @@
 //!
 //! Closed loops: each of 1, 16, 64 and 256 clients has one request under way, over connections that
 //! it keeps. A write carries 256 bytes and is acknowledged once a majority has it on disk. Ours are
-//! measured at two doors:
-//! - `https`: what users call, `POST /hosts/{id}/cordon` with a reason of 256 bytes: TLS, a token that
-//!   is checked, JSON, an event and an audit trail, and the new state of the host in the answer;
+//! measured at three doors:
+//! - `http/2` and `http/1.1`: what users call, `POST /hosts/{id}/cordon` with a reason of 256 bytes, and `GET` of that host:
+//!   TLS, a token that is checked, JSON, an event and an audit trail, and the state of the host in the answer;
 //! - `quic`: the same command as members pass it on to the leader, with the key that makes a repeat
 //!   harmless. This is the replicated core without JSON, as etcd's gRPC is etcd without it.
 //!
-//! etcd is written to over gRPC without TLS and without users, by clients that are connected as ours are:
-//! 64 share a connection beside `quic`, each has its own beside `https`. All writes go to the leader, reads to
+//! etcd is asked over gRPC without TLS and without users, by clients that are connected as ours are: up to
+//! 64 share a connection, but beside `http/1.1` each has its own. All writes go to the leader, reads to
 //! all three members in turn, for both systems.
-//!
-//! Beside the reads of many clients, `health` shows what no read over `https` can exceed: `GET /health` needs no token
-//! and asks no other member.
 //!
 //! Then leaders get lost, or hand over: see [`failover`].
 
@@ -27,6 +24,7 @@ use crate::machine;
 
 mod client;
 mod grpc;
+mod http2;
 pub(crate) mod https;
 pub(crate) mod quic;
 mod throughput;

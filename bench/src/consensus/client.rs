@@ -4,141 +4,144 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
 use super::grpc::Grpc;
+use super::http2::Http2;
 use super::https::{Admin, Https};
 use super::quic::{CLIENTS_PER_SESSION, Dialler, Quic};
-use crate::fleet::cluster::Cluster;
+use crate::fleet::cluster::{Cluster, Site};
+use crate::fleet::failover::Quorum as _;
+use crate::fleet::peer::etcd::Etcd;
 
 /// Bytes of a value.
 pub(super) const VALUE_BYTES: usize = 256;
 
-/// What is asked, and how.
+/// What is asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Write,
+    /// A linearizable one.
+    Read,
+}
+
+/// How it is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Door {
     Quic,
-    Https,
-    HttpsRead,
-    /// Nothing is asked of the cluster.
-    HttpsHealth,
+    Http2,
+    Http1,
     Grpc,
-    /// Clients share connections, as those of [`Self::Quic`] share sessions.
     GrpcShared,
-    GrpcRead,
+}
+
+impl Kind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Write => "write",
+            Self::Read => "read",
+        }
+    }
 }
 
 impl Door {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Quic => "quic",
-            Self::Https | Self::HttpsRead | Self::HttpsHealth => "https",
-            Self::Grpc | Self::GrpcRead => "grpc",
+            Self::Http2 => "http/2",
+            Self::Http1 => "http/1.1",
+            Self::Grpc => "grpc",
             Self::GrpcShared => "grpc, shared",
-        }
-    }
-
-    pub(super) fn kind(self) -> &'static str {
-        match self {
-            Self::Quic | Self::Https | Self::Grpc | Self::GrpcShared => "write",
-            Self::HttpsRead | Self::GrpcRead => "read",
-            Self::HttpsHealth => "health",
         }
     }
 
     pub(super) fn system(self) -> &'static str {
         match self {
-            Self::Quic | Self::Https | Self::HttpsRead | Self::HttpsHealth => "novacron",
-            Self::Grpc | Self::GrpcShared | Self::GrpcRead => "etcd",
+            Self::Quic | Self::Http2 | Self::Http1 => "novacron",
+            Self::Grpc | Self::GrpcShared => "etcd",
         }
     }
 
     /// The door of etcd's whose clients are connected as those of this one.
     pub(super) fn peer(self) -> Self {
-        match self {
-            Self::Quic | Self::GrpcShared => Self::GrpcShared,
-            Self::Https | Self::Grpc => Self::Grpc,
-            Self::HttpsRead | Self::HttpsHealth | Self::GrpcRead => Self::GrpcRead,
-        }
+        if self.clients_per_connection() > 1 { Self::GrpcShared } else { Self::Grpc }
     }
 
-    pub(super) fn is_read(self) -> bool {
-        matches!(self, Self::HttpsRead | Self::HttpsHealth | Self::GrpcRead)
+    fn clients_per_connection(self) -> usize {
+        match self {
+            Self::Quic | Self::Http2 | Self::GrpcShared => CLIENTS_PER_SESSION,
+            Self::Http1 | Self::Grpc => 1,
+        }
     }
 }
 
 /// Where the requests go.
 pub(super) struct Target {
+    pub(super) kind: Kind,
     pub(super) door: Door,
-    /// Of one member for writes, of all for reads.
+    /// Of the leader for writes, of all members for reads.
     addresses: Vec<SocketAddr>,
     admin: Option<Arc<Admin>>,
     dialler: Option<Dialler>,
 }
 
 impl Target {
-    pub(super) fn ours(cluster: &Cluster, leader: usize, door: Door) -> Result<Self> {
-        let site = &cluster.sites[leader];
-        let addresses = match door {
-            Door::HttpsRead | Door::HttpsHealth => {
-                cluster.sites.iter().map(|site| site.api).collect()
-            }
-            Door::Quic => vec![site.quic],
-            _ => vec![site.api],
-        };
-        let data = &cluster.sites[0].data;
-        let admin = Arc::new(Admin::read(data, site.api)?);
-        let dialler = match door {
-            Door::Quic => Some(Dialler::new(data, admin.host)?),
-            _ => None,
-        };
-        Ok(Self { door, addresses, admin: Some(admin), dialler })
+    pub(super) fn ours(cluster: &Cluster, kind: Kind, door: Door) -> Result<Self> {
+        let address = |site: &Site| if door == Door::Quic { site.quic } else { site.api };
+        let all = cluster.sites.iter().map(address).collect();
+        let first = &cluster.sites[0];
+        let admin = Arc::new(Admin::read(&first.data, first.api)?);
+        let dialler = (door == Door::Quic).then(|| Dialler::new(&first.data, admin.host));
+        let addresses = asked(kind, all, cluster.leader()?);
+        Ok(Self { kind, door, addresses, admin: Some(admin), dialler: dialler.transpose()? })
     }
 
-    pub(super) fn etcd(clients: &[SocketAddr], leader: usize, door: Door) -> Self {
-        let addresses = match door {
-            Door::GrpcRead => clients.to_vec(),
-            _ => vec![clients[leader]],
-        };
-        Self { door, addresses, admin: None, dialler: None }
+    pub(super) fn etcd(etcd: &Etcd, kind: Kind, door: Door) -> Result<Self> {
+        let addresses = asked(kind, etcd.clients().to_vec(), etcd.leader()?);
+        Ok(Self { kind, door, addresses, admin: None, dialler: None })
     }
 
     /// As many clients, each with its own connection or its share of one.
     pub(super) async fn connect(&self, count: usize) -> Result<Vec<Client>> {
+        let members = self.addresses.len();
         let mut clients: Vec<Client> = Vec::new();
         for number in 0..count {
-            let address = self.addresses[number % self.addresses.len()];
-            let link = match (self.door, &self.admin, &self.dialler) {
-                (Door::Quic, _, Some(dialler)) => {
-                    Link::Quic(dialler.client(address, number).await?)
+            let address = self.addresses[number % members];
+            let shares = !(number / members).is_multiple_of(self.door.clients_per_connection());
+            let neighbour = shares.then(|| &clients[number - members].link);
+            let link = match (neighbour, &self.admin, &self.dialler) {
+                (_, _, Some(dialler)) => Link::Quic(dialler.client(address, number).await?),
+                (Some(Link::Http2(shared)), ..) => Link::Http2(shared.clone()),
+                (Some(Link::Grpc(shared)), ..) => Link::Grpc(shared.share(number)),
+                (_, Some(admin), _) if self.door == Door::Http2 => {
+                    Link::Http2(Http2::connect(admin, address).await?)
                 }
-                (Door::Https | Door::HttpsRead | Door::HttpsHealth, Some(admin), _) => {
-                    Link::Https(Box::new(Https::connect(admin, address).await?))
-                }
-                _ => Link::Grpc(match clients.last().map(|last| &last.link) {
-                    Some(Link::Grpc(last))
-                        if self.door == Door::GrpcShared
-                            && !number.is_multiple_of(CLIENTS_PER_SESSION) =>
-                    {
-                        last.share(number)
-                    }
-                    _ => Grpc::connect(address, number).await?,
-                }),
+                (_, Some(admin), _) => Link::Http1(Box::new(Https::connect(admin, address).await?)),
+                (_, None, _) => Link::Grpc(Grpc::connect(address, number).await?),
             };
-            clients.push(Client { door: self.door, link, number: number as u64 });
+            clients.push(Client { kind: self.kind, link, number: number as u64 });
         }
         Ok(clients)
     }
 }
 
+/// Those of `all` members that are asked.
+fn asked(kind: Kind, all: Vec<SocketAddr>, leader: usize) -> Vec<SocketAddr> {
+    match kind {
+        Kind::Write => vec![all[leader]],
+        Kind::Read => all,
+    }
+}
+
 enum Link {
     Quic(Quic),
-    Https(Box<Https>),
+    Http2(Http2),
+    Http1(Box<Https>),
     Grpc(Grpc),
 }
 
 pub(super) struct Client {
-    door: Door,
+    kind: Kind,
     link: Link,
     number: u64,
 }
@@ -171,15 +174,16 @@ impl Client {
     }
 
     async fn once(&mut self, round: u64) -> Result<()> {
-        let is_read = self.door.is_read();
-        let value = if is_read { String::new() } else { value(self.number, round) };
-        match &mut self.link {
-            Link::Quic(quic) => quic.write(&value).await,
-            Link::Https(https) if self.door == Door::HttpsHealth => https.get("/health").await,
-            Link::Https(https) if is_read => https.read().await,
-            Link::Https(https) => https.write(&value).await,
-            Link::Grpc(grpc) if is_read => grpc.range().await,
-            Link::Grpc(grpc) => grpc.put(value.as_bytes()).await,
+        let value = || value(self.number, round);
+        match (&mut self.link, self.kind) {
+            (Link::Quic(quic), Kind::Write) => quic.write(&value()).await,
+            (Link::Quic(_), Kind::Read) => bail!("members read nothing from each other"),
+            (Link::Http2(http), Kind::Write) => http.write(&value()).await,
+            (Link::Http2(http), Kind::Read) => http.read().await,
+            (Link::Http1(http), Kind::Write) => http.write(&value()).await,
+            (Link::Http1(http), Kind::Read) => http.read().await,
+            (Link::Grpc(grpc), Kind::Write) => grpc.put(value().as_bytes()).await,
+            (Link::Grpc(grpc), Kind::Read) => grpc.range().await,
         }
     }
 }

@@ -9,6 +9,8 @@ use h2::client::SendRequest;
 use http::{Method, Request, Version};
 use tokio::net::TcpStream;
 
+use super::http2;
+
 /// A client of an HTTP/2 connection.
 pub(super) struct Grpc {
     sender: SendRequest<Bytes>,
@@ -20,11 +22,7 @@ impl Grpc {
     pub(super) async fn connect(address: SocketAddr, number: usize) -> Result<Self> {
         let stream = TcpStream::connect(address).await.context("connect to etcd")?;
         stream.set_nodelay(true)?;
-        let (sender, connection) = h2::client::handshake(stream).await.context("speak HTTP/2")?;
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        Ok(Self { sender, address, key: key(number) })
+        Ok(Self { sender: http2::speak(stream).await?, address, key: key(number) })
     }
 
     /// Another client of the same connection.

@@ -1,4 +1,4 @@
-//! The admin API over a connection that is kept, with no more HTTP than it needs.
+//! The admin API by HTTP/1.1, over a connection that is kept, with no more HTTP than it needs.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use novacron_protocol::api::host::HostView;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde::Deserialize;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -19,10 +19,14 @@ use tokio_rustls::client::TlsStream;
 use crate::fleet::cluster::host_name;
 use crate::http::Http;
 
+/// TLS would ask the kernel for 4 KiB at a time.
+type Connection = TlsStream<BufReader<TcpStream>>;
+const READ_BYTES: usize = 64 << 10;
+
 /// What an admin knows, and which host is written to.
 pub(crate) struct Admin {
-    token: String,
-    connector: TlsConnector,
+    pub(super) token: String,
+    tls: rustls::ClientConfig,
     pub(super) host: HostId,
 }
 
@@ -45,17 +49,28 @@ impl Admin {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider)
+        let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { token, connector: TlsConnector::from(Arc::new(config)), host: host.id })
+        Ok(Self { token, tls, host: host.id })
+    }
+
+    /// A connection to a member for the `protocol` of this ALPN name.
+    pub(super) async fn dial(&self, address: SocketAddr, protocol: &[u8]) -> Result<Connection> {
+        let tcp = TcpStream::connect(address).await.context("connect to a member")?;
+        tcp.set_nodelay(true)?;
+        let tcp = BufReader::with_capacity(READ_BYTES, tcp);
+        let mut tls = self.tls.clone();
+        tls.alpn_protocols = vec![protocol.to_vec()];
+        let name = ServerName::IpAddress(address.ip().into());
+        TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.context("speak TLS")
     }
 }
 
 /// A client with a connection of its own.
 pub(crate) struct Https {
-    stream: TlsStream<TcpStream>,
+    stream: Connection,
     head: String,
     path: String,
     /// The request for the host.
@@ -65,10 +80,7 @@ pub(crate) struct Https {
 
 impl Https {
     pub(crate) async fn connect(admin: &Admin, address: SocketAddr) -> Result<Self> {
-        let tcp = TcpStream::connect(address).await.context("connect to a member")?;
-        tcp.set_nodelay(true)?;
-        let name = ServerName::IpAddress(address.ip().into());
-        let stream = admin.connector.connect(name, tcp).await.context("speak TLS")?;
+        let stream = admin.dial(address, b"http/1.1").await?;
         let head = format!("host: {address}\r\nauthorization: Bearer {}\r\n", admin.token);
         let path = format!("/api/v1/hosts/{}", admin.host);
         let show = get(&path, &head).into();

@@ -11,10 +11,9 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::client::{Client, Door, Target};
+use super::client::{Client, Door, Kind, Target};
 use crate::ConsensusArguments;
 use crate::fleet::cluster::Cluster;
-use crate::fleet::failover::Quorum as _;
 use crate::fleet::peer::etcd::Etcd;
 use crate::fleet::{Bench, say};
 use crate::program::Program;
@@ -22,6 +21,14 @@ use crate::report::Aim;
 use crate::samples::{Samples, ms};
 use crate::usage::written_bytes;
 
+/// What is asked of ours, and how; writes first, for there has to be something to read.
+const CASES: [(Kind, Door); 5] = [
+    (Kind::Write, Door::Quic),
+    (Kind::Write, Door::Http2),
+    (Kind::Write, Door::Http1),
+    (Kind::Read, Door::Http2),
+    (Kind::Read, Door::Http1),
+];
 /// So many clients leave the processors some rest.
 const SOME_CLIENTS: usize = 16;
 /// So many leave them none.
@@ -32,6 +39,7 @@ const WARM_UP: Duration = Duration::from_millis(200);
 
 /// Clients of one cluster, and what they got done.
 struct Load<'a> {
+    kind: Kind,
     door: Door,
     clients: Vec<Client>,
     members: &'a [Program],
@@ -44,6 +52,7 @@ struct Load<'a> {
 
 /// What a [`Load`] came to.
 struct Point {
+    kind: Kind,
     door: Door,
     clients: usize,
     per_second: f64,
@@ -55,25 +64,21 @@ struct Point {
 
 pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &Path) -> Result<()> {
     let turns = if arguments.quick { 3 } else { 10 };
-    // One thread: two would spend on waking each other what the members need.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
+    // One thread: two would spend on waking each other what the members need. It takes tasks in their order, so requests
+    // that are due together leave together.
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start a runtime for clients")?;
     say("consensus: starting 3 members");
     let cluster = Cluster::start(bench, "consensus", 1)?;
     let etcd = Etcd::start(bench)?;
-    for door in [Door::Quic, Door::Https, Door::HttpsRead] {
+    for (kind, door) in CASES {
         for count in arguments.clients.iter().map(|count| count.get()) {
-            let has_ceiling = door == Door::HttpsRead && count >= MANY_CLIENTS;
-            let mut loads = Vec::new();
-            for door in [door].into_iter().chain(has_ceiling.then_some(Door::HttpsHealth)) {
-                let target = Target::ours(&cluster, cluster.leader()?, door)?;
-                loads.push(Load::connect(&runtime, &target, &cluster.members, count)?);
-            }
+            let target = Target::ours(&cluster, kind, door)?;
+            let mut loads = vec![Load::connect(&runtime, &target, &cluster.members, count)?];
             if let Some(etcd) = &etcd {
-                let target = Target::etcd(etcd.clients(), etcd.leader()?, door.peer());
+                let target = Target::etcd(etcd, kind, door.peer())?;
                 loads.push(Load::connect(&runtime, &target, etcd.members(), count)?);
             }
             for _ in 0..turns {
@@ -81,8 +86,8 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
             }
             let points: Vec<Point> = loads.into_iter().map(Load::finish).collect();
             points.iter().for_each(|point| point.report(bench));
-            if let Some((theirs, ours)) = points.split_last().filter(|_| etcd.is_some()) {
-                ours.iter().for_each(|ours| ours.relate(bench, theirs));
+            if let [ours, theirs] = &points[..] {
+                ours.relate(bench, theirs);
             }
         }
         bench.write(out)?;
@@ -100,7 +105,7 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
 /// A follower stands still, with all its connections open: the others must not feel it.
 fn without_one(bench: &mut Bench, runtime: &Runtime, cluster: &Cluster, turns: u32) -> Result<()> {
     let leader = cluster.leader()?;
-    let target = Target::ours(cluster, leader, Door::Quic)?;
+    let target = Target::ours(cluster, Kind::Write, Door::Quic)?;
     let follower = &cluster.members[(leader + 1) % cluster.members.len()];
     let measure = || {
         let mut load = Load::connect(runtime, &target, &cluster.members, SOME_CLIENTS)?;
@@ -129,6 +134,7 @@ impl<'a> Load<'a> {
         count: usize,
     ) -> Result<Self> {
         Ok(Self {
+            kind: target.kind,
             door: target.door,
             clients: runtime.block_on(target.connect(count))?,
             members,
@@ -152,7 +158,7 @@ impl<'a> Load<'a> {
         ensure!(
             !self.latencies.is_empty(),
             "no {} by {} succeeds",
-            self.door.kind(),
+            self.kind.name(),
             self.door.name()
         );
         Ok(())
@@ -176,6 +182,7 @@ impl<'a> Load<'a> {
     fn finish(self) -> Point {
         let count = self.latencies.len().max(1) as f64;
         Point {
+            kind: self.kind,
             door: self.door,
             clients: self.clients.len(),
             per_second: self.latencies.len() as f64 / self.took.as_secs_f64(),
@@ -189,7 +196,7 @@ impl<'a> Load<'a> {
 
 impl Point {
     fn case(&self) -> Value {
-        json!({ "name": self.door.kind(), "via": self.door.name(), "clients": self.clients })
+        json!({ "name": self.kind.name(), "via": self.door.name(), "clients": self.clients })
     }
 
     fn ms(&self, percentile: usize) -> f64 {
@@ -199,7 +206,7 @@ impl Point {
     fn report(&self, bench: &mut Bench) {
         say(&format!(
             "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of processor",
-            self.door.kind(),
+            self.kind.name(),
             self.door.name(),
             self.clients,
             self.per_second,
@@ -218,12 +225,12 @@ impl Point {
     /// This over `etcd`, with what is aimed at.
     fn relate(&self, bench: &mut Bench, etcd: &Self) {
         let mut case = self.case();
-        case["name"] = json!(format!("{} over etcd", self.door.kind()));
+        case["name"] = json!(format!("{} over etcd", self.kind.name()));
         case["peer"] = json!("etcd");
-        let (writes, are_many) = (!self.door.is_read(), self.clients >= MANY_CLIENTS);
+        let (writes, are_many) = (self.kind == Kind::Write, self.clients >= MANY_CLIENTS);
         let mut section = bench.section("novacron", case);
         let rate = self.per_second / etcd.per_second.max(1.0);
-        let aim = (are_many && self.door != Door::HttpsHealth).then_some(Aim::AtLeast(5.0));
+        let aim = are_many.then_some(Aim::AtLeast(5.0));
         section.push("rate_ratio", rate, "x", aim);
         let aim = (writes && self.clients == 1).then_some(Aim::AtMost(0.5));
         section.push("p50_ratio", self.ms(50) / etcd.ms(50), "x", aim);
