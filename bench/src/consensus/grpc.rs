@@ -1,20 +1,24 @@
 //! etcd's own protocol: gRPC over HTTP/2, with the two messages of `etcdserverpb.KV` that are needed,
 //! written by hand.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;
-use http::{Method, Request, Version};
+use http::header::{CONTENT_TYPE, TE};
+use http::{HeaderValue, Method, Request, Uri, Version};
 use tokio::net::TcpStream;
 
 use super::http2;
 
 /// A client of an HTTP/2 connection.
+#[derive(Clone)]
 pub(super) struct Grpc {
     sender: SendRequest<Bytes>,
-    address: SocketAddr,
+    put: Uri,
+    range: Uri,
     key: Vec<u8>,
 }
 
@@ -22,12 +26,18 @@ impl Grpc {
     pub(super) async fn connect(address: SocketAddr, number: usize) -> Result<Self> {
         let stream = TcpStream::connect(address).await.context("connect to etcd")?;
         stream.set_nodelay(true)?;
-        Ok(Self { sender: http2::speak(stream).await?, address, key: key(number) })
+        let uri = |call| format!("http://{address}/etcdserverpb.KV/{call}").parse();
+        Ok(Self {
+            sender: http2::speak(stream).await?,
+            put: uri("Put")?,
+            range: uri("Range")?,
+            key: key(number),
+        })
     }
 
     /// Another client of the same connection.
     pub(super) fn share(&self, number: usize) -> Self {
-        Self { sender: self.sender.clone(), address: self.address, key: key(number) }
+        Self { key: key(number), ..self.clone() }
     }
 
     /// `PutRequest { key = 1, value = 2 }`.
@@ -35,26 +45,26 @@ impl Grpc {
         let mut message = BytesMut::new();
         field(&mut message, 1, &self.key);
         field(&mut message, 2, value);
-        self.call("/etcdserverpb.KV/Put", &message).await
+        self.call(self.put.clone(), &message).await
     }
 
     /// `RangeRequest { key = 1 }`; linearizable, because `serializable` is not set.
     pub(super) async fn range(&mut self) -> Result<()> {
         let mut message = BytesMut::new();
         field(&mut message, 1, &self.key);
-        self.call("/etcdserverpb.KV/Range", &message).await
+        self.call(self.range.clone(), &message).await
     }
 
-    async fn call(&mut self, path: &str, message: &[u8]) -> Result<()> {
+    async fn call(&mut self, uri: Uri, message: &[u8]) -> Result<()> {
         let request = Request::builder()
             .method(Method::POST)
             .version(Version::HTTP_2)
-            .uri(format!("http://{}{path}", self.address))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
+            .uri(uri)
+            .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
+            .header(TE, HeaderValue::from_static("trailers"))
             .body(())?;
-        let mut ready = self.sender.clone().ready().await?;
-        let (response, mut body) = ready.send_request(request, false)?;
+        poll_fn(|context| self.sender.poll_ready(context)).await?;
+        let (response, mut body) = self.sender.send_request(request, false)?;
         // Not compressed, its length, itself.
         let mut frame = BytesMut::with_capacity(5 + message.len());
         frame.put_u8(0);

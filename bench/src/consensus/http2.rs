@@ -1,5 +1,6 @@
 //! The admin API by HTTP/2, with the library that etcd's clients have.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 
@@ -54,7 +55,7 @@ impl Http2 {
         body: Option<Bytes>,
     ) -> Result<()> {
         let request = request.header(AUTHORIZATION, self.authorization.clone()).body(())?;
-        std::future::poll_fn(|context| self.sender.poll_ready(context)).await?;
+        poll_fn(|context| self.sender.poll_ready(context)).await?;
         let (response, mut stream) = self.sender.send_request(request, body.is_none())?;
         if let Some(body) = body {
             stream.send_data(body, true)?;
