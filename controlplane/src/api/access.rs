@@ -93,7 +93,8 @@ impl Api {
 
     /// Who asks, if they may do what needs `role`.
     async fn check(self: &Shared, role: Role, parts: &Parts) -> Result<User, Failure> {
-        let address = Connection::of(parts).map(|connection| connection.client);
+        let connection = Connection::of(parts);
+        let address = connection.map(|connection| connection.client);
         let what = || format!("{} {}", parts.method, parts.uri.path());
         let user = match self.authenticate(&parts.headers, address).await {
             Ok(user) => user,
@@ -103,6 +104,9 @@ impl Api {
                 return Err(denial.failure);
             }
         };
+        if let Some(connection) = connection {
+            connection.handle_authenticated();
+        }
         if user.role < role {
             let detail = format!("user {} is {}; this needs {role}", user.name, user.role);
             self.auditor.record(actor_of(&user), &what(), detail.clone());

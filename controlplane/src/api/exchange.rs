@@ -69,7 +69,11 @@ async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Sha
     let (body, rest) = body::lend(body);
     let response = match api.admit(rule, &mut parts, body).await {
         Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
-        Err(failure) => failure.into_response(),
+        Err(failure) => {
+            // A stranger's headers are not kept for as long as it takes over its body.
+            drop(parts);
+            failure.into_response()
+        }
     };
     rest.drain().await;
     let mut response = match response.status() {

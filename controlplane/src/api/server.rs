@@ -33,7 +33,7 @@ use tokio_util::task::TaskTracker;
 use super::Shared;
 use super::cork::corked;
 
-/// Connections at once. Each takes some 30 kB with its TLS buffers, so all take 30 MB; a dashboard
+/// Connections at once. Each takes some 30 kB with its TLS buffers, and 100 kB of buffers more by HTTP/2; a dashboard
 /// or command line has one to three.
 const CONNECTIONS_MAX: usize = 1024;
 /// Requests under way on one HTTP/2 connection; RFC 9113 asks for 100 (section 6.5.2). Further ones wait at the client.
@@ -42,9 +42,11 @@ const STREAMS_MAX: u32 = 128;
 /// together have some 13,000.
 const WIDE_MAX: usize = 64;
 const STREAMS_MIN: u32 = 6;
+/// Of one body, on its way or unread: 20 Mbit/s at 100 ms.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// From a connection's readiness to the end of a request's head; also how long one may idle. By HTTP/2 one that
-/// has asked before is pinged then, and has as long to answer.
+/// From a connection's readiness to the end of a request's head; also how long one may idle. By HTTP/2 a user's
+/// is pinged then, and has as long to answer; one without a user ends then.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest request head. A bearer token, a page token and 32 labels fit four times.
 const HEADER_BYTES_MAX: u32 = 32 << 10;
@@ -58,13 +60,27 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Connection {
     pub(crate) client: SocketAddr,
     stopping: Stopping,
-    has_asked: AtomicBool,
+    /// A user has asked by it.
+    is_known: AtomicBool,
 }
 
 impl Connection {
     /// `None` where the router is called without this server.
     pub(crate) fn of(request: &Parts) -> Option<&Self> {
         request.extensions.get::<Arc<Self>>().map(Arc::as_ref)
+    }
+
+    /// A request has come with a valid token.
+    pub(crate) fn handle_authenticated(&self) {
+        self.is_known.store(true, Ordering::Relaxed);
+    }
+
+    /// Resolves `time` from now unless that has happened by then, and never otherwise.
+    async fn anonymous_after(&self, time: Duration) {
+        sleep(time).await;
+        if self.is_known.load(Ordering::Relaxed) {
+            pending::<()>().await;
+        }
     }
 }
 
@@ -165,7 +181,7 @@ impl Server {
         let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
         let stopping = self.stopping.clone();
         let connection =
-            Arc::new(Connection { client, stopping, has_asked: AtomicBool::new(false) });
+            Arc::new(Connection { client, stopping, is_known: AtomicBool::new(false) });
         let requests =
             Requests { router: TowerToHyperService::new(self.router.clone()), connection };
         match stream.get_ref().1.alpn_protocol() {
@@ -185,7 +201,7 @@ impl Server {
             .max_buf_size(HEADER_BYTES_MAX as usize)
             .serve_connection(TokioIo::new(stream), requests)
             .with_upgrades();
-        self.until_stopped(http, http1::UpgradeableConnection::graceful_shutdown).await
+        self.until(pending(), http, http1::UpgradeableConnection::graceful_shutdown).await
     }
 
     async fn serve_http2(
@@ -195,39 +211,41 @@ impl Server {
     ) -> io::Result<()> {
         let wide = self.wide.try_acquire();
         let connection = Arc::clone(&requests.connection);
-        let silence = async {
-            sleep(HEADER_TIMEOUT).await;
-            if connection.has_asked.load(Ordering::Relaxed) {
-                pending::<()>().await;
-            }
-        };
+        let streams = if wide.is_ok() { STREAMS_MAX } else { STREAMS_MIN };
         let speak = |stream| {
             let http = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .keep_alive_interval(HEADER_TIMEOUT)
                 .keep_alive_timeout(HEADER_TIMEOUT)
                 .max_header_list_size(HEADER_BYTES_MAX)
-                .max_concurrent_streams(if wide.is_ok() { STREAMS_MAX } else { STREAMS_MIN })
+                .max_concurrent_streams(streams)
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                // Or uploads that wait for their turn would take the room of those that have it.
+                .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
                 .serve_connection(TokioIo::new(stream), requests);
-            self.until_stopped(http, http2::Connection::graceful_shutdown)
+            let dismissed = connection.anonymous_after(HEADER_TIMEOUT);
+            self.until(dismissed, http, http2::Connection::graceful_shutdown)
         };
         tokio::select! {
             ended = corked(stream, speak) => ended,
-            () = silence => Err(io::ErrorKind::TimedOut.into()),
+            () = connection.anonymous_after(HEADER_TIMEOUT + GRACE) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
-    /// Runs `http` to its end. When the server stops, it is told to `wind_down`.
-    async fn until_stopped<C: Future<Output = hyper::Result<()>>>(
+    /// Runs `http` to its end. When it is `dismissed`, or the server stops, it is told to `wind_down`.
+    async fn until<C: Future<Output = hyper::Result<()>>>(
         &self,
+        dismissed: impl Future<Output = ()>,
         http: C,
         wind_down: fn(Pin<&mut C>),
     ) -> io::Result<()> {
         let mut http = pin!(http);
         tokio::select! {
             ended = http.as_mut() => return ended.map_err(io::Error::other),
-            () = self.stopping.cancelled() => wind_down(http.as_mut()),
+            () = self.stopping.cancelled() => {}
+            () = dismissed => {}
         }
+        wind_down(http.as_mut());
         http.await.map_err(io::Error::other)
     }
 }
@@ -244,7 +262,6 @@ impl Service<Request<Incoming>> for Requests {
     type Future = TowerToHyperServiceFuture<Router, Request<Incoming>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        self.connection.has_asked.store(true, Ordering::Relaxed);
         request.extensions_mut().insert(Arc::clone(&self.connection));
         self.router.call(request)
     }

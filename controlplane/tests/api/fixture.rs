@@ -47,6 +47,7 @@ pub(crate) struct Member {
     pub(crate) address: SocketAddr,
     pub(crate) clock: Clock,
     pub(crate) data: PathBuf,
+    pub(crate) router: axum::Router,
     blobs: BlobStore,
     runtime: tokio::runtime::Runtime,
     agent: ureq::Agent,
@@ -117,7 +118,8 @@ impl Member {
         });
         let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
         let (stop_tx, stop_rx) = oneshot::channel();
-        let serving = api::serve(listener, move || identity.https_server_config(), router, async {
+        let tls = move || identity.https_server_config();
+        let serving = api::serve(listener, tls, router.clone(), async {
             let _ = stop_rx.await;
         });
         let server = runtime.spawn(serving);
@@ -131,6 +133,7 @@ impl Member {
             clock,
             blobs,
             data: config.data_dir,
+            router,
             runtime,
             handle,
             driver: Some(driver),

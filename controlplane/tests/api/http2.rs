@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::{Request, Response};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -18,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
-use tokio::time::{Instant, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -54,7 +53,11 @@ struct Client {
 
 impl Client {
     async fn connect(member: &Member) -> Self {
-        let stream = dial(member, member.address).await;
+        Self::connect_to(member, member.address).await
+    }
+
+    async fn connect_to(member: &Member, address: SocketAddr) -> Self {
+        let stream = dial(member, address).await;
         let (sender, connection) = h2::client::handshake(stream).await.unwrap();
         tokio::spawn(connection);
         Self { sender, token: member.admin.clone() }
@@ -120,21 +123,25 @@ fn more_requests_than_fit_one_connection_each_get_their_own_answer() {
 }
 
 #[test]
-fn events_come_beside_an_upload_that_is_larger_than_all_windows() {
+fn events_come_beside_more_uploads_than_have_their_turn_at_once() {
     let member = Member::start();
     member.host("h1");
-    let mut content = vec![0; 3 << 20];
-    rand::fill(&mut content[..]);
-    let path = format!("/blobs/{}", Digest::of(&content));
-    let stored = zstd::encode_all(&content[..], 1).unwrap();
     within_patience(async {
-        let client = Client::connect(&member).await;
+        let client = &Client::connect(&member).await;
         let mut events = client.listen().await;
-        let (put, cordoned) = tokio::join!(
-            client.send("PUT", &path, ("content-type", "application/zstd"), stored),
+        let upload = |_| async move {
+            let mut content = vec![0; 3 << 19];
+            rand::fill(&mut content[..]);
+            let path = format!("/blobs/{}", Digest::of(&content));
+            let stored = zstd::encode_all(&content[..], 1).unwrap();
+            client.send("PUT", &path, ("content-type", "application/zstd"), stored).await.status()
+        };
+        let (uploaded, cordoned) = tokio::join!(
+            join_all((0..12).map(upload)),
             client.call("POST", "/hosts/h1/cordon", Some(json!({ "reason": "dust" })))
         );
-        assert_eq!((put.status().as_u16(), cordoned.0), (201, 200));
+        assert_eq!(uploaded, [201; 12]);
+        assert_eq!(cordoned.0, 200);
         while !String::from_utf8_lossy(&next(&mut events).await.unwrap()).contains("dust") {}
     });
 }
@@ -165,7 +172,7 @@ fn connections_beyond_the_first_have_few_requests_under_way() {
 }
 
 #[test]
-fn who_never_asks_or_says_nonsense_loses_its_connection() {
+fn only_a_user_keeps_a_connection() {
     let member = Member::start();
     let identity = IdentityStore::new(Identity::load(&member.data).unwrap());
     // A server on this runtime, whose clock can be hurried.
@@ -173,17 +180,23 @@ fn who_never_asks_or_says_nonsense_loses_its_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tls = move || identity.https_server_config();
-        tokio::spawn(api::serve(listener, tls, Router::new(), pending()));
-        let mut silent = dial(&member, address).await;
-        silent.read_u8().await.expect("the server's settings come first");
-
+        tokio::spawn(api::serve(listener, tls, member.router.clone(), pending()));
         let mut rude = dial(&member, address).await;
         rude.write_all(&[0xff; 100]).await.unwrap();
         let _ = timeout(PATIENCE / 2, rude.read_to_end(&mut Vec::new())).await.unwrap();
 
+        let mut silent = dial(&member, address).await;
+        let user = Client::connect_to(&member, address).await;
+        let stranger =
+            Client { token: "wrong".to_owned(), ..Client::connect_to(&member, address).await };
+        assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
+        assert_eq!(stranger.call("GET", "/hosts", None).await.0, 401);
         tokio::time::pause();
-        let began = Instant::now();
-        let _ = silent.read_to_end(&mut Vec::new()).await;
-        assert!(began.elapsed() <= Duration::from_secs(31), "{:?}", began.elapsed());
+        sleep(Duration::from_secs(34)).await;
+        tokio::time::resume();
+
+        let _ = timeout(PATIENCE / 2, silent.read_to_end(&mut Vec::new())).await.unwrap();
+        assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
+        stranger.sender.ready().await.expect_err("its connection has ended");
     });
 }
