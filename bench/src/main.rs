@@ -75,7 +75,7 @@ enum Bench {
 
 #[derive(Debug, clap::Args)]
 struct ConsensusArguments {
-    /// A telling subset in two minutes
+    /// A telling subset in three minutes
     #[arg(long)]
     quick: bool,
     /// Only this part
