@@ -74,10 +74,7 @@ impl Grpc {
         let response = response.await?;
         ensure!(response.status() == 200, "etcd answers {}", response.status());
         let mut body = response.into_body();
-        while let Some(chunk) = body.data().await {
-            let len = chunk?.len();
-            body.flow_control().release_capacity(len)?;
-        }
+        http2::drain(&mut body).await?;
         let trailers = body.trailers().await?.context("etcd sent no status")?;
         let status = trailers.get("grpc-status").context("etcd sent no status")?;
         ensure!(status == "0", "etcd refuses: {status:?} {:?}", trailers.get("grpc-message"));

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use h2::RecvStream;
 use h2::client::SendRequest;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Uri};
@@ -62,12 +63,7 @@ impl Http2 {
         }
         let response = response.await?;
         ensure!(response.status() == 200, "the member answers {}", response.status());
-        let mut body = response.into_body();
-        while let Some(chunk) = body.data().await {
-            let len = chunk?.len();
-            body.flow_control().release_capacity(len)?;
-        }
-        Ok(())
+        drain(&mut response.into_body()).await
     }
 }
 
@@ -84,4 +80,12 @@ pub(super) async fn speak(
         connection.await.map_err(io::Error::other)
     }));
     sender.await.context("speak HTTP/2")
+}
+
+/// Reads `body` to its end, and gives its room back.
+pub(super) async fn drain(body: &mut RecvStream) -> Result<()> {
+    while let Some(chunk) = body.data().await {
+        body.flow_control().release_capacity(chunk?.len())?;
+    }
+    Ok(())
 }
