@@ -1,7 +1,7 @@
 //! Many small writes as one.
 //!
-//! HTTP/2's library flushes after each body, and that is a record of TLS and a call to the kernel which cost as much as
-//! all else in a request. Here it writes to memory, which is sent on when it has no more to say. No timer is involved:
+//! HTTP/2's library flushes after each body, and each flush is a record of TLS and a call to the kernel.
+//! Here it writes to memory, which is sent on when it has no more to say. No timer is involved:
 //! a lone answer waits for nothing.
 //!
 //! Nor does the library read on while the peer takes nothing. It would keep something of each request for its answer,

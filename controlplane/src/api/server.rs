@@ -33,7 +33,7 @@ use tokio_util::task::TaskTracker;
 use super::Shared;
 use super::cork::corked;
 
-/// Connections at once. Each takes some 30 kB with its TLS buffers, and 100 kB of buffers more by HTTP/2; a dashboard
+/// Connections at once. Each takes some 30 kB with its TLS buffers, and by HTTP/2 some 100 kB more (reckoned); a dashboard
 /// or command line has one to three.
 const CONNECTIONS_MAX: usize = 1024;
 /// Requests under way on one HTTP/2 connection; RFC 9113 asks for 100 (section 6.5.2). Further ones wait at the client.
