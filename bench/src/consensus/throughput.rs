@@ -85,7 +85,7 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
                 loads.iter_mut().try_for_each(|load| load.take_turn(&runtime))?;
             }
             let points: Vec<Point> = loads.into_iter().map(Load::finish).collect();
-            points.iter().for_each(|point| point.report(bench));
+            points.iter().for_each(|point| point.report(bench, door));
             if let [ours, theirs] = &points[..] {
                 ours.relate(bench, theirs);
             }
@@ -203,7 +203,8 @@ impl Point {
         ms(self.latencies.percentile(percentile))
     }
 
-    fn report(&self, bench: &mut Bench) {
+    /// `ours` is the door whose turns it shared: one of etcd's is measured beside several.
+    fn report(&self, bench: &mut Bench, ours: Door) {
         say(&format!(
             "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of processor",
             self.kind.name(),
@@ -214,7 +215,11 @@ impl Point {
             self.ms(99),
             self.cpu_us_per_request
         ));
-        let mut section = bench.section(self.door.system(), self.case());
+        let mut case = self.case();
+        if self.door != ours {
+            case["beside"] = json!(ours.name());
+        }
+        let mut section = bench.section(self.door.system(), case);
         section.add("per_second", self.per_second, "1/s");
         section.add_latency("latency", &self.latencies, None);
         section.add("failed", self.failed as f64, "requests");
