@@ -1,7 +1,8 @@
 //! Two hosts with a libvirtd each, a member beside the first, and the link between them.
 
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -90,6 +91,7 @@ const LOSS_PERCENT: f64 = 1.0;
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
+const DISK: &str = "disk.qcow2";
 /// How a guest of libvirt's comes back to begin again.
 const QUICKEST: Peer = Peer::Bbr;
 const REST: Duration = Duration::from_secs(1);
@@ -212,7 +214,7 @@ impl Site {
     pub(super) fn send(&self) -> Result<Sent> {
         let _ = fs::remove_file(self.kept_by(1)?);
         self.fleet.cli.run(&["vm", "resume", VM])?;
-        thread::sleep(COOLING);
+        level(&vm_dir(&self.fleet, &self.hosts[0])?)?;
         self.migrate(0)
     }
 
@@ -254,7 +256,7 @@ impl Site {
         if self.plain_at == 1 {
             self.move_plain(QUICKEST, LIMIT)?;
         }
-        thread::sleep(COOLING);
+        level(&self.plain_dir(&self.hosts[0]))?;
         let sent = self.move_plain(peer, limit)?;
         virsh(&self.hosts[self.plain_at].space, &["suspend", plain::NAME])?;
         Ok(sent)
@@ -311,7 +313,7 @@ impl Site {
     fn make_plain(&self, host: &Host) -> Result<PathBuf> {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
-        let (blank, disk) = (text(&self.guest.blank), text(&dir.join("disk.qcow2")));
+        let (blank, disk) = (text(&self.guest.blank), text(&dir.join(DISK)));
         let size = format!("{}M", self.load.disk_mib());
         let overlay = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b", &blank, &disk, &size];
         self.on(host, "qemu-img", &overlay)?;
@@ -394,7 +396,7 @@ fn import(fleet: &Fleet, second: &Host, guest: &Guest, load: Load, dir: &Path) -
     fleet.cli.run(&["host", "cordon", "h1"])?;
     create(fleet, load, &["--stopped"])?;
     let domain = plain::domain(fleet, &second.space, VM)?;
-    let vm_dir = second.data().join("vms").join(fleet.vm(VM)?.id.to_string());
+    let vm_dir = vm_dir(fleet, second)?;
     fs::copy(vm_dir.join(SEED_IMAGE), dir.join(SEED_IMAGE))?;
     fleet.cli.run(&["vm", "delete", VM])?;
     fleet.cli.run(&["host", "uncordon", "h1"])?;
@@ -406,6 +408,21 @@ fn create(fleet: &Fleet, load: Load, more: &[&str]) -> Result<()> {
     let disk = format!("{}MiB", load.disk_mib());
     let create = ["vm", "create", VM, "--image", VM, "--memory", "256MiB", "--disk", &disk];
     fleet.cli.run(&[&create, more].concat()).map(drop)
+}
+
+/// Where `host` has the files of our guest.
+fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
+    Ok(host.data().join("vms").join(fleet.vm(VM)?.id.to_string()))
+}
+
+/// Has the guest whose files are in `dir` set out as every other does: with its disk in the page cache, after [`COOLING`].
+/// A kernel may drop pages that have lain idle for seconds. Those of libvirt's guest never have, for it has only just come back.
+fn level(dir: &Path) -> Result<()> {
+    let disk = dir.join(DISK);
+    let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));
+    read.with_context(|| format!("read {}", disk.display()))?;
+    thread::sleep(COOLING);
+    Ok(())
 }
 
 fn namespace(end: &End) -> Result<NetNamespace> {
