@@ -415,8 +415,8 @@ fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
     Ok(host.data().join("vms").join(fleet.vm(VM)?.id.to_string()))
 }
 
-/// Has the guest whose files are in `dir` set out as every other does: with its disk in the page cache, after [`COOLING`].
-/// A kernel may drop pages that have lain idle for seconds. Those of libvirt's guest never have, for it has only just come back.
+/// Reads the disk in `dir` into the page cache and waits for [`COOLING`], so that both guests set out alike.
+/// A kernel may drop pages that lie idle: ours has been paused for a while, whereas libvirt's has only just come back.
 fn level(dir: &Path) -> Result<()> {
     let disk = dir.join(DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));
