@@ -120,10 +120,9 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     }
     let off = fleet.vm(OFF)?;
     ensure!(off.state == VmStatus::Stopped && host_of(&off)? == from, "{off:?}");
-    let disk = format!("vms/{}/disk.qcow2", off.id);
     let io = |host: &str, command: &str| -> Result<String> {
         let host = lab.host(host)?;
-        let file = host.data().join(&disk);
+        let file = host.boot_disk(&off.id.to_string());
         let args = ["-c", command, &file.to_string_lossy()];
         process::output(&mut host.space.command("qemu-io", &args)?)
     };
@@ -276,7 +275,7 @@ fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Res
     let on_disk = |vm: &str, program: &str, args: &[&str]| {
         let vm = fleet.vm(vm)?;
         let host = lab.host(&host_of(&vm)?)?;
-        let disk = host.data().join(format!("vms/{}/disk.qcow2", vm.id));
+        let disk = host.boot_disk(&vm.id.to_string());
         process::output(host.space.command(program, args)?.arg(disk))
     };
     let info: Value = serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
@@ -414,7 +413,7 @@ fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Resul
     fleet.cli.run(&["vm", "create", OFF, "--image", "sector", "--disk", "1GiB", "--stopped"])?;
     wait_settled(&fleet, OFF)?;
     let vm = fleet.vm(OFF)?;
-    let (from, disk) = (host_of(&vm)?, format!("vms/{}/disk.qcow2", vm.id));
+    let (from, uuid) = (host_of(&vm)?, vm.id.to_string());
     let (here, there) = match from == "h1" {
         true => (&lab.hosts[0], &lab.hosts[1]),
         false => (&lab.hosts[1], &lab.hosts[0]),
@@ -423,13 +422,13 @@ fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Resul
     let source = fs::File::open("/dev/urandom")?;
     std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
     let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
-    let file = here.data().join(&disk);
+    let file = here.boot_disk(&uuid);
     let args = ["-c", &command, &file.to_string_lossy()];
     process::output(&mut here.space.command("qemu-io", &args)?)?;
 
     fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
     let has_half = || {
-        let arrived = fs::metadata(there.data().join(&disk)).map_or(0, |file| file.len());
+        let arrived = fs::metadata(there.boot_disk(&uuid)).map_or(0, |file| file.len());
         Ok(arrived > NOISE_BYTES / 2)
     };
     wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
@@ -440,14 +439,14 @@ fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Resul
     fleet.wait_complete(1, 2, LIMIT)?;
     ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(&lab, "sent_bytes=")?.is_empty());
     wait::for_true("what came to be kept", LIMIT, || {
-        Ok(there.data().join("keepsakes").join(vm.id.to_string()).exists())
+        Ok(there.data().join("keepsakes").join(&uuid).exists())
     })?;
 
     fleet.cli.run(&["vm", "migrate", OFF])?;
     let sent = logged(&lab, "sent_bytes=")?;
     println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
     ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
-    let file = there.data().join(&disk);
+    let file = there.boot_disk(&uuid);
     let (noise, copy) = (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
     let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
     process::output(&mut there.space.command("qemu-img", &convert)?)?;
@@ -516,7 +515,7 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     // The guest reads through QEMU, which would not miss a file that was taken from under it.
     fleet.cli.run(&["vm", "stop", VM, "--force"])?;
     let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
-    let disk = home.data().join(format!("vms/{uuid}/disk.qcow2"));
+    let disk = home.boot_disk(&uuid);
     process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
     ensure!(fs::metadata(&disk)?.len() > 1 << 20, "nothing that the guest wrote is on its disk");
     lab.take_down()

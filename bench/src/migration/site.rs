@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_emulator::{Emulator, End, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
-use novacron_tests::lab::agent::{self, Host};
+use novacron_tests::lab::agent::{self, BOOT_DISK, Host};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::fleet::Fleet;
@@ -91,7 +91,6 @@ const LOSS_PERCENT: f64 = 1.0;
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
-const DISK: &str = "disk.qcow2";
 /// How a guest of libvirt's comes back to begin again.
 const QUICKEST: Peer = Peer::Bbr;
 const REST: Duration = Duration::from_secs(1);
@@ -313,7 +312,7 @@ impl Site {
     fn make_plain(&self, host: &Host) -> Result<PathBuf> {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
-        let (blank, disk) = (text(&self.guest.blank), text(&dir.join(DISK)));
+        let (blank, disk) = (text(&self.guest.blank), text(&dir.join(BOOT_DISK)));
         let size = format!("{}M", self.load.disk_mib());
         let overlay = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b", &blank, &disk, &size];
         self.on(host, "qemu-img", &overlay)?;
@@ -412,13 +411,13 @@ fn create(fleet: &Fleet, load: Load, more: &[&str]) -> Result<()> {
 
 /// Where `host` has the files of our guest.
 fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
-    Ok(host.data().join("vms").join(fleet.vm(VM)?.id.to_string()))
+    Ok(host.vm_dir(&fleet.vm(VM)?.id.to_string()))
 }
 
 /// Reads the disk in `dir` into the page cache and waits for [`COOLING`], so that both guests set out alike.
 /// A kernel may drop pages that lie idle: ours has been paused for a while, whereas libvirt's has only just come back.
 fn level(dir: &Path) -> Result<()> {
-    let disk = dir.join(DISK);
+    let disk = dir.join(BOOT_DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));
     read.with_context(|| format!("read {}", disk.display()))?;
     thread::sleep(COOLING);

@@ -12,6 +12,9 @@ use super::hypervisor::{self, Acceleration, Domain, Driver, Libvirtd};
 use super::namespace::{HostNamespace, NetNamespace};
 use super::process::{self, Daemon};
 
+/// The name of a VM's boot disk in [`Host::vm_dir`].
+pub const BOOT_DISK: &str = "disk.qcow2";
+
 /// One host.
 #[derive(Debug)]
 pub struct Host {
@@ -114,6 +117,16 @@ impl Host {
     /// What the agent keeps: identity, journal, images, disks.
     pub fn data(&self) -> &Path {
         &self.data
+    }
+
+    /// Where the agent has the files of VM `uuid`, or would have them.
+    pub fn vm_dir(&self, uuid: &str) -> PathBuf {
+        self.data.join("vms").join(uuid)
+    }
+
+    /// The file of the disk that VM `uuid` boots from.
+    pub fn boot_disk(&self, uuid: &str) -> PathBuf {
+        self.vm_dir(uuid).join(BOOT_DISK)
     }
 
     /// The file that QEMU writes the serial console of VM `uuid` to.
