@@ -256,14 +256,18 @@ impl VmFiles {
         }
     }
 
-    /// Has on the disk what was written to the disks of `vm` so far, by whomever.
-    pub fn sync_disks(&self, vm: VmId) -> io::Result<()> {
+    /// Has on the disk what was written to the disks of `vm` so far, by whomever, and no longer in the page cache.
+    pub fn write_out_disks(&self, vm: VmId) -> io::Result<()> {
         let dirs =
             self.dirs.there().filter_map(|(_, dir)| fs::read_dir(dir.join(vm.to_string())).ok());
         let files = dirs.flatten().flatten().map(|entry| entry.path());
         let mut disks =
             files.filter(|file| file.extension().is_some_and(|ending| ending == "qcow2"));
-        disks.try_for_each(|disk| fs::File::open(disk)?.sync_data())
+        disks.try_for_each(|disk| {
+            let disk = fs::File::open(disk)?;
+            disk.sync_data()?;
+            Ok(rustix::fs::fadvise(&disk, 0, None, rustix::fs::Advice::DontNeed)?)
+        })
     }
 
     /// Disks that go with `vm` when it is removed, and were on their way here when that broke off; the largest

@@ -430,6 +430,7 @@ async fn tell_taken(
 }
 
 /// Has disks written out while more of them comes. The hypervisor would do so after the last of it, with the link idle.
+/// So they take the same few pages of the cache again and again, and push out nothing that other guests read.
 async fn write_behind(vms: VmFiles, vm: VmId, mut taken: watch::Receiver<u64>) {
     const UNSYNCED_BYTES: u64 = 16 << 20;
     let mut synced = 0;
@@ -437,7 +438,7 @@ async fn write_behind(vms: VmFiles, vm: VmId, mut taken: watch::Receiver<u64>) {
         synced = *taken.borrow();
         let vms = vms.clone();
         // The hypervisor's own sync hears of every failure too, and that one counts.
-        let _ = spawn_blocking(move || vms.sync_disks(vm)).await;
+        let _ = spawn_blocking(move || vms.write_out_disks(vm)).await;
     }
 }
 

@@ -27,6 +27,23 @@ fn a_console_tail_is_the_newest_part_and_bounded() {
 }
 
 #[test]
+fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
+    // The usual place may be a tmpfs, which is nothing but cache.
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
+    vms.add_bases(&vm).unwrap();
+    let (disk, content) = (vms.of(vm.id).join(DISK), vec![7; 16 << 20]);
+    fs::write(&disk, &content).unwrap();
+    vms.write_out_disks(vm.id).unwrap();
+    let fincore = std::process::Command::new("fincore").args(["-nbo", "RES"]).arg(&disk).output();
+    let said = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
+    let cached_bytes: usize = said.trim().parse().unwrap();
+    // The kernel leaves pages that it is busy with.
+    assert!(cached_bytes < content.len() / 2, "{cached_bytes} bytes are cached");
+    assert!(fs::read(&disk).unwrap() == content);
+}
+
+#[test]
 fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
         eprintln!("qemu-img is not installed: nothing to prove");
