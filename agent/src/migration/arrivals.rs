@@ -14,7 +14,7 @@ use novacron_protocol::{HostId, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -38,6 +38,8 @@ pub(crate) struct Arrivals {
     keepsakes: Keepsakes,
     inputs_tx: mpsc::Sender<Input>,
     rooms: Arc<Mutex<BTreeMap<VmId, Reception>>>,
+    /// One more of them is open.
+    opened: Arc<Notify>,
 }
 
 /// Who sends a VM, and by which try.
@@ -98,7 +100,8 @@ impl Arrivals {
             Room::remove_all();
         }
         let hypervisor = Arc::clone(hypervisor);
-        Self { hypervisor, vms, images, keepsakes, inputs_tx, rooms: Arc::default() }
+        let (rooms, opened) = Default::default();
+        Self { hypervisor, vms, images, keepsakes, inputs_tx, rooms, opened }
     }
 
     /// Closes what was open for VMs that came through a session which has ended.
@@ -206,6 +209,7 @@ impl Arrivals {
         };
         let taken = BTreeMap::new();
         self.rooms().insert(vm, Reception { from, session_id, room, keepsake, taken });
+        self.opened.notify_waiters();
         // Without the note what comes is lost with a migration that breaks off.
         let _ = self.vms.note_arriving(vm);
         Response::Arrival(Arrival::Ready(places))
@@ -335,18 +339,23 @@ impl Arrivals {
     /// for it along with the room.
     async fn find_keepsake(&self, vm: VmId, from: Sender) -> Option<Vec<u8>> {
         let asked = Instant::now();
-        while self.reception(vm, from, |_| ()).is_none() {
-            if asked.elapsed() > ROOM_WITHIN {
-                return None;
-            }
-            sleep(ROOM_PAUSE).await;
-        }
+        timeout(ROOM_WITHIN, self.await_reception(vm, from)).await.ok()?;
         // Of a guest that has only just left. After that all of it travels.
         let _ = timeout_at(asked + KEEPSAKE_WITHIN, self.keepsakes.finished(vm)).await;
         let keepsakes = self.keepsakes.clone();
         let (keepsake, signature) = spawn_blocking(move || keepsakes.find(vm)).await.ok()?.ok()?;
         self.reception(vm, from, |reception| reception.keepsake = Some(keepsake))?;
         Some(signature)
+    }
+
+    async fn await_reception(&self, vm: VmId, from: Sender) {
+        loop {
+            let opened = self.opened.notified();
+            if self.reception(vm, from, |_| ()).is_some() {
+                return;
+            }
+            opened.await;
+        }
     }
 
     /// Removes what is kept of `vm`, aside: that takes a while.
