@@ -9,7 +9,7 @@ use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_tests::lab::{Lab, Plan, guest, process};
+use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 const VM: &str = "outfit";
@@ -159,10 +159,7 @@ fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {
 
 /// Gives a host the bridges, the network and the pool of [`SPEC`].
 fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
-    // The `/sys` that it has tells of the real machine's interfaces.
-    let own = "mkdir /run/sys; mount -t sysfs sysfs /run/sys
-               for it in class/net devices/virtual/net; do mount --bind /run/sys/$it /sys/$it; done";
-    process::output(&mut host.space.command("sh", &["-ec", own])?)?;
+    host.space.show_own_interfaces()?;
     let default = format!("own{}", host.number);
     for (card, bridge) in ["br0", "br1", &default].into_iter().enumerate() {
         let net = &host.space.net;

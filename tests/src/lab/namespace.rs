@@ -156,6 +156,18 @@ impl HostNamespace {
         Ok(command)
     }
 
+    /// Runs `script` on this host, up to the first command that fails, and gives what it prints.
+    pub fn shell(&self, script: &str) -> Result<String> {
+        process::output(&mut self.command("sh", &["-ec", script])?)
+    }
+
+    /// Has `/sys` tell of this host's network interfaces, and no longer of the real machine's.
+    pub fn show_own_interfaces(&self) -> Result<()> {
+        let script = "mkdir /run/sys; mount -t sysfs sysfs /run/sys
+            for it in class/net devices/virtual/net; do mount --bind /run/sys/$it /sys/$it; done";
+        self.shell(script).map(drop)
+    }
+
     /// Kills everything that runs on this host, as if its power were gone. Its mounts stay.
     pub fn kill_all(&self) -> Result<()> {
         self.net.kill_all(self.holder.pid().and_then(|pid| i32::try_from(pid).ok()))
