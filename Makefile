@@ -38,7 +38,7 @@ help: ## List the targets
 
 .PHONY: setup
 setup: ## Install what is missing to build, run and test (Debian; nothing when nothing is)
-	@scripts/setup.sh build lab
+	@scripts/setup.sh build lab test
 
 .PHONY: build
 build: ## Build the programs and the lab
@@ -61,7 +61,7 @@ lab-down: ## Take down every lab on this machine, and what killed runs left behi
 
 .PHONY: test
 test: ## Run every test of the workspace, end to end on real QEMU included
-	@scripts/setup.sh build lab
+	@scripts/setup.sh build lab test
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
 	scripts/test.sh --workspace

@@ -3,6 +3,7 @@
 #
 #   scripts/setup.sh build      compiler, pkg-config, libvirt's headers
 #   scripts/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
+#   scripts/setup.sh test       what only the tests need: Open vSwitch, fincore
 #   scripts/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
 #   scripts/setup.sh package    cargo-deb
 #   scripts/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
@@ -13,8 +14,8 @@ set -eu
 
 BUILD="gcc libc6-dev make libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
-     qemu-system-x86 qemu-utils ovmf dnsmasq-base busybox-static cpio gzip iproute2 util-linux
-     util-linux-extra procps"
+     qemu-system-x86 qemu-utils ovmf dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
+TEST="openvswitch-switch util-linux-extra"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"
@@ -136,12 +137,13 @@ for mode in $MODES; do
     case "$mode" in
     build) packages="$packages $BUILD" ;;
     lab) packages="$packages $LAB" ;;
+    test) packages="$packages $TEST" ;;
     check) packages="$packages $CHECK" ;;
     package) packages="$packages $PACKAGE" ;;
     fuzz) packages="$packages $FUZZ" ;;
     debian) packages="$packages $DEBIAN" ;;
     tools) ;;
-    *) die "unknown mode '$mode': build, lab, check, package, fuzz, debian" ;;
+    *) die "unknown mode '$mode': build, lab, test, check, package, fuzz, debian" ;;
     esac
 done
 

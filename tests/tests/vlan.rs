@@ -1,0 +1,106 @@
+//! VLANs on real Open vSwitch: a guest's cards are in those of its spec, on whichever host it runs.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::Result;
+use novacron_protocol::host::NETWORKS_LABEL;
+use novacron_tests::lab::agent::Host;
+use novacron_tests::lab::fleet::Fleet;
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::wait;
+
+const VM: &str = "tagged";
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Host N is 10.0.12.N and 10.0.13.N in those VLANs of `trunk`, which its libvirt calls `lan`, and answers in no other. It is
+/// 10.0.14.N on its default, which is another bridge on each.
+const SPEC: &str = r#"
+name = "tagged"
+image = "tiny"
+memory = "128MiB"
+networks = [{ bridge = "trunk", vlan = 12 }, { network = "lan", vlan = 13 }, {}]
+
+[cloud_init]
+user_data = '''
+#!/bin/sh
+for it in failover net_failover virtio_net; do insmod /lib/$it.ko; done
+for card in 0 1 2; do ip address add 10.0.$((12 + card)).9/24 dev eth$card; ip link set eth$card up; done
+for host in 1 2; do
+    (
+        for net in 12 13 14; do until ping -c 1 -W 1 10.0.$net.$host >/dev/null; do sleep 0.1; done; done
+        echo FOUND h$host
+    ) &
+done
+'''
+"#;
+
+/// A switch that needs no module of the kernel's. It ends with its host.
+const SWITCH: &str = r#"
+export OVS_DBDIR=/run/openvswitch
+mkdir $OVS_DBDIR
+ovsdb-tool create
+ovsdb-server --remote=punix:/run/openvswitch/db.sock --detach
+ovs-vsctl --no-wait init
+ovs-vswitchd --detach
+for it in trunk own$number; do ovs-vsctl -t 30 add-br $it -- set bridge $it datapath_type=netdev; done
+port() {
+    ovs-vsctl -t 30 add-port $1 port$2 $3 -- set interface port$2 type=internal
+    ip address add 10.0.$2.$number/24 dev port$2
+    ip link set port$2 up
+}
+port trunk 12 tag=12
+port trunk 13 tag=13
+port own$number 14
+virsh -c qemu:///system net-define /dev/stdin <<END
+<network><name>lan</name><forward mode='bridge'/><bridge name='trunk'/><virtualport type='openvswitch'/></network>
+END
+"#;
+
+#[test]
+fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
+    if acquire_for_test("a_guest_stays_in_its_vlans_when_it_migrates")? == Privilege::Delegated {
+        return Ok(());
+    }
+    let plan = Plan { name: "vlan".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    let mut lab = Lab::for_test(plan)?;
+    let fleet = lab.fleet();
+    lab.hosts.iter_mut().try_for_each(|host| equip(&fleet, host))?;
+    fleet.import_with_disk("tiny", &lab.guest, "")?;
+    let found = |host: &str, times: usize| {
+        wait::for_true(&format!("the guest to find {host} by each card"), LIMIT, || {
+            Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times)
+        })
+    };
+
+    let file = lab.dir().join("vm.toml");
+    fs::write(&file, SPEC)?;
+    fleet.cli.run(&["host", "cordon", "h2"])?;
+    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
+    found("h1", 1)?;
+    fleet.cli.run(&["host", "uncordon", "h2"])?;
+    fleet.cli.run(&["vm", "migrate", VM])?;
+    found("h2", 1)?;
+    // A start goes by the definition, which has travelled apart from the guest.
+    fleet.cli.run(&["vm", "restart", VM, "--force"])?;
+    found("h2", 2)?;
+
+    fleet.cli.run(&["vm", "delete", VM])?;
+    for host in &lab.hosts {
+        wait::for_true("its ports to be gone", LIMIT, || {
+            Ok(!host.space.shell("ovs-vsctl show")?.contains("vnet"))
+        })?;
+    }
+    lab.take_down()
+}
+
+fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
+    host.space.show_own_interfaces()?;
+    host.space.shell(&format!("number={}{SWITCH}", host.number))?;
+    host.configure(&format!("bridge = 'own{}'", host.number))?;
+    wait::for_true("the host to tell that it may have any bridge", LIMIT, || {
+        Ok(fleet.host(&host.name())?.labels.value(NETWORKS_LABEL).is_none())
+    })
+}
