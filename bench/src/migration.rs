@@ -160,6 +160,8 @@ fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<
     let share = bytes(NOVACRON_BACK) / bytes(NOVACRON) * 100.0;
     let mut back = report.section(NOVACRON_BACK, case.clone());
     back.add_with_aim("sent, of what it took there", share, "%", BACK_PERCENT_MAX);
+    let new_bytes = median(NOVACRON_BACK, &|run| run.new_bytes.unwrap_or_default() as f64);
+    back.add("new on its disk, of the same", new_bytes / bytes(NOVACRON) * 100.0, "%");
     let mut section = report.section(NOVACRON, case);
     for &peer in wire.peers() {
         let ratio = took(NOVACRON) / took(peer.name());

@@ -35,6 +35,11 @@ impl Load {
         }
     }
 
+    /// How much of its disk is new after so many rounds of work, each of which writes the next MiB.
+    pub(super) fn written_bytes(self, rounds: u64) -> u64 {
+        rounds.min(self.disk_mib()) << 20
+    }
+
     /// Whether the guest of this console has written all of its disk.
     pub(super) fn is_full(self, console: &str) -> bool {
         console.contains(guest::FILLED) || guest::worked(console) >= self.disk_mib()

@@ -45,6 +45,8 @@ pub(super) struct Sent {
     pub(super) downtime: Option<Duration>,
     /// On the wire both ways, headers and repetitions included.
     pub(super) bytes: u64,
+    /// Of a guest that comes back: noise that it wrote to its disk while it was away, which no coding spares.
+    pub(super) new_bytes: Option<u64>,
     /// Not given up before its end.
     pub(super) is_whole: bool,
 }
@@ -52,6 +54,9 @@ pub(super) struct Sent {
 impl fmt::Display for Sent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.2} s, {:.1} MB", self.took.as_secs_f64(), self.bytes as f64 / 1e6)?;
+        if let Some(new_bytes) = self.new_bytes {
+            write!(f, " ({:.1} new on its disk)", new_bytes as f64 / 1e6)?;
+        }
         match self.downtime {
             Some(downtime) => write!(f, ", downtime {} ms", downtime.as_millis()),
             None => Ok(()),
@@ -70,6 +75,8 @@ pub(super) struct Site {
     fleet: Fleet,
     /// The domain of libvirt's guest as it is on the second host.
     domain: String,
+    /// Rounds of work that our guest had done when it arrived last.
+    worked: u64,
     /// Which host has libvirt's guest.
     plain_at: usize,
     /// Of both hosts.
@@ -200,17 +207,28 @@ impl Site {
         }
         fleet.wait_complete(1, 2, LIMIT)?;
         let domain = import(&fleet, &hosts[1], &guest, load, &dir)?;
-        let (plain_at, addresses) = (0, wire.addresses());
+        let (worked, plain_at, addresses) = (0, 0, wire.addresses());
         let configured: Vec<_> = hosts.iter().map(|host| host.space.dir().join("etc")).collect();
         peer::write_certificates(&configured, &addresses)?;
-        let site =
-            Self { guest, load, dir, hosts, member, fleet, domain, plain_at, addresses, link };
+        let site = Self {
+            guest,
+            load,
+            dir,
+            hosts,
+            member,
+            fleet,
+            domain,
+            worked,
+            plain_at,
+            addresses,
+            link,
+        };
         site.start_guests()?;
         Ok(site)
     }
 
     /// `novacron vm migrate` to the second host, which has nothing of the guest.
-    pub(super) fn send(&self) -> Result<Sent> {
+    pub(super) fn send(&mut self) -> Result<Sent> {
         let _ = fs::remove_file(self.kept_by(1)?);
         self.fleet.cli.run(&["vm", "resume", VM])?;
         level(&vm_dir(&self.fleet, &self.hosts[0])?)?;
@@ -218,21 +236,26 @@ impl Site {
     }
 
     /// The same back to the first host, which it has left.
-    pub(super) fn send_back(&self) -> Result<Sent> {
+    pub(super) fn send_back(&mut self) -> Result<Sent> {
+        let left_at = self.worked;
         let sent = self.migrate(1)?;
         ensure!(!self.fleet.console(VM)?.contains(guest::DAMAGED), "the guest has arrived damaged");
         self.fleet.cli.run(&["vm", "pause", VM])?;
-        Ok(sent)
+        Ok(Sent { new_bytes: Some(self.load.written_bytes(self.worked - left_at)), ..sent })
     }
 
     /// `novacron vm migrate`, from its start to its end, and then waits until the host that it leaves is done with it.
-    fn migrate(&self, from: usize) -> Result<Sent> {
+    fn migrate(&mut self, from: usize) -> Result<Sent> {
         let host = &self.hosts[from];
         let before = self.rest()?;
         let began = Instant::now();
         self.fleet.cli.run(&["vm", "migrate", VM])?;
         let took = began.elapsed();
         let bytes = self.sent_bytes()? - before;
+        self.worked = wait::until("the guest's console to follow it", LIMIT, || {
+            let worked = guest::worked(&self.fleet.console(VM)?);
+            Ok((worked > self.worked || self.load == Load::Resting).then_some(worked))
+        })?;
         let kept = self.kept_by(from)?;
         wait::for_true("the old host to be done with the guest", LIMIT, || {
             Ok(kept.exists() && self.fleet.vm(VM)?.migration.is_none())
@@ -240,7 +263,7 @@ impl Site {
         let log = fs::read_to_string(self.dir.join(host.name()).join("agent.log"))?;
         let newest = log.split_whitespace().rev().find_map(|it| it.strip_prefix("downtime_ms="));
         let downtime = newest.and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
-        Ok(Sent { took, downtime, bytes, is_whole: true })
+        Ok(Sent { took, downtime, bytes, new_bytes: None, is_whole: true })
     }
 
     /// What a host keeps of our guest once that has left.
@@ -305,7 +328,7 @@ impl Site {
         if is_whole {
             self.plain_at = there_at;
         }
-        Ok(Sent { took, downtime: None, bytes, is_whole })
+        Ok(Sent { took, downtime: None, bytes, new_bytes: None, is_whole })
     }
 
     /// Files of libvirt's guest on `host`, its disk still blank. Gives that of its domain.
