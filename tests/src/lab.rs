@@ -186,6 +186,13 @@ impl Lab {
         Fleet::new(self.cli())
     }
 
+    /// `vm create -f` of a `spec` in TOML.
+    pub fn create_vm(&self, spec: &str) -> Result<()> {
+        let file = self.dir.join("vm.toml");
+        fs::write(&file, spec)?;
+        self.cli().run(&["vm", "create", "-f", &file.to_string_lossy()]).map(drop)
+    }
+
     pub fn host(&self, name: &str) -> Result<&Host> {
         let found = self.hosts.iter().find(|host| host.name() == name);
         found.with_context(|| format!("no host is called {name}"))

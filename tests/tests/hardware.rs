@@ -66,7 +66,7 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     fleet.cli.run(&["image", "import", "cd", "--disk", &cd.to_string_lossy()])?;
 
     equip(&fleet, &mut lab.hosts[0])?;
-    create(&lab, &fleet, SPEC)?;
+    lab.create_vm(SPEC)?;
     let found = |what: &str| {
         wait::for_true(&format!("the guest to find {what}"), LIMIT, || {
             Ok(fleet.console(VM)?.contains(&format!("FOUND {what}")))
@@ -107,7 +107,7 @@ fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["image", "import", "empty", "--disk", &lab.guest.blank.to_string_lossy()])?;
     let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\ncpus_max = 2\niso = 'cd'\n\
                 root = { bus = 'sata' }\nnetworks = [{ model = 'e1000e' }]";
-    create(lab, fleet, spec)?;
+    lab.create_vm(spec)?;
     wait::for_true("a boot from the CD", LIMIT, || {
         Ok(fleet.console("new")?.contains(guest::DISK_READY))
     })
@@ -149,12 +149,6 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     run("vm snapshot delete new before")?;
     run("vm disk attach new back --volume new-scsi --bus scsi")?;
     refused("vm snapshot create new before", "has an old snapshot before of its own")
-}
-
-fn create(lab: &Lab, fleet: &Fleet, spec: &str) -> Result<()> {
-    let file = lab.dir().join("vm.toml");
-    fs::write(&file, spec)?;
-    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()]).map(drop)
 }
 
 /// Gives a host the bridges, the network and the pool of [`SPEC`].

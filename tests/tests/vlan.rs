@@ -1,6 +1,5 @@
 //! VLANs on real Open vSwitch: a guest's cards are in those of its spec, on whichever host it runs.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -75,10 +74,8 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
         })
     };
 
-    let file = lab.dir().join("vm.toml");
-    fs::write(&file, SPEC)?;
     fleet.cli.run(&["host", "cordon", "h2"])?;
-    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
+    lab.create_vm(SPEC)?;
     found("h1", 1)?;
     fleet.cli.run(&["host", "uncordon", "h2"])?;
     fleet.cli.run(&["vm", "migrate", VM])?;

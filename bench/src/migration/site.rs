@@ -289,7 +289,7 @@ impl Site {
         let congestion = peer.congestion();
         for host in &self.hosts {
             let set = format!("echo {congestion} > /proc/sys/net/ipv4/tcp_congestion_control");
-            self.on(host, "sh", &["-c", &set])?;
+            host.space.shell(&set)?;
         }
         let there_at = 1 - self.plain_at;
         let (here, there) = (&self.hosts[self.plain_at], &self.hosts[there_at]);
