@@ -439,7 +439,7 @@ async fn tell_taken(
 }
 
 /// Has disks written out while more of them comes. The hypervisor would do so after the last of it, with the link idle.
-/// So they take the same few pages of the cache again and again, and push out nothing that other guests read.
+/// What is written leaves the page cache, which other guests need.
 async fn write_behind(vms: VmFiles, vm: VmId, mut taken: watch::Receiver<u64>) {
     const UNSYNCED_BYTES: u64 = 16 << 20;
     let mut synced = 0;
