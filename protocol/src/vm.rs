@@ -251,7 +251,7 @@ pub struct ObservedVm {
     /// The [`DesiredVm::revision`] that `state` is the answer to.
     pub revision: Generation,
     pub state: VmState,
-    /// [`DesiredVm::restarts`] as far as they were done.
+    /// [`DesiredVm::restarts`] as far as they were done, or superseded by a pause.
     pub restarts: u32,
     /// Why it is `Failed` or still `Preparing`, or what somebody else has changed of it; may be empty. At most `TEXT_LEN_MAX` bytes.
     pub reason: String,

@@ -13,7 +13,8 @@
 //! - A VM that may not run, because no member was heard for too long, is *held* off. That is no
 //!   failure, and comes before every wait.
 //! - A restart is done when the VM was off with the restart pending. That is journalled before it
-//!   is started again, so a restart is never done twice, whatever dies in between.
+//!   is started again, so a restart is never done twice, whatever dies in between. A pause
+//!   supersedes one that is pending: the guest is not restarted when it is resumed.
 //! - An errand waits until the VM is where it should be. That it begins is journalled first; after
 //!   it the hypervisor is asked what is true.
 
@@ -425,7 +426,7 @@ impl Owner {
         if self.left {
             return None;
         }
-        if self.state.is_halted() {
+        if self.state.is_halted() || self.desired.target == Target::Paused {
             self.counts.restarts = self.counts.restarts.max(self.desired.restarts);
         }
         if let Some(errand) = self.next_errand() {

@@ -202,6 +202,18 @@ fn restarts_asked_for_while_one_is_on_its_way_are_one_restart() {
     assert_eq!(play.count().unwrap().restarts, 3);
 }
 
+#[test]
+fn a_pause_supersedes_a_restart_that_has_not_begun() {
+    let mut play = Play::running();
+    play.want(|vm| (vm.restarts, vm.target) = (1, Target::Paused));
+    play.count();
+    play.steps(&["pause"]);
+    assert_eq!(play.owner.observed().restarts, 1, "or the members wait for it");
+    play.want(|vm| vm.target = Target::Running);
+    play.steps(&["resume"]);
+    assert_eq!((play.next(), play.state()), (None, VmState::Running));
+}
+
 fn errand(number: u32, task: ErrandTask) -> Option<Errand> {
     Some(Errand { number, task })
 }
