@@ -248,7 +248,12 @@ fn images_of_a_set_that_is_not_yet_acted_on_count_as_in_use() {
 /// What may happen to a host, and how the world around it is played.
 #[derive(Debug, Clone)]
 enum Event {
-    Desired { raise: u64, vms: Vec<(u8, u8, bool, u32)> },
+    /// News of `vms`. The others stay as they are, but for one that `leaves`.
+    Desired {
+        raise: u64,
+        vms: Vec<(u8, u8, bool, u32)>,
+        leaves: Option<u8>,
+    },
     StaleDesired,
     Pass(u16),
     Persisted,
@@ -258,13 +263,15 @@ enum Event {
     Foreign(u8),
     Task(u8, u8),
     Restart,
+    /// All goes well for so many rounds. By chance alone hardly any guest would come to run.
+    Calm(u8),
 }
 
 fn event() -> impl Strategy<Value = Event> {
     let entry = (0_u8..4, 0_u8..4, any::<bool>(), 0_u32..3);
     prop_oneof![
-        3 => (1_u64..3, prop::collection::vec(entry, 0..4))
-            .prop_map(|(raise, vms)| Event::Desired { raise, vms }),
+        3 => (1_u64..3, prop::collection::vec(entry, 0..4), prop::option::weighted(0.2, 0_u8..4))
+            .prop_map(|(raise, vms, leaves)| Event::Desired { raise, vms, leaves }),
         1 => Just(Event::StaleDesired),
         3 => (0_u16..15_000).prop_map(Event::Pass),
         6 => Just(Event::Persisted),
@@ -274,6 +281,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0_u8..4).prop_map(Event::Foreign),
         8 => (0_u8..4, 0_u8..8).prop_map(|(at, how)| Event::Task(at, how)),
         1 => Just(Event::Restart),
+        1 => (1_u8..12).prop_map(Event::Calm),
     ]
 }
 
@@ -287,8 +295,6 @@ struct World {
     restarts_asked: BTreeMap<VmId, u32>,
     /// Errands that were begun, by VM and number.
     errands_begun: BTreeSet<(VmId, u32)>,
-    /// VMs that were ever asked for, and those that have left since.
-    asked: BTreeSet<VmId>,
     left: BTreeSet<VmId>,
     writing: Option<Persist>,
     looking: bool,
@@ -306,7 +312,6 @@ impl World {
             accepted: DesiredSet::default(),
             restarts_asked: BTreeMap::new(),
             errands_begun: BTreeSet::new(),
-            asked: BTreeSet::new(),
             left: BTreeSet::new(),
             writing: None,
             looking: false,
@@ -317,7 +322,7 @@ impl World {
 
     fn play(&mut self, event: Event) {
         match event {
-            Event::Desired { raise, vms } => self.desire(raise, &vms),
+            Event::Desired { raise, vms, leaves } => self.desire(raise, &vms, leaves),
             Event::StaleDesired => {
                 let stale = set(self.accepted.generation.0.saturating_sub(1), Vec::new());
                 if stale.generation < self.accepted.generation {
@@ -348,6 +353,7 @@ impl World {
                 self.domains.insert(vm_id(100 + u128::from(at)), DomainState::On);
             }
             Event::Task(at, how) => self.end_task(at, how),
+            Event::Calm(rounds) => self.calm_down(rounds),
             Event::Restart => {
                 self.host = Host::new(self.now, self.disk.clone());
                 self.accepted = self.disk.desired.clone();
@@ -359,31 +365,26 @@ impl World {
         self.act();
     }
 
-    fn desire(&mut self, raise: u64, vms: &[(u8, u8, bool, u32)]) {
+    fn desire(&mut self, raise: u64, vms: &[(u8, u8, bool, u32)], leaves: Option<u8>) {
         let generation = self.accepted.generation.0 + raise;
-        let vms: BTreeMap<u8, DesiredVm> = vms
-            .iter()
-            .map(|(id, target, force, restarts)| {
-                let mut vm = desired_vm(u128::from(*id));
-                vm.revision = Generation(generation);
-                vm.target = Target::ALL[usize::from(*target)];
-                vm.stop_mode = if *force { StopMode::Force } else { StopMode::Graceful };
-                let asked = self.restarts_asked.entry(vm.id).or_default();
-                *asked += restarts / 2;
-                vm.restarts = *asked;
-                // The generation is as good a number as any: it grows.
-                let number = u32::try_from(generation).unwrap();
-                vm.errand =
-                    (restarts % 2 == 1).then_some(Errand { number, task: ErrandTask::Reset });
-                (*id, vm)
-            })
-            .collect();
+        let news = vms.iter().map(|(id, target, force, restarts)| {
+            let mut vm = desired_vm(u128::from(*id));
+            vm.revision = Generation(generation);
+            vm.target = Target::ALL[usize::from(*target)];
+            vm.stop_mode = if *force { StopMode::Force } else { StopMode::Graceful };
+            let asked = self.restarts_asked.entry(vm.id).or_default();
+            *asked += restarts / 2;
+            vm.restarts = *asked;
+            // The generation is as good a number as any: it grows.
+            let number = u32::try_from(generation).unwrap();
+            vm.errand = (restarts % 2 == 1).then_some(Errand { number, task: ErrandTask::Reset });
+            vm
+        });
+        let vms: BTreeMap<VmId, DesiredVm> =
+            self.accepted.vms.drain(..).chain(news).map(|vm| (vm.id, vm)).collect();
         // A VM that has left a host's set never comes back to it: ids are not used again.
-        let vms: Vec<DesiredVm> =
-            vms.into_values().filter(|vm| !self.left.contains(&vm.id)).collect();
-        let had = self.asked.iter().copied();
-        self.left.extend(had.filter(|id| vms.iter().all(|vm| vm.id != *id)));
-        self.asked.extend(vms.iter().map(|vm| vm.id));
+        self.left.extend(leaves.map(|at| vm_id(at.into())));
+        let vms = vms.into_values().filter(|vm| !self.left.contains(&vm.id)).collect();
         self.accepted = set(generation, vms);
         let acceptance = self.host.handle_desired(self.now, self.accepted.clone());
         assert_eq!(acceptance, Ok(Acceptance::Accepted));
@@ -411,7 +412,13 @@ impl World {
 
     fn perform(&mut self, vm: VmId, task: &Task) -> Outcome {
         match task {
-            Task::Prepare(_) | Task::Shutdown | Task::Errand(..) => {}
+            Task::Prepare(_) | Task::Errand(..) => {}
+            Task::Shutdown => {
+                // A paused guest is woken, to hear its power button.
+                if let Some(state @ DomainState::Paused) = self.domains.get_mut(&vm) {
+                    *state = DomainState::On;
+                }
+            }
             Task::Leave(_) | Task::Tell(_) => unreachable!("nothing moves here"),
             Task::Define(_) => {
                 self.domains.entry(vm).or_insert(DomainState::Off);
@@ -480,18 +487,18 @@ impl World {
         }
     }
 
-    /// Lets everything go well until nothing is left to do.
-    fn calm_down(&mut self) {
-        for _ in 0..200 {
+    /// Lets everything go well for so many rounds, in each of which every VM takes a step.
+    fn calm_down(&mut self, rounds: u8) {
+        for _ in 0..rounds {
             self.persist();
             for at in 0..4 {
                 self.end_task(at, 7);
             }
             for (vm, state) in self.domains.clone() {
                 let owner = self.host.owners.get(&vm);
-                if owner.is_some_and(|owned| owned.owner.state() == State::Stopping) {
+                let is_stopping = owner.is_some_and(|owned| owned.owner.state() == State::Stopping);
+                if is_stopping && state != DomainState::Paused {
                     self.play(Event::GuestOff(vm.as_bytes()[15]));
-                    assert_ne!(state, DomainState::Paused);
                 }
             }
             self.play(Event::Observed);
@@ -519,7 +526,7 @@ proptest! {
             }
             world.play(event);
         }
-        world.calm_down();
+        world.calm_down(200);
         let report = world.host.report().expect("the hypervisor was looked at");
         prop_assert_eq!(report.generation, world.accepted.generation);
         for (vm, desired) in report.vms.iter().zip(&world.accepted.vms) {
