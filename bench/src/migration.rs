@@ -37,6 +37,9 @@ pub(crate) struct Arguments {
     /// This guest alone
     #[arg(long, value_enum)]
     guest: Option<Load>,
+    /// Without this way of libvirt's; may be repeated
+    #[arg(long, value_enum, value_name = "PEER")]
+    without: Vec<Peer>,
     /// So many runs of each
     #[arg(long)]
     runs: Option<NonZeroUsize>,
@@ -77,6 +80,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         }
         say(&format!("{}, {} guest: hosts and their hypervisors", wire.name(), load.name()));
         let mut site = Site::create(wire, load, &binaries)?;
+        let mut peers = wire.peers().to_vec();
+        peers.retain(|peer| !arguments.without.contains(peer));
         let mut sent = BTreeMap::<_, Vec<Sent>>::new();
         let mut note = |system: &str, run: Sent| {
             say(&format!("{system}: {run}"));
@@ -89,7 +94,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
             // Each run begins with another peer, so that no single one always follows NovaCron.
-            let peers = wire.peers();
             for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
                 let theirs = site.send_by_libvirt(peer, there.took * PATIENCE);
                 note(peer.name(), theirs.with_context(|| format!("migrate by {}", peer.name()))?);
@@ -163,7 +167,7 @@ fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<
     let new_bytes = median(NOVACRON_BACK, &|run| run.new_bytes.unwrap_or_default() as f64);
     back.add("new on its disk, of the same", new_bytes / bytes(NOVACRON) * 100.0, "%");
     let mut section = report.section(NOVACRON, case);
-    for &peer in wire.peers() {
+    for &peer in wire.peers().iter().filter(|peer| sent.contains_key(peer.name())) {
         let ratio = took(NOVACRON) / took(peer.name());
         let metric = format!("time_p50, of {}", peer.name());
         section.add_with_aim(&metric, ratio, "x", wire.ratio_max(peer));
