@@ -11,7 +11,7 @@ use std::time::Duration;
 use novacron_agent_core::vm::journey::{Guest, Here};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::MacAddress;
-use novacron_protocol::{Bitrate, VmId};
+use novacron_protocol::{Bitrate, ByteCount, VmId};
 
 use super::{CardLink, DomainDisk, HypervisorError};
 
@@ -51,6 +51,9 @@ pub trait Migrations: Send + Sync {
 
     /// Lets that guest run on if so many mirrors have begun, and says whether they have. Its memory must not have left.
     fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError>;
+
+    /// All that the guest has written to its disks on this host.
+    fn written(&self, vm: VmId) -> Result<ByteCount, HypervisorError>;
 
     /// From now on each write to the guest's disks waits until the other host has it too. Not every hypervisor can do that.
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError>;

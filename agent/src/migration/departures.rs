@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use novacron_agent_core::Outcome;
 use novacron_agent_core::vm::journey::{End, Guest, Journey, Step};
-use novacron_agent_core::vm::mirror::{Lag, Mirror};
+use novacron_agent_core::vm::mirror::Lag;
 use novacron_protocol::VmId;
 use novacron_protocol::migration::{Departure, MigrationProgress, Motion, downtime_max};
 use novacron_protocol::version::MULTIFD;
@@ -374,7 +374,6 @@ impl Departures {
         refusal: &OnceLock<String>,
     ) -> HypervisorError {
         let (mut allowed, mut idle_looks) = (downtime_max(0), 0);
-        let mut mirror = Mirror::default();
         while idle_looks <= IDLE_LOOKS_MAX {
             sleep(LOOK_INTERVAL).await;
             if called_off.is_cancelled() || refusal.get().is_some() {
@@ -394,7 +393,8 @@ impl Departures {
             {
                 let _ = refusal.set(reason);
             }
-            if let Err(reason) = self.help_mirror(vm, mirror.handle_progress(&progress)).await {
+            let lag = outlook.lag(&self.pool, &progress).await;
+            if let Err(reason) = self.help_mirror(vm, lag).await {
                 let _ = refusal.set(reason);
             }
             let next = downtime_max(progress.rounds);
@@ -406,13 +406,13 @@ impl Departures {
         HypervisorError::Busy("the guest is sent no more, and nobody said why".to_owned())
     }
 
-    /// Has a guest write through whose disks would not arrive otherwise. Fails with why it has to stay.
+    /// Has a guest write through whose disks would arrive late otherwise, or never. Fails with why it has to stay.
     async fn help_mirror(&self, vm: VmId, lag: Option<Lag>) -> Result<(), String> {
         let Some(lag) = lag else { return Ok(()) };
         // Each time, for the mirror of another disk may have begun since.
         match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
             (Ok(()), Lag::Begins) => {
-                tracing::info!(%vm, "its disks do not catch up: its writes wait for the other host");
+                tracing::info!(%vm, "it writes much to its disks: each write waits for the other host");
             }
             (Err(error), Lag::Stays) => {
                 return Err(format!(

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use novacron_agent_core::vm::journey::Guest;
+use novacron_agent_core::vm::mirror::{HomeStretch, Lag, Mirror};
 use novacron_protocol::migration::{MigrationProgress, outruns};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::wire::Class;
@@ -28,6 +29,8 @@ pub(super) struct Outlook {
     /// Since when the link has been full, and what had been sent by then.
     full_since: Option<(Millis, ByteCount)>,
     is_judged: bool,
+    mirror: Mirror,
+    home_stretch: HomeStretch,
 }
 
 /// How long the link has to be full before anything is concluded from what it carries.
@@ -52,6 +55,8 @@ impl Outlook {
             memory_since: None,
             full_since: None,
             is_judged: false,
+            mirror: Mirror::default(),
+            home_stretch: HomeStretch::default(),
         }
     }
 
@@ -108,6 +113,15 @@ impl Outlook {
                  would have to be slowed down a lot, which `vm migrate --slow-guest` allows"
             )
         })
+    }
+
+    /// Whether the copy of its disks lags so much behind the guest that it should write through.
+    pub(super) async fn lag(&mut self, pool: &Pool, progress: &MigrationProgress) -> Option<Lag> {
+        let vm = self.vm;
+        let written = ask(pool, move |it| it.written(vm)).await.ok();
+        let link = Bitrate((self.session.stats().path_bytes_per_s() * 8.0) as u64);
+        let near_end = written.and_then(|it| self.home_stretch.handle_progress(progress, it, link));
+        self.mirror.handle_progress(progress).or(near_end)
     }
 
     /// `None` while it is being measured.

@@ -7,9 +7,13 @@
 //! That cannot be taken back, so a burst must not cause it. The way is judged in stretches, each of a second and a
 //! sixteenth of what is left at least, and of all that QEMU has under way at once. The mirror *lags* in one in which
 //! the guest added more than half of what was sent, which is QEMU's own rule for memory.
+//!
+//! In the last minute of its way a guest has little to lose by it, and less is enough: see [`HomeStretch`].
+
+use std::time::Duration;
 
 use novacron_protocol::migration::MigrationProgress;
-use novacron_protocol::{ByteCount, Millis};
+use novacron_protocol::{Bitrate, ByteCount, Millis};
 
 /// The disks of one guest on their way.
 #[derive(Debug, Clone, Default)]
@@ -22,7 +26,7 @@ pub struct Mirror {
     least: Option<(ByteCount, u32)>,
 }
 
-/// Of a [`Mirror`] whose guest should write through.
+/// Of disks whose guest should write through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lag {
     Begins,
@@ -73,6 +77,50 @@ impl Mirror {
             _ if holds_up && in_vain >= IN_VAIN => Some(Lag::Stays),
             _ => Some(Lag::GoesOn),
         }
+    }
+}
+
+/// The last minute of a guest's way, in which it writes through as soon as its writes take a fifth of the link.
+///
+/// One that writes the share `s` makes the way of its disks up to `1 / (1 - s)` times as long. What it writes is counted
+/// at its disks: a mirror does not count blocks that it has yet to send anyway, though they could have been named
+/// instead, to a host that has them from before.
+#[derive(Debug, Clone, Default)]
+pub struct HomeStretch {
+    /// The last look, and what the guest had written by then.
+    last: Option<(Millis, ByteCount)>,
+    /// For how long it has written much between any two looks.
+    busy: Duration,
+    has_lagged: bool,
+}
+
+const HOME_STRETCH: Duration = Duration::from_secs(60);
+const LINK_SHARE: u64 = 5;
+/// 1 MiB/s. A link that has had little to carry seems slower than it is, and to write a log must not count as much.
+const BUSY_RATE_MIN: Bitrate = Bitrate(8 << 20);
+const BUSY_FOR: Duration = Duration::from_secs(1);
+
+impl HomeStretch {
+    /// Takes all that the guest has `written` to its disks, and what the `link` has shown that it carries, a few times
+    /// a second.
+    pub fn handle_progress(
+        &mut self,
+        now: &MigrationProgress,
+        written: ByteCount,
+        link: Bitrate,
+    ) -> Option<Lag> {
+        let (at, before) = self.last.replace((now.elapsed, written))?;
+        let span = Duration::from(now.elapsed.saturating_sub(at));
+        let much = Bitrate(link.0 / LINK_SHARE).max(BUSY_RATE_MIN) * span;
+        self.busy =
+            if written.saturating_sub(before) >= much { self.busy + span } else { Duration::ZERO };
+        // Pages that shrink, or are only named, say nothing of those to come.
+        let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * HOME_STRETCH;
+        // A mirror says nothing of its disk before it has looked through it.
+        if now.disk_total == ByteCount::ZERO || !is_near || self.busy < BUSY_FOR {
+            return None;
+        }
+        Some(if std::mem::replace(&mut self.has_lagged, true) { Lag::GoesOn } else { Lag::Begins })
     }
 }
 
@@ -128,5 +176,38 @@ mod tests {
     #[test]
     fn a_link_that_carries_nothing_says_nothing_of_the_guest() {
         assert_eq!(first(Lag::Begins, 256, |_| (0, 1)), None);
+    }
+
+    /// At which look, of two a second, a guest with so many MiB of disk and of memory has to write through on a link of
+    /// 10 MiB/s. `each` look has KiB that it wrote.
+    fn on_home_stretch(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
+        let (mut stretch, mut written) = (HomeStretch::default(), ByteCount::gib(7));
+        let link = ByteCount::mib(10) / Duration::from_secs(1);
+        (0..disk / 5).find(|&look| {
+            let now = MigrationProgress {
+                elapsed: Millis(look * 500),
+                disk_total: ByteCount::mib(disk),
+                disk_left: ByteCount::mib(disk - look * 5),
+                memory_left: ByteCount::mib(memory),
+                // As after many pages that were only named.
+                bandwidth: Bitrate(link.0 * 30),
+                ..MigrationProgress::default()
+            };
+            written.0 += each(look) << 10;
+            stretch.handle_progress(&now, written, link) == Some(Lag::Begins)
+        })
+    }
+
+    #[test]
+    fn a_guest_that_takes_a_fifth_of_the_link_writes_through_for_the_last_minute() {
+        assert_eq!(on_home_stretch(250, 250, |_| 1_100), Some(2));
+        assert_eq!(on_home_stretch(10_350, 250, |_| 1_100), Some(2_000));
+        assert_eq!(on_home_stretch(250, 8_000, |_| 1_100), None, "its memory takes long");
+    }
+
+    #[test]
+    fn one_that_takes_less_or_writes_now_and_then_does_not() {
+        assert_eq!(on_home_stretch(250, 250, |_| 1_000), None);
+        assert_eq!(on_home_stretch(250, 250, |look| if look % 10 == 3 { 9_000 } else { 0 }), None);
     }
 }

@@ -109,6 +109,12 @@ impl Migrations for Libvirt {
         })
     }
 
+    fn written(&self, vm: VmId) -> Result<ByteCount, HypervisorError> {
+        let record =
+            self.call(|connection| connection.stats_of(vm, sys::VIR_DOMAIN_STATS_BLOCK))?;
+        Ok(ByteCount(record.ok_or(HypervisorError::NotFound)?.counters().disk_write_bytes))
+    }
+
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError> {
         self.call(|connection| Qemu(&connection.domain(vm)?).write_through())
     }
