@@ -37,7 +37,7 @@ pub use pages::{PAGE_BYTES, PageFinder, Part};
 pub use receiver::{Base, DeltaError, DeltaReceiver};
 pub use restore::Restorer;
 pub use sender::DeltaSender;
-pub use signature::{Signature, SignatureBuilder, SignatureError};
+pub use signature::{PieceHasher, Signature, SignatureBuilder, SignatureError};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -24,6 +24,8 @@ pub const RECEIVER_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX + (1 << WINDOW_LOG_MAX
 /// Hashes in one signature of a base: 32 MiB of them, for the pages of a guest of 16 GiB. A larger base is
 /// cut into larger pieces, or has a part that nobody refers to.
 pub const SIGNATURE_HASHES_MAX: usize = 4 << 20;
+/// Pages that a base may gain after it was signed: 1 GiB of them, for which a sender needs 9 MB of memory.
+pub const SUPPLEMENT_PAGES_MAX: usize = 256 << 10;
 /// Longest signature: one whose pieces differ in length.
 pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;
 /// Content in one part of an abridged stream, which is held until it was checked. A part that declares more is

@@ -18,6 +18,10 @@ pub trait Base {
 
     /// Fills `content` from `offset` on. All of it lies within [`Self::len`].
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()>;
+
+    /// Takes pages that came whole through a [`Restorer`](super::Restorer), checked. A base may put them at its end, and
+    /// tell the sender's [`Index::supplement`](super::Index::supplement).
+    fn offer(&self, _pages: &[u8]) {}
 }
 
 impl Base for Bytes {

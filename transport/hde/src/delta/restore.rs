@@ -1,9 +1,11 @@
 //! The receiver of an abridged stream: puts back the pages that it has.
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes};
 
 use super::abridge::{ITEM_HEADER_BYTES, PART_HEADER_BYTES};
-use super::pages::PAGE_BYTES;
+use super::pages::{PAGE_BYTES, PageFinder, Part};
 use super::receiver::{Base, DeltaError};
 use crate::block::StreamError;
 use crate::limits::PART_BYTES_MAX;
@@ -13,6 +15,7 @@ use crate::rope::Rope;
 #[derive(Debug)]
 pub struct Restorer<B> {
     pages: B,
+    finder: PageFinder,
     input: Rope,
     /// Of the part whose items have not all come.
     header: Option<Header>,
@@ -25,13 +28,20 @@ struct Header {
     check: u32,
 }
 
+/// The content of a part.
+struct Restored {
+    content: Vec<u8>,
+    /// For each item, where its pages from the base lie: its literal is before them.
+    named: Vec<Range<usize>>,
+}
+
 /// Longest coded form of a part: each item but the first has a page, which is longer than its header.
 const CODED_BYTES_MAX: usize = PART_BYTES_MAX + ITEM_HEADER_BYTES;
 
 impl<B: Base> Restorer<B> {
     /// `pages` is what the sender has the signature of.
     pub fn new(pages: B) -> Self {
-        Self { pages, input: Rope::default(), header: None }
+        Self { pages, finder: PageFinder::default(), input: Rope::default(), header: None }
     }
 
     /// Takes the next bytes of the stream.
@@ -52,11 +62,26 @@ impl<B: Base> Restorer<B> {
         }
         self.header = None;
         let items = self.input.copy_to_bytes(header.coded_len);
-        let content = restore(items, header.content_len, &self.pages)?;
-        match crc32c::crc32c(&content) == header.check {
-            true => Ok(Some(content)),
-            false => Err(StreamError::Damaged.into()),
+        let restored = restore(items, header.content_len, &self.pages)?;
+        if crc32c::crc32c(&restored.content) != header.check {
+            return Err(StreamError::Damaged.into());
         }
+        self.offer_new_pages(&restored);
+        Ok(Some(restored.content))
+    }
+
+    fn offer_new_pages(&mut self, Restored { content, named }: &Restored) {
+        let (mut new, mut at) = (Vec::new(), 0);
+        for named in named {
+            self.finder.push(&content[at..named.start], |part| {
+                if let Part::Page(page) = part {
+                    new.extend_from_slice(page);
+                }
+            });
+            self.finder.push(&content[named.clone()], |_| {});
+            at = named.end;
+        }
+        self.pages.offer(&new);
     }
 
     /// Judges the end of the bytes: a part that was cut off is an error.
@@ -80,8 +105,8 @@ impl Header {
     }
 }
 
-fn restore(mut items: Bytes, len: usize, pages: &impl Base) -> Result<Vec<u8>, DeltaError> {
-    let mut content = Vec::with_capacity(len);
+fn restore(mut items: Bytes, len: usize, pages: &impl Base) -> Result<Restored, DeltaError> {
+    let (mut content, mut named) = (Vec::with_capacity(len), Vec::new());
     while !items.is_empty() {
         if items.len() < ITEM_HEADER_BYTES {
             return Err(StreamError::Malformed("an item that was cut off").into());
@@ -98,14 +123,15 @@ fn restore(mut items: Bytes, len: usize, pages: &impl Base) -> Result<Vec<u8>, D
         if offset + pages_len as u64 > pages.len() {
             return Err(StreamError::UnknownContent.into());
         }
+        let start = content.len();
+        named.push(start..start + pages_len);
         if pages_len > 0 {
-            let start = content.len();
             content.resize(start + pages_len, 0);
             pages.read_at(offset, &mut content[start..]).map_err(DeltaError::Base)?;
         }
     }
     match content.len() == len {
-        true => Ok(content),
+        true => Ok(Restored { content, named }),
         false => Err(StreamError::Malformed("length of a part").into()),
     }
 }

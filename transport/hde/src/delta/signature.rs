@@ -137,7 +137,8 @@ impl Signature {
         }
     }
 
-    pub(super) fn hasher(&self) -> PieceHasher {
+    /// What its hashes were made with.
+    pub fn hasher(&self) -> PieceHasher {
         PieceHasher::new(self.key)
     }
 }
@@ -187,7 +188,7 @@ impl SignatureBuilder {
 /// Hashes pieces, in less than half the time that BLAKE3 takes: whoever does not know the key can find no two with one
 /// hash, and all content is checked once more.
 #[derive(Debug, Clone)]
-pub(super) struct PieceHasher {
+pub struct PieceHasher {
     key: Key,
 }
 
@@ -198,7 +199,7 @@ impl PieceHasher {
         Self { key: Key(std::array::from_fn(|at| u64::from_le_bytes(words[at]))) }
     }
 
-    pub(super) fn hash(&self, piece: &[u8]) -> u64 {
+    pub fn hash(&self, piece: &[u8]) -> u64 {
         HighwayHasher::new(self.key).hash64(piece)
     }
 }

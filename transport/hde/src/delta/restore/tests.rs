@@ -1,5 +1,6 @@
 //! Streams of guests that were here before, and what hostile peers make of them.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -69,6 +70,59 @@ fn restore_all(kept: &Bytes, abridged: Bytes) -> Result<Vec<u8>, DeltaError> {
     }
     restorer.finish()?;
     Ok(content)
+}
+
+/// A base that takes all that it is offered.
+impl Base for &RefCell<Vec<u8>> {
+    fn len(&self) -> u64 {
+        self.borrow().len() as u64
+    }
+
+    fn read_at(&self, offset: u64, content: &mut [u8]) -> std::io::Result<()> {
+        content.copy_from_slice(&self.borrow()[offset as usize..][..content.len()]);
+        Ok(())
+    }
+
+    fn offer(&self, pages: &[u8]) {
+        self.borrow_mut().extend_from_slice(pages);
+    }
+}
+
+#[test]
+fn what_came_of_a_disk_is_only_named_in_memory() {
+    let all = noise(1, 100 * PAGE_BYTES);
+    let (old, new) = all.split_at(37 * PAGE_BYTES);
+    let signature = Signature::of(old.to_vec().into(), Cut::Fixed(PAGE_BYTES as u32), 7);
+    let (hasher, index) = (signature.hasher(), Arc::new(Index::new(signature)));
+    let base = RefCell::new(old.to_vec());
+    let send = |stream: Vec<u8>| {
+        let (mut abridger, mut restorer) =
+            (Abridger::new(Arc::clone(&index)), Restorer::new(&base));
+        let mut abridged: Vec<u8> =
+            stream.chunks(12_345).flat_map(|it| abridger.push(it)).collect();
+        abridged.extend(abridger.release());
+        restorer.push(abridged.clone().into());
+        assert!(std::iter::from_fn(|| restorer.poll().unwrap()).flatten().eq(stream));
+        abridged.len()
+    };
+    assert!(send(disk(&all, 64 << 10, 5)) > new.len());
+    assert!(*base.borrow() == all, "it has gained what it lacked, and nothing else");
+    index.supplement(new.chunks(PAGE_BYTES).map(|page| hasher.hash(page)));
+    assert!(send(memory(&all)) < PAGE_BYTES);
+}
+
+#[test]
+fn a_supplement_counts_up_to_its_bound_and_only_for_a_base_of_known_length() {
+    let page = [1; PAGE_BYTES];
+    let found_after = |others: usize, signature: Signature| {
+        let (hash, index) = (signature.hasher().hash(&page), Index::new(signature));
+        index.supplement(std::iter::repeat_n(0, others).chain([hash]));
+        index.find(&page, 0)
+    };
+    let one = || Signature::of(vec![0; PAGE_BYTES].into(), Cut::Fixed(PAGE_BYTES as u32), 7);
+    assert_eq!(found_after(2, one()), Some(3 * PAGE_BYTES as u64));
+    assert_eq!(found_after(crate::limits::SUPPLEMENT_PAGES_MAX, one()), None);
+    assert_eq!(found_after(2, Signature::none()), None);
 }
 
 #[test]
