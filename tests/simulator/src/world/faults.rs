@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_protocol::version::{SUPPORTED, Version};
+use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
 
 use super::{Event, World};
 use crate::checks::Violation;
@@ -31,7 +31,7 @@ impl World {
             Kind::FullDisk(_) => member.disk.set_full(true),
             Kind::ClockRate { permille, .. } => member.clock.set_rate(now, permille),
             Kind::WallClock { ahead_s, .. } => member.clock.set_wall(ahead_s * 1000),
-            Kind::OlderRelease(_) => member.speaks = Version(SUPPORTED.newest.0 - 1),
+            Kind::OlderRelease(_) => member.speaks = Version(CLUSTER_VERSION.0 - 1),
             Kind::AgentStops { host } => self.stop_agent(host),
             Kind::HostFalls { host } => {
                 self.machines[host].fall();
