@@ -31,7 +31,7 @@ use crate::pool::{self, CALL_PATIENCE, Pool};
 
 pub(crate) use arrivals::{Arrivals, Asked};
 pub(crate) use departures::Departures;
-pub(crate) use keepsakes::{Keepsake, Keepsakes, Scribe};
+pub(crate) use keepsakes::{Keepsake, Keepsakes, Scribe, supplement};
 
 /// Makes a call that ends soon, or is given up.
 async fn ask<T: Send + 'static>(

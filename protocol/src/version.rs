@@ -38,13 +38,15 @@ pub struct VersionRange {
 }
 
 /// What this build speaks.
-pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(7) };
+pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(8) };
 /// From this one on a member hears Raft also on the sessions that it has dialled.
 pub const RAFT_BOTH_WAYS: Version = Version(5);
 /// From this one on an agent takes in the memory of a guest through several connections.
 pub const MULTIFD: Version = Version(6);
 /// From this one on members know the version of their cluster, and none is asked to apply what it cannot read.
 pub const CLUSTER_VERSION: Version = Version(7);
+/// From this one on a keepsake gains the pages that its guest brings back.
+pub const SUPPLEMENT: Version = Version(8);
 
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

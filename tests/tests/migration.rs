@@ -241,7 +241,13 @@ fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Res
     send_until("its memory to follow its disk", |progress| progress.memory_sent.0 > 0)?;
     widen(&lab, &from)?;
     wait_settled(&fleet, VM)?;
-    ensure!(host_of(&fleet.vm(VM)?)? != from);
+    let to = host_of(&fleet.vm(VM)?)?;
+    ensure!(to != from);
+    // On its way back its memory is made of pages that have just come for its disk.
+    narrow(&lab, &to, 100)?;
+    fleet.cli.run(&["vm", "migrate", VM, "--slow-guest"])?;
+    wait_settled(&fleet, VM)?;
+    ensure!(host_of(&fleet.vm(VM)?)? == from);
     // By then it has read all of its disk.
     wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
     let console = fleet.console(VM)?;

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::keepsakes::{Keepsake, Keepsakes};
 use super::room::Room;
-use super::{cards, migrations_of};
+use super::{cards, migrations_of, supplement};
 use crate::hypervisor::{CardLink, DomainCard, Hypervisor, HypervisorError};
 use crate::images::ImageStore;
 use crate::pool;
@@ -126,7 +126,7 @@ impl Arrivals {
             }
             Request::AbridgedSocket { vm, attempt, socket } => {
                 let from = Sender { host, attempt };
-                match self.reception(vm, from, |reception| reception.keepsake.clone()).flatten() {
+                match self.keepsake(vm, from) {
                     None => unavailable("nothing is kept of this VM".to_owned()),
                     kept => return self.carry(call, vm, from, socket, kept).await,
                 }
@@ -154,6 +154,15 @@ impl Arrivals {
                         let signature_len = signature.len() as u64;
                         let response = Response::Keepsake { signature_len };
                         return call.respond_with_bytes(&response, signature.into()).await;
+                    }
+                    None => unavailable("nothing is kept of this VM".to_owned()),
+                }
+            }
+            Request::Supplement { vm, attempt } => {
+                match self.keepsake(vm, Sender { host, attempt }).map(|kept| kept.follow()) {
+                    Some(hashes) => {
+                        let (_, there) = call.open_channel(&Response::Done).await?.split();
+                        return supplement::tell(hashes, there).await;
                     }
                     None => unavailable("nothing is kept of this VM".to_owned()),
                 }
@@ -335,6 +344,10 @@ impl Arrivals {
         self.reception(vm, from, |reception| reception.taken.entry(socket).or_default().clone())
     }
 
+    fn keepsake(&self, vm: VmId, from: Sender) -> Option<Keepsake> {
+        self.reception(vm, from, |reception| reception.keepsake.clone()).flatten()
+    }
+
     /// The signature of what is kept of `vm`, which its streams may refer to from now on. The other host asks
     /// for it along with the room.
     async fn find_keepsake(&self, vm: VmId, from: Sender) -> Option<Vec<u8>> {
@@ -343,9 +356,10 @@ impl Arrivals {
         // Of a guest that has only just left. After that all of it travels.
         let _ = timeout_at(asked + KEEPSAKE_WITHIN, self.keepsakes.finished(vm)).await;
         let keepsakes = self.keepsakes.clone();
-        let (keepsake, signature) = spawn_blocking(move || keepsakes.find(vm)).await.ok()?.ok()?;
-        self.reception(vm, from, |reception| reception.keepsake = Some(keepsake))?;
-        Some(signature)
+        let found = spawn_blocking(move || keepsakes.find(vm)).await.ok()?.ok()?;
+        // Who asks again may have heard of what the first has gained.
+        let first = self.reception(vm, from, |it| it.keepsake.get_or_insert(found).clone())?;
+        spawn_blocking(move || first.signature()).await.ok()?.ok()
     }
 
     async fn await_reception(&self, vm: VmId, from: Sender) {

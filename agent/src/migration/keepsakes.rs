@@ -7,6 +7,7 @@
 //! has left  the files of its disks ───────────────────────────────┘
 //! returns   its signature ──> other host, which names pages that it finds in it
 //!           its pages ──> tunnel ──> hypervisor
+//!                           └ new pages ──> supplement, whose hashes follow the signature
 //!
 //! <vm>      page* signature pages_len:u64                                         (little-endian)
 //! ```
@@ -16,7 +17,9 @@
 
 mod buffers;
 mod disks;
+mod large_file;
 mod pages;
+pub(crate) mod supplement;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -30,7 +33,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use novacron_hde::delta::{Base, Cut, PAGE_BYTES, PageFinder, Part, SignatureBuilder};
+use novacron_hde::delta::{Base, Cut, PAGE_BYTES, PageFinder, Part, Signature, SignatureBuilder};
 use novacron_hde::limits::{SIGNATURE_BYTES_MAX, SIGNATURE_HASHES_MAX};
 use novacron_protocol::{ByteCount, VmId};
 use tokio::sync::watch;
@@ -41,7 +44,9 @@ use crate::hypervisor::libvirt::release_freed_memory;
 use crate::{disk_capacity, files};
 use buffers::Buffers;
 use disks::Disks;
+use large_file::LargeFile;
 use pages::PageFile;
+use supplement::Supplement;
 
 /// All that this host keeps, in a directory of its own.
 #[derive(Debug, Clone)]
@@ -63,9 +68,11 @@ struct Unfinished {
 /// The pages of a guest that was here. They can be read until this is dropped, also when they were removed.
 #[derive(Debug, Clone)]
 pub(crate) struct Keepsake {
-    file: Arc<File>,
-    /// Of its pages.
+    file: Arc<LargeFile>,
+    /// Of the pages in `file`.
     len: u64,
+    /// Those that follow them.
+    supplement: Arc<Supplement>,
 }
 
 /// Takes down what is sent of a guest. Nothing is kept of it unless [`Self::keep`] was called before the last
@@ -189,7 +196,7 @@ impl Keepsakes {
         fs::set_permissions(draft, fs::Permissions::from_mode(MODE))?;
         let len = fs::metadata(draft)?.len().min(self.pages_bytes_max());
         let len = len - len % PAGE_BYTES as u64;
-        if !self.find(vm).is_ok_and(|(kept, _)| kept.len >= len) {
+        if !self.find(vm).is_ok_and(|kept| kept.len >= len) {
             self.publish(vm, draft, len)?;
             self.make_room()?;
         }
@@ -226,19 +233,13 @@ impl Keepsakes {
         let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
     }
 
-    /// What is kept of `vm`, and its signature.
-    pub(crate) fn find(&self, vm: VmId) -> io::Result<(Keepsake, Vec<u8>)> {
+    /// What is kept of `vm`.
+    pub(crate) fn find(&self, vm: VmId) -> io::Result<Keepsake> {
         let file = File::open(self.path(vm))?;
-        let cut_off = || io::Error::new(ErrorKind::InvalidData, "it was cut off");
-        let mut len = [0; 8];
-        let end = file.metadata()?.len().checked_sub(len.len() as u64).ok_or_else(cut_off)?;
-        file.read_exact_at(&mut len, end)?;
-        let len = u64::from_le_bytes(len);
-        let signature_len = end.checked_sub(len).and_then(|len| usize::try_from(len).ok());
-        let signature_len = signature_len.filter(|len| *len <= SIGNATURE_BYTES_MAX);
-        let mut signature = vec![0; signature_len.ok_or_else(cut_off)?];
-        file.read_exact_at(&mut signature, len)?;
-        Ok((Keepsake { file: Arc::new(file), len }, signature))
+        let (len, signature) = read_signature(&file)?;
+        let hasher = Signature::decode(&signature).map_err(io::Error::other)?.hasher();
+        let supplement = Arc::new(Supplement::new(self, len, hasher));
+        Ok(Keepsake { file: Arc::new(file.into()), len, supplement })
     }
 
     /// Removes what is kept of `vm`, if there is anything.
@@ -306,8 +307,13 @@ impl Keepsakes {
             files::remove(&path)?;
             bytes -= len;
         }
+        self.check_disk_free()?;
+        Ok(bytes <= self.bytes_max.0)
+    }
+
+    fn check_disk_free(&self) -> io::Result<()> {
         match self.is_disk_free()? {
-            true => Ok(bytes <= self.bytes_max.0),
+            true => Ok(()),
             false => Err(io::Error::new(ErrorKind::StorageFull, "others need the disk")),
         }
     }
@@ -353,13 +359,49 @@ impl Drop for Unfinished {
     }
 }
 
+/// The length of a keepsake's pages, and their signature.
+fn read_signature(file: &File) -> io::Result<(u64, Vec<u8>)> {
+    let cut_off = || io::Error::new(ErrorKind::InvalidData, "it was cut off");
+    let mut len = [0; 8];
+    let end = file.metadata()?.len().checked_sub(len.len() as u64).ok_or_else(cut_off)?;
+    file.read_exact_at(&mut len, end)?;
+    let len = u64::from_le_bytes(len);
+    let signature_len = end.checked_sub(len).and_then(|len| usize::try_from(len).ok());
+    let signature_len = signature_len.filter(|len| *len <= SIGNATURE_BYTES_MAX);
+    let mut signature = vec![0; signature_len.ok_or_else(cut_off)?];
+    file.read_exact_at(&mut signature, len)?;
+    Ok((len, signature))
+}
+
+impl Keepsake {
+    /// Reads that of the pages that were kept.
+    pub(crate) fn signature(&self) -> io::Result<Vec<u8>> {
+        Ok(read_signature(&self.file)?.1)
+    }
+
+    /// Has it gain the pages that come whole, for as long as their hashes are followed.
+    pub(crate) fn follow(&self) -> watch::Receiver<Vec<u64>> {
+        self.supplement.follow()
+    }
+}
+
 impl Base for Keepsake {
     fn len(&self) -> u64 {
-        self.len
+        self.len + self.supplement.len()
     }
 
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(content, offset)
+        let kept_len = self.len.saturating_sub(offset).min(content.len() as u64);
+        let (kept, gained) = content.split_at_mut(kept_len as usize);
+        self.file.read_exact_at(kept, offset)?;
+        if !gained.is_empty() {
+            self.supplement.read_at(offset.saturating_sub(self.len), gained)?;
+        }
+        Ok(())
+    }
+
+    fn offer(&self, pages: &[u8]) {
+        self.supplement.add(pages);
     }
 }
 
@@ -604,7 +646,7 @@ mod tests {
         draft.keep();
         drop(draft);
         keepsakes.finished(vm_id(1)).await;
-        assert_eq!(keepsakes.find(vm_id(1)).unwrap().0.len, PAGE_BYTES as u64);
+        assert_eq!(keepsakes.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
     }
 
     /// Keeps `pages` pages of `vm`, which has left, or stays.
@@ -641,13 +683,30 @@ mod tests {
     }
 
     #[test]
+    fn pages_that_were_gained_follow_those_that_were_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
+        note(&keepsakes, vm_id(1), 2, true);
+        let keepsake = keepsakes.find(vm_id(1)).unwrap();
+        let _hashes = keepsake.follow();
+        let all = [0, 1, 2, 3].map(|byte| vec![byte; PAGE_BYTES]).concat();
+        keepsake.offer(&all[2 * PAGE_BYTES..]);
+        assert_eq!(keepsake.len(), all.len() as u64);
+        for offset in (0..all.len()).step_by(PAGE_BYTES) {
+            let mut rest = vec![9; all.len() - offset];
+            keepsake.read_at(offset as u64, &mut rest).unwrap();
+            assert!(rest == all[offset..], "from {offset}");
+        }
+    }
+
+    #[test]
     fn only_a_guest_that_has_left_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
         note(&keepsakes, vm_id(1), 3, false);
         assert_eq!(kept(&keepsakes), []);
         note(&keepsakes, vm_id(1), 3, true);
-        let (keepsake, _) = keepsakes.find(vm_id(1)).unwrap();
+        let keepsake = keepsakes.find(vm_id(1)).unwrap();
         assert_eq!(keepsake.len(), 3 * PAGE_BYTES as u64);
         let mut page = [0; PAGE_BYTES];
         keepsake.read_at(PAGE_BYTES as u64, &mut page).unwrap();
@@ -671,7 +730,7 @@ mod tests {
         draft.keep();
         drop((draft, scribe));
         wait(|| keepsakes.entries().iter().all(|(_, vm)| vm.is_some()));
-        let (keepsake, _) = keepsakes.find(vm_id(1)).unwrap();
+        let keepsake = keepsakes.find(vm_id(1)).unwrap();
         let byte_at = |offset| {
             let mut byte = [0];
             keepsake.read_at(offset, &mut byte).map(|()| byte[0]).unwrap()
@@ -715,7 +774,7 @@ mod tests {
         }
         writer.publish().unwrap();
         assert!(keepsakes.make_room().unwrap());
-        let (keepsake, _) = keepsakes.find(vm_id(1)).unwrap();
+        let keepsake = keepsakes.find(vm_id(1)).unwrap();
         assert!(keepsake.len() > GROWTH_BYTES / 2, "{} bytes", keepsake.len());
     }
 
@@ -735,7 +794,7 @@ mod tests {
         for pages in [2, 3, 1] {
             salvage(vm_id(1), pages);
         }
-        let (keepsake, _) = keepsakes.find(vm_id(1)).unwrap();
+        let keepsake = keepsakes.find(vm_id(1)).unwrap();
         assert_eq!(keepsake.len(), 3 * PAGE_BYTES as u64, "the most that ever came");
         let mut end = [0; 9];
         keepsake.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();

@@ -13,6 +13,7 @@ use novacron_hde::delta::{Index, Signature};
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::VmId;
 use novacron_protocol::migration::MigrationSocket;
+use novacron_protocol::version::SUPPLEMENT;
 use novacron_protocol::wire::Class;
 use novacron_protocol::wire::call::{Request, Response};
 use novacron_transport::{Body, ChannelReader, Session};
@@ -25,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::keepsakes::Draft;
+use super::keepsakes::{Draft, supplement};
 use super::replies::Replies;
 use super::room::Room;
 use crate::hypervisor::migrations::Route;
@@ -119,6 +120,9 @@ impl Way {
             is_memory_open: watch::Sender::default(),
             known,
         };
+        if session.version() >= SUPPLEMENT {
+            tunnels.spawn(carrier.clone().hear_supplement());
+        }
         for socket in MigrationSocket::ALL {
             let path = room.socket(socket);
             let listener = UnixListener::bind(&path)?;
@@ -270,6 +274,19 @@ impl Carrier {
             here.write_all(&chunk).await?;
         }
         here.shutdown().await
+    }
+
+    /// Hears which pages the other host gains, if it has any from before.
+    async fn hear_supplement(mut self) {
+        let known = self.known.wait_for(Option::is_some).await.map(|known| known.clone());
+        let Ok(Some(known)) = known else { return };
+        let request = Request::Supplement { vm: self.vm, attempt: self.attempt };
+        if let Ok((Response::Done, told)) =
+            self.session.open_channel(Class::Migration, &request).await
+        {
+            let (told, _) = told.split();
+            supplement::hear(told, &known).await;
+        }
     }
 
     /// Hears how much of the guest's memory the hypervisor there has taken in through `socket`.

@@ -310,7 +310,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::migration::Keepsakes;
+    use crate::migration::{Keepsakes, supplement};
     use crate::testing::vm_id;
 
     fn host_id(number: u128) -> HostId {
@@ -512,13 +512,14 @@ mod tests {
         draft.keep();
         drop(draft);
         let deadline = Instant::now() + Duration::from_secs(60);
-        let (keepsake, signature) = loop {
+        let keepsake = loop {
             match keepsakes.find(vm_id(1)) {
                 Ok(found) => break found,
                 Err(error) => assert!(Instant::now() < deadline, "{error}"),
             }
             sleep(PAUSE).await;
         };
+        let signature = keepsake.signature().unwrap();
         assert!(signature.len() < stream.len() / 400, "{} bytes of signature", signature.len());
         (keepsake, Arc::new(Index::new(Signature::decode(&signature).unwrap())))
     }
@@ -535,6 +536,28 @@ mod tests {
         assert!(arrived == changed, "{} of {} bytes", arrived.len(), changed.len());
         let share = sent as f64 / changed.len() as f64;
         assert!(share < 0.08, "{share} was sent, where 0.05 has changed");
+    }
+
+    #[tokio::test]
+    async fn what_it_has_brought_does_not_travel_again() {
+        let (hosts, dir) = (Hosts::connect().await, tempfile::tempdir().unwrap());
+        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
+        let (keepsake, index) = leave(&hosts, &keepsakes, &pages(usize::MAX)).await;
+        let (hashes, changed) = (keepsake.follow(), pages(2));
+        let bring = async || {
+            let past = Past { known: Some(Arc::clone(&index)), ..Past::default() };
+            let (arrived, sent, ended) = hosts.carry(&changed, past, Some(keepsake.clone())).await;
+            assert!(ended.is_ok() && arrived == changed, "{ended:?}");
+            sent as f64 / changed.len() as f64
+        };
+        assert!(bring().await > 0.5);
+        // Those so far, so that there is an end to wait for.
+        let (_, hashes) = watch::channel(hashes.borrow().clone());
+        let (opened, agreed) = hosts.open_channel().await;
+        let ((heard, _), (_, told)) = (opened.split(), agreed.split());
+        tokio::join!(supplement::tell(hashes, told), supplement::hear(heard, &index)).0.unwrap();
+        let share = bring().await;
+        assert!(share < 0.1, "{share} was sent again");
     }
 
     #[tokio::test]

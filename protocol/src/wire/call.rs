@@ -102,6 +102,8 @@ pub enum Request {
     ReplicaWhole { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
     /// As [`Self::Taken`], of what goes through [`MigrationSocket::Multifd`] of this number.
     MultifdTaken { vm: VmId, attempt: u32, number: u8 },
+    /// After [`Self::Keepsake`]: a channel with the hash of each page that is added at the keepsake's end, 8 bytes big-endian.
+    Supplement { vm: VmId, attempt: u32 },
 }
 
 /// What a host has for a VM that comes to it.

@@ -409,6 +409,8 @@ samples!(request: Request {
     },
     "multifd-taken": Request::MultifdTaken { vm: _, attempt: _, number: _ } =>
         Request::MultifdTaken { vm: vm(), attempt: 3, number: 2 },
+    "supplement": Request::Supplement { vm: _, attempt: _ } =>
+        Request::Supplement { vm: vm(), attempt: 3 },
 });
 
 samples!(volume_order: VolumeOrder {
