@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
 /// The slow link is first: where only the processors count, they have had time to recover from a build.
 const CASES: [(Wire, Load, usize, usize); 4] = [
     (Wire::Slow, Load::Resting, 3, 1),
-    (Wire::Slow, Load::Working, 1, 0),
+    (Wire::Slow, Load::Working, 3, 0),
     (Wire::Clean, Load::Resting, 15, 3),
     (Wire::Clean, Load::Working, 9, 3),
 ];
