@@ -163,7 +163,7 @@ fn is_same_case(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
 fn label(case: &Map<String, Value>) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut label = case.get("name").map(text).unwrap_or_default();
-    for key in ["via", "state", "clients"] {
+    for key in ["via", "state", "clients", "guest"] {
         if let Some(value) = case.get(key) {
             label.push(' ');
             label.push_str(&text(value));
@@ -185,7 +185,7 @@ pub(crate) fn number(value: f64) -> String {
 fn row(cells: [&str; 6]) -> String {
     let [case, system, metric, value, unit, aim] = cells;
     let mut row = String::new();
-    let _ = write!(row, "{case:<28} {system:<13} {metric:<30} {value:>9} {unit:<10} {aim}");
+    let _ = write!(row, "{case:<28} {system:<14} {metric:<30} {value:>9} {unit:<10} {aim}");
     format!("{}\n", row.trim_end())
 }
 
