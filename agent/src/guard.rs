@@ -37,6 +37,8 @@ pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Guards the VMs of the agent in `data_dir` until `stop` comes. Waits first while another guard does.
+///
+/// While it withholds its watchdog's meals it stays beyond `stop`: to close the device would put the reset off.
 pub async fn run(
     data_dir: &Path,
     watchdog: Option<&Path>,
@@ -50,6 +52,7 @@ pub async fn run(
     let sooner = if watchdog.is_some() { watchdog::KILL_SOONER } else { Duration::ZERO };
     systemd::ready("guards");
     tracing::info!(vms = held.guarded.len(), "guards the VMs that need a lease");
+    let mut is_stopping = false;
     loop {
         match file.read() {
             Ok(read) => held = read,
@@ -63,8 +66,12 @@ pub async fn run(
             watchdog.feed();
         }
         systemd::alive();
-        if tokio::time::timeout(INTERVAL, &mut stop).await.is_ok() {
-            return watchdog.filter(|_| may_go_on()).map_or(Ok(()), Watchdog::disarm);
+        tokio::select! {
+            () = &mut stop, if !is_stopping => is_stopping = true,
+            () = tokio::time::sleep(INTERVAL) => {}
+        }
+        if is_stopping && (watchdog.is_none() || may_go_on()) {
+            return watchdog.map_or(Ok(()), Watchdog::disarm);
         }
     }
 }

@@ -18,7 +18,7 @@ const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
 /// Written last, it has the device stop when it is closed. Any other byte feeds it.
 const MAGIC_CLOSE: &[u8] = b"V";
 
-/// One that is dropped, as by a guard that dies, counts on.
+/// One that is dropped, as by a guard that dies, is fed once more by the kernel and counts on.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     path: PathBuf,
