@@ -282,7 +282,7 @@ pub fn is_lab_name(name: &str) -> bool {
 }
 
 /// Waits until no other test's lab stands on this machine; the turn lasts as long as the file.
-fn wait_for_turn() -> Result<File> {
+pub fn wait_for_turn() -> Result<File> {
     fs::create_dir_all("/run/lock")?;
     process::lock(Path::new("/run/lock/novacron-lab"))
 }

@@ -233,9 +233,9 @@ pub fn boot_cd() -> Vec<u8> {
 }
 
 const BLANK_BYTES: u64 = 32 << 20;
-/// For the power button, for disks, for the balloon, for the guest's agent, and for the seed. Those for SCSI and
-/// networks, the last seven, are loaded by who needs them.
-const MODULES: [&str; 19] = [
+/// For the power button, for disks, for the balloon, for the guest's agent, and for the seed. Those for SCSI,
+/// networks and a watchdog, the last nine, are loaded by who needs them.
+const MODULES: [&str; 21] = [
     "button",
     "evdev",
     "virtio_ring",
@@ -255,6 +255,8 @@ const MODULES: [&str; 19] = [
     "failover",
     "net_failover",
     "virtio_net",
+    "watchdog",
+    "softdog",
 ];
 const WORK: &str = include_str!("../../guest/work");
 const AGENT: &str = include_str!("../../guest/agent");
