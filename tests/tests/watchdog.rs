@@ -17,7 +17,7 @@ use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{self, process};
 
 const VM: &str = "00000000-0000-4000-8000-000000000001";
-/// Of a machine's life. The longest takes 40 s on an idle core.
+/// Of a machine's life. The longest takes 34 s on an idle core.
 const LIMIT_S: u64 = 180;
 /// Adds the agent `$1` and its libraries to this directory, and makes one initrd of that and the tiny guest's, `$2`.
 const PACK: &str = r#"
