@@ -38,16 +38,16 @@ help: ## List the targets
 
 .PHONY: setup
 setup: ## Install what is missing to build, run and test (Debian; nothing when nothing is)
-	@scripts/setup.sh build lab test
+	@packaging/setup.sh build lab test
 
 .PHONY: build
 build: ## Build the programs and the lab
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(BUILD)
 
 .PHONY: demo
 demo: ## Run a fleet of 3 members and 3 hosts with real VMs; ONCE=1 takes it down again
-	@scripts/setup.sh build lab
+	@packaging/setup.sh build lab
 	$(BUILD)
 	NOVACRON_BIN_DIR=target/debug $(LAB) demo $(if $(ONCE),--once)
 
@@ -61,24 +61,24 @@ lab-down: ## Take down every lab on this machine, and what killed runs left behi
 
 .PHONY: test
 test: ## Run every test of the workspace, end to end on real QEMU included
-	@scripts/setup.sh build lab test
+	@packaging/setup.sh build lab test
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug"
-	scripts/test.sh --workspace
+	tests/scripts/test.sh --workspace
 
 .PHONY: cloud-init-test
 cloud-init-test: ## Boot a whole Debian, whose cloud-init takes name and key from our seed; ten minutes; root
-	@scripts/setup.sh build lab debian
+	@packaging/setup.sh build lab debian
 	$(BUILD)
 	NOVACRON_BIN_DIR="$$PWD/target/debug" $(CARGO) test --workspace --test cloud_init
 
 .PHONY: check
 check: ## Judge the tree without writing to it: format, lints, licences, rules, units
-	@scripts/setup.sh build check
+	@packaging/setup.sh build check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked --quiet -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
-	scripts/check-advisories.sh
+	tests/scripts/check-advisories.sh
 	$(CARGO) test --locked --quiet --workspace --test tidy
 	packaging/check-units.sh
 	$(BUILD) --locked --quiet
@@ -86,7 +86,7 @@ check: ## Judge the tree without writing to it: format, lints, licences, rules, 
 
 .PHONY: advisories
 advisories: ## Ask the RustSec database about our dependencies, and fail without it
-	@scripts/setup.sh build check
+	@packaging/setup.sh build check
 	$(CARGO) deny check advisories
 
 .PHONY: fix
@@ -96,18 +96,18 @@ fix: ## Format, and apply the lints' own suggestions
 
 .PHONY: sim
 sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) run --quiet --package novacron-simulator --bin novacron-sim -- --seeds $(SEEDS) --seconds $(SECONDS) \
 		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS))
 
 .PHONY: sim-bugs
 sim-bugs: ## Build mistakes into the product, one at a time (or BUG alone), and count the seeds that find each
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) run --quiet --package novacron-simulator --features planted --bin novacron-sim-bugs -- $(BUG)
 
 .PHONY: chaos
 chaos: ## Random requests under kill -9, ROUNDS=50 of them; SEED=n replays
-	@scripts/setup.sh build lab
+	@packaging/setup.sh build lab
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
@@ -115,24 +115,24 @@ chaos: ## Random requests under kill -9, ROUNDS=50 of them; SEED=n replays
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer
-	@fuzz/run.sh
+	@tests/fuzz/run.sh
 
 fuzz-%: ## Fuzz one decoder, such as fuzz-call
-	@fuzz/run.sh $*
+	@tests/fuzz/run.sh $*
 
 .PHONY: bench
 bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start ## Run every benchmark
 
 .PHONY: bench-fleet
 bench-fleet: ## Latency, fail-over and memory, beside peers; QUICK=1 is a subset
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
 		--package novacron-cli --package novacron-bench
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench fleet $(if $(QUICK),--quick)
 
 .PHONY: bench-consensus
 bench-consensus: ## Writes, reads and their cost beside etcd, and fail-over; QUICK=1, FAILOVERS=20
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
 		--package novacron-cli --package novacron-bench
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench consensus --rounds $(FAILOVERS) \
@@ -140,47 +140,47 @@ bench-consensus: ## Writes, reads and their cost beside etcd, and fail-over; QUI
 
 .PHONY: bench-scale
 bench-scale: ## Members that know 5,000 hosts and 50,000 VMs: memory, pauses, lists, restarts
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
 		--package novacron-cli --package novacron-bench
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale
 
 .PHONY: bench-dwcp
 bench-dwcp: ## The transport beside TCP, gRPC, quinn and s2n-quic; root; QUICK=1, TRACES=DIR
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-bench
 	$(CARGO) build --release --locked --manifest-path bench/peers/Cargo.toml --target-dir target
 	target/release/novacron-bench dwcp $(if $(QUICK),--quick) $(if $(TRACES),--traces $(TRACES))
 
 .PHONY: bench-predict
 bench-predict: ## Predicted bandwidth beside simple predictors, on recorded links; TRACES=DIR
-	@scripts/setup.sh build
+	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-bench
 	target/release/novacron-bench predict $(if $(TRACES),--traces $(TRACES))
 
 .PHONY: bench-hde
 bench-hde: ## Compression and deltas beside every fixed choice; QUICK=1 is a subset
-	@scripts/setup.sh build lab
+	@packaging/setup.sh build lab
 	$(CARGO) build --release --package novacron-bench
 	target/release/novacron-bench hde $(if $(QUICK),--quick)
 
 .PHONY: bench-migration
 bench-migration: ## Live migration beside libvirt's own over TCP; root; QUICK=1 is fewer runs
-	@scripts/setup.sh build lab
+	@packaging/setup.sh build lab
 	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
 		--package novacron-cli --package novacron-bench
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick)
 
 .PHONY: bench-start
 bench-start: ## `vm start` beside `virsh start`; root
-	@scripts/setup.sh build lab
+	@packaging/setup.sh build lab
 	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
 		--package novacron-cli --package novacron-bench
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench start
 
 .PHONY: package
 package: ## Build the Debian packages into target/debian
-	@scripts/setup.sh build package
+	@packaging/setup.sh build package
 	packaging/build-debs.sh
 
 .PHONY: package-test
@@ -189,4 +189,4 @@ package-test: ## Install the packages in a Debian 12 of its own, under a real sy
 
 .PHONY: fresh-test
 fresh-test: ## Run the demo and every test in a fresh Debian 12; REVISION=HEAD
-	@scripts/fresh-system.sh $(REVISION)
+	@tests/scripts/fresh-system.sh $(REVISION)

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 check() {
     local complaints
     # systemd-analyze only mumbles about keys that it does not know, and a misspelt guard is none.
-    if ! { complaints=$(THRESHOLD=$1 scripts/check-units.sh "packaging/systemd/$2" 2>&1 >&3 3>&-); } 3>&1; then
+    if ! { complaints=$(THRESHOLD=$1 packaging/verify-unit.sh "packaging/systemd/$2" 2>&1 >&3 3>&-); } 3>&1; then
         printf '%s\n' "$complaints" "check-units: $2 is not valid, or above its ceiling of $1" >&2
         return 1
     fi

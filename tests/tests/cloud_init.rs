@@ -16,7 +16,7 @@ const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample ann@desk";
 const TOLD: &str = "NOVACRON CLOUD-INIT";
 /// 2 to 4 minutes on an idle core.
 const BOOT: Duration = Duration::from_secs(20 * 60);
-const BUILD: &str = "scripts/debian-guest.sh";
+const BUILD: &str = "tests/scripts/debian-guest.sh";
 
 #[test]
 fn a_debian_takes_its_name_and_key_from_our_seed() -> Result<()> {

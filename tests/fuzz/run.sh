@@ -1,6 +1,6 @@
 #!/bin/bash
-# Fuzzes every decoder, FUZZ_SECONDS each (60), beginning with the golden bytes. `fuzz/run.sh call
-# join` takes those targets only. A crash leaves its input in fuzz/artifacts/<target>/ and ends
+# Fuzzes every decoder, FUZZ_SECONDS each (60), beginning with the golden bytes. `tests/fuzz/run.sh call
+# join` takes those targets only. A crash leaves its input in tests/fuzz/artifacts/<target>/ and ends
 # the run with a status.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -15,10 +15,10 @@ if ! command -v cargo-fuzz >/dev/null; then
     CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --quiet --locked cargo-fuzz
 fi
 
-../scripts/setup.sh build fuzz
+../../packaging/setup.sh build fuzz
 
-PROTOCOL=../protocol/tests/it/snapshots/it__golden__
-CORE=../controlplane/core/tests/snapshots/golden__
+PROTOCOL=../../protocol/tests/it/snapshots/it__golden__
+CORE=../../controlplane/core/tests/it/snapshots/it__golden__
 
 # Golden bytes of a snapshot file, one file for each line that `pattern` picks.
 seed() {
@@ -46,7 +46,7 @@ seed record "${PROTOCOL}agent" desired/
 seed manifest "${PROTOCOL}manifest" bytes
 seed command "${CORE}an_entry_of_the_log_has_not_changed" '(plain|once)'
 mkdir -p corpus/join_token corpus/snapshot corpus/page_token
-grep -ho 'novacron1\..*' ../protocol/tests/it/snapshots/it__golden__join_token.snap |
+grep -ho 'novacron1\..*' ../../protocol/tests/it/snapshots/it__golden__join_token.snap |
     while read -r text; do printf %s "$text" >"corpus/join_token/golden-${#text}"; done
 
 # Small streams, signatures and batches of samples, behind the byte that says which.

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Makes a Debian guest as one would install it, with cloud-init and an SSH server:
 #
-#   scripts/debian-guest.sh DIR      makes DIR/vmlinuz, DIR/initrd.img and DIR/root.raw
+#   tests/scripts/debian-guest.sh DIR      makes DIR/vmlinuz, DIR/initrd.img and DIR/root.raw
 #
 # Once cloud-init has told it who it is, it says so on its serial console. Needs root, debootstrap and
 # mke2fs; takes some minutes and 3 GB.

@@ -2,14 +2,14 @@
 # Tries what a newcomer does: `make demo ONCE=1` and `make test`, unattended, in a Debian 12 that has
 # git, curl, a compiler and a Rust toolchain, and nothing else.
 #
-#   scripts/fresh-system.sh [REVISION]     HEAD by default; what is not committed is not there
+#   tests/scripts/fresh-system.sh [REVISION]     HEAD by default; what is not committed is not there
 #
 # Needs root, debootstrap and systemd-nspawn. The system shares this machine's network, and gets
 # CAP_NET_ADMIN for the lab's namespaces. Its Rust toolchain is this machine's, read only. The base
 # system is kept in target/fresh/base, the log in target/fresh/log. Fails when the demo takes longer
 # than DEMO_SECONDS after the build.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 REVISION=$(git rev-parse --verify "${1:-HEAD}^{commit}")
 DEMO_SECONDS=${DEMO_SECONDS:-180}

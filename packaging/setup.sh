@@ -1,13 +1,13 @@
 #!/bin/sh
 # Installs what NovaCron needs from Debian, and nothing when nothing is missing.
 #
-#   scripts/setup.sh build      compiler, pkg-config, libvirt's headers
-#   scripts/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
-#   scripts/setup.sh test       what only the tests need: Open vSwitch, fincore
-#   scripts/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
-#   scripts/setup.sh package    cargo-deb
-#   scripts/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
-#   scripts/setup.sh debian     what a Debian guest is made with
+#   packaging/setup.sh build      compiler, pkg-config, libvirt's headers
+#   packaging/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
+#   packaging/setup.sh test       what only the tests need: Open vSwitch, fincore
+#   packaging/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
+#   packaging/setup.sh package    cargo-deb
+#   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
+#   packaging/setup.sh debian     what a Debian guest is made with
 #
 # Several may be named at once. Idempotent; well under a second when there is nothing to do.
 set -eu
@@ -32,7 +32,7 @@ as_root() {
     elif have sudo; then
         sudo -- "$@"
     else
-        die "needs root to install packages, and there is no sudo: run 'scripts/setup.sh $MODES' as root"
+        die "needs root to install packages, and there is no sudo: run 'packaging/setup.sh $MODES' as root"
     fi
 }
 
