@@ -1,0 +1,6 @@
+//! Integration tests of the link model.
+
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
+
+mod properties;
+mod story;

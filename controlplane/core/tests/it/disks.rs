@@ -1,0 +1,429 @@
+//! What becomes of disks that outlive VMs, or go from one to another: volumes, clones, adopted domains.
+
+use std::time::Duration;
+
+use crate::fixture::{Fixture, code, field, host, name, new_vm, operation, story, vm};
+use novacron_controlplane_core::command::{NewClone, StartPolicy, VmAction};
+use novacron_controlplane_core::fleet::Fleet;
+use novacron_controlplane_core::operation::{MIGRATION_LIFE, OperationStatus};
+use novacron_controlplane_core::outcome::RefusalCode;
+use novacron_controlplane_core::{Command, State, placement};
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::{
+    DataDisk, DiskBus, DiskCache, DiskOrigin, Keeps, ObservedVm, Target, VmSpec, VmState,
+};
+use novacron_protocol::volume::Volume;
+use novacron_protocol::{ByteCount, Generation, ImageId, Labels, VcpuCount, VolumeId};
+
+/// Has host `n` say that it keeps these volumes.
+fn keep(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
+    let mut inventory = lab.state.host(host(n)).unwrap().inventory.clone().unwrap();
+    inventory.volumes = volumes.iter().copied().cloned().collect();
+    lab.apply(Command::SetInventory { host: host(n), inventory }).unwrap();
+}
+
+fn volume() -> Volume {
+    let (id, size) = (VolumeId::from_uuid(crate::fixture::id(60)), ByteCount::gib(2));
+    Volume { id, name: name("old-data"), size, pool: None }
+}
+
+/// A data disk that begins as [`volume`].
+fn disk_of_volume() -> DataDisk {
+    let (bus, cache, volume) = (DiskBus::Virtio, DiskCache::None, volume());
+    let (size, volume) = (volume.size, Some(volume.id));
+    DataDisk { name: name("data"), size, bus, cache, pool: None, volume }
+}
+
+#[test]
+fn a_volume_goes_to_one_vm_on_the_host_that_keeps_it() {
+    let mut lab = Fixture::new();
+    for n in 1..=2 {
+        lab.add_host(n, 8, 8);
+    }
+    for (n, on) in [(1, 1), (2, 1), (3, 2)] {
+        lab.create_vm(n, &format!("web-{n}")).unwrap();
+        lab.apply(Command::Place { vm: vm(n), host: host(on) }).unwrap();
+        lab.report(n, VmState::Stopped, "").unwrap();
+    }
+    let attach = |lab: &mut Fixture, n: u128, change: &dyn Fn(&mut DataDisk)| {
+        let mut spec = lab.state.vm(vm(n)).unwrap().spec.clone();
+        spec.disks = vec![disk_of_volume()];
+        change(&mut spec.disks[0]);
+        let op = 700 + u128::from(lab.index);
+        lab.edit(n, spec, op)
+    };
+    let unknown = field(attach(&mut lab, 1, &|_| {}));
+    assert_eq!(unknown.1, format!("there is no volume {}", volume().id));
+    keep(&mut lab, 1, &[&volume()]);
+    let elsewhere = field(attach(&mut lab, 3, &|_| {}));
+    assert_eq!(elsewhere.0, "disks/0/volume");
+    assert_eq!(elsewhere.1, "volume old-data is on host h1, and the VM on host h2");
+    let small = field(attach(&mut lab, 1, &|disk| disk.size = ByteCount::gib(1)));
+    assert_eq!(small.0, "disks/0/size");
+    let pool = field(attach(&mut lab, 1, &|disk| disk.pool = Some(name("fast"))));
+    assert_eq!(pool.0, "disks/0/pool");
+    attach(&mut lab, 1, &|_| {}).unwrap();
+    let told = lab.state.desired_set(host(1)).unwrap();
+    assert!(told.vms[0].errand.is_some(), "it has the disk though it is off");
+    let taken = field(attach(&mut lab, 2, &|_| {}));
+    assert_eq!(taken.1, "VM web-1 is to have volume old-data");
+    keep(&mut lab, 1, &[]);
+    attach(&mut lab, 1, &|disk| disk.size = ByteCount::gib(3))
+        .expect("it is a disk like any other");
+    let other = field(attach(&mut lab, 1, &|disk| disk.volume = None));
+    assert_eq!(other.1, "disk data is there already; detach it first");
+}
+
+#[test]
+fn a_new_vm_goes_where_its_volume_is_and_what_is_kept_there_takes_room() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 4, 8);
+    lab.add_host(2, 8, 8);
+    keep(&mut lab, 1, &[&volume()]);
+    let mut new = new_vm(1, "web");
+    new.spec.disks = vec![disk_of_volume()];
+    lab.apply(Command::CreateVm(new)).unwrap();
+    let refusal = lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap_err();
+    let why = format!("host h2 cannot take it: it does not have volume {}", volume().id);
+    assert_eq!(refusal.message, why);
+    assert_eq!(placement::choose(&lab.state, lab.state.vm(vm(1)).unwrap()), Some(host(1)));
+
+    let large =
+        Volume { id: VolumeId::from_uuid(crate::fixture::id(61)), size: ByteCount::tib(1), ..volume() };
+    keep(&mut lab, 1, &[&volume(), &large]);
+    let refusal = lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap_err();
+    assert!(refusal.message.contains("2 GiB disk wanted, 0 B free"), "{}", refusal.message);
+}
+
+#[test]
+fn a_pool_takes_no_more_disks_than_it_has_room_for() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 64, 64);
+    let create = |lab: &mut Fixture, n: u128, pool: &str, gib: u64| {
+        let mut new = new_vm(n, &format!("web-{n}"));
+        let disk = DataDisk { pool: Some(name(pool)), volume: None, ..disk_of_volume() };
+        new.spec.disks = vec![DataDisk { size: ByteCount::gib(gib), ..disk }];
+        lab.apply(Command::CreateVm(new))?;
+        lab.apply(Command::Place { vm: vm(n), host: host(1) })
+    };
+    let none = create(&mut lab, 1, "fast", 1).unwrap_err();
+    assert!(none.message.contains("fast"), "{}", none.message);
+    lab.offer_pools(1, &[("fast", 10, 1), ("near", 10, 1), ("old", 1024, 0)]);
+    create(&mut lab, 2, "fast", 6).unwrap();
+    let full = create(&mut lab, 3, "near", 5).unwrap_err();
+    let why = "host h1 cannot take it: 5 GiB disk wanted in pool near, 4 GiB free";
+    assert_eq!(full.message, why, "both pools are on one file system");
+    create(&mut lab, 4, "old", 1020).expect("that is beside the VMs' files");
+    let full = create(&mut lab, 5, "old", 5).unwrap_err();
+    assert!(full.message.contains("disk wanted"), "{}", full.message);
+    let free = |pool| {
+        let known = lab.state.host(host(1)).unwrap();
+        known.free_disk(Some(&name(pool)), &known.allocated, None)
+    };
+    assert_eq!(free("fast"), ByteCount::gib(4));
+    lab.offer_pools(1, &[("fast", 5, 1), ("near", 5, 1), ("old", 1024, 0)]);
+    let mut spec = lab.state.vm(vm(2)).unwrap().spec.clone();
+    spec.labels = Labels::from_pairs(["tier=web"]).unwrap();
+    lab.edit(2, spec.clone(), 901).expect("it takes no more than it has");
+    lab.report(2, VmState::Stopped, "").unwrap();
+    spec.disks[0].size = ByteCount::gib(7);
+    assert!(lab.edit(2, spec, 902).is_err(), "there is no room to grow");
+    let restored = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
+    assert_eq!(restored, lab.state);
+}
+
+#[test]
+fn disks_stay_when_that_is_asked_for_and_never_as_old_copies() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    for n in 1..=2 {
+        lab.create_vm(n, &format!("web-{n}")).unwrap();
+        lab.apply(Command::Place { vm: vm(n), host: host(1) }).unwrap();
+        lab.report(n, VmState::Running, "").unwrap();
+    }
+    lab.act(1, VmAction::DeleteAndKeepDisks, 700).unwrap();
+    lab.act(2, VmAction::Delete, 701).unwrap();
+    let told = lab.state.desired_set(host(1)).unwrap();
+    assert_eq!(
+        told.vms.iter().map(|vm| vm.keeps).collect::<Vec<_>>(),
+        [Keeps::All, Keeps::Volumes]
+    );
+    lab.create_vm(3, "db").unwrap();
+    lab.apply(Command::Place { vm: vm(3), host: host(1) }).unwrap();
+    lab.report(3, VmState::Running, "").unwrap();
+    let (vm, to, operation) = (vm(3), Some(host(2)), operation(702));
+    lab.apply(Command::MigrateVm { vm, to, operation, expected: None }).unwrap();
+    lab.act(3, VmAction::DeleteAndKeepDisks, 703).unwrap();
+    let told = lab.state.desired_set(host(2)).unwrap();
+    assert_eq!(told.vms[0].keeps, Keeps::Nothing);
+}
+
+/// A running VM `db` on host 1 with empty disks `data` and `logs`.
+fn with_disks(lab: &mut Fixture) -> VmSpec {
+    let mut new = new_vm(1, "db");
+    new.spec.disks = ["data", "logs"]
+        .map(|disk| DataDisk { name: name(disk), volume: None, ..disk_of_volume() })
+        .to_vec();
+    let spec = (*new.spec).clone();
+    lab.apply(Command::CreateVm(new)).unwrap();
+    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    spec
+}
+
+/// The agent has tried to give VM 1, which is in `state`, its disks.
+fn adjusted(lab: &mut Fixture, state: VmState, errand_failure: &str) {
+    let known = lab.state.vm(vm(1)).unwrap();
+    let (generation, errands) = (known.revision, known.errands);
+    let seen = ObservedVm::new(vm(1), generation, state);
+    let (errand_failure, defined) = (errand_failure.to_owned(), Generation(0));
+    let vms = vec![ObservedVm { errands, errand_failure, defined, ..seen }];
+    lab.apply(Command::Observe { host: host(1), generation, vms }).unwrap();
+}
+
+#[test]
+fn a_disk_that_was_detached_on_a_lost_host_is_not_removed_there() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    let mut spec = with_disks(&mut lab);
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    spec.disks.remove(1);
+    lab.edit(1, spec, 700).unwrap();
+    let generation = lab.state.host(host(1)).unwrap().generation;
+    let moves = vec![(vm(1), Some(host(2)))];
+    lab.apply(Command::FailOver { host: host(1), generation, moves }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
+    let left = &lab.state.host(host(1)).unwrap().leftovers[0];
+    let removed: Vec<_> = left.spec.disks.iter().map(|disk| disk.name.as_str()).collect();
+    assert_eq!((left.keeps, removed), (Keeps::Volumes, vec!["data"]));
+}
+
+#[test]
+fn a_disk_has_its_name_until_its_host_has_let_go_of_it() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let spec = with_disks(&mut lab);
+    let mut without = spec.clone();
+    without.disks.remove(1);
+    lab.edit(1, without.clone(), 700).unwrap();
+    let again = lab.edit(1, spec.clone(), 701).unwrap_err();
+    assert!(again.message.starts_with("VM db has not let go of its last disk logs"), "{again:?}");
+    adjusted(&mut lab, VmState::Running, "disks: the guest does not let go of one");
+    assert_eq!(code(lab.edit(1, spec.clone(), 702)), RefusalCode::Conflict);
+    lab.edit(1, without.clone(), 703).unwrap();
+    assert!(lab.state.vm(vm(1)).unwrap().errand.is_some(), "any edit tries again");
+    adjusted(&mut lab, VmState::Running, "");
+    lab.edit(1, spec.clone(), 704).unwrap();
+
+    lab.edit(1, without, 705).unwrap();
+    let defined = lab.state.vm(vm(1)).unwrap().revision;
+    let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), defined, VmState::Running) }];
+    lab.apply(Command::Observe { host: host(1), generation: defined, vms }).unwrap();
+    lab.edit(1, spec, 706).expect("it was started without the disk");
+}
+
+#[test]
+fn a_disk_that_a_vm_cannot_have_while_it_is_off_fails_the_edit() {
+    for (state, is_done) in [(VmState::Running, true), (VmState::Stopped, false)] {
+        let mut lab = Fixture::new();
+        lab.add_host(1, 8, 8);
+        let mut spec = with_disks(&mut lab);
+        lab.report(1, state, "").unwrap();
+        spec.disks[0].size = ByteCount::gib(3);
+        lab.edit(1, spec, 700).unwrap();
+        adjusted(&mut lab, state, "no room");
+        let status = &lab.state.operation(operation(700)).unwrap().status;
+        assert_eq!(*status == OperationStatus::Done, is_done, "{state}: {status:?}");
+    }
+}
+
+#[test]
+fn a_clone_gets_all_disks_before_its_source_loses_any() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    let mut spec = with_disks(&mut lab);
+    lab.apply(clone_of_web(2)).unwrap();
+    spec.disks.remove(1);
+    let why = "VM db is being cloned; wait until VM copy-2 has its disks, or delete that one";
+    assert_eq!(lab.edit(1, spec.clone(), 700).unwrap_err().message, why);
+    assert_eq!(lab.act(1, VmAction::Delete, 701).unwrap_err().message, why);
+    assert_eq!(lab.act(1, VmAction::DeleteAndKeepDisks, 702).unwrap_err().message, why);
+    let copied = lab.edit(2, spec.clone(), 703).unwrap_err();
+    assert_eq!(copied.message, "the disks of VM copy-2 are still being copied");
+    lab.report(2, VmState::Running, "").unwrap();
+    lab.edit(1, spec, 704).unwrap();
+    lab.act(1, VmAction::Delete, 705).unwrap();
+}
+
+#[test]
+fn a_volume_that_is_deleted_goes_to_no_vm_and_one_that_a_vm_is_to_have_is_not_deleted() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    keep(&mut lab, 1, &[&volume()]);
+    let delete = |lab: &mut Fixture| {
+        let (what, deleted) = ("volume old-data is to be deleted".to_owned(), Some(volume().id));
+        lab.apply(Command::RecordVolume { host: host(1), what, deleted })
+    };
+    let create = |lab: &mut Fixture, n: u128| {
+        let mut new = new_vm(n, &format!("web-{n}"));
+        new.spec.disks = vec![disk_of_volume()];
+        lab.apply(Command::CreateVm(new))
+    };
+    create(&mut lab, 1).unwrap();
+    let wanted = delete(&mut lab).unwrap_err();
+    assert_eq!(wanted.message, "VM web-1 is to have volume old-data; detach it there first");
+    lab.act(1, VmAction::Delete, 700).unwrap();
+    delete(&mut lab).unwrap();
+    let other = Volume { id: VolumeId::from_uuid(crate::fixture::id(61)), ..volume() };
+    keep(&mut lab, 1, &[&volume(), &other]);
+    assert_eq!(field(create(&mut lab, 2)).1, "volume old-data is being deleted");
+    keep(&mut lab, 1, &[&other]);
+    assert_eq!(lab.state.host(host(1)).unwrap().deleted, [], "its host has done it");
+}
+
+#[test]
+fn a_host_is_not_removed_with_volumes_unless_it_is_lost() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    keep(&mut lab, 1, &[&volume()]);
+    let (reason, operation) = ("new disks".to_owned(), operation(700));
+    lab.apply(Command::DrainHost { host: host(1), reason, parallel: 2, operation }).unwrap();
+    lab.apply(Command::EndDrain { host: host(1) }).unwrap();
+    let story = story(&lab.state);
+    let drained = "host h1 is drained: no VM is left on it, and 1 volume(s): old-data";
+    assert!(story.contains(drained), "{story}");
+    let refusal = lab.apply(Command::RemoveHost { host: host(1) }).unwrap_err();
+    assert!(refusal.message.starts_with("host h1 keeps 1 volume(s): old-data;"), "{refusal:?}");
+    let hosts = vec![(host(1), Connectivity::Disconnected)];
+    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.now += 3_600;
+    lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
+}
+
+#[test]
+fn an_adopted_vm_stays_as_it_was_found_and_so_do_its_disks() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 4, 8);
+    let mut new = new_vm(1, "mail");
+    new.spec.image = ImageId::NONE;
+    new.spec.disks = vec![DataDisk {
+        name: name("vda"),
+        size: ByteCount::gib(2),
+        bus: DiskBus::Virtio,
+        cache: DiskCache::None,
+        pool: None,
+        volume: Some(VolumeId::from_uuid(crate::fixture::id(60))),
+    }];
+    let adopt = |cpus| {
+        let mut vm = new.clone();
+        vm.spec.cpus = VcpuCount(cpus);
+        Command::AdoptVm { host: host(1), vm }
+    };
+    let full = lab.apply(adopt(5)).unwrap_err();
+    assert_eq!(full.message, "host h1 cannot take it: 5 CPUs wanted, 4 free");
+    assert_eq!(lab.state.vms().count(), 0, "nothing half-made");
+    lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
+    lab.apply(adopt(2)).unwrap();
+    assert_eq!(code(lab.apply(adopt(2))), RefusalCode::NameTaken);
+    let told = lab.state.desired_set(host(1)).unwrap().vms[0].clone();
+    assert_eq!((told.id, told.target, told.boot.files), (vm(1), Target::Running, Vec::new()));
+
+    let seen = ObservedVm {
+        defined: Generation(0),
+        ..ObservedVm::new(vm(1), told.revision, VmState::Running)
+    };
+    let generation = told.revision;
+    lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
+    assert!(!lab.state.operation(operation(101)).unwrap().is_open());
+    assert!(lab.state.vm(vm(1)).unwrap().needs_restart(), "it has its old hardware until then");
+    let larger = VmSpec { cpus: VcpuCount(3), ..told.spec };
+    lab.edit(1, larger, 2).unwrap();
+    lab.act(1, VmAction::Delete, 3).unwrap();
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].keeps, Keeps::Volumes);
+}
+
+fn clone_of_web(n: u128) -> Command {
+    let new = NewClone {
+        id: vm(n),
+        name: name(&format!("copy-{n}")),
+        start: StartPolicy::Start,
+        operation: operation(n + 100),
+    };
+    Command::CloneVm { source: vm(1), new, expected: None }
+}
+
+#[test]
+fn a_clone_begins_beside_its_source_and_is_then_a_vm_like_any_other() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 5, 8);
+    lab.add_host(2, 8, 8);
+    lab.create_vm(1, "web").unwrap();
+    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    let early = lab.apply(clone_of_web(2)).unwrap_err();
+    assert_eq!(early.message, "VM web has never run yet");
+    lab.report(1, VmState::Running, "").unwrap();
+    lab.apply(clone_of_web(2)).unwrap();
+    assert_eq!(code(lab.apply(clone_of_web(2))), RefusalCode::NameTaken);
+    let told = lab.state.desired_set(host(1)).unwrap();
+    assert_eq!((told.vms[1].id, told.vms[1].origin), (vm(2), DiskOrigin::Vm(vm(1))));
+    let full = lab.apply(clone_of_web(3)).unwrap_err();
+    let why = "host h1 cannot take it: 2 CPUs wanted, 1 free; a VM is cloned where its disks are";
+    assert_eq!((full.code, full.message.as_str()), (RefusalCode::Infeasible, why));
+    let migrate =
+        Command::MigrateVm { vm: vm(1), to: None, operation: operation(9), expected: None };
+    let refusal = lab.apply(migrate.clone()).unwrap_err();
+    assert_eq!(refusal.message, "VM web cannot migrate: it is being cloned");
+
+    lab.report(2, VmState::Preparing, "").unwrap();
+    let open = lab.state.operation(operation(102)).unwrap();
+    assert_eq!(lab.state.waits_for(open), "its disks are being copied on host h1");
+    lab.report(2, VmState::Running, "").unwrap();
+    assert_eq!(lab.state.operation(operation(102)).unwrap().status, OperationStatus::Done);
+    let now = lab.state.desired_set(host(1)).unwrap();
+    assert_eq!(now.vms[1].origin, DiskOrigin::Image);
+    assert!(now.generation > told.generation, "its host is told");
+    lab.apply(migrate).unwrap();
+}
+
+#[test]
+fn nothing_stays_of_a_clone_that_cannot_be_made_or_is_not_wanted_any_more() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.create_vm(1, "web").unwrap();
+    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.report(1, VmState::Running, "").unwrap();
+    lab.apply(clone_of_web(2)).unwrap();
+    lab.report(2, VmState::Failed, "no room").unwrap();
+    assert_eq!(lab.state.operation(operation(102)).unwrap().status.reason(), Some("no room"));
+    lab.apply(clone_of_web(3)).unwrap();
+    lab.apply(Command::CancelOperation { operation: operation(103) }).unwrap();
+    lab.apply(clone_of_web(4)).unwrap();
+    lab.now += MIGRATION_LIFE.0 / 1000;
+    lab.apply(Command::ExpireOperations { operations: vec![operation(104)] }).unwrap();
+    for n in 2..=4 {
+        assert_eq!(lab.state.vm(vm(n)).unwrap().target, Target::Absent, "{n}");
+        lab.report(n, VmState::Absent, "").unwrap();
+        assert!(lab.state.vm(vm(n)).is_none(), "{n}");
+    }
+    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
+}
+
+#[test]
+fn a_vm_that_waits_for_its_volume_holds_up_no_other() {
+    let mut lab = Fixture::new();
+    lab.add_host(1, 8, 8);
+    lab.add_host(2, 8, 8);
+    keep(&mut lab, 1, &[&volume()]);
+    lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
+    for (n, volume) in [(1, Some(volume().id)), (2, None)] {
+        let mut new = new_vm(n, &format!("web-{n}"));
+        new.spec.disks = vec![DataDisk { volume, ..disk_of_volume() }];
+        lab.apply(Command::CreateVm(new)).unwrap();
+    }
+    let mut fleet = Fleet::new(Duration::ZERO, Duration::from_secs(10));
+    let next = fleet.reconcile(Duration::ZERO, lab.clock(), &lab.state);
+    assert_eq!(next, [Command::Place { vm: vm(2), host: host(2) }]);
+}

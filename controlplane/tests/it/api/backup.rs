@@ -1,0 +1,73 @@
+//! A backup as the API gives it, and what comes back from it.
+
+use std::io::Write as _;
+
+use novacron_backup::{BackupWriter, Images, Key, check};
+use novacron_controlplane::bootstrap;
+use novacron_controlplane::clock::Clock;
+use novacron_controlplane::config::Config;
+use novacron_controlplane::raft::{LogStore as _, SegmentStore};
+use novacron_controlplane::restore::restore;
+use novacron_controlplane_core::State;
+use novacron_protocol::LogIndex;
+use serde_json::json;
+
+use crate::api::fixture::Member;
+
+const KEY: &[u8] = b"a key of at least thirty-two characters";
+
+/// What a member begins with that is restored from `archive`.
+fn restored(archive: &[u8], to: Option<LogIndex>) -> State {
+    let key = Key::from_file_content(KEY).unwrap();
+    let mut writer = BackupWriter::new(Vec::new(), &key).unwrap();
+    writer.write_all(archive).unwrap();
+    let backup = writer.finish().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let config: Config = serde_json::from_value(json!({
+        "data_dir": dir.path().join("data"),
+        "name": "new",
+        "listen": "127.0.0.1:7410",
+        "api_listen": "127.0.0.1:7411",
+    }))
+    .unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    restore(&config, &backup[..], &key, to, &Clock::start(), &runtime).unwrap();
+    let mut log = SegmentStore::open(&bootstrap::log_path(&config.data_dir)).unwrap();
+    State::from_snapshot(&log.load().unwrap().snapshot.state).unwrap()
+}
+
+#[test]
+fn a_backup_is_on_record_and_comes_back_as_of_any_of_its_entries() {
+    let member = Member::start();
+    let image = member.image("tiny");
+    let mut indexes = Vec::new();
+    for name in ["one", "two"] {
+        member.create_vm(name, image);
+        indexes.push(member.state().applied());
+    }
+    let archive = member.call("POST", "/cluster/backup", None).expect(200).body;
+    let about = check(&archive[..], |_, _| {}).unwrap();
+    assert_eq!((about.counts.vms, about.blobs, about.images), (2, 2, Images::Included));
+    let state = member.state();
+    let newest = state.events().iter().last().unwrap();
+    assert_eq!((newest.kind.as_str(), newest.index), ("cluster.backed-up", about.last_index));
+
+    let names =
+        |state: &State| -> Vec<String> { state.vms().map(|vm| vm.name.to_string()).collect() };
+    let last = restored(&archive, None);
+    assert_eq!(names(&last), ["one", "two"]);
+    let members: Vec<_> = last.members().map(|member| member.id).collect();
+    assert_eq!(last.image(image).unwrap().holders, members, "its content came along");
+    assert_eq!(names(&restored(&archive, Some(indexes[0]))), ["one"]);
+    assert_eq!(names(&restored(&archive, Some(about.first_index))), [""; 0]);
+}
+
+#[test]
+fn images_can_be_left_out_and_are_then_held_by_nobody() {
+    let member = Member::start();
+    let image = member.image("tiny");
+    let path = "/cluster/backup?without_images=true";
+    let archive = member.call("POST", path, None).expect(200).body;
+    assert_eq!(check(&archive[..], |_, _| {}).unwrap().blobs, 0);
+    assert!(restored(&archive, None).image(image).unwrap().holders.is_empty());
+}

@@ -1,0 +1,38 @@
+//! Hosts that are emptied.
+
+use novacron_protocol::vm::VmState;
+use serde_json::json;
+
+use crate::api::fixture::Member;
+
+#[test]
+fn a_drain_is_planned_begun_and_called_off() {
+    let member = Member::start();
+    let (host, image) = (member.host("h1"), member.image("kernel"));
+    member.host("h2");
+    let vm = member.create_vm("web", image);
+    member.run_vm(vm, host, VmState::Running);
+
+    let plan = member.call("POST", "/hosts/h1/drain?dry_run=true", None).expect(200);
+    let planned = &plan.json["vms"][0];
+    assert_eq!((&planned["vm"]["name"], &planned["outlook"]), (&json!("web"), &json!("stays")));
+    let reason = "no host can take it: host h2: other hosts cannot reach its agent";
+    assert_eq!(planned["reason"], reason);
+    assert_eq!(member.get("/hosts/h1").json["cordon"], json!(null), "a plan changes nothing");
+
+    let begun = member.post("/hosts/h1/drain", json!({ "reason": "new disks" })).expect(202);
+    let operation = begun.json["operation"]["id"].clone();
+    assert_eq!(begun.json["operation"]["subject"]["name"], "h1");
+    assert_eq!(begun.json["host"]["drain"], operation);
+    assert_eq!(begun.json["host"]["cordon"], "new disks");
+    let again = member.call("POST", "/hosts/h1/drain", None).expect(409).problem();
+    assert!(again.detail.contains(operation.as_str().unwrap()), "{}", again.detail);
+    let cancel = format!("/operations/{}/cancel", operation.as_str().unwrap());
+    let cancelled = member.call("POST", &cancel, None).expect(200);
+    assert_eq!(cancelled.json["status"], "cancelled");
+    assert_eq!(member.get("/hosts/h1").json["drain"], json!(null));
+
+    for body in [json!({ "parallel": 0 }), json!({ "parallel": 17 }), json!({ "reason": "" })] {
+        assert_eq!(member.post("/hosts/h1/drain", body).status, 422);
+    }
+}

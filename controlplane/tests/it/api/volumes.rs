@@ -1,0 +1,102 @@
+//! Disks that no VM has.
+
+use novacron_controlplane_core::Command;
+use novacron_protocol::volume::Volume;
+use novacron_protocol::{ByteCount, Digest, VolumeId};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::api::fixture::Member;
+
+#[test]
+fn volumes_are_listed_and_only_sound_orders_reach_their_host() {
+    let member = Member::start();
+    let (host, image) = (member.host("h1"), member.image("kernel"));
+    member.host("h2");
+    let volume = Volume {
+        id: VolumeId::from_uuid(Uuid::from_u128(7)),
+        name: "old-data".parse().unwrap(),
+        size: ByteCount::gib(2),
+        pool: None,
+    };
+    let mut inventory = member.state().host(host).unwrap().inventory.clone().unwrap();
+    inventory.volumes = vec![volume.clone()];
+    member.propose(Command::SetInventory { host, inventory });
+    let listed = member.get("/volumes?host=h1").expect(200).json["items"].clone();
+    assert_eq!(
+        (&listed[0]["name"], &listed[0]["host"]["name"]),
+        (&json!("old-data"), &json!("h1"))
+    );
+    assert_eq!(member.get("/volumes?host=h2").json["items"], json!([]));
+
+    let create = |name: &str, size: u64, host: &str| {
+        member.post("/volumes", json!({ "name": name, "size": size, "host": host }))
+    };
+    create("../etc", 1 << 30, "h1").expect(422);
+    assert_eq!(create("data", 1, "h1").expect(422).problem().errors[0].pointer, "/size");
+    assert_eq!(create("data", u64::MAX, "h1").expect(422).problem().errors[0].pointer, "/size");
+    create("data", 1 << 30, "h9").expect(404);
+    let full = create("data", 99 << 30, "h1").expect(409).problem();
+    assert_eq!(
+        (full.code.as_str(), full.detail.as_str()),
+        ("infeasible", "host h1 has 98 GiB of disk free")
+    );
+    assert_eq!(create("data", 1 << 30, "h1").expect(503).problem().code, "not-connected");
+
+    let path = format!("/volumes/{}", volume.id);
+    let shrink = member.post(&format!("{path}/resize"), json!({ "size": 1 << 30 })).expect(422);
+    assert_eq!(shrink.problem().errors[0].message, "must be 2 GiB to 64 TiB, not 1 GiB");
+    member.call("DELETE", "/volumes/old-data", None).expect(404);
+    let mut body = member.vm_body("web", image);
+    body["spec"]["disks"] = json!([{ "name": "data", "size": 2_u64 << 30, "volume": volume.id }]);
+    member.post("/vms", body).expect(202);
+    let wanted = member.call("DELETE", &path, None).expect(409).problem();
+    assert_eq!(wanted.detail, "VM web is to have volume old-data; detach it there first");
+    assert_eq!(member.get("/volumes").json["items"][0]["vm"]["name"], "web");
+    member.call("DELETE", "/vms/web?keep_disks=true", None).expect(202);
+    member.call("DELETE", &path, None).expect(503);
+}
+
+#[test]
+fn a_repeated_request_finds_what_came_of_the_first() {
+    let member = Member::start();
+    let (host, image) = (member.host("h1"), member.image("kernel"));
+    let keep = |volumes: &[&Volume]| {
+        let mut inventory = member.state().host(host).unwrap().inventory.clone().unwrap();
+        inventory.volumes = volumes.iter().copied().cloned().collect();
+        member.propose(Command::SetInventory { host, inventory });
+    };
+    let create = |size: u64| {
+        let request = member.request("POST", "/volumes").header("idempotency-key", "make");
+        request.send(Some(json!({ "name": "data", "size": size, "host": "h1" })))
+    };
+    let size = 60 << 30;
+    create(size).expect(503);
+    // Its host has heard it all the same, and has no room for another.
+    let admin = member.state().users().next().unwrap().id;
+    let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
+    let id = *Digest::of(&key).0.first_chunk().unwrap();
+    let made = Volume {
+        id: VolumeId::from_uuid(uuid::Builder::from_custom_bytes(id).into_uuid()),
+        name: "data".parse().unwrap(),
+        size: ByteCount(size),
+        pool: None,
+    };
+    keep(&[&made]);
+    assert_eq!(create(size).expect(201).json["id"], json!(made.id));
+    assert_eq!(create(1 << 30).expect(422).problem().code, "idempotency-key-reused");
+    let mut body = member.vm_body("web", image);
+    body["spec"]["disks"] = json!([{ "name": "data", "size": size, "volume": made.id }]);
+    member.post("/vms", body).expect(202);
+    keep(&[]);
+    assert_eq!(create(size).expect(201).json["vm"]["name"], "web");
+
+    member.call("DELETE", "/vms/web", None).expect(202);
+    keep(&[&made]);
+    let path = format!("/volumes/{}", made.id);
+    let delete = || member.request("DELETE", &path).header("idempotency-key", "drop").send(None);
+    delete().expect(503);
+    keep(&[]);
+    delete().expect(204);
+    member.call("DELETE", &path, None).expect(404);
+}

@@ -1,0 +1,7 @@
+//! Integration tests of a member: admin API, Raft driver and membership.
+
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
+
+mod api;
+mod members;
+mod raft;

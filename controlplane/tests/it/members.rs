@@ -1,0 +1,166 @@
+//! Members as processes: who votes changes under steady writes, and one goes on alone.
+
+mod fixture;
+
+use std::time::Duration;
+
+use fixture::{Fleet, Load, Write, eventually, writes_done};
+use serde_json::json;
+
+/// Writes a second; `NOVACRON_WRITES=500` for more. CI has little to give.
+fn writes_per_second() -> u64 {
+    std::env::var("NOVACRON_WRITES").map_or(100, |text| text.parse().unwrap())
+}
+
+/// Fails unless every acknowledged write was done once; says how long none was acknowledged at most.
+fn check(fleet: &Fleet, written: &[Write]) {
+    let (done, kept_after) = writes_done(&fleet.client);
+    let is_kept = |write: &&Write| write.index > kept_after;
+    let wrong: Vec<_> = written
+        .iter()
+        .filter(is_kept)
+        .filter(|write| done.get(&write.number) != Some(&1))
+        .collect();
+    assert!(wrong.is_empty(), "lost, or done twice: {wrong:?}");
+    let gaps = written.windows(2).map(|pair| pair[1].at - pair[0].at);
+    let longest = gaps.max().unwrap_or(Duration::MAX);
+    let took = written.last().unwrap().at - written[0].at;
+    println!(
+        "{} writes in {took:.1?}, none failed, none lost; longest pause {longest:.0?}",
+        written.len()
+    );
+}
+
+#[test]
+fn members_come_go_and_are_all_replaced_under_writes_of_which_none_fails() {
+    let mut fleet = Fleet::begin();
+    let load = Load::start(&fleet.client, writes_per_second());
+    for number in 2..=5 {
+        fleet.add(number, None);
+    }
+    for number in [5, 4] {
+        fleet.remove(number);
+    }
+    for old in 1..=3 {
+        fleet.add(old + 5, Some(old));
+    }
+    let voters: Vec<_> = fleet.members_seen().iter().map(|one| one["role"].clone()).collect();
+    assert_eq!(voters, ["voter"; 3]);
+    check(&fleet, &load.stop());
+}
+
+#[test]
+fn the_lead_changes_hands_when_asked_and_no_request_fails() {
+    let mut fleet = Fleet::begin();
+    fleet.add(2, None);
+    fleet.add(3, None);
+    let before = fleet.client.detours.load(std::sync::atomic::Ordering::Relaxed);
+    let load = Load::start(&fleet.client, writes_per_second());
+    let mut took = Vec::new();
+    for to in [Some(2), Some(3), None, None, Some(1)] {
+        let to = to.map(|number| fleet.id_of(number).unwrap());
+        let done = fleet.client.call("POST", "/cluster/lead", Some(&json!({ "to": to })));
+        assert!(to.is_none_or(|to| done["to"]["id"] == to), "{done}");
+        took.push(done["took_ms"].as_u64().unwrap());
+        eventually("all members to know it", || {
+            let leads = |one: &serde_json::Value| one["id"] == done["to"]["id"];
+            fleet.members_seen().iter().find(|one| leads(one))?["leader"].as_bool()?.then_some(())
+        });
+    }
+    let written = load.stop();
+    let detours = fleet.client.detours.load(std::sync::atomic::Ordering::Relaxed) - before;
+    println!("handed over after {took:?} ms");
+    assert_eq!(detours, 0, "requests that a member did not answer well at the first try");
+    check(&fleet, &written);
+}
+
+#[test]
+fn one_goes_on_alone_and_the_old_majority_ends_as_soon_as_it_is_back() {
+    let mut fleet = Fleet::begin();
+    fleet.add(2, None);
+    fleet.add(3, None);
+    let user = |name: &str| json!({ "name": name, "role": "viewer" });
+    fleet.client.call("POST", "/users", Some(&user("ann")));
+    let recover = |fleet: &Fleet, more: &[&str]| {
+        let output = fleet.run(1, &[&["recover"], more].concat());
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8(text).unwrap())
+    };
+    const CONFIRMED: [&str; 2] = ["--accept-data-loss-in", "lab"];
+    let (done, text) = recover(&fleet, &CONFIRMED);
+    assert!(!done && text.contains("which has to be stopped"), "{text}");
+    fleet.kill(1);
+    fleet.client.remove(fleet.api(1));
+    let (done, text) = recover(&fleet, &CONFIRMED);
+    assert!(!done && text.contains("m2 answers at") && text.contains("m3 answers at"), "{text}");
+    fleet.kill(2);
+    fleet.kill(3);
+    let (done, text) = recover(&fleet, &[]);
+    assert!(done && text.contains("Nothing is changed."), "{text}");
+    let (done, text) = recover(&fleet, &["--accept-data-loss-in", "lob"]);
+    assert!(!done && text.contains("the cluster is called lab, not lob"), "{text}");
+    let (done, text) = recover(&fleet, &CONFIRMED);
+    assert!(done && text.contains("m1 is the only voter of lab now"), "{text}");
+
+    fleet.start(1);
+    fleet.client.only(fleet.api(1));
+    fleet.client.call("POST", "/users", Some(&user("bob")));
+    // They are a majority of the group that they remember.
+    for number in [2, 3] {
+        fleet.start(number);
+    }
+    for number in [2, 3] {
+        let status = fleet.wait_for_end(number);
+        assert_eq!(status.code(), Some(77), "{}", fleet.log_of(number));
+        let again = fleet.run(number, &["run"]);
+        let text = String::from_utf8(again.stderr).unwrap();
+        assert!(again.status.code() == Some(77) && text.contains("was removed"), "{text}");
+    }
+    let members = fleet.members_seen();
+    assert_eq!(members.len(), 1, "{members:?}");
+    fleet.add(4, None);
+    assert!(fleet.id_of(4).unwrap() > 100, "ids of lost members are not used again");
+    let users = fleet.client.call("GET", "/users", None);
+    let names: Vec<_> = users["items"].as_array().unwrap().iter().map(|one| &one["name"]).collect();
+    assert_eq!(names, ["admin", "ann", "bob"]);
+    let events = fleet.client.call("GET", "/events?limit=1000", None);
+    let kinds = events["items"].as_array().unwrap().iter();
+    assert!(kinds.map(|event| &event["kind"]).any(|kind| kind == "cluster.recovered"));
+}
+
+#[test]
+fn a_cluster_that_came_back_from_a_backup_lets_members_in() {
+    let mut fleet = Fleet::begin();
+    fleet.client.call("POST", "/users", Some(&json!({ "name": "ann", "role": "viewer" })));
+    let (backup, key) = fleet.back_up(1);
+    fleet.kill(1);
+    fleet.restore(2, &backup, &key);
+    fleet.add(3, None);
+    fleet.add(4, None);
+    // Both newcomers are needed for a majority without the restored one.
+    fleet.kill(2);
+    fleet.client.remove(fleet.api(2));
+    fleet.client.call("POST", "/users", Some(&json!({ "name": "bob", "role": "viewer" })));
+}
+
+#[test]
+fn a_member_fetches_again_what_was_damaged_on_its_disk() {
+    let mut fleet = Fleet::begin();
+    // Waits until it serves.
+    fleet.client.call("GET", "/images", None);
+    let blobs = fleet.client.import("tiny");
+    fleet.add(2, None);
+    eventually("both to hold the image", || {
+        let image = fleet.client.call("GET", "/images/tiny", None);
+        (image["holders"].as_array()?.len() == 2).then_some(())
+    });
+    fleet.kill(2);
+    for blob in blobs {
+        // What does not match its digest is removed where that is noticed.
+        std::fs::remove_file(fleet.blob(2, blob)).unwrap();
+    }
+    fleet.start(2);
+    eventually("m2 to have all of it again", || {
+        blobs.iter().all(|blob| fleet.blob(2, *blob).exists()).then_some(())
+    });
+}
