@@ -1,8 +1,8 @@
-//! Room for the agent's own records on the day when the disk is full.
+//! Disk space reserved so that the agent can still write its journal when the disk is full.
 //!
-//! Guests fill a disk to its last block. Whatever frees room then, as deleting a VM does, has to be journalled
-//! first. So some room is taken while there is plenty, and given up piece by piece: others may be faster than the
-//! journal to use a piece.
+//! Guests can fill a disk to its last block, and any action that frees space, such as deleting a
+//! VM, must be journaled first. The reserve is released in chunks because other writers may use a
+//! freed chunk before the journal does.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FallocateFlags;
 
-/// A file that has room and nothing in it.
+/// A preallocated file that only reserves disk space.
 #[derive(Debug, Clone)]
 pub struct Ballast {
     path: PathBuf,
@@ -19,37 +19,40 @@ pub struct Ballast {
 
 const FILE: &str = "ballast";
 const LEN: u64 = 8 << 20;
-/// A change of the journal with all that belongs to it takes less.
+/// Bytes released at a time; more than one journal update needs.
 const PIECE_LEN: u64 = 512 << 10;
 
 impl Ballast {
-    /// The one in `dir`, which need not be there yet.
+    /// Returns a handle to the ballast file in `dir`, which need not exist yet.
     pub fn of(dir: &Path) -> Self {
         Self { path: dir.join(FILE) }
     }
 
-    /// Makes it whole again if others have room as well.
+    /// Restores the ballast to its full size if the disk has at least twice that much free.
     pub fn fill(&self) {
         if let Err(error) = self.try_fill() {
-            // Some file systems cannot.
-            tracing::debug!(%error, "no room is kept for a full disk");
+            // Some file systems do not support fallocate.
+            tracing::debug!(%error, "cannot reserve disk space for the journal");
         }
     }
 
-    /// Gives up a piece; `false` once there is none.
-    pub fn give(&self) -> bool {
-        self.try_give().unwrap_or(false)
+    /// Releases one chunk. Returns `false` if the ballast is used up.
+    pub fn release_chunk(&self) -> bool {
+        self.try_release_chunk().unwrap_or(false)
     }
 
-    /// Does `work` again, each time with another piece, for as long as it finds the disk full.
-    pub fn spend<T, E>(
+    /// Runs `work`, releasing a chunk and retrying each time it fails on a full disk.
+    ///
+    /// # Errors
+    /// The last error of `work`, if it has another cause or the ballast is used up.
+    pub fn retry_while_full<T, E>(
         &self,
         is_full: impl Fn(&E) -> bool,
         mut work: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
             match work() {
-                Err(error) if is_full(&error) && self.give() => {}
+                Err(error) if is_full(&error) && self.release_chunk() => {}
                 done => return done,
             }
         }
@@ -70,23 +73,23 @@ impl Ballast {
         Ok(())
     }
 
-    fn try_give(&self) -> io::Result<bool> {
+    fn try_release_chunk(&self) -> io::Result<bool> {
         let file = File::options().write(true).open(&self.path)?;
         let held = file.metadata()?.len();
         if held == LEN {
             tracing::error!(
-                "the disk is full: the agent goes on in the room that it has kept for this. Delete VMs or \
-                 volumes of this host, or other files"
+                "disk is full, using the agent's reserved space; delete VMs, volumes or other \
+                 files on this host"
             );
         }
         file.set_len(held.saturating_sub(PIECE_LEN))?;
-        // Some file systems give nobody a block before they have noted that it is free.
+        // Some file systems reuse freed blocks only after the truncation is committed.
         file.sync_all()?;
         Ok(held > 0)
     }
 }
 
-/// Whether there was no room for what failed.
+/// Whether `error` means that the disk is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

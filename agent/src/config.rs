@@ -1,4 +1,4 @@
-//! `agent.toml`: what this host is called, what runs its VMs, what it keeps for itself.
+//! The agent's configuration file, `agent.toml`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,89 +7,102 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
-use novacron_protocol::host::{HostCapacity, Room, pool_label};
+use novacron_protocol::host::{HostCapacity, PoolCapacity, pool_label};
 use novacron_protocol::lease::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::name::LabelError;
 use novacron_protocol::vm::LocalName;
 use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
-use novacron_transport::pba::Caps;
+use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 
 use crate::guard::is_watchdog;
-use crate::hypervisor::{About, Acceleration, Networks};
+use crate::hypervisor::{HostInfo, Acceleration, HostNetworks};
 
-/// The whole file. Every key but `data_dir` has a default.
+/// Contents of `agent.toml`. Only `data_dir` is required.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
+    /// Directory for the agent's certificates, journal and, by default, images and VM disks.
     pub data_dir: PathBuf,
-    /// The machine's host name when not given.
+    /// Name of this host in the cluster. Defaults to the machine's hostname.
     pub name: Option<Name>,
-    /// What runs the VMs: a libvirt URI, or `sim://`.
+    /// Hypervisor to use: a libvirt URI, or `sim://` for simulated VMs.
     #[serde(default = "default_hypervisor")]
     pub hypervisor: String,
+    /// Whether guests use KVM or software emulation.
     #[serde(default)]
     pub acceleration: Acceleration,
-    /// What placement may select this host by.
+    /// Host labels that a VM's selector can match during placement.
     #[serde(default)]
     pub labels: Labels,
+    /// Interval between metrics samples, in milliseconds.
     #[serde(default = "default_metrics_interval_ms")]
     metrics_interval_ms: u64,
+    /// Interval between heartbeats to the control plane, in milliseconds.
     #[serde(default = "default_heartbeat_interval_ms")]
     heartbeat_interval_ms: u64,
-    /// What the link to the members may carry; without limit when not given.
+    /// Bandwidth caps for the link to the control plane. Unlimited by default.
     #[serde(default, deserialize_with = "caps")]
-    pub link_caps: Option<Caps>,
+    pub link_caps: Option<BandwidthCaps>,
+    /// Resources reserved for the host OS.
     #[serde(default)]
-    pub reserve: Reserve,
-    /// Virtual CPUs that are handed out for each processor.
+    pub reserve: ReservedResources,
+    /// Number of vCPUs that may be allocated per host CPU.
     #[serde(default = "default_cpu_overcommit")]
     pub cpu_overcommit: u32,
-    /// UDP port at which other hosts bring VMs.
+    /// UDP port on which this host accepts migrations and replicas from other hosts.
     #[serde(default = "default_port")]
     pub port: u16,
-    /// Where other hosts reach it, when not at the address that the members see.
+    /// Address at which other hosts reach this one, if it differs from the address that the control
+    /// plane sees.
     pub advertise: Option<SocketAddr>,
-    /// Connections that share the memory of a guest that leaves, each with a compressor of its own.
+    /// Number of parallel connections, each with its own compressor, that carry guest memory in an
+    /// outgoing migration.
     pub multifd: Option<NonZeroU8>,
+    /// Directory for cached images. Defaults to `images` in `data_dir`.
     images_dir: Option<PathBuf>,
+    /// Directory for VM files and for disks outside any pool. Defaults to `vms` in `data_dir`.
     vms_dir: Option<PathBuf>,
-    /// Most that is kept of VMs that have left, for when they come back.
-    #[serde(default = "default_keepsakes")]
-    pub keepsakes: ByteCount,
-    /// Further directories for VMs' disks, by the names that specs know them by.
+    /// Maximum size of the cache of pages from VMs that migrated away, which speeds up a migration
+    /// back.
+    #[serde(default = "default_migration_cache")]
+    pub migration_cache: ByteCount,
+    /// Storage pools: additional directories for VM disks, keyed by the name used in VM specs.
     #[serde(default)]
     pub pools: BTreeMap<Name, PathBuf>,
-    /// What network cards are on that ask for nothing else.
+    /// Default bridge for NICs that do not name a network.
     pub bridge: Option<LocalName>,
-    /// The device that resets this machine before a guest outlives its lease.
+    /// Watchdog device that resets this machine before a guest can outlive its lease.
     pub watchdog: Option<PathBuf>,
-    /// The agent's program and this file, where the agent has to start its guard by itself.
+    /// Paths of the agent binary and of this file, set when no service manager starts the fencer.
     #[serde(skip)]
-    pub guard_program: Option<(PathBuf, PathBuf)>,
+    pub fencer_program: Option<(PathBuf, PathBuf)>,
 }
 
-/// What the host keeps for itself.
+/// Host resources that are not offered to VMs.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Reserve {
-    /// Processors.
+pub struct ReservedResources {
+    /// Number of host CPUs.
     pub cpus: u32,
     pub memory: ByteCount,
     pub disk: ByteCount,
 }
 
-/// Shortest interval that may be configured: below, the agent would cost more than it tells.
+/// Shortest configurable interval; a shorter one costs more CPU than the data is worth.
 const INTERVAL_MS_MIN: u64 = 100;
-/// Longest between two samples: a graph needs more than one an hour.
+/// Longest metrics interval; graphs need at least one sample per hour.
 const INTERVAL_MS_MAX: u64 = 3_600_000;
-/// More virtual CPUs a processor than anybody runs.
+/// Upper bound for `cpu_overcommit`, well above any practical value.
 const CPU_OVERCOMMIT_MAX: u32 = 64;
-/// The agent compresses on no more threads.
+/// Upper bound for `multifd`, equal to the maximum number of compression threads.
 const MULTIFD_MAX: u8 = 4;
 
 impl Config {
-    /// Loads the file at `path` with its overrides, and checks what types cannot say.
+    /// Loads and validates the file at `path`, applying overrides from the environment `variables`.
+    ///
+    /// # Errors
+    /// If the file cannot be read or parsed, or a value is out of range.
     pub fn load(
         path: &Path,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -101,7 +114,7 @@ impl Config {
             std::path::absolute(dir).map_err(|error| invalid(format!("{}: {error}", dir.display())))
         };
         config.data_dir = absolute(&config.data_dir)?;
-        // The hypervisor opens these files, and not from our working directory.
+        // The hypervisor opens these paths from a different working directory.
         config.images_dir = Some(absolute(&config.images_dir())?);
         config.vms_dir = Some(absolute(&config.vms_dir())?);
         for dir in config.pools.values_mut() {
@@ -118,8 +131,8 @@ impl Config {
         self.vms_dir.clone().unwrap_or_else(|| self.data_dir.join("vms"))
     }
 
-    pub fn keepsakes_dir(&self) -> PathBuf {
-        self.data_dir.join("keepsakes")
+    pub fn migration_cache_dir(&self) -> PathBuf {
+        self.data_dir.join("migration-cache")
     }
 
     pub fn metrics_interval(&self) -> Duration {
@@ -131,7 +144,7 @@ impl Config {
     }
 
     /// The configured labels, and one for each of `pools` and of `networks`.
-    pub fn all_labels(&self, pools: &BTreeMap<Name, Room>, networks: Option<&Networks>) -> Labels {
+    pub fn all_labels(&self, pools: &BTreeMap<Name, PoolCapacity>, networks: Option<&HostNetworks>) -> Labels {
         let own = self.with_pools(pools).unwrap_or_else(|_| self.labels.clone());
         match networks {
             Some(networks) => networks.add_to(own),
@@ -139,13 +152,16 @@ impl Config {
         }
     }
 
-    fn with_pools(&self, pools: &BTreeMap<Name, Room>) -> Result<Labels, LabelError> {
+    fn with_pools(&self, pools: &BTreeMap<Name, PoolCapacity>) -> Result<Labels, LabelError> {
         let mut labels: BTreeMap<String, String> = self.labels.clone().into();
         labels.extend(pools.iter().map(|(pool, room)| (pool_label(pool), room.to_label())));
         Labels::parse(labels)
     }
 
-    /// The configured name, or one made from the machine's.
+    /// Returns the configured name, or the first label of the machine's hostname.
+    ///
+    /// # Errors
+    /// If no name is configured and the hostname is not a valid [`Name`].
     pub fn host_name(&self) -> Result<Name, String> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
@@ -153,25 +169,26 @@ impl Config {
         let machine = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
         let label = machine.split('.').next().unwrap_or_default();
         label.parse().map_err(|error| {
-            format!("this machine's name {label:?} is no name for a host ({error}): set `name`")
+            format!("cannot use hostname {label:?} as the host's name ({error}): set `name`")
         })
     }
 
-    /// What placement may hand out of the pools of a host that has `about`.
-    pub fn rooms(&self, about: &About) -> BTreeMap<Name, Room> {
-        let left = |room: &Room| room.disk.saturating_sub(self.reserve.disk);
+    /// Returns the allocatable capacity of each storage pool, after subtracting the reserve.
+    pub fn pool_capacities(&self, host_info: &HostInfo) -> BTreeMap<Name, PoolCapacity> {
+        let left = |room: &PoolCapacity| room.disk.saturating_sub(self.reserve.disk);
         let room =
-            |(name, room): (&Name, &Room)| (name.clone(), Room { disk: left(room), ..*room });
-        about.pools.iter().map(room).collect()
+            |(name, room): (&Name, &PoolCapacity)| (name.clone(), PoolCapacity { disk: left(room), ..*room });
+        host_info.pools.iter().map(room).collect()
     }
 
-    /// What placement may hand out of the rest of it.
-    pub fn capacity(&self, about: &About) -> HostCapacity {
-        let cpus = about.cpus.0.saturating_sub(self.reserve.cpus);
+    /// Returns the allocatable CPUs, memory and default-pool disk space, after subtracting the
+    /// reserve.
+    pub fn capacity(&self, host_info: &HostInfo) -> HostCapacity {
+        let cpus = host_info.cpus.0.saturating_sub(self.reserve.cpus);
         HostCapacity {
             cpus: VcpuCount(cpus.saturating_mul(self.cpu_overcommit)),
-            memory: about.memory.saturating_sub(self.reserve.memory),
-            disk: about.disk.unwrap_or_default().saturating_sub(self.reserve.disk),
+            memory: host_info.memory.saturating_sub(self.reserve.memory),
+            disk: host_info.disk.unwrap_or_default().saturating_sub(self.reserve.disk),
         }
     }
 
@@ -199,14 +216,14 @@ impl Config {
             return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
         }
         // With the longest that can be said of them.
-        let room = Room { file_system: 100, disk: ByteCount(u64::MAX) };
+        let room = PoolCapacity { file_system: 100, disk: ByteCount(u64::MAX) };
         let pools = self.pools.keys().map(|pool| (pool.clone(), room)).collect();
         self.with_pools(&pools).map_err(|error| format!("labels and pools: {error}"))?;
         self.host_name().map(drop)
     }
 }
 
-impl Default for Reserve {
+impl Default for ReservedResources {
     fn default() -> Self {
         Self { cpus: 0, memory: ByteCount::mib(512), disk: ByteCount::gib(1) }
     }
@@ -228,7 +245,7 @@ fn default_port() -> u16 {
     7412
 }
 
-fn default_keepsakes() -> ByteCount {
+fn default_migration_cache() -> ByteCount {
     ByteCount::gib(16)
 }
 
@@ -236,8 +253,8 @@ fn default_cpu_overcommit() -> u32 {
     4
 }
 
-/// Caps as [`Caps`] reads them.
-fn caps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Caps>, D::Error> {
+/// Deserializes [`BandwidthCaps`] from its text form.
+fn caps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BandwidthCaps>, D::Error> {
     String::deserialize(deserializer)?.parse().map(Some).map_err(de::Error::custom)
 }
 
@@ -264,14 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_host_keeps_is_not_handed_out() {
+    fn reserve_is_subtracted_from_capacity() {
         let config = load(
             "data_dir = '/d'\nname = 'h1'\ncpu_overcommit = 2\nlabels = { zone = 'a' }\n\
              pools = { fast = '/p' }\n[reserve]\ncpus = 1\nmemory = '1GiB'\ndisk = 1024",
         )
         .unwrap();
-        let fast = Room { file_system: 1, disk: ByteCount(2048) };
-        let about = About {
+        let fast = PoolCapacity { file_system: 1, disk: ByteCount(2048) };
+        let host_info = HostInfo {
             description: String::new(),
             cpus: VcpuCount(4),
             memory: ByteCount::gib(8),
@@ -279,16 +296,16 @@ mod tests {
             pools: [("fast".parse().unwrap(), fast)].into(),
             networks: None,
         };
-        let capacity = config.capacity(&about);
+        let capacity = config.capacity(&host_info);
         let expected =
             HostCapacity { cpus: VcpuCount(6), memory: ByteCount::gib(7), disk: ByteCount(3072) };
         assert_eq!(capacity, expected);
-        let labels = config.all_labels(&config.rooms(&about), None);
+        let labels = config.all_labels(&config.pool_capacities(&host_info), None);
         assert_eq!(labels.to_string(), "pool/fast=1024:1,zone=a");
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_its_key() {
+    fn invalid_value_is_rejected_with_its_key() {
         for (line, key) in [
             ("heartbeat_interval_ms = 1", "heartbeat_interval_ms"),
             ("metrics_interval_ms = 99999999", "metrics_interval_ms"),

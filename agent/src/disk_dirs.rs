@@ -1,10 +1,11 @@
-//! The directories that VMs have disks in, and whether their file systems are there.
+//! Storage pool directories and their mount state.
 //!
-//! A directory whose file system is not mounted looks like an empty one, and VMs would get new, empty disks in it. So
-//! each directory gets a mark when it is used first, and the agent's own directory says which ones have theirs.
+//! An unmounted directory looks empty, and VMs would get new, empty disks in it. Each directory
+//! therefore gets a marker on first use, and the agent's data directory lists the marked ones.
 //!
-//! A file system may also hang, as one does whose server is away: whoever touches it does not come back. So a thread of
-//! its own looks for the mark first, and only who needs that file system waits for it.
+//! A network file system can also hang, blocking every thread that touches it. The marker is
+//! therefore checked on a separate thread with a timeout, so a hang affects only the VMs in that
+//! pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,196 +20,207 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::files;
-use crate::images::ImageError;
+use crate::images::StorageError;
 
+/// The directories that hold VM disks.
 #[derive(Debug)]
-pub struct DiskDirs {
-    /// For what is in no pool.
-    own: PathBuf,
+pub struct StoragePools {
+    /// Directory for disks that are in no pool.
+    default_dir: PathBuf,
     pools: BTreeMap<Name, PathBuf>,
     list: PathBuf,
     marked: Mutex<BTreeSet<PathBuf>>,
-    /// What was asked about, and is not answered yet though it should be.
-    silent: Arc<Mutex<BTreeSet<PathBuf>>>,
-    /// Which were there at the last look.
-    there: watch::Sender<Vec<PathBuf>>,
+    /// Paths whose probe timed out and is still blocked.
+    hung: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// Directories that were mounted at the last check.
+    mounted: watch::Sender<Vec<PathBuf>>,
 }
 
-/// What a look at a directory finds.
+/// Result of checking a directory for its marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Sight {
+enum MountState {
     Marked,
     Unmarked,
-    /// Its file system does not answer.
-    Silent,
+    /// The file system does not respond.
+    Hung,
 }
 
-/// The list, a directory in each line.
+/// File that lists the marked directories, one per line.
 const LIST: &str = "disk-dirs";
-/// A directory in each of them.
-const MARK: &str = ".novacron";
-/// How long a file system may take to say whether a directory is there. A busy server takes seconds.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Between looks which ones have come or gone.
-const PAUSE: Duration = Duration::from_secs(10);
+/// Name of the marker subdirectory.
+const MARKER: &str = ".novacron";
+/// Time allowed for a file system to respond. A busy file server can take seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between mount checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-impl DiskDirs {
-    /// Reads what `data_dir` says.
-    pub fn open(data_dir: &Path, own: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
+impl StoragePools {
+    /// Loads the list of marked directories from `data_dir`.
+    ///
+    /// # Errors
+    /// If the list exists but cannot be read.
+    pub fn open(data_dir: &Path, default_dir: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
         let list = data_dir.join(LIST);
         let text = match fs::read_to_string(&list) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             read => read?,
         };
         let marked = Mutex::new(text.lines().map(PathBuf::from).collect());
-        let there = watch::Sender::default();
-        let dirs = Self { own, pools, list, marked, silent: Arc::default(), there };
-        dirs.there.send_replace(dirs.look_around());
+        let mounted = watch::Sender::default();
+        let dirs = Self { default_dir, pools, list, marked, hung: Arc::default(), mounted };
+        dirs.mounted.send_replace(dirs.mounted_dirs());
         Ok(dirs)
     }
 
-    /// Where VMs have their files, but for disks in pools.
-    pub fn own(&self) -> &Path {
-        &self.own
+    /// Returns the directory for all VM files except disks in pools.
+    pub fn default_dir(&self) -> &Path {
+        &self.default_dir
     }
 
-    /// All pools, there or not.
+    /// Returns all configured pools, mounted or not.
     pub fn pools(&self) -> impl Iterator<Item = (&Name, &Path)> {
         self.pools.iter().map(|(name, dir)| (name, dir.as_path()))
     }
 
-    /// Where `pool` is, there or not; without a pool that is [`Self::own`].
-    pub fn of(&self, pool: Option<&Name>) -> Result<&Path, ImageError> {
-        let Some(name) = pool else { return Ok(&self.own) };
-        let missing = || ImageError::Refused(format!("this host has no pool {name}"));
+    /// Returns the directory of `pool`, mounted or not, or [`Self::default_dir`] for `None`.
+    ///
+    /// # Errors
+    /// If the pool is not configured.
+    pub fn of(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
+        let Some(name) = pool else { return Ok(&self.default_dir) };
+        let missing = || StorageError::Refused(format!("this host has no pool {name}"));
         self.pools.get(name).map(PathBuf::as_path).ok_or_else(missing)
     }
 
-    /// Those whose file systems are there, each with its pool.
-    pub fn there(&self) -> impl Iterator<Item = (Option<&Name>, &Path)> {
+    /// Returns the mounted directories with their pool names.
+    pub fn mounted(&self) -> impl Iterator<Item = (Option<&Name>, &Path)> {
         let pools = self.pools().map(|(name, dir)| (Some(name), dir));
-        iter::once((None, self.own())).chain(pools).filter(|(_, dir)| self.is_there(dir))
+        iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
     }
 
-    /// Whether nothing is known against `dir`: a new one has no mark yet.
-    pub fn is_there(&self, dir: &Path) -> bool {
-        match self.look(dir) {
-            Sight::Marked => true,
-            Sight::Unmarked => !locked(&self.marked).contains(dir),
-            Sight::Silent => false,
+    /// Whether `dir` is usable: it has its marker, or has never been used.
+    pub fn is_mounted(&self, dir: &Path) -> bool {
+        match self.check_marker(dir) {
+            MountState::Marked => true,
+            MountState::Unmarked => !locked(&self.marked).contains(dir),
+            MountState::Hung => false,
         }
     }
 
-    /// Where `pool` is, for whoever is going to use it. Refuses that for now while its file system is not there, or is
-    /// another one than it was.
-    pub fn enter(&self, pool: Option<&Name>) -> Result<&Path, ImageError> {
+    /// Returns the directory of `pool`, marking it on first use.
+    ///
+    /// # Errors
+    /// If the pool is not configured, or its file system is unmounted, replaced or hung.
+    pub fn require_mounted(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
         let dir = self.of(pool)?;
         let shown = dir.display();
-        let sight = self.look(dir);
+        let mount_state = self.check_marker(dir);
         let mut marked = locked(&self.marked);
-        match (sight, marked.contains(dir)) {
-            (Sight::Marked, true) => return Ok(dir),
-            (Sight::Unmarked, true) => {
-                let mark = dir.join(MARK);
+        match (mount_state, marked.contains(dir)) {
+            (MountState::Marked, true) => return Ok(dir),
+            (MountState::Unmarked, true) => {
+                let mark = dir.join(MARKER);
                 let text = format!(
-                    "the disks in {shown} are not there: its file system is not mounted. If it is to begin empty: \
-                     mkdir {}",
+                    "cannot access the disks in {shown}: its file system is not mounted. To \
+                     use it as an empty pool, run: mkdir {}",
                     mark.display()
                 );
-                return Err(ImageError::Unavailable(text));
+                return Err(StorageError::Unavailable(text));
             }
-            (Sight::Silent, _) => {
+            (MountState::Hung, _) => {
                 let text = format!(
-                    "the disks in {shown} cannot be reached: its file system does not answer. If it is gone for good: \
-                     umount --force --lazy {shown}"
+                    "cannot access the disks in {shown}: its file system does not respond. If \
+                     it is permanently lost, run: umount --force --lazy {shown}"
                 );
-                return Err(ImageError::Unavailable(text));
+                return Err(StorageError::Unavailable(text));
             }
             (_, false) => {}
         }
         let noted = (|| {
-            fs::create_dir_all(dir.join(MARK))?;
+            fs::create_dir_all(dir.join(MARKER))?;
             marked.insert(dir.to_owned());
             let lines = marked.iter().map(|dir| format!("{}\n", dir.display()));
-            files::replace(&self.list, lines.collect::<String>().as_bytes(), files::Sync::Yes)
+            files::replace(&self.list, lines.collect::<String>().as_bytes(), files::Fsync::Yes)
         })();
         noted.map(|()| dir).map_err(|error| {
             marked.remove(dir);
-            ImageError::Unavailable(format!("cannot use {shown}: {error}"))
+            StorageError::Unavailable(format!("cannot use {shown}: {error}"))
         })
     }
 
-    /// Changes when one has come or gone, as far as [`Self::look_after`] sees it.
+    /// Subscribes to the list of mounted directories, which [`Self::monitor`] updates.
     pub fn watch(&self) -> watch::Receiver<Vec<PathBuf>> {
-        self.there.subscribe()
+        self.mounted.subscribe()
     }
 
-    /// Looks again and again which ones are there.
-    pub async fn look_after(self: Arc<Self>) {
+    /// Checks periodically which directories are mounted.
+    pub async fn monitor(self: Arc<Self>) {
         loop {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
             let dirs = Arc::clone(&self);
-            let Ok(now) = spawn_blocking(move || dirs.look_around()).await else { return };
-            self.there.send_if_modified(|before| {
-                let is_news = *before != now;
+            let Ok(now) = spawn_blocking(move || dirs.mounted_dirs()).await else { return };
+            self.mounted.send_if_modified(|before| {
+                let has_changed = *before != now;
                 *before = now;
-                is_news
+                has_changed
             });
         }
     }
 
-    fn look_around(&self) -> Vec<PathBuf> {
-        self.there().map(|(_, dir)| dir.to_owned()).collect()
+    fn mounted_dirs(&self) -> Vec<PathBuf> {
+        self.mounted().map(|(_, dir)| dir.to_owned()).collect()
     }
 
-    fn look(&self, dir: &Path) -> Sight {
-        let sight = |dir: &Path| match dir.join(MARK).is_dir() {
-            true => Sight::Marked,
-            false => Sight::Unmarked,
+    fn check_marker(&self, dir: &Path) -> MountState {
+        let mount_state = |dir: &Path| match dir.join(MARKER).is_dir() {
+            true => MountState::Marked,
+            false => MountState::Unmarked,
         };
-        if dir == self.own {
-            // Without it nothing works, and most VMs need no other.
-            return sight(dir);
+        if dir == self.default_dir {
+            // Check the default directory inline: the agent cannot work without it, and most VMs
+            // use no other.
+            return mount_state(dir);
         }
-        let seen = self.ask(dir, sight);
+        let seen = self.probe(dir, mount_state);
         if seen.is_none() {
-            self.there.send_if_modified(|there| {
-                let before = there.len();
-                there.retain(|it| it != dir);
-                there.len() < before
+            self.mounted.send_if_modified(|mounted| {
+                let before = mounted.len();
+                mounted.retain(|it| it != dir);
+                mounted.len() < before
             });
         }
-        seen.unwrap_or(Sight::Silent)
+        seen.unwrap_or(MountState::Hung)
     }
 
-    /// Answers `question` about `path`, unless its file system hangs.
-    pub fn ask<T: Send + 'static>(
+    /// Runs `check` on `path` with a timeout. Returns `None` if the file system hangs.
+    pub fn probe<T: Send + 'static>(
         &self,
         path: &Path,
-        question: impl FnOnce(&Path) -> T + Send + 'static,
+        check: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Option<T> {
-        if locked(&self.silent).contains(path) {
+        if locked(&self.hung).contains(path) {
             return None;
         }
-        let (answer_tx, answer_rx) = sync_channel(1);
-        let (silent, asked) = (Arc::clone(&self.silent), path.to_owned());
+        let (response_tx, response_rx) = sync_channel(1);
+        let (hung, probed_path) = (Arc::clone(&self.hung), path.to_owned());
         let work = move || {
-            let _ = answer_tx.send(question(&asked));
-            if locked(&silent).remove(&asked) {
-                tracing::info!(path = %asked.display(), "its file system answers again");
+            let _ = response_tx.send(check(&probed_path));
+            if locked(&hung).remove(&probed_path) {
+                tracing::info!(path = %probed_path.display(), "file system responds again");
             }
         };
         if let Err(error) = thread::Builder::new().name("disk-dirs".to_owned()).spawn(work) {
-            tracing::warn!(%error, "cannot look whether a file system is there");
+            tracing::warn!(%error, "cannot start file system probe");
             return None;
         }
-        answer_rx.recv_timeout(PATIENCE).ok().or_else(|| {
-            let mut silent = locked(&self.silent);
-            // Whoever answers takes it off the list after that.
-            answer_rx.try_recv().ok().or_else(|| {
-                if silent.insert(path.to_owned()) {
+        response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
+            let mut hung = locked(&self.hung);
+            // Check again under the lock: the probe sends its result before it clears the hung
+            // flag.
+            response_rx.try_recv().ok().or_else(|| {
+                if hung.insert(path.to_owned()) {
                     let path = path.display();
-                    tracing::warn!(%path, "its file system does not answer: VMs with disks there wait");
+                    tracing::warn!(%path, "file system does not respond; VMs with disks on it are blocked");
                 }
                 None
             })
@@ -225,20 +237,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_was_used_and_is_empty_is_not_used_again_before_somebody_says_so() {
+    fn unmounted_directory_is_unusable_until_marked_again() {
         let dir = tempfile::tempdir().unwrap();
-        let own = dir.path().join("vms");
-        fs::create_dir(&own).unwrap();
-        let open = || DiskDirs::open(dir.path(), own.clone(), BTreeMap::new()).unwrap();
-        open().enter(None).expect("it is new");
-        open().enter(None).expect("it is as it was");
-        fs::remove_dir_all(&own).unwrap();
-        fs::create_dir(&own).unwrap();
+        let default_dir = dir.path().join("vms");
+        fs::create_dir(&default_dir).unwrap();
+        let open = || StoragePools::open(dir.path(), default_dir.clone(), BTreeMap::new()).unwrap();
+        open().require_mounted(None).expect("a new directory is usable");
+        open().require_mounted(None).expect("a marked directory is usable");
+        fs::remove_dir_all(&default_dir).unwrap();
+        fs::create_dir(&default_dir).unwrap();
         let dirs = open();
-        let Err(ImageError::Unavailable(text)) = dirs.enter(None) else { panic!("it was used") };
-        assert!(text.ends_with(&format!("mkdir {}", own.join(MARK).display())), "{text}");
-        assert_eq!(fs::read_dir(&own).unwrap().count(), 0, "nothing is put there");
-        fs::create_dir(own.join(MARK)).unwrap();
-        dirs.enter(None).unwrap();
+        let Err(StorageError::Unavailable(text)) = dirs.require_mounted(None) else { panic!("an unmounted directory was used") };
+        assert!(text.ends_with(&format!("mkdir {}", default_dir.join(MARKER).display())), "{text}");
+        assert_eq!(fs::read_dir(&default_dir).unwrap().count(), 0, "the mount point must stay empty");
+        fs::create_dir(default_dir.join(MARKER)).unwrap();
+        dirs.require_mounted(None).unwrap();
     }
 }

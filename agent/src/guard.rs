@@ -1,11 +1,12 @@
-//! The guard: a small process beside the agent that ends protected guests when their lease ends.
+//! The fencer: a small process that kills lease-protected guests when the host's lease expires.
 //!
-//! The agent stops them in time by itself. But an agent may be killed or hang, and so may libvirtd,
-//! and guests run on; then another host would start them a second time. The guard knows nothing but
-//! the [`LeaseFile`], the clock and the processes: no network, no libvirt, no thread but its own.
-//! An agent takes no lease while there is no guard, so one of the two is always there to act.
+//! The agent normally stops these guests itself. But guests keep running if the agent or libvirtd
+//! hangs or dies, and another host would then start a second instance. The fencer depends only on
+//! the [`LeaseFile`], the clock and the process table. The agent accepts no lease while the fencer
+//! is down, so one of the two can always act.
 //!
-//! Where it has a watchdog device, it feeds that only while the reset would come before the lease of any guest ends.
+//! With a watchdog device, the fencer feeds it only while a reset would still occur before any
+//! running guest's lease expires.
 
 mod watchdog;
 
@@ -20,25 +21,30 @@ use std::time::Duration;
 
 use novacron_daemon::{clock, systemd};
 use novacron_protocol::VmId;
-use novacron_protocol::lease::KILL_LEAD;
+use novacron_protocol::lease::KILL_MARGIN;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::lease_file::{Held, LeaseFile};
+use crate::lease_file::{LeaseRecord, LeaseFile};
 use watchdog::Watchdog;
 pub(crate) use watchdog::is_watchdog;
 
-/// Held by the guard for as long as it lives.
-const LOCK: &str = "guard.lock";
-/// Where libvirt notes the process of each QEMU domain that runs, in a file `*.pid`.
+/// Lock file that the fencer holds while it runs.
+const LOCK: &str = "fencer.lock";
+/// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
 pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
-/// How often the file is read. Less than the time between the kill and the end of a lease.
+/// Polling interval for the lease file; shorter than the margin between the kill and lease expiry.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Guards the VMs of the agent in `data_dir` until `stop` comes. Waits first while another guard does.
+/// Fences the VMs of the agent in `data_dir` until `stop` completes. Blocks while another fencer
+/// holds the lock.
 ///
-/// While it withholds its watchdog's meals it stays beyond `stop`: to close the device would put the reset off.
+/// Shutdown is delayed while the watchdog is deliberately not fed, because closing the device would
+/// postpone the reset.
+///
+/// # Errors
+/// If the lock or lease file cannot be opened, or the watchdog cannot be disarmed.
 pub async fn run(
     data_dir: &Path,
     watchdog: Option<&Path>,
@@ -50,19 +56,19 @@ pub async fn run(
     let mut held = file.read()?;
     let (mut watchdog, mut stop) = (watchdog.map(Watchdog::new), pin!(stop));
     let sooner = if watchdog.is_some() { watchdog::KILL_SOONER } else { Duration::ZERO };
-    systemd::ready("guards");
-    tracing::info!(vms = held.guarded.len(), "guards the VMs that need a lease");
+    systemd::ready("monitoring the lease");
+    tracing::info!(vms = held.protected.len(), "fencer started");
     let mut is_stopping = false;
     loop {
         match file.read() {
             Ok(read) => held = read,
-            // What was known before still counts.
-            Err(error) => tracing::error!(%error, "cannot read until when the lease lasts"),
+            // Keep enforcing the last lease that was read.
+            Err(error) => tracing::error!(%error, "cannot read lease file"),
         }
         let (pids_dir, now) = (Path::new(PIDS_DIR), clock::since_boot());
         kill(pids_dir, &due(&held, now + sooner));
-        let may_go_on = || may_live_until(pids_dir, &held, clock::since_boot() + watchdog::TIMEOUT);
-        if let Some(watchdog) = watchdog.as_mut().filter(|_| may_go_on()) {
+        let may_feed = || may_live_until(pids_dir, &held, clock::since_boot() + watchdog::TIMEOUT);
+        if let Some(watchdog) = watchdog.as_mut().filter(|_| may_feed()) {
             watchdog.feed();
         }
         systemd::alive();
@@ -70,48 +76,48 @@ pub async fn run(
             () = &mut stop, if !is_stopping => is_stopping = true,
             () = tokio::time::sleep(INTERVAL) => {}
         }
-        if is_stopping && (watchdog.is_none() || may_go_on()) {
+        if is_stopping && (watchdog.is_none() || may_feed()) {
             return watchdog.map_or(Ok(()), Watchdog::disarm);
         }
     }
 }
 
-/// The VMs that may not be left running `at` that time.
-fn due(held: &Held, at: Duration) -> BTreeSet<VmId> {
-    held.guarded.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
+/// Returns the VMs whose kill deadline has passed at time `at`.
+fn due(held: &LeaseRecord, at: Duration) -> BTreeSet<VmId> {
+    held.protected.iter().filter(|vm| held.kill_at(vm) <= at).map(|vm| vm.id).collect()
 }
 
-/// Whether no guest runs whose lease ends before `reset`.
-fn may_live_until(pids_dir: &Path, held: &Held, reset: Duration) -> bool {
-    guests(pids_dir, &due(held, reset.saturating_sub(KILL_LEAD))).next().is_none()
+/// Whether the leases of all running guests last until `reset`.
+fn may_live_until(pids_dir: &Path, held: &LeaseRecord, reset: Duration) -> bool {
+    guests(pids_dir, &due(held, reset.saturating_sub(KILL_MARGIN))).next().is_none()
 }
 
-/// Ends the processes that run any of `vms`.
+/// Kills the QEMU processes of `vms`.
 fn kill(pids_dir: &Path, vms: &BTreeSet<VmId>) {
     for (vm, process) in guests(pids_dir, vms) {
         match pidfd_send_signal(process, Signal::KILL) {
-            Ok(()) => tracing::warn!(%vm, "killed: its lease is over"),
+            Ok(()) => tracing::warn!(%vm, "killed VM: lease expired"),
             Err(Errno::SRCH) => {}
             Err(error) => {
-                tracing::error!(%vm, %error, "its lease is over, and it cannot be killed");
+                tracing::error!(%vm, %error, "cannot kill VM whose lease expired");
             }
         }
     }
 }
 
-/// The processes that run any of `vms`. What it cannot tell is no reason to leave others alone.
+/// Returns pidfds for the QEMU processes of `vms`. Unreadable pid files are logged and skipped.
 fn guests(pids_dir: &Path, vms: &BTreeSet<VmId>) -> impl Iterator<Item = (VmId, OwnedFd)> {
     let entries = (!vms.is_empty()).then(|| fs::read_dir(pids_dir));
     if let Some(Err(error)) = &entries
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::error!(%error, "cannot look for guests");
+        tracing::error!(%error, "cannot list libvirt's pid files");
     }
     let files =
         entries.and_then(Result::ok).into_iter().flatten().flatten().map(|entry| entry.path());
     let guest = |file: PathBuf| {
         guest_of(&file).unwrap_or_else(|error| {
-            tracing::error!(file = %file.display(), %error, "may have to be killed");
+            tracing::error!(file = %file.display(), %error, "cannot identify guest that may need fencing");
             None
         })
     };
@@ -119,17 +125,17 @@ fn guests(pids_dir: &Path, vms: &BTreeSet<VmId>) -> impl Iterator<Item = (VmId, 
     noted.filter_map(guest).filter(|(vm, _)| vms.contains(vm))
 }
 
-/// The guest whose process is noted in `file`, if there is one. Its name says nothing: a domain that was adopted has
-/// one of its own until its next start.
+/// Returns the VM and process that a pid file refers to. The VM is identified by QEMU's `-uuid`
+/// argument, because an adopted domain keeps its original name until its next start.
 fn guest_of(file: &Path) -> io::Result<Option<(VmId, OwnedFd)>> {
     let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         text => text?,
     };
     let Some(pid) = text.trim().parse().ok().and_then(Pid::from_raw) else {
-        return Err(io::Error::other(format!("its process is noted as {text:?}")));
+        return Err(io::Error::other(format!("invalid pid {text:?}")));
     };
-    // Opened before it is looked at: a pid may be used again, this handle never means another.
+    // Open the pidfd before reading the command line: a pid can be reused, but a pidfd cannot.
     let process = match pidfd_open(pid, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(None),
         other => other?,
@@ -140,23 +146,27 @@ fn guest_of(file: &Path) -> io::Result<Option<(VmId, OwnedFd)>> {
     Ok(words.nth(1).and_then(|id| id.parse().ok()).map(|vm| (vm, process)))
 }
 
-/// The guard as its agent sees it.
+/// The agent's handle to the fencer process.
 #[derive(Debug)]
-pub struct Guard {
+pub struct FencerHandle {
     lock: PathBuf,
-    /// How one is started where no service manager does that.
+    /// Binary and configuration file used to start the fencer when no service manager does.
     program: Option<(PathBuf, PathBuf)>,
     started: Option<Child>,
 }
 
-impl Guard {
-    /// `program` is the agent's own binary and its configuration, if the agent is to start the guard.
+impl FencerHandle {
+    /// Creates a handle. If `program` (agent binary, configuration file) is given, the agent starts
+    /// the fencer itself.
     pub fn new(data_dir: &Path, program: Option<(PathBuf, PathBuf)>) -> Self {
         Self { lock: data_dir.join(LOCK), program, started: None }
     }
 
-    /// Whether there is one; begins to start one if not.
-    pub fn is_there(&mut self) -> io::Result<bool> {
+    /// Returns whether the fencer is running, and spawns it if not.
+    ///
+    /// # Errors
+    /// If the lock file cannot be checked or the process cannot be spawned.
+    pub fn ensure_running(&mut self) -> io::Result<bool> {
         let lock = File::create(&self.lock)?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(true),
@@ -167,8 +177,9 @@ impl Guard {
             self.started.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)));
         if let Some((program, config)) = self.program.as_ref().filter(|_| !starting) {
             let mut command = Command::new(program);
-            command.arg("guard").arg("--config").arg(config).stdin(Stdio::null());
-            // What ends the agent's group does not end it.
+            command.arg("fencer").arg("--config").arg(config).stdin(Stdio::null());
+            // Use a separate process group, so that signals to the agent's group do not reach the
+            // fencer.
             std::os::unix::process::CommandExt::process_group(&mut command, 0);
             self.started = Some(command.spawn()?);
         }
@@ -182,16 +193,17 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
-    use crate::lease_file::GuardedVm;
+    use crate::lease_file::ProtectedVm;
     use crate::testing::vm_id;
 
-    /// A process that has the id of `vm` on its command line as QEMU has, noted where libvirt would.
+    /// Spawns a fake QEMU process with the UUID of `vm` on its command line, and writes its pid
+    /// file.
     fn guest(dir: &Path, vm: VmId) -> Child {
         let mut guest = Command::new("sh");
         guest.args(["-c", "read line", "sh", "-uuid", &vm.to_string()]);
         let guest = guest.stdin(Stdio::piped()).spawn().unwrap();
         fs::write(dir.join("Old One.pid"), guest.id().to_string()).unwrap();
-        // A process that has just begun has no command line for a moment.
+        // The command line of a new process is briefly empty.
         let command = format!("/proc/{}/cmdline", guest.id());
         while !fs::read_to_string(&command).unwrap().contains(&vm.to_string()) {
             thread::sleep(Duration::from_millis(1));
@@ -211,7 +223,7 @@ mod tests {
         assert_eq!(kill([1, 2]), []);
         let mut guest = guest(dir.path(), vm_id(1));
         fs::write(dir.path().join("broken.pid"), "?").unwrap();
-        assert_eq!(kill([2, 3]), [], "another's");
+        assert_eq!(kill([2, 3]), [], "the process belongs to another VM");
         assert!(guest.try_wait().unwrap().is_none());
         assert_eq!(kill([1, 2]), [vm_id(1)]);
         assert!(!guest.wait().unwrap().success());
@@ -219,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_outlives_the_lease_of_a_guest_only_without_that_guest() {
+    fn watchdog_is_fed_past_lease_expiry_only_once_the_guest_is_gone() {
         let dir = tempfile::tempdir().unwrap();
         let file = LeaseFile::open(dir.path()).unwrap();
-        let guarded = GuardedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None };
-        file.write(Some(Duration::ZERO), vec![guarded]).unwrap();
-        let (held, end) = (file.read().unwrap(), novacron_protocol::lease::LIFE);
+        let protected = ProtectedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None };
+        file.write(Some(Duration::ZERO), vec![protected]).unwrap();
+        let (held, end) = (file.read().unwrap(), novacron_protocol::lease::TTL);
         let mut guest = guest(dir.path(), vm_id(1));
         assert!(may_live_until(dir.path(), &held, end - INTERVAL));
         assert!(!may_live_until(dir.path(), &held, end));
@@ -234,18 +246,18 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_sees_whether_a_guard_lives() {
+    fn agent_detects_whether_fencer_runs() {
         let dir = tempfile::tempdir().unwrap();
-        let mut guard = Guard::new(dir.path(), None);
-        assert!(!guard.is_there().unwrap());
+        let mut guard = FencerHandle::new(dir.path(), None);
+        assert!(!guard.ensure_running().unwrap());
         let lock = File::create(dir.path().join(LOCK)).unwrap();
         flock(&lock, FlockOperation::LockExclusive).unwrap();
-        assert!(guard.is_there().unwrap());
+        assert!(guard.ensure_running().unwrap());
         drop(lock);
-        // A process that another test is just starting has the lock too, until it has become another program.
+        // A child forked by another test inherits the lock until it calls exec.
         let deadline = Instant::now() + Duration::from_secs(20);
-        while guard.is_there().unwrap() {
-            assert!(Instant::now() < deadline, "one that is gone is still seen");
+        while guard.ensure_running().unwrap() {
+            assert!(Instant::now() < deadline, "a stopped fencer is still reported as running");
             thread::yield_now();
         }
     }

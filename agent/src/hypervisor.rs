@@ -1,8 +1,8 @@
-//! What runs VMs: one trait, two drivers.
+//! The [`Hypervisor`] trait and its two drivers.
 //!
-//! A driver is chosen by URI: `sim://` is [`simulated`], all others are [`libvirt`]. All calls
-//! block, and are made from the threads of the [`pool`](crate::pool). A driver keeps no opinion of
-//! what should be; it looks, and does what it is told to one domain.
+//! The URI selects the driver: `sim://` is [`simulated`], and any other is [`libvirt`]. All calls
+//! block and must not be made on an async thread. Drivers hold no desired state: each call reads or
+//! changes domains directly.
 
 mod definition;
 pub mod domain;
@@ -21,210 +21,227 @@ use std::path::Path;
 use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
-use novacron_agent_core::{Domain, Outcome};
-use novacron_protocol::domain::ForeignDomain;
-use novacron_protocol::host::Room;
-use novacron_protocol::vm::{GuestIdentity, LocalName, Port, Snapshot};
+use novacron_agent_core::{DomainInfo, TaskOutcome};
+use novacron_protocol::domain::UnmanagedDomain;
+use novacron_protocol::host::PoolCapacity;
+use novacron_protocol::vm::{GuestIdentity, LocalName, ConsoleKind, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use serde::Deserialize;
 
-use crate::images::ImageError;
+use crate::images::StorageError;
 use crate::vm_files::DiskCopy;
 
-pub use definition::Definition;
-pub use domain::{CardLink, DiskKind, DomainCard, DomainDisk, DomainSpec, KernelBoot};
+pub use definition::DefinitionDigest;
+pub use domain::{NicLink, DiskKind, DomainNic, DomainDisk, DomainSpec, KernelBoot};
 pub use libvirt::Libvirt;
-use migrations::Migrations;
-pub use networks::Networks;
+use migrations::MigrationDriver;
+pub use networks::HostNetworks;
 pub use simulated::Simulated;
 
 /// A hypervisor on this host.
+///
+/// Every fallible method returns a [`HypervisorError`], whose variant tells the caller whether to
+/// retry.
 pub trait Hypervisor: Send + Sync + fmt::Debug {
-    /// What the host has and what runs it.
-    fn about(&self) -> Result<About, HypervisorError>;
+    /// Returns the host's resources and the hypervisor's version.
+    fn host_info(&self) -> Result<HostInfo, HypervisorError>;
 
-    /// What network cards can be on here; `None` where nobody can tell.
-    fn networks(&self) -> Result<Option<Networks>, HypervisorError> {
+    /// Lists the bridges and networks that NICs can attach to, or `None` if they cannot be
+    /// determined.
+    fn networks(&self) -> Result<Option<HostNetworks>, HypervisorError> {
         Ok(None)
     }
 
-    /// All domains, those of others included, in one call.
-    fn domains(&self) -> Result<Vec<Domain>, HypervisorError>;
+    /// Lists all domains, including unmanaged ones, in one call.
+    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError>;
 
-    /// What all domains that are on have used, in one call.
+    /// Returns the usage counters of all active domains in one call.
     fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError>;
 
-    /// Defines a domain, or defines it anew. A running one changes at its next start.
+    /// Defines or redefines a domain. A running domain changes at its next start.
     fn define(&self, spec: &DomainSpec) -> Result<(), HypervisorError>;
 
-    /// Starts a domain; one that is on already is no error.
+    /// Starts a domain. Succeeds if it is already running.
     fn start(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Has a guest power off, by its agent or its power button; one that is paused goes on to hear it.
+    /// Requests a graceful shutdown through the guest agent or the ACPI power button. Resumes a
+    /// paused guest first.
     fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Forces a domain off; one that is off already is no error.
+    /// Forces a domain off. Succeeds if it is already off.
     fn destroy(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Removes a domain that is off; one that is not there is no error.
+    /// Undefines a stopped domain. Succeeds if it does not exist.
     fn undefine(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Has a guest stay in memory and not execute.
+    /// Pauses a guest's vCPUs, keeping its memory.
     fn pause(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Lets a guest go on; one that executes is no error.
+    /// Resumes a guest. Succeeds if it is already running.
     fn resume(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Presses the reset button of a domain that is on.
+    /// Hard-resets an active domain.
     fn reset(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// Gives a guest that runs what `spec` has, as far as it takes that without a restart; refuses with
-    /// what it does not take. A domain that is off gets it when it is defined anew.
+    /// Applies `spec` to a running guest as far as possible without a restart. Has no effect on a
+    /// stopped domain.
+    ///
+    /// # Errors
+    /// [`HypervisorError::Refused`] lists the changes that need a restart.
     fn adjust(&self, spec: &DomainSpec) -> Result<(), HypervisorError>;
 
-    /// A guest that runs has by now all that `spec` has. A snapshot remembers it.
-    fn note_revision(&self, _spec: &DomainSpec) -> Result<(), HypervisorError> {
+    /// Records the revision of `spec` in a running domain's metadata, so that snapshots capture it.
+    fn record_revision(&self, _spec: &DomainSpec) -> Result<(), HypervisorError> {
         Ok(())
     }
 
     /// All snapshots of a domain, the oldest first.
-    fn snapshots(&self, _vm: VmId) -> Result<Vec<Snapshot>, HypervisorError> {
+    fn snapshots(&self, _vm: VmId) -> Result<Vec<VmSnapshot>, HypervisorError> {
         Ok(Vec::new())
     }
 
-    /// Keeps the state of a domain's disks, and of its memory when it is on.
+    /// Takes a snapshot of a domain's disks, and of its memory if it is active.
     fn take_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
         Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
     }
 
-    /// Makes disks, memory and hardware what they were, and gives the revision that the domain had then. What
-    /// they are is lost.
+    /// Reverts disks, memory and hardware to a snapshot, discarding the current state. Returns the
+    /// domain's revision at the time of the snapshot.
     fn revert(&self, _vm: VmId, _name: &Name) -> Result<Generation, HypervisorError> {
         Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
     }
 
+    /// Deletes a snapshot of a domain.
     fn delete_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
         Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
     }
 
-    /// Has copies made of disks of a domain that is on, as they are at one moment: each goes into an empty one
-    /// that stands on the same image. Gives those that no guest has open, which are files like any other.
-    /// Given up once that `is_vain`. Without any it only ends what is left of an earlier copy.
+    /// Makes point-in-time copies of an active domain's disks. Each destination must be empty and
+    /// have the same backing image as its source.
+    ///
+    /// Returns the disks that no guest has open, which the caller copies as plain files. Stops once
+    /// `should_abort` returns true. With no disks, only aborts the mirror jobs of an earlier copy.
     fn copy_disks(
         &self,
         _vm: VmId,
         _disks: &[DiskCopy],
         _is_vain: &dyn Fn() -> bool,
     ) -> Result<Vec<DiskCopy>, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor copies no disks".to_owned()))
+        Err(HypervisorError::Refused("this hypervisor does not support disk copies".to_owned()))
     }
 
-    /// A guest's console or screen. Whoever had its console before loses it.
-    fn open_port(&self, _vm: VmId, _port: Port) -> Result<UnixStream, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor runs no guest to talk to".to_owned()))
+    /// Opens a guest's serial console or VNC display. Opening the console disconnects its previous
+    /// user.
+    fn open_port(&self, _vm: VmId, _port: ConsoleKind) -> Result<UnixStream, HypervisorError> {
+        Err(HypervisorError::Refused("this hypervisor does not support consoles".to_owned()))
     }
 
-    /// A picture of a guest's screen, as PNG.
+    /// Takes a PNG screenshot of a guest's display.
     fn screenshot(&self, _vm: VmId) -> Result<Vec<u8>, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor runs no guest with a screen".to_owned()))
+        Err(HypervisorError::Refused("this hypervisor does not support screenshots".to_owned()))
     }
 
-    /// What a guest says of itself.
+    /// Returns the hostname, OS and IP addresses reported by the guest agent.
     fn identity(&self, _vm: VmId) -> Result<GuestIdentity, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor runs no guest to ask".to_owned()))
+        Err(HypervisorError::Refused("this hypervisor does not support guest agents".to_owned()))
     }
 
-    /// Domains that are wanted, with what they would be as VMs.
-    fn foreign(
+    /// Describes the domains selected by `is_wanted`, with the VM spec that each would have if
+    /// adopted.
+    fn unmanaged_domains(
         &self,
         _is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<ForeignDomain>, HypervisorError> {
+    ) -> Result<Vec<UnmanagedDomain>, HypervisorError> {
         Ok(Vec::new())
     }
 
-    /// What a domain is defined from, in the hypervisor's own words and with its secrets.
+    /// Returns a domain's persistent definition in the hypervisor's format, including secrets.
     fn definition(&self, _vm: VmId) -> Result<String, HypervisorError> {
         Err(HypervisorError::NotFound)
     }
 
-    /// The same of its guest as that is now; `None` while it is off.
+    /// Returns a domain's live definition, or `None` if it is off.
     fn live_definition(&self, _vm: VmId) -> Result<Option<String>, HypervisorError> {
         Ok(None)
     }
 
-    /// A call hangs and was given up; those to come must not meet what it hangs on.
+    /// Notifies the driver that a call timed out, so that later calls avoid the hung connection.
     fn handle_hang(&self) {}
 
-    /// `None` for one that cannot send guests to other hosts.
-    fn migrations(&self) -> Option<&dyn Migrations> {
+    /// Returns the migration interface, or `None` if this hypervisor cannot migrate guests.
+    fn migrations(&self) -> Option<&dyn MigrationDriver> {
         None
     }
 
-    /// Whether domains boot from files, which must be there before they are defined.
+    /// Whether images and disks must exist before a domain is defined.
     fn needs_images(&self) -> bool;
 }
 
-const NO_SNAPSHOTS: &str = "this hypervisor takes no snapshots";
+const NO_SNAPSHOTS: &str = "this hypervisor does not support snapshots";
 
-/// What a hypervisor says about itself and its host.
+/// The host's resources and the hypervisor's version.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct About {
-    /// For people: `QEMU 7.2.0 via libvirt 9.0.0 (tcg)`.
+pub struct HostInfo {
+    /// Human-readable version, such as `QEMU 7.2.0 via libvirt 9.0.0 (tcg)`.
     pub description: String,
     pub cpus: VcpuCount,
     pub memory: ByteCount,
-    /// For the VMs' disks. `None`: it uses the host's own.
+    /// Capacity for VM disks, or `None` if the agent must measure the host's file system.
     pub disk: Option<ByteCount>,
-    /// Where else disks may be; the host's, not the hypervisor's.
-    pub pools: BTreeMap<Name, Room>,
-    /// As [`Hypervisor::networks`].
-    pub networks: Option<Networks>,
+    /// Capacity of each storage pool. Filled in by the agent, not the driver.
+    pub pools: BTreeMap<Name, PoolCapacity>,
+    /// The result of [`Hypervisor::networks`].
+    pub networks: Option<HostNetworks>,
 }
 
-/// Why a hypervisor did not do what it was told.
+/// Failure of a hypervisor call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HypervisorError {
-    /// It does not answer. Look again later; whether the call had an effect is not known.
-    #[error("the hypervisor does not answer: {0}")]
+    /// The hypervisor does not respond. The call may or may not have taken effect.
+    #[error("the hypervisor is unreachable: {0}")]
     Unreachable(String),
-    /// It has no such domain.
+    /// The domain does not exist.
     #[error("the hypervisor has no such domain")]
     NotFound,
-    /// It is busy with that domain, or what the domain needs is not there. Try again.
+    /// The domain is busy, or a resource that it needs is temporarily unavailable. Retry later.
     #[error("the hypervisor is busy: {0}")]
     Busy(String),
-    /// It cannot do that.
+    /// The hypervisor rejected the request.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Something that a hypervisor tells unasked.
+/// An asynchronous notification from the hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HypervisorEvent {
-    /// A domain came, went, or changed what it does.
+    /// A domain was defined, undefined or changed its run state.
     Domain(VmId),
-    /// Somebody has defined a domain anew, or plugged a device in or out; it may have been us.
+    /// A domain was redefined or a device was hot-plugged or unplugged, possibly by the agent
+    /// itself.
     Changed(VmId),
-    /// The connection to the hypervisor is gone.
+    /// The connection to the hypervisor was lost.
     Lost,
 }
 
-/// Where a driver's events go; called from its own threads, never blocks.
+/// Callback for a driver's events. It runs on the driver's threads and must not block.
 pub type EventSink = Arc<dyn Fn(HypervisorEvent) + Send + Sync>;
 
-/// Which way of running guests is asked for.
+/// The configured CPU virtualization mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Acceleration {
-    /// KVM where it really works, else TCG.
+    /// KVM if a probe guest runs on it, else TCG.
     #[default]
     Auto,
     Kvm,
     Tcg,
 }
 
-/// Opens the hypervisor at `uri`. One that does not answer is no error here: it may come. `bridge` is
-/// what network cards are on that ask for nothing else.
+/// Opens the hypervisor at `uri`, which need not be reachable yet. `bridge` is the default for NICs
+/// that name no network.
+///
+/// # Errors
+/// If a `sim://` URI or the simulator's saved state is invalid.
 pub fn open(
     uri: &str,
     acceleration: Acceleration,
@@ -239,22 +256,22 @@ pub fn open(
 }
 
 impl HypervisorError {
-    /// How a task that met this error ended.
-    pub fn into_outcome(self) -> Outcome {
+    /// Converts this error to the outcome of the task that encountered it.
+    pub fn into_outcome(self) -> TaskOutcome {
         match self {
-            Self::Unreachable(_) => Outcome::Unreachable,
-            Self::NotFound => Outcome::NotFound,
-            Self::Busy(reason) => Outcome::Unavailable(reason),
-            Self::Refused(reason) => Outcome::Refused(reason),
+            Self::Unreachable(_) => TaskOutcome::Unreachable,
+            Self::NotFound => TaskOutcome::NotFound,
+            Self::Busy(reason) => TaskOutcome::Unavailable(reason),
+            Self::Refused(reason) => TaskOutcome::Rejected(reason),
         }
     }
 }
 
-impl From<ImageError> for HypervisorError {
-    fn from(error: ImageError) -> Self {
+impl From<StorageError> for HypervisorError {
+    fn from(error: StorageError) -> Self {
         match error {
-            ImageError::Unavailable(reason) => Self::Busy(reason),
-            ImageError::Refused(reason) => Self::Refused(reason),
+            StorageError::Unavailable(reason) => Self::Busy(reason),
+            StorageError::Refused(reason) => Self::Refused(reason),
         }
     }
 }

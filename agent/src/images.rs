@@ -1,11 +1,10 @@
-//! The files of images on this host: fetched in chunks from the members, kept by digest.
+//! This host's image cache. Files are fetched in chunks from the control plane and stored by
+//! digest.
 //!
-//! `<dir>/<digest>` is a whole, verified file that nobody writes to again. `<dir>/partial/<digest>`
-//! is one in the making: verified chunks in file order, so a fetch that was cut off goes on where
-//! it ended, after checking what is there. VMs that need the same file wait for one fetch of it.
-//! What another image on this host has in the same place is not fetched, or only what differs.
-//! Nothing that a member sends is believed: every blob has a bound on what it may expand to, and
-//! is what its digest says or is thrown away.
+//! `<dir>/<digest>` is a complete, verified and immutable file. `<dir>/partial/<digest>` is a
+//! download in progress; an interrupted one resumes after its last valid chunk. VMs that need the
+//! same file share one download. If a similar image is cached, only the differences are fetched.
+//! Every received blob is bounded in decompressed size and verified against its digest.
 
 mod held;
 pub mod overlay;
@@ -18,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use novacron_protocol::image::{Chunk, FileRole, ImageBoot, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::limits::{BLOB_BYTES_MAX, CHUNK_BYTES};
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Digest, ImageId};
@@ -26,50 +25,55 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 
 use crate::files;
-use held::Held;
+use held::DeltaBase;
 
-/// Where blobs come from.
+/// A source of image blobs, normally the control-plane members.
 pub trait BlobSource: Send + Sync {
-    /// The stored bytes (zstd) of the blob that expands to content of digest `digest`, at most
-    /// `max` of them.
+    /// Fetches the zstd-compressed blob whose content has `digest`, accepting at most `max` bytes.
+    ///
+    /// # Errors
+    /// If no member can provide the blob.
     fn fetch(
         &self,
         digest: Digest,
         max: usize,
-    ) -> impl Future<Output = Result<Bytes, ImageError>> + Send;
+    ) -> impl Future<Output = Result<Bytes, StorageError>> + Send;
 
-    /// A chunk that may be like `base`, which is at hand.
-    fn fetch_like(
+    /// Fetches a chunk, using the similar local data in `base` for delta compression.
+    ///
+    /// # Errors
+    /// If no member can provide the chunk.
+    fn fetch_delta(
         &self,
-        chunk: Chunk,
+        chunk: ImageChunk,
         base: Bytes,
-    ) -> impl Future<Output = Result<Blob, ImageError>> + Send {
+    ) -> impl Future<Output = Result<FetchedChunk, StorageError>> + Send {
         drop(base);
-        async move { self.fetch(chunk.digest, stored_max(chunk)).await.map(Blob::Stored) }
+        async move { self.fetch(chunk.digest, stored_max(chunk)).await.map(FetchedChunk::Stored) }
     }
 }
 
-/// A chunk as it came.
+/// A fetched image chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Blob {
-    /// As it is stored, unchecked.
+pub enum FetchedChunk {
+    /// Compressed bytes, not yet verified.
     Stored(Bytes),
-    /// Its content, checked against its digest.
+    /// Decompressed content, verified against the digest.
     Content(Vec<u8>),
 }
 
-/// Most bytes that a chunk takes as it is stored.
-pub fn stored_max(chunk: Chunk) -> usize {
+/// Returns the maximum compressed size of `chunk`, in bytes.
+pub fn stored_max(chunk: ImageChunk) -> usize {
     chunk.len as usize + STORED_SLACK_BYTES
 }
 
-/// Why an image cannot be used.
+/// Failure of an operation on an image or disk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ImageError {
-    /// It is not to be had at the moment; try again.
+pub enum StorageError {
+    /// A temporary failure; retry later.
     #[error("{0}")]
     Unavailable(String),
-    /// It cannot be used as it is, or the disk does not take it.
+    /// The image or disk is invalid, or local I/O failed.
     #[error("{0}")]
     Refused(String),
 }
@@ -78,13 +82,14 @@ pub enum ImageError {
 #[derive(Debug)]
 pub struct ImageStore {
     dir: PathBuf,
-    /// Files that are being made right now.
-    busy: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    /// Per-file locks of the downloads in progress.
+    download_lock: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-/// Chunks asked for ahead of the one being written: keeps a link of 40 ms and 100 MB/s busy.
+/// Number of chunks requested concurrently; enough to saturate 100 MB/s at 40 ms RTT.
 const CHUNKS_AHEAD: usize = 4;
-/// zstd adds a header and, to what does not compress, 3 bytes in 128 KiB; this is plenty.
+/// Generous allowance for zstd's overhead: a header, and 3 bytes per 128 KiB of incompressible
+/// data.
 const STORED_SLACK_BYTES: usize = 64 << 10;
 /// Largest window a blob's decoder may ask for, as a power of two: 16 MiB, twice what zstd's
 /// highest ordinary level uses.
@@ -92,43 +97,53 @@ const WINDOW_LOG_MAX: u32 = 24;
 const PARTIAL: &str = "partial";
 
 impl ImageStore {
-    /// Uses `dir`, which is made if it is not there.
+    /// Opens the image cache in `dir`.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(dir.join(PARTIAL))?;
-        Ok(Self { dir, busy: Mutex::default() })
+        Ok(Self { dir, download_lock: Mutex::default() })
     }
 
-    /// Where the files are.
+    /// Returns the cache directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Where the whole file of that digest is, once [`Self::ensure`] said so.
+    /// Returns the path of the file with `digest`, which exists after [`Self::ensure`] succeeds.
     pub fn path(&self, digest: Digest) -> PathBuf {
         self.dir.join(digest.to_string())
     }
 
-    /// Has all files on disk that `vm` boots from. Safe to give up at any point.
+    /// Downloads any missing files of the boot image and ISO of `vm`. Cancel safe.
+    ///
+    /// # Errors
+    /// See [`Self::ensure`].
     pub async fn ensure_all(
         &self,
         vm: &DesiredVm,
         source: &impl BlobSource,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), StorageError> {
         for boot in [Some(&vm.boot), vm.iso.as_ref()].into_iter().flatten() {
             self.ensure(boot, source).await?;
         }
         Ok(())
     }
 
-    /// Has all files of `boot` on disk. Safe to give up at any point.
+    /// Downloads any missing files of `boot`. Cancel safe.
+    ///
+    /// # Errors
+    /// [`StorageError::Unavailable`] if a blob is missing or corrupt; [`StorageError::Refused`] if
+    /// the image is invalid or cannot be written.
     pub async fn ensure(
         &self,
         boot: &ImageBoot,
         source: &impl BlobSource,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), StorageError> {
         let mut manifest = None;
         for file in &boot.files {
-            let making = self.busy(file.digest).lock_owned().await;
+            let download_guard = self.download_lock(file.digest).lock_owned().await;
             if self.has(file)? {
                 continue;
             }
@@ -138,15 +153,18 @@ impl ImageStore {
             let manifest = manifest.as_ref().expect("fetched just before");
             let wanted = manifest.files.iter().find(|candidate| candidate.file == *file);
             let wanted = wanted.ok_or_else(|| {
-                ImageError::Refused(format!("image {} has no file {}", boot.image, file.digest))
+                StorageError::Refused(format!("image {} has no file {}", boot.image, file.digest))
             })?;
-            self.make(wanted, source, making).await?;
+            self.download(wanted, source, download_guard).await?;
         }
         self.forget_idle();
         Ok(())
     }
 
-    /// Removes all files but those of `in_use`; says how many went.
+    /// Deletes all cached files that are not in `in_use`, and returns their number.
+    ///
+    /// # Errors
+    /// If the cache cannot be listed or a file cannot be removed.
     pub fn collect(&self, in_use: &[Digest]) -> io::Result<usize> {
         let mut removed = 0;
         for dir in [&self.dir, &self.dir.join(PARTIAL)] {
@@ -162,17 +180,17 @@ impl ImageStore {
         Ok(removed)
     }
 
-    fn busy(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(busy.entry(digest).or_default())
+    fn download_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(download_lock.entry(digest).or_default())
     }
 
     fn forget_idle(&self) {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
-        busy.retain(|_, making| Arc::strong_count(making) > 1);
+        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        download_lock.retain(|_, download_guard| Arc::strong_count(download_guard) > 1);
     }
 
-    fn has(&self, file: &ImageFile) -> Result<bool, ImageError> {
+    fn has(&self, file: &ImageFile) -> Result<bool, StorageError> {
         match fs::metadata(self.path(file.digest)) {
             Ok(found) => Ok(found.len() == file.size.0),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -180,49 +198,49 @@ impl ImageStore {
         }
     }
 
-    async fn make(
+    async fn download(
         &self,
         wanted: &ManifestFile,
         source: &impl BlobSource,
-        making: OwnedMutexGuard<()>,
-    ) -> Result<(), ImageError> {
+        download_guard: OwnedMutexGuard<()>,
+    ) -> Result<(), StorageError> {
         let partial = self.dir.join(PARTIAL).join(wanted.file.digest.to_string());
         let chunks = wanted.chunks.clone();
-        let mut draft = blocking(move || Draft::open(&partial, &chunks, making)).await?;
+        let mut in_progress = blocking(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
         let (dir, like) = (self.dir.clone(), wanted.clone());
-        let held = blocking(move || Held::like(&dir, &like).map_err(|error| disk(&error))).await?;
-        let rest = wanted.chunks.iter().copied().enumerate().skip(draft.chunks_done);
+        let delta_base = blocking(move || DeltaBase::closest(&dir, &like).map_err(|error| disk(&error))).await?;
+        let rest = wanted.chunks.iter().copied().enumerate().skip(in_progress.chunks_done);
         let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
-            let held = held.clone();
-            async move { (chunk, fetch_chunk(index, chunk, held, source).await) }
+            let delta_base = delta_base.clone();
+            async move { (chunk, fetch_chunk(index, chunk, delta_base, source).await) }
         });
         let mut fetched = futures_util::stream::iter(fetches).buffered(CHUNKS_AHEAD);
         while let Some((chunk, blob)) = fetched.next().await {
             let blob = blob?;
-            draft = blocking(move || draft.append(chunk, blob)).await?;
+            in_progress = blocking(move || in_progress.append(chunk, blob)).await?;
         }
         let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
-        blocking(move || draft.finish(&file, &path)).await
+        blocking(move || in_progress.finish(&file, &path)).await
     }
 }
 
-/// A file in the making.
-struct Draft {
+/// An image file that is being downloaded.
+struct PartialDownload {
     path: PathBuf,
     file: File,
     chunks_done: usize,
     hasher: blake3::Hasher,
-    /// Nobody else has the file before the last work on it has ended, though nobody waits for that.
-    _making: OwnedMutexGuard<()>,
+    /// Keeps the file locked until pending writes finish, even if the download was cancelled.
+    _download_guard: OwnedMutexGuard<()>,
 }
 
-impl Draft {
-    /// Goes on with the draft at `path`, after the last of its chunks that is as it should be.
+impl PartialDownload {
+    /// Opens the partial file at `path` and truncates it after its last valid chunk.
     fn open(
         path: &Path,
-        chunks: &[Chunk],
-        making: OwnedMutexGuard<()>,
-    ) -> Result<Self, ImageError> {
+        chunks: &[ImageChunk],
+        download_guard: OwnedMutexGuard<()>,
+    ) -> Result<Self, StorageError> {
         let open = File::options().read(true).write(true).create(true).truncate(false).open(path);
         let mut file = open.map_err(|error| disk(&error))?;
         let mut hasher = blake3::Hasher::new();
@@ -242,13 +260,13 @@ impl Draft {
         }
         file.set_len(good_bytes).map_err(|error| disk(&error))?;
         file.seek(SeekFrom::Start(good_bytes)).map_err(|error| disk(&error))?;
-        Ok(Self { path: path.to_owned(), file, chunks_done, hasher, _making: making })
+        Ok(Self { path: path.to_owned(), file, chunks_done, hasher, _download_guard: download_guard })
     }
 
-    fn append(mut self, chunk: Chunk, blob: Blob) -> Result<Self, ImageError> {
+    fn append(mut self, chunk: ImageChunk, blob: FetchedChunk) -> Result<Self, StorageError> {
         let content = match blob {
-            Blob::Stored(stored) => expand(chunk.digest, &stored, chunk.len as usize)?,
-            Blob::Content(content) => content,
+            FetchedChunk::Stored(stored) => decompress(chunk.digest, &stored, chunk.len as usize)?,
+            FetchedChunk::Content(content) => content,
         };
         if content.len() != chunk.len as usize {
             return Err(damaged(chunk.digest));
@@ -256,7 +274,7 @@ impl Draft {
         self.hasher.update(&content);
         let zeros = content.iter().all(|byte| *byte == 0);
         let written = if zeros {
-            // A hole reads as zeros and takes no room.
+            // Leave a hole, which reads as zeros and uses no disk space.
             self.file.seek(SeekFrom::Current(i64::from(chunk.len))).map(drop)
         } else {
             self.file.write_all(&content)
@@ -265,56 +283,57 @@ impl Draft {
         Ok(self)
     }
 
-    /// Gives the file its name, when it is what its name says.
-    fn finish(self, file: &ImageFile, path: &Path) -> Result<(), ImageError> {
+    /// Verifies the digest of the whole file and renames it to `path`.
+    fn finish(self, file: &ImageFile, path: &Path) -> Result<(), StorageError> {
         let found = Digest(*self.hasher.finalize().as_bytes());
         if found != file.digest {
-            // Every chunk was right, so the manifest contradicts itself: fetching again is no use.
+            // Every chunk was valid, so the manifest is inconsistent and a retry cannot help.
             let _ = fs::remove_file(&self.path);
-            let text = format!("the manifest's chunks are not the file {}", file.digest);
-            return Err(ImageError::Refused(text));
+            let text = format!("the manifest's chunks do not match file digest {}", file.digest);
+            return Err(StorageError::Refused(text));
         }
         self.file.set_len(file.size.0).map_err(|error| disk(&error))?;
         if file.role == FileRole::Qcow2Disk {
             overlay::check_base(&self.path)?;
         }
         self.file.sync_all().map_err(|error| disk(&error))?;
-        files::publish(&self.path, path, files::Sync::Yes).map_err(|error| disk(&error))
+        files::publish(&self.path, path, files::Fsync::Yes).map_err(|error| disk(&error))
     }
 }
 
-/// A chunk from the file that the host has already, when it is the same there, or else from `source`.
+/// Returns a chunk from the local delta base if it is identical there, else fetches it from
+/// `source`.
 async fn fetch_chunk(
     index: usize,
-    chunk: Chunk,
-    held: Option<Held>,
+    chunk: ImageChunk,
+    delta_base: Option<DeltaBase>,
     source: &impl BlobSource,
-) -> Result<Blob, ImageError> {
-    let base = match held {
-        Some(held) => blocking(move || Ok(held.chunk(index, chunk))).await?,
+) -> Result<FetchedChunk, StorageError> {
+    let base = match delta_base {
+        Some(delta_base) => blocking(move || Ok(delta_base.chunk(index, chunk))).await?,
         None => Bytes::new(),
     };
     if base.len() == chunk.len as usize {
         let copy = base.clone();
         if blocking(move || Ok(Digest::of(&copy))).await? == chunk.digest {
-            return Ok(Blob::Content(base.into()));
+            return Ok(FetchedChunk::Content(base.into()));
         }
     }
-    source.fetch_like(chunk, base).await
+    source.fetch_delta(chunk, base).await
 }
 
-async fn fetch_manifest(image: ImageId, source: &impl BlobSource) -> Result<Manifest, ImageError> {
+async fn fetch_manifest(image: ImageId, source: &impl BlobSource) -> Result<ImageManifest, StorageError> {
     let stored = source.fetch(image.0, BLOB_BYTES_MAX).await?;
     blocking(move || {
-        let content = expand(image.0, &stored, BLOB_BYTES_MAX)?;
-        Manifest::open(&content)
-            .map_err(|error| ImageError::Refused(format!("image {image}: {error}")))
+        let content = decompress(image.0, &stored, BLOB_BYTES_MAX)?;
+        ImageManifest::from_blob(&content)
+            .map_err(|error| StorageError::Refused(format!("image {image}: {error}")))
     })
     .await
 }
 
-/// What `stored` expands to, when that has digest `digest` and at most `max` bytes.
-fn expand(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, ImageError> {
+/// Decompresses `stored`, verifying that the content has `digest` and at most `max` bytes.
+fn decompress(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, StorageError> {
     let bad = |_| damaged(digest);
     let mut decoder = zstd::stream::read::Decoder::with_buffer(stored).map_err(bad)?;
     decoder.window_log_max(WINDOW_LOG_MAX).map_err(bad)?;
@@ -328,18 +347,18 @@ fn expand(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, ImageErr
 
 /// Does `work` on a thread that may wait for the disk. It is done though nobody waits for it.
 pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
-) -> Result<T, ImageError> {
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
     spawn_blocking(work).await.expect("the work does not panic, and the runtime outlives it")
 }
 
-/// Another member may have a better copy, so it is asked for again.
-fn damaged(digest: Digest) -> ImageError {
-    ImageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
+/// Returns a retryable error, because another member may have an intact copy.
+fn damaged(digest: Digest) -> StorageError {
+    StorageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
 }
 
-fn disk(error: &io::Error) -> ImageError {
-    ImageError::Refused(format!("cannot keep the image: {error}"))
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot store image: {error}"))
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
-//! What members ask about this host's VMs, answered from its files, its hypervisor and the event loop.
+//! Handlers for RPCs from control-plane members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::domain::ForeignDomain;
+use novacron_protocol::domain::UnmanagedDomain;
 use novacron_protocol::limits::CONSOLES_PER_HOST_MAX;
-use novacron_protocol::migration::{Departure, MigrationProgress};
-use novacron_protocol::vm::Port;
-use novacron_protocol::volume::VolumeOrder;
-use novacron_protocol::wire::call::{CallRefusal, Held, Request, Response};
+use novacron_protocol::migration::{MigrationTarget, MigrationProgress};
+use novacron_protocol::vm::ConsoleKind;
+use novacron_protocol::volume::VolumeRequest;
+use novacron_protocol::wire::call::{CallRejection, HostState, CallRequest, CallResponse};
 use novacron_protocol::{Name, VmId, VolumeId};
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::net::UnixStream;
@@ -18,252 +18,252 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::images::{ImageError, blocking};
-use crate::migration::Departures;
-use crate::pool::{CALL_PATIENCE, GIVEN_UP, Pool, apart};
+use crate::images::{StorageError, blocking};
+use crate::migration::MigrationSource;
+use crate::pool::{CALL_TIMEOUT, CALL_TIMED_OUT, BlockingWorkers, apart};
 use crate::tunnel;
 use crate::vm_files::VmFiles;
 
-/// Answers members.
+/// Serves RPCs from this host's files, its hypervisor and the event loop.
 #[derive(Debug, Clone)]
-pub struct Inquiries {
+pub struct RpcHandler {
     vms: VmFiles,
-    pool: Arc<Pool>,
-    asks_tx: mpsc::Sender<Ask>,
-    /// One for each console that may be opened.
+    pool: Arc<BlockingWorkers>,
+    queries_tx: mpsc::Sender<LoopQuery>,
+    /// Limits the number of open consoles.
     consoles: Arc<Semaphore>,
-    questions: Arc<Semaphore>,
+    slow_calls: Arc<Semaphore>,
 }
 
-/// Asks the event loop; the answer is `None` while that is not certain.
+/// A query to the event loop. The response is `None` until the agent has listed the host's domains.
 #[derive(Debug)]
-pub enum Ask {
-    /// What the host holds.
-    Held(oneshot::Sender<Option<Box<Held>>>),
-    /// Whether a VM is the agent's.
+pub enum LoopQuery {
+    /// Requests the host's desired set and observed state.
+    HostState(oneshot::Sender<Option<Box<HostState>>>),
+    /// Asks whether the agent manages a VM.
     Owns(VmId, oneshot::Sender<Option<bool>>),
 }
 
-/// Questions at a time that somebody else may leave unanswered. libvirtd hears five calls of one client at once, and
-/// what starts and stops VMs needs the others.
-const OPEN_QUESTIONS_MAX: usize = 2;
-/// How long the next one waits for its turn. Most are answered at once.
-const TURN_PATIENCE: Duration = Duration::from_secs(2);
-const UNCERTAIN: &str = "the agent has not seen yet what its host runs";
+/// Maximum concurrent calls that may hang on a guest or disk. libvirtd serves five calls per client
+/// at once, and VM lifecycle operations need the rest.
+const SLOW_CALLS_MAX: usize = 2;
+/// Time to wait for a slow-call permit before reporting that the agent is busy.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 
-impl Inquiries {
-    pub fn new(vms: VmFiles, pool: Arc<Pool>, asks_tx: mpsc::Sender<Ask>) -> Self {
+impl RpcHandler {
+    pub fn new(vms: VmFiles, pool: Arc<BlockingWorkers>, queries_tx: mpsc::Sender<LoopQuery>) -> Self {
         let consoles = Arc::new(Semaphore::new(CONSOLES_PER_HOST_MAX));
-        let questions = Arc::new(Semaphore::new(OPEN_QUESTIONS_MAX));
-        Self { vms, pool, asks_tx, consoles, questions }
+        let slow_calls = Arc::new(Semaphore::new(SLOW_CALLS_MAX));
+        Self { vms, pool, queries_tx, consoles, slow_calls }
     }
 
-    pub(crate) async fn answer(&self, call: IncomingCall, departures: &Departures) {
-        let answered = match *call.request() {
-            Request::Console { vm, port } => self.connect(call, vm, port).await,
-            Request::Screenshot { vm } => {
-                match self.ask_apart(move |hypervisor| hypervisor.screenshot(vm)).await {
-                    Ok(png) => call.respond_with_bytes(&Response::Picture, png.into()).await,
-                    Err(refusal) => call.respond(&Response::Refused(refusal)).await,
+    pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
+        let sent = match *call.request() {
+            CallRequest::Console { vm, port } => self.connect(call, vm, port).await,
+            CallRequest::Screenshot { vm } => {
+                match self.call_slow(move |hypervisor| hypervisor.screenshot(vm)).await {
+                    Ok(png) => call.respond_with_bytes(&CallResponse::Screenshot, png.into()).await,
+                    Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
                 }
             }
             _ => {
-                let response = self.respond_to(call.request(), departures).await;
+                let response = self.respond_to(call.request(), outbound).await;
                 call.respond(&response).await
             }
         };
-        if let Err(error) = answered {
-            tracing::debug!(%error, "an answer was not delivered");
+        if let Err(error) = sent {
+            tracing::debug!(%error, "cannot send RPC response");
         }
     }
 
-    async fn respond_to(&self, request: &Request, departures: &Departures) -> Response {
+    async fn respond_to(&self, request: &CallRequest, outbound: &MigrationSource) -> CallResponse {
         match *request {
-            Request::ConsoleTail { vm, bytes_max } => self.console_tail(vm, bytes_max).await,
-            Request::Migration { vm } => Response::Migration(departures.progress(vm)),
-            Request::Survey { vm, ref to } => {
-                let surveyed = self.survey(vm, to, departures).await;
-                surveyed.map_or_else(Response::Refused, |it| Response::Migration(Some(it)))
+            CallRequest::ConsoleTail { vm, bytes_max } => self.console_tail(vm, bytes_max).await,
+            CallRequest::Migration { vm } => CallResponse::Migration(outbound.progress(vm)),
+            CallRequest::ProbeMigration { vm, ref to } => {
+                let probed = self.probe(vm, to, outbound).await;
+                probed.map_or_else(CallResponse::Rejected, |it| CallResponse::Migration(Some(it)))
             }
-            Request::Held => self.held().await,
-            Request::Snapshots { vm } => {
-                let asked = self.ask(move |hypervisor| hypervisor.snapshots(vm)).await;
-                asked.map_or_else(Response::Refused, Response::Snapshots)
+            CallRequest::HostState => self.host_state().await,
+            CallRequest::Snapshots { vm } => {
+                let result = self.call(move |hypervisor| hypervisor.snapshots(vm)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Snapshots)
             }
-            Request::Volume(ref order) => self.obey(order.clone()).await,
-            Request::Guest { vm } => {
-                let asked = self.ask_apart(move |hypervisor| hypervisor.identity(vm)).await;
-                asked.map_or_else(Response::Refused, Response::Guest)
+            CallRequest::Volume(ref order) => self.apply_request(order.clone()).await,
+            CallRequest::Guest { vm } => {
+                let result = self.call_slow(move |hypervisor| hypervisor.identity(vm)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Guest)
             }
-            Request::Adopt { vm, ref name } => {
+            CallRequest::Adopt { vm, ref name } => {
                 let adopted = self.adopt(vm, name.clone()).await;
-                adopted.map_or_else(Response::Refused, |domain| Response::Domains(vec![domain]))
+                adopted.map_or_else(CallResponse::Rejected, |domain| CallResponse::Domains(vec![domain]))
             }
-            Request::Domains { ref known } => {
+            CallRequest::Domains { ref known } => {
                 let known: BTreeSet<VmId> = known.iter().copied().collect();
-                let is_foreign = move |id| !known.contains(&id);
-                let asked = self.ask_apart(move |hypervisor| hypervisor.foreign(&is_foreign)).await;
-                asked.map_or_else(Response::Refused, Response::Domains)
+                let is_unmanaged = move |id| !known.contains(&id);
+                let result = self.call_slow(move |hypervisor| hypervisor.unmanaged_domains(&is_unmanaged)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Domains)
             }
             _ => {
-                let text = "an agent does not answer that".to_owned();
-                Response::Refused(CallRefusal::Rejected(text))
+                let text = "agents do not support this request".to_owned();
+                CallResponse::Rejected(CallRejection::Rejected(text))
             }
         }
     }
 
-    /// Connects a member with a guest. That lasts as long as somebody looks, and holds up no other call.
-    async fn connect(&self, call: IncomingCall, vm: VmId, port: Port) -> Result<(), SessionError> {
-        let Ok(turn) = Arc::clone(&self.consoles).try_acquire_owned() else {
-            return call.respond(&Response::Refused(CallRefusal::Busy)).await;
+    /// Connects the caller to a guest's console or display. A separate task serves the session.
+    async fn connect(&self, call: IncomingCall, vm: VmId, port: ConsoleKind) -> Result<(), SessionError> {
+        let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
+            return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
         };
-        let opened = self.ask(move |hypervisor| hypervisor.open_port(vm, port)).await;
+        let opened = self.call(move |hypervisor| hypervisor.open_port(vm, port)).await;
         let local = opened.and_then(|socket| {
             let adopted = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
-            adopted.map_err(|error| CallRefusal::Unavailable(error.to_string()))
+            adopted.map_err(|error| CallRejection::Unavailable(error.to_string()))
         });
         match local {
             Ok(local) => {
-                let remote = call.open_channel(&Response::Done).await?;
+                let remote = call.open_channel(&CallResponse::Done).await?;
                 tokio::spawn(async move {
-                    let ended = tunnel::carry(local, remote).await;
+                    let ended = tunnel::forward(local, remote).await;
                     tracing::debug!(%vm, %port, ?ended, "a console was closed");
-                    drop(turn);
+                    drop(permit);
                 });
                 Ok(())
             }
-            Err(refusal) => call.respond(&Response::Refused(refusal)).await,
+            Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
         }
     }
 
-    /// Has the hypervisor answer.
-    async fn ask<T: Send + 'static>(
+    /// Runs a hypervisor call on a worker thread.
+    async fn call<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-    ) -> Result<T, CallRefusal> {
-        self.pool.ask(CALL_PATIENCE, question).await.map_err(refusal_of)
+        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, CallRejection> {
+        self.pool.ask(CALL_TIMEOUT, operation).await.map_err(rejection_of)
     }
 
-    /// The same for what also depends on a guest, or on somebody else's disk. Those may never answer, and hold up
-    /// nobody who starts and stops VMs.
-    async fn ask_apart<T: Send + 'static>(
+    /// Runs a hypervisor call that may hang on a guest or an unmanaged disk, without blocking VM
+    /// lifecycle operations.
+    async fn call_slow<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
-    ) -> Result<T, CallRefusal> {
-        let turn = timeout(TURN_PATIENCE, Arc::clone(&self.questions).acquire_owned()).await;
-        let Ok(Ok(turn)) = turn else { return Err(CallRefusal::Busy) };
+        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, CallRejection> {
+        let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.slow_calls).acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else { return Err(CallRejection::Busy) };
         let hypervisor = Arc::clone(self.pool.hypervisor());
-        let asked = apart(move || {
-            let _turn = turn;
-            question(&*hypervisor)
+        let result = apart(move || {
+            let _permit = permit;
+            operation(&*hypervisor)
         });
-        let answer = match timeout(CALL_PATIENCE, asked).await {
-            Ok(answer) => answer.and_then(|answer| answer),
-            Err(_) => Err(HypervisorError::Busy(GIVEN_UP.to_owned())),
+        let response = match timeout(CALL_TIMEOUT, result).await {
+            Ok(response) => response.and_then(|response| response),
+            Err(_) => Err(HypervisorError::Busy(CALL_TIMED_OUT.to_owned())),
         };
-        answer.map_err(refusal_of)
+        response.map_err(rejection_of)
     }
 
-    /// Makes the disks of a foreign domain known as those of a VM. Should it not become one after all, nothing
-    /// of that is in anybody's way.
-    async fn adopt(&self, vm: VmId, name: Name) -> Result<ForeignDomain, CallRefusal> {
-        if self.ask_loop(|answer_tx| Ask::Owns(vm, answer_tx)).await? {
-            return Err(CallRefusal::Rejected("it is a VM of this host already".to_owned()));
+    /// Links the disks of an unmanaged domain into a VM directory. The links are harmless if the
+    /// adoption never completes.
+    async fn adopt(&self, vm: VmId, name: Name) -> Result<UnmanagedDomain, CallRejection> {
+        if self.query_loop(|response_tx| LoopQuery::Owns(vm, response_tx)).await? {
+            return Err(CallRejection::Rejected("the domain is already a VM of this host".to_owned()));
         }
-        let found = self.ask_apart(move |hypervisor| {
-            let found = hypervisor.foreign(&|id| id == vm)?;
+        let found = self.call_slow(move |hypervisor| {
+            let found = hypervisor.unmanaged_domains(&|id| id == vm)?;
             let is_renamed = found.iter().any(|domain| domain.name != name.as_str());
             if is_renamed && !hypervisor.snapshots(vm)?.is_empty() {
-                let text = "it has snapshots, and libvirt gives no such domain another name";
+                let text = "the domain has snapshots, so libvirt cannot rename it";
                 return Err(HypervisorError::Refused(text.to_owned()));
             }
             Ok((found, hypervisor.definition(vm)?))
         });
         let (found, definition) = found.await?;
         let Some(mut domain) = found.into_iter().next() else {
-            return Err(CallRefusal::NotFound("the host has no such domain any more".to_owned()));
+            return Err(CallRejection::NotFound("the domain no longer exists on this host".to_owned()));
         };
         let spec = match &mut domain.adoption {
             Ok(spec) => spec,
-            Err(obstacles) => return Err(CallRefusal::Rejected(obstacles.join("; "))),
+            Err(blockers) => return Err(CallRejection::Rejected(blockers.join("; "))),
         };
         for disk in &mut spec.disks {
-            // So nothing empty ever takes its place, and it stays when the VM is deleted.
+            // As a volume, the disk is never recreated empty and survives deletion of the VM.
             disk.volume = Some(VolumeId::from_uuid(Uuid::now_v7()));
         }
         let files = spec.disks.iter().zip(&domain.disks);
         let files: Vec<_> = files.map(|(disk, at)| (disk.name.clone(), at.file.clone())).collect();
         let vms = self.vms.clone();
         let linked = blocking(move || {
-            let kept = vms.keep_definition(vm, &definition);
-            kept.map_err(|error| ImageError::Refused(format!("cannot keep what it was: {error}")))?;
+            let saved = vms.save_definition(vm, &definition);
+            saved.map_err(|error| StorageError::Refused(format!("cannot save the original domain definition: {error}")))?;
             vms.link_disks(vm, &files)
         })
         .await;
-        linked.map_err(|error| CallRefusal::Rejected(error.to_string()))?;
+        linked.map_err(|error| CallRejection::Rejected(error.to_string()))?;
         Ok(domain)
     }
 
-    async fn obey(&self, order: VolumeOrder) -> Response {
+    async fn apply_request(&self, order: VolumeRequest) -> CallResponse {
         let vms = self.vms.clone();
-        let done = blocking(move || vms.volumes().obey(&order)).await;
+        let done = blocking(move || vms.volumes().apply_request(&order)).await;
         done.map_or_else(
-            |error| Response::Refused(CallRefusal::Rejected(error.to_string())),
-            |()| Response::Done,
+            |error| CallResponse::Rejected(CallRejection::Rejected(error.to_string())),
+            |()| CallResponse::Done,
         )
     }
 
-    async fn survey(
+    async fn probe(
         &self,
         vm: VmId,
-        to: &Departure,
-        departures: &Departures,
-    ) -> Result<MigrationProgress, CallRefusal> {
-        let held = self.ask_loop(Ask::Held).await?;
-        let desired = held.desired.vms.iter().find(|it| it.id == vm);
+        to: &MigrationTarget,
+        outbound: &MigrationSource,
+    ) -> Result<MigrationProgress, CallRejection> {
+        let host_state = self.query_loop(LoopQuery::HostState).await?;
+        let desired = host_state.desired.vms.iter().find(|it| it.id == vm);
         let desired =
-            desired.ok_or_else(|| CallRefusal::NotFound("the host has no such VM".to_owned()))?;
-        departures.survey(desired, to).await.map_err(CallRefusal::Unavailable)
+            desired.ok_or_else(|| CallRejection::NotFound("the host has no such VM".to_owned()))?;
+        outbound.probe(desired, to).await.map_err(CallRejection::Unavailable)
     }
 
-    async fn held(&self) -> Response {
-        self.ask_loop(Ask::Held).await.map_or_else(Response::Refused, Response::Held)
+    async fn host_state(&self) -> CallResponse {
+        self.query_loop(LoopQuery::HostState).await.map_or_else(CallResponse::Rejected, CallResponse::HostState)
     }
 
-    async fn ask_loop<T>(
+    async fn query_loop<T>(
         &self,
-        ask: impl FnOnce(oneshot::Sender<Option<T>>) -> Ask,
-    ) -> Result<T, CallRefusal> {
-        let (answer_tx, answer_rx) = oneshot::channel();
-        // When the event loop is gone, the session goes next.
-        let _ = self.asks_tx.send(ask(answer_tx)).await;
-        let answer = answer_rx.await.ok().flatten();
-        answer.ok_or_else(|| CallRefusal::Unavailable(UNCERTAIN.to_owned()))
+        query: impl FnOnce(oneshot::Sender<Option<T>>) -> LoopQuery,
+    ) -> Result<T, CallRejection> {
+        let (response_tx, response_rx) = oneshot::channel();
+        // The send fails only while the agent is shutting down.
+        let _ = self.queries_tx.send(query(response_tx)).await;
+        let response = response_rx.await.ok().flatten();
+        response.ok_or_else(|| CallRejection::Unavailable(NOT_SYNCED.to_owned()))
     }
 
-    async fn console_tail(&self, vm: VmId, bytes_max: u32) -> Response {
+    async fn console_tail(&self, vm: VmId, bytes_max: u32) -> CallResponse {
         let vms = self.vms.clone();
         let read = tokio::task::spawn_blocking(move || vms.console_tail(vm, bytes_max)).await;
         match read {
-            Ok(Ok(tail)) => Response::Console(tail),
+            Ok(Ok(tail)) => CallResponse::Console(tail),
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
-                let text = "the VM has written nothing to its console on this host";
-                Response::Refused(CallRefusal::NotFound(text.to_owned()))
+                let text = "the VM has no console output on this host";
+                CallResponse::Rejected(CallRejection::NotFound(text.to_owned()))
             }
-            Ok(Err(error)) => Response::Refused(CallRefusal::Unavailable(error.to_string())),
-            Err(error) => Response::Refused(CallRefusal::Unavailable(error.to_string())),
+            Ok(Err(error)) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
+            Err(error) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
         }
     }
 }
 
-fn refusal_of(error: HypervisorError) -> CallRefusal {
+fn rejection_of(error: HypervisorError) -> CallRejection {
     match error {
         HypervisorError::NotFound => {
-            CallRefusal::NotFound("the VM has no domain on this host".to_owned())
+            CallRejection::NotFound("the VM has no domain on this host".to_owned())
         }
         HypervisorError::Unreachable(_) | HypervisorError::Busy(_) => {
-            CallRefusal::Unavailable(error.to_string())
+            CallRejection::Unavailable(error.to_string())
         }
-        HypervisorError::Refused(text) => CallRefusal::Rejected(text),
+        HypervisorError::Refused(text) => CallRejection::Rejected(text),
     }
 }

@@ -1,8 +1,9 @@
-//! Becoming a host of a cluster: token and key request in, identity and members out.
+//! Joins this host to a cluster, exchanging a join token and CSR for a certificate and the member
+//! list.
 
 use novacron_protocol::join_token::{JoinRole, JoinToken};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::join::{HostWelcome, JoinAnswer, JoinRefusal, JoinRequest};
+use novacron_protocol::wire::join::{HostWelcome, JoinResponse, JoinRejection, JoinRequest};
 use novacron_protocol::{ClusterId, HostId, Name};
 use novacron_transport::identity::IdentityError;
 use novacron_transport::join::join_any;
@@ -12,9 +13,9 @@ use crate::config::Config;
 use crate::members::{MembersError, MembersFile};
 use crate::vm_files::make_dir;
 
-/// What a host became.
+/// The host's identity after a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinedHost {
     pub cluster: ClusterId,
     pub host: HostId,
     pub name: Name,
@@ -22,17 +23,18 @@ pub struct Joined {
 
 /// Why a host did not join.
 #[derive(Debug, thiserror::Error)]
-pub enum EnrolError {
+pub enum HostJoinError {
     #[error(
-        "this host has joined already, as {host}; to let it in again, make a token for it with \
-         `novacron token create --role host --host {host}` and join with `--again`"
+        "this host has already joined as {host}; to rejoin, create a token with `novacron \
+         token create --role host --host {host}` and join with `--again`"
     )]
     Already { host: String },
-    #[error("this host is of another cluster than the token")]
+    #[error("the token is for a different cluster than the one this host belongs to")]
     OtherCluster,
     #[error(
-        "the token made this host {theirs}, and it was {ours}; nothing is changed here. Remove \
-         {theirs}, and make a token with `novacron token create --role host --host {ours}`"
+        "the token registered this host as {theirs}, but it is already {ours}; the local \
+         state is unchanged. Remove {theirs}, and create a token with `novacron token create \
+         --role host --host {ours}`"
     )]
     OtherHost { ours: Peer, theirs: Peer },
     #[error("the token is for a member; make one with `novacron token create --role host`")]
@@ -40,38 +42,41 @@ pub enum EnrolError {
     #[error("{0}")]
     Config(String),
     #[error("the cluster refused: {0}")]
-    Refused(#[from] JoinRefusal),
-    #[error("the cluster gave an answer that is none")]
-    WrongAnswer,
+    Refused(#[from] JoinRejection),
+    #[error("unexpected response from the cluster")]
+    WrongResponse,
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
     Members(#[from] MembersError),
-    #[error("cannot make the data directory: {0}")]
+    #[error("cannot create the data directory: {0}")]
     Io(#[from] std::io::Error),
 }
 
-/// Whether a host that has joined already may join.
+/// Whether this is a first join or a rejoin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Entry {
+pub enum JoinMode {
     First,
-    /// With a token that is made for this one host. It gets a new certificate and stays who it is.
-    Again,
+    /// Rejoin with a token issued for this host, which keeps its id and gets a new certificate.
+    Rejoin,
 }
 
-/// Joins the cluster of `token`. A join that was cut off may be done again: it uses the same key.
-pub async fn join(config: &Config, token: &JoinToken, entry: Entry) -> Result<Joined, EnrolError> {
+/// Joins the cluster of `token`. An interrupted join can be retried and reuses the same key.
+///
+/// # Errors
+/// If the token does not fit this host, no member accepts it, or the identity cannot be saved.
+pub async fn join(config: &Config, token: &JoinToken, mode: JoinMode) -> Result<JoinedHost, HostJoinError> {
     let dir = &config.data_dir;
     if token.role != JoinRole::Host {
-        return Err(EnrolError::WrongRole);
+        return Err(HostJoinError::WrongRole);
     }
     make_dir(dir)?;
     let before = Identity::load(dir).ok();
-    check_before(before.as_ref(), token, entry)?;
+    check_existing_identity(before.as_ref(), token, mode)?;
     let key = KeyRequest::load_or_generate(dir)?;
-    let name = config.host_name().map_err(EnrolError::Config)?;
+    let name = config.host_name().map_err(HostJoinError::Config)?;
     let request = JoinRequest {
         token: token.id,
         secret: token.secret,
@@ -81,33 +86,33 @@ pub async fn join(config: &Config, token: &JoinToken, entry: Entry) -> Result<Jo
         member: None,
     };
     let welcome = match join_any(token, &request).await? {
-        JoinAnswer::Host(welcome) if welcome.cluster == token.cluster => welcome,
-        JoinAnswer::Refused(refusal) => return Err(refusal.into()),
-        JoinAnswer::Host(_) | JoinAnswer::Member(_) => return Err(EnrolError::WrongAnswer),
+        JoinResponse::Host(welcome) if welcome.cluster == token.cluster => welcome,
+        JoinResponse::Rejected(rejection) => return Err(rejection.into()),
+        JoinResponse::Host(_) | JoinResponse::Member(_) => return Err(HostJoinError::WrongResponse),
     };
     let HostWelcome { cluster, host, certificate, ca, members } = welcome;
     let (ours, theirs) = (before.as_ref().map(Identity::peer), Peer::Host(host));
     if let Some(ours) = ours.filter(|ours| *ours != theirs) {
-        return Err(EnrolError::OtherHost { ours, theirs });
+        return Err(HostJoinError::OtherHost { ours, theirs });
     }
     let identity = key.into_identity(&certificate, &ca)?;
-    // The identity last: with it, the host counts as joined.
+    // Save the identity last, because its presence marks the host as joined.
     MembersFile::create(dir, &members)?;
     identity.save(dir)?;
-    Ok(Joined { cluster, host, name })
+    Ok(JoinedHost { cluster, host, name })
 }
 
-/// Whether a host that has the identity `before` may ask with `token`.
-fn check_before(
+/// Checks that the host's existing identity, if any, allows joining with `token`.
+fn check_existing_identity(
     before: Option<&Identity>,
     token: &JoinToken,
-    entry: Entry,
-) -> Result<(), EnrolError> {
+    mode: JoinMode,
+) -> Result<(), HostJoinError> {
     let Some(before) = before else { return Ok(()) };
-    let Peer::Host(host) = before.peer() else { return Err(EnrolError::WrongRole) };
-    match entry {
-        Entry::First => Err(EnrolError::Already { host: host.to_string() }),
-        Entry::Again if before.cluster() != token.cluster => Err(EnrolError::OtherCluster),
-        Entry::Again => Ok(()),
+    let Peer::Host(host) = before.peer() else { return Err(HostJoinError::WrongRole) };
+    match mode {
+        JoinMode::First => Err(HostJoinError::Already { host: host.to_string() }),
+        JoinMode::Rejoin if before.cluster() != token.cluster => Err(HostJoinError::OtherCluster),
+        JoinMode::Rejoin => Ok(()),
     }
 }

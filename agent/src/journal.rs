@@ -1,16 +1,13 @@
-//! What the agent must find again after a restart: its desired set, and how far what happens once was done.
+//! The agent's durable state: its desired set, and the progress of one-shot actions and migrations.
 //!
-//! Kept in sled, one record per VM, so that a change writes what changed. Every change is one atomic
-//! batch, synced before it is acted on, and raises a sequence number. The header record holds that
-//! number with a digest of everything; a small file beside the store, the mark, holds it too. A
-//! store that lost records contradicts its digest, and one that lost its newest changes contradicts
-//! the mark: both are refused, because acting on an old desired set would undo what somebody asked
-//! for. A damaged journal is never repaired and never reset.
+//! The journal is a sled database with records per VM. Each change is one atomic batch that
+//! increments a sequence number and is fsynced before the agent acts on it. The header record holds
+//! that number and a digest of the content, and a separate `mark` file repeats the number. Missing
+//! records fail the digest check, and lost recent changes fail the mark check. A damaged journal is
+//! rejected, never repaired or reset, because a stale desired set would undo user requests.
 //!
-//! A full disk ends nothing: see [`Ballast`].
-//!
-//! The desired set is signed by the cluster for this one host, so that a journal that was copied from
-//! another host or edited is refused as well.
+//! The cluster signs the desired set for this host, so a copied or edited journal is rejected too.
+//! [`Ballast`] keeps the journal writable on a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,10 +18,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
-use novacron_agent_core::{Journal, Persist};
+use novacron_agent_core::{JournalState, JournalUpdate};
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::record::{self, RecordError};
-use novacron_protocol::replica::{DesiredReplica, ReplicaPart};
+use novacron_protocol::replica::{DesiredReplica, ReplicationSide};
 use novacron_protocol::vm::{DesiredSet, DesiredVm};
 use novacron_protocol::{Digest, Generation, VmId};
 use uuid::Uuid;
@@ -37,94 +34,98 @@ use crate::files;
 pub struct JournalStore {
     dir: PathBuf,
     db: sled::Db,
-    /// What is on disk.
-    held: Journal,
+    /// In-memory copy of the persisted content.
+    persisted: JournalState,
     sequence: u64,
-    /// The cluster's signature under the desired set.
-    seal: Vec<u8>,
+    /// The cluster's signature of the desired set.
+    signature: Vec<u8>,
     ballast: Ballast,
 }
 
 /// Why the journal cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// Its content is not what was written.
+    /// The journal is corrupt or incomplete.
     #[error(
-        "the journal in {} is damaged ({detail}). No VM is touched. To go on, stop the agent and \
-         move that directory away: the control plane sends the desired set again",
+        "the journal in {} is damaged ({detail}). No VM is touched. To recover, stop the \
+         agent and move that directory away: the control plane resends the desired set",
         dir.display()
     )]
     Damaged { dir: PathBuf, detail: String },
-    /// It is whole, and not what the cluster wants of this host.
+    /// The journal is intact, but its signature is not valid for this host.
     #[error(
-        "the journal in {} is of another host, or was edited: the cluster has not signed it for this \
-         one. No VM is touched. To go on, stop the agent and move that directory away: the control \
-         plane sends the desired set again",
+        "the journal in {} has an invalid signature: it belongs to another host or was \
+         edited. No VM is touched. To recover, stop the agent and move that directory away: \
+         the control plane resends the desired set",
         dir.display()
     )]
-    Foreign { dir: PathBuf },
-    /// A newer release wrote it.
+    BadSignature { dir: PathBuf },
+    /// The journal was written by a newer release.
     #[error("the journal in {} has {detail}", dir.display())]
     TooNew { dir: PathBuf, detail: RecordError },
-    /// Nothing of the change is lost. The store has to be opened anew: after a write that failed it takes no other.
+    /// The disk is full. Reopen the store and retry, because sled accepts no writes after a failed
+    /// one.
     #[error("the disk with the journal in {} is full", dir.display())]
     Full { dir: PathBuf },
-    /// The disk does not do what it is told, or another agent runs.
+    /// An I/O error occurred, or another agent holds the lock.
     #[error("cannot use the journal in {}: {detail}", dir.display())]
     Io { dir: PathBuf, detail: String },
 }
 
 #[derive(Debug, Encode, Decode)]
-struct Header {
+struct JournalHeader {
     sequence: u64,
     generation: Generation,
     disarmed: bool,
-    /// Of the whole content.
+    /// Digest of the whole journal content.
     digest: Digest,
-    seal: Vec<u8>,
+    signature: Vec<u8>,
 }
 
-/// Where the journal is in an agent's data directory.
+/// Subdirectory of the agent's data directory that holds the journal.
 pub const DIR: &str = "journal";
 const FORMAT: u16 = 1;
 const HEADER: &[u8] = b"header";
 const VM: u8 = b'v';
 const COUNTS: u8 = b'c';
-const VERDICT: u8 = b'm';
-const ORDER: u8 = b'o';
+const MIGRATION_OUTCOME: u8 = b'm';
+const OVERRIDE: u8 = b'o';
 const REPLICA: u8 = b'r';
 const STORE: &str = "store";
 const MARK: &str = "mark";
-/// The content is read once, at start: no need to keep pages of it.
+/// sled's page cache is small because the journal is read only at startup.
 const CACHE_BYTES: u64 = 1 << 20;
 /// sled keeps a few buffers of this size; a larger record goes to a file of its own.
 const SEGMENT_BYTES: usize = 64 << 10;
-/// How long another user of the journal may take to let go of it, and the pause between two looks.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+/// Time to wait for another process to release the journal's lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_RETRY: Duration = Duration::from_millis(5);
 
 impl JournalStore {
-    /// Opens the journal in `dir`, or begins one if there is none. `fits` says whether a signature is
-    /// the cluster's under a set for this host.
+    /// Opens or creates the journal in `dir`. `verify` checks the cluster's signature of a desired
+    /// set for this host.
+    ///
+    /// # Errors
+    /// If the journal is damaged, wrongly signed, in another format, locked or unreadable.
     pub fn open(
         dir: &Path,
-        fits: impl Fn(&DesiredSet, &[u8]) -> bool,
-    ) -> Result<(Self, Journal), JournalError> {
+        verify: impl Fn(&DesiredSet, &[u8]) -> bool,
+    ) -> Result<(Self, JournalState), JournalError> {
         let is_full = |error: &JournalError| matches!(error, JournalError::Full { .. });
-        Ballast::of(dir).spend(is_full, || Self::open_once(dir, &fits))
+        Ballast::of(dir).retry_while_full(is_full, || Self::open_once(dir, &verify))
     }
 
-    /// Where it is.
+    /// Returns the journal's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     fn open_once(
         dir: &Path,
-        fits: &impl Fn(&DesiredSet, &[u8]) -> bool,
-    ) -> Result<(Self, Journal), JournalError> {
+        verify: &impl Fn(&DesiredSet, &[u8]) -> bool,
+    ) -> Result<(Self, JournalState), JournalError> {
         let io = |error| io_error(dir, &error);
-        // It holds all that was ever said to guests at their first boot.
+        // Mode 0700, because the journal contains cloud-init user data.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io)?;
         let mark = read_mark(dir)?;
         let config = sled::Config::new()
@@ -134,45 +135,48 @@ impl JournalStore {
             .mode(sled::Mode::LowSpace)
             .flush_every_ms(None);
         let db = open_unlocked(&config).map_err(|error| store_error(dir, error))?;
-        let (held, sequence, seal) = load(&db, dir)?;
+        let (persisted, sequence, signature) = load(&db, dir)?;
         let ballast = Ballast::of(dir);
         ballast.fill();
-        if held.desired != DesiredSet::default() && !fits(&held.desired, &seal) {
-            return Err(JournalError::Foreign { dir: dir.to_owned() });
+        if persisted.desired != DesiredSet::default() && !verify(&persisted.desired, &signature) {
+            return Err(JournalError::BadSignature { dir: dir.to_owned() });
         }
         if mark.is_some_and(|mark| sequence < mark) {
             let detail = format!("its newest change is missing: it ends at {sequence}");
             return Err(damaged(dir, detail));
         }
-        let mut store = Self { dir: dir.to_owned(), db, held, sequence, seal, ballast };
+        let mut store = Self { dir: dir.to_owned(), db, persisted, sequence, signature, ballast };
         if mark.is_none() {
-            store.persist(&Persist::default(), Vec::new())?;
+            store.persist(&JournalUpdate::default(), Vec::new())?;
         }
-        let journal = store.held.clone();
+        let journal = store.persisted.clone();
         Ok((store, journal))
     }
 
-    /// Has `change` on disk when it returns, and `seal` with it if it has a desired set.
-    pub fn persist(&mut self, change: &Persist, seal: Vec<u8>) -> Result<(), JournalError> {
-        let seal = if change.desired.is_some() { seal } else { self.seal.clone() };
-        let mut next = self.held.clone();
+    /// Durably writes `change`, and `signature` if the change includes a desired set.
+    ///
+    /// # Errors
+    /// [`JournalError::Full`] if the disk is full, or [`JournalError::Io`].
+    pub fn persist(&mut self, change: &JournalUpdate, signature: Vec<u8>) -> Result<(), JournalError> {
+        let signature = if change.desired.is_some() { signature } else { self.signature.clone() };
+        let mut next = self.persisted.clone();
         next.apply(change);
-        let batch = self.batch(&next, &seal).map_err(|error| self.unwritable(&error))?;
+        let batch = self.batch(&next, &signature).map_err(|error| self.unwritable(&error))?;
         self.db.apply_batch(batch).map_err(|error| store_error(&self.dir, error))?;
         self.db.flush().map_err(|error| store_error(&self.dir, error))?;
         self.sync().map_err(|error| io_error(&self.dir, &error))?;
-        self.held = next;
-        self.seal = seal;
+        self.persisted = next;
+        self.signature = signature;
         self.sequence += 1;
-        let mark = record::seal(FORMAT, &self.sequence).map_err(|error| self.unwritable(&error))?;
-        files::replace(&self.dir.join(MARK), &mark, files::Sync::Yes)
+        let mark = record::encode(FORMAT, &self.sequence).map_err(|error| self.unwritable(&error))?;
+        files::replace(&self.dir.join(MARK), &mark, files::Fsync::Yes)
             .map_err(|error| io_error(&self.dir, &error))?;
         self.ballast.fill();
         Ok(())
     }
 
-    /// Has on the disk what sled has flushed: its own flush is `sync_file_range`, which reaches
-    /// neither the file's length nor the disk's cache, and no file of a large record.
+    /// Fsyncs sled's files. sled's own flush uses `sync_file_range`, which does not cover the file
+    /// length, the disk's write cache or the blob files of large records.
     fn sync(&self) -> io::Result<()> {
         let store = self.dir.join(STORE);
         File::open(store.join("db"))?.sync_data()?;
@@ -182,32 +186,32 @@ impl JournalStore {
         Ok(())
     }
 
-    /// The records in which `next` differs from what is held, and its header.
-    fn batch(&self, next: &Journal, seal: &[u8]) -> Result<sled::Batch, CodecError> {
+    /// Builds a batch with the changed records of `next` and a new header.
+    fn batch(&self, next: &JournalState, signature: &[u8]) -> Result<sled::Batch, CodecError> {
         let mut batch = sled::Batch::default();
-        let held = &self.held;
+        let persisted = &self.persisted;
         for vm in &next.desired.vms {
-            if find(&held.desired.vms, vm.id) != Some(vm) {
-                batch.insert(key(VM, vm.id), record::seal(FORMAT, vm)?);
+            if find(&persisted.desired.vms, vm.id) != Some(vm) {
+                batch.insert(key(VM, vm.id), record::encode(FORMAT, vm)?);
             }
         }
         let gone = |vm: &&DesiredVm| find(&next.desired.vms, vm.id).is_none();
-        for vm in held.desired.vms.iter().filter(gone) {
+        for vm in persisted.desired.vms.iter().filter(gone) {
             batch.remove(key(VM, vm.id));
         }
-        put_changes(&mut batch, COUNTS, &held.counts, &next.counts)?;
-        put_changes(&mut batch, VERDICT, &held.verdicts, &next.verdicts)?;
-        put_changes(&mut batch, ORDER, &held.orders, &next.orders)?;
-        let (held, next_parts) = (parts(&held.desired), parts(&next.desired));
-        put_changes(&mut batch, REPLICA, &held, &next_parts)?;
-        let header = Header {
+        put_changes(&mut batch, COUNTS, &persisted.counts, &next.counts)?;
+        put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.verdicts, &next.verdicts)?;
+        put_changes(&mut batch, OVERRIDE, &persisted.overrides, &next.overrides)?;
+        let (persisted, next_parts) = (parts(&persisted.desired), parts(&next.desired));
+        put_changes(&mut batch, REPLICA, &persisted, &next_parts)?;
+        let header = JournalHeader {
             sequence: self.sequence + 1,
             generation: next.desired.generation,
             disarmed: next.desired.disarmed,
             digest: digest(next)?,
-            seal: seal.to_vec(),
+            signature: signature.to_vec(),
         };
-        batch.insert(HEADER, record::seal(FORMAT, &header)?);
+        batch.insert(HEADER, record::encode(FORMAT, &header)?);
         Ok(batch)
     }
 
@@ -216,31 +220,31 @@ impl JournalStore {
     }
 }
 
-/// What a set says of copies of disks, by VM.
-fn parts(set: &DesiredSet) -> BTreeMap<VmId, &ReplicaPart> {
-    set.replicas.iter().map(|replica| (replica.vm, &replica.part)).collect()
+/// Returns the replication entries of `set`, keyed by VM.
+fn parts(set: &DesiredSet) -> BTreeMap<VmId, &ReplicationSide> {
+    set.replicas.iter().map(|replica| (replica.vm, &replica.side)).collect()
 }
 
-/// The records of one `kind` in which `next` differs from `held`.
+/// Adds the records of one `kind` that differ between `persisted` and `next` to `batch`.
 fn put_changes<T: Encode + PartialEq>(
     batch: &mut sled::Batch,
     kind: u8,
-    held: &BTreeMap<VmId, T>,
+    persisted: &BTreeMap<VmId, T>,
     next: &BTreeMap<VmId, T>,
 ) -> Result<(), CodecError> {
-    for (vm, value) in next.iter().filter(|(vm, value)| held.get(vm) != Some(value)) {
-        batch.insert(key(kind, *vm), record::seal(FORMAT, value)?);
+    for (vm, value) in next.iter().filter(|(vm, value)| persisted.get(vm) != Some(value)) {
+        batch.insert(key(kind, *vm), record::encode(FORMAT, value)?);
     }
-    for vm in held.keys().filter(|vm| !next.contains_key(vm)) {
+    for vm in persisted.keys().filter(|vm| !next.contains_key(vm)) {
         batch.remove(key(kind, *vm));
     }
     Ok(())
 }
 
-/// Opens sled, waiting for its lock: threads of its last user, or a child between fork and exec,
-/// hold that a moment longer.
+/// Opens sled, retrying while its lock is held by the previous instance's threads or by a child
+/// between fork and exec.
 fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match config.open() {
             Err(sled::Error::Io(error))
@@ -253,39 +257,39 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
     }
 }
 
-/// Everything in the store, checked against its header; an empty one without a header is new.
-fn load(db: &sled::Db, dir: &Path) -> Result<(Journal, u64, Vec<u8>), JournalError> {
-    let mut journal = Journal::default();
-    let mut header: Option<Header> = None;
+/// Reads all records and verifies them against the header. An empty store is a new journal.
+fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, Vec<u8>), JournalError> {
+    let mut journal = JournalState::default();
+    let mut header: Option<JournalHeader> = None;
     for entry in db.iter() {
         let (key, value) = entry.map_err(|error| store_error(dir, error))?;
         let bad = |error| bad_record(dir, error);
         match (&*key, key.first()) {
-            (HEADER, _) => header = Some(record::open(FORMAT, &value).map_err(bad)?),
+            (HEADER, _) => header = Some(record::decode(FORMAT, &value).map_err(bad)?),
             // Keys are sorted, and so is a desired set.
             (_, Some(&VM)) => {
-                journal.desired.vms.push(record::open(FORMAT, &value).map_err(bad)?);
+                journal.desired.vms.push(record::decode(FORMAT, &value).map_err(bad)?);
             }
-            ([kind @ (COUNTS | VERDICT | ORDER | REPLICA), id @ ..], _) => {
+            ([kind @ (COUNTS | MIGRATION_OUTCOME | OVERRIDE | REPLICA), id @ ..], _) => {
                 let id = Uuid::from_slice(id)
-                    .map_err(|_| damaged(dir, "a key of it is no id".to_owned()))?;
+                    .map_err(|_| damaged(dir, "a key is not a valid VM id".to_owned()))?;
                 let id = VmId::from_uuid(id);
                 if *kind == COUNTS {
-                    journal.counts.insert(id, record::open(FORMAT, &value).map_err(bad)?);
+                    journal.counts.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
                 } else if *kind == REPLICA {
-                    let part = record::open(FORMAT, &value).map_err(bad)?;
-                    journal.desired.replicas.push(DesiredReplica { vm: id, part });
-                } else if *kind == ORDER {
-                    journal.orders.insert(id, record::open(FORMAT, &value).map_err(bad)?);
+                    let side = record::decode(FORMAT, &value).map_err(bad)?;
+                    journal.desired.replicas.push(DesiredReplica { vm: id, side });
+                } else if *kind == OVERRIDE {
+                    journal.overrides.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
                 } else {
-                    journal.verdicts.insert(id, record::open(FORMAT, &value).map_err(bad)?);
+                    journal.verdicts.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
                 }
             }
-            _ => return Err(damaged(dir, "it has a key of another program".to_owned())),
+            _ => return Err(damaged(dir, "unknown record key".to_owned())),
         }
     }
     let Some(header) = header else {
-        return if journal == Journal::default() {
+        return if journal == JournalState::default() {
             Ok((journal, 0, Vec::new()))
         } else {
             Err(damaged(dir, "its header is missing".to_owned()))
@@ -295,24 +299,24 @@ fn load(db: &sled::Db, dir: &Path) -> Result<(Journal, u64, Vec<u8>), JournalErr
     journal.desired.disarmed = header.disarmed;
     let found = digest(&journal).map_err(|error| damaged(dir, error.to_string()))?;
     if found != header.digest {
-        return Err(damaged(dir, "records of it are missing".to_owned()));
+        return Err(damaged(dir, "records are missing".to_owned()));
     }
-    Ok((journal, header.sequence, header.seal))
+    Ok((journal, header.sequence, header.signature))
 }
 
 fn read_mark(dir: &Path) -> Result<Option<u64>, JournalError> {
     match fs::read(dir.join(MARK)) {
-        Ok(bytes) => record::open(FORMAT, &bytes).map(Some).map_err(|error| bad_record(dir, error)),
+        Ok(bytes) => record::decode(FORMAT, &bytes).map(Some).map_err(|error| bad_record(dir, error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io_error(dir, &error)),
     }
 }
 
-fn digest(journal: &Journal) -> Result<Digest, CodecError> {
+fn digest(journal: &JournalState) -> Result<Digest, CodecError> {
     let mut bytes = codec::encode(&journal.desired)?;
     bytes.extend(codec::encode(&journal.counts)?);
     bytes.extend(codec::encode(&journal.verdicts)?);
-    bytes.extend(codec::encode(&journal.orders)?);
+    bytes.extend(codec::encode(&journal.overrides)?);
     Ok(Digest::of(&bytes))
 }
 
@@ -356,16 +360,16 @@ fn damaged(dir: &Path, detail: String) -> JournalError {
 mod tests {
     use super::*;
     use crate::testing::desired_vm;
-    use novacron_agent_core::Counts;
+    use novacron_agent_core::VmProgress;
     use novacron_protocol::HostId;
-    use novacron_protocol::migration::Verdict;
-    use novacron_protocol::vm::Target;
+    use novacron_protocol::migration::MigrationOutcome;
+    use novacron_protocol::vm::TargetState;
     use std::sync::Arc;
 
-    const SEAL: &[u8] = b"ours";
+    const SIGNATURE: &[u8] = b"ours";
 
-    fn open(dir: &Path) -> Result<(JournalStore, Journal), JournalError> {
-        JournalStore::open(dir, |_, seal| seal == SEAL)
+    fn open(dir: &Path) -> Result<(JournalStore, JournalState), JournalError> {
+        JournalStore::open(dir, |_, signature| signature == SIGNATURE)
     }
 
     #[test]
@@ -375,45 +379,45 @@ mod tests {
         store.persist(&set(1, &[1]), b"theirs".to_vec()).unwrap();
         drop(store);
         let error = open(dir.path()).unwrap_err();
-        assert!(matches!(error, JournalError::Foreign { .. }), "{error}");
+        assert!(matches!(error, JournalError::BadSignature { .. }), "{error}");
         assert!(error.to_string().contains("move that directory away"), "{error}");
     }
 
-    fn set(generation: u64, ids: &[u64]) -> Persist {
+    fn set(generation: u64, ids: &[u64]) -> JournalUpdate {
         let vms = ids.iter().map(|id| desired_vm(*id)).collect();
         let set = DesiredSet { generation: Generation(generation), vms, ..DesiredSet::default() };
         let mut set = set;
-        let part = |id: &u64| ReplicaPart::Kept {
+        let part = |id: &u64| ReplicationSide::Receiver {
             from: Some(HostId::from_uuid(Uuid::from_u128((generation + id).into()))),
         };
         set.replicas = ids
             .iter()
-            .map(|id| DesiredReplica { vm: desired_vm(*id).id, part: part(id) })
+            .map(|id| DesiredReplica { vm: desired_vm(*id).id, side: part(id) })
             .collect();
-        let counts = set.vms.iter().map(|vm| (vm.id, Counts::default())).collect();
-        Persist { desired: Some(Arc::new(set)), counts, ..Persist::default() }
+        let counts = set.vms.iter().map(|vm| (vm.id, VmProgress::default())).collect();
+        JournalUpdate { desired: Some(Arc::new(set)), counts, ..JournalUpdate::default() }
     }
 
-    fn restarted(id: u64, count: u32) -> Persist {
-        let counts = Counts { restarts: count, ..Counts::default() };
-        Persist { counts: [(desired_vm(id).id, counts)].into(), ..Persist::default() }
+    fn restarted(id: u64, count: u32) -> JournalUpdate {
+        let counts = VmProgress { restarts: count, ..VmProgress::default() };
+        JournalUpdate { counts: [(desired_vm(id).id, counts)].into(), ..JournalUpdate::default() }
     }
 
-    fn left(id: u64) -> Persist {
-        let verdict = Verdict::Left { attempt: 4 };
-        Persist { verdicts: [(desired_vm(id).id, verdict)].into(), ..Persist::default() }
+    fn left(id: u64) -> JournalUpdate {
+        let migration_outcome = MigrationOutcome::Completed { attempt: 4 };
+        JournalUpdate { verdicts: [(desired_vm(id).id, migration_outcome)].into(), ..JournalUpdate::default() }
     }
 
     #[test]
-    fn what_was_persisted_is_found_again() {
+    fn persisted_changes_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, mut expected) = open(dir.path()).unwrap();
-        assert_eq!(expected, Journal::default());
+        assert_eq!(expected, JournalState::default());
         let mut changed = (*set(3, &[2, 3]).desired.unwrap()).clone();
-        changed.vms[0].target = Target::Absent;
-        let changed = Persist { desired: Some(Arc::new(changed)), ..Persist::default() };
+        changed.vms[0].target = TargetState::Absent;
+        let changed = JournalUpdate { desired: Some(Arc::new(changed)), ..JournalUpdate::default() };
         for change in [set(1, &[1, 2]), restarted(2, 5), left(2), changed, restarted(3, 1)] {
-            store.persist(&change, SEAL.to_vec()).unwrap();
+            store.persist(&change, SIGNATURE.to_vec()).unwrap();
             expected.apply(&change);
             drop(store);
             let (again, found) = open(dir.path()).unwrap();
@@ -427,7 +431,7 @@ mod tests {
     fn a_journal_that_lost_everything_is_not_taken_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path()).unwrap();
-        store.persist(&set(1, &[1]), SEAL.to_vec()).unwrap();
+        store.persist(&set(1, &[1]), SIGNATURE.to_vec()).unwrap();
         drop(store);
         fs::remove_dir_all(dir.path().join("store")).unwrap();
         let error = open(dir.path()).unwrap_err();
@@ -438,9 +442,9 @@ mod tests {
     fn a_journal_that_lost_its_newest_change_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path()).unwrap();
-        store.persist(&set(1, &[1]), SEAL.to_vec()).unwrap();
+        store.persist(&set(1, &[1]), SIGNATURE.to_vec()).unwrap();
         let mark = dir.path().join(MARK);
-        fs::write(&mark, record::seal(FORMAT, &99_u64).unwrap()).unwrap();
+        fs::write(&mark, record::encode(FORMAT, &99_u64).unwrap()).unwrap();
         drop(store);
         let error = open(dir.path()).unwrap_err().to_string();
         assert!(
@@ -450,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_and_foreign_records_are_refused() {
+    fn missing_and_unknown_records_are_rejected() {
         type Damage = fn(&sled::Db);
         let damages: [Damage; 4] = [
             |db| drop(db.remove(key(VM, desired_vm(1).id)).unwrap()),
@@ -461,7 +465,7 @@ mod tests {
         for (at, damage) in damages.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let (mut store, _) = open(dir.path()).unwrap();
-            store.persist(&set(1, &[1, 2]), SEAL.to_vec()).unwrap();
+            store.persist(&set(1, &[1, 2]), SIGNATURE.to_vec()).unwrap();
             damage(&store.db);
             drop(store);
             let error = open(dir.path()).unwrap_err();
@@ -473,19 +477,19 @@ mod tests {
     fn a_newer_format_says_that_a_newer_release_is_needed() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(dir.path()).unwrap();
-        store.db.insert(HEADER, record::seal(FORMAT + 1, &0_u8).unwrap()).unwrap();
+        store.db.insert(HEADER, record::encode(FORMAT + 1, &0_u8).unwrap()).unwrap();
         drop(store);
         let error = open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("newer release"), "{error}");
     }
 
-    /// Whatever byte of the store is damaged: it is refused, or everything is still there.
+    /// After corrupting any byte, the journal is either rejected or still complete.
     #[test]
     fn a_damaged_file_is_refused_or_harmless_and_never_loses_anything() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, mut expected) = open(dir.path()).unwrap();
         for change in [set(1, &[1, 2]), restarted(2, 5), set(2, &[1, 2, 3])] {
-            store.persist(&change, SEAL.to_vec()).unwrap();
+            store.persist(&change, SIGNATURE.to_vec()).unwrap();
             expected.apply(&change);
         }
         drop(store);
@@ -507,6 +511,6 @@ mod tests {
                 Err(_) => refused += 1,
             }
         }
-        assert!(refused > 0, "no byte mattered");
+        assert!(refused > 0, "no corruption was detected");
     }
 }

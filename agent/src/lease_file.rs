@@ -1,7 +1,7 @@
-//! What agent and guard know together: until when protected VMs may run, and which those are.
+//! The file through which the agent tells the fencer which VMs need a lease and when it expires.
 //!
-//! The agent writes the file, before it acts on what is in it; the guard reads it. Both outlive each
-//! other's death that way. It speaks of one boot of the machine: after the next, no lease is left.
+//! The agent writes the file before acting on its content, so either process can die without
+//! affecting the other. Times are relative to boot, and a reboot invalidates the lease.
 
 use std::fs;
 use std::io;
@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::lease::{self, KILL_LEAD};
+use novacron_protocol::lease::{self, KILL_MARGIN};
 use novacron_protocol::record::{self, RecordError};
 use novacron_protocol::{Millis, Name, VmId};
 
 use crate::ballast::{self, Ballast};
 use crate::{files, journal};
 
-/// The file in an agent's data directory.
+/// The lease file in the agent's data directory.
 #[derive(Debug, Clone)]
 pub struct LeaseFile {
     path: PathBuf,
@@ -24,23 +24,23 @@ pub struct LeaseFile {
     ballast: Ballast,
 }
 
-/// Its content.
+/// Content of the lease file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Held {
-    /// The boot of the machine whose clock `answered` is on.
+pub struct LeaseRecord {
+    /// Kernel boot id that the timestamps are relative to.
     boot: String,
-    /// When the newest heartbeat was sent that a leader answered.
-    answered: Option<Millis>,
-    pub guarded: Vec<GuardedVm>,
+    /// Send time of the latest heartbeat that the leader acknowledged.
+    renewed_at: Option<Millis>,
+    pub protected: Vec<ProtectedVm>,
 }
 
 /// A VM that needs a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct GuardedVm {
+pub struct ProtectedVm {
     pub id: VmId,
-    /// For people who look into the file.
+    /// The VM's name, stored only for debugging.
     pub name: Name,
-    /// When that became known, if it ran without one before; its first lease is from then.
+    /// When protection was enabled for an already running VM. Its first lease starts then.
     pub since: Option<Millis>,
 }
 
@@ -55,44 +55,52 @@ impl LeaseFile {
         Ok(Self { path: data_dir.join(FILE), boot, ballast })
     }
 
-    /// What was written last, without a lease of another boot; nothing before the first time.
-    pub fn read(&self) -> io::Result<Held> {
+    /// Reads the file, discarding a lease from an earlier boot. A missing file yields an empty
+    /// record.
+    ///
+    /// # Errors
+    /// If the file is unreadable or has an unsupported format version.
+    pub fn read(&self) -> io::Result<LeaseRecord> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Held::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LeaseRecord::default()),
             Err(error) => return Err(error),
         };
-        let mut held: Held = match record::open(FORMAT, &bytes) {
-            Ok(held) => held,
+        let mut lease_record: LeaseRecord = match record::decode(FORMAT, &bytes) {
+            Ok(lease_record) => lease_record,
             Err(error @ RecordError::Version { .. }) => return Err(io::Error::other(error)),
-            // Never synced: a loss of power may leave it empty, and no lease outlives that.
-            Err(_) => return Ok(Held::default()),
+            // The file is not fsynced, so a power loss may truncate it; the lease is void then
+            // anyway.
+            Err(_) => return Ok(LeaseRecord::default()),
         };
-        if held.boot != self.boot {
-            held.answered = None;
-            held.guarded.iter_mut().for_each(|vm| vm.since = None);
+        if lease_record.boot != self.boot {
+            lease_record.renewed_at = None;
+            lease_record.protected.iter_mut().for_each(|vm| vm.since = None);
         }
-        Ok(held)
+        Ok(lease_record)
     }
 
-    /// Not synced: what a loss of power takes away is of no use after it.
-    pub fn write(&self, answered: Option<Duration>, guarded: Vec<GuardedVm>) -> io::Result<()> {
-        let held = Held { boot: self.boot.clone(), answered: answered.map(Millis::from), guarded };
-        let bytes = record::seal(FORMAT, &held).map_err(io::Error::other)?;
-        let write = || files::replace(&self.path, &bytes, files::Sync::No);
-        self.ballast.spend(ballast::is_full, write)
+    /// Replaces the file without fsync, since no lease survives a power loss.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn write(&self, renewed_at: Option<Duration>, protected: Vec<ProtectedVm>) -> io::Result<()> {
+        let lease_record = LeaseRecord { boot: self.boot.clone(), renewed_at: renewed_at.map(Millis::from), protected };
+        let bytes = record::encode(FORMAT, &lease_record).map_err(io::Error::other)?;
+        let write = || files::replace(&self.path, &bytes, files::Fsync::No);
+        self.ballast.retry_while_full(ballast::is_full, write)
     }
 }
 
-impl Held {
-    /// When the newest heartbeat was sent that a leader answered, since this boot.
-    pub fn answered(&self) -> Option<Duration> {
-        self.answered.map(Duration::from)
+impl LeaseRecord {
+    /// Returns the send time, since boot, of the latest heartbeat that the leader acknowledged.
+    pub fn renewed_at(&self) -> Option<Duration> {
+        self.renewed_at.map(Duration::from)
     }
 
-    /// From when on `vm`, a guarded one, may not be left running.
-    pub fn kill_at(&self, vm: &GuardedVm) -> Duration {
-        lease::end(self.answered(), vm.since.map(Duration::from)).saturating_sub(KILL_LEAD)
+    /// Returns the time since boot at which `vm` must be killed.
+    pub fn kill_at(&self, vm: &ProtectedVm) -> Duration {
+        lease::expiry(self.renewed_at(), vm.since.map(Duration::from)).saturating_sub(KILL_MARGIN)
     }
 }
 
@@ -100,25 +108,25 @@ impl Held {
 mod tests {
     use super::*;
     use crate::testing::vm_id;
-    use novacron_protocol::lease::LIFE;
+    use novacron_protocol::lease::TTL;
 
     #[test]
-    fn a_lease_of_another_boot_is_none_and_its_vms_stay_guarded() {
+    fn reboot_voids_the_lease_but_keeps_vms_protected() {
         let dir = tempfile::tempdir().unwrap();
         let file = LeaseFile::open(dir.path()).unwrap();
-        assert_eq!(file.read().unwrap(), Held::default());
-        let guarded = vec![GuardedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None }];
+        assert_eq!(file.read().unwrap(), LeaseRecord::default());
+        let protected = vec![ProtectedVm { id: vm_id(1), name: "web1".parse().unwrap(), since: None }];
         let sent = Duration::from_secs(100);
-        file.write(Some(sent), guarded.clone()).unwrap();
-        let held = file.read().unwrap();
-        assert_eq!((held.answered(), &held.guarded), (Some(sent), &guarded));
-        assert_eq!(held.kill_at(&guarded[0]), sent + LIFE - KILL_LEAD);
+        file.write(Some(sent), protected.clone()).unwrap();
+        let lease_record = file.read().unwrap();
+        assert_eq!((lease_record.renewed_at(), &lease_record.protected), (Some(sent), &protected));
+        assert_eq!(lease_record.kill_at(&protected[0]), sent + TTL - KILL_MARGIN);
         let since = Some(Millis(200_000));
-        let late = GuardedVm { since, ..guarded[0].clone() };
-        assert_eq!(held.kill_at(&late), Duration::from_secs(200) + LIFE - KILL_LEAD);
+        let late = ProtectedVm { since, ..protected[0].clone() };
+        assert_eq!(lease_record.kill_at(&late), Duration::from_secs(200) + TTL - KILL_MARGIN);
         let next_boot = LeaseFile { boot: "another".to_owned(), ..file };
-        let held = next_boot.read().unwrap();
-        assert_eq!((held.answered(), held.kill_at(&guarded[0])), (None, Duration::ZERO));
-        assert_eq!(held.guarded, guarded);
+        let lease_record = next_boot.read().unwrap();
+        assert_eq!((lease_record.renewed_at(), lease_record.kill_at(&protected[0])), (None, Duration::ZERO));
+        assert_eq!(lease_record.protected, protected);
     }
 }

@@ -1,5 +1,5 @@
-//! The door for whoever is on the host itself, when no member can be reached: a unix socket that only
-//! root may open.
+//! The admin socket: a root-only Unix socket for managing this host's VMs while the control plane
+//! is unreachable.
 
 use std::fs;
 use std::io;
@@ -7,22 +7,26 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use novacron_protocol::api::local::{LocalAnswer, LocalRequest};
+use novacron_protocol::api::local::{LocalResponse, LocalRequest};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::runtime::Input;
+use crate::runtime::LoopInput;
 
-/// The socket in an agent's data directory.
+/// File name of the admin socket in the agent's data directory.
 pub const SOCKET: &str = "local.sock";
-/// Longest request; ours have 100 bytes. A longer one is cut, and then refused.
+/// Maximum request size. Typical requests have 100 bytes; longer ones are truncated and fail to
+/// parse.
 const REQUEST_BYTES_MAX: u64 = 4 << 10;
-/// Somebody who connects and says nothing holds up whoever comes next.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time limit per request, so that an idle client cannot block later ones.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens the door in `data_dir`.
+/// Binds the admin socket in `data_dir`, replacing a stale one.
+///
+/// # Errors
+/// If the socket cannot be bound or restricted to its owner.
 pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
     let path = data_dir.join(SOCKET);
     match fs::remove_file(&path) {
@@ -34,35 +38,35 @@ pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Answers one after the other, for ever.
-pub(crate) async fn serve(listener: UnixListener, inputs_tx: mpsc::Sender<Input>) {
+/// Serves admin requests one at a time, forever.
+pub(crate) async fn serve(listener: UnixListener, inputs_tx: mpsc::Sender<LoopInput>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            // Out of file descriptors: there may be some again.
-            tokio::time::sleep(PATIENCE).await;
+            // Accept fails when file descriptors run out, so back off and retry.
+            tokio::time::sleep(REQUEST_TIMEOUT).await;
             continue;
         };
-        if let Ok(Err(error)) = timeout(PATIENCE, answer(stream, &inputs_tx)).await {
-            tracing::debug!(%error, "a local request was not answered");
+        if let Ok(Err(error)) = timeout(REQUEST_TIMEOUT, handle_connection(stream, &inputs_tx)).await {
+            tracing::debug!(%error, "admin socket request failed");
         }
     }
 }
 
-async fn answer(stream: UnixStream, inputs_tx: &mpsc::Sender<Input>) -> io::Result<()> {
+async fn handle_connection(stream: UnixStream, inputs_tx: &mpsc::Sender<LoopInput>) -> io::Result<()> {
     let mut reader = BufReader::new(stream).take(REQUEST_BYTES_MAX);
     let mut line = String::new();
     reader.read_line(&mut line).await?;
-    let answer = match serde_json::from_str::<LocalRequest>(&line) {
+    let response = match serde_json::from_str::<LocalRequest>(&line) {
         Ok(request) => {
-            let (answer_tx, answer_rx) = oneshot::channel();
+            let (response_tx, response_rx) = oneshot::channel();
             let stopping = || io::Error::other("the agent is stopping");
-            let asked = Input::Local { request, answer_tx };
-            inputs_tx.send(asked).await.map_err(|_| stopping())?;
-            answer_rx.await.map_err(|_| stopping())?
+            let input = LoopInput::Local { request, response_tx };
+            inputs_tx.send(input).await.map_err(|_| stopping())?;
+            response_rx.await.map_err(|_| stopping())?
         }
-        Err(error) => LocalAnswer::Refused(format!("not a request: {error}")),
+        Err(error) => LocalResponse::Rejected(format!("invalid request: {error}")),
     };
-    let mut text = serde_json::to_vec(&answer).map_err(io::Error::other)?;
+    let mut text = serde_json::to_vec(&response).map_err(io::Error::other)?;
     text.push(b'\n');
     reader.into_inner().write_all(&text).await
 }

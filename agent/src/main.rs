@@ -8,12 +8,12 @@ use clap::{Args, Parser, Subcommand};
 use novacron_agent::config::Config;
 use novacron_agent::guard;
 use novacron_agent::hypervisor::libvirt;
-use novacron_agent::join::{self, Entry};
+use novacron_agent::join::{self, JoinMode};
 use novacron_agent::runtime;
 use novacron_daemon::{log, systemd};
 use novacron_protocol::join_token::JoinToken;
 
-/// Keeps this host's VMs as the control plane wants them.
+/// Run the VMs that the NovaCron control plane assigns to this host.
 #[derive(Parser)]
 #[command(name = "novacron-agent", version)]
 struct Arguments {
@@ -23,35 +23,36 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make this machine a host of a cluster, then exit.
+    /// Join this machine to a cluster as a host, then exit.
     Join {
         #[command(flatten)]
         config: ConfigFile,
-        /// Join though this machine has joined before: it comes back as the host that it was, with
-        /// a token from `novacron token create --role host --host NAME`.
+        /// Rejoin under this machine's existing host identity, using a token from `novacron token
+        /// create --role host --host NAME`.
         #[arg(long)]
         again: bool,
-        /// From `novacron token create --role host`.
+        /// Join token from `novacron token create --role host`.
         token: String,
     },
-    /// Run until SIGTERM. VMs run on after it.
+    /// Run the agent until SIGTERM. VMs keep running after it exits.
     Run {
         #[command(flatten)]
         config: ConfigFile,
     },
-    /// End the VMs that need a lease when theirs is over and the agent does not; runs beside it.
-    Guard {
+    /// Run the fencer, which kills protected VMs if their lease expires and the agent fails to stop
+    /// them.
+    Fencer {
         #[command(flatten)]
         config: ConfigFile,
     },
-    /// Work with the configuration.
+    /// Inspect the agent's configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
 }
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Say whether the configuration can be used.
+    /// Validate the configuration file.
     Check {
         #[command(flatten)]
         config: ConfigFile,
@@ -60,12 +61,13 @@ enum ConfigCommand {
 
 #[derive(Args)]
 struct ConfigFile {
-    /// The configuration; files in `agent.d` beside it and `NOVACRON_*` variables override it.
+    /// Read the configuration from this file. Files in the adjacent `agent.d` and `NOVACRON_*`
+    /// variables override it.
     #[arg(long = "config", value_name = "FILE", default_value = "/etc/novacron/agent.toml")]
     path: PathBuf,
 }
 
-/// Files are hashed, expanded and synced on these; an agent at rest has none of them.
+/// Maximum threads for hashing, decompressing and syncing files. An idle agent has none.
 const BLOCKING_THREADS: usize = 4;
 
 fn main() -> ExitCode {
@@ -85,7 +87,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         Command::Join { config, again, token } => {
             let config = config.load()?;
             let token: JoinToken = token.parse()?;
-            let entry = if again { Entry::Again } else { Entry::First };
+            let entry = if again { JoinMode::Rejoin } else { JoinMode::First };
             let joined = in_runtime(join::join(&config, &token, entry))?.context("cannot join")?;
             println!("joined cluster {} as host {} ({})", joined.cluster, joined.name, joined.host);
             Ok(())
@@ -94,12 +96,12 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
             let path = std::path::absolute(&config.path)?;
             let mut config = config.load()?;
             if !systemd::is_service() {
-                config.guard_program = Some((std::env::current_exe()?, path));
+                config.fencer_program = Some((std::env::current_exe()?, path));
             }
             in_runtime(async { runtime::run(config, systemd::stop_requested()).await })??;
             Ok(())
         }
-        Command::Guard { config } => {
+        Command::Fencer { config } => {
             let Config { data_dir, watchdog, .. } = config.load()?;
             Ok(in_runtime(guard::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
         }
@@ -117,7 +119,7 @@ impl ConfigFile {
     }
 }
 
-/// One thread is enough for what an agent does; work that blocks has threads of its own.
+/// Runs `future` on a single-threaded runtime. Blocking work uses separate threads.
 fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,4 @@
-//! Where the members are: kept on disk, so that a host that boots finds its cluster.
+//! The addresses of the control-plane members, saved so that a rebooted host can find its cluster.
 
 use std::fs;
 use std::io;
@@ -15,13 +15,13 @@ use crate::files;
 #[derive(Debug)]
 pub struct MembersFile {
     path: PathBuf,
-    held: Vec<MemberAddress>,
+    members: Vec<MemberAddress>,
 }
 
-/// Why the list cannot be used.
+/// Failure to read or write the member list.
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
-    #[error("{} is no list of members ({detail}); join again with a new token", path.display())]
+    #[error("cannot decode member list {} ({detail}); join again with a new token", path.display())]
     Damaged { path: PathBuf, detail: String },
     #[error("cannot use {}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
@@ -31,51 +31,60 @@ const FILE: &str = "members.bin";
 const FORMAT: u16 = 1;
 
 impl MembersFile {
-    /// Reads the list that a join left in `data_dir`.
+    /// Reads the member list in `data_dir`.
+    ///
+    /// # Errors
+    /// If the file is missing or corrupt.
     pub fn open(data_dir: &Path) -> Result<Self, MembersError> {
         let path = data_dir.join(FILE);
         let bytes =
             fs::read(&path).map_err(|source| MembersError::Io { path: path.clone(), source })?;
-        let held: Vec<MemberAddress> = record::open(FORMAT, &bytes).map_err(|error| {
+        let members: Vec<MemberAddress> = record::decode(FORMAT, &bytes).map_err(|error| {
             MembersError::Damaged { path: path.clone(), detail: error.to_string() }
         })?;
-        Ok(Self { path, held })
+        Ok(Self { path, members })
     }
 
-    /// Begins a list in `data_dir`.
+    /// Writes the initial member list to `data_dir`.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
     pub fn create(data_dir: &Path, members: &[MemberAddress]) -> Result<(), MembersError> {
-        Self { path: data_dir.join(FILE), held: Vec::new() }.replace(members).map(drop)
+        Self { path: data_dir.join(FILE), members: Vec::new() }.replace(members).map(drop)
     }
 
     pub fn list(&self) -> &[MemberAddress] {
-        &self.held
+        &self.members
     }
 
-    /// Takes a new list; tells whether it is another one. An empty list, or one longer than any
-    /// cluster, is not believed: with it the agent would never hear of its cluster again.
+    /// Saves a new list and returns whether it changed. An empty or oversized list is ignored,
+    /// because it could cut the agent off permanently.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
     pub fn replace(&mut self, members: &[MemberAddress]) -> Result<bool, MembersError> {
         let plausible = (1..=MEMBERS_MAX).contains(&members.len());
-        if !plausible || members == self.held {
+        if !plausible || members == self.members {
             return Ok(false);
         }
-        let bytes = record::seal(FORMAT, &members.to_vec()).map_err(|error| {
+        let bytes = record::encode(FORMAT, &members.to_vec()).map_err(|error| {
             MembersError::Damaged { path: self.path.clone(), detail: error.to_string() }
         })?;
-        files::replace(&self.path, &bytes, files::Sync::Yes)
+        files::replace(&self.path, &bytes, files::Fsync::Yes)
             .map_err(|source| MembersError::Io { path: self.path.clone(), source })?;
-        self.held = members.to_vec();
+        self.members = members.to_vec();
         Ok(true)
     }
 }
 
-/// The address of this host that members, and so other hosts, see; `None` without a route to any.
+/// Returns this host's source address for reaching the members, or `None` if there is no route.
 pub fn own_address(members: &[MemberAddress]) -> Option<IpAddr> {
     members.iter().find_map(|member| {
         let any: IpAddr = match member.cluster {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        // Sends nothing: it only asks the kernel for the way.
+        // Connecting a UDP socket performs a route lookup without sending a packet.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(member.cluster).ok()?;
         Some(socket.local_addr().ok()?.ip())
@@ -92,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_found_again_and_an_empty_one_not_believed() {
+    fn list_is_persisted_and_empty_list_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert!(MembersFile::open(dir.path()).is_err());
         MembersFile::create(dir.path(), &[member(1)]).unwrap();
@@ -105,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn a_host_knows_its_address_by_the_way_to_its_members() {
+    fn own_address_follows_route_to_members() {
         assert_eq!(own_address(&[member(1)]), Some(Ipv4Addr::LOCALHOST.into()));
         assert_eq!(own_address(&[]), None);
     }
 
     #[test]
-    fn a_damaged_list_says_what_to_do() {
+    fn corrupt_list_error_has_a_hint() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"junk").unwrap();
         let error = MembersFile::open(dir.path()).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! What the host itself does: processors, memory, disk, network.
+//! Samples the host's CPU, memory, disk and network usage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,32 +9,32 @@ use novacron_protocol::ByteCount;
 use novacron_protocol::wire::telemetry::HostSample;
 use sysinfo::{MemoryRefreshKind, System};
 
-/// Samples the host. Keeps what rates are computed from.
+/// Samples host metrics, keeping the previous counters to compute rates.
 #[derive(Debug)]
 pub struct HostSampler {
     system: System,
-    /// On the file system that holds the VMs' disks.
+    /// Directory whose file system is reported as the host's disk usage.
     vms_dir: PathBuf,
-    last: Option<(Duration, Traffic)>,
+    last: Option<(Duration, NetworkCounters)>,
     sample: HostSample,
 }
 
-/// Bytes that the host has exchanged with others.
+/// Cumulative network byte counters of the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Traffic {
+struct NetworkCounters {
     rx_bytes: u64,
     tx_bytes: u64,
 }
 
-/// A line for each network interface, with its counters.
+/// The kernel's table of per-interface counters.
 const INTERFACES: &str = "/proc/net/dev";
-/// Traffic of the host with itself is none.
+/// The loopback interface, whose traffic is not counted.
 const LOOPBACK: &str = "lo";
 
 impl HostSampler {
     pub fn new(vms_dir: PathBuf) -> Self {
         let mut system = System::new();
-        // Usage is over the time since the refresh before.
+        // Take a baseline, because CPU usage is measured between two refreshes.
         system.refresh_cpu_usage();
         Self { system, vms_dir, last: None, sample: HostSample::default() }
     }
@@ -43,7 +43,7 @@ impl HostSampler {
     pub fn handle_sample(&mut self, now: Duration) -> HostSample {
         self.system.refresh_cpu_usage();
         self.system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
-        let traffic = Traffic::now();
+        let traffic = NetworkCounters::now();
         let (rx_bytes_per_s, tx_bytes_per_s) = match self.last {
             Some((then, before)) => {
                 let span = now.saturating_sub(then);
@@ -73,7 +73,7 @@ impl HostSampler {
         self.sample
     }
 
-    /// Used and total room of the file system with the VMs' disks; 0 when it does not tell.
+    /// Returns the used and total size of the VM file system, or zeros on error.
     fn disk(&self) -> (ByteCount, ByteCount) {
         let Ok(found) = rustix::fs::statvfs(&self.vms_dir) else {
             return (ByteCount::ZERO, ByteCount::ZERO);
@@ -84,16 +84,16 @@ impl HostSampler {
     }
 }
 
-impl Traffic {
+impl NetworkCounters {
     fn now() -> Self {
         let table = fs::read_to_string(INTERFACES).unwrap_or_default();
-        let has_wire = |name: &str| Path::new("/sys/class/net").join(name).join("device").exists();
-        Self::of(&table, has_wire)
+        let is_physical = |name: &str| Path::new("/sys/class/net").join(name).join("device").exists();
+        Self::of(&table, is_physical)
     }
 
-    /// A guest's packet passes its own interface, a bridge and the wire, and counts once: on the wire.
-    /// Where there is none, as in a container, all but loopback count.
-    fn of(table: &str, has_wire: impl Fn(&str) -> bool) -> Self {
+    /// Sums only physical interfaces, because a guest's packet also crosses a tap device and a
+    /// bridge. Without a physical interface, as in a container, sums all but loopback.
+    fn of(table: &str, is_physical: impl Fn(&str) -> bool) -> Self {
         let lines = table.lines().filter_map(|line| line.split_once(':'));
         let all: Vec<(&str, Self)> = lines
             .filter_map(|(name, counters)| {
@@ -103,8 +103,8 @@ impl Traffic {
             })
             .filter(|(name, _)| *name != LOOPBACK)
             .collect();
-        let any_wire = all.iter().any(|(name, _)| has_wire(name));
-        let counted = all.iter().filter(|(name, _)| !any_wire || has_wire(name));
+        let any_physical = all.iter().any(|(name, _)| is_physical(name));
+        let counted = all.iter().filter(|(name, _)| !any_physical || is_physical(name));
         counted.fold(Self::default(), |sum, (_, traffic)| Self {
             rx_bytes: sum.rx_bytes.saturating_add(traffic.rx_bytes),
             tx_bytes: sum.tx_bytes.saturating_add(traffic.tx_bytes),
@@ -124,12 +124,12 @@ mod tests {
                      eth0: 100 1 0 0 0 0 0 0 50 1 0 0 0 0 0 0\n   \
                      br0: 90 1 0 0 0 0 0 0 40 1 0 0 0 0 0 0\n \
                      vnet3:40 1 0 0 0 0 0 0 90 1 0 0 0 0 0 0\n";
-        let counted = |has_wire: fn(&str) -> bool| {
-            let traffic = Traffic::of(table, has_wire);
+        let counted = |is_physical: fn(&str) -> bool| {
+            let traffic = NetworkCounters::of(table, is_physical);
             (traffic.rx_bytes, traffic.tx_bytes)
         };
         assert_eq!(counted(|name| name == "eth0"), (100, 50));
-        assert_eq!(counted(|_| false), (230, 180), "a container has no wire");
+        assert_eq!(counted(|_| false), (230, 180), "a container has no physical interface");
     }
 
     #[test]

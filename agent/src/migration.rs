@@ -10,7 +10,7 @@
 //! The agents talk to each other directly, with the certificates that they have. Who may send what to
 //! whom is in the desired sets, so a host takes VMs only from where the control plane sends them.
 //!
-//! The host that a VM leaves keeps its pages for a while ([`Keepsakes`]): a VM that comes back refers to it.
+//! The host that a VM leaves keeps its pages for a while ([`MigrationCache`]): a VM that comes back refers to it.
 
 mod arrivals;
 pub(crate) mod cards;
@@ -25,33 +25,33 @@ mod way;
 
 use std::sync::Arc;
 
-use crate::hypervisor::migrations::Migrations;
+use crate::hypervisor::migrations::MigrationDriver;
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::pool::{self, CALL_PATIENCE, Pool};
+use crate::pool::{self, CALL_TIMEOUT, BlockingWorkers};
 
-pub(crate) use arrivals::{Arrivals, Asked};
-pub(crate) use departures::Departures;
-pub(crate) use keepsakes::{Keepsake, Keepsakes, Scribe, supplement};
+pub(crate) use arrivals::{MigrationDestination, MigrationQuery};
+pub(crate) use departures::MigrationSource;
+pub(crate) use keepsakes::{CacheEntry, MigrationCache, CacheWriter, supplement};
 
 /// Makes a call that ends soon, or is given up.
 async fn ask<T: Send + 'static>(
-    pool: &Pool,
-    call: impl FnOnce(&dyn Migrations) -> Result<T, HypervisorError> + Send + 'static,
+    pool: &BlockingWorkers,
+    call: impl FnOnce(&dyn MigrationDriver) -> Result<T, HypervisorError> + Send + 'static,
 ) -> Result<T, HypervisorError> {
-    pool.ask(CALL_PATIENCE, move |hypervisor| call(migrations_of(hypervisor)?)).await
+    pool.ask(CALL_TIMEOUT, move |hypervisor| call(migrations_of(hypervisor)?)).await
 }
 
 /// Makes one call in a thread of its own: a migration lasts for hours, and must not hold up the
 /// hypervisor's other callers.
 async fn ask_for_hours<T: Send + 'static>(
     hypervisor: &Arc<dyn Hypervisor>,
-    call: impl FnOnce(&dyn Migrations) -> Result<T, HypervisorError> + Send + 'static,
+    call: impl FnOnce(&dyn MigrationDriver) -> Result<T, HypervisorError> + Send + 'static,
 ) -> Result<T, HypervisorError> {
     let hypervisor = Arc::clone(hypervisor);
     pool::apart(move || migrations_of(&*hypervisor).and_then(call)).await?
 }
 
-fn migrations_of(hypervisor: &dyn Hypervisor) -> Result<&dyn Migrations, HypervisorError> {
-    let refusal = || HypervisorError::Refused("this hypervisor does not migrate".to_owned());
-    hypervisor.migrations().ok_or_else(refusal)
+fn migrations_of(hypervisor: &dyn Hypervisor) -> Result<&dyn MigrationDriver, HypervisorError> {
+    let rejection = || HypervisorError::Refused("this hypervisor does not migrate".to_owned());
+    hypervisor.migrations().ok_or_else(rejection)
 }

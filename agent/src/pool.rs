@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::hypervisor::{Hypervisor, HypervisorError};
 
 /// Threads with one hypervisor. They end when it is dropped and idle.
-pub struct Pool {
+pub struct BlockingWorkers {
     jobs_tx: Sender<Job>,
     threads: Threads,
     runtime: Handle,
@@ -61,11 +61,11 @@ const HANGING_MAX: usize = 28;
 const STACK_BYTES: usize = 512 << 10;
 /// A call that has begun and not ended after this long is given up. libvirt itself waits 30 s for a
 /// guest that is busy and then says so, which is no sign of a hypervisor that hangs.
-pub const CALL_PATIENCE: Duration = Duration::from_secs(45);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// What is said of a call that was given up.
-pub const GIVEN_UP: &str = "it did not answer in time; whether it was done is not known";
+pub const CALL_TIMED_OUT: &str = "it did not answer in time; whether it was done is not known";
 
-impl Pool {
+impl BlockingWorkers {
     /// To be called inside a tokio runtime, whose clock tells when a call hangs.
     pub fn start(hypervisor: &Arc<dyn Hypervisor>) -> std::io::Result<Self> {
         let (jobs_tx, jobs_rx) = channel();
@@ -91,20 +91,20 @@ impl Pool {
     pub fn submit<T: Send + 'static>(
         &self,
         ends_tx: &mpsc::Sender<T>,
-        patience: Duration,
-        given_up: T,
+        time_limit: Duration,
+        on_timeout: T,
         call: impl FnOnce(&dyn Hypervisor) -> T + Send + 'static,
     ) {
         let (threads, runtime) = (self.threads.clone(), self.runtime.clone());
         let ends_tx = ends_tx.clone();
         let job = move |hypervisor: &dyn Hypervisor| {
-            let state = Arc::new(Mutex::new(Call::InFlight(given_up)));
+            let state = Arc::new(Mutex::new(Call::InFlight(on_timeout)));
             // From here on: a call that waits for a thread is not late.
             let timer = runtime.spawn({
                 let (state, ends_tx, threads) =
                     (Arc::clone(&state), ends_tx.clone(), threads.clone());
                 async move {
-                    tokio::time::sleep(patience).await;
+                    tokio::time::sleep(time_limit).await;
                     if let Some(end) = give_up(&state, &threads) {
                         let _ = ends_tx.send(end).await;
                     }
@@ -128,13 +128,13 @@ impl Pool {
     /// nothing about the hypervisor's other guests.
     pub async fn ask<T: Send + 'static>(
         &self,
-        patience: Duration,
+        time_limit: Duration,
         question: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
     ) -> Result<T, HypervisorError> {
-        let (answer_tx, mut answer_rx) = mpsc::channel(1);
-        let given_up = Err(HypervisorError::Busy(GIVEN_UP.to_owned()));
-        self.submit(&answer_tx, patience, given_up, question);
-        answer_rx.recv().await.expect("a pool answers every call")
+        let (response_tx, mut response_rx) = mpsc::channel(1);
+        let on_timeout = Err(HypervisorError::Busy(CALL_TIMED_OUT.to_owned()));
+        self.submit(&response_tx, time_limit, on_timeout, question);
+        response_rx.recv().await.expect("a pool answers every call")
     }
 }
 
@@ -142,13 +142,13 @@ impl Pool {
 pub(crate) async fn apart<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HypervisorError> {
-    let (answer_tx, answer_rx) = oneshot::channel();
+    let (response_tx, response_rx) = oneshot::channel();
     std::thread::Builder::new()
         .name("long-work".to_owned())
         .stack_size(STACK_BYTES)
-        .spawn(move || drop(answer_tx.send(work())))
+        .spawn(move || drop(response_tx.send(work())))
         .map_err(|error| HypervisorError::Busy(format!("no thread for it: {error}")))?;
-    answer_rx.await.map_err(|_| HypervisorError::Busy("it was given up".to_owned()))
+    response_rx.await.map_err(|_| HypervisorError::Busy("it was given up".to_owned()))
 }
 
 /// Gives up a call that is in flight; gives what is to be said then.
@@ -223,7 +223,7 @@ fn work(jobs_rx: &Mutex<Receiver<Job>>, hypervisor: &dyn Hypervisor) {
     }
 }
 
-impl fmt::Debug for Pool {
+impl fmt::Debug for BlockingWorkers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool").finish_non_exhaustive()
     }
@@ -239,7 +239,7 @@ mod tests {
 
     /// A pool, calls that hang in it until they are released, and their ends.
     struct Hung {
-        pool: Pool,
+        pool: BlockingWorkers,
         /// Calls hang as long as it lives.
         release_tx: Option<Sender<()>>,
         release_rx: Arc<Mutex<Receiver<()>>>,
@@ -255,21 +255,21 @@ mod tests {
             let hypervisor: Arc<dyn Hypervisor> = Arc::new(simulated);
             let (release_tx, release_rx) = channel();
             let (ends_tx, ends_rx) = mpsc::channel(100);
-            let pool = Pool::start(&hypervisor).unwrap();
+            let pool = BlockingWorkers::start(&hypervisor).unwrap();
             let release_rx = Arc::new(Mutex::new(release_rx));
             Self { pool, release_tx: Some(release_tx), release_rx, ends_tx, ends_rx, _dir: dir }
         }
 
         fn submit_hanging(&self) {
             let release_rx = Arc::clone(&self.release_rx);
-            self.pool.submit(&self.ends_tx, CALL_PATIENCE, "given up", move |_| {
+            self.pool.submit(&self.ends_tx, CALL_TIMEOUT, "given up", move |_| {
                 let _ = release_rx.lock().unwrap().recv();
                 "came back"
             });
         }
 
         fn submit_quick(&self) {
-            self.pool.submit(&self.ends_tx, CALL_PATIENCE, "given up", |_| "done");
+            self.pool.submit(&self.ends_tx, CALL_TIMEOUT, "given up", |_| "done");
         }
 
         fn release(&mut self) {
@@ -338,7 +338,7 @@ mod tests {
         }
         assert_eq!(hung.hanging(), HANGING_MAX);
         hung.submit_quick();
-        tokio::time::advance(2 * CALL_PATIENCE).await;
+        tokio::time::advance(2 * CALL_TIMEOUT).await;
         assert!(hung.ends_rx.try_recv().is_err(), "no thread is left for it");
         hung.release();
         assert_eq!(hung.next_end_in_time().await.1, "done");

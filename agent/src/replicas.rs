@@ -1,39 +1,36 @@
-//! Copies of VMs' disks on other hosts, for when their own is lost.
+//! Replication of VM disks to another host, for failover.
 //!
-//! ```text
-//! VM's host                                              host that keeps the copy
-//!   Copier ── files of one moment ──> Replicator ─────────> Shelf
-//!                                        │ how old is yours?   │ <dir>/replicas/<vm>/
-//!                                        │ what is like this?  │ signature of the last copy
-//!                                        │ the difference      │ written beside that
-//!                                        └ that was all        └ one note makes it the VM's copy
-//! ```
-//! Who sends what to whom is in the desired sets. When the VM is to begin from its copy, the files are renamed
-//! into its place, once.
+//! The [`Replicator`] on the VM's host takes a point-in-time copy. For each file it fetches the
+//! signature of the previous replica and sends a delta. The [`ReplicaStore`] on the replica host
+//! writes the new files next to the old ones and commits them by replacing a manifest.
+//!
+//! The desired sets name the two hosts. On failover, the replica's files are renamed into the VM's
+//! directory exactly once.
 
 mod coding;
 mod replicator;
 mod shelf;
 
-use novacron_protocol::replica::{DesiredReplica, ObservedReplica, ReplicaNews, ReplicaPart};
+use novacron_protocol::replica::{DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationSide};
 
-pub(crate) use replicator::{Job, Jobs, Replicator, Troubles};
-pub(crate) use shelf::{Kept, Shelf};
+pub(crate) use replicator::{ReplicationJob, ReplicationJobs, Replicator, ReplicationErrors};
+pub(crate) use shelf::{ReplicaTimes, ReplicaStore};
 
-/// What is to be said of the copies that the host's set names. Nothing of those that it cannot look at: they may be whole.
+/// Returns the status of each replica in the desired set. Replicas on unmounted storage are
+/// omitted, because they may be intact.
 pub(crate) fn observed(
     desired: &[DesiredReplica],
-    kept: &Kept,
-    troubles: &Troubles,
+    stored: &ReplicaTimes,
+    last_errors: &ReplicationErrors,
 ) -> Vec<ObservedReplica> {
     let observed = desired.iter().filter_map(|replica| {
-        let news = match replica.part {
-            ReplicaPart::Sent { .. } => {
-                ReplicaNews::Sent(troubles.get(&replica.vm).cloned().unwrap_or_default())
+        let status = match replica.side {
+            ReplicationSide::Sender { .. } => {
+                ReplicaStatus::Sender(last_errors.get(&replica.vm).cloned().unwrap_or_default())
             }
-            ReplicaPart::Kept { .. } => ReplicaNews::Kept(*kept.get(&replica.vm)?),
+            ReplicationSide::Receiver { .. } => ReplicaStatus::Receiver(*stored.get(&replica.vm)?),
         };
-        Some(ObservedReplica { vm: replica.vm, news })
+        Some(ObservedReplica { vm: replica.vm, status })
     });
     observed.collect()
 }

@@ -1,12 +1,8 @@
-//! The running agent: one event loop that owns the core, and what it hands work to.
+//! The running agent: one event loop that owns the reconciler and dispatches its actions.
 //!
-//! ```text
-//!   members ──words──┐                        ┌──> pool: hypervisor calls ──┐
-//!   links  ──events──┼──> event loop ─actions─┼──> prepare tasks ───────────┼──inputs──> event loop
-//!   timers ──────────┘    (core::Host)        └──> journal writes ──────────┘
-//! ```
-//! The loop never blocks. Losing members, one or all, is only a link event: VMs go on. Starting and
-//! stopping the agent touches no VM: the core begins with a look.
+//! Control-plane messages, link events and timers feed the loop. Hypervisor calls, image downloads
+//! and journal writes run elsewhere and report back as inputs, so the loop never blocks. VMs keep
+//! running when the control plane is unreachable and when the agent restarts.
 
 mod calls;
 mod copies;
@@ -24,17 +20,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::telemetry::{VmCounters, VmRates};
-use novacron_agent_core::{Acceptance, Action, DesiredRefusal, Domain, Host, Outcome, rendezvous};
+use novacron_agent_core::{Acceptance, HostAction, DesiredRejection, DomainInfo, HostReconciler, TaskOutcome, rendezvous};
 use novacron_daemon::{Clock, clock, systemd};
-use novacron_protocol::api::local::{LocalAnswer, LocalRequest};
+use novacron_protocol::api::local::{LocalResponse, LocalRequest};
 use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
-use novacron_protocol::wire::call::Held;
-use novacron_protocol::wire::hello::{HelloRefusal, Peer};
+use novacron_protocol::wire::call::HostState;
+use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_protocol::wire::join::MemberAddress;
-use novacron_protocol::wire::telemetry::Batch;
+use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_protocol::{ByteCount, HostId, MemberId, Millis, Name, VmId};
 use novacron_transport::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
@@ -44,32 +40,32 @@ use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::config::Config;
-use crate::copier::Copier;
-use crate::disk_capacity::{self, DiskGauge, DiskRoom};
-use crate::hypervisor::{self, About, EventSink, HypervisorError, HypervisorEvent, Networks};
+use crate::copier::DiskCopier;
+use crate::disk_capacity::{self, DiskGauge, DiskCapacity};
+use crate::hypervisor::{self, HostInfo, EventSink, HypervisorError, HypervisorEvent, HostNetworks};
 use crate::images::ImageStore;
-use crate::inquiry::{Ask, Inquiries};
+use crate::inquiry::{LoopQuery, RpcHandler};
 use crate::journal::{self, JournalError, JournalStore};
 use crate::link::{self, CappedLink};
 use crate::local;
 use crate::members::{MembersError, MembersFile, own_address};
 use crate::metrics::HostSampler;
-use crate::migration::{Arrivals, Asked, Departures, Keepsakes};
-use crate::pool::Pool;
-use crate::replicas::{Replicator, Shelf};
-use crate::seals::Seals;
-use crate::uplink::{Uplink, Word};
+use crate::migration::{MigrationDestination, MigrationQuery, MigrationSource, MigrationCache};
+use crate::pool::BlockingWorkers;
+use crate::replicas::{Replicator, ReplicaStore};
+use crate::seals::SignatureVerifier;
+use crate::uplink::{Uplink, ControlMessage};
 use crate::vm_files::{self, VmFiles, make_dir};
-use calls::{Calls, Question};
-use copies::Copies;
-use definitions::Turns;
+use calls::{HypervisorCalls, CallStatus};
+use copies::ReplicationTracker;
+use definitions::DriftCheckQueue;
 use executor::Executor;
-use keeper::Keeper;
+use keeper::JournalWriter;
 use lease::LeaseHolder;
-use reporter::{Hearing, Reporter};
+use reporter::{LeaderSession, Reporter};
 use samples::SampleSender;
 
-/// Why an agent cannot start, or cannot go on.
+/// A fatal error at startup or in the event loop.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
@@ -82,60 +78,64 @@ pub enum RunError {
     Journal(#[from] JournalError),
     #[error(transparent)]
     Hypervisor(#[from] HypervisorError),
-    #[error("{what}: {source}")]
-    Io { what: String, source: std::io::Error },
+    #[error("{context}: {source}")]
+    Io { context: String, source: std::io::Error },
     #[error("{0}")]
     Config(String),
 }
 
-/// Something that work which was handed out came to.
+/// An event or task result delivered to the event loop.
 #[derive(Debug)]
-pub(crate) enum Input {
+pub(crate) enum LoopInput {
     Persisted(Result<(), JournalError>),
-    Observed(Result<Vec<Domain>, HypervisorError>),
+    Observed(Result<Vec<DomainInfo>, HypervisorError>),
     TaskDone {
         vm: VmId,
-        outcome: Outcome,
+        outcome: TaskOutcome,
     },
     Hypervisor(HypervisorEvent),
-    About(Result<(About, DiskRoom), HypervisorError>),
+    HostInfo(Result<(HostInfo, DiskCapacity), HypervisorError>),
     Counters(Result<BTreeMap<VmId, VmCounters>, HypervisorError>),
-    /// Parts of a domain's definition that somebody else has changed.
+    /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
     Compared {
         vm: VmId,
         changes: Result<Vec<String>, HypervisorError>,
     },
-    Supplies(Result<Option<Networks>, HypervisorError>, Option<DiskRoom>),
-    /// The agent of the host `from` asks about a VM that comes from there.
-    Asked {
+    InventoryRefresh(Result<Option<HostNetworks>, HypervisorError>, Option<DiskCapacity>),
+    /// A query from host `from` about a VM that it is migrating here.
+    Migration {
         vm: VmId,
         from: HostId,
         attempt: u32,
-        asked: Asked,
+        query: MigrationQuery,
     },
-    /// Somebody on the host asks.
+    /// A request on the admin socket.
     Local {
         request: LocalRequest,
-        answer_tx: oneshot::Sender<LocalAnswer>,
+        response_tx: oneshot::Sender<LocalResponse>,
     },
-    /// Asks whether the loop turns.
+    /// A liveness probe for the systemd watchdog.
     Alive(oneshot::Sender<()>),
 }
 
-/// Inputs that wait for the loop. At the bound whoever did the work waits; only a hypervisor's
-/// event is dropped, which the next look makes up for.
+/// Capacity of the input queue. When it is full, workers wait and hypervisor events are dropped;
+/// the next poll catches up.
 const INPUTS_MAX: usize = 1024;
-/// Inputs taken in one turn, so that many of them cost one report.
+/// Maximum inputs handled per iteration, so that a burst produces one report.
 const INPUTS_PER_TURN: usize = 64;
-/// How often files that nobody needs are looked for, and the inventory is asked for anew. An image
-/// whose last VM went is kept so long: often the next VM wants it again.
+/// Interval for collecting unused images and refreshing host information. An unused image stays
+/// cached until then, because a new VM often needs it.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(3600);
-/// How often it is looked for bridges, networks and room on disks: whoever makes them wants to use them.
-const SUPPLIES_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval for refreshing bridges, networks and disk capacity, so that new ones become usable
+/// quickly.
+const INVENTORY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs the agent until `stop` comes, or until it cannot go on.
+/// Runs the agent until `stop` completes.
+///
+/// # Errors
+/// If the data directory, identity or journal is unusable, or a journal or lease write fails.
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
-    let io = |what: &Path, source| RunError::Io { what: what.display().to_string(), source };
+    let io = |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
     let data_dir = config.data_dir.clone();
     make_dir(&data_dir).map_err(|error| io(&data_dir, error))?;
     let identity = Identity::load(&data_dir)?;
@@ -144,9 +144,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     };
     let identity = IdentityStore::new(identity);
     let members = MembersFile::open(&data_dir)?;
-    let seals = Seals::new(host_id, identity.current());
+    let signatures = SignatureVerifier::new(host_id, identity.current());
     let (journal, found) =
-        JournalStore::open(&data_dir.join(journal::DIR), |set, seal| seals.fits(set, seal))?;
+        JournalStore::open(&data_dir.join(journal::DIR), |set, signature| signatures.is_valid(set, signature))?;
     let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
     make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
@@ -154,67 +154,67 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let vms = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
         .map_err(|error| io(&vms_dir, error))?;
 
-    let door =
+    let admin_socket =
         local::listen(&data_dir).map_err(|error| io(&data_dir.join(local::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
-    let (asks_tx, asks_rx) = mpsc::channel(1);
+    let (queries_tx, queries_rx) = mpsc::channel(1);
     let sink = sink(inputs_tx.clone());
     let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
     let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
-    let pool = Pool::start(&hypervisor).map_err(|error| io(Path::new("threads"), error))?;
+    let pool = BlockingWorkers::start(&hypervisor).map_err(|error| io(Path::new("threads"), error))?;
     let pool = Arc::new(pool);
-    let inquiries = Inquiries::new(vms.clone(), Arc::clone(&pool), asks_tx);
-    let (uplink, links_rx, words_rx) =
-        Uplink::start(Arc::clone(&identity), config.port, members.list(), inquiries)
+    let rpc_handler = RpcHandler::new(vms.clone(), Arc::clone(&pool), queries_tx);
+    let (uplink, links_rx, messages_rx) =
+        Uplink::start(Arc::clone(&identity), config.port, members.list(), rpc_handler)
             .map_err(|error| io(Path::new("UDP socket"), error))?;
 
     let needs_images = hypervisor.needs_images();
     let arriving = Arc::clone(&images);
-    let keepsakes = Keepsakes::open(config.keepsakes_dir(), config.keepsakes);
-    let (kept, comers_tx) = (keepsakes.clone(), inputs_tx.clone());
+    let migration_cache = MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
+    let (cache, migration_tx) = (migration_cache.clone(), inputs_tx.clone());
     let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
-    let shelf = Shelf::open(vms.clone(), wall);
-    let arrivals = Arrivals::new(&hypervisor, vms.clone(), arriving, kept, comers_tx);
-    uplink.receive(arrivals, shelf.clone());
-    let copier = Copier::new(&hypervisor, vms.clone(), Arc::clone(&images));
+    let replica_store = ReplicaStore::open(vms.clone(), wall);
+    let inbound = MigrationDestination::new(&hypervisor, vms.clone(), arriving, cache, migration_tx);
+    uplink.receive(inbound, replica_store.clone());
+    let copier = DiskCopier::new(&hypervisor, vms.clone(), Arc::clone(&images));
     let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
-    let copies = Copies::new(shelf.clone(), jobs_tx, replicator.troubles());
-    let unmounted = shelf.clone();
-    let (files, ours, kept) = (vms, images, keepsakes.clone());
-    let departures =
-        Departures::new(&hypervisor, &pool, &uplink, files.clone(), ours, kept, config.multifd);
+    let replication = ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
+    let unmounted = replica_store.clone();
+    let (files, ours, cache) = (vms, images, migration_cache.clone());
+    let outbound =
+        MigrationSource::new(&hypervisor, &pool, &uplink, files.clone(), ours, cache, config.multifd);
     let threads = |error| io(Path::new("threads"), error);
-    let slow = Pool::start(&hypervisor).map_err(threads)?;
-    let calls = Calls::new(pool, slow, inputs_tx.clone());
-    let journal = Keeper::start(journal, inputs_tx.clone()).map_err(threads)?;
-    let executor = Executor::new(calls, copier, shelf, &uplink, journal, departures);
+    let slow = BlockingWorkers::start(&hypervisor).map_err(threads)?;
+    let calls = HypervisorCalls::new(pool, slow, inputs_tx.clone());
+    let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
+    let executor = Executor::new(calls, copier, replica_store, &uplink, journal, outbound);
     let name = config.host_name().map_err(RunError::Config)?;
     let mut lease =
         LeaseHolder::open(&config, needs_images).map_err(|error| io(&data_dir, error))?;
-    let mut core = Host::new(clock::since_boot(), found);
-    core.await_word(clock::since_boot());
-    if let Some(answered) = lease.answered() {
-        core.handle_lease(clock::since_boot(), answered);
+    let mut core = HostReconciler::new(clock::since_boot(), found);
+    core.await_desired_set(clock::since_boot());
+    if let Some(renewed_at) = lease.renewed_at() {
+        core.handle_lease(clock::since_boot(), renewed_at);
     }
-    // The last agent may have ended between its journal and this.
-    lease.guard(&core).map_err(unguarded)?;
-    tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starts");
-    let disk_dirs = Arc::clone(files.dirs());
+    // The previous agent process may have exited between writing the journal and the lease file.
+    lease.sync_protected(&core).map_err(lease_file_error)?;
+    tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
+    let storage_pools = Arc::clone(files.dirs());
     let mut agent = Agent {
         host_id,
         core,
         lease,
-        seals,
+        signatures,
         volumes_rx: files.volumes().watch(),
-        disk_dirs_rx: files.dirs().watch(),
-        gauge: DiskGauge::new(files.clone(), config.keepsakes_dir()),
+        mounts_rx: files.dirs().watch(),
+        gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
         files,
         sampler: HostSampler::new(vms_dir),
         rates: VmRates::default(),
         reporter: Reporter::default(),
         samples: SampleSender::default(),
         link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
-        about: None,
+        host_info: None,
         inventory: None,
         described: false,
         name,
@@ -222,28 +222,28 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
         clock: Clock::start(),
         config,
         executor,
-        turns: Turns::default(),
-        keepsakes: keepsakes.clone(),
+        drift_checks: DriftCheckQueue::default(),
+        migration_cache: migration_cache.clone(),
         members,
-        taking: BTreeMap::new(),
-        asks_rx,
-        copies,
+        handovers: BTreeMap::new(),
+        queries_rx,
+        replication,
     };
     systemd::ready("running");
     let alive = || alive(inputs_tx.clone());
     let ended = tokio::select! {
-        ended = agent.turn(&uplink, inputs_rx, links_rx, words_rx) => ended,
+        ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
         () = stop => Ok(()),
-        () = local::serve(door, inputs_tx.clone()) => Ok(()),
+        () = local::serve(admin_socket, inputs_tx.clone()) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
-        () = keepsakes.look_after(async |vms| uplink.existing(vms).await) => Ok(()),
+        () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = replicator.run() => Ok(()),
-        () = unmounted.look_after() => Ok(()),
-        () = disk_dirs.look_after() => Ok(()),
+        () = unmounted.monitor_mounts() => Ok(()),
+        () = storage_pools.monitor() => Ok(()),
         () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
     };
     systemd::stopping();
-    tracing::info!("agent stops; its VMs run on");
+    tracing::info!("agent stopping; VMs keep running");
     if let Some(link) = &agent.link {
         link.save();
     }
@@ -251,69 +251,69 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     ended
 }
 
-fn unguarded(source: std::io::Error) -> RunError {
-    RunError::Io { what: "cannot note which VMs need a lease".to_owned(), source }
+fn lease_file_error(source: std::io::Error) -> RunError {
+    RunError::Io { context: "cannot write lease file".to_owned(), source }
 }
 
-/// What the event loop owns.
+/// State owned by the event loop.
 struct Agent {
     host_id: HostId,
-    core: Host,
+    core: HostReconciler,
     lease: LeaseHolder,
-    seals: Seals,
+    signatures: SignatureVerifier,
     files: VmFiles,
     gauge: DiskGauge,
     sampler: HostSampler,
     rates: VmRates,
     reporter: Reporter,
     samples: SampleSender,
-    /// `None` where the operator has set no caps.
+    /// Bandwidth cap enforcement, if caps are configured.
     link: Option<CappedLink>,
-    /// `None` before the hypervisor has described itself.
+    /// The inventory to report; `None` until host information is available.
     inventory: Option<HostInventory>,
-    /// Whether the hypervisor was asked to, since it answers.
+    /// Whether host information has been requested and the request has not failed.
     described: bool,
-    /// What the hypervisor said of itself last.
-    about: Option<About>,
+    /// The latest host information from the hypervisor.
+    host_info: Option<HostInfo>,
     name: Name,
-    /// The last failed dial of each member, to be told once.
+    /// The last connection error per member, to avoid logging it repeatedly.
     failures: BTreeMap<MemberId, String>,
     clock: Clock,
     config: Config,
     executor: Executor,
-    turns: Turns,
-    keepsakes: Keepsakes,
+    drift_checks: DriftCheckQueue,
+    migration_cache: MigrationCache,
     members: MembersFile,
-    /// VMs that were given to this host and are being resumed, and who waits for that.
-    taking: BTreeMap<VmId, oneshot::Sender<bool>>,
-    asks_rx: mpsc::Receiver<Ask>,
-    /// Disks of this host that no VM has.
+    /// Handovers whose response is pending until the guest resumes.
+    handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
+    queries_rx: mpsc::Receiver<LoopQuery>,
+    /// This host's detached volumes.
     volumes_rx: watch::Receiver<Vec<Volume>>,
-    /// Directories for disks whose file systems are there.
-    disk_dirs_rx: watch::Receiver<Vec<PathBuf>>,
-    copies: Copies,
+    /// The storage directories that are mounted.
+    mounts_rx: watch::Receiver<Vec<PathBuf>>,
+    replication: ReplicationTracker,
 }
 
 impl Agent {
     /// The event loop; ends only with an error.
-    async fn turn(
+    async fn run_loop(
         &mut self,
         uplink: &Uplink,
-        mut inputs_rx: mpsc::Receiver<Input>,
+        mut inputs_rx: mpsc::Receiver<LoopInput>,
         mut links_rx: mpsc::Receiver<LinkEvent>,
-        mut words_rx: mpsc::Receiver<Word>,
+        mut messages_rx: mpsc::Receiver<ControlMessage>,
     ) -> Result<(), RunError> {
         let mut heartbeats = ticks(self.config.heartbeat_interval());
         let mut samples = ticks(self.config.metrics_interval());
         let mut upkeep = ticks(UPKEEP_INTERVAL);
-        let mut supplies = ticks(SUPPLIES_INTERVAL);
-        let mut link_turns = ticks(link::TURN);
+        let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
+        let mut rebalances = ticks(link::REBALANCE_INTERVAL);
         loop {
             self.act();
-            let replicas = self.copies.look(&self.core);
+            let replicas = self.replication.sync(&self.core);
             let inventory = self.inventory.as_ref();
-            if self.reporter.tell(uplink, &self.core, inventory, replicas) == Hearing::New {
-                self.reporter.beat(uplink, self.heartbeat());
+            if self.reporter.send_changes(uplink, &self.core, inventory, replicas) == LeaderSession::New {
+                self.reporter.send_heartbeat(uplink, self.heartbeat());
             }
             let timeout = self.core.poll_timeout();
             tokio::select! {
@@ -325,12 +325,12 @@ impl Agent {
                     }
                 }
                 Some(event) = links_rx.recv() => self.handle_link(event, uplink),
-                Some(word) = words_rx.recv() => self.handle_word(word, uplink),
-                Some(ask) = self.asks_rx.recv() => match ask {
-                    Ask::Held(answer_tx) => drop(answer_tx.send(self.held())),
-                    Ask::Owns(vm, answer_tx) => {
-                        let is_certain = self.core.held().is_some();
-                        let _ = answer_tx.send(is_certain.then(|| self.core.owns(vm)));
+                Some(control) = messages_rx.recv() => self.handle_message(control, uplink),
+                Some(query) = self.queries_rx.recv() => match query {
+                    LoopQuery::HostState(response_tx) => drop(response_tx.send(self.host_state())),
+                    LoopQuery::Owns(vm, response_tx) => {
+                        let is_certain = self.core.resync_state().is_some();
+                        let _ = response_tx.send(is_certain.then(|| self.core.owns(vm)));
                     }
                 },
                 Ok(()) = self.volumes_rx.changed() => {
@@ -338,124 +338,125 @@ impl Agent {
                         inventory.volumes = self.volumes_rx.borrow_and_update().clone();
                     }
                 }
-                Ok(()) = self.disk_dirs_rx.changed(), if !self.executor.calls.is_describing() => {
+                Ok(()) = self.mounts_rx.changed(), if !self.executor.calls.is_describing() => {
                     self.describe();
                 }
                 () = sleep_until(timeout) => self.core.handle_timeout(clock::since_boot()),
-                () = self.reporter.rested() => {}
-                () = self.copies.changed() => {}
+                () = self.reporter.report_due() => {}
+                () = self.replication.changed() => {}
                 _ = heartbeats.tick() => {
-                    // A machine that slept has lost time that no timer has seen.
+                    // Timers do not advance during host suspend, so check deadlines against the
+                    // boot clock.
                     self.core.handle_timeout(clock::since_boot());
-                    self.reporter.beat(uplink, self.heartbeat());
+                    self.reporter.send_heartbeat(uplink, self.heartbeat());
                 }
                 _ = samples.tick() => self.begin_sample(uplink),
-                _ = upkeep.tick() => self.keep_up(),
-                _ = supplies.tick(), if self.inventory.is_some() => {
+                _ = upkeep.tick() => self.run_upkeep(),
+                _ = inventory_refresh.tick(), if self.inventory.is_some() => {
                     let gauge = self.gauge.clone();
-                    self.executor.calls.look_at_supplies(move || gauge.read());
+                    self.executor.calls.refresh_inventory(move || gauge.read());
                 }
-                _ = link_turns.tick(), if self.link.is_some() => self.turn_link(uplink),
+                _ = rebalances.tick(), if self.link.is_some() => self.rebalance_link(uplink),
             }
         }
     }
 
     fn act(&mut self) {
         while let Some(action) = self.core.poll_action() {
-            if let Action::Perform { vm, task } = &action {
-                tracing::debug!(%vm, task = task.as_str(), "begins");
+            if let HostAction::Perform { vm, task } = &action {
+                tracing::debug!(%vm, task = task.as_str(), "task started");
             }
-            self.executor.perform(action, &mut self.seals);
+            self.executor.perform(action, &mut self.signatures);
         }
-        for vm in self.turns.take() {
-            if self.core.begin_comparison(vm) {
+        for vm in self.drift_checks.take() {
+            if self.core.begin_drift_check(vm) {
                 self.executor.compare(vm);
             }
         }
     }
 
-    fn handle_input(&mut self, input: Input, uplink: &Uplink) -> Result<(), RunError> {
+    fn handle_input(&mut self, input: LoopInput, uplink: &Uplink) -> Result<(), RunError> {
         let now = clock::since_boot();
         match input {
-            Input::Persisted(result) => {
+            LoopInput::Persisted(result) => {
                 result?;
                 self.core.handle_persisted(now);
-                // Before anything is done for it: the guard must know first.
-                self.lease.guard(&self.core).map_err(unguarded)?;
+                // Update the fencer before acting on the new desired set.
+                self.lease.sync_protected(&self.core).map_err(lease_file_error)?;
             }
-            Input::Observed(Ok(domains)) => {
-                let back = self.core.hypervisor() == HypervisorHealth::Unreachable;
+            LoopInput::Observed(Ok(domains)) => {
+                let reconnected = self.core.hypervisor() == HypervisorHealth::Unreachable;
                 self.core.handle_observed(now, &domains);
                 let ids: Vec<VmId> = self.core.vms().map(|(vm, _)| vm.id).collect();
-                self.turns.handle_look(&ids);
-                if back || !self.described {
-                    tracing::info!(domains = domains.len(), "the hypervisor answers");
+                self.drift_checks.handle_poll(&ids);
+                if reconnected || !self.described {
+                    tracing::info!(domains = domains.len(), "hypervisor is reachable");
                     self.described = true;
                     self.describe();
                 }
             }
-            Input::Observed(Err(error)) => {
-                self.note_lost(&error);
-                self.core.handle_unobserved(now);
+            LoopInput::Observed(Err(error)) => {
+                self.log_hypervisor_lost(&error);
+                self.core.handle_observe_failed(now);
             }
-            Input::TaskDone { vm, outcome } => self.handle_task_done(now, vm, outcome),
-            Input::Hypervisor(HypervisorEvent::Domain(vm)) => {
-                self.executor.departures.handle_domain_event(vm);
+            LoopInput::TaskDone { vm, outcome } => self.handle_task_done(now, vm, outcome),
+            LoopInput::Hypervisor(HypervisorEvent::Domain(vm)) => {
+                self.executor.outbound.handle_domain_event(vm);
                 self.core.handle_domain_event(now, vm);
             }
-            Input::Hypervisor(HypervisorEvent::Changed(vm)) => self.turns.want(vm),
-            Input::Hypervisor(HypervisorEvent::Lost) => self.core.handle_hypervisor_lost(now),
-            Input::About(about) => self.handle_about(about, uplink),
-            Input::Compared { vm, changes: Ok(changes) } => {
-                self.core.handle_compared(now, vm, &changes);
+            LoopInput::Hypervisor(HypervisorEvent::Changed(vm)) => self.drift_checks.push(vm),
+            LoopInput::Hypervisor(HypervisorEvent::Lost) => self.core.handle_hypervisor_lost(now),
+            LoopInput::HostInfo(host_info) => self.handle_host_info(host_info, uplink),
+            LoopInput::Compared { vm, changes: Ok(changes) } => {
+                self.core.handle_drift_checked(now, vm, &changes);
             }
-            Input::Compared { vm, changes: Err(error) } => {
-                tracing::debug!(%vm, %error, "its definition was not compared");
+            LoopInput::Compared { vm, changes: Err(error) } => {
+                tracing::debug!(%vm, %error, "drift check failed");
             }
-            Input::Counters(counters) => self.handle_counters(now, counters, uplink),
-            Input::Supplies(networks, room) => {
-                // What it had stands as long as the hypervisor is silent.
-                if let (Ok(networks), Some(about)) = (networks, &mut self.about) {
-                    about.networks = networks;
+            LoopInput::Counters(counters) => self.handle_counters(now, counters, uplink),
+            LoopInput::InventoryRefresh(networks, disk_space) => {
+                // Keep the previous networks while the hypervisor is unreachable.
+                if let (Ok(networks), Some(host_info)) = (networks, &mut self.host_info) {
+                    host_info.networks = networks;
                 }
-                if let Some(room) = room {
-                    self.take_inventory(room, uplink);
+                if let Some(disk_space) = disk_space {
+                    self.update_inventory(disk_space, uplink);
                 }
             }
-            Input::Asked { vm, from, attempt, asked } => match asked {
-                Asked::Arrive { answer_tx } => {
-                    let opening = self.core.handle_arrive(now, vm, from, attempt);
-                    let cards = self.core.vm(vm).map(|(desired, _)| vm_files::cards(desired));
-                    // Who asked may have gone.
-                    let _ = answer_tx.send((opening, cards.unwrap_or_default()));
+            LoopInput::Migration { vm, from, attempt, query } => match query {
+                MigrationQuery::Arrive { response_tx } => {
+                    let opening = self.core.handle_prepare_migration(now, vm, from, attempt);
+                    let nics = self.core.vm(vm).map(|(desired, _)| vm_files::nics(desired));
+                    // The requester may have disconnected.
+                    let _ = response_tx.send((opening, nics.unwrap_or_default()));
                 }
-                Asked::TakeOver { answer_tx } => {
-                    let taken = self.core.handle_taken(now, vm, from, attempt);
+                MigrationQuery::TakeOver { response_tx } => {
+                    let taken = self.core.handle_handover(now, vm, from, attempt);
                     if taken && !self.core.is_settled(vm) {
-                        // Answered when the guest runs, or was ended.
-                        self.taking.insert(vm, answer_tx);
+                        // Respond once the guest has been resumed or stopped.
+                        self.handovers.insert(vm, response_tx);
                     } else {
-                        let _ = answer_tx.send(taken);
+                        let _ = response_tx.send(taken);
                     }
                 }
             },
-            Input::Local { request, answer_tx } => {
+            LoopInput::Local { request, response_tx } => {
                 let calls = &self.executor.calls;
-                orders::handle(&mut self.core, &self.files, calls, now, request, answer_tx);
+                orders::handle(&mut self.core, &self.files, calls, now, request, response_tx);
             }
-            Input::Alive(answer) => drop(answer.send(())),
+            LoopInput::Alive(response) => drop(response.send(())),
         }
         Ok(())
     }
 
-    fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: Outcome) {
+    fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
         self.executor.handle_task_done(vm);
-        if let Some(answer_tx) = self.taking.remove(&vm) {
-            let _ = answer_tx.send(outcome == Outcome::Done);
+        if let Some(response_tx) = self.handovers.remove(&vm) {
+            let _ = response_tx.send(outcome == TaskOutcome::Done);
         }
         match &outcome {
-            Outcome::Refused(reason) => tracing::warn!(%vm, reason, "a VM's task failed"),
-            other => tracing::debug!(%vm, outcome = ?other, "ends"),
+            TaskOutcome::Rejected(reason) => tracing::warn!(%vm, reason, "task failed"),
+            other => tracing::debug!(%vm, outcome = ?other, "task finished"),
         }
         self.core.handle_task_done(now, vm, outcome);
     }
@@ -463,36 +464,36 @@ impl Agent {
     fn describe(&mut self) {
         let (files, gauge) = (self.files.clone(), self.gauge.clone());
         self.executor.calls.describe(move || {
-            files.volumes().look_again();
+            files.volumes().rescan();
             gauge.read()
         });
     }
 
-    fn handle_about(&mut self, about: Result<(About, DiskRoom), HypervisorError>, uplink: &Uplink) {
+    fn handle_host_info(&mut self, host_info: Result<(HostInfo, DiskCapacity), HypervisorError>, uplink: &Uplink) {
         self.executor.calls.handle_described();
-        match about {
-            Ok((about, room)) => {
-                self.about = Some(about);
-                self.take_inventory(room, uplink);
+        match host_info {
+            Ok((host_info, disk_space)) => {
+                self.host_info = Some(host_info);
+                self.update_inventory(disk_space, uplink);
             }
             Err(error) => {
                 self.described = false;
-                tracing::warn!(%error, "the hypervisor does not describe itself");
+                tracing::warn!(%error, "cannot get host information from the hypervisor");
             }
         }
     }
 
-    fn turn_link(&mut self, uplink: &Uplink) {
+    fn rebalance_link(&mut self, uplink: &Uplink) {
         if let Some(link) = &mut self.link {
-            link.turn(self.clock.timestamp(), &uplink.sessions());
+            link.rebalance(self.clock.timestamp(), &uplink.sessions());
         }
     }
 
-    /// Begins a sample of the host and its VMs: of the host alone where the hypervisor is silent.
+    /// Starts a metrics sample. Only host metrics are sent while the hypervisor is unresponsive.
     fn begin_sample(&mut self, uplink: &Uplink) {
-        let is_there = self.core.hypervisor() == HypervisorHealth::Ready;
-        if !is_there || self.executor.calls.count() == Question::Unanswered {
-            self.tell_sample(BTreeMap::new(), uplink);
+        let is_ready = self.core.hypervisor() == HypervisorHealth::Ready;
+        if !is_ready || self.executor.calls.count() == CallStatus::AlreadyRunning {
+            self.send_sample(BTreeMap::new(), uplink);
         }
     }
 
@@ -505,23 +506,23 @@ impl Agent {
         self.executor.calls.handle_counted();
         let counters = counters.unwrap_or_else(|error| {
             if matches!(error, HypervisorError::Unreachable(_)) {
-                self.note_lost(&error);
+                self.log_hypervisor_lost(&error);
                 self.core.handle_hypervisor_lost(now);
             }
             BTreeMap::new()
         });
-        self.tell_sample(counters, uplink);
+        self.send_sample(counters, uplink);
     }
 
-    /// Tells a member what the host and its VMs, counted as in `counters`, use.
-    fn tell_sample(&mut self, mut counters: BTreeMap<VmId, VmCounters>, uplink: &Uplink) {
+    /// Sends host metrics, and VM rates computed from `counters`, to one member.
+    fn send_sample(&mut self, mut counters: BTreeMap<VmId, VmCounters>, uplink: &Uplink) {
         let now = clock::since_boot();
         counters.retain(|vm, _| self.core.owns(*vm));
         let host = self.sampler.handle_sample(now);
         let vms = self.rates.handle_counters(now, counters);
-        let batch = Batch { at: self.clock.timestamp(), host, vms };
-        let taker = rendezvous::choose(self.host_id, uplink.connected());
-        if let Some(session) = taker.and_then(|member| uplink.session(member)) {
+        let batch = SampleBatch { at: self.clock.timestamp(), host, vms };
+        let receiver = rendezvous::choose(self.host_id, uplink.connected());
+        if let Some(session) = receiver.and_then(|member| uplink.session(member)) {
             self.samples.send(&session, self.config.metrics_interval(), batch);
         }
     }
@@ -531,8 +532,8 @@ impl Agent {
             LinkEvent::Up(member, session) => {
                 tracing::info!(%member, addr = %session.remote_addr(), "connected");
                 self.failures.remove(&member);
-                uplink.serve(member, session, self.executor.departures.clone());
-                // Before the first connection there may have been no way to any member.
+                uplink.serve(member, session, self.executor.outbound.clone());
+                // The host may have had no route, and so no known address, before this connection.
                 if let Some(inventory) = &mut self.inventory {
                     inventory.address = inventory.address.or_else(|| {
                         own_address(self.members.list())
@@ -542,23 +543,23 @@ impl Agent {
                 self.core.handle_member_connected(clock::since_boot());
             }
             LinkEvent::Down(member, error) => {
-                tracing::warn!(%member, %error, "disconnected; VMs run on");
+                tracing::warn!(%member, %error, "disconnected; VMs keep running");
             }
-            LinkEvent::Failed(member, ConnectError::Another { found, .. }) => {
-                self.follow(member, found, uplink);
+            LinkEvent::Failed(member, ConnectError::WrongMember { found, .. }) => {
+                self.replace_member(member, found, uplink);
             }
             LinkEvent::Failed(
                 member,
-                ConnectError::Refused { refusal: HelloRefusal::Revoked, .. },
+                ConnectError::Rejected { rejection: HelloRejection::Revoked, .. },
             ) => {
-                let text = "this host was removed from the cluster: no VM is started here any more";
+                let text = "this host was removed from the cluster and will not start VMs";
                 if self.failures.insert(member, text.to_owned()).as_deref() != Some(text) {
                     tracing::error!(%member, "{text}");
                 }
-                self.core.handle_dismissed(clock::since_boot());
-                // Guests' memory is none of its business any more.
-                let keepsakes = self.keepsakes.clone();
-                drop(spawn_blocking(move || keepsakes.forget_all()));
+                self.core.handle_removed(clock::since_boot());
+                // A removed host must not keep cached guest memory.
+                let migration_cache = self.migration_cache.clone();
+                drop(spawn_blocking(move || migration_cache.clear()));
             }
             LinkEvent::Failed(member, error) => {
                 let text = error.to_string();
@@ -570,77 +571,77 @@ impl Agent {
         }
     }
 
-    /// At a member's address is another one now: a control plane that was restored from a backup has
-    /// new members at old addresses. Whether they lead is for them to say.
-    fn follow(&mut self, member: MemberId, found: MemberId, uplink: &Uplink) {
-        tracing::info!(%member, %found, "another member is at its address");
+    /// Updates the member list when a different member responds at a known address, as happens
+    /// after a restore from backup.
+    fn replace_member(&mut self, member: MemberId, found: MemberId, uplink: &Uplink) {
+        tracing::info!(%member, %found, "a different member now has this address");
         let mut members = self.members.list().to_vec();
         members.retain(|known| known.id != found);
         for known in members.iter_mut().filter(|known| known.id == member) {
             known.id = found;
         }
-        self.take_members(&members, uplink);
+        self.set_members(&members, uplink);
     }
 
-    fn take_members(&mut self, members: &[MemberAddress], uplink: &Uplink) {
+    fn set_members(&mut self, members: &[MemberAddress], uplink: &Uplink) {
         match self.members.replace(members) {
             Ok(true) => uplink.set_members(self.members.list()),
             Ok(false) => {}
-            Err(error) => tracing::error!(%error, "cannot keep the list of members"),
+            Err(error) => tracing::error!(%error, "cannot save member list"),
         }
     }
 
-    fn handle_word(&mut self, word: Word, uplink: &Uplink) {
-        let from = word.from;
-        match word.message {
+    fn handle_message(&mut self, control: ControlMessage, uplink: &Uplink) {
+        let from = control.from;
+        match control.message {
             ToAgent::Leadership { term, leader } => {
                 if self.reporter.handle_leadership(term, leader) {
                     tracing::info!(%term, leader = leader.map(|leader| leader.0), "leadership changed");
                 }
             }
             ToAgent::Members(members) => {
-                // A follower may lag behind; the leader's word stands once there is a leader.
+                // A follower's list may be stale, so trust only the leader when there is one.
                 if self.reporter.leader().is_some_and(|leader| leader != from) {
                     return;
                 }
-                self.take_members(&members, uplink);
+                self.set_members(&members, uplink);
             }
-            ToAgent::Desired { set, seal } => self.handle_desired(from, set, seal),
+            ToAgent::Desired { set, signature } => self.handle_desired(from, set, signature),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
-                // A member of an older release may answer a heartbeat from before a reboot.
+                // Ignore an acknowledgement of a heartbeat sent before a reboot.
                 if sent > now {
                     return;
                 }
                 match self.lease.renew(sent) {
                     true => self.core.handle_lease(now, sent),
-                    false => self.core.handle_heard(now, sent),
+                    false => self.core.handle_contact(now, sent),
                 }
             }
         }
     }
 
-    fn handle_desired(&mut self, from: MemberId, set: DesiredSet, seal: Vec<u8>) {
-        if !self.seals.admit(&set, seal) {
-            tracing::error!(member = %from, "refused a desired set that the cluster has not signed");
+    fn handle_desired(&mut self, from: MemberId, set: DesiredSet, signature: Vec<u8>) {
+        if !self.signatures.admit(&set, signature) {
+            tracing::error!(member = %from, "rejected desired set: invalid signature");
             return;
         }
         let (generation, vms) = (set.generation, set.vms.len());
         match self.core.handle_desired(clock::since_boot(), set) {
-            Ok(Acceptance::Accepted) => tracing::info!(%generation, vms, "a new desired set"),
+            Ok(Acceptance::Accepted) => tracing::info!(%generation, vms, "accepted desired set"),
             Ok(Acceptance::Unchanged) => {}
-            Err(refusal @ DesiredRefusal::Stale { .. }) => {
-                tracing::debug!(member = %from, "{refusal}");
+            Err(rejection @ DesiredRejection::Stale { .. }) => {
+                tracing::debug!(member = %from, "{rejection}");
             }
-            Err(refusal) => tracing::error!(member = %from, "refused a desired set: {refusal}"),
+            Err(rejection) => tracing::error!(member = %from, "rejected desired set: {rejection}"),
         }
     }
 
-    /// What the control plane had told this host last, for one that has forgotten.
-    fn held(&self) -> Option<Box<Held>> {
-        let (desired, states) = self.core.held()?;
+    /// Returns this host's desired set and state, for the control plane's resync after a restore.
+    fn host_state(&self) -> Option<Box<HostState>> {
+        let (desired, states) = self.core.resync_state()?;
         let (inventory, desired) = (self.inventory.clone()?, desired.clone());
-        Some(Box::new(Held { inventory, desired, states }))
+        Some(Box::new(HostState { inventory, desired, states }))
     }
 
     fn heartbeat(&self) -> Heartbeat {
@@ -656,20 +657,20 @@ impl Agent {
         Heartbeat { sent: Millis::from(clock::since_boot()), generation, hypervisor, summary }
     }
 
-    fn take_inventory(&mut self, DiskRoom { disk, pools }: DiskRoom, uplink: &Uplink) {
-        let Some(about) = self.about.clone() else { return };
-        let about = About { disk: about.disk.or(Some(disk)), pools, ..about };
-        self.inventory = Some(self.inventory_of(about, uplink.endpoint().local_addr().port()));
+    fn update_inventory(&mut self, DiskCapacity { disk, pools }: DiskCapacity, uplink: &Uplink) {
+        let Some(host_info) = self.host_info.clone() else { return };
+        let host_info = HostInfo { disk: host_info.disk.or(Some(disk)), pools, ..host_info };
+        self.inventory = Some(self.inventory_of(host_info, uplink.endpoint().local_addr().port()));
     }
 
-    fn inventory_of(&self, about: About, port: u16) -> HostInventory {
-        let (mut capacity, mut pools) = (self.config.capacity(&about), self.config.rooms(&about));
-        if let Some(said) = &self.inventory {
-            capacity.disk = disk_capacity::steady(said.capacity.disk, capacity.disk);
-            let said = said.pools();
-            for (name, room) in &mut pools {
-                if let Some(said) = said.get(name) {
-                    room.disk = disk_capacity::steady(said.disk, room.disk);
+    fn inventory_of(&self, host_info: HostInfo, port: u16) -> HostInventory {
+        let (mut capacity, mut pools) = (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
+        if let Some(reported) = &self.inventory {
+            capacity.disk = disk_capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
+            let reported = reported.pools();
+            for (name, disk_space) in &mut pools {
+                if let Some(reported) = reported.get(name) {
+                    disk_space.disk = disk_capacity::with_hysteresis(reported.disk, disk_space.disk);
                 }
             }
         }
@@ -678,47 +679,48 @@ impl Agent {
             name: self.name.clone(),
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             capacity,
-            hypervisor: about.description,
-            labels: self.config.all_labels(&pools, about.networks.as_ref()),
+            hypervisor: host_info.description,
+            labels: self.config.all_labels(&pools, host_info.networks.as_ref()),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),
         }
     }
 
-    fn keep_up(&mut self) {
+    fn run_upkeep(&mut self) {
         self.describe();
         self.executor.collect(self.core.files_in_use());
-        // What was still being signed when its VM came back, and notes of VMs that the control plane took over.
-        let home = self.core.vms().filter(|(vm, _)| vm.motion.is_home()).map(|(vm, _)| vm.id);
-        let (home, keepsakes, files) =
-            (home.collect::<Vec<_>>(), self.keepsakes.clone(), self.files.clone());
+        // Remove cache entries that were published after their VM returned, and markers of
+        // handovers that the control plane completed.
+        let home = self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
+        let (home, migration_cache, files) =
+            (home.collect::<Vec<_>>(), self.migration_cache.clone(), self.files.clone());
         drop(spawn_blocking(move || {
             for vm in home {
-                keepsakes.forget(vm);
-                let _ = files.note_arrived(vm);
+                migration_cache.remove(vm);
+                let _ = files.mark_arrived(vm);
             }
         }));
     }
 
-    fn note_lost(&self, error: &HypervisorError) {
+    fn log_hypervisor_lost(&self, error: &HypervisorError) {
         if self.core.hypervisor() == HypervisorHealth::Ready {
-            tracing::warn!(%error, "VMs run on, nothing can be changed");
+            tracing::warn!(%error, "hypervisor is unreachable; VMs keep running but cannot be changed");
         }
     }
 }
 
-fn sink(inputs_tx: mpsc::Sender<Input>) -> EventSink {
+fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {
     Arc::new(move |event| {
-        // When the loop has this much to do already, it looks again soon anyway.
-        let _ = inputs_tx.try_send(Input::Hypervisor(event));
+        // Dropping an event on a full queue is safe, because the next poll sees the change.
+        let _ = inputs_tx.try_send(LoopInput::Hypervisor(event));
     })
 }
 
-/// Comes back when the event loop has taken this in.
-async fn alive(inputs_tx: mpsc::Sender<Input>) {
-    let (answer_tx, answer_rx) = oneshot::channel();
-    if inputs_tx.send(Input::Alive(answer_tx)).await.is_ok() {
-        let _ = answer_rx.await;
+/// Completes once the event loop has handled a liveness probe.
+async fn alive(inputs_tx: mpsc::Sender<LoopInput>) {
+    let (response_tx, response_rx) = oneshot::channel();
+    if inputs_tx.send(LoopInput::Alive(response_tx)).await.is_ok() {
+        let _ = response_rx.await;
     }
 }
 
@@ -728,7 +730,7 @@ fn ticks(period: Duration) -> tokio::time::Interval {
     ticks
 }
 
-/// Waits until so long after the machine's boot.
+/// Sleeps until `at`, measured since boot, or forever for `None`.
 async fn sleep_until(at: Option<Duration>) {
     match at {
         Some(at) => tokio::time::sleep(at.saturating_sub(clock::since_boot())).await,

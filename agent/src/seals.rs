@@ -1,7 +1,7 @@
-//! The cluster's signature under a desired set, kept on disk with what it signs.
+//! Verifies the cluster's signatures of desired sets.
 //!
-//! A journal that was copied from another host, or edited, is not what the cluster wants of this one:
-//! its signature does not fit, and the agent acts on nothing in it.
+//! Each signature is journaled with its set, so the agent rejects a journal that was edited or
+//! copied from another host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::{Generation, HostId};
 use novacron_transport::Identity;
 
-/// Checks signatures for one host, and remembers them until their sets are on disk.
+/// Verifies signatures for this host and holds them until their sets are journaled.
 #[derive(Debug)]
-pub struct Seals {
+pub struct SignatureVerifier {
     host: HostId,
     identity: Arc<Identity>,
     admitted: BTreeMap<Generation, Vec<u8>>,
 }
 
-impl Seals {
+impl SignatureVerifier {
     pub fn new(host: HostId, identity: Arc<Identity>) -> Self {
         Self { host, identity, admitted: BTreeMap::new() }
     }
 
     /// Whether the cluster has signed `set` for this host.
-    pub fn fits(&self, set: &DesiredSet, seal: &[u8]) -> bool {
-        set.sealed_text(self.host).is_ok_and(|text| self.identity.is_sealed(&text, seal))
+    pub fn is_valid(&self, set: &DesiredSet, signature: &[u8]) -> bool {
+        set.signing_input(self.host).is_ok_and(|text| self.identity.verify_ca_signature(&text, signature))
     }
 
-    /// The same of a set that a member sent; remembers its seal.
-    pub fn admit(&mut self, set: &DesiredSet, seal: Vec<u8>) -> bool {
-        let fits = self.fits(set, &seal);
-        if fits {
-            self.admitted.insert(set.generation, seal);
+    /// Verifies a set received from a member and keeps its signature if it is valid.
+    pub fn admit(&mut self, set: &DesiredSet, signature: Vec<u8>) -> bool {
+        let is_valid = self.is_valid(set, &signature);
+        if is_valid {
+            self.admitted.insert(set.generation, signature);
         }
-        fits
+        is_valid
     }
 
-    /// The seal of a set that is about to be written; those of older ones are not needed any more.
+    /// Removes and returns the signature for `generation`, discarding older ones.
     pub fn take(&mut self, generation: Generation) -> Vec<u8> {
         let newer = self.admitted.split_off(&generation);
         self.admitted = newer;

@@ -1,21 +1,21 @@
-//! What a guest is told at its first boot: a NoCloud seed, as cloud-init reads it.
+//! Builds a VM's cloud-init NoCloud seed.
 //!
-//! A small CD with the volume name `cidata` and two or three files. To cloud-init a changed seed
-//! makes a new instance: it applies it at the next boot.
+//! The seed is a small ISO image labeled `cidata`. Its instance id depends on the content, so
+//! cloud-init applies a changed seed at the next boot.
 
 mod iso9660;
 
 use novacron_protocol::Digest;
 use novacron_protocol::vm::{CloudInit, DesiredVm};
 
-/// Whether anybody would read a seed of `vm`: not a bare kernel that nothing is said to.
-pub fn is_read(vm: &DesiredVm) -> bool {
+/// Whether `vm` needs a seed. A directly booted kernel without cloud-init settings does not.
+pub fn is_needed(vm: &DesiredVm) -> bool {
     vm.boot.disk().is_some() || vm.spec.cloud_init != CloudInit::default()
 }
 
-/// The seed of `vm`, if it is read.
-pub fn of(vm: &DesiredVm) -> Option<Vec<u8>> {
-    if !is_read(vm) {
+/// Returns the seed image of `vm`, if it needs one.
+pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
+    if !is_needed(vm) {
         return None;
     }
     let cloud_init = &vm.spec.cloud_init;
@@ -23,9 +23,9 @@ pub fn of(vm: &DesiredVm) -> Option<Vec<u8>> {
     let keys: Vec<String> = cloud_init.ssh_keys.iter().map(|key| quoted(key)).collect();
     let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n");
     let network_config = cloud_init.network_config.as_deref();
-    let told = [hostname.as_str(), &keys.join("\n"), user_data, network_config.unwrap_or_default()];
-    let version = Digest::of(told.join("\0").as_bytes()).to_string();
-    // JSON, which YAML holds.
+    let settings = [hostname.as_str(), &keys.join("\n"), user_data, network_config.unwrap_or_default()];
+    let version = Digest::of(settings.join("\0").as_bytes()).to_string();
+    // JSON is valid YAML.
     let meta_data = format!(
         "{{\"instance-id\": \"{}-{}\", \"local-hostname\": \"{hostname}\", \"public-keys\": [{}]}}\n",
         vm.id,
@@ -39,7 +39,7 @@ pub fn of(vm: &DesiredVm) -> Option<Vec<u8>> {
     Some(iso9660::image("cidata", &files))
 }
 
-/// A line of text as a JSON string (RFC 8259 section 7); it has no control characters.
+/// Quotes `text`, which has no control characters, as a JSON string (RFC 8259 section 7).
 fn quoted(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
@@ -54,21 +54,21 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_told_its_name_and_keys_and_what_else_was_written() {
+    fn seed_contains_hostname_keys_and_configuration() {
         let mut vm = desired_vm(1);
-        assert_eq!(of(&vm), None, "a kernel that nothing is said to");
+        assert_eq!(seed_image(&vm), None, "a bare kernel needs no seed");
         vm.spec.cloud_init.ssh_keys = vec!["ssh-ed25519 AAAA \"ann\" \\".to_owned()];
-        let first = of(&vm).unwrap();
+        let first = seed_image(&vm).unwrap();
         let text = text_of(&first);
         assert!(text.contains(r#""local-hostname": "vm1""#));
         assert!(text.contains(r#""public-keys": ["ssh-ed25519 AAAA \"ann\" \\"]"#));
         assert!(text.contains("#cloud-config\n"));
         vm.revision = vm.revision.next();
-        assert_eq!(of(&vm).as_ref(), Some(&first), "the same words are the same instance");
+        assert_eq!(seed_image(&vm).as_ref(), Some(&first), "unchanged settings keep the instance id");
         vm.spec.cloud_init.network_config = Some("version: 2\n".to_owned());
-        let second = text_of(&of(&vm).unwrap());
+        let second = text_of(&seed_image(&vm).unwrap());
         assert!(second.contains("version: 2\n"));
         let instance = |text: &str| text[text.find("instance-id").unwrap()..][..60].to_owned();
-        assert_ne!(instance(&text), instance(&second), "cloud-init would pass over it");
+        assert_ne!(instance(&text), instance(&second), "changed settings need a new instance id");
     }
 }

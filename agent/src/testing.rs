@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
-use novacron_protocol::migration::Motion;
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, Keeps, StopMode, Target, VmSpec};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount};
 
 pub(crate) use crate::hypervisor::testing::vm_id;
 use crate::vm_files::VmFiles;
 
-/// Those of a host without pools that has all in `dir`.
+/// Opens VM storage in `dir`, without pools.
 pub(crate) fn vm_files(dir: &Path) -> VmFiles {
     VmFiles::open(dir, dir.join("vms"), BTreeMap::new()).unwrap()
 }
@@ -28,15 +28,15 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
         revision: Generation(1),
-        target: Target::Running,
+        target: TargetState::Running,
         stop_mode: StopMode::Graceful,
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
         boot: ImageBoot { image, files: vec![file], cmdline: String::new() },
         iso: None,
-        motion: Motion::Here,
-        errand: None,
+        migration_role: MigrationRole::Resident,
+        action: None,
         origin: DiskOrigin::Image,
-        keeps: Keeps::Nothing,
+        retention: DiskRetention::DetachedOnly,
     }
 }

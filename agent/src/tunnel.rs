@@ -1,4 +1,4 @@
-//! Bytes between a local socket and another machine.
+//! Forwards bytes between a local Unix socket and a transport channel.
 
 mod coded;
 mod outlet;
@@ -12,35 +12,35 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::watch;
 
-pub(crate) use coded::{Past, receive, send};
-use outlet::Outlet;
+pub(crate) use coded::{StreamContext, receive, send};
+use outlet::SocketSink;
 
-/// Bytes moved at once: what a unix socket holds by default.
+/// Size of one read, equal to the default buffer of a Unix socket.
 const PIECE_BYTES: usize = 208 << 10;
 
-/// Carries bytes both ways until both have ended, or one has broken.
-pub(crate) async fn carry(local: UnixStream, remote: Channel) -> io::Result<()> {
-    let (from_there, to_there) = remote.split();
-    let (from_here, to_here) = local.into_split();
-    tokio::try_join!(carry_out(from_here, to_there), carry_in(from_there, to_here)).map(drop)
+/// Forwards both directions until both end or one fails.
+pub(crate) async fn forward(local: UnixStream, remote: Channel) -> io::Result<()> {
+    let (from_remote, to_remote) = remote.split();
+    let (from_local, to_local) = local.into_split();
+    tokio::try_join!(forward_out(from_local, to_remote), forward_in(from_remote, to_local)).map(drop)
 }
 
-/// Carries bytes to the other machine until they end.
-pub(crate) async fn carry_out(mut here: OwnedReadHalf, mut there: ChannelWriter) -> io::Result<()> {
+/// Forwards bytes from the local socket to the peer until end of stream.
+pub(crate) async fn forward_out(mut local: OwnedReadHalf, mut remote: ChannelWriter) -> io::Result<()> {
     loop {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-        if here.read_buf(&mut piece).await? == 0 {
-            there.finish();
+        if local.read_buf(&mut piece).await? == 0 {
+            remote.finish();
             return Ok(());
         }
-        there.write(piece.freeze()).await.map_err(io::Error::other)?;
+        remote.write(piece.freeze()).await.map_err(io::Error::other)?;
     }
 }
 
-async fn carry_in(mut there: ChannelReader, here: OwnedWriteHalf) -> io::Result<()> {
-    let mut outlet = Outlet::new(here, None, watch::Sender::default());
-    while let Some(chunk) = outlet.next(&mut there).await? {
-        outlet.put(chunk).await?;
+async fn forward_in(mut remote: ChannelReader, local: OwnedWriteHalf) -> io::Result<()> {
+    let mut sink = SocketSink::new(local, None, watch::Sender::default());
+    while let Some(chunk) = sink.next(&mut remote).await? {
+        sink.put(chunk).await?;
     }
-    outlet.finish().await
+    sink.finish().await
 }

@@ -1,7 +1,8 @@
-//! What a VM has on this host's disks: `<vms_dir>/<id>/` with its disks, its seed, its console's log,
-//! the digests of the image files that it stands on, and the pools that it has disks in; `<pool>/<id>/` with those
-//! disks. A disk that was adopted is a link there, and stays where it was; what its domain was is in
-//! `<vms_dir>/adopted/`.
+//! The on-disk layout of VM files.
+//!
+//! `<vms_dir>/<id>/` holds a VM's disks, cloud-init seed, console log and metadata. Disks in a
+//! storage pool are in `<pool>/<id>/`. An adopted disk stays in place and is symlinked; the
+//! domain's original XML is saved in `<vms_dir>/adopted/`.
 
 mod notes;
 mod replicas;
@@ -17,14 +18,14 @@ use std::sync::Arc;
 
 use novacron_protocol::image::{FileRole, ImageFile};
 use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
-use novacron_protocol::migration::Motion;
-use novacron_protocol::vm::{DataDisk, DesiredVm, Firmware, Keeps, MacAddress, NetworkCard};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{DataDisk, DesiredVm, Firmware, DiskRetention, MacAddress, Nic};
 use novacron_protocol::{Name, VmId};
 
-use crate::disk_dirs::DiskDirs;
-use crate::hypervisor::{CardLink, DiskKind, DomainCard, DomainDisk, DomainSpec, KernelBoot};
-use crate::images::{ImageError, ImageStore, blocking, overlay};
-use crate::volumes::Volumes;
+use crate::disk_dirs::StoragePools;
+use crate::hypervisor::{NicLink, DiskKind, DomainNic, DomainDisk, DomainSpec, KernelBoot};
+use crate::images::{StorageError, ImageStore, blocking, overlay};
+use crate::volumes::VolumeStore;
 use crate::{files, seed};
 
 pub(crate) use replicas::file_name;
@@ -32,71 +33,78 @@ pub(crate) use replicas::file_name;
 /// The directories of all VMs.
 #[derive(Debug, Clone)]
 pub struct VmFiles {
-    dirs: Arc<DiskDirs>,
-    volumes: Volumes,
+    dirs: Arc<StoragePools>,
+    volumes: VolumeStore,
 }
 
-/// The hypervisor's user reaches its files through these directories and may not list them.
+/// Directory mode that lets QEMU's user open known paths but not list them.
 pub const DIR_MODE: u32 = 0o711;
-/// A console's log that is longer is put aside before the next start, and the one put aside
-/// before goes. libvirt's own log daemon does so at 2 MiB; this is for hosts without it.
+/// A larger console log is rotated before the next start. This is for hosts without virtlogd, which
+/// rotates at 2 MiB.
 const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
 const DISK: &str = "disk.qcow2";
-/// What the root disk is called where it is one of several.
+/// Disk name used when a root disk becomes a volume.
 const ROOT: &str = "root";
 const SEED: &str = "seed.iso";
-/// The variables of its UEFI.
+/// File name of the UEFI variable store.
 const NVRAM: &str = "nvram.fd";
 const CONSOLE: &str = "console.log";
-/// From the VM's last host.
+/// Console output from the VM's previous host.
 const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
 const ADOPTED: &str = "adopted";
 
-/// A disk of a VM that is to be made of another's.
+/// Source and destination of one disk copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskCopy {
     pub from: PathBuf,
     pub to: PathBuf,
-    /// The image that both stand on.
+    /// The backing image of both disks.
     pub base: Option<(ImageFile, PathBuf)>,
 }
 
 impl VmFiles {
-    /// Uses `dir`, which is made if it is not there, and `pools`. In `data_dir` it is noted which of them were used.
+    /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. `data_dir` records which
+    /// directories are in use.
+    ///
+    /// # Errors
+    /// If `dir` cannot be created or that record cannot be read.
     pub fn open(data_dir: &Path, dir: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
         make_dir(&dir)?;
-        let dirs = Arc::new(DiskDirs::open(data_dir, dir, pools)?);
-        let volumes = Volumes::open(Arc::clone(&dirs));
+        let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
+        let volumes = VolumeStore::open(Arc::clone(&dirs));
         Ok(Self { dirs, volumes })
     }
 
-    /// Where disks may be.
-    pub(crate) fn dirs(&self) -> &Arc<DiskDirs> {
+    /// Returns the storage directories.
+    pub(crate) fn dirs(&self) -> &Arc<StoragePools> {
         &self.dirs
     }
 
-    /// Has the disks of `vm` be used, unless a file system is not there that they are on. Comes before anything is
-    /// made: what a VM has in a pool is only found again by the pools that are noted.
-    fn enter_dirs(&self, vm: &DesiredVm) -> Result<(), ImageError> {
+    /// Checks that the VM's pools are mounted and records them. Must precede file creation, because
+    /// only recorded pools are searched later.
+    fn register_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
         let pools = pools_in(vm);
         for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
-            self.dirs.enter(pool)?;
+            self.dirs.require_mounted(pool)?;
         }
         self.add_pools(vm.id, &pools).map_err(|error| disk(&error))
     }
 
-    /// Disks that no VM has.
-    pub fn volumes(&self) -> &Volumes {
+    /// Returns this host's detached volumes.
+    pub fn volumes(&self) -> &VolumeStore {
         &self.volumes
     }
 
-    /// What the domain of `vm` is made from.
+    /// Resolves `vm` to a domain spec with local paths.
+    ///
+    /// # Errors
+    /// If one of its pools is unknown or not mounted.
     pub fn domain_spec(
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> Result<DomainSpec, ImageError> {
+    ) -> Result<DomainSpec, StorageError> {
         let spec = &vm.spec;
         let path = |role| vm.boot.file(role).map(|file| images.path(file.digest));
         let kernel = path(FileRole::Kernel).map(|kernel| KernelBoot {
@@ -116,8 +124,8 @@ impl VmFiles {
             display: spec.display,
             kernel,
             disks: self.domain_disks(vm, images)?,
-            leaving: self.detached(vm)?.into_iter().map(|(.., path)| real(path)).collect(),
-            cards: cards(vm),
+            detaching: self.detached(vm)?.into_iter().map(|(.., path)| resolve_symlink(path)).collect(),
+            nics: nics(vm),
             console_log: Some(self.of(vm.id).join(CONSOLE)),
             ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
         })
@@ -127,20 +135,20 @@ impl VmFiles {
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> Result<Vec<DomainDisk>, ImageError> {
+    ) -> Result<Vec<DomainDisk>, StorageError> {
         let mut disks = Vec::new();
         let root = &vm.spec.root;
         if vm.boot.disk().is_some() {
-            let own = DomainDisk::own(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
+            let own = DomainDisk::writable(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
             disks.push(DomainDisk { bus: root.bus, cache: root.cache, size: vm.spec.disk, ..own });
         }
         for disk in &vm.spec.disks {
-            let own = DomainDisk::own(real(self.data_disk(vm.id, disk)?));
+            let own = DomainDisk::writable(resolve_symlink(self.data_disk(vm.id, disk)?));
             let (name, size) = (Some(disk.name.clone()), Some(disk.size));
             disks.push(DomainDisk { bus: disk.bus, cache: disk.cache, name, size, ..own });
         }
-        let raw = |kind, path| DomainDisk { kind, ..DomainDisk::own(path) };
-        if seed::is_read(vm) {
+        let raw = |kind, path| DomainDisk { kind, ..DomainDisk::writable(path) };
+        if seed::is_needed(vm) {
             disks.push(raw(DiskKind::Seed, self.of(vm.id).join(SEED)));
         }
         if let Some(cd) = vm.iso.as_ref().and_then(|iso| iso.file(FileRole::RawDisk)) {
@@ -149,31 +157,38 @@ impl VmFiles {
         Ok(disks)
     }
 
-    /// Notes what the VM will stand on. Comes first, so that no file is collected that it is about to use.
-    pub async fn note_bases(&self, vm: &DesiredVm) -> Result<(), ImageError> {
+    /// Records the image files that `vm` uses. Call this before downloading them, to protect them
+    /// from garbage collection.
+    ///
+    /// # Errors
+    /// If a pool is unavailable or the record cannot be written.
+    pub async fn record_bases(&self, vm: &DesiredVm) -> Result<(), StorageError> {
         let (files, vm) = (self.clone(), vm.clone());
         blocking(move || {
-            files.enter_dirs(&vm)?;
+            files.register_pools(&vm)?;
             files.add_bases(&vm).map_err(|error| disk(&error))
         })
         .await
     }
 
-    /// Has all files of a VM that are its own; its images are there. Safe to repeat.
-    pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), ImageError> {
+    /// Creates the VM's disks and seed; its images must be cached. Idempotent.
+    ///
+    /// # Errors
+    /// If a pool or volume is unavailable, or a file cannot be created.
+    pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
         let base = vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)));
         let (files, vm) = (self.clone(), vm.clone());
         blocking(move || files.make_on(&vm, base)).await
     }
 
-    /// `base` is the image that the root disk stands on.
+    /// Creates the VM's files, with `base` as the root disk's backing image.
     fn make_on(
         &self,
         vm: &DesiredVm,
         base: Option<(ImageFile, PathBuf)>,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), StorageError> {
         let dir = self.of(vm.id);
-        put_console_aside(&dir.join(CONSOLE)).map_err(|error| disk(&error))?;
+        rotate_console_log(&dir.join(CONSOLE)).map_err(|error| disk(&error))?;
         if let Some((image, base)) = base {
             let dir = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?;
             make_dir(&dir).map_err(|error| disk(&error))?;
@@ -182,28 +197,31 @@ impl VmFiles {
         for data in &vm.spec.disks {
             self.make_data_disk(vm, data)?;
         }
-        let (path, seed) = (dir.join(SEED), seed::of(vm));
+        let (path, seed) = (dir.join(SEED), seed::seed_image(vm));
         match seed {
             Some(seed) if fs::read(&path).ok().as_ref() != Some(&seed) => {
-                files::replace(&path, &seed, files::Sync::Yes).map_err(|error| disk(&error))?;
-                files::close_to_others(&path);
+                files::replace(&path, &seed, files::Fsync::Yes).map_err(|error| disk(&error))?;
+                files::restrict_access(&path);
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// The disks that `vm` gets from `source`; none when it has them.
+    /// Lists the disk copies needed to clone `source` as `vm`; empty if `vm` already has disks.
+    ///
+    /// # Errors
+    /// If the source, one of its disks or a pool is missing.
     pub fn copies(
         &self,
         vm: &DesiredVm,
         source: VmId,
         images: &ImageStore,
-    ) -> Result<Vec<DiskCopy>, ImageError> {
-        self.enter_dirs(vm)?;
+    ) -> Result<Vec<DiskCopy>, StorageError> {
+        self.register_pools(vm)?;
         if !self.of(source).is_dir() {
-            let text = "the VM that it is to be a copy of is not on this host any more";
-            return Err(ImageError::Refused(text.to_owned()));
+            let text = "cannot clone: the source VM is no longer on this host";
+            return Err(StorageError::Refused(text.to_owned()));
         }
         let mut copies = Vec::new();
         if let Some(image) = vm.boot.disk() {
@@ -214,21 +232,24 @@ impl VmFiles {
         }
         for disk in &vm.spec.disks {
             let (from, to) = (self.data_disk(source, disk)?, self.data_disk(vm.id, disk)?);
-            copies.push(DiskCopy { from: real(from), to, base: None });
+            copies.push(DiskCopy { from: resolve_symlink(from), to, base: None });
         }
         if copies.iter().any(|copy| copy.to.exists()) {
             return Ok(Vec::new());
         }
-        // An empty disk in its place would be taken for a copy.
+        // Wait for a missing source disk, or the clone would silently get an empty one.
         if let Some(missing) = copies.iter().find(|copy| !copy.from.exists()) {
             let path = missing.from.display();
-            let text = format!("the VM that it is to be a copy of has no disk {path} yet");
-            return Err(ImageError::Unavailable(text));
+            let text = format!("cannot clone: the source VM has no disk {path} yet");
+            return Err(StorageError::Unavailable(text));
         }
         Ok(copies)
     }
 
-    /// The variables of the VM's UEFI, if it has some.
+    /// Reads the VM's UEFI variables, if it has any.
+    ///
+    /// # Errors
+    /// If the file exists but cannot be read.
     pub fn nvram(&self, vm: VmId) -> io::Result<Option<Vec<u8>>> {
         match fs::read(self.of(vm).join(NVRAM)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -236,16 +257,22 @@ impl VmFiles {
         }
     }
 
-    /// Has `nvram` be what the UEFI of a VM begins with, which never ran here.
-    pub fn keep_nvram(&self, vm: VmId, nvram: &[u8]) -> io::Result<()> {
+    /// Writes the initial UEFI variables of a VM that has not run on this host.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_nvram(&self, vm: VmId, nvram: &[u8]) -> io::Result<()> {
         let path = self.of(vm).join(NVRAM);
-        files::replace(&path, nvram, files::Sync::Yes)?;
-        files::close_to_others(&path);
+        files::replace(&path, nvram, files::Fsync::Yes)?;
+        files::restrict_access(&path);
         Ok(())
     }
 
-    /// Makes the disk that a copy goes into, with nothing in it yet.
-    pub fn make_empty(&self, copy: &DiskCopy) -> Result<(), ImageError> {
+    /// Creates the empty destination disk of `copy`.
+    ///
+    /// # Errors
+    /// If the source cannot be read or the disk cannot be created.
+    pub fn make_empty(&self, copy: &DiskCopy) -> Result<(), StorageError> {
         let size = overlay::size_of(&copy.from)?;
         if let Some(dir) = copy.to.parent() {
             make_dir(dir).map_err(|error| disk(&error))?;
@@ -256,10 +283,13 @@ impl VmFiles {
         }
     }
 
-    /// Has on the disk what was written to the disks of `vm` so far, by whomever, and no longer in the page cache.
+    /// Fsyncs the VM's disks and drops them from the page cache.
+    ///
+    /// # Errors
+    /// If a disk cannot be opened or synced.
     pub fn write_out_disks(&self, vm: VmId) -> io::Result<()> {
         let dirs =
-            self.dirs.there().filter_map(|(_, dir)| fs::read_dir(dir.join(vm.to_string())).ok());
+            self.dirs.mounted().filter_map(|(_, dir)| fs::read_dir(dir.join(vm.to_string())).ok());
         let files = dirs.flatten().flatten().map(|entry| entry.path());
         let mut disks =
             files.filter(|file| file.extension().is_some_and(|ending| ending == "qcow2"));
@@ -270,14 +300,14 @@ impl VmFiles {
         })
     }
 
-    /// Disks that go with `vm` when it is removed, and were on their way here when that broke off; the largest
-    /// first. None of a VM that was here.
-    pub fn stranded(&self, vm: &DesiredVm) -> Vec<PathBuf> {
-        if !self.is_arriving(vm.id) || vm.keeps == Keeps::All {
+    /// Returns the disks of an aborted incoming migration that will be deleted with `vm`, largest
+    /// first.
+    pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
+        if !self.is_arriving(vm.id) || vm.retention == DiskRetention::All {
             return Vec::new();
         }
         let root = self.dir_of(vm.id, vm.spec.root.pool.as_ref()).map(|dir| dir.join(DISK));
-        let data = vm.spec.disks.iter().filter(|disk| goes(vm, disk));
+        let data = vm.spec.disks.iter().filter(|disk| is_deleted_with_vm(vm, disk));
         let data = data.map(|disk| self.data_disk(vm.id, disk));
         let is_file = |path: &PathBuf| path.is_file() && !path.is_symlink();
         let mut disks: Vec<PathBuf> =
@@ -286,8 +316,8 @@ impl VmFiles {
         disks
     }
 
-    /// Names and paths of all places that a domain's files are in.
-    pub fn places(&self, vm: VmId, images: &ImageStore) -> Vec<(String, String)> {
+    /// Returns the name and path of each directory that the VM's domain XML can refer to.
+    pub fn migration_paths(&self, vm: VmId, images: &ImageStore) -> Vec<(String, String)> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let pools = self
             .dirs
@@ -298,10 +328,13 @@ impl VmFiles {
         own.into_iter().chain(pools).collect()
     }
 
-    /// Makes the disks that a running VM does not have yet. Those that it has are open, and its
-    /// hypervisor's to change.
-    pub fn make_new_disks(&self, vm: &DesiredVm) -> Result<(), ImageError> {
-        self.enter_dirs(vm)?;
+    /// Creates the missing data disks of `vm`. Existing disks may be open and are left to the
+    /// hypervisor.
+    ///
+    /// # Errors
+    /// If a pool or volume is unavailable, or a disk cannot be created.
+    pub fn make_new_disks(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        self.register_pools(vm)?;
         for data in &vm.spec.disks {
             if !self.data_disk(vm.id, data)?.exists() {
                 self.make_data_disk(vm, data)?;
@@ -310,56 +343,62 @@ impl VmFiles {
         Ok(())
     }
 
-    /// Has a disk of `vm`: the one that is there, or the volume that it is to be, or a new one.
-    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> Result<(), ImageError> {
+    /// Ensures that a data disk exists, by attaching its volume or creating it empty.
+    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> Result<(), StorageError> {
         let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
         make_dir(&self.dir_of(vm.id, pool)?).map_err(|error| disk(&error))?;
         if path.is_symlink() && !path.exists() {
-            // Its file system may not be there yet.
-            let text = format!("disk {} is not there: {}", data.name, real(path).display());
-            return Err(ImageError::Unavailable(text));
+            // The adopted disk's file system may not be mounted yet.
+            let text = format!("disk {} is missing: {}", data.name, resolve_symlink(path).display());
+            return Err(StorageError::Unavailable(text));
         }
-        // What comes from another host is written into an empty disk.
-        let comes = matches!(vm.motion, Motion::Arriving { .. });
-        if let Some(volume) = data.volume.filter(|_| !comes && !path.exists()) {
-            self.volumes.take(volume, pool, &path)?;
+        // An incoming migration fills an empty disk instead of using a local volume.
+        let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
+        if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
+            self.volumes.attach(volume, pool, &path)?;
         }
         let sized = overlay::ensure_empty(&path, data.size);
         match fs::read_link(&path) {
-            // It may be where only the hypervisor writes.
+            // An adopted disk may be in a directory that the agent cannot write to.
             Ok(file) => sized.map_err(|error| {
                 let (file, size) = (file.display(), data.size.0);
                 let text =
-                    format!("{error}; make it larger yourself: qemu-img resize {file} {size}");
-                ImageError::Refused(text)
+                    format!("{error}; resize it manually: qemu-img resize {file} {size}");
+                StorageError::Refused(text)
             }),
             Err(_) => sized,
         }
     }
 
-    /// Keeps what an adopted domain was defined from, for whoever takes it back. It outlives the VM.
-    pub fn keep_definition(&self, vm: VmId, definition: &str) -> io::Result<()> {
-        let dir = self.dirs.own().join(ADOPTED);
+    /// Saves an adopted domain's original XML so that the adoption can be undone. The file outlives
+    /// the VM.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_definition(&self, vm: VmId, definition: &str) -> io::Result<()> {
+        let dir = self.dirs.default_dir().join(ADOPTED);
         make_dir(&dir)?;
-        files::replace(&dir.join(format!("{vm}.xml")), definition.as_bytes(), files::Sync::Yes)
+        files::replace(&dir.join(format!("{vm}.xml")), definition.as_bytes(), files::Fsync::Yes)
     }
 
-    /// Has disks that somebody else made, each a name and a file, be those of `vm`, which is not a VM yet. They
-    /// stay where they are.
-    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> Result<(), ImageError> {
+    /// Symlinks the `(name, file)` disks of a domain being adopted into the directory of `vm`.
+    ///
+    /// # Errors
+    /// If a file is already managed by NovaCron, or the links cannot be created.
+    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> Result<(), StorageError> {
         let is_ours = |file: &Path| {
-            let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.own()]);
+            let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.default_dir()]);
             dirs.any(|dir| file.starts_with(dir))
         };
         if let Some((_, file)) = disks.iter().find(|(_, file)| is_ours(Path::new(file))) {
-            return Err(ImageError::Refused(format!("{file} is a disk of NovaCron's own")));
+            return Err(StorageError::Refused(format!("{file} is already managed by NovaCron")));
         }
         for (_, name, path) in self.data_disks(vm)? {
             let Ok(file) = fs::read_link(&path) else {
-                let text = format!("there is a disk {name} of another VM with its id");
-                return Err(ImageError::Refused(text));
+                let text = format!("a VM with the same id already has a disk {name}");
+                return Err(StorageError::Refused(text));
             };
-            // Of an earlier try, which may have made a VM of it after all: what is right stays.
+            // Keep correct links from an earlier attempt, which may have succeeded.
             if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
                 fs::remove_file(path).map_err(|error| disk(&error))?;
             }
@@ -374,42 +413,47 @@ impl VmFiles {
         linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(|error| disk(&error))
     }
 
-    /// Disks of `vm` that are links, each with where it is on a host with the places `theirs`.
-    pub fn moves(
+    /// Returns the source and destination path of each adopted disk, for a migration.
+    ///
+    /// # Errors
+    /// If a pool is unavailable.
+    pub fn linked_disk_paths(
         &self,
         vm: &DesiredVm,
-        theirs: &[(String, String)],
-    ) -> Result<Vec<(String, String)>, ImageError> {
-        let mut moves = Vec::new();
+        destination_paths: &[(String, String)],
+    ) -> Result<Vec<(String, String)>, StorageError> {
+        let mut linked_disk_paths = Vec::new();
         for data in &vm.spec.disks {
             let Ok(file) = fs::read_link(self.data_disk(vm.id, data)?) else { continue };
             let place = data.pool.as_ref().map_or("vm".to_owned(), |pool| format!("pool/{pool}"));
-            let there = theirs.iter().find(|(name, _)| *name == place);
+            let there = destination_paths.iter().find(|(name, _)| *name == place);
             let to = |(_, dir): &(String, String)| format!("{dir}/{}", data_disk_file(&data.name));
-            moves.extend(there.map(|there| (file.to_string_lossy().into_owned(), to(there))));
+            linked_disk_paths.extend(there.map(|there| (file.to_string_lossy().into_owned(), to(there))));
         }
-        Ok(moves)
+        Ok(linked_disk_paths)
     }
 
-    /// Makes volumes of the data disks that `vm` has here and should not have any more. Refused for those that a
-    /// guest still has open: until they are released, no other disk can have their names.
-    pub fn release_detached(&self, vm: &DesiredVm) -> Result<(), ImageError> {
-        let mut held = Vec::new();
+    /// Turns data disks that are no longer in the VM's spec into volumes.
+    ///
+    /// # Errors
+    /// If the guest still has such a disk open; its name stays reserved until then.
+    pub fn release_detached(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        let mut in_use = Vec::new();
         for (pool, name, path) in self.detached(vm)? {
             if overlay::is_open(&path) {
-                held.push(name.to_string());
+                in_use.push(name.to_string());
                 continue;
             }
-            self.volumes.keep(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+            self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
         }
-        match held.is_empty() {
+        match in_use.is_empty() {
             true => self.leave_pools(vm),
-            false => Err(ImageError::Refused(format!("still in use: disk {}", held.join(", ")))),
+            false => Err(StorageError::Refused(format!("still in use: disk {}", in_use.join(", ")))),
         }
     }
 
-    /// Has `vm` wait no more for pools that it has nothing in.
-    fn leave_pools(&self, vm: &DesiredVm) -> Result<(), ImageError> {
+    /// Forgets pools in which `vm` has no files, so that it no longer depends on them.
+    fn leave_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
         let wanted = pools_in(vm);
         let mut left = Vec::new();
         for (pool, dir) in self.all_dirs_of(vm.id)? {
@@ -422,8 +466,8 @@ impl VmFiles {
         self.forget_pools(vm.id, &left).map_err(|error| disk(&error))
     }
 
-    /// The data disks that `vm` has here and should not have any more.
-    fn detached(&self, vm: &DesiredVm) -> Result<Vec<(Option<Name>, Name, PathBuf)>, ImageError> {
+    /// Lists the VM's local data disks that are no longer in its spec.
+    fn detached(&self, vm: &DesiredVm) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
         let mut disks = self.data_disks(vm.id)?;
         disks.retain(|(pool, name, _)| {
             !vm.spec.disks.iter().any(|disk| disk.name == *name && disk.pool == *pool)
@@ -431,31 +475,34 @@ impl VmFiles {
         Ok(disks)
     }
 
-    /// Makes volumes of the disks that stay when `vm` is removed. Nobody has them open. Only a disk that the spec
-    /// names can be an old copy, or the VM's own: any other was detached, and is the only one.
-    pub fn release_kept(&self, vm: &DesiredVm) -> Result<(), ImageError> {
+    /// Turns the disks that outlive `vm` into volumes. The VM must be off. A disk that is not in
+    /// the spec is always retained, because it was detached and has no other copy.
+    ///
+    /// # Errors
+    /// If a pool is unavailable, or a disk cannot be flattened or moved.
+    pub fn release_retained(&self, vm: &DesiredVm) -> Result<(), StorageError> {
         if self.copied_from(vm.id).is_some() {
-            // None of them is whole.
+            // The disks of an unfinished clone are incomplete.
             return Ok(());
         }
         for (pool, name, path) in self.data_disks(vm.id)? {
             let is_it = |disk: &DataDisk| disk.name == name && disk.pool == pool;
-            if !vm.spec.disks.iter().any(|disk| is_it(disk) && goes(vm, disk)) {
-                self.volumes.keep(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+            if !vm.spec.disks.iter().any(|disk| is_it(disk) && is_deleted_with_vm(vm, disk)) {
+                self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
             }
         }
         let pool = vm.spec.root.pool.as_ref();
         let root = self.dir_of(vm.id, pool)?.join(DISK);
-        if vm.keeps == Keeps::All && root.exists() {
-            overlay::stand_alone(&root)?;
-            self.volumes.keep(&root, pool, (&vm.name, ROOT))?;
+        if vm.retention == DiskRetention::All && root.exists() {
+            overlay::flatten(&root)?;
+            self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
         }
         Ok(())
     }
 
-    /// The directories with disks of `vm`, each with its pool: refused for now while a file system is not there. A pool
-    /// that this host does not have any more is none.
-    fn all_dirs_of(&self, vm: VmId) -> Result<Vec<(Option<Name>, PathBuf)>, ImageError> {
+    /// Lists the VM's directories with their pools. Fails while one is unmounted; skips pools that
+    /// are no longer configured.
+    fn all_dirs_of(&self, vm: VmId) -> Result<Vec<(Option<Name>, PathBuf)>, StorageError> {
         let mut pools = self.pools_of(vm).map_err(|error| disk(&error))?;
         pools.retain(|pool| self.dirs.of(Some(pool)).is_ok());
         let all = iter::once(None).chain(pools.into_iter().map(Some));
@@ -463,7 +510,7 @@ impl VmFiles {
     }
 
     /// All data disks that `vm` has on this host, each with its pool and its name.
-    fn data_disks(&self, vm: VmId) -> Result<Vec<(Option<Name>, Name, PathBuf)>, ImageError> {
+    fn data_disks(&self, vm: VmId) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
         let mut disks = Vec::new();
         for (pool, dir) in self.all_dirs_of(vm)? {
             let entries = match fs::read_dir(dir) {
@@ -479,20 +526,23 @@ impl VmFiles {
         Ok(disks)
     }
 
-    /// Removes all of a VM's files; none is no error.
-    pub fn remove(&self, vm: VmId) -> Result<(), ImageError> {
+    /// Removes all files of a VM. Idempotent.
+    ///
+    /// # Errors
+    /// If one of its pools is unavailable or a file cannot be removed.
+    pub fn remove(&self, vm: VmId) -> Result<(), StorageError> {
         let dirs = self.all_dirs_of(vm)?;
         let mut pools = dirs.iter().filter(|(pool, _)| pool.is_some());
         let removed = pools.try_for_each(|(_, dir)| files::remove_all(dir));
         removed
             .and_then(|()| self.remove_own(vm))
-            .map_err(|error| ImageError::Refused(format!("cannot remove the VM's files: {error}")))
+            .map_err(|error| StorageError::Refused(format!("cannot remove the VM's files: {error}")))
     }
 
-    /// Removes what is in no pool.
+    /// Removes the VM's files outside pools.
     fn remove_own(&self, vm: VmId) -> io::Result<()> {
         if self.copied_from(vm).is_some() {
-            // The note goes last: without it half of a copy would count as whole.
+            // Remove the marker last, or a partial clone could appear complete after a crash.
             for entry in fs::read_dir(self.of(vm))? {
                 let entry = entry?;
                 if entry.file_name() != COPYING {
@@ -503,7 +553,10 @@ impl VmFiles {
         files::remove_all(&self.of(vm))
     }
 
-    /// The newest `max` bytes of a VM's console.
+    /// Returns the last `max` bytes of a VM's console output.
+    ///
+    /// # Errors
+    /// If the console log is missing or unreadable.
     pub fn console_tail(&self, vm: VmId, max: u32) -> io::Result<Vec<u8>> {
         let max = u64::from(max).min(CONSOLE_TAIL_BYTES_MAX as u64);
         let dir = self.of(vm);
@@ -513,21 +566,24 @@ impl VmFiles {
         Ok(all)
     }
 
-    /// Keeps what a VM wrote to its console on the host that it came from.
-    pub fn keep_console(&self, vm: VmId, before: &[u8]) -> io::Result<()> {
-        files::replace(&self.of(vm).join(CONSOLE_BEFORE), before, files::Sync::No)
+    /// Saves a migrated VM's console output from its previous host.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_console_history(&self, vm: VmId, before: &[u8]) -> io::Result<()> {
+        files::replace(&self.of(vm).join(CONSOLE_BEFORE), before, files::Fsync::No)
     }
 
     fn of(&self, vm: VmId) -> PathBuf {
-        self.dirs.own().join(vm.to_string())
+        self.dirs.default_dir().join(vm.to_string())
     }
 
-    /// Where disks of `vm` are that are in `pool`. Refused for now while its file system is not there.
-    fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, ImageError> {
-        Ok(self.dirs.enter(pool)?.join(vm.to_string()))
+    /// Returns the VM's directory in `pool`. Fails while the pool is not mounted.
+    fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+        Ok(self.dirs.require_mounted(pool)?.join(vm.to_string()))
     }
 
-    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> Result<PathBuf, ImageError> {
+    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> Result<PathBuf, StorageError> {
         let dir = self.dir_of(vm, disk.pool.as_ref())?;
         Ok(dir.join(data_disk_file(&disk.name)))
     }
@@ -539,43 +595,43 @@ fn pools_in(vm: &DesiredVm) -> BTreeSet<&Name> {
     data.chain([&vm.spec.root.pool]).flatten().collect()
 }
 
-/// Whether nothing of `disk` stays when `vm` is removed.
-fn goes(vm: &DesiredVm, disk: &DataDisk) -> bool {
-    match vm.keeps {
-        Keeps::Nothing => true,
-        Keeps::Volumes => disk.volume.is_none(),
-        Keeps::All => false,
+/// Whether `disk` is deleted together with `vm`.
+fn is_deleted_with_vm(vm: &DesiredVm, disk: &DataDisk) -> bool {
+    match vm.retention {
+        DiskRetention::DetachedOnly => true,
+        DiskRetention::Volumes => disk.volume.is_none(),
+        DiskRetention::All => false,
     }
 }
 
-/// What a data disk's file is called.
+/// Returns the file name of a data disk.
 fn data_disk_file(name: &Name) -> String {
     format!("data-{name}.qcow2")
 }
 
-/// Where a hypervisor finds the disk at `path`.
-fn real(path: PathBuf) -> PathBuf {
+/// Returns the target of `path` if it is a symlink, else `path`.
+fn resolve_symlink(path: PathBuf) -> PathBuf {
     fs::read_link(&path).unwrap_or(path)
 }
 
-/// The name of a data disk, from that of its file.
+/// Extracts a data disk's name from its file name.
 fn data_disk_name(file: &str) -> Option<Name> {
     file.strip_prefix("data-")?.strip_suffix(".qcow2")?.parse().ok()
 }
 
-/// The network cards that `vm` should have.
-pub(crate) fn cards(vm: &DesiredVm) -> Vec<DomainCard> {
-    vm.spec.networks.iter().enumerate().map(|(at, card)| plug(vm.id, at, card)).collect()
+/// Returns the NICs of `vm` with their MAC addresses assigned.
+pub(crate) fn nics(vm: &DesiredVm) -> Vec<DomainNic> {
+    vm.spec.networks.iter().enumerate().map(|(at, nic)| domain_nic(vm.id, at, nic)).collect()
 }
 
-fn plug(vm: VmId, at: usize, card: &NetworkCard) -> DomainCard {
-    let link = match (&card.bridge, &card.network) {
-        (Some(bridge), _) => CardLink::Bridge(bridge.clone()),
-        (None, Some(network)) => CardLink::Network(network.clone()),
-        (None, None) => CardLink::HostDefault,
+fn domain_nic(vm: VmId, at: usize, nic: &Nic) -> DomainNic {
+    let link = match (&nic.bridge, &nic.network) {
+        (Some(bridge), _) => NicLink::Bridge(bridge.clone()),
+        (None, Some(network)) => NicLink::Network(network.clone()),
+        (None, None) => NicLink::HostDefault,
     };
-    let mac = card.mac.unwrap_or_else(|| MacAddress::of_card(vm, at));
-    DomainCard { mac, link, vlan: card.vlan, model: card.model }
+    let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm, at));
+    DomainNic { mac, link, vlan: nic.vlan, model: nic.model }
 }
 
 /// The newest `max` bytes of a file.
@@ -588,7 +644,7 @@ fn tail(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     Ok(tail)
 }
 
-fn put_console_aside(console: &Path) -> io::Result<()> {
+fn rotate_console_log(console: &Path) -> io::Result<()> {
     match fs::metadata(console) {
         Ok(found) if found.len() > CONSOLE_LOG_BYTES_MAX => {
             fs::rename(console, console.with_extension("log.0"))
@@ -597,7 +653,10 @@ fn put_console_aside(console: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes `dir` so that others can reach into it and not list it.
+/// Creates `dir` with [`DIR_MODE`] if it does not exist.
+///
+/// # Errors
+/// If the directory cannot be created.
 pub fn make_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -606,8 +665,8 @@ pub fn make_dir(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))
 }
 
-fn disk(error: &io::Error) -> ImageError {
-    ImageError::Refused(format!("cannot make the VM's files: {error}"))
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot create the VM's files: {error}"))
 }
 
 #[cfg(test)]

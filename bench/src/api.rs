@@ -1,4 +1,4 @@
-//! The members' admin API, as far as the benchmarks need it.
+//! Minimal admin API client for the benchmarks.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read};
@@ -13,7 +13,7 @@ use novacron_protocol::api::cluster::ClusterView;
 use novacron_protocol::api::event::EventView;
 use novacron_protocol::api::host::{CordonHost, HostView};
 use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::{LeadTransferred, MemberRole, MemberView, TransferLead};
+use novacron_protocol::api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
 use novacron_protocol::api::token::{CreateToken, TokenCreated};
 use novacron_protocol::api::vm::{CreateVm, StartChoice, VmAccepted};
 use novacron_protocol::join_token::JoinRole;
@@ -23,7 +23,7 @@ use serde::Deserialize;
 
 use crate::http::Http;
 
-/// Calls members by their place in the list.
+/// Admin API client that addresses members by index.
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     http: Http,
@@ -31,29 +31,29 @@ pub(crate) struct Api {
     members: Vec<String>,
 }
 
-/// The context file that `init` writes, its endpoints aside.
+/// Credentials from the CLI context file that `init` writes.
 #[derive(Deserialize)]
 struct ContextFile {
     token: String,
     ca_pem: String,
 }
 
-/// An operation that was seen to end.
+/// Completion of an operation, timestamped when its event was received.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ended {
+pub(crate) struct OperationEnd {
     pub(crate) operation: OperationId,
     pub(crate) at: Instant,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: OperationResult,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum OperationResult {
     Done,
     Failed,
 }
 
 impl Api {
-    /// As the admin of `context`, at members that serve at `addresses`.
+    /// Creates a client for the members at `addresses`, using the credentials in `context`.
     pub(crate) fn new(context: &Path, addresses: impl Iterator<Item = String>) -> Result<Self> {
         let text = fs::read_to_string(context).with_context(|| context.display().to_string())?;
         let context: ContextFile = toml::from_str(&text).context("read the admin's context")?;
@@ -62,12 +62,12 @@ impl Api {
         Ok(Self { http, members })
     }
 
-    /// The cluster as member `at` sees it, without asking others.
+    /// Reads the cluster status from the local state of member `at`.
     pub(crate) fn cluster(&self, at: usize) -> Result<ClusterView> {
         self.http.get(&format!("{}/cluster?consistency=stale", self.members[at]))
     }
 
-    /// How many members vote.
+    /// Counts the voting members.
     pub(crate) fn voters(&self) -> Result<usize> {
         let page: Page<MemberView> = self.http.get(&format!("{}/members", self.members[0]))?;
         Ok(page.items.iter().filter(|member| member.role == MemberRole::Voter).count())
@@ -86,7 +86,7 @@ impl Api {
         Ok(self.http.post::<TokenCreated>(&url, &request)?.text)
     }
 
-    /// Asks member `at` for a small VM that is started; gives the operation.
+    /// Creates and starts a small VM through member `at`. Returns the operation ID.
     pub(crate) fn create_vm(&self, at: usize, name: &str, image: ImageId) -> Result<OperationId> {
         let request = CreateVm {
             name: name.parse().context("name a VM")?,
@@ -97,23 +97,22 @@ impl Api {
         Ok(self.http.post::<VmAccepted>(&url, &request)?.operation.id)
     }
 
-    /// The smallest write that there is: changes whether `host` takes VMs. Returns once it is
-    /// acknowledged.
+    /// Performs a minimal write by cordoning or uncordoning `host`, and waits for the
+    /// acknowledgement.
     pub(crate) fn write(&self, at: usize, host: &str, number: u64) -> Result<()> {
         let url = format!("{}/hosts/{host}", self.members[at]);
-        let answer: Result<HostView> = match number.is_multiple_of(2) {
+        let response: Result<HostView> = match number.is_multiple_of(2) {
             true => {
                 let cordon = CordonHost { reason: format!("write {number}") };
                 self.http.post(&format!("{url}/cordon"), &cordon)
             }
             false => self.http.post_empty(&format!("{url}/uncordon")),
         };
-        answer.map(drop)
+        response.map(drop)
     }
 
-    /// Follows the events of member `at`; each end of an operation is stamped when it is read.
-    /// Ends with the member.
-    pub(crate) fn follow_operations(&self, at: usize) -> Result<Receiver<Ended>> {
+    /// Streams operation completions from member `at` until that member stops.
+    pub(crate) fn follow_operations(&self, at: usize) -> Result<Receiver<OperationEnd>> {
         let stream = self.http.open_events(&format!("{}/events", self.members[at]))?;
         let (ended_tx, ended_rx) = channel();
         thread::spawn(move || {
@@ -126,10 +125,10 @@ impl Api {
         Ok(ended_rx)
     }
 
-    /// Has another member lead than the one that does.
-    pub(crate) fn transfer_lead(&self, at: usize) -> Result<LeadTransferred> {
+    /// Transfers leadership to another member.
+    pub(crate) fn transfer_leadership(&self, at: usize) -> Result<LeadershipTransferred> {
         let url = format!("{}/cluster/lead", self.members[at]);
-        self.http.post(&url, &TransferLead::default())
+        self.http.post(&url, &TransferLeadership::default())
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -137,8 +136,8 @@ impl Api {
     }
 }
 
-/// Ends of operations in a stream of server-sent events.
-fn operations_ended(stream: impl Read) -> impl Iterator<Item = Ended> {
+/// Parses operation completions from a stream of server-sent events.
+fn operations_ended(stream: impl Read) -> impl Iterator<Item = OperationEnd> {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let mut is_end = false;
     lines.filter_map(move |line| {
@@ -150,8 +149,8 @@ fn operations_ended(stream: impl Read) -> impl Iterator<Item = Ended> {
         let event: EventView = serde_json::from_str(data).ok()?;
         let operation = event.object.id?.parse().ok()?;
         let outcome =
-            if event.message.ends_with(" done") { Outcome::Done } else { Outcome::Failed };
-        Some(Ended { operation, at, outcome })
+            if event.message.ends_with(" done") { OperationResult::Done } else { OperationResult::Failed };
+        Some(OperationEnd { operation, at, outcome })
     })
 }
 
@@ -175,9 +174,9 @@ mod tests {
             event("operation.ended", "operation", "create-vm done"),
             event("operation.ended", "operation", "create-vm failed: no host"),
         ];
-        let ends: Vec<Ended> = operations_ended(stream.concat().as_bytes()).collect();
-        let outcomes: Vec<Outcome> = ends.iter().map(|ended| ended.outcome).collect();
-        assert_eq!(outcomes, [Outcome::Done, Outcome::Failed]);
+        let ends: Vec<OperationEnd> = operations_ended(stream.concat().as_bytes()).collect();
+        let outcomes: Vec<OperationResult> = ends.iter().map(|ended| ended.outcome).collect();
+        assert_eq!(outcomes, [OperationResult::Done, OperationResult::Failed]);
         assert_eq!(ends[0].operation.to_string(), id);
     }
 }

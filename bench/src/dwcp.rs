@@ -1,11 +1,8 @@
-//! `dwcp`: NovaCron's transport beside its peers, on links that all of them see alike.
+//! `dwcp`: compares NovaCron's transport with baseline transports on identical emulated links.
 //!
-//! ```text
-//!  lines ──> exchanges: a serving end, its senders, a link in between ──> medians ──> figures
-//! ```
-//! Each line is one acceptance of what the transport must show. All systems do the same work (see
-//! `novacron-workload`) in the same run, taking turns, so that a change of the machine's mood hits
-//! all of them. A slow link leaves the processors mostly idle, so several are measured side by side.
+//! All systems run the same workload (see `novacron-workload`) in rotation, so that changes in
+//! machine speed affect them equally. Each result is the median of several runs. Slow links use
+//! little CPU and are measured concurrently.
 
 use std::fs;
 use std::path::{Path as FilePath, PathBuf};
@@ -38,75 +35,74 @@ mod table;
 mod traces;
 mod verdicts;
 
-use figures::Figures;
-use link::Path;
+use figures::SavedResults;
+use link::NetworkPath;
 use programs::Programs;
-use runs::{Attempt, Cell, Figure, Schedule};
+use runs::{Attempt, ComparisonCase, Measurement, Schedule};
 use system::System;
 
-/// What can be measured.
+/// Transport benchmark that can be run separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Line {
-    /// 1: goodput of one bulk transfer over rate, round trip and loss
+pub(crate) enum Experiment {
+    /// Measure bulk goodput across rates, RTTs and loss rates
     Goodput,
-    /// 2: one-way time of a command beside four bulk streams
+    /// Measure one-way command latency alongside four bulk streams
     Command,
-    /// 3: round trip under one's own bulk with long buffers
+    /// Measure RTT during a bulk transfer with deep buffers
     Queueing,
-    /// 4: shares among several, and with TCP CUBIC
+    /// Measure fairness between flows and against TCP CUBIC
     Fairness,
-    /// 5: goodput on recorded links; needs --traces
+    /// Measure goodput on bandwidth traces (requires --traces)
     Trace,
-    /// 7: goodput and processor time on loopback at MTU 1500
+    /// Measure goodput and CPU time on loopback with MTU 1500
     Loopback,
 }
 
-/// One cell in 15 seconds: `--only goodput --rate 100 --rtt 150 --loss 1 --systems novacron,tcp-bbr
-/// --runs 1 --quick`. Without --quick the path is taken from the filters only if it is on the grid;
-/// a path that is not is measured when rate, rtt and loss are all given.
+/// Options of the `dwcp` benchmark. To measure one path in 15 seconds, use `--only goodput --rate
+/// 100 --rtt 150 --loss 1 --systems novacron,tcp-bbr --runs 1 --quick`. A path outside the default
+/// grid requires all of --rate, --rtt and --loss.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Arguments {
-    /// A telling subset in under ten minutes
+pub(crate) struct DwcpArguments {
+    /// Run a representative subset in under ten minutes
     #[arg(long)]
     quick: bool,
-    /// Only these lines
+    /// Run only these experiments
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Line>,
-    /// Only these systems
+    only: Vec<Experiment>,
+    /// Measure only these systems
     #[arg(long, value_enum, value_delimiter = ',')]
     systems: Vec<System>,
-    /// Only paths of these rates, Mbit/s
+    /// Measure only these link rates, in Mbit/s
     #[arg(long, value_delimiter = ',')]
     rate: Vec<f64>,
-    /// Only paths of these round trips, ms
+    /// Measure only these RTTs, in ms
     #[arg(long, value_delimiter = ',')]
     rtt: Vec<u64>,
-    /// Only paths of these random losses, both ways, %
+    /// Measure only these loss rates, in percent per direction
     #[arg(long, value_delimiter = ',')]
     loss: Vec<f64>,
-    /// Only paths of these buffers, bandwidth-delay products
+    /// Measure only these queue sizes, in bandwidth-delay products
     #[arg(long, value_delimiter = ',')]
     buffer: Vec<f64>,
-    /// Times that each is measured; the median is told [default: 5, or 1 with --quick]
+    /// Runs per case, of which the median is reported [default: 5, or 1 with --quick]
     #[arg(long)]
     runs: Option<usize>,
-    /// The same for the peers [default: as --runs]
+    /// Runs per case for baseline systems [default: same as --runs]
     #[arg(long)]
     peer_runs: Option<usize>,
-    /// Links of so many Mbit/s in all are measured side by side; with 0 each has the machine to itself
+    /// Maximum total rate of links measured concurrently; 0 measures one at a time
     #[arg(long, value_name = "MBIT_S", default_value_t = 200.0)]
     side_by_side: f64,
-    /// A run is made up to so many times while the machine's own host takes its processors away
-    /// [default: 3, or 1 with --quick]
+    /// Maximum attempts for a run disturbed by CPU steal [default: 3, or 1 with --quick]
     #[arg(long)]
     attempts: Option<usize>,
-    /// Directory of recorded links, CSV files of `run,second,mbps`
+    /// Directory of bandwidth traces (CSV files with columns `run,second,mbps`)
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
-    /// Where the figures go [default: bench/dwcp.jsonl in the target directory]
+    /// Results file [default: bench/dwcp.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Keep the figures that are there and are not measured anew
+    /// Keep existing results for cases that are not measured again
     #[arg(long)]
     merge: bool,
     /// Measure nothing: write the figures that are there into docs/dwcp.md
@@ -114,104 +110,105 @@ pub(crate) struct Arguments {
     write_docs: bool,
 }
 
-/// What every line works with.
+/// Settings and report shared by all transport experiments.
 #[derive(Debug)]
-pub(crate) struct Bench {
+pub(crate) struct TransportBench {
     programs: Programs,
     workspace: Workspace,
     report: Report,
     systems: Vec<System>,
     schedule: Schedule,
     quick: bool,
-    filter: Filter,
+    filter: PathFilter,
     traces: Option<PathBuf>,
     dirs: AtomicUsize,
     out: PathBuf,
 }
 
-/// The paths that were asked for; all when none was.
+/// Path parameters selected on the command line. An empty list matches all values.
 #[derive(Debug, Default)]
-struct Filter {
+struct PathFilter {
     rates_mbps: Vec<f64>,
     rtts_ms: Vec<u64>,
     losses_percent: Vec<f64>,
     buffers_bdp: Vec<f64>,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: DwcpArguments) -> Result<()> {
     let target = novacron_tests::lab::binaries::target_dir()?;
     let out = arguments.out.clone().unwrap_or_else(|| target.join("bench/dwcp.jsonl"));
     if arguments.write_docs {
         return write_docs(&out);
     }
     place::require_root()?;
-    let mut bench = Bench::new(&arguments, &target, out.clone())?;
+    let mut bench = TransportBench::new(&arguments, &target, out.clone())?;
     if arguments.merge && out.exists() {
         bench.report.resume(&out)?;
     }
     bench.describe_machine();
-    for line in chosen(Line::value_variants(), &arguments.only) {
-        match line {
-            Line::Goodput => goodput::run(&mut bench)?,
-            Line::Command => commands::run(&mut bench)?,
-            Line::Queueing => goodput::queueing(&mut bench)?,
-            Line::Fairness => fairness::run(&mut bench)?,
-            Line::Trace if arguments.only.is_empty() && bench.traces.is_none() => {
-                say("no recorded links: name their directory with --traces");
+    for experiment in chosen(Experiment::value_variants(), &arguments.only) {
+        match experiment {
+            Experiment::Goodput => goodput::run(&mut bench)?,
+            Experiment::Command => commands::run(&mut bench)?,
+            Experiment::Queueing => goodput::queueing(&mut bench)?,
+            Experiment::Fairness => fairness::run(&mut bench)?,
+            Experiment::Trace if arguments.only.is_empty() && bench.traces.is_none() => {
+                progress("skipping trace replay: pass a trace directory with --traces");
             }
-            Line::Trace => traces::run(&mut bench)?,
-            Line::Loopback => loopback::run(&mut bench)?,
+            Experiment::Trace => traces::run(&mut bench)?,
+            Experiment::Loopback => loopback::run(&mut bench)?,
         }
     }
     bench.report.write(&out)?;
-    let figures = Figures::read(&out)?;
-    let plots = figures.plot(&target.join("bench/dwcp"))?;
-    println!("\n{}\n", figures.verdicts());
-    println!("one JSON line per figure: {}", out.display());
+    let measurements = SavedResults::read(&out)?;
+    let plots = measurements.plot(&target.join("bench/dwcp"))?;
+    println!("\n{}\n", measurements.targets());
+    println!("results (JSON Lines): {}", out.display());
     println!("{} plots: {}", plots.len(), target.join("bench/dwcp").display());
     Ok(())
 }
 
 /// Tables and plots of what was measured last.
 fn write_docs(out: &FilePath) -> Result<()> {
-    let figures = Figures::read(out)?;
+    let measurements = SavedResults::read(out)?;
     let docs = novacron_tests::lab::binaries::workspace().join("docs");
-    let plots = figures.plot(&docs.join("dwcp"))?;
+    let plots = measurements.plot(&docs.join("dwcp"))?;
     let page = docs.join("dwcp.md");
     let text = match fs::read_to_string(&page) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => "# DWCP\n".to_owned(),
         Err(error) => bail!("read {}: {error}", page.display()),
     };
-    let text = figures::insert(&text, &figures.page(&plots, "dwcp"));
+    let text = figures::insert(&text, &measurements.page(&plots, "dwcp"));
     fs::write(&page, text).with_context(|| format!("write {}", page.display()))?;
     println!("{} plots and {}", plots.len(), page.display());
     Ok(())
 }
 
-/// Those of `all` that were asked for; all when none was.
-fn chosen<T: Copy + PartialEq>(all: &[T], asked: &[T]) -> Vec<T> {
-    all.iter().copied().filter(|one| asked.is_empty() || asked.contains(one)).collect()
+/// Filters `all` by the command-line selection. An empty selection keeps all items.
+fn chosen<T: Copy + PartialEq>(all: &[T], selected: &[T]) -> Vec<T> {
+    all.iter().copied().filter(|one| selected.is_empty() || selected.contains(one)).collect()
 }
 
-impl Filter {
-    fn takes(&self, path: &Path) -> bool {
-        let takes = |asked: &[f64], value: f64| asked.is_empty() || asked.contains(&value);
-        takes(&self.rates_mbps, path.rate_mbps)
-            && takes(&self.losses_percent, path.loss_percent)
-            && takes(&self.buffers_bdp, path.buffer_bdp)
+impl PathFilter {
+    fn matches(&self, path: &NetworkPath) -> bool {
+        let matches = |selected: &[f64], value: f64| selected.is_empty() || selected.contains(&value);
+        matches(&self.rates_mbps, path.rate_mbps)
+            && matches(&self.losses_percent, path.loss_percent)
+            && matches(&self.buffers_bdp, path.buffer_bdp)
             && (self.rtts_ms.is_empty() || self.rtts_ms.contains(&path.rtt_ms))
     }
 
-    /// The paths that the filter itself names, if it names whole ones.
-    fn named(&self, buffer_bdp: f64) -> Vec<Path> {
+    /// Returns all combinations of the selected values, or no paths unless rate, RTT and loss are
+    /// all given.
+    fn named(&self, buffer_bdp: f64) -> Vec<NetworkPath> {
         let buffers =
             if self.buffers_bdp.is_empty() { vec![buffer_bdp] } else { self.buffers_bdp.clone() };
         let mut paths = Vec::new();
         for &rate_mbps in &self.rates_mbps {
             for &rtt_ms in &self.rtts_ms {
                 for &loss_percent in &self.losses_percent {
-                    let path = |&buffer_bdp| Path { rate_mbps, rtt_ms, loss_percent, buffer_bdp };
+                    let path = |&buffer_bdp| NetworkPath { rate_mbps, rtt_ms, loss_percent, buffer_bdp };
                     paths.extend(buffers.iter().map(path));
                 }
             }
@@ -220,8 +217,8 @@ impl Filter {
     }
 }
 
-impl Bench {
-    fn new(arguments: &Arguments, target: &FilePath, out: PathBuf) -> Result<Self> {
+impl TransportBench {
+    fn new(arguments: &DwcpArguments, target: &FilePath, out: PathBuf) -> Result<Self> {
         let runs = arguments.runs.unwrap_or(if arguments.quick { 1 } else { 5 });
         Ok(Self {
             programs: Programs::obtain()?,
@@ -235,7 +232,7 @@ impl Bench {
                 attempts: arguments.attempts.unwrap_or(if arguments.quick { 1 } else { 3 }),
             },
             quick: arguments.quick,
-            filter: Filter {
+            filter: PathFilter {
                 rates_mbps: arguments.rate.clone(),
                 rtts_ms: arguments.rtt.clone(),
                 losses_percent: arguments.loss.clone(),
@@ -247,7 +244,7 @@ impl Bench {
         })
     }
 
-    /// Once is enough, also when figures are added to those of an earlier run.
+    /// Prints and records the machine description.
     fn describe_machine(&mut self) {
         let machine = machine::description();
         println!("{machine}");
@@ -260,20 +257,20 @@ impl Bench {
         self.systems.clone()
     }
 
-    /// For what only NovaCron has.
+    /// Selects NovaCron alone, for features that the baselines lack.
     fn only_ours(&self) -> Vec<System> {
         self.systems.iter().copied().filter(|system| *system == System::Novacron).collect()
     }
 
-    /// Of a line's paths those that were asked for, or just the ones that were asked for when the
-    /// line has none of them.
-    fn wanted(&self, paths: Vec<Path>) -> Vec<Path> {
+    /// Applies the path filter. If no path matches, returns the paths that the filter itself
+    /// specifies.
+    fn select(&self, paths: Vec<NetworkPath>) -> Vec<NetworkPath> {
         let buffer = paths.first().map_or(1.0, |path| path.buffer_bdp);
-        let wanted: Vec<Path> = paths.into_iter().filter(|path| self.filter.takes(path)).collect();
-        if wanted.is_empty() { self.filter.named(buffer) } else { wanted }
+        let select: Vec<NetworkPath> = paths.into_iter().filter(|path| self.filter.matches(path)).collect();
+        if select.is_empty() { self.filter.named(buffer) } else { select }
     }
 
-    /// A directory that nothing else uses.
+    /// Creates a unique scratch directory.
     fn new_dir(&self, name: &str) -> Result<PathBuf> {
         let number = self.dirs.fetch_add(1, Ordering::Relaxed);
         let dir = self.workspace.dir().join(format!("{number:04}-{name}"));
@@ -281,23 +278,23 @@ impl Bench {
         Ok(dir)
     }
 
-    /// Makes all runs of a cell, each by `once` with its seed. Keeps their medians, and shows them.
+    /// Calls `once` with a seed for every run of a case, then records and prints the medians.
     fn measure(
         &mut self,
-        cell: &Cell<'_>,
-        once: impl Fn(&Self, System, u64) -> Result<Vec<Figure>> + Sync,
+        cell: &ComparisonCase<'_>,
+        once: impl Fn(&Self, System, u64) -> Result<Vec<Measurement>> + Sync,
     ) -> Result<()> {
         let heading = table::heading(&cell.case);
         let medians = self.schedule.run(cell, |system, run| {
-            let (figures, steal_percent) = usage::with_steal(|| once(self, system, run as u64));
+            let (measurements, steal_percent) = usage::with_steal(|| once(self, system, run as u64));
             workspace::halt_if_interrupted();
-            let who =
+            let label =
                 format!("{heading}: {} run {run}, steal {steal_percent:.1} %", system.as_str());
-            match &figures {
-                Ok(figures) => say(&format!("{who}: {}", table::run(figures))),
-                Err(error) => say(&format!("{who}, failed: {error:#}")),
+            match &measurements {
+                Ok(measurements) => progress(&format!("{label}: {}", table::run(measurements))),
+                Err(error) => progress(&format!("{label}, failed: {error:#}")),
             }
-            Attempt { figures: figures.ok(), steal_percent }
+            Attempt { measurements: measurements.ok(), steal_percent }
         });
         let medians = medians.all();
         for median in &medians {
@@ -307,13 +304,13 @@ impl Bench {
             section.add(median.metric, median.value, median.unit);
         }
         println!("{}", table::case(&cell.case, &medians));
-        // What was measured outlives a failure of what comes next.
+        // Save after each case, so that a later failure loses no results.
         self.report.write(&self.out)
     }
 }
 
-/// Says what goes on, on standard error.
-fn say(text: &str) {
+/// Prints a progress message to stderr.
+fn progress(text: &str) {
     eprintln!("bench: {text}");
 }
 
@@ -322,12 +319,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_picks_paths_and_names_those_that_no_line_has() {
-        let path = |rtt_ms| Path { rate_mbps: 20.0, rtt_ms, loss_percent: 0.0, buffer_bdp: 1.0 };
-        let filter = Filter { rtts_ms: vec![50], ..Filter::default() };
-        assert!(filter.takes(&path(50)) && !filter.takes(&path(2)));
+    fn filter_selects_and_builds_paths() {
+        let path = |rtt_ms| NetworkPath { rate_mbps: 20.0, rtt_ms, loss_percent: 0.0, buffer_bdp: 1.0 };
+        let filter = PathFilter { rtts_ms: vec![50], ..PathFilter::default() };
+        assert!(filter.matches(&path(50)) && !filter.matches(&path(2)));
         assert_eq!(filter.named(1.0), []);
-        let whole = Filter { rates_mbps: vec![20.0], losses_percent: vec![0.0], ..filter };
+        let whole = PathFilter { rates_mbps: vec![20.0], losses_percent: vec![0.0], ..filter };
         assert_eq!(whole.named(1.0), [path(50)]);
     }
 }

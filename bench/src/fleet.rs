@@ -1,4 +1,4 @@
-//! `fleet`: how fast a VM runs, how fast a lost leader is replaced, what it all weighs.
+//! `fleet`: measures VM creation latency, leader failover time and resource usage.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,22 +21,22 @@ mod footprint;
 pub(crate) mod peer;
 mod switch;
 
-/// What can be measured.
+/// Fleet benchmark that can be run separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Case {
-    /// Accepted request to running VM
+pub(crate) enum FleetCase {
+    /// Measure the time from a create request to a running VM
     Create,
-    /// `kill -9` of the leader to the next acknowledged write, beside etcd
+    /// Measure the time from killing the leader to the next acknowledged write, compared with etcd
     Failover,
-    /// Memory and processor time of an agent, beside node_exporter
+    /// Measure an agent's memory and CPU usage, compared with node_exporter
     Agent,
-    /// Memory and processor time of members with 100 hosts and 1,000 VMs
+    /// Measure member memory and CPU usage with 100 hosts and 1,000 VMs
     Members,
 }
 
-/// What every case works with.
+/// Binaries, scratch directory and report shared by the cluster benchmarks.
 #[derive(Debug)]
-pub(crate) struct Bench {
+pub(crate) struct ClusterBench {
     binaries: Binaries,
     workspace: Workspace,
     scale: Scale,
@@ -44,7 +44,7 @@ pub(crate) struct Bench {
     report: Report,
 }
 
-/// How long to look.
+/// Duration and repetitions of each measurement.
 #[derive(Debug, Clone, Copy)]
 struct Scale {
     create_for: Duration,
@@ -72,28 +72,28 @@ pub(crate) fn run(arguments: FleetArguments) -> Result<()> {
     let workspace = Workspace::create(&binaries.target)?;
     let scale = if arguments.quick { QUICK } else { FULL };
     let variables = arguments.variables;
-    let mut bench = Bench { binaries, workspace, scale, variables, report: Report::default() };
+    let mut bench = ClusterBench { binaries, workspace, scale, variables, report: Report::default() };
     bench.describe_machine()?;
-    let all = [Case::Create, Case::Failover, Case::Agent, Case::Members];
+    let all = [FleetCase::Create, FleetCase::Failover, FleetCase::Agent, FleetCase::Members];
     for case in
         all.into_iter().filter(|case| arguments.only.is_empty() || arguments.only.contains(case))
     {
         match case {
-            Case::Create => creation::run(&mut bench)?,
-            Case::Failover => failover::run(&mut bench)?,
-            Case::Agent => footprint::agent(&mut bench)?,
-            Case::Members => footprint::members(&mut bench)?,
+            FleetCase::Create => creation::run(&mut bench)?,
+            FleetCase::Failover => failover::run(&mut bench)?,
+            FleetCase::Agent => footprint::agent(&mut bench)?,
+            FleetCase::Members => footprint::members(&mut bench)?,
         }
-        // After each case: what was measured outlives a failure of what comes next.
+        // Save after each case, so that a later failure loses no results.
         bench.report.write(&out)?;
     }
     println!("\n{}\n{}", machine::description(), bench.report.table());
-    println!("one JSON line per figure: {}", out.display());
+    println!("results (JSON Lines): {}", out.display());
     Ok(())
 }
 
-impl Bench {
-    /// For another benchmark than this: its programs, its files, its figures.
+impl ClusterBench {
+    /// Creates a scratch directory and a report that starts with the machine description.
     pub(crate) fn begin(binaries: Binaries, variables: Vec<(String, String)>) -> Result<Self> {
         let workspace = Workspace::create(&binaries.target)?;
         let report = Report::default();
@@ -102,12 +102,12 @@ impl Bench {
         Ok(bench)
     }
 
-    /// Keeps the figures of an earlier run but for those that are taken again.
+    /// Loads earlier results. New measurements replace matching records.
     pub(crate) fn resume(&mut self, out: &Path) -> Result<()> {
         self.report.resume(out)
     }
 
-    /// Figures of one system in one case.
+    /// Starts a report section for one system and case.
     pub(crate) fn section(&mut self, system: &str, case: Value) -> Section<'_> {
         let case = self.case(case);
         self.report.section(system, case)
@@ -121,7 +121,7 @@ impl Bench {
         self.report.write(out)
     }
 
-    /// A case's circumstances: its own, and those of the whole run.
+    /// Adds the run's environment overrides to a case description.
     fn case(&self, mut case: Value) -> Value {
         if let Value::Object(case) = &mut case {
             for (key, value) in &self.variables {
@@ -140,7 +140,7 @@ impl Bench {
         Ok(())
     }
 
-    /// A directory of its own for something that is started.
+    /// Creates the scratch subdirectory `name`.
     fn dir(&self, name: &str) -> Result<PathBuf> {
         let dir = self.workspace.dir().join(name);
         std::fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
@@ -148,8 +148,8 @@ impl Bench {
     }
 }
 
-/// Says what goes on, on standard error.
-pub(crate) fn say(text: &str) {
+/// Prints a progress message to stderr.
+pub(crate) fn progress(text: &str) {
     eprintln!("bench: {text}");
 }
 

@@ -17,14 +17,14 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Without TLS, for peers.
+    /// Creates a client without TLS or authentication, for baseline systems.
     pub(crate) fn plain() -> Self {
         Self { agent: settings().build().new_agent(), authorization: None }
     }
 
-    /// For servers with a certificate of the authority in `ca_pem`, as the owner of `token`.
+    /// Creates a client that trusts the CA in `ca_pem` and sends the bearer `token`.
     pub(crate) fn trusting(ca_pem: &str, token: &str) -> Result<Self> {
-        let ca = Certificate::from_pem(ca_pem.as_bytes()).context("read the authority")?;
+        let ca = Certificate::from_pem(ca_pem.as_bytes()).context("parse CA certificate")?;
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&[ca]))
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -73,22 +73,22 @@ fn settings() -> ureq::config::ConfigBuilder<ureq::typestate::AgentScope> {
         .proxy(None)
         .max_idle_connections(CONNECTIONS_MAX)
         .max_idle_connections_per_host(CONNECTIONS_MAX)
-        .timeout_global(Some(ANSWER_WITHIN))
+        .timeout_global(Some(RESPONSE_WITHIN))
 }
 
 fn read<T: DeserializeOwned>(
     url: &str,
-    answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
+    response: Result<ureq::http::Response<ureq::Body>, ureq::Error>,
 ) -> Result<T> {
-    let mut answer = answer.with_context(|| url.to_owned())?;
-    let status = answer.status();
+    let mut response = response.with_context(|| url.to_owned())?;
+    let status = response.status();
     if !status.is_success() {
-        bail!("{url}: {status}: {}", answer.body_mut().read_to_string().unwrap_or_default());
+        bail!("{url}: {status}: {}", response.body_mut().read_to_string().unwrap_or_default());
     }
-    answer.body_mut().read_json().with_context(|| format!("read the answer of {url}"))
+    response.body_mut().read_json().with_context(|| format!("read the response from {url}"))
 }
 
-/// Above the 10 s for which a member tries through leader changes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// As many as the load generator has workers; a handshake in the middle would be measured too.
+/// Exceeds the 10 s for which a member retries across leader changes.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(15);
+/// Enough idle connections for all load workers, so that no handshake is measured.
 const CONNECTIONS_MAX: usize = 128;

@@ -1,7 +1,6 @@
-//! An open loop: requests go out by the clock, whether or not earlier ones were answered.
+//! Open-loop load generator: sends requests on schedule, regardless of outstanding responses.
 //!
-//! Latencies count from when a request was due, not from when a worker got to it: a system that
-//! stalls is charged for everybody who would have been waiting.
+//! Latency is measured from the scheduled time, which avoids coordinated omission.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,29 +9,29 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// How much, and how fast.
+/// Request rate and total request count.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Load {
+pub(crate) struct OpenLoop {
     pub(crate) per_second: u32,
     pub(crate) count: usize,
 }
 
-/// One request and what came of it.
+/// Timing and result of one request.
 #[derive(Debug)]
-pub(crate) struct Exchange<T> {
+pub(crate) struct TimedRequest<T> {
     pub(crate) due: Instant,
     pub(crate) answered: Instant,
-    pub(crate) answer: Result<T>,
+    pub(crate) response: Result<T>,
 }
 
-impl Load {
+impl OpenLoop {
     pub(crate) fn lasting(per_second: u32, duration: Duration) -> Self {
         let count = duration.as_secs_f64() * f64::from(per_second);
         Self { per_second, count: count as usize }
     }
 
-    /// Makes `call` with 0, 1, 2, ... at the set rate, and waits for all answers.
-    pub(crate) fn run<T: Send>(self, call: impl Fn(usize) -> Result<T> + Sync) -> Vec<Exchange<T>> {
+    /// Invokes `call` with 0, 1, 2, ... at the configured rate and waits for all responses.
+    pub(crate) fn run<T: Send>(self, call: impl Fn(usize) -> Result<T> + Sync) -> Vec<TimedRequest<T>> {
         let next = AtomicUsize::new(0);
         let done = Mutex::new(Vec::with_capacity(self.count));
         let began = Instant::now();
@@ -46,8 +45,8 @@ impl Load {
                         }
                         let due = began + self.offset(number);
                         thread::sleep(due.saturating_duration_since(Instant::now()));
-                        let answer = call(number);
-                        let exchange = Exchange { due, answered: Instant::now(), answer };
+                        let response = call(number);
+                        let exchange = TimedRequest { due, answered: Instant::now(), response };
                         done.lock().expect("no worker panics with the lock").push(exchange);
                     }
                 });
@@ -61,8 +60,8 @@ impl Load {
     }
 }
 
-/// Requests that may be unanswered at once: 0.6 s of them at 50 a second. A system that is slower
-/// makes later requests late, and pays for it in their latencies.
+/// Maximum requests in flight: 0.6 s at 50 per second. Beyond that, the queueing delay counts as
+/// latency.
 const WORKERS: usize = 32;
 
 #[cfg(test)]
@@ -72,12 +71,12 @@ mod tests {
     #[test]
     fn a_stall_is_charged_to_every_request_that_was_due_in_it() {
         let stall = Duration::from_millis(200);
-        let load = Load { per_second: 1000, count: 4 * WORKERS };
+        let load = OpenLoop { per_second: 1000, count: 4 * WORKERS };
         let exchanges = load.run(|_| {
             thread::sleep(stall);
             Ok(())
         });
-        let latency = |exchange: &Exchange<()>| exchange.answered - exchange.due;
+        let latency = |exchange: &TimedRequest<()>| exchange.answered - exchange.due;
         let slowest = exchanges.iter().map(latency).max().unwrap();
         assert_eq!(exchanges.len(), 4 * WORKERS);
         // The last ones were sent by workers that had stalled three times before.
@@ -86,7 +85,7 @@ mod tests {
 
     #[test]
     fn requests_are_due_by_the_clock() {
-        let load = Load::lasting(50, Duration::from_secs(2));
+        let load = OpenLoop::lasting(50, Duration::from_secs(2));
         assert_eq!(load.count, 100);
         assert_eq!(load.offset(75), Duration::from_millis(1500));
     }

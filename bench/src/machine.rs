@@ -1,4 +1,4 @@
-//! What the figures were taken on: without it they say nothing.
+//! Describes the benchmark machine and allocates loopback ports.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 
 use crate::samples::Samples;
 
-/// Processors, their model, memory and kernel, in a line.
+/// Describes the CPU count and model, memory size and kernel version in one line.
 pub(crate) fn description() -> String {
     let processors = thread::available_parallelism().map_or(0, usize::from);
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
@@ -27,8 +27,7 @@ pub(crate) fn description() -> String {
     format!("{processors} x {model}, {} GiB, Linux {}", kib >> 20, kernel.trim())
 }
 
-/// How long `fdatasync` after a small write takes where the data is: every acknowledged write waits
-/// for a few of them.
+/// Measures `fdatasync` latency for small writes in `dir`, a lower bound on commit latency.
 pub(crate) fn sync_latency(dir: &Path) -> Result<Samples> {
     let path = dir.join("sync-probe");
     let mut file = File::create(&path).with_context(|| format!("make {}", path.display()))?;
@@ -43,10 +42,10 @@ pub(crate) fn sync_latency(dir: &Path) -> Result<Samples> {
     samples.context("measure fdatasync")
 }
 
-/// A loopback address on which nobody listens, neither for UDP nor for TCP. Each call gives another.
+/// Returns a new loopback address that is free for both UDP and TCP.
 ///
-/// Below the range from which the kernel takes ports for outgoing connections: while a killed
-/// member is down, nothing must take its port.
+/// Ports lie below the ephemeral range, so no outgoing connection takes the port of a killed
+/// member.
 pub(crate) fn free_address() -> Result<SocketAddr> {
     static NEXT: AtomicU16 = AtomicU16::new(PORT_FIRST);
     loop {
@@ -61,5 +60,5 @@ pub(crate) fn free_address() -> Result<SocketAddr> {
 
 const SYNCS: u32 = 100;
 const PORT_FIRST: u16 = 21_000;
-/// Where Linux begins with ports of outgoing connections.
+/// Start of Linux's default ephemeral port range.
 const PORT_END: u16 = 32_768;

@@ -1,12 +1,7 @@
-//! `novacron-bench`: measures NovaCron beside its peers, on the machine it runs on.
+//! `novacron-bench`: compares NovaCron with baseline systems on the local machine.
 //!
-//! ```text
-//! fleet, consensus, scale ──> cases ──> report ──> a table, and one JSON line per figure
-//! dwcp  ──> lines ──┤
-//! predict ──────────┘
-//! ```
-//! Everything it starts listens on loopback and is gone when it ends, however it ends: see
-//! [`workspace`].
+//! Each subcommand prints a table and writes one JSON line per measurement. Child processes and
+//! scratch files are cleaned up on exit; see [`workspace`].
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -33,109 +28,109 @@ mod start;
 mod usage;
 mod workspace;
 
-/// Benchmarks of NovaCron, side by side with peers.
+/// Benchmark NovaCron against baseline systems
 #[derive(Debug, Parser)]
 #[command(name = "novacron-bench", version)]
 struct Arguments {
     #[command(subcommand)]
-    bench: Bench,
+    bench: Benchmark,
 }
 
 #[derive(Debug, Subcommand)]
-enum Bench {
-    /// Latency of creating VMs, fail-over beside etcd, memory beside node_exporter
+enum Benchmark {
+    /// Measure VM creation latency, failover (against etcd) and memory (against node_exporter)
     Fleet(FleetArguments),
-    /// Acknowledged writes and linearizable reads, beside etcd, and what a lost leader costs
+    /// Compare writes and linearizable reads with etcd, and measure leader failover
     Consensus(ConsensusArguments),
-    /// Members that know thousands of hosts: memory, pauses, lists, restarts
+    /// Measure member memory, latency, listing and restart time with thousands of hosts
     Scale(ScaleArguments),
-    /// The transport beside TCP, gRPC, quinn and s2n-quic, on emulated links
-    Dwcp(dwcp::Arguments),
-    /// Time, bytes and processor time of sending compressible things, beside every fixed choice
+    /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
+    Dwcp(dwcp::DwcpArguments),
+    /// Compare adaptive compression with fixed codecs by time, bytes and CPU
     Hde(hde::HdeArguments),
-    /// A running guest sent to another host, beside libvirt's own way
-    Migration(migration::Arguments),
-    /// `vm start` beside `virsh start`
-    Start(start::Arguments),
-    /// Predicted bandwidth beside simple predictors, on recorded links
-    Predict(predict::Arguments),
-    /// One of NovaCron's own ends of what `dwcp` measures
+    /// Compare live migration with libvirt's native migration
+    Migration(migration::MigrationArguments),
+    /// Compare `novacron vm start` with `virsh start`
+    Start(start::StartArguments),
+    /// Compare bandwidth prediction with simple predictors on recorded traces
+    Predict(predict::PredictArguments),
+    /// Run the NovaCron server or sender of the `dwcp` benchmark
     #[command(hide = true)]
     DwcpPeer {
         #[command(subcommand)]
-        end: dwcp::own::End,
+        end: dwcp::own::PeerRole,
     },
-    /// One end of the ping that `dwcp` measures round trips with
+    /// Run the ping server or sender of the `dwcp` benchmark
     #[command(hide = true)]
     DwcpPing {
         #[command(subcommand)]
-        end: dwcp::ping::End,
+        end: dwcp::ping::PingRole,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct ConsensusArguments {
-    /// A telling subset in three minutes
+    /// Run a shorter version in about three minutes
     #[arg(long)]
     quick: bool,
-    /// Only this part
+    /// Run only this part
     #[arg(long, value_enum)]
-    only: Option<consensus::Part>,
-    /// With so many clients
+    only: Option<consensus::ConsensusPart>,
+    /// Numbers of concurrent clients
     #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
     clients: Vec<NonZeroUsize>,
-    /// How often each kind of leader is lost
+    /// Repetitions of each leader fault
     #[arg(long, default_value_t = 20)]
     rounds: usize,
-    /// Environment of the programs under test, KEY=VALUE; may be given again
+    /// Set an environment variable for the programs under test (repeatable)
     #[arg(long = "env", value_name = "KEY=VALUE", value_parser = variable)]
     variables: Vec<(String, String)>,
-    /// Where the figures go [default: bench/consensus.jsonl in the target directory]
+    /// Results file [default: bench/consensus.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 struct FleetArguments {
-    /// A telling subset in under ten minutes
+    /// Run a shorter version in under ten minutes
     #[arg(long)]
     quick: bool,
-    /// Only these cases
+    /// Run only these cases
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<fleet::Case>,
-    /// Environment of the programs under test, KEY=VALUE; may be given again
+    only: Vec<fleet::FleetCase>,
+    /// Set an environment variable for the programs under test (repeatable)
     #[arg(long = "env", value_name = "KEY=VALUE", value_parser = variable)]
     variables: Vec<(String, String)>,
-    /// Where the figures go [default: bench/fleet.jsonl in the target directory]
+    /// Results file [default: bench/fleet.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 struct ScaleArguments {
-    /// Hosts that the members know; each has ten VMs
+    /// Number of hosts to register, each with ten VMs
     #[arg(long, default_value_t = 5_000)]
     hosts: u32,
-    /// How long to write and to read
+    /// Duration of the write and read phases, in seconds
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Where the figures go [default: bench/scale.jsonl in the target directory]
+    /// Results file [default: bench/scale.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().bench {
-        Bench::Fleet(arguments) => fleet::run(arguments),
-        Bench::Consensus(arguments) => consensus::run(arguments),
-        Bench::Scale(arguments) => scale::run(arguments),
-        Bench::Dwcp(arguments) => dwcp::run(arguments),
-        Bench::Hde(arguments) => hde::run(arguments),
-        Bench::Migration(arguments) => migration::run(arguments),
-        Bench::Start(arguments) => start::run(arguments),
-        Bench::Predict(arguments) => predict::run(arguments),
-        Bench::DwcpPeer { end } => dwcp::own::run(&end),
-        Bench::DwcpPing { end } => dwcp::ping::run(&end),
+        Benchmark::Fleet(arguments) => fleet::run(arguments),
+        Benchmark::Consensus(arguments) => consensus::run(arguments),
+        Benchmark::Scale(arguments) => scale::run(arguments),
+        Benchmark::Dwcp(arguments) => dwcp::run(arguments),
+        Benchmark::Hde(arguments) => hde::run(arguments),
+        Benchmark::Migration(arguments) => migration::run(arguments),
+        Benchmark::Start(arguments) => start::run(arguments),
+        Benchmark::Predict(arguments) => predict::run(arguments),
+        Benchmark::DwcpPeer { end } => dwcp::own::run(&end),
+        Benchmark::DwcpPing { end } => dwcp::ping::run(&end),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

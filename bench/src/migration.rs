@@ -1,8 +1,7 @@
-//! `migration`: a running guest that goes to another host, by NovaCron and by libvirt alone.
+//! `migration`: compares NovaCron's live migration with libvirt's native migration.
 //!
-//! Both send the same guest (the same kernel and devices, as much noise in its memory and on its disk) over the
-//! same link in the same run, between the same two libvirtds. By NovaCron it then goes back to the host that it
-//! left. libvirt uses TCP, in each of the ways of [`Peer`].
+//! Both migrate identical guests over the same link between the same two libvirt daemons. NovaCron
+//! also migrates its guest back to the source. libvirt uses each [`LibvirtTransport`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +12,7 @@ use anyhow::{Context, Result};
 use novacron_tests::lab::binaries::Binaries;
 use serde_json::json;
 
-use crate::fleet::say;
+use crate::fleet::progress;
 use crate::machine;
 use crate::report::Report;
 use crate::samples::median;
@@ -22,54 +21,54 @@ mod load;
 mod peer;
 mod site;
 
-use load::Load;
-use peer::Peer;
-use site::{Sent, Site, Wire};
+use load::GuestWorkload;
+use peer::LibvirtTransport;
+use site::{MigrationResult, Testbed, LinkProfile};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Arguments {
-    /// Fewer runs, and no working guest on the slow link
+pub(crate) struct MigrationArguments {
+    /// Use fewer runs and skip the working guest on the slow link
     #[arg(long)]
     quick: bool,
-    /// This link alone
+    /// Measure only this link
     #[arg(long, value_enum)]
-    only: Option<Wire>,
-    /// This guest alone
+    only: Option<LinkProfile>,
+    /// Measure only this guest workload
     #[arg(long, value_enum)]
-    guest: Option<Load>,
-    /// Without this way of libvirt's; may be repeated
+    guest: Option<GuestWorkload>,
+    /// Skip this libvirt transport (repeatable)
     #[arg(long, value_enum, value_name = "PEER")]
-    without: Vec<Peer>,
-    /// So many runs of each
+    without: Vec<LibvirtTransport>,
+    /// Runs per case
     #[arg(long)]
     runs: Option<NonZeroUsize>,
-    /// Where the figures go [default: bench/migration.jsonl in the target directory]
+    /// Results file [default: bench/migration.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
-/// What is measured, how often, and how often with `--quick`: where it takes seconds, often enough for medians that stay.
-/// The slow link is first: where only the processors count, they have had time to recover from a build.
-const CASES: [(Wire, Load, usize, usize); 4] = [
-    (Wire::Slow, Load::Resting, 3, 1),
-    (Wire::Slow, Load::Working, 3, 0),
-    (Wire::Clean, Load::Resting, 15, 3),
-    (Wire::Clean, Load::Working, 9, 3),
+/// Cases as (link, workload, runs, runs with `--quick`). Short cases run more often for stable
+/// medians. CPU-bound cases come last, so that the machine has recovered from the build.
+const CASES: [(LinkProfile, GuestWorkload, usize, usize); 4] = [
+    (LinkProfile::Slow, GuestWorkload::Resting, 3, 1),
+    (LinkProfile::Slow, GuestWorkload::Working, 3, 0),
+    (LinkProfile::Clean, GuestWorkload::Resting, 15, 3),
+    (LinkProfile::Clean, GuestWorkload::Working, 9, 3),
 ];
-/// How much longer than NovaCron libvirt may take before it is given up: by CUBIC a guest takes ten minutes on
-/// the slow link.
-const PATIENCE: u32 = 6;
+/// libvirt's migration is aborted after this multiple of NovaCron's time. With CUBIC it would take
+/// ten minutes on the slow link.
+const TIMEOUT_FACTOR: u32 = 6;
 const NOVACRON: &str = "novacron";
 const NOVACRON_BACK: &str = "novacron, back";
-/// What a guest may send that comes back to the host which it left, of what it sent when it left.
+/// Target for the bytes sent by a return migration, as a percentage of the outbound migration.
 const BACK_PERCENT_MAX: f64 = 20.0;
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
     let binaries = Binaries::obtain()?;
     let out = arguments.out.unwrap_or_else(|| binaries.target.join("bench/migration.jsonl"));
     let mut report = Report::default();
-    say(&machine::description());
-    let _allowed = Allowed::widen().context("let network namespaces choose how TCP is paced")?;
+    progress(&machine::description());
+    let _allowed = CongestionAllowlist::widen().context("allow CUBIC and BBR in network namespaces")?;
     for (wire, load, runs, quick_runs) in CASES {
         let runs =
             arguments.runs.map_or(if arguments.quick { quick_runs } else { runs }, usize::from);
@@ -78,24 +77,24 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         if runs == 0 || !is_wanted {
             continue;
         }
-        say(&format!("{}, {} guest: hosts and their hypervisors", wire.name(), load.name()));
-        let mut site = Site::create(wire, load, &binaries)?;
+        progress(&format!("{}, {} guest: starting hosts", wire.name(), load.name()));
+        let mut site = Testbed::create(wire, load, &binaries)?;
         let mut peers = wire.peers().to_vec();
         peers.retain(|peer| !arguments.without.contains(peer));
-        let mut sent = BTreeMap::<_, Vec<Sent>>::new();
-        let mut note = |system: &str, run: Sent| {
-            say(&format!("{system}: {run}"));
+        let mut sent = BTreeMap::<_, Vec<MigrationResult>>::new();
+        let mut note = |system: &str, run: MigrationResult| {
+            progress(&format!("{system}: {run}"));
             sent.entry(system.to_owned()).or_default().push(run);
         };
-        // Turn by turn: what else the machine does, all of them feel.
+        // Alternate the systems so that background load affects them equally.
         for run in 1..=runs {
-            say(&format!("{}: run {run} of {runs}", wire.name()));
+            progress(&format!("{}: run {run} of {runs}", wire.name()));
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
             // Each run begins with another peer, so that no single one always follows NovaCron.
             for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
-                let theirs = site.send_by_libvirt(peer, there.took * PATIENCE);
+                let theirs = site.send_by_libvirt(peer, there.took * TIMEOUT_FACTOR);
                 note(peer.name(), theirs.with_context(|| format!("migrate by {}", peer.name()))?);
             }
         }
@@ -104,40 +103,40 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         report.write(&out)?;
     }
     print!("{}", report.table());
-    say(&format!("the figures are in {}", out.display()));
+    progress(&format!("results (JSON Lines): {}", out.display()));
     Ok(())
 }
 
-/// Lets network namespaces pace TCP as each [`Peer`] does, for as long as this lives: they may only choose
-/// among what the machine allows to everybody.
-struct Allowed {
+/// Adds CUBIC and BBR to `tcp_allowed_congestion_control` until dropped. Network namespaces can
+/// only select algorithms from that list.
+struct CongestionAllowlist {
     before: String,
 }
 
-impl Allowed {
+impl CongestionAllowlist {
     const FILE: &str = "/proc/sys/net/ipv4/tcp_allowed_congestion_control";
 
     fn widen() -> Result<Self> {
         let before = fs::read_to_string(Self::FILE)?;
-        let wanted = [Peer::Cubic, Peer::Bbr].map(Peer::congestion);
+        let wanted = [LibvirtTransport::Cubic, LibvirtTransport::Bbr].map(LibvirtTransport::congestion);
         fs::write(Self::FILE, format!("{} {}", before.trim(), wanted.join(" ")))?;
         Ok(Self { before })
     }
 }
 
-impl Drop for Allowed {
+impl Drop for CongestionAllowlist {
     fn drop(&mut self) {
         if let Err(error) = fs::write(Self::FILE, &self.before) {
-            say(&format!("{} stays wider than it was: {error}", Self::FILE));
+            progress(&format!("cannot restore {}: {error}", Self::FILE));
         }
     }
 }
 
-/// Adds the medians of what each system sent, and what NovaCron took of libvirt's time.
-fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<Sent>>) {
+/// Records each system's medians and the ratio of NovaCron's time to libvirt's.
+fn add(report: &mut Report, wire: LinkProfile, load: GuestWorkload, sent: &BTreeMap<String, Vec<MigrationResult>>) {
     let mut case = wire.case();
     case["guest"] = json!(load.name());
-    let median = |system: &str, of: &dyn Fn(&Sent) -> f64| {
+    let median = |system: &str, of: &dyn Fn(&MigrationResult) -> f64| {
         median(&sent[system].iter().map(of).collect::<Vec<_>>())
     };
     let took = |system: &str| median(system, &|run| run.took.as_secs_f64());
@@ -147,29 +146,29 @@ fn add(report: &mut Report, wire: Wire, load: Load, sent: &BTreeMap<String, Vec<
         case["runs"] = json!(runs.len());
         let mut section = report.section(system, case);
         section.add("time_p50", took(system), "s");
-        let given_up = runs.iter().filter(|run| !run.is_whole).count();
+        let given_up = runs.iter().filter(|run| !run.is_complete).count();
         if given_up > 0 {
-            section.add("given up", given_up as f64, "runs");
+            section.add("timed out", given_up as f64, "runs");
         }
         section.add("sent_p50", bytes(system) / 1e6, "MB");
         if runs.iter().all(|run| run.downtime.is_some()) {
-            let downtime = |run: &Sent| run.downtime.unwrap_or_default().as_secs_f64() * 1e3;
+            let downtime = |run: &MigrationResult| run.downtime.unwrap_or_default().as_secs_f64() * 1e3;
             section.add("downtime_p50", median(system, &downtime), "ms");
         }
         if let Some(rate_mbps) = wire.rate_mbps() {
-            let used = |run: &Sent| run.bytes as f64 * 8e-6 / run.took.as_secs_f64() / rate_mbps;
-            section.add("of the link used", median(system, &used) * 100.0, "%");
+            let used = |run: &MigrationResult| run.bytes as f64 * 8e-6 / run.took.as_secs_f64() / rate_mbps;
+            section.add("link utilization", median(system, &used) * 100.0, "%");
         }
     }
     let share = bytes(NOVACRON_BACK) / bytes(NOVACRON) * 100.0;
     let mut back = report.section(NOVACRON_BACK, case.clone());
-    back.add_with_aim("sent, of what it took there", share, "%", BACK_PERCENT_MAX);
+    back.add_with_goal("bytes relative to outbound migration", share, "%", BACK_PERCENT_MAX);
     let new_bytes = median(NOVACRON_BACK, &|run| run.new_bytes.unwrap_or_default() as f64);
-    back.add("new on its disk, of the same", new_bytes / bytes(NOVACRON) * 100.0, "%");
+    back.add("new disk data relative to outbound migration", new_bytes / bytes(NOVACRON) * 100.0, "%");
     let mut section = report.section(NOVACRON, case);
     for &peer in wire.peers().iter().filter(|peer| sent.contains_key(peer.name())) {
         let ratio = took(NOVACRON) / took(peer.name());
         let metric = format!("time_p50, of {}", peer.name());
-        section.add_with_aim(&metric, ratio, "x", wire.ratio_max(peer));
+        section.add_with_goal(&metric, ratio, "x", wire.ratio_max(peer));
     }
 }

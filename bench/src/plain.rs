@@ -1,4 +1,4 @@
-//! A VM of ours as a domain of somebody else's: the same guest, for libvirt alone.
+//! Derives an unmanaged libvirt domain from a NovaCron VM, as a baseline.
 
 use anyhow::{Context, Result};
 use novacron_tests::lab::fleet::Fleet;
@@ -8,7 +8,7 @@ use novacron_tests::lab::namespace::HostNamespace;
 pub(crate) const NAME: &str = "plain";
 const ID: &str = "0c0ffee0-2222-4222-8333-444455556667";
 
-/// The domain of `vm`, which is on the host of `space`, with a name and an id of its own and without our mark.
+/// Returns the domain XML of `vm` with a new name and UUID and without NovaCron's metadata.
 pub(crate) fn domain(fleet: &Fleet, space: &HostNamespace, vm: &str) -> Result<String> {
     let xml = virsh(space, &["dumpxml", "--inactive", &fleet.vm(vm)?.id.to_string()])?;
     rename(&xml).context("read the VM's domain")

@@ -1,10 +1,8 @@
-//! `predict`: how well PBA foresees bandwidth, beside simple predictors, on recorded links.
+//! `predict`: compares PBA's bandwidth prediction with simple predictors on recorded traces.
 //!
-//! ```text
-//! traces ─> odd runs: each peer's parameters are tried out, the best are kept
-//!        └> even runs: everybody predicts 1 s and 5 s ahead, and is judged
-//! ```
-//! PBA's own constants come from odd runs too (`--priors`), and are the same for every trace.
+//! Baseline parameters are tuned on the odd runs. All predictors are scored 1 s and 5 s ahead on
+//! the even runs. PBA's constants also come from odd runs (`--priors`) and are the same for all
+//! traces.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,15 +25,15 @@ use score::Score;
 use trace::Trace;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Arguments {
-    /// Directory of recorded links, CSV files of `run,second,mbps` or of the dataset's
-    /// `time,throughput,..` [default: the project's small made-up one]
+pub(crate) struct PredictArguments {
+    /// Directory of CSV traces with columns `run,second,mbps` or `time,throughput,..` [default: the
+    /// bundled synthetic trace]
     #[arg(long, env = "TRACES")]
     traces: Option<PathBuf>,
-    /// Where the figures go [default: bench/predict.jsonl in the target directory]
+    /// Results file [default: bench/predict.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Only print what each expert lost on the odd runs: the prior that PBA begins with
+    /// Print each expert's loss on the training runs, which PBA uses as its prior, and exit
     #[arg(long)]
     priors: bool,
     /// Also put the plot into the project's documentation
@@ -43,13 +41,13 @@ pub(crate) struct Arguments {
     write_docs: bool,
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: PredictArguments) -> Result<()> {
     let dir = arguments.traces.unwrap_or_else(|| {
-        eprintln!("predict: {}", trace::WHERE_FROM);
+        eprintln!("predict: {}", trace::DOWNLOAD_HINT);
         workspace().join("bench/traces")
     });
     let traces = trace::read(&dir)?;
-    ensure!(!traces.is_empty(), "{} has no .csv file; {}", dir.display(), trace::WHERE_FROM);
+    ensure!(!traces.is_empty(), "{} has no .csv file; {}", dir.display(), trace::DOWNLOAD_HINT);
     if arguments.priors {
         print_priors(&traces);
         return Ok(());
@@ -62,7 +60,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut plot = Plot::default();
     for trace in &traces {
         for ahead in HORIZONS {
-            judge(&mut report, &mut plot, trace, ahead as usize);
+            evaluate(&mut report, &mut plot, trace, ahead as usize);
         }
         plot.add_stretch(trace);
     }
@@ -78,7 +76,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     if arguments.write_docs {
         write(&workspace().join("docs/dwcp/prediction.svg"), &plot.draw())?;
     }
-    println!("one JSON line per figure: {}\nplot: {}", out.display(), svg.display());
+    println!("results (JSON Lines): {}\nplot: {}", out.display(), svg.display());
     Ok(())
 }
 
@@ -86,21 +84,21 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-/// Everybody on one trace, so many seconds ahead.
-fn judge(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
-    let ours = Score::of_novacron(trace.reported(), ahead);
+/// Scores all predictors on one trace at a horizon of `ahead` seconds.
+fn evaluate(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
+    let ours = Score::of_novacron(trace.test_runs(), ahead);
     let peers = Family::ALL.map(|family| {
-        let tuned = family.tune(trace.tuned(), ahead);
-        let score = Score::of(trace.reported(), ahead, |run| tuned.forecasts(run, ahead));
-        let hindsight = family.tune(trace.reported(), ahead);
-        let hindsight = Score::of(trace.reported(), ahead, |run| hindsight.forecasts(run, ahead))
+        let tuned = family.tune(trace.training_runs(), ahead);
+        let score = Score::of(trace.test_runs(), ahead, |run| tuned.forecasts(run, ahead));
+        let hindsight = family.tune(trace.test_runs(), ahead);
+        let hindsight = Score::of(trace.test_runs(), ahead, |run| hindsight.forecasts(run, ahead))
             .median_error();
         (family, tuned, score, hindsight)
     });
     let case = |more: Value| {
         let mut case = json!({
             "name": format!("{} {ahead} s", trace.name), "trace": trace.name, "ahead_s": ahead,
-            "runs": trace.reported().len(), "predictions": ours.count(),
+            "runs": trace.test_runs().len(), "predictions": ours.count(),
         });
         if let (Some(case), Value::Object(more)) = (case.as_object_mut(), more) {
             case.extend(more);
@@ -109,11 +107,11 @@ fn judge(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
     };
     let best = peers.iter().map(|(.., score, _)| score.median_error()).fold(f64::MAX, f64::min);
     let mut section = report.section("novacron", case(json!({})));
-    section.add_with_aim("median_absolute_error", ours.median_error(), "Mbit/s", best);
+    section.add_with_goal("median_absolute_error", ours.median_error(), "Mbit/s", best);
     section.add("mean_absolute_error", ours.mean_error(), "Mbit/s");
     section.add("band_coverage", ours.coverage_percent(), "%");
     let off = (ours.coverage_percent() - 80.0).abs();
-    section.add_with_aim("band_coverage_off_80", off, "points", 5.0);
+    section.add_with_goal("band_coverage_off_80", off, "points", 5.0);
     section.add("band_width_mean", ours.band_width(), "Mbit/s");
     section.add("sample_and_predict", ours.cost_us(), "us");
     plot.add_error(trace, ahead, "novacron", ours.median_error());
@@ -128,14 +126,14 @@ fn judge(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
     }
 }
 
-/// Mean over the traces of the mean over odd runs, so that a long trace weighs as a short one.
+/// Prints each expert's mean loss on the training runs, weighting all traces equally.
 fn print_priors(traces: &[Trace]) {
     for (horizon, ahead) in HORIZONS.into_iter().enumerate() {
         let mut losses = [0.0; EXPERTS];
         for trace in traces {
-            let runs = trace.tuned();
+            let runs = trace.training_runs();
             for run in runs {
-                let path = score::after(run);
+                let path = score::trained_on(run);
                 for (mean, loss) in losses.iter_mut().zip(path.losses()[horizon]) {
                     *mean += f64::from(loss) / (runs.len() * traces.len()) as f64;
                 }

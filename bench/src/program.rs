@@ -1,4 +1,4 @@
-//! A program under test: started, killed, started again, and never left behind.
+//! Manages a child process under test and guarantees its cleanup.
 
 use std::path::Path;
 
@@ -16,15 +16,15 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts `argv` with its output in `log`. Only from a thread that lives as long as the
-    /// program shall: the kernel kills it when that thread ends, and so when we are killed.
+    /// Starts `argv` with its output in `log`. The calling thread must outlive the process, because
+    /// the parent-death signal kills it when that thread exits.
     pub(crate) fn start(
         name: &str,
         argv: &[String],
         variables: &[(String, String)],
         log: &Path,
     ) -> Result<Self> {
-        // It execs in place, so the pid is the program's.
+        // `setpriv` execs the program, so the PID stays the same.
         let mut all = ["setpriv", "--pdeathsig", "KILL", "--"].map(str::to_owned).to_vec();
         all.extend_from_slice(argv);
         let mut daemon = Daemon::new(name, all, log);
@@ -36,7 +36,7 @@ impl Program {
         Ok(program)
     }
 
-    /// Starts it again after [`Self::kill`].
+    /// Restarts the process after [`Self::kill`].
     pub(crate) fn restart(&mut self) -> Result<()> {
         self.daemon.start()?;
         workspace::adopt(self.pid()?);
@@ -53,14 +53,14 @@ impl Program {
         Ok(())
     }
 
-    /// Sends it a signal that it outlives.
+    /// Sends a non-fatal signal, such as SIGSTOP.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         let pid = i32::try_from(self.pid()?).ok().and_then(Pid::from_raw);
         kill_process(pid.context("a pid is a positive number")?, signal)
             .with_context(|| format!("signal {}", self.daemon.name()))
     }
 
-    /// Fails with the end of its log when it has ended by itself.
+    /// Fails with the tail of the log if the process has exited.
     pub(crate) fn expect_running(&mut self) -> Result<()> {
         self.daemon.expect_running()
     }
@@ -70,11 +70,11 @@ impl Program {
     }
 
     pub(crate) fn cpu(&self) -> Result<Cpu> {
-        Cpu::of(self.pid()?).with_context(|| format!("processor time of {}", self.daemon.name()))
+        Cpu::of(self.pid()?).with_context(|| format!("CPU time of {}", self.daemon.name()))
     }
 
     pub(crate) fn pid(&self) -> Result<u32> {
-        self.daemon.pid().with_context(|| format!("{} does not run", self.daemon.name()))
+        self.daemon.pid().with_context(|| format!("{} is not running", self.daemon.name()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Figures: a table for people, and a JSON line each for programs.
+//! Collects benchmark results and writes them as a text table and as JSON Lines.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -11,34 +11,34 @@ use serde_json::{Map, Value};
 
 use crate::samples::{Samples, ms};
 
-/// One figure.
+/// One measured value in a report.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Figure {
-    /// What was measured and under which circumstances.
+pub(crate) struct ReportEntry {
+    /// Name and parameters of the benchmark case.
     case: Map<String, Value>,
-    /// `novacron`, or the peer.
+    /// `novacron`, or the name of a baseline system.
     system: String,
     metric: String,
     value: f64,
     unit: Cow<'static, str>,
     #[serde(skip)]
-    aim: Option<Aim>,
+    goal: Option<Goal>,
 }
 
-/// Where a figure should be.
+/// Target bound for a measurement.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Aim {
+pub(crate) enum Goal {
     AtMost(f64),
     AtLeast(f64),
 }
 
-/// All figures of a run, in the order in which they were taken.
+/// All results of a benchmark run, in measurement order.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    figures: Vec<Figure>,
+    entries: Vec<ReportEntry>,
 }
 
-/// Adds figures of one system in one case.
+/// Adds results for one system and case to a report.
 #[derive(Debug)]
 pub(crate) struct Section<'a> {
     report: &'a mut Report,
@@ -47,7 +47,7 @@ pub(crate) struct Section<'a> {
 }
 
 impl Report {
-    /// `case` is an object; its `name` is what the table shows.
+    /// Starts a section. `case` is a JSON object whose `name` labels the table rows.
     pub(crate) fn section(&mut self, system: &str, case: Value) -> Section<'_> {
         let case = match case {
             Value::Object(case) => case,
@@ -56,21 +56,21 @@ impl Report {
         Section { report: self, case, system: system.to_owned() }
     }
 
-    /// Begins with the figures of an earlier run. Those that are added again replace them.
+    /// Loads earlier results. New measurements replace matching entries.
     pub(crate) fn resume(&mut self, path: &Path) -> Result<()> {
         let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
         for line in text.lines() {
-            let figure = serde_json::from_str(line);
-            self.figures.push(figure.with_context(|| format!("read {}", path.display()))?);
+            let entry = serde_json::from_str(line);
+            self.entries.push(entry.with_context(|| format!("read {}", path.display()))?);
         }
         Ok(())
     }
 
-    /// Writes one line per figure, whole or not at all.
+    /// Atomically writes the results as JSON Lines.
     pub(crate) fn write(&self, path: &Path) -> Result<()> {
         let mut text = String::new();
-        for figure in &self.figures {
-            text.push_str(&serde_json::to_string(figure).context("write a figure")?);
+        for entry in &self.entries {
+            text.push_str(&serde_json::to_string(entry).context("serialize a result")?);
             text.push('\n');
         }
         if let Some(dir) = path.parent() {
@@ -82,24 +82,24 @@ impl Report {
     }
 
     pub(crate) fn table(&self) -> String {
-        let mut table = row(["case", "system", "metric", "value", "unit", "aim"]);
-        for figure in &self.figures {
-            let aim = figure.aim.map(|aim| aim.verdict(figure.value)).unwrap_or_default();
+        let mut table = row(["case", "system", "metric", "value", "unit", "goal"]);
+        for entry in &self.entries {
+            let goal = entry.goal.map(|goal| goal.describe(entry.value)).unwrap_or_default();
             table.push_str(&row([
-                &label(&figure.case),
-                &figure.system,
-                &figure.metric,
-                &number(figure.value),
-                &figure.unit,
-                &aim,
+                &label(&entry.case),
+                &entry.system,
+                &entry.metric,
+                &number(entry.value),
+                &entry.unit,
+                &goal,
             ]));
         }
         table
     }
 }
 
-impl Aim {
-    fn verdict(self, value: f64) -> String {
+impl Goal {
+    fn describe(self, value: f64) -> String {
         let (sign, bound, is_met) = match self {
             Self::AtMost(bound) => ("<=", bound, value <= bound),
             Self::AtLeast(bound) => (">=", bound, value >= bound),
@@ -113,53 +113,53 @@ impl Section<'_> {
         self.push(metric, value, unit, None);
     }
 
-    /// A figure that should not be above `aim`.
-    pub(crate) fn add_with_aim(&mut self, metric: &str, value: f64, unit: &'static str, aim: f64) {
-        self.push(metric, value, unit, Some(Aim::AtMost(aim)));
+    /// Adds a measurement with a target upper bound.
+    pub(crate) fn add_with_goal(&mut self, metric: &str, value: f64, unit: &'static str, goal: f64) {
+        self.push(metric, value, unit, Some(Goal::AtMost(goal)));
     }
 
-    /// Median, 99th percentile and worst, in milliseconds; the aim is for the 99th.
-    pub(crate) fn add_latency(&mut self, metric: &str, samples: &Samples, p99_aim_ms: Option<f64>) {
+    /// Adds the p50, p99 and maximum in milliseconds, with an optional target for the p99.
+    pub(crate) fn add_latency(&mut self, metric: &str, samples: &Samples, p99_goal_ms: Option<f64>) {
         self.add(&format!("{metric}_p50"), ms(samples.percentile(50)), "ms");
         self.push(
             &format!("{metric}_p99"),
             ms(samples.percentile(99)),
             "ms",
-            p99_aim_ms.map(Aim::AtMost),
+            p99_goal_ms.map(Goal::AtMost),
         );
         self.add(&format!("{metric}_max"), ms(samples.max()), "ms");
     }
 
-    pub(crate) fn push(&mut self, metric: &str, value: f64, unit: &'static str, aim: Option<Aim>) {
-        // Three decimals are below the noise of every one of them.
+    pub(crate) fn push(&mut self, metric: &str, value: f64, unit: &'static str, goal: Option<Goal>) {
+        // Round to three decimals, which is below the noise of all measurements.
         let value = (value * 1000.0).round() / 1000.0;
-        self.report.figures.retain(|figure| {
-            figure.metric != metric
-                || figure.system != self.system
-                || !is_same_case(&figure.case, &self.case)
+        self.report.entries.retain(|entry| {
+            entry.metric != metric
+                || entry.system != self.system
+                || !is_same_case(&entry.case, &self.case)
         });
-        self.report.figures.push(Figure {
+        self.report.entries.push(ReportEntry {
             case: self.case.clone(),
             system: self.system.clone(),
             metric: metric.to_owned(),
             value,
             unit: unit.into(),
-            aim,
+            goal,
         });
     }
 }
 
-/// Whether two cases are the same but for how often they were measured.
+/// Compares two cases, ignoring their run counts.
 fn is_same_case(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
-    let what = |case: &Map<String, Value>| {
+    let without_runs = |case: &Map<String, Value>| {
         let mut case = case.clone();
         case.remove("runs");
         case
     };
-    what(one) == what(other)
+    without_runs(one) == without_runs(other)
 }
 
-/// `create via=any`: the name, then what sets it apart from cases of the same name.
+/// Formats a case's name followed by its distinguishing parameters.
 fn label(case: &Map<String, Value>) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut label = case.get("name").map(text).unwrap_or_default();
@@ -172,7 +172,7 @@ fn label(case: &Map<String, Value>) -> String {
     label
 }
 
-/// Three digits or so.
+/// Formats a value with about three significant digits.
 pub(crate) fn number(value: f64) -> String {
     match value {
         value if value.fract() == 0.0 => format!("{value:.0}"),
@@ -183,9 +183,9 @@ pub(crate) fn number(value: f64) -> String {
 }
 
 fn row(cells: [&str; 6]) -> String {
-    let [case, system, metric, value, unit, aim] = cells;
+    let [case, system, metric, value, unit, goal] = cells;
     let mut row = String::new();
-    let _ = write!(row, "{case:<28} {system:<14} {metric:<30} {value:>9} {unit:<10} {aim}");
+    let _ = write!(row, "{case:<28} {system:<14} {metric:<30} {value:>9} {unit:<10} {goal}");
     format!("{}\n", row.trim_end())
 }
 
@@ -197,15 +197,15 @@ mod tests {
     fn report() -> Report {
         let mut report = Report::default();
         let mut section = report.section("novacron", json!({ "name": "create", "via": "any" }));
-        section.add_with_aim("p99", 120.0, "ms", 100.0);
-        section.add_with_aim("p50", 12.3456, "ms", 100.0);
+        section.add_with_goal("p99", 120.0, "ms", 100.0);
+        section.add_with_goal("p50", 12.3456, "ms", 100.0);
         section.add("failed", 0.0, "requests");
         report
     }
 
     #[test]
-    fn a_line_has_the_case_the_system_and_the_figure() {
-        let line: Value = serde_json::to_value(&report().figures[1]).unwrap();
+    fn a_line_has_the_case_the_system_and_the_measurement() {
+        let line: Value = serde_json::to_value(&report().entries[1]).unwrap();
         let expected = json!({
             "case": { "name": "create", "via": "any" },
             "system": "novacron", "metric": "p50", "value": 12.346, "unit": "ms",
@@ -214,17 +214,17 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_replaces_the_one_of_the_same_case() {
+    fn a_measurement_replaces_the_one_of_the_same_case() {
         let mut report = report();
         let case = json!({ "name": "create", "via": "any", "runs": 3 });
         report.section("novacron", case).add("failed", 1.0, "requests");
         report.section("etcd", json!({ "name": "create", "via": "any" })).add("p50", 5.0, "ms");
-        let values: Vec<f64> = report.figures.iter().map(|figure| figure.value).collect();
+        let values: Vec<f64> = report.entries.iter().map(|entry| entry.value).collect();
         assert_eq!(values, [120.0, 12.346, 1.0, 5.0]);
     }
 
     #[test]
-    fn the_table_says_which_aims_are_met() {
+    fn the_table_says_which_goals_are_met() {
         let table = report().table();
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[1].ends_with("ms         <= 100 MISSED"), "{table}");

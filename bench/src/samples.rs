@@ -1,8 +1,8 @@
-//! Durations, and what is told of many of them.
+//! Percentiles and medians of measurements.
 
 use std::time::Duration;
 
-/// Durations of one kind of thing.
+/// A sorted set of duration samples.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Samples {
     sorted: Vec<Duration>,
@@ -17,8 +17,8 @@ impl Samples {
         self.percentile(100)
     }
 
-    /// The nearest rank: the smallest sample that at least `percent` of all do not exceed. No value
-    /// is made up between two samples, so the 99th of 20 is the largest.
+    /// Returns the nearest-rank percentile. It does not interpolate, so the p99 of 20 samples is
+    /// the maximum.
     pub(crate) fn percentile(&self, percent: usize) -> Duration {
         let rank = (self.sorted.len() * percent).div_ceil(100).max(1);
         self.sorted.get(rank - 1).copied().unwrap_or_default()
@@ -33,12 +33,12 @@ impl FromIterator<Duration> for Samples {
     }
 }
 
-/// Milliseconds with their fraction.
+/// Converts a duration to fractional milliseconds.
 pub(crate) fn ms(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1000.0
 }
 
-/// The middle one; of an even number the lower of the two in the middle, so that it was measured.
+/// Returns the lower median, so that the result is always a measured value.
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

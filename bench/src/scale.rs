@@ -1,9 +1,8 @@
-//! `scale`: members that know 5,000 hosts and 50,000 VMs.
+//! `scale`: measures members that manage 5,000 hosts and 50,000 VMs.
 //!
-//! The state is filled by the commands that hosts and users cause, through the door by which members
-//! pass them on to the leader. No agent is connected: what one costs is `fleet`'s to measure. Then, while
-//! 1,000 writes a second go on, filtered lists are read and snapshots are made; at last a member is
-//! killed and started again.
+//! The state is populated with ordinary commands sent to the leader over QUIC. No agents are
+//! connected; `fleet` measures their cost. Filtered lists and snapshots are measured under 1,000
+//! writes per second, followed by a member restart.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,19 +25,19 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::ScaleArguments;
-use crate::consensus::https::{Admin, Https};
-use crate::consensus::quic::{Dialler, Quic};
+use crate::consensus::https::{AdminContext, Https};
+use crate::consensus::quic::{Dialer, Quic};
 use crate::fleet::cluster::Cluster;
-use crate::fleet::{Bench, say};
+use crate::fleet::{ClusterBench, progress};
 use crate::machine;
 use crate::samples::Samples;
 
 const VMS_PER_HOST: u32 = 10;
-/// Hosts that are filled at a time.
+/// Number of hosts populated concurrently.
 const FILLERS: usize = 128;
 const WRITERS: u32 = 20;
 const WRITES_PER_SECOND: u32 = 1_000;
-/// First pages that people and programs ask for, from the common to the one that matches nothing.
+/// VM list queries to measure, including one with no matches.
 const LISTS: [(&str, &str); 5] = [
     ("host", "?host=h17"),
     ("label", "?label=app=a77"),
@@ -46,43 +45,43 @@ const LISTS: [(&str, &str); 5] = [
     ("state", "?state=failed"),
     ("all", "?limit=100"),
 ];
-/// Hosts stay connected although no agent speaks.
-const PATIENT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
+/// Keeps hosts in the connected state although no agent sends heartbeats.
+const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
 
 pub(crate) fn run(arguments: ScaleArguments) -> Result<()> {
     let binaries = Binaries::obtain()?;
     let out = arguments.out.unwrap_or_else(|| binaries.target.join("bench/scale.jsonl"));
-    let variables = vec![(PATIENT.0.to_owned(), PATIENT.1.to_owned())];
-    let mut bench = Bench::begin(binaries, variables)?;
+    let variables = vec![(LONG_DISCONNECT_TIMEOUT.0.to_owned(), LONG_DISCONNECT_TIMEOUT.1.to_owned())];
+    let mut bench = ClusterBench::begin(binaries, variables)?;
     let result = measure(&mut bench, arguments.hosts, Duration::from_secs(arguments.seconds));
     println!("\n{}\n{}", machine::description(), bench.table());
     bench.write(&out)?;
-    println!("one JSON line per figure: {}", out.display());
+    println!("results (JSON Lines): {}", out.display());
     result
 }
 
-fn measure(bench: &mut Bench, hosts: u32, lasting: Duration) -> Result<()> {
+fn measure(bench: &mut ClusterBench, hosts: u32, lasting: Duration) -> Result<()> {
     let runtime = Runtime::new().context("start a runtime for clients")?;
     let mut cluster = Cluster::start(bench, "scale", 0)?;
     let leader = cluster.leader()?;
     let site = &cluster.sites[leader];
     let (quic, api, data) = (site.quic, site.api, cluster.sites[0].data.clone());
-    let dialler = Dialler::new(&data, host_id(1))?;
+    let dialer = Dialer::new(&data, host_id(1))?;
     let began = Instant::now();
-    runtime.block_on(fill(&dialler, quic, cluster.image, hosts))?;
-    cluster.wait_even()?;
+    runtime.block_on(fill(&dialer, quic, cluster.image, hosts))?;
+    cluster.wait_caught_up()?;
     let case = json!({ "name": "scale", "hosts": hosts, "vms": hosts * VMS_PER_HOST });
-    say(&format!("scale: filled in {:.0} s", began.elapsed().as_secs_f64()));
+    progress(&format!("scale: filled in {:.0} s", began.elapsed().as_secs_f64()));
 
-    let admin = Arc::new(Admin::read(&data, api)?);
-    let before = Pauses::read(&runtime, &admin, api)?;
-    let under_writes = read_under_writes(&dialler, quic, &admin, api, lasting);
+    let admin = Arc::new(AdminContext::read(&data, api)?);
+    let before = SnapshotPauses::read(&runtime, &admin, api)?;
+    let under_writes = read_under_writes(&dialer, quic, &admin, api, lasting);
     let (writes, lists) = runtime.block_on(under_writes)?;
-    let pauses = Pauses::read(&runtime, &admin, api)?;
+    let pauses = SnapshotPauses::read(&runtime, &admin, api)?;
     let memory = cluster.members.iter().map(|member| Ok(member.memory()?.rss_bytes));
     let memory = memory.collect::<Result<Vec<u64>>>()?.into_iter().max().unwrap_or(0);
     let mut section = bench.section("novacron", case.clone());
-    section.add_with_aim("member_rss_max", memory as f64 / f64::from(1 << 20), "MiB", 400.0);
+    section.add_with_goal("member_rss_max", memory as f64 / f64::from(1 << 20), "MiB", 400.0);
     section.add("writes_per_second", writes.len() as f64 / lasting.as_secs_f64(), "1/s");
     section.add_latency("write", &writes, None);
     for ((name, _), samples) in LISTS.iter().zip(&lists) {
@@ -90,29 +89,29 @@ fn measure(bench: &mut Bench, hosts: u32, lasting: Duration) -> Result<()> {
     }
     section.add("snapshots", pauses.all - before.all, "snapshots");
     let long = (pauses.all - pauses.short) - (before.all - before.short);
-    section.add_with_aim("snapshots_that_paused_over_10ms", long, "snapshots", 0.0);
+    section.add_with_goal("snapshots_that_paused_over_10ms", long, "snapshots", 0.0);
 
     let restarted = restart(&mut cluster, (leader + 1) % 3)?;
     let mut section = bench.section("novacron", case);
-    section.add_with_aim("restart_to_serving", restarted.as_secs_f64(), "s", 5.0);
+    section.add_with_goal("restart_to_serving", restarted.as_secs_f64(), "s", 5.0);
     Ok(())
 }
 
-/// Kills a member and starts it again; how long until it serves all that was committed.
+/// Restarts a member and returns the time until it has applied all committed entries.
 fn restart(cluster: &mut Cluster, at: usize) -> Result<Duration> {
-    cluster.wait_even()?;
+    cluster.wait_caught_up()?;
     cluster.members[at].kill()?;
     let began = Instant::now();
     cluster.members[at].restart()?;
-    cluster.wait_even()?;
+    cluster.wait_caught_up()?;
     Ok(began.elapsed())
 }
 
-/// Hosts and VMs as they come to be: let in, connected, given VMs that run.
-async fn fill(dialler: &Dialler, leader: SocketAddr, image: ImageId, hosts: u32) -> Result<()> {
+/// Registers connected hosts and gives each its running VMs.
+async fn fill(dialer: &Dialer, leader: SocketAddr, image: ImageId, hosts: u32) -> Result<()> {
     let mut clients = Vec::new();
     for number in 0..FILLERS {
-        clients.push(dialler.client(leader, number).await?);
+        clients.push(dialer.client(leader, number).await?);
     }
     let token = NewToken {
         id: TokenId::from_uuid(Uuid::from_u128(1)),
@@ -122,7 +121,7 @@ async fn fill(dialler: &Dialler, leader: SocketAddr, image: ImageId, hosts: u32)
         uses: hosts,
         replaces: None,
     };
-    done(&clients[0], Command::CreateToken(token.clone())).await?;
+    apply(&clients[0], Command::CreateToken(token.clone())).await?;
     let mut fillers = JoinSet::new();
     for (first, client) in (1..).zip(clients) {
         let token = token.id;
@@ -150,7 +149,7 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         host,
         member: None,
     };
-    done(client, Command::Redeem(join)).await?;
+    apply(client, Command::Redeem(join)).await?;
     let inventory = HostInventory {
         name: name.parse()?,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -164,15 +163,15 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         address: None,
         volumes: Vec::new(),
     };
-    done(client, Command::SetInventory { host, inventory }).await?;
+    apply(client, Command::SetInventory { host, inventory }).await?;
     let hosts = vec![(host, Connectivity::Connected)];
-    done(client, Command::SetConnectivity { hosts }).await?;
+    apply(client, Command::SetConnectivity { hosts }).await?;
     for nth in 1..=VMS_PER_HOST {
         let vm = VmId::from_uuid(Uuid::now_v7());
         let app = (number * VMS_PER_HOST + nth) % 500;
         let spec = VmSpec {
             labels: Labels::from_pairs([format!("app=a{app}").as_str(), "tier=web"])?,
-            // The leader places it too, and must come to the same host.
+            // Pin the VM, so that the leader's concurrent placement picks the same host.
             host_labels: Labels::from_pairs([format!("host={name}").as_str()])?,
             ..VmSpec::new(VcpuCount(2), ByteCount::gib(2), image)
         };
@@ -183,32 +182,32 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
             start: StartPolicy::Start,
             operation: OperationId::from_uuid(Uuid::now_v7()),
         };
-        done(client, Command::CreateVm(new)).await?;
-        // Refused when the leader was faster.
+        apply(client, Command::CreateVm(new)).await?;
+        // Rejected if the leader has already placed the VM.
         let _ = client.propose(Command::Place { vm, host }).await?;
         let revision = Generation(nth.into());
         let seen = ObservedVm::new(vm, revision, VmState::Running);
-        done(client, Command::Observe { host, generation: revision, vms: vec![seen] }).await?;
+        apply(client, Command::Observe { host, generation: revision, vms: vec![seen] }).await?;
     }
     Ok(())
 }
 
-async fn done(client: &Quic, command: Command) -> Result<()> {
+async fn apply(client: &Quic, command: Command) -> Result<()> {
     client.propose(command).await?.map(drop).context("a command was refused")
 }
 
 /// Latencies of writes, and of each of [`LISTS`].
 async fn read_under_writes(
-    dialler: &Dialler,
+    dialer: &Dialer,
     leader: SocketAddr,
-    admin: &Admin,
+    admin: &AdminContext,
     api: SocketAddr,
     lasting: Duration,
 ) -> Result<(Samples, Vec<Samples>)> {
     let until = Instant::now() + lasting;
     let mut writers = JoinSet::new();
     for number in 0..WRITERS {
-        let client = dialler.client(leader, number as usize).await?;
+        let client = dialer.client(leader, number as usize).await?;
         writers.spawn(write_until(client, until));
     }
     let mut reader = Https::connect(admin, api).await?;
@@ -218,7 +217,7 @@ async fn read_under_writes(
             let began = Instant::now();
             reader.get(&format!("/api/v1/vms{query}")).await?;
             latencies.push(began.elapsed());
-            // A person's pace, not a load of its own.
+            // Pace the reads so that they add no significant load.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -229,7 +228,7 @@ async fn read_under_writes(
     Ok((writes.into_iter().collect(), lists.into_iter().map(Samples::from_iter).collect()))
 }
 
-/// Writes at its share of the rate, whatever the answers take.
+/// Writes at this client's share of the total rate, measuring latency from the scheduled time.
 async fn write_until(client: Quic, until: Instant) -> Result<Vec<Duration>> {
     let mut pace = tokio::time::interval(Duration::from_secs(1) * WRITERS / WRITES_PER_SECOND);
     let value = "x".repeat(256);
@@ -242,16 +241,16 @@ async fn write_until(client: Quic, until: Instant) -> Result<Vec<Duration>> {
     Ok(latencies)
 }
 
-/// How long snapshots held up the thread that applies commands.
+/// Counts of apply-thread pauses caused by snapshots.
 #[derive(Debug, Clone, Copy)]
-struct Pauses {
+struct SnapshotPauses {
     all: f64,
-    /// Of at most 10 ms.
+    /// Pauses of at most 10 ms.
     short: f64,
 }
 
-impl Pauses {
-    fn read(runtime: &Runtime, admin: &Admin, api: SocketAddr) -> Result<Self> {
+impl SnapshotPauses {
+    fn read(runtime: &Runtime, admin: &AdminContext, api: SocketAddr) -> Result<Self> {
         let text = runtime.block_on(async {
             let mut client = Https::connect(admin, api).await?;
             client.get("/metrics").await?;
@@ -267,7 +266,7 @@ impl Pauses {
             all: value(&format!("{name}_count"))?,
             short: value(&format!("{name}_bucket{{le=\"0.01\"}}"))?,
         };
-        ensure!(pauses.short <= pauses.all, "a histogram that makes no sense");
+        ensure!(pauses.short <= pauses.all, "histogram bucket exceeds the total count");
         Ok(pauses)
     }
 }

@@ -1,7 +1,7 @@
-//! `start`: `novacron vm start` beside `virsh start`, of the same guest on the same host.
+//! `start`: compares `novacron vm start` with `virsh start` for the same guest and host.
 //!
-//! Both are commands that return when the guest runs. Ours asks a member, which has it written by Raft
-//! and tells the host's agent; the other one asks the libvirtd beside it.
+//! Both return once the guest is running. NovaCron goes through the API, Raft and the agent;
+//! `virsh` calls the local libvirtd directly.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::{Lab, Plan};
 use serde_json::json;
 
-use crate::fleet::say;
+use crate::fleet::progress;
 use crate::machine;
 use crate::plain;
 use crate::report::Report;
@@ -21,25 +21,25 @@ use crate::samples::Samples;
 use crate::workspace::Workspace;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Arguments {
-    /// How often each starts the guest
+pub(crate) struct StartArguments {
+    /// Number of VM starts per system
     #[arg(long, default_value_t = 30)]
     rounds: usize,
-    /// Where the figures go [default: bench/start.jsonl in the target directory]
+    /// Results file [default: bench/start.jsonl in the target directory]
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
 const VM: &str = "bench";
-/// What ours may take of the other's time.
+/// Target upper bound on NovaCron's start time relative to `virsh`.
 const RATIO_MAX: f64 = 1.2;
 
-pub(crate) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: StartArguments) -> Result<()> {
     let plan = Plan { name: "benchstart".to_owned(), members: 3, hosts: 1, driver: Driver::Qemu };
     let lab = Lab::for_test(plan)?;
     let workspace = Workspace::create(&lab.binaries.target)?;
     let out = arguments.out.unwrap_or_else(|| lab.binaries.target.join("bench/start.jsonl"));
-    say(&machine::description());
+    progress(&machine::description());
     let (fleet, space) = (lab.fleet(), &lab.host("h1")?.space);
     fleet.import_linux(VM, &lab.guest)?;
     fleet.cli.run(&[&["vm", "create", VM, "--image", VM, "--stopped"], &SMALL[..]].concat())?;
@@ -57,9 +57,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         virsh(space, &["destroy", plain::NAME])?;
         Ok(times)
     };
-    // The first start of all finds nothing in the machine's caches.
+    // Discard the first round, which runs with cold caches.
     round()?;
-    say(&format!("{} starts by each", arguments.rounds));
+    progress(&format!("{} starts by each", arguments.rounds));
     let times: Result<Vec<(Duration, Duration)>> =
         iter::repeat_with(round).take(arguments.rounds).collect();
     let (ours, theirs): (Samples, Samples) = {
@@ -75,10 +75,10 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut section = report.section("novacron", case);
     section.add_latency("start", &ours, None);
     let ratio = ours.percentile(50).as_secs_f64() / theirs.percentile(50).as_secs_f64();
-    section.add_with_aim("start_p50, of virsh's", ratio, "x", RATIO_MAX);
+    section.add_with_goal("start_p50, of virsh's", ratio, "x", RATIO_MAX);
     report.write(&out)?;
     print!("{}", report.table());
-    say(&format!("the figures are in {}", out.display()));
+    progress(&format!("results (JSON Lines): {}", out.display()));
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! What a process takes of the machine, as the kernel counts it.
+//! Reads the memory, CPU and disk usage of processes from `/proc`.
 
 use std::fs;
 
@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 /// Memory of one process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Memory {
-    /// Resident: what `ps` and `top` show, pages shared with others counted in full.
+    /// Resident set size, counting shared pages in full.
     pub(crate) rss_bytes: u64,
-    /// Shared pages counted by share.
+    /// Proportional set size, dividing shared pages among their users.
     pub(crate) pss_bytes: u64,
-    /// Not backed by a file: heap and stacks.
+    /// Anonymous memory, such as heap and stacks.
     pub(crate) anonymous_bytes: u64,
 }
 
@@ -27,7 +27,7 @@ impl Memory {
     }
 }
 
-/// Bytes of a line such as `VmRSS:     1234 kB`.
+/// Parses a line such as `VmRSS:     1234 kB` into bytes.
 fn kib_line(text: &str, key: &str) -> Result<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key));
     let kib = rest.and_then(|rest| rest.trim().strip_suffix(" kB"));
@@ -35,11 +35,11 @@ fn kib_line(text: &str, key: &str) -> Result<u64> {
     Ok(kib.trim().parse::<u64>().with_context(|| format!("read {key}"))? * 1024)
 }
 
-/// Processor time that a process has used.
+/// CPU time used by a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cpu {
     own_ticks: u64,
-    /// Of children that have ended and were waited for.
+    /// CPU time of child processes that have been reaped.
     ended_children_ticks: u64,
 }
 
@@ -48,7 +48,7 @@ impl Cpu {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat"))?)
     }
 
-    /// `/proc/<pid>/stat`, see proc(5). The second field, the name, may contain anything.
+    /// Parses `/proc/<pid>/stat`; see proc(5). The process name may contain spaces and parentheses.
     fn parse(stat: &str) -> Result<Self> {
         let (_, fields) = stat.rsplit_once(") ").context("no name in stat")?;
         let ticks: Vec<u64> =
@@ -77,30 +77,30 @@ pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
     written.context("no line write_bytes")?.trim().parse().context("read write_bytes")
 }
 
-/// How much of the machine other work takes while something is measured: whether to believe it.
+/// Measures CPU use by unrelated processes, which shows how trustworthy a result is.
 #[derive(Debug)]
-pub(crate) struct Disturbance {
+pub(crate) struct BackgroundLoad {
     machine: MachineTicks,
     ours: u64,
 }
 
-impl Disturbance {
-    /// Begins to look. `programs` are the processes of the measurement that run now.
+impl BackgroundLoad {
+    /// Starts measuring. `programs` are the PIDs that belong to the benchmark.
     pub(crate) fn begin(programs: &[u32]) -> Result<Self> {
         Ok(Self { machine: MachineTicks::read()?, ours: ours(programs)? })
     }
 
-    /// Share of the processors' time since then that was spent on nothing of ours, in percent.
+    /// Percentage of total CPU time used by unrelated processes since the start.
     pub(crate) fn percent(&self, programs: &[u32]) -> Result<f64> {
         let now = MachineTicks::read()?;
         let all = now.all.saturating_sub(self.machine.all).max(1);
         let busy = now.busy.saturating_sub(self.machine.busy);
-        let foreign = busy.saturating_sub(ours(programs)?.saturating_sub(self.ours));
-        Ok(foreign as f64 * 100.0 / all as f64)
+        let background_cpu = busy.saturating_sub(ours(programs)?.saturating_sub(self.ours));
+        Ok(background_cpu as f64 * 100.0 / all as f64)
     }
 }
 
-/// Does `work`, and says for how much of that time the machine's own host has given its processors to others, in percent.
+/// Runs `work` and also returns the CPU steal time during it, in percent.
 pub(crate) fn with_steal<T>(work: impl FnOnce() -> T) -> (T, f64) {
     let before = MachineTicks::read();
     let outcome = work();

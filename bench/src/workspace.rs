@@ -1,8 +1,7 @@
-//! Where a run keeps its files and which processes it has, so that both go with it.
+//! Scratch directory and child process registry of a benchmark run.
 //!
-//! Three ways out: dropped at the end; a signal or a panic, which take the same way; and a
-//! `kill -9`, after which the kernel ends the children (see [`crate::program`]) and the next run
-//! removes the files. One run at a time: they would measure each other.
+//! Both are cleaned up on drop, signal or panic. After SIGKILL the kernel kills the children and
+//! the next run removes the files. A lock prevents concurrent runs, which would disturb each other.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,8 +20,8 @@ use signal_hook::iterator::Signals;
 #[derive(Debug)]
 pub(crate) struct Workspace {
     dir: PathBuf,
-    /// Held for as long as the run lasts.
-    _turn: File,
+    /// Lock that excludes other benchmark runs.
+    _lock: File,
 }
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
@@ -31,11 +30,11 @@ static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {
-    /// Waits for its turn, removes what a killed run left, and cleans up from now on.
+    /// Takes the benchmark lock, removes stale files and installs the cleanup handlers.
     pub(crate) fn create(target: &Path) -> Result<Self> {
         let bench = target.join("bench");
         fs::create_dir_all(&bench).with_context(|| format!("make {}", bench.display()))?;
-        let turn = lock(&bench.join("lock"))?;
+        let lock_file = lock(&bench.join("lock"))?;
         let dir = bench.join("run");
         remove(&dir).with_context(|| format!("remove {}", dir.display()))?;
         fs::create_dir(&dir).with_context(|| format!("make {}", dir.display()))?;
@@ -54,7 +53,7 @@ impl Workspace {
             print(panic);
             clean();
         }));
-        Ok(Self { dir, _turn: turn })
+        Ok(Self { dir, _lock: lock_file })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -68,17 +67,18 @@ impl Drop for Workspace {
     }
 }
 
-/// Does not return once the run was interrupted: what has failed by that is no figure, and nothing is to begin any more.
+/// Blocks forever after an interrupt, so that failures caused by cleanup are not recorded and no
+/// new work starts.
 pub(crate) fn halt_if_interrupted() {
     drop(INTERRUPTED.lock());
 }
 
-/// Has `pid` killed when the run ends.
+/// Registers `pid` to be killed when the run ends.
 pub(crate) fn adopt(pid: u32) {
     children().insert(pid);
 }
 
-/// `pid` has ended and was reaped: the number may soon be somebody else's.
+/// Unregisters a reaped process, because its PID may be reused.
 pub(crate) fn release(pid: u32) {
     children().remove(&pid);
 }
@@ -95,7 +95,7 @@ fn clean() {
         }
     }
     let Some(dir) = DIR.get() else { return };
-    // The killed may finish a write or two while they die.
+    // Retry, because killed processes may still complete pending writes.
     for _ in 0..REMOVALS {
         if remove(dir).is_ok() {
             return;
@@ -112,5 +112,5 @@ fn remove(dir: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Tries to remove the directory: a killed process is gone within a second.
+/// Attempts to remove the scratch directory while killed processes exit.
 const REMOVALS: u32 = 40;

@@ -1,10 +1,11 @@
-//! Calls to the admin API: one synchronous HTTPS request at a time.
+//! Synchronous HTTPS client for the admin API.
 //!
-//! A call goes to the member that answered last and, when that one does not, to the next of the
-//! context's endpoints. Every request that changes something carries an idempotency key, which
-//! stays the same over all its tries, so that a lost answer never does a thing twice. `503` and
-//! `429` with `Retry-After` are tried again for [`PATIENCE`], and so is a cluster that answered
-//! before in this run and now does not; a cluster that never answered fails at once.
+//! A request goes to the member that responded last and fails over to the context's other
+//! endpoints. Mutating requests carry an idempotency key that is reused across retries, so a lost
+//! response never applies a change twice.
+//!
+//! `503` and `429` responses with `Retry-After` are retried for [`RETRY_TIMEOUT`]. Connection
+//! failures are retried only if the cluster has already responded to this process.
 
 mod answer;
 pub(crate) mod events;
@@ -29,85 +30,85 @@ use uuid::Uuid;
 
 use crate::context::{Context, Endpoint};
 use crate::output;
-pub(crate) use answer::{Answer, Reply};
-pub(crate) use fault::{ClientError, Fault};
+pub(crate) use answer::{JsonResponse, RawResponse};
+pub(crate) use fault::{ClientError, EndpointError};
 
 /// Calls the API of one cluster.
 #[derive(Debug)]
 pub(crate) struct Client {
     agent: ureq::Agent,
-    /// The only certificate that a member's may be signed by.
+    /// The cluster CA, which is the only trusted root.
     ca: Certificate<'static>,
     endpoints: Vec<Endpoint>,
     authorization: String,
-    /// Which endpoint answered last.
+    /// Index of the endpoint that responded last.
     preferred: AtomicUsize,
-    /// Whether any has answered in this run.
+    /// Whether any endpoint has responded to this process.
     reached: AtomicBool,
-    /// Whether the present outage was told.
-    told: AtomicBool,
-    patience: Duration,
+    /// Whether the user was notified of the current outage.
+    outage_reported: AtomicBool,
+    retry_timeout: Duration,
     reads_stale: bool,
 }
 
-/// One request, as often as it takes.
+/// An API request that can be retried.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub(crate) struct ApiRequest {
     method: Method,
-    /// Below `/api/v1`, with its query.
+    /// Path and query, relative to `/api/v1`.
     target: String,
-    payload: Payload,
-    key: Option<String>,
-    /// What is changed has to be as it was read then.
+    payload: RequestBody,
+    idempotency_key: Option<String>,
+    /// Value of the `If-Match` header.
     etag: Option<LogIndex>,
     accept: &'static str,
-    answer_within: Duration,
+    response_timeout: Duration,
 }
 
 #[derive(Debug)]
-enum Payload {
+enum RequestBody {
     None,
     Json(Vec<u8>),
     Zstd(Vec<u8>),
 }
 
-/// An answer that is read as it comes.
-pub(crate) struct Stream {
+/// A streaming response body.
+pub(crate) struct ResponseStream {
     pub(crate) endpoint: Endpoint,
     pub(crate) reader: ureq::BodyReader<'static>,
 }
 
-/// Why one request to one endpoint gave nothing.
-enum Setback {
-    /// The endpoint could not be talked to.
-    Fault(Fault),
-    /// This member cannot say now; another may, or the same one after a while.
-    Later { after: Option<Duration>, error: ClientError },
-    /// No other member would say otherwise.
-    Final(ClientError),
+/// Failure of a single attempt against one endpoint.
+enum AttemptError {
+    /// The connection failed.
+    Connection(EndpointError),
+    /// The member is busy or has no leader. Another member or a later retry may succeed.
+    Retryable { after: Option<Duration>, error: ClientError },
+    /// Every member would return the same error.
+    Permanent(ClientError),
 }
 
-/// Why a round over all endpoints gave nothing, and after which pause another round may.
-struct Miss {
+/// Failure of all endpoints. `pause` is the delay before a retry, if retrying may help.
+struct RoundError {
     error: ClientError,
     pause: Option<Duration>,
 }
 
 /// How long a connection and its TLS handshake may take before the next endpoint is tried.
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
-/// How long a member may take to answer. Above the 10 s in which it gives up on the leader.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Response timeout. Exceeds the 10 s that a member waits for the leader.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a member may take to receive, check and store a blob.
-const BLOB_ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// How long one read or write may stall. Above the 15 s between two signs of life of a stream.
-const STALL_MAX: Duration = Duration::from_secs(45);
-/// How long a busy or electing cluster is tried again before the command fails: an election takes
-/// under 2 s, a restart of a member under 10 s.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two rounds over endpoints of which none answers.
-const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// Largest answer that is read: a page of 1,000 VMs of 4 KiB each, eight times.
-const ANSWER_BYTES_MAX: u64 = 32 << 20;
+const BLOB_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout of a single read or write. Exceeds the 15 s keep-alive interval of event streams.
+const IO_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long to retry a busy or leaderless cluster. An election takes under 2 s and a member restart
+/// under 10 s.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before retrying when all endpoints are unreachable.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Response size limit: eight times a page of 1,000 VMs of 4 KiB each.
+const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 
 impl Client {
     pub(crate) fn new(context: &Context) -> Self {
@@ -119,15 +120,15 @@ impl Client {
             .tls_config(tls)
             .https_only(true)
             .http_status_as_error(false)
-            // A member never redirects, and our token is for nobody else.
+            // Members never redirect, and following a redirect could leak the token.
             .max_redirects(0)
-            // Members are reached directly; a proxy of the environment is for the internet.
+            // Ignore proxy environment variables: members are reached directly.
             .proxy(None)
             .user_agent(concat!("novacron/", env!("CARGO_PKG_VERSION")))
-            .timeout_resolve(Some(CONNECT_WITHIN))
-            .timeout_connect(Some(CONNECT_WITHIN))
-            .timeout_per_read(Some(STALL_MAX))
-            .timeout_per_write(Some(STALL_MAX))
+            .timeout_resolve(Some(CONNECT_TIMEOUT))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_per_read(Some(IO_TIMEOUT))
+            .timeout_per_write(Some(IO_TIMEOUT))
             .build()
             .new_agent();
         Self {
@@ -137,25 +138,25 @@ impl Client {
             authorization: context.token.header(),
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
-            told: AtomicBool::new(false),
-            patience: PATIENCE,
+            outage_reported: AtomicBool::new(false),
+            retry_timeout: RETRY_TIMEOUT,
             reads_stale: false,
         }
     }
 
-    /// The same; if `reads_stale`, any member says what it has, whether or not that is the newest.
+    /// Sets whether reads may be served from a member's local, possibly stale, state.
     #[must_use]
     pub(crate) fn with_stale_reads(self, reads_stale: bool) -> Self {
         Self { reads_stale, ..self }
     }
 
-    /// The same, with another bound on how long it tries again.
+    /// Sets how long failed requests are retried.
     #[must_use]
-    pub(crate) fn with_patience(self, patience: Duration) -> Self {
-        Self { patience, ..self }
+    pub(crate) fn with_retry_timeout(self, retry_timeout: Duration) -> Self {
+        Self { retry_timeout, ..self }
     }
 
-    /// A client of one endpoint only, without fail-over.
+    /// Returns a client for a single endpoint, without failover.
     pub(crate) fn only(&self, endpoint: &Endpoint) -> Self {
         Self {
             agent: self.agent.clone(),
@@ -164,13 +165,13 @@ impl Client {
             authorization: self.authorization.clone(),
             preferred: AtomicUsize::new(0),
             reached: AtomicBool::new(false),
-            told: AtomicBool::new(false),
-            patience: self.patience,
+            outage_reported: AtomicBool::new(false),
+            retry_timeout: self.retry_timeout,
             reads_stale: self.reads_stale,
         }
     }
 
-    /// A client of all endpoints that tries `endpoint` first.
+    /// Returns a client that tries `endpoint` first.
     pub(crate) fn preferring(&self, endpoint: &Endpoint) -> Self {
         let at = self.endpoints.iter().position(|known| known == endpoint).unwrap_or(0);
         Self {
@@ -180,8 +181,8 @@ impl Client {
             authorization: self.authorization.clone(),
             preferred: AtomicUsize::new(at),
             reached: AtomicBool::new(true),
-            told: AtomicBool::new(false),
-            patience: self.patience,
+            outage_reported: AtomicBool::new(false),
+            retry_timeout: self.retry_timeout,
             reads_stale: self.reads_stale,
         }
     }
@@ -193,120 +194,120 @@ impl Client {
         (0..self.endpoints.len()).map(turn).collect()
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<Answer<T>, ClientError> {
-        self.call(&Call::get(target))?.json()
+    pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<JsonResponse<T>, ClientError> {
+        self.execute(&ApiRequest::get(target))?.json()
     }
 
-    /// All pages of a list. `target` may have a query already.
+    /// Fetches all pages of a list. `target` may include a query.
     pub(crate) fn list<T: DeserializeOwned>(
         &self,
         target: &str,
-    ) -> Result<Answer<Vec<T>>, ClientError> {
+    ) -> Result<JsonResponse<Vec<T>>, ClientError> {
         let mut values = Vec::new();
         let mut views = Vec::new();
         let mut page_token: Option<String> = None;
         loop {
-            let joint = if target.contains('?') { '&' } else { '?' };
+            let separator = if target.contains('?') { '&' } else { '?' };
             let mut page =
-                format!("{target}{joint}limit={}", novacron_protocol::limits::PAGE_LIMIT_MAX);
+                format!("{target}{separator}limit={}", novacron_protocol::limits::PAGE_LIMIT_MAX);
             if let Some(token) = page_token {
                 page.push_str(&format!("&page_token={}", encode(&token)));
             }
-            let answer: Answer<Page<T>> = self.get(&page)?;
-            if let Value::Object(mut object) = answer.value
+            let response: JsonResponse<Page<T>> = self.get(&page)?;
+            if let Value::Object(mut object) = response.value
                 && let Some(Value::Array(items)) = object.remove("items")
             {
                 values.extend(items);
             }
-            views.extend(answer.view.items);
-            page_token = answer.view.next_page_token;
+            views.extend(response.view.items);
+            page_token = response.view.next_page_token;
             if page_token.is_none() {
-                return Ok(Answer { value: Value::Array(values), view: views });
+                return Ok(JsonResponse { value: Value::Array(values), view: views });
             }
         }
     }
 
-    /// Changes something.
+    /// Sends an idempotent POST with a JSON body.
     pub(crate) fn post<T: DeserializeOwned>(
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, ClientError> {
-        self.call(&Call::change(target, body))?.json()
+    ) -> Result<JsonResponse<T>, ClientError> {
+        self.execute(&ApiRequest::post_json(target, body))?.json()
     }
 
-    /// Changes something, with nothing more to say.
+    /// Sends an idempotent POST without a body.
     pub(crate) fn post_empty<T: DeserializeOwned>(
         &self,
         target: &str,
-    ) -> Result<Answer<T>, ClientError> {
-        self.call(&Call::begin(target))?.json()
+    ) -> Result<JsonResponse<T>, ClientError> {
+        self.execute(&ApiRequest::post_empty(target))?.json()
     }
 
-    /// Sets something to a whole new value.
+    /// Sends an idempotent PUT with a JSON body.
     pub(crate) fn put<T: DeserializeOwned>(
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, ClientError> {
-        let payload = Payload::Json(to_json(body));
-        self.call(&Call { payload, ..Call::new(Method::PUT, target) }.keyed())?.json()
+    ) -> Result<JsonResponse<T>, ClientError> {
+        let payload = RequestBody::Json(to_json(body));
+        self.execute(&ApiRequest { payload, ..ApiRequest::new(Method::PUT, target) }.idempotent())?.json()
     }
 
-    /// Asks a question that is too long for a URL.
-    pub(crate) fn ask<T: DeserializeOwned>(
+    /// Sends a read-only query as a POST, because it is too long for a URL.
+    pub(crate) fn query<T: DeserializeOwned>(
         &self,
         target: &str,
         body: &impl Serialize,
-    ) -> Result<Answer<T>, ClientError> {
-        self.call(&Call::post(target, Payload::Json(to_json(body))))?.json()
+    ) -> Result<JsonResponse<T>, ClientError> {
+        self.execute(&ApiRequest::post(target, RequestBody::Json(to_json(body))))?.json()
     }
 
-    pub(crate) fn delete(&self, target: &str) -> Result<Reply, ClientError> {
-        self.call(&Call::new(Method::DELETE, target).keyed())
+    pub(crate) fn delete(&self, target: &str) -> Result<RawResponse, ClientError> {
+        self.execute(&ApiRequest::new(Method::DELETE, target).idempotent())
     }
 
-    /// Uploads the zstd frames of the content that `digest` names.
+    /// Uploads a zstd-compressed blob.
     pub(crate) fn put_blob(&self, digest: Digest, frames: Vec<u8>) -> Result<(), ClientError> {
-        let mut call = Call::new(Method::PUT, &format!("/blobs/{digest}"));
-        call.payload = Payload::Zstd(frames);
-        call.answer_within = BLOB_ANSWER_WITHIN;
-        self.call(&call).map(drop)
+        let mut request = ApiRequest::new(Method::PUT, &format!("/blobs/{digest}"));
+        request.payload = RequestBody::Zstd(frames);
+        request.response_timeout = BLOB_RESPONSE_TIMEOUT;
+        self.execute(&request).map(drop)
     }
 
-    /// Makes one call, with fail-over and patience.
-    pub(crate) fn call(&self, call: &Call) -> Result<Reply, ClientError> {
-        self.attempt(call, |response, endpoint| Reply::read(response, endpoint, ANSWER_BYTES_MAX))
+    /// Sends a request with failover and retries, and buffers the response.
+    pub(crate) fn execute(&self, execute: &ApiRequest) -> Result<RawResponse, ClientError> {
+        self.with_retries(execute, |response, endpoint| RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX))
     }
 
-    /// Opens a stream, with fail-over and patience.
-    pub(crate) fn open(&self, call: &Call) -> Result<Stream, ClientError> {
-        self.attempt(call, |response, endpoint| {
-            Ok(Stream { endpoint: endpoint.clone(), reader: response.into_body().into_reader() })
+    /// Sends a request with failover and retries, and streams the response.
+    pub(crate) fn open(&self, request: &ApiRequest) -> Result<ResponseStream, ClientError> {
+        self.with_retries(request, |response, endpoint| {
+            Ok(ResponseStream { endpoint: endpoint.clone(), reader: response.into_body().into_reader() })
         })
     }
 
-    fn attempt<T>(
+    fn with_retries<T>(
         &self,
-        call: &Call,
-        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, Fault>,
+        request: &ApiRequest,
+        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, ClientError> {
         let started = Instant::now();
         loop {
-            let Miss { error, pause } = match self.round(call, &read) {
-                Ok(answer) => {
-                    self.told.store(false, Ordering::Relaxed);
-                    return Ok(answer);
+            let RoundError { error, pause } = match self.try_endpoints(request, &read) {
+                Ok(response) => {
+                    self.outage_reported.store(false, Ordering::Relaxed);
+                    return Ok(response);
                 }
                 Err(miss) => miss,
             };
             let Some(pause) =
-                pause.filter(|pause| *pause <= self.patience.saturating_sub(started.elapsed()))
+                pause.filter(|pause| *pause <= self.retry_timeout.saturating_sub(started.elapsed()))
             else {
                 return Err(error);
             };
-            if !self.told.swap(true, Ordering::Relaxed) {
-                let seconds = self.patience.as_secs();
+            if !self.outage_reported.swap(true, Ordering::Relaxed) {
+                let seconds = self.retry_timeout.as_secs();
                 output::note(&format!("{error}; trying again for up to {seconds} s"));
             }
             thread::sleep(pause);
@@ -314,130 +315,130 @@ impl Client {
     }
 
     /// Tries each endpoint once.
-    fn round<T>(
+    fn try_endpoints<T>(
         &self,
-        call: &Call,
-        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, Fault>,
-    ) -> Result<T, Miss> {
+        request: &ApiRequest,
+        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
+    ) -> Result<T, RoundError> {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut faults = Vec::new();
-        let mut later: Option<Miss> = None;
+        let mut later: Option<RoundError> = None;
         for turn in 0..self.endpoints.len() {
             let at = (first + turn) % self.endpoints.len();
-            let outcome = self.once(call, &self.endpoints[at], &read);
-            if !matches!(outcome, Err(Setback::Fault(_))) {
+            let outcome = self.try_endpoint(request, &self.endpoints[at], &read);
+            if !matches!(outcome, Err(AttemptError::Connection(_))) {
                 self.reached.store(true, Ordering::Relaxed);
             }
             match outcome {
-                Ok(answer) => {
+                Ok(response) => {
                     self.preferred.store(at, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(Setback::Final(error)) => {
+                Err(AttemptError::Permanent(error)) => {
                     self.preferred.store(at, Ordering::Relaxed);
-                    return Err(Miss { error, pause: None });
+                    return Err(RoundError { error, pause: None });
                 }
-                Err(Setback::Fault(fault)) => faults.push(fault),
-                Err(Setback::Later { after, error }) => {
-                    let sooner = |known: &Miss| match (after, known.pause) {
+                Err(AttemptError::Connection(fault)) => faults.push(fault),
+                Err(AttemptError::Retryable { after, error }) => {
+                    let sooner = |known: &RoundError| match (after, known.pause) {
                         (Some(after), Some(pause)) => after < pause,
                         (after, pause) => after.is_some() && pause.is_none(),
                     };
                     if later.as_ref().is_none_or(sooner) {
-                        later = Some(Miss { error, pause: after });
+                        later = Some(RoundError { error, pause: after });
                     }
                 }
             }
         }
-        let may_return = self.reached.load(Ordering::Relaxed);
-        Err(later.unwrap_or_else(|| Miss {
+        let should_retry = self.reached.load(Ordering::Relaxed);
+        Err(later.unwrap_or_else(|| RoundError {
             error: ClientError::Unreachable { faults },
-            pause: may_return.then_some(ROUND_PAUSE),
+            pause: should_retry.then_some(RETRY_DELAY),
         }))
     }
 
     /// One request to one endpoint.
-    fn once<T>(
+    fn try_endpoint<T>(
         &self,
-        call: &Call,
+        request: &ApiRequest,
         endpoint: &Endpoint,
-        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, Fault>,
-    ) -> Result<T, Setback> {
-        let fault = |error: &ureq::Error| Setback::Fault(Fault::of(endpoint, error));
-        let response = self.send(call, endpoint).map_err(|error| fault(&error))?;
+        read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
+    ) -> Result<T, AttemptError> {
+        let fault = |error: &ureq::Error| AttemptError::Connection(EndpointError::of(endpoint, error));
+        let response = self.send(request, endpoint).map_err(|error| fault(&error))?;
         if response.status().is_success() {
-            return read(response, endpoint).map_err(Setback::Fault);
+            return read(response, endpoint).map_err(AttemptError::Connection);
         }
         let retry_after = answer::retry_after(&response);
-        let reply = Reply::read(response, endpoint, ANSWER_BYTES_MAX).map_err(Setback::Fault)?;
+        let reply = RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX).map_err(AttemptError::Connection)?;
         let status = reply.status;
         let error = reply.into_error();
         match status {
-            429 | 503 => Err(Setback::Later { after: retry_after, error }),
-            _ => Err(Setback::Final(error)),
+            429 | 503 => Err(AttemptError::Retryable { after: retry_after, error }),
+            _ => Err(AttemptError::Permanent(error)),
         }
     }
 
     fn send(
         &self,
-        call: &Call,
+        request: &ApiRequest,
         endpoint: &Endpoint,
     ) -> Result<http::Response<ureq::Body>, ureq::Error> {
         let is_stale =
-            self.reads_stale && call.method == Method::GET && !call.target.contains("consistency=");
-        let consistency = match (is_stale, call.target.contains('?')) {
+            self.reads_stale && request.method == Method::GET && !request.target.contains("consistency=");
+        let consistency = match (is_stale, request.target.contains('?')) {
             (false, _) => "",
             (true, false) => "?consistency=stale",
             (true, true) => "&consistency=stale",
         };
-        let mut request = http::Request::builder()
-            .method(call.method.clone())
-            .uri(format!("{endpoint}{}{}{consistency}", api::PREFIX, call.target))
+        let mut built = http::Request::builder()
+            .method(request.method.clone())
+            .uri(format!("{endpoint}{}{}{consistency}", api::PREFIX, request.target))
             .header("authorization", &self.authorization)
-            .header("accept", call.accept);
-        if let Some(key) = &call.key {
-            request = request.header(api::IDEMPOTENCY_KEY_HEADER, key);
+            .header("accept", request.accept);
+        if let Some(key) = &request.idempotency_key {
+            built = built.header(api::IDEMPOTENCY_KEY_HEADER, key);
         }
-        if let Some(etag) = call.etag {
-            request = request.header("if-match", format!("\"{etag}\""));
+        if let Some(etag) = request.etag {
+            built = built.header("if-match", format!("\"{etag}\""));
         }
-        match &call.payload {
-            Payload::None => self.agent.run(self.bound(call, request.body(())?)),
-            Payload::Json(bytes) | Payload::Zstd(bytes) => {
-                let media_type = match call.payload {
-                    Payload::Zstd(_) => "application/zstd",
+        match &request.payload {
+            RequestBody::None => self.agent.run(self.with_timeouts(request, built.body(())?)),
+            RequestBody::Json(bytes) | RequestBody::Zstd(bytes) => {
+                let media_type = match request.payload {
+                    RequestBody::Zstd(_) => "application/zstd",
                     _ => "application/json",
                 };
-                let request = request.header("content-type", media_type).body(bytes)?;
-                self.agent.run(self.bound(call, request))
+                let built = built.header("content-type", media_type).body(bytes)?;
+                self.agent.run(self.with_timeouts(request, built))
             }
         }
     }
 
-    /// Bounds how long the answer may take to begin.
-    fn bound<S: ureq::AsSendBody>(
+    /// Applies the request's response timeout.
+    fn with_timeouts<S: ureq::AsSendBody>(
         &self,
-        call: &Call,
-        request: http::Request<S>,
+        request: &ApiRequest,
+        built: http::Request<S>,
     ) -> http::Request<S> {
         self.agent
-            .configure_request(request)
-            .timeout_recv_response(Some(call.answer_within))
-            .timeout_per_read(Some(STALL_MAX.max(call.answer_within)))
+            .configure_request(built)
+            .timeout_recv_response(Some(request.response_timeout))
+            .timeout_per_read(Some(IO_TIMEOUT.max(request.response_timeout)))
             .build()
     }
 }
 
-impl Call {
+impl ApiRequest {
     fn new(method: Method, target: &str) -> Self {
         Self {
             method,
             target: target.to_owned(),
-            payload: Payload::None,
-            key: None,
+            payload: RequestBody::None,
+            idempotency_key: None,
             etag: None,
             accept: "application/json, application/problem+json",
-            answer_within: ANSWER_WITHIN,
+            response_timeout: RESPONSE_TIMEOUT,
         }
     }
 
@@ -445,44 +446,44 @@ impl Call {
         Self::new(Method::GET, target)
     }
 
-    fn post(target: &str, payload: Payload) -> Self {
+    fn post(target: &str, payload: RequestBody) -> Self {
         Self { payload, ..Self::new(Method::POST, target) }
     }
 
-    /// A change that may be tried at one member after the other, and is done once.
-    pub(crate) fn change(target: &str, body: &impl Serialize) -> Self {
-        Self::post(target, Payload::Json(to_json(body))).keyed()
+    /// Builds a POST with a JSON body and an idempotency key.
+    pub(crate) fn post_json(target: &str, body: &impl Serialize) -> Self {
+        Self::post(target, RequestBody::Json(to_json(body))).idempotent()
     }
 
-    /// Replaces a part of something that is still as it was read at `etag`.
+    /// Builds a PUT that succeeds only if the resource still has `etag`.
     pub(crate) fn replace(target: &str, body: &impl Serialize, etag: LogIndex) -> Self {
-        let payload = Payload::Json(to_json(body));
-        Self { payload, etag: Some(etag), ..Self::new(Method::PUT, target) }.keyed()
+        let payload = RequestBody::Json(to_json(body));
+        Self { payload, etag: Some(etag), ..Self::new(Method::PUT, target) }.idempotent()
     }
 
-    /// A change with nothing more to say, whose answer is read as it comes.
-    pub(crate) fn begin(target: &str) -> Self {
-        Self::post(target, Payload::None).keyed()
+    /// Builds a POST with an idempotency key and no body.
+    pub(crate) fn post_empty(target: &str) -> Self {
+        Self::post(target, RequestBody::None).idempotent()
     }
 
-    fn keyed(self) -> Self {
-        Self { key: Some(Uuid::new_v4().to_string()), ..self }
+    fn idempotent(self) -> Self {
+        Self { idempotency_key: Some(Uuid::new_v4().to_string()), ..self }
     }
 
-    /// For an answer that takes its time: a long poll, or much to check.
+    /// Extends the response timeout, for long polls and slow validation.
     #[must_use]
-    pub(crate) fn waiting(self, wait: Duration) -> Self {
-        Self { answer_within: self.answer_within + wait, ..self }
+    pub(crate) fn extend_timeout(self, wait: Duration) -> Self {
+        Self { response_timeout: self.response_timeout + wait, ..self }
     }
 
-    /// For an answer that is not JSON.
+    /// Sets the `Accept` header, for responses that are not JSON.
     #[must_use]
     pub(crate) fn accept(self, accept: &'static str) -> Self {
         Self { accept, ..self }
     }
 }
 
-/// Text as a path segment or a value of a query (RFC 3986: all but the unreserved is escaped).
+/// Percent-encodes a path segment or query value (RFC 3986).
 pub(crate) fn encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -497,7 +498,7 @@ pub(crate) fn encode(text: &str) -> String {
 }
 
 fn to_json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("a request of ours has string keys and no failing field")
+    serde_json::to_vec(body).expect("request types always serialize to JSON")
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! The only place of the CLI that reads the wall clock: for ages, and to compare with a member's.
+//! Wall-clock access, used to show ages and to detect clock skew.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use novacron_protocol::Timestamp;
 
-/// This machine's wall clock, now.
+/// Returns the current wall-clock time.
 #[expect(clippy::disallowed_methods, reason = "this is the clock module")]
 pub(crate) fn wall() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

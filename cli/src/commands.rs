@@ -1,4 +1,4 @@
-//! The command line: nouns, each with its verbs.
+//! Command-line definition and dispatch.
 
 pub(crate) mod cluster;
 pub(crate) mod doctor;
@@ -21,14 +21,13 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 use novacron_protocol::api::local::LocalRequest;
 
-use crate::failure::Failure;
-use crate::invocation::{Invocation, Options};
+use crate::failure::CliError;
+use crate::invocation::{Invocation, GlobalOptions};
 use crate::local;
 
-/// Runs fleets of virtual machines
+/// Manage fleets of virtual machines
 ///
-/// A command is a noun and a verb. Things are called by name, by id, or by the beginning of an id
-/// that nothing else begins with.
+/// Refer to a resource by its name, its ID or a unique ID prefix.
 #[derive(Debug, Parser)]
 #[command(name = "novacron", version, max_term_width = 100, disable_help_subcommand = true)]
 #[command(after_help = "Examples:
@@ -39,50 +38,50 @@ use crate::local;
   novacron doctor")]
 pub(crate) struct CommandLine {
     #[command(flatten)]
-    options: Options,
+    options: GlobalOptions,
     #[command(subcommand)]
-    noun: Noun,
+    command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-enum Noun {
-    /// Virtual machines
+enum Command {
+    /// Manage virtual machines
     #[command(subcommand)]
-    Vm(vm::Verb),
-    /// Disks that no VM has
+    Vm(vm::VmCommand),
+    /// Manage detached volumes
     #[command(subcommand)]
-    Volume(volume::Verb),
-    /// Images that VMs boot from
+    Volume(volume::VolumeCommand),
+    /// Manage VM boot images
     #[command(subcommand)]
-    Image(image::Verb),
-    /// Hypervisor hosts
+    Image(image::ImageCommand),
+    /// Manage hypervisor hosts
     #[command(subcommand)]
-    Host(host::Verb),
-    /// Whether VMs of lost hosts are started elsewhere
+    Host(host::HostCommand),
+    /// Control automatic VM failover (high availability)
     #[command(subcommand)]
-    Ha(ha::Verb),
-    /// Members of the control plane
+    Ha(ha::HaCommand),
+    /// Manage control-plane members
     #[command(subcommand)]
-    Member(member::Verb),
-    /// The cluster as a whole
+    Member(member::MemberCommand),
+    /// Inspect and back up the cluster
     #[command(subcommand)]
-    Cluster(cluster::Verb),
-    /// The transport between members and hosts
+    Cluster(cluster::ClusterCommand),
+    /// Inspect transport sessions between members and hosts
     #[command(subcommand)]
-    Dwcp(dwcp::Verb),
-    /// Join tokens for new hosts and members
+    Dwcp(dwcp::DwcpCommand),
+    /// Manage join tokens for new hosts and members
     #[command(subcommand)]
-    Token(token::Verb),
-    /// Users of the API
+    Token(token::TokenCommand),
+    /// Manage API users
     #[command(subcommand)]
-    User(user::Verb),
-    /// Long-running requests
+    User(user::UserCommand),
+    /// Track and cancel long-running operations
     #[command(subcommand)]
-    Operation(operation::Verb),
-    /// What happened, also the audit record
+    Operation(operation::OperationCommand),
+    /// Show cluster events and the audit log
     #[command(subcommand)]
-    Event(event::Verb),
-    /// Check everything between this machine and a healthy cluster
+    Event(event::EventCommand),
+    /// Diagnose configuration, connectivity and cluster health
     #[command(after_help = doctor::AFTER_HELP)]
     Doctor,
     /// Print a completion script for a shell
@@ -90,57 +89,57 @@ enum Noun {
   novacron completions bash > ~/.local/share/bash-completion/completions/novacron
   novacron completions fish > ~/.config/fish/completions/novacron.fish")]
     Completions {
-        /// Shell to complete for
+        /// Shell to generate completions for
         shell: Shell,
     },
 }
 
 impl CommandLine {
-    pub(crate) fn run(self) -> Result<(), Failure> {
+    pub(crate) fn run(self) -> Result<(), CliError> {
         let invocation = Invocation::new(self.options);
         match invocation.local() {
-            Some(socket) => local::run(&invocation, socket, &self.noun.local_requests()?),
-            None => self.noun.run(&invocation),
+            Some(socket) => local::run(&invocation, socket, &self.command.local_requests()?),
+            None => self.command.run(&invocation),
         }
     }
 }
 
-impl Noun {
-    /// What it asks of a host's agent.
-    fn local_requests(&self) -> Result<Vec<LocalRequest>, Failure> {
+impl Command {
+    /// Translates the command into requests for the local agent's admin socket.
+    fn local_requests(&self) -> Result<Vec<LocalRequest>, CliError> {
         let requests = match self {
-            Self::Vm(verb) => verb.local_requests(),
+            Self::Vm(command) => command.local_requests(),
             _ => None,
         };
         requests.ok_or_else(|| {
-            Failure::new("a host's agent does not answer that").hint(
-                "with --local there are `vm list`, `start`, `stop`, `restart`, `pause`, `resume`, `reset` \
-                 and `console`",
+            CliError::new("this command is not available with --local").hint(
+                "--local supports `vm list`, `start`, `stop`, `restart`, `pause`, `resume`, \
+                 `reset` and `console`",
             )
         })
     }
 
-    fn run(self, invocation: &Invocation) -> Result<(), Failure> {
+    fn run(self, invocation: &Invocation) -> Result<(), CliError> {
         match self {
-            Self::Vm(verb) => vm::run(invocation, verb),
-            Self::Volume(verb) => volume::run(invocation, verb),
-            Self::Image(verb) => image::run(invocation, verb),
-            Self::Host(verb) => host::run(invocation, verb),
-            Self::Ha(verb) => ha::run(invocation, verb),
-            Self::Member(verb) => member::run(invocation, verb),
-            Self::Cluster(verb) => cluster::run(invocation, verb),
-            Self::Dwcp(verb) => dwcp::run(invocation, verb),
-            Self::Token(verb) => token::run(invocation, verb),
-            Self::User(verb) => user::run(invocation, verb),
-            Self::Operation(verb) => operation::run(invocation, verb),
-            Self::Event(verb) => event::run(invocation, verb),
+            Self::Vm(command) => vm::run(invocation, command),
+            Self::Volume(command) => volume::run(invocation, command),
+            Self::Image(command) => image::run(invocation, command),
+            Self::Host(command) => host::run(invocation, command),
+            Self::Ha(command) => ha::run(invocation, command),
+            Self::Member(command) => member::run(invocation, command),
+            Self::Cluster(command) => cluster::run(invocation, command),
+            Self::Dwcp(command) => dwcp::run(invocation, command),
+            Self::Token(command) => token::run(invocation, command),
+            Self::User(command) => user::run(invocation, command),
+            Self::Operation(command) => operation::run(invocation, command),
+            Self::Event(command) => event::run(invocation, command),
             Self::Doctor => doctor::run(invocation),
             Self::Completions { shell } => completions(invocation, shell),
         }
     }
 }
 
-fn completions(invocation: &Invocation, shell: Shell) -> Result<(), Failure> {
+fn completions(invocation: &Invocation, shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut CommandLine::command(), "novacron", &mut script);
     invocation.output.bytes(&script)

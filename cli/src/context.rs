@@ -1,7 +1,7 @@
-//! The context file: which cluster, where its members are, who we are, and which CA to trust.
+//! The context file: a cluster's API endpoints, its CA certificate and the user's token.
 //!
 //! `novacron-controlplane init` writes the first one as `admin.toml`. It holds a bearer token, so
-//! only its owner may read it.
+//! it should be readable only by its owner.
 
 pub(crate) mod endpoints;
 
@@ -18,15 +18,15 @@ use ureq::http::Uri;
 use ureq::tls::Certificate;
 use uuid::Uuid;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 /// Everything needed to call the API.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// In the order in which they are tried; never empty.
+    /// Endpoints in failover order. Never empty.
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) token: BearerToken,
-    /// The only certificate that a member's may be signed by.
+    /// The cluster CA, which is the only trusted root.
     pub(crate) ca: Certificate<'static>,
 }
 
@@ -34,12 +34,12 @@ pub(crate) struct Context {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint(String);
 
-/// What proves who we are. Not printed by `Debug`.
+/// An API token. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct BearerToken(String);
 
-/// The file as written. Keys that we do not know are from a newer member, and not ours to refuse;
-/// a misspelt one shows as the missing of the three.
+/// On-disk form of [`Context`]. Unknown keys are ignored for forward compatibility; all three keys
+/// are required, so typos are still detected.
 #[derive(Deserialize)]
 struct ContextFile {
     endpoints: Vec<String>,
@@ -48,15 +48,15 @@ struct ContextFile {
 }
 
 impl Context {
-    /// Reads the file at `path`; `endpoints`, when given, stand in for the file's.
-    pub(crate) fn load(path: &Path, endpoints: &[Endpoint]) -> Result<Self, Failure> {
+    /// Loads the file at `path`. Non-empty `endpoints` override those in the file.
+    pub(crate) fn load(path: &Path, endpoints: &[Endpoint]) -> Result<Self, CliError> {
         let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
         Self::parse(path, &text, endpoints)
     }
 
-    fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> Result<Self, Failure> {
+    fn parse(path: &Path, text: &str, endpoints: &[Endpoint]) -> Result<Self, CliError> {
         let refuse = |why: String| {
-            Failure::new(format!("{} is not a context file: {why}", path.display())).hint(
+            CliError::new(format!("{} is not a context file: {why}", path.display())).hint(
                 "it needs the keys endpoints, token and ca_pem, as in the admin.toml that \
                  `novacron-controlplane init` writes",
             )
@@ -78,7 +78,7 @@ impl Context {
     }
 }
 
-/// The file to use when `--config` and `NOVACRON_CONFIG` do not say.
+/// Returns the path used when neither `--config` nor `NOVACRON_CONFIG` is set.
 pub(crate) fn default_path() -> Option<PathBuf> {
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
@@ -91,28 +91,28 @@ pub(crate) fn permissions(path: &Path) -> io::Result<(u32, Privacy)> {
     Ok((mode, if mode & 0o077 == 0 { Privacy::OwnerOnly } else { Privacy::Shared }))
 }
 
-/// Who can read a file.
+/// Whether users other than the owner can access a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Privacy {
     OwnerOnly,
     Shared,
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> Failure {
+fn unreadable(path: &Path, error: &io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::NotFound => missing(path),
         io::ErrorKind::PermissionDenied => {
-            Failure::new(format!("no permission to read the context file {}", path.display()))
-                .hint("it belongs to whoever set it up; ask for a user of your own")
+            CliError::new(format!("no permission to read the context file {}", path.display()))
+                .hint("ask a cluster admin for your own user and context file")
         }
-        _ => Failure::new(format!("cannot read the context file {}: {error}", path.display())),
+        _ => CliError::new(format!("cannot read the context file {}: {error}", path.display())),
     }
 }
 
-fn missing(path: &Path) -> Failure {
-    Failure::new(format!("there is no context file at {}", path.display())).hint(
-        "copy admin.toml, which `novacron-controlplane init` wrote into its data_dir, to that \
-         place, or name it with --config or NOVACRON_CONFIG",
+fn missing(path: &Path) -> CliError {
+    CliError::new(format!("there is no context file at {}", path.display())).hint(
+        "copy the admin.toml written by `novacron-controlplane init` to that path, or select \
+         a file with --config or NOVACRON_CONFIG",
     )
 }
 
@@ -154,7 +154,7 @@ impl BearerToken {
         plain.then(|| Self(text.to_owned()))
     }
 
-    /// Whose token it is: it reads `nc_<user id>_<secret>`.
+    /// Extracts the user ID from a token of the form `nc_<user id>_<secret>`.
     pub(crate) fn user(&self) -> Option<UserId> {
         let (user, _) = self.0.strip_prefix("nc_")?.split_once('_')?;
         Uuid::try_parse(user).ok().map(UserId::from_uuid)
@@ -183,12 +183,12 @@ mod tests {
         )
     }
 
-    fn parse(text: &str, endpoints: &[Endpoint]) -> Result<Context, Failure> {
+    fn parse(text: &str, endpoints: &[Endpoint]) -> Result<Context, CliError> {
         Context::parse(Path::new("admin.toml"), text, endpoints)
     }
 
     #[test]
-    fn a_context_has_endpoints_in_order_and_keeps_its_token_to_itself() {
+    fn context_keeps_endpoint_order_and_redacts_the_token() {
         let text = text(r#""https://10.0.0.1:7411", "https://[::1]:7411/""#, "secret-token");
         let context = parse(&text, &[]).unwrap();
         let endpoints: Vec<String> = context.endpoints.iter().map(ToString::to_string).collect();
@@ -198,14 +198,14 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_on_the_command_line_stands_in_for_those_of_the_file() {
+    fn endpoint_option_overrides_the_file() {
         let other: Endpoint = "https://127.0.0.1:1".parse().unwrap();
         let context = parse(&text(r#""https://a:1""#, "t"), std::slice::from_ref(&other)).unwrap();
         assert_eq!(context.endpoints, [other]);
     }
 
     #[test]
-    fn what_is_wrong_with_a_context_is_said() {
+    fn invalid_context_is_rejected_with_the_cause() {
         for (text, cause) in [
             (text("", "t"), "lists no endpoint"),
             (text(r#""http://a:1""#, "t"), "does not begin with https://"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_context_says_how_to_come_by_one() {
+    fn missing_context_hints_at_init() {
         let dir = tempfile::tempdir().unwrap();
         let failure = Context::load(&dir.path().join("none.toml"), &[]).unwrap_err();
         let text = failure.render(str::to_owned).unwrap();

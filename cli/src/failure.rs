@@ -1,35 +1,35 @@
-//! What a command ends with when it cannot do what it was asked: one line of cause, one of hint.
+//! User-facing errors: a cause, optional field errors and a hint.
 
 use std::fmt;
 use std::io;
 
-/// A command that did not succeed, told for people.
+/// The error type of all commands.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     cause: String,
-    /// Fields of the request that were refused, each with its reason.
+    /// Invalid request fields, each with its message.
     fields: Vec<(String, String)>,
     hint: Option<String>,
-    kind: Kind,
+    kind: Reporting,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Told,
-    /// The answer was printed already; only the exit code is left.
+enum Reporting {
+    Message,
+    /// The command already printed the problem; only the exit code is set.
     Silent,
-    /// Whoever read our output has gone, as `head` does. No fault of anybody.
-    ReaderGone,
+    /// The reader closed stdout, as `head` does. Exits with status 0.
+    BrokenPipe,
 }
 
-impl Failure {
+impl CliError {
     pub(crate) fn new(cause: impl Into<String>) -> Self {
-        Self { cause: cause.into(), fields: Vec::new(), hint: None, kind: Kind::Told }
+        Self { cause: cause.into(), fields: Vec::new(), hint: None, kind: Reporting::Message }
     }
 
-    /// Fails without another word, because the output already said why.
+    /// Creates an error that exits with status 1 without printing a message.
     pub(crate) fn silent() -> Self {
-        Self { kind: Kind::Silent, ..Self::new("") }
+        Self { kind: Reporting::Silent, ..Self::new("") }
     }
 
     #[must_use]
@@ -47,12 +47,12 @@ impl Failure {
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
-        u8::from(self.kind != Kind::ReaderGone)
+        u8::from(self.kind != Reporting::BrokenPipe)
     }
 
-    /// The text for stderr, or `None` when there is nothing left to say.
+    /// Returns the text for stderr, or `None` for silent errors.
     pub(crate) fn render(&self, styled: impl Fn(&str) -> String) -> Option<String> {
-        if self.kind != Kind::Told {
+        if self.kind != Reporting::Message {
             return None;
         }
         let mut text = format!("{} {}\n", styled("error:"), one_line(&self.cause));
@@ -66,24 +66,24 @@ impl Failure {
     }
 }
 
-/// Text on one line, without characters that could drive the terminal.
+/// Trims the text and escapes terminal control characters.
 fn one_line(text: &str) -> String {
     crate::output::sanitize::one_line(text.trim())
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.cause)
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for CliError {}
 
-/// Failures to write our own output; files of the user are opened with their name in the cause.
-impl From<io::Error> for Failure {
+/// Only for errors writing to stdout. File errors should be mapped to include the path.
+impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Self { kind: Kind::ReaderGone, ..Self::new("") },
+            io::ErrorKind::BrokenPipe => Self { kind: Reporting::BrokenPipe, ..Self::new("") },
             _ => Self::new(format!("cannot write the output: {error}")),
         }
     }
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_failure_is_one_line_of_cause_the_fields_and_one_line_of_hint() {
-        let failure = Failure::new("the request is not valid\n")
+        let failure = CliError::new("the request is not valid\n")
             .fields(vec![
                 ("spec.memory".into(), "must be 16 MiB to 16 TiB, not 1 B".into()),
                 ("name".into(), "a name needs\nat least one character".into()),
@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_from_outside_cannot_drive_the_terminal() {
-        let text = Failure::new("\x1b]0;owned\x07").render(str::to_owned).unwrap();
+    fn control_characters_in_a_cause_are_escaped() {
+        let text = CliError::new("\x1b]0;owned\x07").render(str::to_owned).unwrap();
         assert!(!text.contains('\x1b') && !text.contains('\x07'), "{text:?}");
     }
 
     #[test]
-    fn a_reader_that_went_away_is_no_fault() {
-        let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+    fn broken_pipe_exits_successfully() {
+        let failure = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!((failure.exit_code(), failure.render(str::to_owned)), (0, None));
     }
 }

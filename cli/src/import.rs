@@ -1,9 +1,9 @@
-//! Importing an image: files are cut into chunks, named, and only what the member lacks is sent.
+//! Image import: splits files into content-addressed chunks and uploads those that the member
+//! lacks.
 //!
-//! Two passes over each file. The first reads it once and names every chunk; the second reads only
-//! the chunks that are missing, checks that they are what the first pass saw, compresses and
-//! uploads them. Memory holds two chunks and the list of digests (36 MB for 1 TiB), never a file.
-//! A rerun finds what is there already and goes on behind it.
+//! The first pass hashes every chunk. The second reads only the missing chunks, verifies their
+//! digests, and compresses and uploads them, so a repeated import resumes. Memory use is two chunks
+//! plus the digest list (36 MB per TiB).
 
 mod format;
 mod upload;
@@ -12,64 +12,64 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::image::{Chunk, FileRole, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::limits::{CHUNK_BYTES, CHUNKS_MAX};
 use novacron_protocol::{ByteCount, Digest, ImageId};
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 pub(crate) use upload::{UploadError, upload};
 
 /// A file that becomes part of an image.
 #[derive(Debug, Clone)]
-pub(crate) struct Source {
+pub(crate) struct SourceFile {
     pub(crate) path: PathBuf,
-    pub(crate) part: Part,
+    pub(crate) role: SourceRole,
 }
 
-/// What a file is meant for; whether a disk is raw or qcow2 is in its header.
+/// Role of a file in an image. The disk format is detected from the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum SourceRole {
     Disk,
     Kernel,
     Initrd,
 }
 
-/// An image that was named and not sent yet.
+/// An image that is hashed but not yet uploaded.
 #[derive(Debug)]
-pub(crate) struct Sealed {
+pub(crate) struct PreparedImage {
     pub(crate) id: ImageId,
-    pub(crate) manifest: Manifest,
-    /// The manifest's encoding: the content of the blob that `id` names.
+    pub(crate) manifest: ImageManifest,
+    /// The encoded manifest, whose digest is `id`.
     pub(crate) encoded: Vec<u8>,
-    /// One per file of the manifest.
-    pub(crate) sources: Vec<Source>,
+    /// Source files, in manifest order.
+    pub(crate) sources: Vec<SourceFile>,
 }
 
-impl Sealed {
+impl PreparedImage {
     pub(crate) fn size(&self) -> ByteCount {
         self.manifest.files.iter().map(|file| file.file.size).sum()
     }
 }
 
-/// Reads all files once and names the image; `advance` hears of each chunk's bytes.
-pub(crate) fn seal(
-    sources: Vec<Source>,
+/// Hashes all files and builds the manifest. Calls `on_progress` with the size of each chunk.
+pub(crate) fn prepare(
+    sources: Vec<SourceFile>,
     cmdline: String,
-    mut advance: impl FnMut(&Path, ByteCount),
-) -> Result<Sealed, Failure> {
+    mut on_progress: impl FnMut(&Path, ByteCount),
+) -> Result<PreparedImage, CliError> {
     let mut files = Vec::with_capacity(sources.len());
     for source in &sources {
-        files.push(read(source, |bytes| advance(&source.path, bytes))?);
+        files.push(read(source, |bytes| on_progress(&source.path, bytes))?);
     }
-    let manifest = Manifest { files, cmdline };
+    let manifest = ImageManifest { files, cmdline };
     let (id, encoded) = manifest
-        .seal()
-        .map_err(|error| Failure::new(format!("these files make no image: {error}")))?;
-    Ok(Sealed { id, manifest, encoded, sources })
+        .to_blob()
+        .map_err(|error| CliError::new(format!("cannot build an image from these files: {error}")))?;
+    Ok(PreparedImage { id, manifest, encoded, sources })
 }
 
-/// Names one file and its chunks.
-fn read(source: &Source, mut advance: impl FnMut(ByteCount)) -> Result<ManifestFile, Failure> {
+/// Hashes one file and its chunks.
+fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> Result<ManifestFile, CliError> {
     let mut file = open(&source.path)?;
     let (role, virtual_size) = format::inspect(source, &mut file)?;
     let mut whole = blake3::Hasher::new();
@@ -82,16 +82,16 @@ fn read(source: &Source, mut advance: impl FnMut(ByteCount)) -> Result<ManifestF
         }
         if chunks.len() == CHUNKS_MAX {
             let most = ByteCount(CHUNKS_MAX as u64 * CHUNK_BYTES);
-            return Err(Failure::new(format!("{} is above {most}", source.path.display())));
+            return Err(CliError::new(format!("{} is larger than the limit of {most}", source.path.display())));
         }
         whole.update(&chunk);
         let len = u32::try_from(chunk.len()).expect("a chunk is at most 1 MiB");
-        chunks.push(Chunk { digest: Digest::of(&chunk), len });
+        chunks.push(ImageChunk { digest: Digest::of(&chunk), len });
         size += chunk.len() as u64;
-        advance(ByteCount(chunk.len() as u64));
+        on_progress(ByteCount(chunk.len() as u64));
     }
     if chunks.is_empty() {
-        return Err(Failure::new(format!("{} is empty", source.path.display())));
+        return Err(CliError::new(format!("{} is empty", source.path.display())));
     }
     let size = ByteCount(size);
     let virtual_size = match role {
@@ -102,25 +102,25 @@ fn read(source: &Source, mut advance: impl FnMut(ByteCount)) -> Result<ManifestF
     Ok(ManifestFile { file: ImageFile { role, digest, size, virtual_size }, chunks })
 }
 
-/// The next [`CHUNK_BYTES`], or what is left.
+/// Reads up to [`CHUNK_BYTES`].
 fn next_chunk(reader: &mut impl Read) -> std::io::Result<Vec<u8>> {
     let mut chunk = Vec::with_capacity(usize::try_from(CHUNK_BYTES).expect("1 MiB fits"));
     reader.take(CHUNK_BYTES).read_to_end(&mut chunk)?;
     Ok(chunk)
 }
 
-fn open(path: &Path) -> Result<File, Failure> {
+fn open(path: &Path) -> Result<File, CliError> {
     let file = File::open(path).map_err(|error| unreadable(path, &error))?;
     let kind = file.metadata().map_err(|error| unreadable(path, &error))?.file_type();
     if !kind.is_file() {
-        return Err(Failure::new(format!("{} is not a regular file", path.display()))
+        return Err(CliError::new(format!("{} is not a regular file", path.display()))
             .hint("copy its content to a file first: it is read more than once"));
     }
     Ok(file)
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(format!("cannot read {}: {error}", path.display()))
+fn unreadable(path: &Path, error: &std::io::Error) -> CliError {
+    CliError::new(format!("cannot read {}: {error}", path.display()))
 }
 
 #[cfg(test)]
@@ -128,13 +128,13 @@ mod tests {
     use super::*;
     use std::fs;
 
-    pub(super) fn sealed(content: &[u8]) -> (tempfile::TempDir, Sealed) {
+    pub(super) fn prepared(content: &[u8]) -> (tempfile::TempDir, PreparedImage) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         fs::write(&path, content).unwrap();
-        let source = Source { path, part: Part::Disk };
-        let sealed = seal(vec![source], String::new(), |_, _| {}).unwrap();
-        (dir, sealed)
+        let source = SourceFile { path, role: SourceRole::Disk };
+        let prepared = prepare(vec![source], String::new(), |_, _| {}).unwrap();
+        (dir, prepared)
     }
 
     #[test]
@@ -142,8 +142,8 @@ mod tests {
         let chunk = usize::try_from(CHUNK_BYTES).unwrap();
         for size in [1, 511, chunk - 1, chunk, chunk + 1, 3 * chunk, 3 * chunk + 12_345] {
             let content: Vec<u8> = (0..size).map(|at| (at * 7 % 251) as u8).collect();
-            let (_dir, sealed) = sealed(&content);
-            let file = &sealed.manifest.files[0];
+            let (_dir, prepared) = prepared(&content);
+            let file = &prepared.manifest.files[0];
             assert_eq!(file.file.role, FileRole::RawDisk);
             assert_eq!(file.file.size, ByteCount(size as u64));
             assert_eq!(file.file.virtual_size, ByteCount(size as u64));
@@ -152,37 +152,37 @@ mod tests {
             for (part, chunk) in content.chunks(chunk).zip(&file.chunks) {
                 assert_eq!((chunk.digest, chunk.len as usize), (Digest::of(part), part.len()));
             }
-            assert_eq!(Manifest::open(&sealed.encoded).unwrap(), sealed.manifest);
-            assert_eq!(sealed.id.0, Digest::of(&sealed.encoded));
+            assert_eq!(ImageManifest::from_blob(&prepared.encoded).unwrap(), prepared.manifest);
+            assert_eq!(prepared.id.0, Digest::of(&prepared.encoded));
         }
     }
 
     #[test]
-    fn the_same_files_have_the_same_name_wherever_they_are() {
-        assert_eq!(sealed(b"content").1.id, sealed(b"content").1.id);
-        assert_ne!(sealed(b"content").1.id, sealed(b"contenu").1.id);
+    fn image_id_depends_only_on_content() {
+        assert_eq!(prepared(b"content").1.id, prepared(b"content").1.id);
+        assert_ne!(prepared(b"content").1.id, prepared(b"contenu").1.id);
     }
 
     #[test]
     fn a_kernel_with_an_initrd_and_a_command_line_is_an_image() {
         let dir = tempfile::tempdir().unwrap();
-        let source = |name: &str, part| {
+        let source = |name: &str, role| {
             let path = dir.path().join(name);
             fs::write(&path, name).unwrap();
-            Source { path, part }
+            SourceFile { path, role }
         };
-        let sources = vec![source("vmlinuz", Part::Kernel), source("initrd", Part::Initrd)];
+        let sources = vec![source("vmlinuz", SourceRole::Kernel), source("initrd", SourceRole::Initrd)];
         let mut read = 0;
-        let sealed = seal(sources, "console=ttyS0".to_owned(), |_, bytes| read += bytes.0).unwrap();
+        let prepared = prepare(sources, "console=ttyS0".to_owned(), |_, bytes| read += bytes.0).unwrap();
         let roles: Vec<FileRole> =
-            sealed.manifest.files.iter().map(|file| file.file.role).collect();
+            prepared.manifest.files.iter().map(|file| file.file.role).collect();
         assert_eq!(roles, [FileRole::Kernel, FileRole::Initrd]);
-        assert_eq!((read, sealed.size()), (13, ByteCount(13)));
-        assert!(sealed.manifest.files.iter().all(|file| file.file.virtual_size == ByteCount::ZERO));
+        assert_eq!((read, prepared.size()), (13, ByteCount(13)));
+        assert!(prepared.manifest.files.iter().all(|file| file.file.virtual_size == ByteCount::ZERO));
     }
 
     #[test]
-    fn what_is_no_image_is_refused_with_its_name() {
+    fn invalid_source_is_rejected_with_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let empty = dir.path().join("empty");
         fs::write(&empty, b"").unwrap();
@@ -191,14 +191,14 @@ mod tests {
             (dir.path().to_owned(), "is not a regular file"),
             (dir.path().join("none"), "cannot read"),
         ] {
-            let source = Source { path, part: Part::Kernel };
-            let failure = seal(vec![source], String::new(), |_, _| {}).unwrap_err();
+            let source = SourceFile { path, role: SourceRole::Kernel };
+            let failure = prepare(vec![source], String::new(), |_, _| {}).unwrap_err();
             assert!(failure.to_string().contains(cause), "{failure}");
         }
         let source = dir.path().join("kernel");
         fs::write(&source, b"x").unwrap();
-        let source = Source { path: source, part: Part::Initrd };
-        let failure = seal(vec![source], String::new(), |_, _| {}).unwrap_err();
+        let source = SourceFile { path: source, role: SourceRole::Initrd };
+        let failure = prepare(vec![source], String::new(), |_, _| {}).unwrap_err();
         assert!(failure.to_string().contains("an image needs"), "{failure}");
     }
 }

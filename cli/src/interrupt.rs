@@ -1,4 +1,4 @@
-//! Ctrl-C: the command ends, what it started goes on, and we say how to look at it.
+//! Ctrl-C handling. Operations continue on the server, so the CLI prints a hint before exiting.
 
 use std::io::{self, Write as _};
 use std::process;
@@ -11,65 +11,65 @@ use signal_hook::iterator::Signals;
 
 use crate::output;
 
-/// What to say when the command is interrupted.
-static PARTING: Mutex<Option<String>> = Mutex::new(None);
+/// Hint to print on Ctrl-C.
+static HINT: Mutex<Option<String>> = Mutex::new(None);
 static WATCH: Once = Once::new();
-/// Whether another program has the terminal.
-static ELSEWHERE: AtomicBool = AtomicBool::new(false);
+/// Whether a child process is handling Ctrl-C.
+static IGNORED: AtomicBool = AtomicBool::new(false);
 
 /// Exit code of a command that SIGINT ended: 128 + 2, as shells have it.
 const INTERRUPTED: i32 = 130;
 
-/// While it lives, Ctrl-C says `parting` and ends the process.
+/// Guard that makes Ctrl-C print a hint before exiting.
 #[derive(Debug)]
-#[must_use = "dropped, it no longer stands in for Ctrl-C"]
-pub(crate) struct Parting(());
+#[must_use = "the hint is cleared when this guard is dropped"]
+pub(crate) struct InterruptHint(());
 
-impl Parting {
-    pub(crate) fn say(parting: impl Into<String>) -> Self {
-        *slot() = Some(parting.into());
+impl InterruptHint {
+    pub(crate) fn set(hint: impl Into<String>) -> Self {
+        *slot() = Some(hint.into());
         WATCH.call_once(watch);
         Self(())
     }
 }
 
-impl Drop for Parting {
+impl Drop for InterruptHint {
     fn drop(&mut self) {
         *slot() = None;
     }
 }
 
-/// While it lives, Ctrl-C is for a program that we started and that has the terminal: an editor, say.
+/// Guard that ignores Ctrl-C while a child process, such as an editor, owns the terminal.
 #[derive(Debug)]
-#[must_use = "dropped, Ctrl-C is ours again"]
-pub(crate) struct Elsewhere(());
+#[must_use = "Ctrl-C is ignored only until this guard is dropped"]
+pub(crate) struct IgnoreInterrupt(());
 
-impl Elsewhere {
+impl IgnoreInterrupt {
     pub(crate) fn begin() -> Self {
-        ELSEWHERE.store(true, Ordering::Relaxed);
+        IGNORED.store(true, Ordering::Relaxed);
         WATCH.call_once(watch);
         Self(())
     }
 }
 
-impl Drop for Elsewhere {
+impl Drop for IgnoreInterrupt {
     fn drop(&mut self) {
-        ELSEWHERE.store(false, Ordering::Relaxed);
+        IGNORED.store(false, Ordering::Relaxed);
     }
 }
 
 fn slot() -> MutexGuard<'static, Option<String>> {
-    PARTING.lock().unwrap_or_else(PoisonError::into_inner)
+    HINT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn watch() {
-    // Without a handler Ctrl-C still ends the process, only without a word.
+    // Without a handler, Ctrl-C still exits, just without the hint.
     let Ok(mut signals) = Signals::new([SIGINT]) else { return };
     thread::spawn(move || {
-        let _ = signals.forever().find(|_| !ELSEWHERE.load(Ordering::Relaxed));
-        if let Some(parting) = slot().take() {
+        let _ = signals.forever().find(|_| !IGNORED.load(Ordering::Relaxed));
+        if let Some(hint) = slot().take() {
             let _ = writeln!(io::stderr());
-            output::note(&parting);
+            output::note(&hint);
         }
         process::exit(INTERRUPTED);
     });

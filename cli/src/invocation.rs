@@ -1,4 +1,4 @@
-//! What every command has at hand: the global options, the output, and a client when it asks.
+//! State shared by all commands: global options, output and API client construction.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -8,17 +8,18 @@ use novacron_protocol::Timestamp;
 use crate::client::Client;
 use crate::clock;
 use crate::context::{self, Context, Endpoint};
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::local;
-use crate::output::{Format, Output};
+use crate::output::{OutputFormat, Output};
 
-/// Where help lists them, apart from a command's own.
+/// Help heading for global options.
 const GLOBAL: &str = "Global options";
 
 /// Options that every command takes.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
-    /// Context file: endpoints, CA and your token [default: ~/.config/novacron/config.toml]
+pub(crate) struct GlobalOptions {
+    /// Read endpoints, CA and token from this context file [default:
+    /// ~/.config/novacron/config.toml]
     #[arg(
         long,
         global = true,
@@ -29,11 +30,11 @@ pub(crate) struct Options {
     )]
     config: Option<PathBuf>,
 
-    /// Member to call instead of those in the context file; may be given again for fail-over
+    /// Use this API endpoint instead of those in the context file (repeatable, for failover)
     #[arg(long = "endpoint", global = true, value_name = "URL", help_heading = GLOBAL)]
     endpoints: Vec<Endpoint>,
 
-    /// Ask this host's agent, not the members: to list, start, stop, pause and reach its VMs
+    /// Manage this host's VMs directly through its agent, bypassing the control plane
     #[arg(
         long,
         global = true,
@@ -45,61 +46,61 @@ pub(crate) struct Options {
     )]
     local: Option<PathBuf>,
 
-    /// Show what one member has, also while there is no leader: it may be out of date
+    /// Allow possibly stale reads from a single member, which work without a leader
     #[arg(long, global = true, help_heading = GLOBAL)]
     stale: bool,
 
-    /// Form of the answer: columns for people, or what the API answered
+    /// Select the output format
     #[arg(
         short,
         long,
         global = true,
-        value_name = "FORM",
+        value_name = "FORMAT",
         default_value = "table",
         help_heading = GLOBAL
     )]
-    output: Format,
+    output: OutputFormat,
 }
 
-/// One run of the command.
+/// One run of the CLI.
 #[derive(Debug)]
 pub(crate) struct Invocation {
-    options: Options,
+    options: GlobalOptions,
     pub(crate) output: Output,
-    /// The wall clock when it began, for ages.
+    /// Wall-clock time at startup, used to compute ages.
     pub(crate) now: Timestamp,
     started: Instant,
 }
 
 impl Invocation {
-    pub(crate) fn new(options: Options) -> Self {
+    pub(crate) fn new(options: GlobalOptions) -> Self {
         let output = Output::to_stdout(options.output);
         Self { options, output, now: clock::wall(), started: Instant::now() }
     }
 
-    /// How long it has taken so far: `3.2 s`.
+    /// Formats the time since startup, such as `3.2 s`.
     pub(crate) fn took(&self) -> String {
         format!("{:.1} s", self.started.elapsed().as_secs_f64())
     }
 
-    /// The socket of this host's agent, if that is to be asked.
+    /// Returns the agent's admin socket if `--local` was given.
     pub(crate) fn local(&self) -> Option<&Path> {
         self.options.local.as_deref()
     }
 
-    /// The context file that was named, or the usual one.
-    pub(crate) fn context_path(&self) -> Result<PathBuf, Failure> {
+    /// Returns the configured or default path of the context file.
+    pub(crate) fn context_path(&self) -> Result<PathBuf, CliError> {
         self.options.config.clone().or_else(context::default_path).ok_or_else(|| {
-            Failure::new("cannot tell where the context file is: HOME is not set")
+            CliError::new("cannot locate the context file: HOME is not set")
                 .hint("name it with --config or NOVACRON_CONFIG")
         })
     }
 
-    pub(crate) fn context(&self) -> Result<Context, Failure> {
+    pub(crate) fn context(&self) -> Result<Context, CliError> {
         Context::load(&self.context_path()?, &self.options.endpoints)
     }
 
-    pub(crate) fn client(&self) -> Result<Client, Failure> {
+    pub(crate) fn client(&self) -> Result<Client, CliError> {
         Ok(Client::new(&self.context()?).with_stale_reads(self.options.stale))
     }
 }

@@ -1,4 +1,5 @@
-//! `novacron --local`: the few verbs that work on a host without any member, through its agent.
+//! `novacron --local`: manages a host's VMs through the agent's admin socket, without the control
+//! plane.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
@@ -6,42 +7,42 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use novacron_protocol::api::local::{LocalAnswer, LocalRequest, LocalVm};
+use novacron_protocol::api::local::{LocalResponse, LocalRequest, LocalVm};
 use novacron_protocol::vm::VmState;
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::sanitize;
 use crate::output::table::{Cell, Table, Tone};
 
-/// Where the packages' agent listens.
+/// Path of the admin socket in packaged installations.
 pub(crate) const SOCKET: &str = "/var/lib/novacron/agent/local.sock";
-/// The agent answers at once, or hangs.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// A healthy agent responds immediately.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks the agent behind `socket`, and shows what it says last. A request before the last one stops a VM, and is
-/// waited for.
+/// Sends `requests` in order and prints the last response. All but the last must be stop requests;
+/// each is awaited until the VM is off.
 pub(crate) fn run(
     invocation: &Invocation,
     socket: &Path,
     requests: &[LocalRequest],
-) -> Result<(), Failure> {
-    let (last, before) = requests.split_last().expect("every verb asks for something");
+) -> Result<(), CliError> {
+    let (last, before) = requests.split_last().expect("every command sends at least one request");
     for request in before {
-        match put(socket, request)?.1 {
-            LocalAnswer::Refused(reason) => return Err(Failure::new(reason)),
-            LocalAnswer::Vms(vms) => {
+        match send(socket, request)?.1 {
+            LocalResponse::Rejected(reason) => return Err(CliError::new(reason)),
+            LocalResponse::Vms(vms) => {
                 vms.iter().try_for_each(|vm| wait_until_off(socket, vm))?;
             }
-            LocalAnswer::Console(_) => {}
+            LocalResponse::Console(_) => {}
         }
     }
-    match put(socket, last)? {
-        (_, LocalAnswer::Refused(reason)) => Err(Failure::new(reason)),
-        (_, LocalAnswer::Console(text)) => invocation.output.text(&sanitize::lines(&text)),
-        (value, LocalAnswer::Vms(vms)) => {
+    match send(socket, last)? {
+        (_, LocalResponse::Rejected(reason)) => Err(CliError::new(reason)),
+        (_, LocalResponse::Console(text)) => invocation.output.text(&sanitize::lines(&text)),
+        (value, LocalResponse::Vms(vms)) => {
             let value = value.get("vms").cloned().unwrap_or_default();
             invocation.output.show(&value, || {
                 Ok(match last {
@@ -53,56 +54,56 @@ pub(crate) fn run(
     }
 }
 
-/// The agent's answer, also as it came.
-fn put(socket: &Path, request: &LocalRequest) -> Result<(Value, LocalAnswer), Failure> {
-    let value = ask(socket, request).map_err(|error| {
-        Failure::new(format!("cannot ask the agent at {}: {error}", socket.display()))
-            .hint("run it on the host itself, as root, while novacron-agent runs there")
+/// Sends a request and returns the raw and the parsed response.
+fn send(socket: &Path, request: &LocalRequest) -> Result<(Value, LocalResponse), CliError> {
+    let value = round_trip(socket, request).map_err(|error| {
+        CliError::new(format!("cannot connect to the agent at {}: {error}", socket.display()))
+            .hint("run the command as root on the host, and check that novacron-agent is running")
     })?;
-    let answer = serde_json::from_value(value.clone())
-        .map_err(|error| Failure::new(format!("the agent's answer makes no sense: {error}")))?;
-    Ok((value, answer))
+    let response = serde_json::from_value(value.clone())
+        .map_err(|error| CliError::new(format!("cannot parse the agent's response: {error}")))?;
+    Ok((value, response))
 }
 
-/// Waits for as long as the guest may take to power off.
-fn wait_until_off(socket: &Path, vm: &LocalVm) -> Result<(), Failure> {
+/// Polls until the VM has stopped or failed.
+fn wait_until_off(socket: &Path, vm: &LocalVm) -> Result<(), CliError> {
     loop {
-        let (_, LocalAnswer::Vms(vms)) = put(socket, &LocalRequest::List)? else { return Ok(()) };
+        let (_, LocalResponse::Vms(vms)) = send(socket, &LocalRequest::List)? else { return Ok(()) };
         match vms.iter().find(|seen| seen.id == vm.id) {
             Some(seen) if seen.state == VmState::Failed => {
-                return Err(Failure::new(format!("{} did not stop: {}", vm.name, seen.reason)));
+                return Err(CliError::new(format!("{} did not stop: {}", vm.name, seen.reason)));
             }
-            Some(seen) if seen.state != VmState::Stopped => thread::sleep(LOOK_PAUSE),
+            Some(seen) if seen.state != VmState::Stopped => thread::sleep(POLL_INTERVAL),
             _ => return Ok(()),
         }
     }
 }
 
-fn ask(socket: &Path, request: &LocalRequest) -> std::io::Result<Value> {
+fn round_trip(socket: &Path, request: &LocalRequest) -> std::io::Result<Value> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     stream.write_all(&line)?;
-    let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer)?;
-    Ok(serde_json::from_str(&answer)?)
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response)?;
+    Ok(serde_json::from_str(&response)?)
 }
 
 fn accepted(request: &LocalRequest, vm: &LocalVm) -> String {
     let name = &vm.name;
     match request {
         LocalRequest::Reset { .. } => format!("{name} was reset\n"),
-        _ if !vm.ordered_here => format!("{name} goes on\n"),
-        _ => format!("{name} will be {}; the members hear of it when they are back\n", vm.target),
+        _ if !vm.overridden => format!("{name} is resuming\n"),
+        _ => format!("{name} will be {}; the control plane is updated when the agent reconnects\n", vm.target),
     }
 }
 
 fn list(invocation: &Invocation, vms: &[LocalVm]) -> String {
-    let mut table = Table::new(&["NAME", "STATE", "WANTED", "ID", "WHY"]);
+    let mut table = Table::new(&["NAME", "STATE", "DESIRED", "ID", "REASON"]);
     for vm in vms {
-        let wanted = match vm.ordered_here {
-            true => Cell::toned(format!("{} (ordered here)", vm.target), Tone::Warn),
+        let wanted = match vm.overridden {
+            true => Cell::toned(format!("{} (local override)", vm.target), Tone::Warn),
             false => Cell::new(vm.target),
         };
         table.row(vec![
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_starts_only_what_is_off() {
+    fn restart_waits_until_the_vm_is_off() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("local.sock");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -143,8 +144,8 @@ mod tests {
                 let mut stream = BufReader::new(listener.accept().unwrap().0);
                 let mut line = String::new();
                 stream.read_line(&mut line).unwrap();
-                let answer = LocalAnswer::Vms(vec![vm("web1", state, "stopped", true)]);
-                writeln!(stream.get_mut(), "{}", serde_json::to_string(&answer).unwrap()).unwrap();
+                let response = LocalResponse::Vms(vec![vm("web1", state, "stopped", true)]);
+                writeln!(stream.get_mut(), "{}", serde_json::to_string(&response).unwrap()).unwrap();
                 line.split('"').nth(1).unwrap().to_owned()
             })
         });
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_tells_what_was_ordered_on_the_host() {
+    fn list_marks_local_overrides() {
         let vms = [vm("web1", "stopped", "stopped", true), vm("db1", "stopped", "running", false)];
         insta::assert_snapshot!(list(&invocation(), &vms), @r"
         NAME  STATE    WANTED                  ID                                    WHY

@@ -1,8 +1,7 @@
-//! `novacron`: the operator's command.
+//! The `novacron` command-line client.
 //!
-//! A command line is parsed into a noun and a verb ([`commands`]), which calls the admin API of
-//! the cluster that the context file names ([`context`], [`client`]) and prints the answer
-//! ([`output`]). What goes wrong ends as one [`failure::Failure`], told here and nowhere else.
+//! [`commands`] parses the arguments and calls the admin API through [`client`], using the cluster
+//! named by the [`context`] file. [`output`] prints results and errors.
 
 mod client;
 mod clock;
@@ -29,7 +28,7 @@ fn main() -> ExitCode {
     match line.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::tell(&failure);
+            output::print_error(&failure);
             ExitCode::from(failure.exit_code())
         }
     }

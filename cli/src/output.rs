@@ -1,7 +1,7 @@
-//! What a command prints on stdout: a table for people, or JSON or YAML for programs.
+//! Command output as tables, JSON or YAML.
 //!
-//! The answer goes to stdout and nothing else does; progress, notes and errors go to stderr. JSON
-//! and YAML carry the member's own answer, so a field newer than this command is not lost.
+//! Results go to stdout; progress, notes and errors go to stderr. JSON and YAML contain the raw API
+//! response, so they include fields that this release does not know.
 
 pub(crate) mod age;
 pub(crate) mod sanitize;
@@ -13,12 +13,12 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::Value;
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 use table::{Colour, Fields, Table, Tone};
 
-/// The form of the answer.
+/// Value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     Table,
     Json,
     Yaml,
@@ -27,12 +27,12 @@ pub(crate) enum Format {
 /// Where and how a command prints.
 #[derive(Debug)]
 pub(crate) struct Output {
-    pub(crate) format: Format,
+    pub(crate) format: OutputFormat,
     pub(crate) colour: Colour,
     pub(crate) sink: Sink,
 }
 
-/// Where the answer goes.
+/// Destination of command output.
 #[derive(Debug)]
 pub(crate) enum Sink {
     Stdout,
@@ -41,44 +41,43 @@ pub(crate) enum Sink {
 }
 
 impl Output {
-    /// Colours only where a person looks at stdout and has not asked for none
-    /// (<https://no-color.org>).
-    pub(crate) fn to_stdout(format: Format) -> Self {
+    /// Writes to stdout, in colour if it is a terminal and `NO_COLOR` is unset.
+    pub(crate) fn to_stdout(format: OutputFormat) -> Self {
         Self { format, colour: colour_for(io::stdout().is_terminal()), sink: Sink::Stdout }
     }
 
-    /// The value for programs, or what `people` makes of it for people.
+    /// Prints `value` as JSON or YAML, or the result of `render` in table format.
     pub(crate) fn show(
         &self,
         value: &Value,
-        people: impl FnOnce() -> Result<String, Failure>,
-    ) -> Result<(), Failure> {
+        render: impl FnOnce() -> Result<String, CliError>,
+    ) -> Result<(), CliError> {
         match self.format {
-            Format::Table => self.text(&people()?),
-            Format::Json => self.text(&format!("{value:#}\n")),
-            Format::Yaml => self.text(&yaml::to_yaml(value)),
+            OutputFormat::Table => self.text(&render()?),
+            OutputFormat::Json => self.text(&format!("{value:#}\n")),
+            OutputFormat::Yaml => self.text(&yaml::to_yaml(value)),
         }
     }
 
-    /// One value of a stream: a line of JSON, or a YAML document.
+    /// Prints one item of a stream: a JSON line, a YAML document or the result of `render`.
     pub(crate) fn item(
         &self,
         value: &Value,
-        people: impl FnOnce() -> String,
-    ) -> Result<(), Failure> {
+        render: impl FnOnce() -> String,
+    ) -> Result<(), CliError> {
         match self.format {
-            Format::Table => self.text(&people()),
-            Format::Json => self.text(&format!("{value}\n")),
-            Format::Yaml => self.text(&format!("---\n{}", yaml::to_yaml(value))),
+            OutputFormat::Table => self.text(&render()),
+            OutputFormat::Json => self.text(&format!("{value}\n")),
+            OutputFormat::Yaml => self.text(&format!("---\n{}", yaml::to_yaml(value))),
         }
     }
 
-    /// Text as it is, flushed, because the next line may be a long time coming.
-    pub(crate) fn text(&self, text: &str) -> Result<(), Failure> {
+    /// Prints text and flushes, so that streamed output appears immediately.
+    pub(crate) fn text(&self, text: &str) -> Result<(), CliError> {
         self.bytes(text.as_bytes())
     }
 
-    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
         match &self.sink {
             Sink::Stdout => {
                 let mut stdout = io::stdout().lock();
@@ -91,7 +90,7 @@ impl Output {
         Ok(())
     }
 
-    /// A table for people; an empty one is nothing on stdout and a note on stderr.
+    /// Renders a table. If it has no rows, prints `when_empty` to stderr instead.
     pub(crate) fn table_or(&self, table: &Table, when_empty: &str) -> String {
         if table.is_empty() {
             note(when_empty);
@@ -105,15 +104,15 @@ impl Output {
     }
 }
 
-/// A line on stderr that is neither the answer nor an error.
+/// Prints an informational line to stderr.
 pub(crate) fn note(text: &str) {
     let label = Tone::Dim.paint("note:", colour_for(io::stderr().is_terminal()));
-    // Nobody reads stderr: then there is nobody to tell either.
+    // A failure to write to stderr cannot be reported.
     let _ = writeln!(io::stderr(), "{label} {}", sanitize::one_line(text));
 }
 
-/// Tells a failure on stderr.
-pub(crate) fn tell(failure: &Failure) {
+/// Prints an error to stderr.
+pub(crate) fn print_error(failure: &CliError) {
     let colour = colour_for(io::stderr().is_terminal());
     let label = |label: &str| match label {
         "error:" => Tone::Bad.paint(label, colour),

@@ -1,5 +1,4 @@
-//! From what a person types to the one thing that is meant: a name, an id, or the beginning of an
-//! id that nothing else begins with.
+//! Resolves a name, ID or unique ID prefix to a resource.
 
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::HostView;
@@ -14,8 +13,8 @@ use novacron_protocol::{Digest, Name};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::client::{Answer, Client, encode};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client, encode};
+use crate::failure::CliError;
 
 /// A kind of thing that people refer to.
 pub(crate) trait Kind: DeserializeOwned {
@@ -79,7 +78,7 @@ const SHORT_ID_LEN: usize = 8;
 const BEGINNING_LEN_MIN: usize = 4;
 
 /// Finds the one thing that `text` means.
-pub(crate) fn find<T: Kind>(client: &Client, text: &str) -> Result<Answer<T>, Failure> {
+pub(crate) fn find<T: Kind>(client: &Client, text: &str) -> Result<JsonResponse<T>, CliError> {
     let is_id = Uuid::try_parse(text).is_ok() || text.parse::<Digest>().is_ok();
     let is_direct = match T::DIRECT {
         Direct::Nothing => false,
@@ -89,22 +88,22 @@ pub(crate) fn find<T: Kind>(client: &Client, text: &str) -> Result<Answer<T>, Fa
     if is_direct {
         match client.get(&format!("{}/{}", T::PATH, encode(text))) {
             Err(error) if error.is(ProblemCode::NotFound) => {}
-            answer => return Ok(answer?),
+            response => return Ok(response?),
         }
     }
     // What cannot be an id would be looked for in vain, and the list may be long.
     if T::DIRECT != Direct::Nothing && !may_begin_id(text) {
         return Err(missing::<T>(text));
     }
-    let Answer { value, view } = client.list::<T>(T::PATH)?;
+    let JsonResponse { value, view } = client.list::<T>(T::PATH)?;
     let at = pick(text, &view)?;
     let value = value.get(at).cloned().unwrap_or_default();
     let view = view.into_iter().nth(at).expect("picked from this list");
-    Ok(Answer { value, view })
+    Ok(JsonResponse { value, view })
 }
 
 /// Which of `items` is meant. A whole name or id goes before a beginning.
-fn pick<T: Kind>(text: &str, items: &[T]) -> Result<usize, Failure> {
+fn pick<T: Kind>(text: &str, items: &[T]) -> Result<usize, CliError> {
     let named = |item: &T| item.name() == Some(text) || item.id() == text;
     if let Some(at) = items.iter().position(named) {
         return Ok(at);
@@ -122,12 +121,12 @@ fn may_begin_id(text: &str) -> bool {
     text.len() >= BEGINNING_LEN_MIN && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-')
 }
 
-fn missing<T: Kind>(text: &str) -> Failure {
-    Failure::new(format!("there is no {} `{text}`", T::NOUN))
-        .hint(format!("`novacron {} list` shows what there is", T::NOUN))
+fn missing<T: Kind>(text: &str) -> CliError {
+    CliError::new(format!("{} `{text}` not found", T::NOUN))
+        .hint(format!("see `novacron {} list`", T::NOUN))
 }
 
-fn ambiguous<T: Kind>(text: &str, candidates: Vec<&T>) -> Failure {
+fn ambiguous<T: Kind>(text: &str, candidates: Vec<&T>) -> CliError {
     let count = candidates.len();
     let line = |item: &&T| (item.id(), item.name().unwrap_or(T::NOUN).to_owned());
     let mut lines: Vec<(String, String)> =
@@ -136,7 +135,7 @@ fn ambiguous<T: Kind>(text: &str, candidates: Vec<&T>) -> Failure {
         lines.push(("...".to_owned(), format!("and {} more", count - CANDIDATES_MAX)));
     }
     let has_names = candidates.iter().any(|item| item.name().is_some());
-    let failure = Failure::new(format!("`{text}` is the beginning of {count} ids")).fields(lines);
+    let failure = CliError::new(format!("`{text}` is the beginning of {count} ids")).fields(lines);
     match has_names {
         true => failure.hint(format!("give more of the id, or the name of the {}", T::NOUN)),
         false => failure.hint("give more of the id"),
@@ -218,7 +217,7 @@ mod tests {
     fn nothing_is_found_for_what_is_not_there() {
         for text in ["", "web", "web11", "ff000", "ff0"] {
             let failure = pick(text, &things()).unwrap_err();
-            assert_eq!(failure.to_string(), format!("there is no thing `{text}`"));
+            assert_eq!(failure.to_string(), format!("thing `{text}` not found"));
         }
     }
 

@@ -1,41 +1,41 @@
-//! Long work: see an operation through to its end, or leave it with `--detach`.
+//! Waiting for long-running operations, and the `--detach` option.
 
 use std::time::Duration;
 
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 use serde_json::Value;
 
-use crate::client::{Answer, Call, Client};
-use crate::failure::Failure;
-use crate::interrupt::Parting;
+use crate::client::{JsonResponse, ApiRequest, Client};
+use crate::failure::CliError;
+use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::progress::Progress;
 
-/// How a command that starts long work ends.
+/// The `--detach` option of commands that start an operation.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct Detach {
-    /// Print the operation's id and do not wait for its end
+    /// Print the operation's ID and return without waiting
     #[arg(long)]
     detach: bool,
 }
 
 impl Detach {
-    pub(crate) fn is_wanted(self) -> bool {
+    pub(crate) fn is_set(self) -> bool {
         self.detach
     }
 }
 
-/// How long one long poll waits, so that what an operation waits for is seen to change.
+/// Duration of one long poll. Short, so that the progress line stays current.
 const POLL_WAIT: Duration = Duration::from_secs(2);
 
-/// Waits for the end of `operation`, unless detached, and prints it; `done` is for people.
-pub(crate) fn conclude(
+/// Waits for `operation` unless detached, then prints it. `done` renders the success message.
+pub(crate) fn wait_or_detach(
     invocation: &Invocation,
     client: &Client,
-    operation: Answer<OperationView>,
+    operation: JsonResponse<OperationView>,
     detach: Detach,
-    done: impl FnOnce(&OperationView) -> Result<String, Failure>,
-) -> Result<(), Failure> {
+    done: impl FnOnce(&OperationView) -> Result<String, CliError>,
+) -> Result<(), CliError> {
     if detach.detach {
         let id = operation.view.id;
         return invocation.output.show(&operation.value, || Ok(format!("{id}\n")));
@@ -44,12 +44,12 @@ pub(crate) fn conclude(
     finish(invocation, &ended, done)
 }
 
-/// Prints an operation that has ended; one that was not done is a failure.
+/// Prints a finished operation. Returns an error if it failed or was cancelled.
 pub(crate) fn finish(
     invocation: &Invocation,
-    ended: &Answer<OperationView>,
-    done: impl FnOnce(&OperationView) -> Result<String, Failure>,
-) -> Result<(), Failure> {
+    ended: &JsonResponse<OperationView>,
+    done: impl FnOnce(&OperationView) -> Result<String, CliError>,
+) -> Result<(), CliError> {
     let view = &ended.view;
     if view.status == OperationStatus::Done {
         return invocation.output.show(&ended.value, || done(view));
@@ -60,48 +60,48 @@ pub(crate) fn finish(
         OperationStatus::Cancelled => "was cancelled",
         _ => "failed",
     };
-    let failure = Failure::new(format!("{} {ending}: {reason}", title(view)));
+    let failure = CliError::new(format!("{} {ending}: {reason}", title(view)));
     Err(match (view.subject.kind.as_str(), view.subject.name.as_deref()) {
         ("vm", Some(name)) if view.kind == "create-vm" => {
-            failure.hint(format!("`novacron vm explain {name}` shows what each host says to it"))
+            failure.hint(format!("run `novacron vm explain {name}` for placement details"))
         }
-        ("vm", _) if view.kind == "clone-vm" => failure.hint("nothing of the new VM is left"),
-        ("vm", Some(name)) => failure.hint(format!("`novacron vm show {name}` shows how it is")),
+        ("vm", _) if view.kind == "clone-vm" => failure.hint("the partial clone was removed"),
+        ("vm", Some(name)) => failure.hint(format!("check the VM with `novacron vm show {name}`")),
         ("host", Some(name)) => {
-            failure.hint(format!("`novacron host drain {name}` goes on from there"))
+            failure.hint(format!("resume with `novacron host drain {name}`"))
         }
-        _ => failure.hint(format!("`novacron operation show {}` shows the whole", view.id)),
+        _ => failure.hint(format!("see `novacron operation show {}`", view.id)),
     })
 }
 
 /// Long polls until the operation has ended.
 pub(crate) fn until_end(
     client: &Client,
-    mut operation: Answer<OperationView>,
-) -> Result<Answer<OperationView>, Failure> {
+    mut operation: JsonResponse<OperationView>,
+) -> Result<JsonResponse<OperationView>, CliError> {
     let id = operation.view.id;
-    let _parting = Parting::say(format!(
-        "operation {id} goes on; `novacron operation wait {id}` waits for its end, \
-         `novacron operation cancel {id}` calls it off"
+    let _hint = InterruptHint::set(format!(
+        "operation {id} is still running; use `novacron operation wait {id}` or `novacron \
+         operation cancel {id}`"
     ));
     let progress = Progress::start();
-    // Most operations end within the first poll: what one waits for is told once it has waited.
+    // Show the pending reason only after the first poll, because most operations finish within it.
     let mut waits_for = String::new();
     while operation.view.status == OperationStatus::Running {
         progress.set(title(&operation.view), waits_for);
         let target = format!("/operations/{id}?wait_ms={}", POLL_WAIT.as_millis());
-        operation = client.call(&Call::get(&target).waiting(POLL_WAIT))?.json()?;
+        operation = client.execute(&ApiRequest::get(&target).extend_timeout(POLL_WAIT))?.json()?;
         waits_for = operation.view.reason.clone().unwrap_or_default();
     }
     Ok(operation)
 }
 
-/// The operation in an answer that is about something else as well.
-pub(crate) fn part(value: &Value, view: OperationView) -> Answer<OperationView> {
-    Answer { value: value["operation"].clone(), view }
+/// Extracts the `operation` field of a `202 Accepted` response.
+pub(crate) fn operation_of(value: &Value, view: OperationView) -> JsonResponse<OperationView> {
+    JsonResponse { value: value["operation"].clone(), view }
 }
 
-/// `create-vm web1`.
+/// Formats an operation's kind and subject, such as `create-vm web1`.
 fn title(view: &OperationView) -> String {
     format!("{} {}", view.kind, view.subject.name.as_deref().unwrap_or(&view.subject.id))
 }

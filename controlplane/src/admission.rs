@@ -1,16 +1,16 @@
-//! Letting in newcomers that bring a join token.
+//! Admits hosts and members that present a join token, and renews their certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_controlplane_core::command::Redemption;
 use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::outcome::{Outcome, Refusal, RefusalCode};
+use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinAnswer, JoinRefusal, JoinRequest, MemberAddress, MemberWelcome,
+    HostWelcome, JoinResponse, JoinRejection, JoinRequest, MemberAddress, MemberWelcome,
 };
 use novacron_protocol::{HostId, MemberId};
 use novacron_transport::authority::key_digest;
@@ -18,76 +18,83 @@ use novacron_transport::{ClusterAuthority, JoinExchange};
 use uuid::Uuid;
 
 use crate::audit::Auditor;
-use crate::cluster::{Cluster, ClusterError, Consistency};
+use crate::cluster::{ClusterHandle, ClusterError, Consistency};
 
-/// Decides on newcomers and signs their certificates.
+/// Validates join requests and signs certificates with the cluster CA.
 #[derive(Debug, Clone)]
 pub struct Admission {
-    cluster: Cluster,
+    cluster: ClusterHandle,
     authority: Arc<ClusterAuthority>,
-    certificate_life: Duration,
+    certificate_ttl: Duration,
     auditor: Auditor,
     clock: Clock,
 }
 
 impl Admission {
     pub fn new(
-        cluster: Cluster,
+        cluster: ClusterHandle,
         authority: Arc<ClusterAuthority>,
-        certificate_life: Duration,
+        certificate_ttl: Duration,
         auditor: Auditor,
         clock: Clock,
     ) -> Self {
-        Self { cluster, authority, certificate_life, auditor, clock }
+        Self { cluster, authority, certificate_ttl, auditor, clock }
     }
 
-    /// Answers one newcomer.
+    /// Responds to one join request. Rejections go to the audit log.
     pub async fn handle(&self, exchange: JoinExchange) {
         let (request, from) = (exchange.request().clone(), exchange.remote_addr());
-        let answer = match self.admit(&request, from.to_string()).await {
-            Ok(answer) => answer,
-            Err(refusal) => {
+        let response = match self.admit(&request, from.to_string()).await {
+            Ok(response) => response,
+            Err(rejection) => {
                 let actor = Actor::Unknown { address: from.ip().to_string() };
                 self.auditor.record(
                     actor,
                     &format!("join of {}", request.name),
-                    refusal.to_string(),
+                    rejection.to_string(),
                 );
-                JoinAnswer::Refused(refusal)
+                JoinResponse::Rejected(rejection)
             }
         };
-        // One that has its answer may be gone before it says so; one that has not asks again.
-        if let Err(error) = exchange.answer(&answer).await {
-            tracing::debug!(name = %request.name, %from, %error, "a newcomer hung up");
+        // Harmless: a joiner may disconnect before it acknowledges the response, and retries if it
+        // received none.
+        if let Err(error) = exchange.respond(&response).await {
+            tracing::debug!(name = %request.name, %from, %error, "joining node disconnected before acknowledging the response");
         }
     }
 
-    /// A new certificate for a host that has one already.
+    /// Signs a DER certificate signing request for a registered host.
+    ///
+    /// # Errors
+    /// If the host was removed or the request is invalid.
     pub fn renew_host(&self, csr: &[u8], host: HostId) -> Result<Vec<u8>, String> {
         if self.cluster.state().host(host).is_none() {
             return Err("this host was removed".to_owned());
         }
         self.authority
-            .sign_host(csr, host, self.certificate_life)
+            .sign_host(csr, host, self.certificate_ttl)
             .map_err(|error| error.to_string())
     }
 
-    /// A new certificate for a member: this one's own, or another's that asks.
+    /// Signs a DER certificate signing request for this member or a peer.
+    ///
+    /// # Errors
+    /// If the member was removed or the request is invalid.
     pub fn renew_member(&self, csr: &[u8], member: MemberId) -> Result<Vec<u8>, String> {
         let state = self.cluster.state();
         let known = state.member(member).ok_or("this member was removed")?;
         let ips = [known.addresses.cluster.ip(), known.addresses.api.ip()];
         self.authority
-            .sign_member(csr, member, &ips, self.certificate_life)
+            .sign_member(csr, member, &ips, self.certificate_ttl)
             .map_err(|error| error.to_string())
     }
 
-    async fn admit(&self, request: &JoinRequest, from: String) -> Result<JoinAnswer, JoinRefusal> {
+    async fn admit(&self, request: &JoinRequest, from: String) -> Result<JoinResponse, JoinRejection> {
         let key =
-            key_digest(&request.csr).map_err(|error| JoinRefusal::BadRequest(error.to_string()))?;
+            key_digest(&request.csr).map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
         if (request.role == JoinRole::Member) != request.member.is_some() {
-            let message = "a member says where it listens, a host does not";
-            return Err(JoinRefusal::BadRequest(message.to_owned()));
+            let message = "listen addresses are required for a member and not allowed for a host";
+            return Err(JoinRejection::BadRequest(message.to_owned()));
         }
         let redemption = Redemption {
             token: request.token,
@@ -103,28 +110,28 @@ impl Admission {
         let actor = Actor::Unknown { address: from };
         let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
         let written = self.cluster.propose(envelope).await.map_err(|error| match error {
-            ClusterError::Unavailable { reason, .. } => JoinRefusal::Unavailable(reason),
-            error @ ClusterError::Busy { .. } => JoinRefusal::Unavailable(error.to_string()),
-            other => JoinRefusal::Unavailable(other.to_string()),
+            ClusterError::Unavailable { reason, .. } => JoinRejection::Unavailable(reason),
+            error @ ClusterError::Busy { .. } => JoinRejection::Unavailable(error.to_string()),
+            other => JoinRejection::Unavailable(other.to_string()),
         })?;
         let state = self.cluster.state();
-        match written.applied.map_err(|refusal| refused_newcomer(refusal, request))? {
+        match written.applied.map_err(|rejection| join_rejection(rejection, request))? {
             Outcome::Host(host) => self.welcome_host(&request.csr, host, &state),
             Outcome::Member(member) => self.welcome_member(request, member, &state),
-            other => Err(JoinRefusal::Rejected(format!("unexpected outcome {other:?}"))),
+            other => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
         }
     }
 
-    /// Turns away at the door who has no good token: a refusal must not cost a replicated command.
-    async fn check(&self, redemption: &Redemption) -> Result<(), JoinRefusal> {
+    /// Validates the token before proposing, so that an invalid token does not cost a Raft entry.
+    async fn check(&self, redemption: &Redemption) -> Result<(), JoinRejection> {
         let now = self.clock.timestamp();
         if self.cluster.state().check_redemption(redemption, now).is_ok() {
             return Ok(());
         }
-        // The token may have been made at another member just now.
+        // This replica may lag behind the member that created the token.
         let view = self.cluster.read(Consistency::Linearizable).await;
-        let view = view.map_err(|error| JoinRefusal::Unavailable(error.to_string()))?;
-        view.state.check_redemption(redemption, now).map_err(refusal_to_wire)
+        let view = view.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        view.state.check_redemption(redemption, now).map_err(rejection_to_wire)
     }
 
     fn welcome_host(
@@ -132,13 +139,13 @@ impl Admission {
         csr: &[u8],
         host: HostId,
         state: &State,
-    ) -> Result<JoinAnswer, JoinRefusal> {
+    ) -> Result<JoinResponse, JoinRejection> {
         let certificate = self
             .authority
-            .sign_host(csr, host, self.certificate_life)
-            .map_err(|error| JoinRefusal::BadRequest(error.to_string()))?;
-        tracing::info!(%host, "host let in");
-        Ok(JoinAnswer::Host(HostWelcome {
+            .sign_host(csr, host, self.certificate_ttl)
+            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        tracing::info!(%host, "host joined");
+        Ok(JoinResponse::Host(HostWelcome {
             cluster: self.authority.cluster(),
             host,
             certificate,
@@ -152,15 +159,15 @@ impl Admission {
         request: &JoinRequest,
         member: MemberId,
         state: &State,
-    ) -> Result<JoinAnswer, JoinRefusal> {
-        let listens = request.member.ok_or_else(|| JoinRefusal::BadRequest("no address".into()))?;
-        let ips = [listens.cluster.ip(), listens.api.ip()];
+    ) -> Result<JoinResponse, JoinRejection> {
+        let addresses_of_joiner = request.member.ok_or_else(|| JoinRejection::BadRequest("no address".into()))?;
+        let ips = [addresses_of_joiner.cluster.ip(), addresses_of_joiner.api.ip()];
         let certificate = self
             .authority
-            .sign_member(&request.csr, member, &ips, self.certificate_life)
-            .map_err(|error| JoinRefusal::BadRequest(error.to_string()))?;
-        tracing::info!(%member, "member let in");
-        Ok(JoinAnswer::Member(MemberWelcome {
+            .sign_member(&request.csr, member, &ips, self.certificate_ttl)
+            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        tracing::info!(%member, "member joined");
+        Ok(JoinResponse::Member(MemberWelcome {
             cluster: self.authority.cluster(),
             member,
             certificate,
@@ -171,7 +178,7 @@ impl Admission {
     }
 }
 
-/// Where the members of `state` are dialled; those on their way out are left out.
+/// Returns the cluster addresses of all members that are not leaving.
 pub fn addresses(state: &State) -> Vec<MemberAddress> {
     state
         .members()
@@ -180,24 +187,24 @@ pub fn addresses(state: &State) -> Vec<MemberAddress> {
         .collect()
 }
 
-/// A host whose name is known may be that host, back after a long time.
-fn refused_newcomer(refusal: Refusal, request: &JoinRequest) -> JoinRefusal {
-    if refusal.code == RefusalCode::NameTaken && request.role == JoinRole::Host {
-        return JoinRefusal::Rejected(format!(
-            "{refusal}, or let that very host come back: \
-             novacron token create --role host --host {}",
+/// Converts a rejection for the joiner. If a host's name is taken, adds a hint on how to rejoin.
+fn join_rejection(rejection: Rejection, request: &JoinRequest) -> JoinRejection {
+    if rejection.code == RejectionCode::NameTaken && request.role == JoinRole::Host {
+        return JoinRejection::Rejected(format!(
+            "{rejection}, or rejoin the existing host: novacron token create --role host \
+             --host {}",
             request.name
         ));
     }
-    refusal_to_wire(refusal)
+    rejection_to_wire(rejection)
 }
 
-fn refusal_to_wire(refusal: Refusal) -> JoinRefusal {
-    match refusal.code {
-        RefusalCode::TokenUnknown => JoinRefusal::UnknownToken,
-        RefusalCode::TokenExpired => JoinRefusal::Expired,
-        RefusalCode::TokenUsedUp => JoinRefusal::UsedUp,
-        RefusalCode::TokenWrongRole => JoinRefusal::WrongRole,
-        _ => JoinRefusal::Rejected(refusal.message),
+fn rejection_to_wire(rejection: Rejection) -> JoinRejection {
+    match rejection.code {
+        RejectionCode::TokenUnknown => JoinRejection::UnknownToken,
+        RejectionCode::TokenExpired => JoinRejection::Expired,
+        RejectionCode::TokenUsedUp => JoinRejection::UsedUp,
+        RejectionCode::TokenWrongRole => JoinRejection::WrongRole,
+        _ => JoinRejection::Rejected(rejection.message),
     }
 }

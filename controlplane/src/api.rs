@@ -1,11 +1,11 @@
 //! The admin API: HTTPS and JSON under `/api/v1`.
 //!
 //! ```text
-//! server (TLS, HTTP, limits) -> routes -> exchange (request id, problems) -> access (who, may they; the body)
+//! server (TLS, HTTP, limits) -> routes -> middleware (request id, errors) -> auth (user, role)
 //!     -> one handler per route -> Cluster::{read, propose}
 //! ```
-//! A handler reads one [`View`] of the state and answers from it, or proposes one command and
-//! answers from the state after it. Everything wrong is answered with a problem (RFC 9457), whose
+//! A handler either responds from one snapshot of the state, or proposes one command and
+//! responds from the resulting state. Every error is a problem document (RFC 9457) whose
 //! code is stable. Every route names the role it needs where it is declared, in [`routes`].
 
 mod access;
@@ -61,28 +61,28 @@ use novacron_transport::ClusterAuthority;
 use tokio::sync::Semaphore;
 
 use crate::audit::Auditor;
-use crate::backup::Backups;
+use crate::backup::BackupSource;
 use crate::blobs::BlobStore;
 use crate::clock::Clock;
-use crate::cluster::{Cluster, ClusterError, Consistency, View};
-use crate::peers::Peers;
+use crate::cluster::{ClusterHandle, ClusterError, Consistency, StateView};
+use crate::peers::PeerSessions;
 use crate::telemetry::MetricStore;
 use access::Caller;
 use exchange::RequestCounts;
-use failure::Failure;
+use failure::ApiError;
 use find::Named;
-use guard::Guard;
-use input::Params;
+use guard::LoginLimiter;
+use input::QueryParams;
 
 pub use bearer::BearerToken;
 pub(crate) use cluster::counts;
 pub use server::serve;
 
-/// The handles that the API works with.
+/// Dependencies of the API, supplied by the member at startup.
 #[derive(Debug, Clone)]
 pub struct ApiContext {
-    pub cluster: Cluster,
-    pub peers: Peers,
+    pub cluster: ClusterHandle,
+    pub peers: PeerSessions,
     pub blobs: BlobStore,
     pub metrics: MetricStore,
     pub auditor: Auditor,
@@ -90,48 +90,48 @@ pub struct ApiContext {
     pub authority: Arc<ClusterAuthority>,
 }
 
-/// The whole API as one service, to be served by [`serve`].
+/// Builds the API router. Pass it to [`serve`].
 pub fn router(context: ApiContext) -> Router {
     routes::build(&Arc::new(Api::new(context)))
 }
 
-/// What handlers share.
+/// State shared by all request handlers.
 #[derive(Debug)]
 pub(crate) struct Api {
-    cluster: Cluster,
-    peers: Peers,
+    cluster: ClusterHandle,
+    peers: PeerSessions,
     blobs: BlobStore,
     metrics: MetricStore,
     auditor: Auditor,
     clock: Clock,
-    /// Goes into join tokens.
+    /// Fingerprint of the CA certificate, embedded in join tokens.
     ca_fingerprint: [u8; 32],
-    backups: Backups,
-    guard: Guard,
+    backups: BackupSource,
+    login_limiter: LoginLimiter,
     requests: RequestCounts,
-    /// One for each console that may be open.
+    /// Limits the number of open consoles on this member.
     consoles: Arc<Semaphore>,
 }
 
-/// How every handler gets at it.
-pub(crate) type Shared = Arc<Api>;
+/// The axum state of every handler.
+pub(crate) type SharedApi = Arc<Api>;
 
-/// A command that was done.
+/// Result of a command that was committed and applied.
 #[derive(Debug)]
-pub(crate) struct Change {
+pub(crate) struct AppliedChange {
     pub(crate) outcome: Outcome,
-    /// This member's state after it.
+    /// This member's state after applying the command.
     pub(crate) state: Arc<State>,
 }
 
 impl Api {
     fn new(context: ApiContext) -> Self {
         Self {
-            guard: Guard::new(context.clock),
+            login_limiter: LoginLimiter::new(context.clock),
             requests: RequestCounts::default(),
             consoles: Arc::new(Semaphore::new(CONSOLES_PER_MEMBER_MAX)),
             ca_fingerprint: context.authority.fingerprint(),
-            backups: Backups {
+            backups: BackupSource {
                 cluster: context.cluster.clone(),
                 blobs: context.blobs.clone(),
                 authority: context.authority,
@@ -146,28 +146,28 @@ impl Api {
         }
     }
 
-    pub(crate) async fn read(&self, consistency: Consistency) -> Result<View, Failure> {
+    pub(crate) async fn read(&self, consistency: Consistency) -> Result<StateView, ApiError> {
         self.cluster.read(consistency).await.map_err(|error| self.explain_leader(error))
     }
 
-    /// Reads as fresh a state as `params` ask for, which ask for nothing else that was not taken yet.
-    pub(crate) async fn read_as(&self, mut params: Params) -> Result<View, Failure> {
+    /// Reads the state at the consistency level in `params`, and rejects any unconsumed parameter.
+    pub(crate) async fn read_as(&self, mut params: QueryParams) -> Result<StateView, ApiError> {
         let consistency = params.consistency()?;
         params.finish()?;
         self.read(consistency).await
     }
 
-    /// The id of an operation that is about to begin.
+    /// Generates the id for a new operation.
     pub(crate) fn new_operation(&self) -> OperationId {
         OperationId::from_uuid(random::uuid(self.clock.timestamp()))
     }
 
-    /// Does a command on behalf of `caller`.
+    /// Proposes a command on behalf of `caller` and waits until this member has applied it.
     pub(crate) async fn change(
         &self,
         caller: &Caller,
         command: Command,
-    ) -> Result<Change, Failure> {
+    ) -> Result<AppliedChange, ApiError> {
         let mut envelope =
             Envelope::from_actor(self.clock.timestamp(), caller.actor.clone(), command);
         envelope.request = caller.request;
@@ -175,38 +175,38 @@ impl Api {
         let outcome = written.applied?;
         let state =
             self.cluster.state_after(written.index).await.map_err(|error| {
-                Failure::from(error).hint("it is done; another member can show it")
+                ApiError::from(error).hint("the change was committed; read the result from another member")
             })?;
-        Ok(Change { outcome, state })
+        Ok(AppliedChange { outcome, state })
     }
 
-    /// Does a command to the thing that `text` names. An id needs no look: whether there is such a thing
-    /// is decided where the change is made.
+    /// Proposes a command for the object with the id or name `text`. An id needs no prior read,
+    /// because the state machine checks that the object exists.
     pub(crate) async fn change_one<I: Named>(
         &self,
         caller: &Caller,
         text: &str,
         command: impl FnOnce(I) -> Command,
-    ) -> Result<Change, Failure> {
+    ) -> Result<AppliedChange, ApiError> {
         if let Ok(id) = text.parse() {
             return self.change(caller, command(id)).await;
         }
         let state = self.read(Consistency::Linearizable).await?.state;
-        // What a repeat names may be gone since the first time.
-        match caller.request.and_then(|key| state.answer_to(&key)) {
-            Some(applied) => Ok(Change { outcome: applied?, state }),
+        // Check for a retry first: the original request may have deleted the object.
+        match caller.request.and_then(|key| state.cached_response(&key)) {
+            Some(applied) => Ok(AppliedChange { outcome: applied?, state }),
             None => self.change(caller, command(I::named(&state, text)?)).await,
         }
     }
 
-    /// Says where the leader is, to a client that insists on it.
-    fn explain_leader(&self, error: ClusterError) -> Failure {
+    /// Converts a cluster error, adding the leader's address to `NotLeader`.
+    fn explain_leader(&self, error: ClusterError) -> ApiError {
         let ClusterError::NotLeader { leader } = error else { return error.into() };
         let state = self.cluster.state();
         let hint = match leader.and_then(|id| state.member(id)) {
-            Some(leader) => format!("ask member {} at {}", leader.name, leader.addresses.api),
+            Some(leader) => format!("send the request to member {} at {}", leader.name, leader.addresses.api),
             None => "no leader is known; try again".to_owned(),
         };
-        Failure::new(ProblemCode::NotLeader, "this member is not the leader").hint(hint)
+        ApiError::new(ProblemCode::NotLeader, "this member is not the leader").hint(hint)
     }
 }

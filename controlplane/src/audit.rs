@@ -1,7 +1,7 @@
-//! Puts refusals on record: who was turned away, from what, and why.
+//! Records denied API and join requests as audit events.
 //!
-//! Records are replicated and kept, so whoever is refused must not be able to make many: at most
-//! one a second and member, with the number of those left out.
+//! Audit events are replicated, so they are rate-limited to one per second and member. Each event
+//! includes the number of denials suppressed before it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,75 +9,75 @@ use std::time::Duration;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_daemon::Clock;
 
-use crate::cluster::Cluster;
+use crate::cluster::ClusterHandle;
 
-/// At most one record in this time.
+/// Minimum interval between audit events.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-/// A record that cannot be replicated in this time is given up; the log line stays.
+/// An audit event that is not committed within this time is dropped; the log line remains.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest text of what was asked: a path may be longer than is worth keeping.
-const WHAT_CHARS_MAX: usize = 200;
+/// Maximum length of the recorded action, which contains a client-supplied path.
+const ACTION_CHARS_MAX: usize = 200;
 
-/// Records refusals without making the refused wait.
+/// Records denied requests in the background.
 #[derive(Debug, Clone)]
 pub struct Auditor {
-    cluster: Cluster,
+    cluster: ClusterHandle,
     clock: Clock,
-    pace: Arc<Mutex<Pace>>,
+    throttle: Arc<Mutex<AuditThrottle>>,
 }
 
 #[derive(Debug, Default)]
-struct Pace {
+struct AuditThrottle {
     recorded_at: Option<Duration>,
-    unrecorded: u64,
+    suppressed: u64,
     total: u64,
 }
 
 impl Auditor {
-    pub fn new(cluster: Cluster, clock: Clock) -> Self {
-        Self { cluster, clock, pace: Arc::default() }
+    pub fn new(cluster: ClusterHandle, clock: Clock) -> Self {
+        Self { cluster, clock, throttle: Arc::default() }
     }
 
-    /// Notes that `actor` was refused `what`.
-    pub fn record(&self, actor: Actor, what: &str, why: String) {
-        tracing::info!("{actor}: {what} refused: {why}");
-        let Some(unrecorded) = self.locked().take_turn(self.clock.now()) else { return };
-        let why = match unrecorded {
-            0 => why,
-            more => format!("{why}; {more} more refusals before it were not recorded"),
+    /// Records that `actor` was denied `action`.
+    pub fn record(&self, actor: Actor, action: &str, reason: String) {
+        tracing::info!("{actor}: {action} denied: {reason}");
+        let Some(suppressed) = self.locked().try_acquire(self.clock.now()) else { return };
+        let reason = match suppressed {
+            0 => reason,
+            more => format!("{reason}; {more} earlier denials were not recorded"),
         };
-        let what = what.chars().take(WHAT_CHARS_MAX).collect();
-        let command = Command::RecordRefusal { what, why };
+        let action = action.chars().take(ACTION_CHARS_MAX).collect();
+        let command = Command::RecordRejection { request: action, reason };
         let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
         let cluster = self.cluster.clone();
         tokio::spawn(async move {
             let recorded = tokio::time::timeout(RECORD_TIMEOUT, cluster.propose(envelope));
             if !matches!(recorded.await, Ok(Ok(_))) {
-                tracing::warn!("a refusal could not be put on record");
+                tracing::warn!("cannot commit the audit event for a denied request");
             }
         });
     }
 
-    /// Refusals since the start, recorded or not.
-    pub fn refusals(&self) -> u64 {
+    /// Returns the number of denials since startup, including suppressed ones.
+    pub fn denials(&self) -> u64 {
         self.locked().total
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    fn locked(&self) -> std::sync::MutexGuard<'_, AuditThrottle> {
+        self.throttle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Pace {
-    /// How many went unrecorded before this one, if this one may be recorded.
-    fn take_turn(&mut self, now: Duration) -> Option<u64> {
+impl AuditThrottle {
+    /// Returns the number of suppressed denials if an event may be recorded now.
+    fn try_acquire(&mut self, now: Duration) -> Option<u64> {
         self.total += 1;
         if self.recorded_at.is_some_and(|at| now < at + RECORD_INTERVAL) {
-            self.unrecorded += 1;
+            self.suppressed += 1;
             return None;
         }
         self.recorded_at = Some(now);
-        Some(std::mem::take(&mut self.unrecorded))
+        Some(std::mem::take(&mut self.suppressed))
     }
 }
 
@@ -86,13 +86,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_of_refusals_makes_one_record_a_second_that_counts_the_rest() {
+    fn burst_is_throttled_to_one_event_per_second() {
         const SECOND: Duration = Duration::from_secs(1);
-        let mut pace = Pace::default();
-        assert_eq!(pace.take_turn(SECOND), Some(0));
-        assert_eq!(pace.take_turn(SECOND), None);
-        assert_eq!(pace.take_turn(SECOND + SECOND / 2), None);
-        assert_eq!(pace.take_turn(2 * SECOND), Some(2));
-        assert_eq!(pace.total, 4);
+        let mut throttle = AuditThrottle::default();
+        assert_eq!(throttle.try_acquire(SECOND), Some(0));
+        assert_eq!(throttle.try_acquire(SECOND), None);
+        assert_eq!(throttle.try_acquire(SECOND + SECOND / 2), None);
+        assert_eq!(throttle.try_acquire(2 * SECOND), Some(2));
+        assert_eq!(throttle.total, 4);
     }
 }

@@ -1,8 +1,8 @@
-//! What a member hands out as a backup: the log from its newest snapshot on, the cluster's CA, and
-//! the images, as the archive that `novacron-backup` describes.
+//! Creates control-plane backups: the newest snapshot, the Raft log after it, the cluster CA and
+//! the images, in the archive format of `novacron-backup`.
 //!
-//! Log and state are copied at one instant, by reference; the archive is made as it is read, so a
-//! backup takes no memory to speak of, and holds up nothing.
+//! The log and state are captured by reference at one instant and the archive is streamed, so a
+//! backup needs little memory and does not block writes.
 
 mod schedule;
 
@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use novacron_backup::{About, FORMAT, Images, Part};
+use novacron_backup::{BackupManifest, FORMAT, ImageInclusion, ArchiveEntry};
 use novacron_controlplane_core::State;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::codec::CodecError;
@@ -19,105 +19,107 @@ use novacron_transport::ClusterAuthority;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 
-use crate::blobs::{BlobError, BlobStore, Stored};
+use crate::blobs::{BlobError, BlobStore, StoredBlob};
 use crate::clock::Clock;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterHandle;
 use crate::raft::LogCopy;
-use crate::threads::aside;
+use crate::threads::run_blocking;
 
-pub use schedule::keep_backups;
+pub use schedule::run_backup_schedule;
 
-/// Format of the record with the entries of the log.
+/// Format version of the record that holds the Raft log entries.
 pub(crate) const LOG_FORMAT: u16 = 1;
-/// Pieces that wait for the reader, and their length.
-const PIECES_MAX: usize = 4;
-const PIECE_BYTES: usize = 256 << 10;
+/// Number of archive chunks buffered for the reader.
+const CHUNKS_MAX: usize = 4;
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// The handles that backups are made with.
+/// Creates backups from this member's log, CA and blob store.
 #[derive(Debug, Clone)]
-pub struct Backups {
-    pub cluster: Cluster,
+pub struct BackupSource {
+    pub cluster: ClusterHandle,
     pub blobs: BlobStore,
     pub authority: Arc<ClusterAuthority>,
     pub clock: Clock,
 }
 
-/// Why a backup cannot be made here.
+/// Error from creating a backup on this member.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupFault {
-    #[error("this member has too much to do")]
+pub enum CreateBackupError {
+    #[error("this member is overloaded")]
     Busy,
-    /// Another member has it, or this one will soon.
+    /// The image has not been replicated to this member yet.
     #[error("this member does not hold image {0} yet")]
-    Lacks(Name),
+    MissingImage(Name),
     #[error("cannot read images: {0}")]
     Blobs(#[from] BlobError),
-    #[error("the log does not fit a backup: {0}")]
+    #[error("cannot encode the Raft log for the backup: {0}")]
     Log(#[from] CodecError),
 }
 
-/// An archive as it is being made.
-struct Writer {
-    pieces_tx: mpsc::Sender<io::Result<Bytes>>,
+/// Streams an archive to a channel.
+struct ArchiveStream {
+    chunks_tx: mpsc::Sender<io::Result<Bytes>>,
     at: UtcTime,
 }
 
-impl Backups {
-    /// Begins a backup of the present; it comes in pieces, as fast as they are taken. An empty piece
-    /// says that it is whole.
+impl BackupSource {
+    /// Starts a backup and returns its chunks. An empty chunk marks successful completion.
+    ///
+    /// # Errors
+    /// [`CreateBackupError`] if the member is overloaded, lacks an image, or cannot read its data.
     pub async fn begin(
         &self,
-        images: Images,
-    ) -> Result<mpsc::Receiver<io::Result<Bytes>>, BackupFault> {
+        images: ImageInclusion,
+    ) -> Result<mpsc::Receiver<io::Result<Bytes>>, CreateBackupError> {
         let LogCopy { snapshot, entries, state } =
-            self.cluster.copy_log().await.ok_or(BackupFault::Busy)??;
+            self.cluster.copy_log().await.ok_or(CreateBackupError::Busy)??;
         let blobs = match images {
-            Images::Included => self.blobs_of(&state).await?,
-            Images::LeftOut => Vec::new(),
+            ImageInclusion::Included => self.blobs_of(&state).await?,
+            ImageInclusion::LeftOut => Vec::new(),
         };
         let at = UtcTime(self.clock.timestamp());
         let (first_index, sizes) = (snapshot.meta.index, blobs.clone());
-        let about = aside(move || about(&state, first_index, images, &sizes, at)).await;
-        let log = aside(move || record::seal(LOG_FORMAT, &entries)).await?;
-        let about = serde_json::to_vec_pretty(&about).expect("it has string keys and numbers");
+        let about = run_blocking(move || about(&state, first_index, images, &sizes, at)).await;
+        let log = run_blocking(move || record::encode(LOG_FORMAT, &entries)).await?;
+        let about = serde_json::to_vec_pretty(&about).expect("backup metadata serializes to JSON");
         let small = [
-            (Part::About, about.into()),
-            (Part::Authority, self.authority.to_pem().into()),
-            (Part::State, snapshot.state),
-            (Part::Log, log.into()),
+            (ArchiveEntry::About, about.into()),
+            (ArchiveEntry::Authority, self.authority.to_pem().into()),
+            (ArchiveEntry::State, snapshot.state),
+            (ArchiveEntry::Log, log.into()),
         ];
-        let (pieces_tx, pieces_rx) = mpsc::channel(PIECES_MAX);
-        let (writer, store) = (Writer { pieces_tx, at }, self.blobs.clone());
+        let (chunks_tx, chunks_rx) = mpsc::channel(CHUNKS_MAX);
+        let (writer, store) = (ArchiveStream { chunks_tx, at }, self.blobs.clone());
         tokio::spawn(async move {
             if let Err(error) = writer.write(small.into(), &store, blobs).await {
-                // Whoever reads finds the archive cut short by this.
-                let _ = writer.pieces_tx.send(Err(error)).await;
+                // Pass the error on, so that the reader knows the archive is truncated.
+                let _ = writer.chunks_tx.send(Err(error)).await;
             }
         });
-        Ok(pieces_rx)
+        Ok(chunks_rx)
     }
 
-    /// Every blob of every image, none of which is removed for a day from now on.
-    async fn blobs_of(&self, state: &State) -> Result<Vec<(Digest, ByteCount)>, BackupFault> {
+    /// Lists the blobs of all images and protects them from garbage collection for a day.
+    async fn blobs_of(&self, state: &State) -> Result<Vec<(Digest, ByteCount)>, CreateBackupError> {
         let this = self.cluster.status().member;
-        if let Some(lacked) = state.images().find(|image| !image.holders.contains(&this)) {
-            return Err(BackupFault::Lacks(lacked.name.clone()));
+        if let Some(missing) = state.images().find(|image| !image.holders.contains(&this)) {
+            return Err(CreateBackupError::MissingImage(missing.name.clone()));
         }
         let images: Vec<ImageId> = state.images().map(|image| image.id).collect();
         let digests = self.blobs.blobs_of(images).await?;
-        Ok(self.blobs.promised(digests).await?)
+        Ok(self.blobs.touch_all(digests).await?)
     }
 }
 
 fn about(
     state: &State,
     first_index: LogIndex,
-    images: Images,
+    images: ImageInclusion,
     blobs: &[(Digest, ByteCount)],
     at: UtcTime,
-) -> About {
-    let cluster = state.cluster().expect("who is let in by a cluster has one");
-    About {
+) -> BackupManifest {
+    let cluster = state.cluster().expect("backups start only in an initialised cluster");
+    BackupManifest {
         format: FORMAT,
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster: cluster.id,
@@ -132,10 +134,10 @@ fn about(
     }
 }
 
-impl Writer {
+impl ArchiveStream {
     async fn write(
         &self,
-        small: Vec<(Part, Bytes)>,
+        small: Vec<(ArchiveEntry, Bytes)>,
         store: &BlobStore,
         blobs: Vec<(Digest, ByteCount)>,
     ) -> io::Result<()> {
@@ -143,40 +145,40 @@ impl Writer {
             let size = content.len() as u64;
             self.send(Bytes::copy_from_slice(&part.begin(size, self.at))).await?;
             self.send(content).await?;
-            self.send(Bytes::from_static(Part::end(size))).await?;
+            self.send(Bytes::from_static(ArchiveEntry::end(size))).await?;
         }
         for (digest, _) in blobs {
             self.write_blob(store, digest).await?;
         }
-        self.send(Bytes::from_static(Part::end_of_all())).await?;
-        self.pieces_tx.send(Ok(Bytes::new())).await.map_err(|_| unread())
+        self.send(Bytes::from_static(ArchiveEntry::end_of_all())).await?;
+        self.chunks_tx.send(Ok(Bytes::new())).await.map_err(|_| reader_gone())
     }
 
     async fn write_blob(&self, store: &BlobStore, digest: Digest) -> io::Result<()> {
-        let Stored { mut file, len: size, .. } =
+        let StoredBlob { mut file, len: size, .. } =
             store.stored(digest).await.map_err(io::Error::other)?;
-        let header = Part::Blob(digest).begin(size, self.at);
+        let header = ArchiveEntry::Blob(digest).begin(size, self.at);
         self.send(Bytes::copy_from_slice(&header)).await?;
         let mut left = size;
         while left > 0 {
-            let mut piece = vec![0; PIECE_BYTES.min(usize::try_from(left).unwrap_or(PIECE_BYTES))];
-            file.read_exact(&mut piece).await?;
-            left -= piece.len() as u64;
-            self.send(piece.into()).await?;
+            let mut chunk = vec![0; CHUNK_BYTES.min(usize::try_from(left).unwrap_or(CHUNK_BYTES))];
+            file.read_exact(&mut chunk).await?;
+            left -= chunk.len() as u64;
+            self.send(chunk.into()).await?;
         }
-        self.send(Bytes::from_static(Part::end(size))).await
+        self.send(Bytes::from_static(ArchiveEntry::end(size))).await
     }
 
-    /// Hands out bytes as fast as they are taken.
+    /// Sends bytes in chunks, with backpressure from the reader.
     async fn send(&self, mut bytes: Bytes) -> io::Result<()> {
         while !bytes.is_empty() {
-            let piece = bytes.split_to(bytes.len().min(PIECE_BYTES));
-            self.pieces_tx.send(Ok(piece)).await.map_err(|_| unread())?;
+            let chunk = bytes.split_to(bytes.len().min(CHUNK_BYTES));
+            self.chunks_tx.send(Ok(chunk)).await.map_err(|_| reader_gone())?;
         }
         Ok(())
     }
 }
 
-fn unread() -> io::Error {
-    io::Error::other("nobody reads the backup any more")
+fn reader_gone() -> io::Error {
+    io::Error::other("the backup reader disconnected")
 }

@@ -1,11 +1,12 @@
-//! Requests that are served together.
+//! Batches concurrent requests.
 //!
-//! To wake another thread, or to call another member, costs far more than one more request does. So the first that
-//! comes lets all tasks have their turn that can run now, and takes along what they bring. So batches grow with the load.
+//! Waking another thread or calling another member costs far more than one extra request. The first
+//! request therefore yields to all runnable tasks and takes their requests along, so batches grow
+//! with load.
 //!
-//! Those of one batch are answered together and tend to come back together. One that is ahead of the others would have
-//! a round between the members for itself, again and again: it waits for their *company* instead. Who comes alone after
-//! one that was alone waits for nobody.
+//! Clients of one batch get their responses together and tend to send their next requests together.
+//! To keep an early client from repeatedly getting a Raft round to itself, a batch lingers briefly
+//! for a target size derived from the previous batch. A single sequential client never waits.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,63 +16,66 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-/// Requests in one batch.
+/// Maximum number of requests in a batch.
 const BATCH_MAX: usize = 512;
-/// Requests that wait for their batch. One more is refused: its client can come back, or ask another member.
+/// Maximum number of queued requests. Further requests are rejected as busy.
 const WAITING_MAX: usize = 2_048;
-/// A batch waits until it has three quarters of the last one, but for no more than these: beside them a round costs little.
-const COMPANY_MAX: usize = 64;
-/// Nor for longer. Timers are rounded up to whole milliseconds.
-const PATIENCE: Duration = Duration::from_micros(500);
+/// Cap on the target batch size, which is three quarters of the previous batch. At this size the
+/// cost of a Raft round is already amortized.
+const TARGET_SIZE_MAX: usize = 64;
+/// Maximum time to wait for the target batch size. Tokio rounds timers up to whole milliseconds.
+const LINGER: Duration = Duration::from_micros(500);
 
-/// What serves a batch.
-pub(crate) trait Service: Send + Sync + 'static {
+/// Processes batches of requests for a [`Batcher`].
+pub(crate) trait BatchService: Send + Sync + 'static {
     type Request: Send;
-    type Answer: Send;
-    /// Batches under way; beyond it requests wait for one to end.
+    type Response: Send;
+    /// Maximum number of batches in flight.
     const BATCHES_MAX: usize;
 
-    /// A batch of several has at most [`COMMAND_BYTES_MAX`] of them.
+    /// Returns a request's size. A batch of several requests has at most [`COMMAND_BYTES_MAX`]
+    /// bytes.
     fn bytes(request: &Self::Request) -> usize;
 
-    /// Gives as many answers, in their order. It begins after the last request came.
-    fn serve(&self, batch: Vec<Self::Request>) -> impl Future<Output = Vec<Self::Answer>> + Send;
+    /// Returns one response per request, in order. Called only after every request in the batch has
+    /// arrived.
+    fn serve(&self, batch: Vec<Self::Request>) -> impl Future<Output = Vec<Self::Response>> + Send;
 }
 
-pub(crate) struct Batcher<S: Service> {
+pub(crate) struct Batcher<S: BatchService> {
     service: S,
-    queue: Mutex<Queue<S>>,
+    queue: Mutex<PendingRequests<S>>,
 }
 
-/// Why a request has no answer.
+/// Error from submitting a request to a [`Batcher`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unserved {
-    /// Too many wait; it was not served.
+pub(crate) enum BatchError {
+    /// The queue is full; the request was not processed.
     Busy,
-    /// The service gave none, or the runtime ends.
-    Unanswered,
+    /// The service returned no response, or the runtime is shutting down.
+    NoResponse,
 }
 
-struct Queue<S: Service> {
-    /// Oldest first.
-    waiting: Vec<(S::Request, oneshot::Sender<S::Answer>)>,
-    /// Those under way, and the one that gathers.
+struct PendingRequests<S: BatchService> {
+    /// Queued requests, oldest first.
+    waiting: Vec<(S::Request, oneshot::Sender<S::Response>)>,
+    /// Number of batches in flight, including the one being gathered.
     batches: usize,
     is_gathering: bool,
-    /// So many are expected for the next batch.
-    company: usize,
-    /// Dropped when they are there.
-    company_tx: Option<oneshot::Sender<()>>,
+    /// Number of requests that the next batch lingers for.
+    target_size: usize,
+    /// Dropped when the queue reaches `target_size`.
+    filled_tx: Option<oneshot::Sender<()>>,
 }
 
-impl<S: Service> Batcher<S> {
+impl<S: BatchService> Batcher<S> {
     pub(crate) fn new(service: S) -> Arc<Self> {
-        let queue = Queue {
+        let queue = PendingRequests {
             waiting: Vec::new(),
             batches: 0,
             is_gathering: false,
-            company: 0,
-            company_tx: None,
+            target_size: 0,
+            filled_tx: None,
         };
         Arc::new(Self { service, queue: Mutex::new(queue) })
     }
@@ -80,15 +84,16 @@ impl<S: Service> Batcher<S> {
         &self.service
     }
 
-    /// May be cancelled: a request that still waits then is not served.
-    pub(crate) async fn ask(self: &Arc<Self>, request: S::Request) -> Result<S::Answer, Unserved> {
-        let (reply, answer) = oneshot::channel();
+    /// Submits a request and waits for its response. Cancelling the future withdraws a request that
+    /// is still queued.
+    pub(crate) async fn submit(self: &Arc<Self>, request: S::Request) -> Result<S::Response, BatchError> {
+        let (reply, response) = oneshot::channel();
         self.change(|queue| queue.push(request, reply))?;
-        answer.await.map_err(|_| Unserved::Unanswered)
+        response.await.map_err(|_| BatchError::NoResponse)
     }
 
-    /// Changes the queue, and begins a batch if that makes one due.
-    fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut Queue<S>) -> T) -> T {
+    /// Updates the queue and starts a batch if one is due.
+    fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut PendingRequests<S>) -> T) -> T {
         let mut queue = self.queue();
         let changed = change(&mut queue);
         if !queue.waiting.is_empty() && !queue.is_gathering && queue.batches < S::BATCHES_MAX {
@@ -102,73 +107,73 @@ impl<S: Service> Batcher<S> {
 
     async fn serve_batch(self: Arc<Self>) {
         yield_now().await;
-        let company = self.queue().expect_company();
-        if let Some(company) = company {
-            let _ = timeout(PATIENCE, company).await;
+        let filled = self.queue().wait_for_target();
+        if let Some(filled) = filled {
+            let _ = timeout(LINGER, filled).await;
         }
-        let (batch, replies) = self.change(Queue::take_batch);
+        let (batch, replies) = self.change(PendingRequests::take_batch);
         if !batch.is_empty() {
-            let answers = self.service.serve(batch).await;
-            replies.into_iter().zip(answers).for_each(|(reply, answer)| _ = reply.send(answer));
+            let responses = self.service.serve(batch).await;
+            replies.into_iter().zip(responses).for_each(|(reply, response)| _ = reply.send(response));
         }
         self.change(|queue| queue.batches -= 1);
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue<S>> {
+    fn queue(&self) -> MutexGuard<'_, PendingRequests<S>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<S: Service> std::fmt::Debug for Batcher<S> {
+impl<S: BatchService> std::fmt::Debug for Batcher<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Batcher").finish_non_exhaustive()
     }
 }
 
-impl<S: Service> Queue<S> {
+impl<S: BatchService> PendingRequests<S> {
     fn push(
         &mut self,
         request: S::Request,
-        reply: oneshot::Sender<S::Answer>,
-    ) -> Result<(), Unserved> {
+        reply: oneshot::Sender<S::Response>,
+    ) -> Result<(), BatchError> {
         if self.waiting.len() >= WAITING_MAX {
-            self.forget_abandoned();
+            self.drop_cancelled();
         }
         if self.waiting.len() >= WAITING_MAX {
-            return Err(Unserved::Busy);
+            return Err(BatchError::Busy);
         }
         self.waiting.push((request, reply));
-        if self.waiting.len() >= self.company {
-            self.company_tx = None;
+        if self.waiting.len() >= self.target_size {
+            self.filled_tx = None;
         }
         Ok(())
     }
 
-    /// What ends when the company is there; `None` when it is already.
-    fn expect_company(&mut self) -> Option<oneshot::Receiver<()>> {
-        (self.waiting.len() < self.company).then(|| {
-            let (company_tx, company) = oneshot::channel();
-            self.company_tx = Some(company_tx);
-            company
+    /// Returns a receiver that resolves when the queue reaches the target size, or `None` if it
+    /// already has.
+    fn wait_for_target(&mut self) -> Option<oneshot::Receiver<()>> {
+        (self.waiting.len() < self.target_size).then(|| {
+            let (filled_tx, filled) = oneshot::channel();
+            self.filled_tx = Some(filled_tx);
+            filled
         })
     }
 
-    /// Nobody waits any more for what its client has given up.
-    fn forget_abandoned(&mut self) {
+    fn drop_cancelled(&mut self) {
         self.waiting.retain(|(_, reply)| !reply.is_closed());
     }
 
-    /// As many as fit a batch, and one in any case.
-    fn take_batch(&mut self) -> (Vec<S::Request>, Vec<oneshot::Sender<S::Answer>>) {
+    /// Dequeues as many requests as fit in a batch. An oversized request forms a batch by itself.
+    fn take_batch(&mut self) -> (Vec<S::Request>, Vec<oneshot::Sender<S::Response>>) {
         self.is_gathering = false;
-        self.forget_abandoned();
+        self.drop_cancelled();
         let mut bytes = 0;
         let fitting = self.waiting.iter().take(BATCH_MAX).take_while(|(request, _)| {
             bytes += S::bytes(request);
             bytes <= COMMAND_BYTES_MAX
         });
         let count = fitting.count().max(self.waiting.len().min(1));
-        self.company = (count * 3 / 4).min(COMPANY_MAX);
+        self.target_size = (count * 3 / 4).min(TARGET_SIZE_MAX);
         self.waiting.drain(..count).unzip()
     }
 }
@@ -180,12 +185,12 @@ mod tests {
 
     use super::*;
 
-    /// Requests are their own length, and are told how many were in their batch.
+    /// Test service: a request is its own size in bytes, and the response is the size of its batch.
     struct Count;
 
-    impl Service for Count {
+    impl BatchService for Count {
         type Request = usize;
-        type Answer = usize;
+        type Response = usize;
         const BATCHES_MAX: usize = 1;
 
         fn bytes(len: &usize) -> usize {
@@ -198,50 +203,50 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_has_what_fits_and_at_least_one_request() {
+    async fn batch_respects_the_size_limit_but_is_never_empty() {
         let batcher = Batcher::new(Count);
-        let asked = [10, COMMAND_BYTES_MAX + 1, 1, 2].map(|len| batcher.ask(len));
-        assert_eq!(join_all(asked).await, [1, 1, 2, 2].map(Ok));
+        let submitted = [10, COMMAND_BYTES_MAX + 1, 1, 2].map(|len| batcher.submit(len));
+        assert_eq!(join_all(submitted).await, [1, 1, 2, 2].map(Ok));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_ahead_of_the_last_batch_waits_for_its_company() {
+    async fn early_request_lingers_for_the_target_size() {
         let batcher = Batcher::new(Count);
-        let come = |count| join_all((0..count).map(|_| batcher.ask(1)));
-        come(8).await;
-        let began = Instant::now();
+        let submit = |count| join_all((0..count).map(|_| batcher.submit(1)));
+        submit(8).await;
+        let started_at = Instant::now();
         let late = async {
             for _ in 0..10 {
                 yield_now().await;
             }
-            come(5).await
+            submit(5).await
         };
-        assert_eq!(tokio::join!(batcher.ask(1), late), (Ok(6), vec![Ok(6); 5]));
-        assert_eq!(began.elapsed(), Duration::ZERO, "it left when they were there");
+        assert_eq!(tokio::join!(batcher.submit(1), late), (Ok(6), vec![Ok(6); 5]));
+        assert_eq!(started_at.elapsed(), Duration::ZERO, "the batch starts as soon as it is full");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn company_that_does_not_come_is_waited_for_once() {
+    async fn batch_lingers_only_once_after_load_drops() {
         let batcher = Batcher::new(Count);
-        join_all([1; 8].map(|len| batcher.ask(len))).await;
+        join_all([1; 8].map(|len| batcher.submit(len))).await;
         for waited_ms in [1, 0, 0] {
-            let began = Instant::now();
-            assert_eq!(batcher.ask(1).await, Ok(1));
-            assert_eq!(began.elapsed().as_millis(), waited_ms);
+            let started_at = Instant::now();
+            assert_eq!(batcher.submit(1).await, Ok(1));
+            assert_eq!(started_at.elapsed().as_millis(), waited_ms);
         }
     }
 
     #[test]
-    fn a_full_queue_takes_no_more_until_somebody_gives_up() {
+    fn full_queue_rejects_until_a_request_is_cancelled() {
         let batcher = Batcher::new(Count);
-        let come = |_| {
-            let (reply, answer) = oneshot::channel();
-            batcher.queue().push(1, reply).map(|()| answer)
+        let submit = |_| {
+            let (reply, response) = oneshot::channel();
+            batcher.queue().push(1, reply).map(|()| response)
         };
-        let mut answers: Vec<_> = (0..WAITING_MAX).map(come).collect();
-        assert_eq!(come(0).unwrap_err(), Unserved::Busy);
-        answers.pop();
-        come(0).unwrap();
+        let mut responses: Vec<_> = (0..WAITING_MAX).map(submit).collect();
+        assert_eq!(submit(0).unwrap_err(), BatchError::Busy);
+        responses.pop();
+        submit(0).unwrap();
         assert_eq!(batcher.queue().take_batch().0.len(), BATCH_MAX);
     }
 }

@@ -1,7 +1,6 @@
-//! How a member comes to be: as the first of a new cluster, or by joining one.
+//! Initialises a member's data directory, for a new cluster or by joining an existing one.
 //!
-//! The identity file is written last: a directory without one is unfinished, and whatever is in it
-//! may be made anew.
+//! The identity file is written last. A directory without it is incomplete and can be overwritten.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -16,7 +15,7 @@ use novacron_protocol::limits::MEMBERS_MAX;
 use novacron_protocol::record::{self, RecordError};
 use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::join::{JoinAnswer, JoinRefusal, JoinRequest, MemberAddress};
+use novacron_protocol::wire::join::{JoinResponse, JoinRejection, JoinRequest, MemberAddress};
 use novacron_protocol::{ClusterId, LogIndex, MemberId, Name, Term, UserId};
 use novacron_transport::authority::{AuthorityError, key_digest};
 use novacron_transport::identity::IdentityError;
@@ -24,25 +23,25 @@ use novacron_transport::{ClusterAuthority, Identity, JoinError, KeyRequest};
 use uuid::Uuid;
 
 use crate::api::bearer::BearerToken;
-use crate::config::{Config, ConfigProblem};
+use crate::config::{Config, MemberConfigError};
 use crate::files;
 use crate::raft::{HardState, SegmentStore, StoreError, StoredSnapshot};
 
-/// A first member begins with one snapshot: the state after the first command.
+/// The first member's log starts with a snapshot taken after the initial command.
 const FIRST_INDEX: LogIndex = LogIndex(1);
 const FIRST_TERM: Term = Term(1);
-/// Format of the file with the members to dial first.
+/// Format version of the contacts file, which lists the members to dial at startup.
 const CONTACTS_FORMAT: u16 = 1;
 
-/// Why a member could not be made.
+/// Error from initialising or joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error("{0} holds a member already; use another data_dir, or remove it to start over")]
+    #[error("{0} already contains a member; use another data_dir, or remove it to start over")]
     Exists(PathBuf),
     #[error("{path}: {source}")]
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
-    Config(#[from] ConfigProblem),
+    Config(#[from] MemberConfigError),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
@@ -51,23 +50,26 @@ pub enum BootstrapError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Join(#[from] JoinError),
-    #[error("the cluster refused: {0}")]
-    Refused(#[from] JoinRefusal),
+    #[error("the cluster rejected the join: {0}")]
+    Refused(#[from] JoinRejection),
     #[error("{0}")]
     Unexpected(String),
 }
 
-/// What `init` has made.
+/// Result of [`init`].
 #[derive(Debug)]
 pub struct NewCluster {
     pub cluster: ClusterId,
     /// The admin's token, shown once.
     pub admin: BearerToken,
-    /// The CLI context file that holds it.
+    /// Path of the CLI context file that contains the admin token.
     pub context: PathBuf,
 }
 
-/// Makes a new cluster whose first member keeps its things in `config.data_dir`.
+/// Creates a new cluster, with its first member's data in `config.data_dir`.
+///
+/// # Errors
+/// If the directory already contains a member or cannot be written.
 pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, BootstrapError> {
     let addresses = config.addresses()?;
     let dir = prepare(&config.data_dir)?;
@@ -77,7 +79,7 @@ pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, Bo
     let request = KeyRequest::generate()?;
     let ips = [addresses.cluster.ip(), addresses.api.ip()];
     let certificate =
-        authority.sign_member(request.csr(), member, &ips, config.certificate_life())?;
+        authority.sign_member(request.csr(), member, &ips, config.certificate_ttl())?;
     let key = key_digest(request.csr())?;
     let identity = request.into_identity(&certificate, authority.certificate())?;
 
@@ -104,10 +106,13 @@ pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, Bo
     Ok(NewCluster { cluster, admin, context })
 }
 
-/// Joins the cluster of `token` as a further member.
+/// Joins the cluster of `token` as an additional member.
+///
+/// # Errors
+/// If the directory is in use, no member is reachable, or the token is rejected.
 pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, BootstrapError> {
     if token.role != JoinRole::Member {
-        return Err(BootstrapError::Refused(JoinRefusal::WrongRole));
+        return Err(BootstrapError::Refused(JoinRejection::WrongRole));
     }
     let dir = prepare(&config.data_dir)?;
     let request = KeyRequest::load_or_generate(&dir)?;
@@ -120,15 +125,15 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
         member: Some(config.addresses()?),
     };
     let welcome = match novacron_transport::join::join_any(token, &join).await? {
-        JoinAnswer::Member(welcome) => welcome,
-        JoinAnswer::Refused(refusal) => return Err(refusal.into()),
-        JoinAnswer::Host(_) => {
-            return Err(BootstrapError::Unexpected("the cluster answered as to a host".into()));
+        JoinResponse::Member(welcome) => welcome,
+        JoinResponse::Rejected(refusal) => return Err(refusal.into()),
+        JoinResponse::Host(_) => {
+            return Err(BootstrapError::Unexpected("the cluster sent a join response for a host, not a member".into()));
         }
     };
     let identity = request.into_identity(&welcome.certificate, &welcome.ca)?;
     if identity.peer() != Peer::Member(welcome.member) {
-        return Err(BootstrapError::Unexpected("the certificate is for somebody else".into()));
+        return Err(BootstrapError::Unexpected("the cluster issued a certificate for a different member".into()));
     }
     SegmentStore::create(&log_path(&dir), &StoredSnapshot::default(), HardState::default())?;
     ClusterAuthority::from_parts(&welcome.ca, &welcome.ca_key)?.save(&dir)?;
@@ -137,12 +142,15 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
     Ok(welcome.member)
 }
 
-/// Where the log of the member in `dir` is.
+/// Returns the Raft log directory within the data directory `dir`.
 pub fn log_path(dir: &Path) -> PathBuf {
     dir.join("log")
 }
 
-/// The members to dial before the state is known; empty for a first member.
+/// Returns the members to dial before the state is known. Empty for the first member.
+///
+/// # Errors
+/// If the contacts file is unreadable or corrupt.
 pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
     let path = contacts_path(dir);
     let bytes = match fs::read(&path) {
@@ -151,7 +159,7 @@ pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
         Err(source) => return Err(BootstrapError::File { path, source }),
     };
     let path = path.display();
-    record::open(CONTACTS_FORMAT, &bytes).map_err(|error| {
+    record::decode(CONTACTS_FORMAT, &bytes).map_err(|error| {
         BootstrapError::Unexpected(match error {
             RecordError::Version { .. } => format!("cannot read {path}: {error}"),
             damage => {
@@ -163,12 +171,12 @@ pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
 
 fn save_contacts(dir: &Path, members: &[MemberAddress]) -> Result<(), BootstrapError> {
     let members: Vec<MemberAddress> = members.iter().copied().take(MEMBERS_MAX).collect();
-    let bytes = record::seal(CONTACTS_FORMAT, &members).map_err(unexpected)?;
+    let bytes = record::encode(CONTACTS_FORMAT, &members).map_err(unexpected)?;
     write_file(&contacts_path(dir), &bytes)
 }
 
-/// Those to dial are in the state, or nobody is.
-pub(crate) fn forget_contacts(dir: &Path) -> Result<(), BootstrapError> {
+/// Clears the contacts file, so that only members in the state are dialled.
+pub(crate) fn clear_contacts(dir: &Path) -> Result<(), BootstrapError> {
     save_contacts(dir, &[])
 }
 
@@ -176,7 +184,8 @@ fn contacts_path(dir: &Path) -> PathBuf {
     dir.join("contacts")
 }
 
-/// The data directory, private, with nothing of an unfinished attempt but the key of a join.
+/// Creates the data directory with mode 0700. Removes the log of an incomplete earlier attempt but
+/// keeps its join key.
 pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
     let file = |source| BootstrapError::File { path: dir.to_owned(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file)?;
@@ -191,14 +200,14 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
     }
 }
 
-/// The log of a first member begins with a snapshot.
+/// Creates a single-voter Raft log that starts with a snapshot of `state`.
 pub(crate) fn write_first_log(
     dir: &Path,
     state: &State,
     member: MemberId,
     term: Term,
 ) -> Result<(), BootstrapError> {
-    let (snapshot, hard_state) = StoredSnapshot::alone(state, member, term).map_err(unexpected)?;
+    let (snapshot, hard_state) = StoredSnapshot::single_voter(state, member, term).map_err(unexpected)?;
     SegmentStore::create(&log_path(dir), &snapshot, hard_state)?;
     Ok(())
 }
@@ -210,7 +219,7 @@ pub(crate) fn write_context(
     ca_pem: &str,
 ) -> Result<(), BootstrapError> {
     let text = format!(
-        "# How `novacron` reaches this cluster as its admin. Keep it secret.\n\
+        "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
          endpoints = [\"{endpoint}\"]\ntoken = \"{admin}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
     );
     write_file(path, text.as_bytes())

@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use novacron_controlplane_core::command::RequestKey;
-use novacron_controlplane_core::outcome::{self, Applied};
+use novacron_controlplane_core::outcome::{self, ApplyResult};
 use novacron_controlplane_core::{Envelope, State, membership};
 use novacron_daemon::Clock;
 use novacron_protocol::codec::CodecError;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Proposed, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, ProposalResult, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, LogIndex, MemberId, RequestId, Term};
 use novacron_transport::Session;
@@ -17,131 +17,138 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use crate::batcher::{Batcher, Service, Unserved};
+use crate::batcher::{Batcher, BatchService, BatchError};
 use crate::forward::Forwarder;
-use crate::peers::Peers;
-use crate::raft::{Handle, LogCopy, ProposeRefusal, RaftMetrics, ReadRefusal};
+use crate::peers::PeerSessions;
+use crate::raft::{RaftHandle, LogCopy, ProposeRejection, RaftMetrics, ReadRejection};
 use crate::throttled_watch::ThrottledWatch;
 
-/// How long a proposal or read is tried through leader changes before the caller is told to come
-/// back: several elections.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long one try of a read may take before its answer counts as lost.
-const READ_TRY: Duration = Duration::from_millis(500);
-/// Pause before the next try when nothing said that things have changed.
+/// How long a proposal or read is retried across leader changes. Covers several elections.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of one ReadIndex attempt.
+const READ_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before a retry when the leader has not changed.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long it is tried to have the lead change hands, and how long one try is given: Raft calls it off
-/// after an election timeout.
-const TRANSFER_MAX: Duration = Duration::from_secs(3);
-const TRANSFER_TRY: Duration = Duration::from_millis(500);
-/// Between two looks of housekeeping at the state.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// Batches that wait for this member's driver: as many as the API has connections, so that none waits for another.
+/// Total timeout of a leadership transfer. It is retried because Raft aborts an attempt after an
+/// election timeout.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const TRANSFER_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum interval at which background tasks read the state.
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum batches in flight to the Raft driver. Equals the API's connection limit, so connections
+/// do not block each other.
 const BATCHES_MAX: usize = 1_024;
-/// What clients are told to wait after `Unavailable`.
+/// The `Retry-After` value for unavailable and busy errors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A cheap handle to this member's part of the cluster. Everything works on every member: what
-/// only the leader can do is forwarded to it.
+/// Handle for reading and writing the replicated state. Cheap to clone.
+///
+/// Works on every member: followers forward writes to the leader.
 #[derive(Debug, Clone)]
-pub struct Cluster {
-    raft: Handle,
-    peers: Peers,
+pub struct ClusterHandle {
+    raft: RaftHandle,
+    peers: PeerSessions,
     clock: Clock,
-    proposals: Arc<Batcher<Proposals>>,
-    reads: Arc<Batcher<Reads>>,
-    /// To whoever led when a command was passed on last.
+    proposals: Arc<Batcher<ProposalService>>,
+    reads: Arc<Batcher<ReadService>>,
+    /// Forwarder for the most recently used leader session.
     forwarder: Arc<Mutex<Option<Forwarder>>>,
 }
 
-/// How fresh a read must be.
+/// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// Sees every write acknowledged before the read began (ReadIndex).
     Linearizable,
-    /// What the leader has applied, without asking a quorum; refused elsewhere.
+    /// Reads the leader's applied state without a quorum check. Fails on followers.
     Leader,
-    /// What this member has applied.
+    /// Reads this member's applied state, which may lag.
     Stale,
 }
 
-/// A state to read from.
+/// Result of a read: an immutable copy of the state and its staleness.
 #[derive(Debug, Clone)]
-pub struct View {
+pub struct StateView {
     pub state: Arc<State>,
-    /// Time since this member last heard from a leader (zero on the leader).
+    /// Time since the last message from a leader. Zero on the leader.
     pub staleness: Duration,
 }
 
-/// An applied command.
+/// Log index and result of an applied command.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct WriteResult {
     pub index: LogIndex,
-    pub applied: Applied,
+    pub applied: ApplyResult,
 }
 
-/// This member's place in the cluster.
+/// This member's Raft role and log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     pub member: MemberId,
     pub term: Term,
     pub leader: Option<MemberId>,
     pub applied: LogIndex,
     pub committed: LogIndex,
-    /// Whether this member leads and has applied all that leaders before it committed.
+    /// Whether this member is the leader and has applied all entries of earlier terms.
     pub ready: bool,
-    /// When a leader was last heard.
-    pub leader_heard: std::time::Instant,
+    /// Time of the last message from a leader.
+    pub leader_last_seen: std::time::Instant,
 }
 
+/// Error from a read or write of the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    /// No leader, no quorum, or too much to do. The command may or may not be done: send it again
-    /// with the same request key.
-    #[error("the cluster cannot answer now: {reason}")]
+    /// There is no leader or quorum, or the request timed out. The command may have been applied;
+    /// retry with the same request key.
+    #[error("the cluster is unavailable: {reason}")]
     Unavailable { reason: String, retry_after: Duration },
-    /// More waits already than can be served soon. The command is not done.
-    #[error("the cluster has too much to do; try again after a while")]
+    /// A request queue is full. The command was not applied.
+    #[error("the cluster is overloaded; try again later")]
     Busy { retry_after: Duration },
     #[error("the request cannot be replicated: {0}")]
     TooLarge(String),
-    /// Not all members are upgraded. The command is not done.
+    /// The command needs a version that not all members run yet. It was not applied.
     #[error("{0}")]
     TooNew(String),
     #[error("not the leader")]
     NotLeader { leader: Option<MemberId> },
 }
 
-/// What came of one try at the leader.
-enum Try {
-    Done(Written),
-    Again(String),
-    GiveUp(ClusterError),
+/// Result of one attempt to propose a command to the leader.
+enum ProposeAttempt {
+    Done(WriteResult),
+    Retry(String),
+    Fail(ClusterError),
 }
 
-impl Cluster {
-    pub fn new(raft: Handle, peers: Peers, clock: Clock) -> Self {
+impl ClusterHandle {
+    pub fn new(raft: RaftHandle, peers: PeerSessions, clock: Clock) -> Self {
         let (proposals, reads) =
-            (Batcher::new(Proposals(raft.clone())), Batcher::new(Reads(raft.clone())));
+            (Batcher::new(ProposalService(raft.clone())), Batcher::new(ReadService(raft.clone())));
         Self { raft, peers, clock, proposals, reads, forwarder: Arc::default() }
     }
 
-    /// Proposes and waits until the command is applied. Goes on through leader changes; an
-    /// envelope without a request key is given a fresh one first, so that it is done at most once.
-    pub async fn propose(&self, mut envelope: Envelope) -> Result<Written, ClusterError> {
+    /// Proposes a command and waits until it is applied, retrying across leader changes.
+    ///
+    /// An envelope without a request key gets a random one, so the command is applied at most once.
+    ///
+    /// # Errors
+    /// See [`ClusterError`]. A rejection by the state machine is returned in
+    /// [`WriteResult::applied`].
+    pub async fn propose(&self, mut envelope: Envelope) -> Result<WriteResult, ClusterError> {
         envelope.request.get_or_insert_with(fresh_key);
         let command =
             envelope.encode().map_err(|error| ClusterError::TooLarge(error.to_string()))?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut status = self.raft.status();
         loop {
             let seen = *status.borrow_and_update();
-            let tried = self.try_until_change(&mut status, seen, &command);
-            let reason = match timeout_at(deadline, tried).await {
-                Ok(Try::Done(written)) => return Ok(written),
-                Ok(Try::GiveUp(error)) => return Err(error),
-                Ok(Try::Again(reason)) => reason,
-                Err(_) => "it is not committed yet; it may still be".to_owned(),
+            let attempt = self.try_until_change(&mut status, seen, &command);
+            let reason = match timeout_at(deadline, attempt).await {
+                Ok(ProposeAttempt::Done(written)) => return Ok(written),
+                Ok(ProposeAttempt::Fail(error)) => return Err(error),
+                Ok(ProposeAttempt::Retry(reason)) => reason,
+                Err(_) => "timed out waiting for the commit; the change may still be applied".to_owned(),
             };
             if Instant::now() >= deadline {
                 return Err(unavailable(reason));
@@ -150,225 +157,240 @@ impl Cluster {
         }
     }
 
-    pub async fn read(&self, consistency: Consistency) -> Result<View, ClusterError> {
+    /// Reads the state at the given consistency level.
+    ///
+    /// # Errors
+    /// If the level needs a leader or quorum that is not available.
+    pub async fn read(&self, consistency: Consistency) -> Result<StateView, ClusterError> {
         let status = *self.raft.status().borrow();
-        let leads = status.leads();
+        let is_leader = status.is_leader();
         let state = match consistency {
             Consistency::Stale => self.state(),
             Consistency::Leader if status.ready => self.state(),
             Consistency::Leader => {
                 return Err(ClusterError::NotLeader { leader: status.leader });
             }
-            Consistency::Linearizable => self.reads.ask(()).await??,
+            Consistency::Linearizable => self.reads.submit(()).await??,
         };
-        let staleness = match leads {
+        let staleness = match is_leader {
             true => Duration::ZERO,
-            false => status.leader_heard.elapsed(),
+            false => status.leader_last_seen.elapsed(),
         };
-        Ok(View { state, staleness })
+        Ok(StateView { state, staleness })
     }
 
-    /// Has somebody else lead: `to`, or whoever is most even with the leader. Gives who leads then.
-    pub async fn transfer_lead(&self, to: Option<MemberId>) -> Result<MemberId, ClusterError> {
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and returns the new leader.
+    ///
+    /// # Errors
+    /// [`ClusterError::Unavailable`] if no voter is eligible or the transfer times out.
+    pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, ClusterError> {
         let mut status = self.raft.status();
         let seen = *status.borrow_and_update();
         let leader = seen.leader.ok_or_else(|| unavailable("no leader is known".to_owned()))?;
         if to == Some(leader) {
             return Ok(leader);
         }
-        let deadline = Instant::now() + TRANSFER_MAX;
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
         while Instant::now() < deadline {
-            match seen.leads() {
-                true => self.hand_over(to).map_err(|why| unavailable(why.to_owned()))?,
-                false => self.ask_to_hand_over(leader, to).await?,
+            match seen.is_leader() {
+                true => self.start_leadership_transfer(to).map_err(|reason| unavailable(reason.to_owned()))?,
+                false => self.request_leadership_transfer(leader, to).await?,
             }
             let another = status.wait_for(|now| now.leader.is_some_and(|now| now != leader));
-            match timeout(TRANSFER_TRY, another).await {
+            match timeout(TRANSFER_ATTEMPT_TIMEOUT, another).await {
                 Ok(Ok(now)) => return Ok(now.leader.unwrap_or(leader)),
                 Ok(Err(_)) => return Err(stopping()),
                 Err(_) => {}
             }
         }
-        Err(unavailable(format!("member {leader} still leads")))
+        Err(unavailable(format!("member {leader} is still the leader")))
     }
 
-    async fn ask_to_hand_over(
+    async fn request_leadership_transfer(
         &self,
         leader: MemberId,
         to: Option<MemberId>,
     ) -> Result<(), ClusterError> {
-        let request = Request::TransferLead { to };
-        match self.peers.call(Peer::Member(leader), Class::Command, &request).await {
-            Ok((Response::Done, _)) => Ok(()),
-            Ok((Response::Refused(refusal), _)) => Err(unavailable(refusal.to_string())),
-            Ok(_) => Err(unavailable("the leader's answer makes no sense".to_owned())),
+        let request = CallRequest::TransferLeadership { to };
+        match self.peers.call(Peer::Member(leader), TrafficClass::Command, &request).await {
+            Ok((CallResponse::Done, _)) => Ok(()),
+            Ok((CallResponse::Rejected(rejection), _)) => Err(unavailable(rejection.to_string())),
+            Ok(_) => Err(unavailable("the leader sent an unexpected response".to_owned())),
             Err(error) => Err(unavailable(format!("leader {leader}: {error}"))),
         }
     }
 
-    /// The leader's part in [`Self::transfer_lead`]: returns when it is under way.
-    pub fn hand_over(&self, to: Option<MemberId>) -> Result<(), &'static str> {
+    /// Starts a leadership transfer on the leader, without waiting for it to complete.
+    ///
+    /// # Errors
+    /// If there is no eligible voter.
+    pub fn start_leadership_transfer(&self, to: Option<MemberId>) -> Result<(), &'static str> {
         let group = self.raft.progress().borrow().clone();
-        let could =
+        let is_eligible =
             |id: &MemberId| group.iter().any(|one| one.member == *id && one.votes && one.is_active);
-        let heir = match to {
-            Some(id) => Some(id).filter(could),
-            None => membership::heir(&self.state(), self.status().member, &group),
+        let transferee = match to {
+            Some(id) => Some(id).filter(is_eligible),
+            None => membership::successor(&self.state(), self.status().member, &group),
         };
-        self.raft.transfer_lead(heir.ok_or("nobody who votes is there to take the lead")?);
+        self.raft.transfer_leadership(transferee.ok_or("no reachable voter can take over leadership")?);
         Ok(())
     }
 
-    /// What this member has applied.
+    /// Returns this member's applied state, which may be stale.
     pub fn state(&self) -> Arc<State> {
         self.raft.state().borrow().clone()
     }
 
-    /// The applied state after every change.
+    /// Subscribes to the applied state.
     pub fn watch(&self) -> watch::Receiver<Arc<State>> {
         self.raft.state()
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         *self.raft.status().borrow()
     }
 
-    /// Since when this process runs.
+    /// Returns the time since this process started.
     pub fn uptime(&self) -> Duration {
         self.clock.now()
     }
 
-    /// Figures of this member's Raft and its log.
+    /// Returns the metrics of the Raft driver and WAL.
     pub fn raft_metrics(&self) -> &RaftMetrics {
         self.raft.metrics()
     }
 
-    /// What a backup is made of; `None` while this member has too much to do.
+    /// Captures the snapshot and log for a backup. Returns `None` if the driver is overloaded.
     pub async fn copy_log(&self) -> Option<Result<LogCopy, CodecError>> {
         self.raft.copy_log().await
     }
 
-    /// The applied state for work that needs not see each change.
+    /// Subscribes to the applied state at a limited rate, for background tasks.
     pub fn watch_throttled(&self) -> ThrottledWatch {
-        ThrottledWatch::new(self.watch(), LOOK_PAUSE)
+        ThrottledWatch::new(self.watch(), WATCH_INTERVAL)
     }
 
-    /// The status, which is always the present one; who watches is woken when somebody else leads, or
-    /// begins to serve.
-    pub fn watch_status(&self) -> watch::Receiver<Status> {
+    /// Subscribes to the Raft status. The value is always current, but receivers are woken only
+    /// when the leader or its readiness changes.
+    pub fn watch_status(&self) -> watch::Receiver<RaftStatus> {
         self.raft.status()
     }
 
-    /// The leader's answers to commands that another member passes on.
-    pub async fn answer_proposals(&self, commands: &[Vec<u8>]) -> Vec<Proposed> {
-        let (mut sound, mut refused) = (Vec::new(), Vec::new());
+    /// Proposes commands forwarded by a follower, and returns one result for each.
+    pub async fn propose_forwarded(&self, commands: &[Vec<u8>]) -> Vec<ProposalResult> {
+        let (mut valid, mut rejected) = (Vec::new(), Vec::new());
         for command in commands {
             let stamped = self.stamp(command);
-            refused.push(stamped.map(|command| sound.push(command)).err());
+            rejected.push(stamped.map(|command| valid.push(command)).err());
         }
-        let mut written = self.raft.propose_all(sound).await.into_iter().map(proposed);
-        let answer = |refused: Option<String>| match refused {
-            Some(detail) => Some(Proposed::Refused(CallRefusal::Rejected(detail))),
+        let mut written = self.raft.propose_all(valid).await.into_iter().map(proposed);
+        let response = |rejected: Option<String>| match rejected {
+            Some(detail) => Some(ProposalResult::Rejected(CallRejection::Rejected(detail))),
             None => written.next(),
         };
-        refused.into_iter().filter_map(answer).collect()
+        rejected.into_iter().filter_map(response).collect()
     }
 
-    /// One clock stamps all commands of a term: the leader's.
+    /// Sets a command's timestamp, so that all commands of a term use the leader's clock.
     fn stamp(&self, command: &[u8]) -> Result<Vec<u8>, String> {
         let mut envelope = Envelope::decode(command).map_err(|error| error.to_string())?;
         envelope.at = self.clock.timestamp();
         envelope.encode().map_err(|error| error.to_string())
     }
 
-    /// One try, given up when another leads: the one that was asked may never answer, and the next
-    /// does not do it twice.
+    /// Makes one attempt, abandoning it if the leader changes: the old leader may never respond,
+    /// and the request key makes a retry safe.
     async fn try_until_change(
         &self,
-        status: &mut watch::Receiver<Status>,
-        seen: Status,
+        status: &mut watch::Receiver<RaftStatus>,
+        seen: RaftStatus,
         command: &[u8],
-    ) -> Try {
-        let another = |now: &Status| now.leader.is_some() && !now.is_led_as(&seen);
-        let mut tried = std::pin::pin!(self.try_propose(&seen, command));
+    ) -> ProposeAttempt {
+        let another = |now: &RaftStatus| now.leader.is_some() && !now.has_same_leader(&seen);
+        let mut attempt = std::pin::pin!(self.try_propose(&seen, command));
         tokio::select! {
             biased;
-            tried = &mut tried => return tried,
+            attempt = &mut attempt => return attempt,
             changed = status.wait_for(another) => if changed.is_ok() {
-                return Try::Again("the leader has changed".to_owned());
+                return ProposeAttempt::Retry("the leader has changed".to_owned());
             },
         }
-        // This member is stopping: it hears of no other leader, but may still hear from this one.
-        tried.await
+        // This member is stopping and gets no more status updates, but the leader may still
+        // respond.
+        attempt.await
     }
 
-    async fn try_propose(&self, seen: &Status, command: &[u8]) -> Try {
+    async fn try_propose(&self, seen: &RaftStatus, command: &[u8]) -> ProposeAttempt {
         let written = match seen.leader {
-            None => return Try::Again("no leader is known".to_owned()),
+            None => return ProposeAttempt::Retry("no leader is known".to_owned()),
             Some(leader) if leader == seen.member => {
-                match self.proposals.ask(command.to_vec()).await {
+                match self.proposals.submit(command.to_vec()).await {
                     Ok(written) => written,
-                    Err(unserved) => return Try::GiveUp(unserved.into()),
+                    Err(error) => return ProposeAttempt::Fail(error.into()),
                 }
             }
             Some(leader) => return self.forward(leader, command).await,
         };
         match written {
-            Ok(written) => Try::Done(written),
+            Ok(written) => ProposeAttempt::Done(written),
             Err(
-                error @ (ProposeRefusal::NotLeader { .. }
-                | ProposeRefusal::Lost
-                | ProposeRefusal::HandingOver),
-            ) => Try::Again(error.to_string()),
-            // Whoever waited here would add to what there is too much of.
-            Err(ProposeRefusal::Busy) => Try::GiveUp(busy()),
-            Err(error @ ProposeRefusal::TooNew(_)) => {
-                Try::GiveUp(ClusterError::TooNew(error.to_string()))
+                error @ (ProposeRejection::NotLeader { .. }
+                | ProposeRejection::Lost
+                | ProposeRejection::TransferringLeadership),
+            ) => ProposeAttempt::Retry(error.to_string()),
+            // Do not retry: that would add to the overload.
+            Err(ProposeRejection::Busy) => ProposeAttempt::Fail(busy()),
+            Err(error @ ProposeRejection::TooNew(_)) => {
+                ProposeAttempt::Fail(ClusterError::TooNew(error.to_string()))
             }
-            Err(error @ ProposeRefusal::Stopping) => Try::GiveUp(unavailable(error.to_string())),
+            Err(error @ ProposeRejection::Stopping) => ProposeAttempt::Fail(unavailable(error.to_string())),
         }
     }
 
-    async fn forward(&self, leader: MemberId, command: &[u8]) -> Try {
+    async fn forward(&self, leader: MemberId, command: &[u8]) -> ProposeAttempt {
         let Some(session) = self.peers.session(Peer::Member(leader)) else {
-            return Try::Again(format!("leader {leader} is not connected to this member"));
+            return ProposeAttempt::Retry(format!("leader {leader} is not connected to this member"));
         };
         match self.forwarder(&session).propose(command.to_vec()).await {
-            Ok(Proposed::Applied { index, outcome }) => match outcome::decode_applied(&outcome) {
-                Ok(applied) => Try::Done(Written { index, applied }),
-                Err(error) => Try::GiveUp(unavailable(error.to_string())),
+            Ok(ProposalResult::Applied { index, outcome }) => match outcome::decode_applied(&outcome) {
+                Ok(applied) => ProposeAttempt::Done(WriteResult { index, applied }),
+                Err(error) => ProposeAttempt::Fail(unavailable(error.to_string())),
             },
-            Ok(Proposed::Refused(CallRefusal::Rejected(detail))) => {
-                Try::GiveUp(ClusterError::TooLarge(detail))
+            Ok(ProposalResult::Rejected(CallRejection::Rejected(detail))) => {
+                ProposeAttempt::Fail(ClusterError::TooLarge(detail))
             }
-            Ok(Proposed::Refused(CallRefusal::Forbidden(detail))) => {
-                Try::GiveUp(ClusterError::TooNew(detail))
+            Ok(ProposalResult::Rejected(CallRejection::Forbidden(detail))) => {
+                ProposeAttempt::Fail(ClusterError::TooNew(detail))
             }
-            Ok(Proposed::Refused(CallRefusal::Busy)) => Try::GiveUp(busy()),
-            Ok(Proposed::Refused(refusal)) => Try::Again(refusal.to_string()),
-            Err(error) => Try::Again(format!("leader {leader}: {error}")),
+            Ok(ProposalResult::Rejected(CallRejection::Busy)) => ProposeAttempt::Fail(busy()),
+            Ok(ProposalResult::Rejected(rejection)) => ProposeAttempt::Retry(rejection.to_string()),
+            Err(error) => ProposeAttempt::Retry(format!("leader {leader}: {error}")),
         }
     }
 
-    /// The one that all commands over `session` share.
+    /// Returns the shared forwarder for `session`.
     fn forwarder(&self, session: &Session) -> Forwarder {
         let mut current = self.forwarder.lock().unwrap_or_else(PoisonError::into_inner);
-        let forwarder = current.take().filter(|forwarder| forwarder.is_over(session));
+        let forwarder = current.take().filter(|forwarder| forwarder.uses_session(session));
         current.insert(forwarder.unwrap_or_else(|| Forwarder::new(session.clone()))).clone()
     }
 
-    /// This member's state once it shows what was written.
+    /// Waits until this member has applied the entry at `written`, and returns its state.
+    ///
+    /// # Errors
+    /// [`ClusterError::Unavailable`] on timeout or shutdown.
     pub async fn state_after(&self, written: LogIndex) -> Result<Arc<State>, ClusterError> {
-        // A follower would hear of the commit with the next round, or milliseconds later. So it asks.
+        // A follower may learn the commit index only milliseconds later; a ReadIndex request
+        // fetches it sooner.
         tokio::select! {
             biased;
-            state = state_at(&self.raft, written, Instant::now() + PATIENCE) => state,
-            Ok(Ok(state)) = self.reads.ask(()) => Ok(state),
+            state = state_at(&self.raft, written, Instant::now() + REQUEST_TIMEOUT) => state,
+            Ok(Ok(state)) = self.reads.submit(()) => Ok(state),
         }
     }
 }
 
-impl Status {
+impl RaftStatus {
     pub(crate) fn idle(member: MemberId, now: std::time::Instant) -> Self {
         Self {
             member,
@@ -377,78 +399,78 @@ impl Status {
             applied: LogIndex(0),
             committed: LogIndex(0),
             ready: false,
-            leader_heard: now,
+            leader_last_seen: now,
         }
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader == Some(self.member)
     }
 
-    /// Whether the same member leads, in the same term.
-    pub(crate) fn is_led_as(&self, other: &Self) -> bool {
+    /// Returns whether both statuses have the same leader and term.
+    pub(crate) fn has_same_leader(&self, other: &Self) -> bool {
         (self.leader, self.term) == (other.leader, other.term)
     }
 }
 
-/// Commands that this member proposes as the leader.
-struct Proposals(Handle);
+/// Batches the leader's local proposals.
+struct ProposalService(RaftHandle);
 
-impl Service for Proposals {
+impl BatchService for ProposalService {
     type Request = Vec<u8>;
-    type Answer = Result<Written, ProposeRefusal>;
+    type Response = Result<WriteResult, ProposeRejection>;
     const BATCHES_MAX: usize = BATCHES_MAX;
 
     fn bytes(command: &Vec<u8>) -> usize {
         command.len()
     }
 
-    async fn serve(&self, commands: Vec<Vec<u8>>) -> Vec<Self::Answer> {
+    async fn serve(&self, commands: Vec<Vec<u8>>) -> Vec<Self::Response> {
         self.0.propose_all(commands).await
     }
 }
 
-/// Linearizable reads: one state serves all that began before it was asked for.
-struct Reads(Handle);
+/// Batches linearizable reads: one ReadIndex request serves all reads that started before it.
+struct ReadService(RaftHandle);
 
-impl Service for Reads {
+impl BatchService for ReadService {
     type Request = ();
-    type Answer = Result<Arc<State>, ClusterError>;
+    type Response = Result<Arc<State>, ClusterError>;
     const BATCHES_MAX: usize = BATCHES_MAX;
 
     fn bytes((): &()) -> usize {
         0
     }
 
-    async fn serve(&self, reads: Vec<()>) -> Vec<Self::Answer> {
+    async fn serve(&self, reads: Vec<()>) -> Vec<Self::Response> {
         vec![latest_state(&self.0).await; reads.len()]
     }
 }
 
-impl From<Unserved> for ClusterError {
-    fn from(unserved: Unserved) -> Self {
-        match unserved {
-            Unserved::Busy => busy(),
-            Unserved::Unanswered => stopping(),
+impl From<BatchError> for ClusterError {
+    fn from(error: BatchError) -> Self {
+        match error {
+            BatchError::Busy => busy(),
+            BatchError::NoResponse => stopping(),
         }
     }
 }
 
-/// The state once it has all that was acknowledged before now.
-async fn latest_state(raft: &Handle) -> Result<Arc<State>, ClusterError> {
-    let deadline = Instant::now() + PATIENCE;
+/// Performs a linearizable read with ReadIndex, retrying across leader changes.
+async fn latest_state(raft: &RaftHandle) -> Result<Arc<State>, ClusterError> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut status = raft.status();
     loop {
         let seen = *status.borrow_and_update();
-        let reason = match timeout(READ_TRY, raft.read_index()).await {
+        let reason = match timeout(READ_ATTEMPT_TIMEOUT, raft.read_index()).await {
             Ok(Ok(index)) => return state_at(raft, index, deadline).await,
-            Ok(Err(ReadRefusal::Busy)) => return Err(busy()),
-            Ok(Err(refusal @ ReadRefusal::Stopping)) => {
-                return Err(unavailable(refusal.to_string()));
+            Ok(Err(ReadRejection::Busy)) => return Err(busy()),
+            Ok(Err(rejection @ ReadRejection::Stopping)) => {
+                return Err(unavailable(rejection.to_string()));
             }
-            Ok(Err(refusal @ ReadRefusal::NoLeader)) => refusal.to_string(),
+            Ok(Err(rejection @ ReadRejection::NoLeader)) => rejection.to_string(),
             Err(_) => {
-                "the leader did not answer in time, or is not sure yet that it leads".to_owned()
+                "the leader did not confirm its leadership in time".to_owned()
             }
         };
         if Instant::now() >= deadline {
@@ -459,7 +481,7 @@ async fn latest_state(raft: &Handle) -> Result<Arc<State>, ClusterError> {
 }
 
 async fn state_at(
-    raft: &Handle,
+    raft: &RaftHandle,
     index: LogIndex,
     deadline: Instant,
 ) -> Result<Arc<State>, ClusterError> {
@@ -472,31 +494,30 @@ async fn state_at(
     }
 }
 
-/// Waits until who leads has changed, but not for long: some failures change nothing. Fails when this
-/// member is stopping, and will not hear of it.
+/// Waits briefly for a leader change before a retry. Fails if this member is stopping.
 async fn wait_for_change(
-    status: &mut watch::Receiver<Status>,
-    seen: Status,
+    status: &mut watch::Receiver<RaftStatus>,
+    seen: RaftStatus,
 ) -> Result<(), ClusterError> {
-    let changed = status.wait_for(|now| !now.is_led_as(&seen));
+    let changed = status.wait_for(|now| !now.has_same_leader(&seen));
     match timeout(RETRY_PAUSE, changed).await {
         Ok(Err(_)) => Err(stopping()),
         _ => Ok(()),
     }
 }
 
-fn proposed(written: Result<Written, ProposeRefusal>) -> Proposed {
-    let refusal = match written {
-        Ok(Written { index, applied }) => match outcome::encode_applied(&applied) {
-            Ok(outcome) => return Proposed::Applied { index, outcome },
-            Err(error) => CallRefusal::Rejected(error.to_string()),
+fn proposed(written: Result<WriteResult, ProposeRejection>) -> ProposalResult {
+    let rejection = match written {
+        Ok(WriteResult { index, applied }) => match outcome::encode_applied(&applied) {
+            Ok(outcome) => return ProposalResult::Applied { index, outcome },
+            Err(error) => CallRejection::Rejected(error.to_string()),
         },
-        Err(ProposeRefusal::NotLeader { leader }) => CallRefusal::NotLeader { leader },
-        Err(ProposeRefusal::Busy) => CallRefusal::Busy,
-        Err(error @ ProposeRefusal::TooNew(_)) => CallRefusal::Forbidden(error.to_string()),
-        Err(error) => CallRefusal::Unavailable(error.to_string()),
+        Err(ProposeRejection::NotLeader { leader }) => CallRejection::NotLeader { leader },
+        Err(ProposeRejection::Busy) => CallRejection::Busy,
+        Err(error @ ProposeRejection::TooNew(_)) => CallRejection::Forbidden(error.to_string()),
+        Err(error) => CallRejection::Unavailable(error.to_string()),
     };
-    Proposed::Refused(refusal)
+    ProposalResult::Rejected(rejection)
 }
 
 fn busy() -> ClusterError {
@@ -511,7 +532,7 @@ fn unavailable(reason: String) -> ClusterError {
     ClusterError::Unavailable { reason, retry_after: RETRY_AFTER }
 }
 
-/// For a request that brings none. No other request has its id, so it needs no fingerprint.
+/// Generates a random request key. Its id is unique, so it needs no fingerprint.
 pub fn fresh_key() -> RequestKey {
     RequestKey { id: RequestId::from_uuid(Uuid::new_v4()), fingerprint: Digest([0; 32]) }
 }

@@ -1,30 +1,32 @@
-//! `controlplane.toml`: where a member listens, where it keeps things, how patient it is.
+//! The member's configuration file, `controlplane.toml`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use novacron_controlplane_core::apply::CERTIFICATE_LIFE_MAX;
+use novacron_controlplane_core::apply::CERTIFICATE_TTL_MAX;
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{Millis, Name};
 use serde::Deserialize;
 
-/// The whole file. Every key but `data_dir` has a default.
+/// Configuration of a control-plane member. Only `data_dir` is required.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
+    /// Directory for the Raft log, certificates and images.
     pub data_dir: PathBuf,
-    /// This member's name; the machine's host name when not given.
+    /// Name of this member. Defaults to the machine's host name.
     pub name: Option<Name>,
-    /// QUIC, for members and agents.
+    /// QUIC listen address for members and agents.
     #[serde(default = "default_listen")]
     pub listen: SocketAddr,
-    /// HTTPS, for clients.
+    /// HTTPS listen address of the API.
     #[serde(default = "default_api_listen")]
     pub api_listen: SocketAddr,
-    /// What others dial; needed when `listen` is a wildcard.
+    /// Address that members and agents dial. Required if `listen` is a wildcard address.
     pub advertise: Option<SocketAddr>,
+    /// Address that API clients dial. Required if `api_listen` is a wildcard address.
     pub api_advertise: Option<SocketAddr>,
     #[serde(default)]
     pub raft: RaftConfig,
@@ -32,56 +34,67 @@ pub struct Config {
     pub agents: AgentsConfig,
     #[serde(default)]
     pub certificates: CertificatesConfig,
-    /// Backups that this member takes by itself; none when not given.
+    /// Scheduled backups. Disabled if absent.
     pub backup: Option<BackupConfig>,
 }
 
+/// The `[raft]` section: election, heartbeat and snapshot timing.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftConfig {
-    /// On a LAN. Where members are further away, ticks are longer by themselves.
+    /// Raft tick length in milliseconds on a LAN. It grows automatically with the RTT between
+    /// members.
     pub tick_ms: u64,
-    /// Ticks without a leader before the least patient member stands for election.
+    /// Minimum election timeout in ticks.
     pub election_ticks: u32,
+    /// Interval between leader heartbeats in ticks.
     pub heartbeat_ticks: u32,
-    /// For how long after a heartbeat this member elects nobody, so that a leader may answer reads alone; 0 is off.
+    /// Leader read lease in milliseconds; 0 disables it. A member does not vote for this long after
+    /// a heartbeat, so the leader can serve reads without a quorum check.
     pub read_lease_ms: u64,
-    /// Entries between snapshots, at least.
+    /// Minimum number of log entries between snapshots.
     pub snapshot_every: u64,
 }
 
+/// The `[agents]` section: host liveness.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AgentsConfig {
-    /// Silence after which a host reads `disconnected`.
+    /// Milliseconds without a heartbeat after which a host is marked `disconnected`.
     pub disconnect_after_ms: u64,
 }
 
+/// The `[certificates]` section.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CertificatesConfig {
-    /// Life of hosts' and members' certificates; renewed at two thirds.
-    pub life_s: u64,
+    /// Validity of host and member certificates in seconds. They are renewed after two thirds of
+    /// it.
+    pub ttl_s: u64,
 }
 
+/// The `[backup]` section: scheduled control-plane backups.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupConfig {
+    /// Directory that backups are written to.
     pub directory: PathBuf,
+    /// File with the key that encrypts backups.
     pub key_file: PathBuf,
+    /// Hours between backups.
     #[serde(default = "default_interval_h")]
     pub interval_h: u64,
-    /// How many are kept, the newest.
+    /// Number of most recent backups to keep.
     #[serde(default = "default_keep")]
     pub keep: usize,
-    /// Whether the content of images is in them.
+    /// Whether backups include image contents.
     #[serde(default)]
     pub images: bool,
 }
 
-/// A value that cannot be.
+/// Error from loading or validating the configuration.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigProblem {
+pub enum MemberConfigError {
     #[error(transparent)]
     Load(#[from] ConfigError),
     #[error("`{key}` {message}")]
@@ -89,8 +102,8 @@ pub enum ConfigProblem {
 }
 
 impl Default for RaftConfig {
-    /// Elections after 150 to 200 ms at the least patient of three members, 250 to 300 ms at the
-    /// most patient one: a lost leader is replaced within half a second.
+    /// With three members, election timeouts are staggered from 150-200 ms to 250-300 ms, so a
+    /// failed leader is replaced within half a second.
     fn default() -> Self {
         Self {
             tick_ms: 10,
@@ -109,38 +122,47 @@ impl Default for AgentsConfig {
 }
 
 impl Default for CertificatesConfig {
-    /// A host that is cut off for longer than this cannot come back by itself. A week outlasts most
-    /// outages; an identity that must go at once is revoked.
+    /// A host that is partitioned until its certificate expires must rejoin with a token. A week
+    /// outlasts most outages, and revocation takes effect immediately.
     fn default() -> Self {
-        Self { life_s: 7 * 24 * 3600 }
+        Self { ttl_s: 7 * 24 * 3600 }
     }
 }
 
 impl Config {
-    /// Loads and checks the file at `path` with the process's environment.
-    pub fn load(path: &Path) -> Result<Self, ConfigProblem> {
+    /// Loads the file at `path`, applies environment overrides and validates the result.
+    ///
+    /// # Errors
+    /// If the file is unreadable or a value is invalid.
+    pub fn load(path: &Path) -> Result<Self, MemberConfigError> {
         let config: Self = novacron_daemon::config::load(path, std::env::vars())?;
         config.check()?;
         Ok(config)
     }
 
-    /// Where others reach this member.
-    pub fn addresses(&self) -> Result<MemberAddresses, ConfigProblem> {
+    /// Returns this member's advertised addresses.
+    ///
+    /// # Errors
+    /// If an address is a wildcard or has port 0.
+    pub fn addresses(&self) -> Result<MemberAddresses, MemberConfigError> {
         Ok(MemberAddresses {
             cluster: reachable("advertise", self.advertise, self.listen)?,
             api: reachable("api_advertise", self.api_advertise, self.api_listen)?,
         })
     }
 
-    /// The configured name, or the machine's.
-    pub fn member_name(&self) -> Result<Name, ConfigProblem> {
+    /// Returns the configured name, or the machine's short host name.
+    ///
+    /// # Errors
+    /// If the host name is not a valid member name.
+    pub fn member_name(&self) -> Result<Name, MemberConfigError> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
         }
         let host = rustix::system::uname();
         let host = host.nodename().to_string_lossy().to_ascii_lowercase();
         let short = host.split('.').next().unwrap_or_default();
-        short.parse().map_err(|error| ConfigProblem::Value {
+        short.parse().map_err(|error| MemberConfigError::Value {
             key: "name",
             message: format!("must be set: the host name {short:?} cannot be used: {error}"),
         })
@@ -150,12 +172,12 @@ impl Config {
         Duration::from_millis(self.raft.tick_ms)
     }
 
-    pub fn certificate_life(&self) -> Duration {
-        Duration::from_secs(self.certificates.life_s)
+    pub fn certificate_ttl(&self) -> Duration {
+        Duration::from_secs(self.certificates.ttl_s)
     }
 
-    fn check(&self) -> Result<(), ConfigProblem> {
-        let value = |key, message: &str| Err(ConfigProblem::Value { key, message: message.into() });
+    fn check(&self) -> Result<(), MemberConfigError> {
+        let value = |key, message: &str| Err(MemberConfigError::Value { key, message: message.into() });
         if !(5..=1_000).contains(&self.raft.tick_ms) {
             return value("raft.tick_ms", "must be 5 to 1000");
         }
@@ -168,7 +190,7 @@ impl Config {
         if self.raft.read_lease_ms > 2_000 {
             return value(
                 "raft.read_lease_ms",
-                "must be 0 to 2000: a lost leader is not replaced before",
+                "must be 0 to 2000, because the lease delays leader failover",
             );
         }
         if self.raft.snapshot_every < 100 {
@@ -177,9 +199,9 @@ impl Config {
         if !(1_000..=3_600_000).contains(&self.agents.disconnect_after_ms) {
             return value("agents.disconnect_after_ms", "must be 1000 to 3600000");
         }
-        let life = Millis(self.certificates.life_s.saturating_mul(1000));
-        if !(Millis(10_000)..=CERTIFICATE_LIFE_MAX).contains(&life) {
-            return value("certificates.life_s", "must be 10 s to 366 days");
+        let ttl = Millis(self.certificates.ttl_s.saturating_mul(1000));
+        if !(Millis(10_000)..=CERTIFICATE_TTL_MAX).contains(&ttl) {
+            return value("certificates.ttl_s", "must be 10 s to 366 days");
         }
         if let Some(backup) = &self.backup {
             if !(1..=8_784).contains(&backup.interval_h) {
@@ -197,11 +219,11 @@ fn reachable(
     key: &'static str,
     advertise: Option<SocketAddr>,
     listen: SocketAddr,
-) -> Result<SocketAddr, ConfigProblem> {
+) -> Result<SocketAddr, MemberConfigError> {
     let address = advertise.unwrap_or(listen);
     if address.ip().is_unspecified() || address.port() == 0 {
         let message = format!("must be set to an address that others can dial, not {address}");
-        return Err(ConfigProblem::Value { key, message });
+        return Err(MemberConfigError::Value { key, message });
     }
     Ok(address)
 }

@@ -1,54 +1,57 @@
-//! Commands on their way from this member to the leader, many in one call.
+//! Forwards commands from a follower to the leader in batches.
 
 use std::sync::Arc;
 
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Proposed, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, ProposalResult, CallRequest, CallResponse};
 use novacron_transport::{Session, SessionError};
 
-use crate::batcher::{Batcher, Service, Unserved};
+use crate::batcher::{Batcher, BatchService, BatchError};
 
-/// Passes commands on over one session. Cheap to clone.
+/// Forwards commands over one session. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Forwarder(Arc<Batcher<Calls>>);
+pub struct Forwarder(Arc<Batcher<ForwardService>>);
 
-struct Calls(Session);
+struct ForwardService(Session);
 
 impl Forwarder {
     pub fn new(session: Session) -> Self {
-        Self(Batcher::new(Calls(session)))
+        Self(Batcher::new(ForwardService(session)))
     }
 
-    /// Whether it uses that very session.
-    pub fn is_over(&self, session: &Session) -> bool {
+    /// Returns whether this forwarder sends over `session`.
+    pub fn uses_session(&self, session: &Session) -> bool {
         self.0.service().0.stable_id() == session.stable_id()
     }
 
-    /// Has the leader propose an encoded command, and waits until it is applied there.
-    pub async fn propose(&self, command: Vec<u8>) -> Result<Proposed, SessionError> {
-        self.0.ask(command).await.unwrap_or_else(|unserved| match unserved {
-            Unserved::Busy => Ok(Proposed::Refused(CallRefusal::Busy)),
-            Unserved::Unanswered => Err(SessionError::Unanswered),
+    /// Forwards an encoded command and waits until the leader has applied it.
+    ///
+    /// # Errors
+    /// If the session fails or the leader does not respond.
+    pub async fn propose(&self, command: Vec<u8>) -> Result<ProposalResult, SessionError> {
+        self.0.submit(command).await.unwrap_or_else(|error| match error {
+            BatchError::Busy => Ok(ProposalResult::Rejected(CallRejection::Busy)),
+            BatchError::NoResponse => Err(SessionError::NoResponse),
         })
     }
 }
 
-impl Service for Calls {
+impl BatchService for ForwardService {
     type Request = Vec<u8>;
-    type Answer = Result<Proposed, SessionError>;
-    /// More would each carry less.
+    type Response = Result<ProposalResult, SessionError>;
+    /// More concurrent calls would only make each batch smaller.
     const BATCHES_MAX: usize = 4;
 
     fn bytes(command: &Vec<u8>) -> usize {
         command.len()
     }
 
-    async fn serve(&self, commands: Vec<Vec<u8>>) -> Vec<Self::Answer> {
+    async fn serve(&self, commands: Vec<Vec<u8>>) -> Vec<Self::Response> {
         let count = commands.len();
-        match self.0.call(Class::Command, &Request::Propose { commands }).await {
-            Ok((Response::Proposed(answers), _)) => answers.into_iter().map(Ok).collect(),
-            Ok((answer, _)) => {
-                tracing::warn!(?answer, "the leader's answer to a proposal makes no sense");
+        match self.0.call(TrafficClass::Command, &CallRequest::Propose { commands }).await {
+            Ok((CallResponse::Proposed(results), _)) => results.into_iter().map(Ok).collect(),
+            Ok((response, _)) => {
+                tracing::warn!(?response, "the leader sent an unexpected response to a proposal");
                 Vec::new()
             }
             Err(error) => vec![Err(error); count],

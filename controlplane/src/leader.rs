@@ -1,7 +1,7 @@
-//! What the leader does beside answering: hears agents and gives them leases, proposes what the fleet
-//! needs, tells agents what they should have, keeps the Raft group in line with the state.
+//! The leader's event loop: processes agent messages, grants leases, runs the controllers, sends
+//! desired sets and reconciles Raft membership.
 //!
-//! All deciding is in `novacron-controlplane-core`; this loop carries events in and commands out.
+//! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use novacron_controlplane_core::autopilot::Autopilot;
-use novacron_controlplane_core::fleet::Fleet;
-use novacron_controlplane_core::lease::Grant;
+use novacron_controlplane_core::fleet::FleetController;
+use novacron_controlplane_core::lease::LeaseGrant;
 use novacron_controlplane_core::{Command, Envelope, State, upgrade};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::replica::ObservedReplica;
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::agent::{Heartbeat, Report, ToAgent};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Generation, HostId, LogIndex, MemberId, Millis, Term, Timestamp};
 use novacron_transport::{ClusterAuthority, Session, SessionError};
@@ -26,105 +26,106 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::cluster::Status;
-use crate::peers::Peers;
-use crate::raft::Handle;
+use crate::cluster::RaftStatus;
+use crate::peers::PeerSessions;
+use crate::raft::RaftHandle;
 use crate::throttled_watch::ThrottledWatch;
 
-/// Words of agents that may wait for the leader; beyond it sessions wait, and their agents with them.
-pub const HEARD_QUEUE_MAX: usize = 4_096;
-/// Longest pause between two looks at the whole.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Shortest pause between two, when only the state has changed.
-const LOOK_PAUSE: Duration = Duration::from_millis(2);
-/// A proposal that takes longer is given up; the next look proposes it again.
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
+/// Capacity of the leader's queue of agent messages. A full queue applies backpressure to the
+/// agents.
+pub const AGENT_QUEUE_MAX: usize = 4_096;
+/// Maximum interval between reconciliation passes.
+const RECONCILE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Minimum interval between passes that are triggered by state changes.
+const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// Timeout for a controller's proposal. The next pass proposes it again.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A majority that has not confirmed the lead after this long is asked anew: several round trips
-/// between members on different continents.
-const CONFIRMATION_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for a quorum to confirm leadership: several intercontinental round trips.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// So far may the cluster's time be ahead of the leader's clock before that is told.
+/// An error is logged if the cluster time is further ahead of the leader's clock than this.
 const SKEW_MAX: Millis = Millis(60_000);
 
-/// What an agent said.
+/// A message from an agent, with its origin.
 #[derive(Debug)]
-pub struct Heard {
+pub struct AgentEvent {
     pub host: HostId,
-    /// The [`Session::stable_id`] of what brought it.
+    /// The [`Session::stable_id`] of the session that delivered the message.
     pub session: u64,
-    pub word: Word,
+    pub message: AgentMessage,
 }
 
+/// The agent messages that the leader processes.
 #[derive(Debug)]
-pub enum Word {
+pub enum AgentMessage {
     Heartbeat(Heartbeat),
     Inventory(HostInventory),
-    Report(Report),
+    Report(HostReport),
     Replicas(Vec<ObservedReplica>),
 }
 
-/// The handles that the leader's loops need.
+/// Dependencies of the leader's event loop.
 #[derive(Debug)]
-pub struct Leader {
-    pub raft: Handle,
-    pub peers: Peers,
+pub struct LeaderLoop {
+    pub raft: RaftHandle,
+    pub peers: PeerSessions,
     pub clock: Clock,
-    /// Signs what hosts keep on their disks.
+    /// Signs the desired sets that agents store in their journals.
     pub authority: Arc<ClusterAuthority>,
-    /// Silence after which a host is called disconnected, and a member silent.
-    pub silence_max: Duration,
+    /// Time without messages after which a host is disconnected or a member unreachable.
+    pub unreachable_after: Duration,
 }
 
-/// One spell of leadership, which is one term of Raft's.
-struct Spell<'a> {
-    leader: &'a Leader,
+/// State of the leader's loop for one Raft term.
+struct LeaderTerm<'a> {
+    leader: &'a LeaderLoop,
     term: Term,
-    fleet: Fleet,
+    fleet: FleetController,
     autopilot: Autopilot,
-    /// Per host: the session and generation that it was last told.
-    told: BTreeMap<HostId, (u64, Generation)>,
-    /// Asks a majority whether it follows still; one at a time.
+    /// The session and generation of the last desired set sent to each host.
+    last_sent: BTreeMap<HostId, (u64, Generation)>,
+    /// The pending quorum check of leadership, if any.
     confirming: JoinSet<bool>,
-    /// Whether an agent has said something that may call for more than a lease.
-    has_news: bool,
+    /// Whether an agent message requires a reconciliation pass, not just a lease renewal.
+    needs_reconcile: bool,
 }
 
-impl Leader {
-    /// Leads whenever this member is the leader, until its Raft ends.
-    pub async fn run(self, mut heard: mpsc::Receiver<Heard>) {
+impl LeaderLoop {
+    /// Runs the controllers whenever this member is the leader. Returns when Raft stops.
+    pub async fn run(self, mut inbox: mpsc::Receiver<AgentEvent>) {
         let mut status = self.raft.status();
         while status.has_changed().is_ok() {
             let now = *status.borrow_and_update();
             if !now.ready {
-                // An agent speaks to us because it was told that we lead, maybe before we may act
-                // on it, and says nothing twice: its words wait until it is known who leads.
+                // Agents may send before this leader is ready, and do not resend. Keep their
+                // messages queued unless another member is known to be the leader.
                 let is_another = now.leader.is_some_and(|leader| leader != now.member);
                 tokio::select! {
                     biased;
                     changed = status.changed() => if changed.is_err() {
                         return;
                     },
-                    word = heard.recv(), if is_another => if word.is_none() {
+                    message = inbox.recv(), if is_another => if message.is_none() {
                         return;
                     },
                 }
                 continue;
             }
-            let spell = Spell {
+            let term = LeaderTerm {
                 leader: &self,
                 term: now.term,
-                fleet: Fleet::new(self.clock.now(), self.silence_max),
-                autopilot: Autopilot::new(self.clock.now(), self.silence_max),
-                told: BTreeMap::new(),
+                fleet: FleetController::new(self.clock.now(), self.unreachable_after),
+                autopilot: Autopilot::new(self.clock.now(), self.unreachable_after),
+                last_sent: BTreeMap::new(),
                 confirming: JoinSet::new(),
-                has_news: false,
+                needs_reconcile: false,
             };
-            spell.run(&mut heard, &mut status).await;
+            term.run(&mut inbox, &mut status).await;
         }
     }
 
-    /// The newest version that a member and this one speak.
+    /// Returns the newest protocol version that this member and `member` both support.
     fn version_of(&self, member: MemberId) -> Option<Version> {
         match member == self.raft.status().borrow().member {
             true => Some(SUPPORTED.newest),
@@ -132,15 +133,17 @@ impl Leader {
         }
     }
 
-    /// Proposes all at once, so that they share a flush, and waits until they show in the state.
+    /// Proposes commands concurrently so that they share an fsync, and waits until they are
+    /// applied.
     async fn propose(&self, commands: Vec<Command>) {
         let raft = &self.raft;
         let proposals = commands.into_iter().filter_map(|command| {
             match Envelope::system(self.clock.timestamp(), command).encode() {
-                Ok(bytes) => Some(timeout(PROPOSAL_PATIENCE, raft.propose(bytes))),
-                // The loops' own bounds keep commands short. If they do not, no host may end its leader.
+                Ok(bytes) => Some(timeout(PROPOSAL_TIMEOUT, raft.propose(bytes))),
+                // Controllers bound their command sizes. Log instead of panicking, so that a host's
+                // input cannot crash the leader.
                 Err(error) => {
-                    tracing::error!(%error, "a command of the leader's own is not proposed");
+                    tracing::error!(%error, "cannot encode a controller command");
                     None
                 }
             }
@@ -150,127 +153,128 @@ impl Leader {
             match result {
                 Ok(Ok(written)) => {
                     last = last.max(written.index);
-                    if let Err(refusal) = written.applied {
-                        tracing::debug!(%refusal, "the state has moved on");
+                    if let Err(rejection) = written.applied {
+                        tracing::debug!(%rejection, "controller command rejected because the state changed");
                     }
                 }
-                Ok(Err(error)) => tracing::debug!(%error, "not proposed"),
-                Err(_) => tracing::debug!("a proposal takes long"),
+                Ok(Err(error)) => tracing::debug!(%error, "cannot propose a controller command"),
+                Err(_) => tracing::debug!("controller proposal timed out"),
             }
         }
-        let mut shown = raft.state();
-        let _ = timeout(PROPOSAL_PATIENCE, shown.wait_for(|state| state.applied() >= last)).await;
+        let mut states = raft.state();
+        let _ = timeout(PROPOSAL_TIMEOUT, states.wait_for(|state| state.applied() >= last)).await;
     }
 }
 
-impl Spell<'_> {
+impl LeaderTerm<'_> {
     async fn run(
         mut self,
-        heard: &mut mpsc::Receiver<Heard>,
-        status: &mut watch::Receiver<Status>,
+        inbox: &mut mpsc::Receiver<AgentEvent>,
+        status: &mut watch::Receiver<RaftStatus>,
     ) {
-        let mut states = ThrottledWatch::new(self.leader.raft.state(), LOOK_PAUSE);
+        let mut states = ThrottledWatch::new(self.leader.raft.state(), RECONCILE_INTERVAL_MIN);
         let mut progress = self.leader.raft.progress();
-        check_clock(self.leader.clock.timestamp(), states.look().clock());
-        while status.has_changed().is_ok() && self.lasts(*status.borrow_and_update()) {
-            self.has_news = false;
-            let state = states.look().clone();
-            let commands = self.work(&state);
-            states.rest();
-            self.hear_during(self.leader.propose(commands), heard).await;
-            let look_at = Instant::now() + self.idle_time(&state);
-            // A thousand hosts beat a thousand times a second: that they do is no reason to look at all.
-            while !self.has_news {
+        check_clock(self.leader.clock.timestamp(), states.current().clock());
+        while status.has_changed().is_ok() && self.is_current(*status.borrow_and_update()) {
+            self.needs_reconcile = false;
+            let state = states.current().clone();
+            let commands = self.reconcile(&state);
+            states.finish_pass();
+            self.handle_agents_during(self.leader.propose(commands), inbox).await;
+            let reconcile_at = Instant::now() + self.idle_time(&state);
+            // Heartbeats alone do not trigger a pass: a thousand hosts send a thousand per second.
+            while !self.needs_reconcile {
                 self.confirm();
                 tokio::select! {
-                    () = sleep_until(look_at) => break,
+                    () = sleep_until(reconcile_at) => break,
                     _ = states.changed() => break,
                     _ = progress.changed() => break,
                     _ = status.changed() => break,
                     Some(confirmed) = self.confirming.join_next() => {
-                        self.give_leases(confirmed.unwrap_or(false));
+                        self.grant_leases(confirmed.unwrap_or(false));
                     }
-                    word = heard.recv() => match word {
-                        Some(word) => self.hear(word),
+                    message = inbox.recv() => match message {
+                        Some(message) => self.handle_agent_event(message),
                         None => return,
                     },
                 }
             }
-            while let Ok(word) = heard.try_recv() {
-                self.hear(word);
+            while let Ok(message) = inbox.try_recv() {
+                self.handle_agent_event(message);
             }
         }
     }
 
-    fn hear(&mut self, heard: Heard) {
+    fn handle_agent_event(&mut self, event: AgentEvent) {
         let now = self.leader.clock.now();
         let is_connected = |state: &State| {
-            let host = state.host(heard.host);
+            let host = state.host(event.host);
             host.is_none_or(|host| host.connectivity == Connectivity::Connected)
         };
-        let is_beat = matches!(heard.word, Word::Heartbeat(_));
-        self.has_news |= !is_beat || !is_connected(&self.leader.raft.state().borrow());
-        match heard.word {
-            Word::Heartbeat(heartbeat) => {
-                self.fleet.handle_heartbeat(now, heard.host, heard.session, &heartbeat);
+        let is_heartbeat = matches!(event.message, AgentMessage::Heartbeat(_));
+        self.needs_reconcile |= !is_heartbeat || !is_connected(&self.leader.raft.state().borrow());
+        match event.message {
+            AgentMessage::Heartbeat(heartbeat) => {
+                self.fleet.handle_heartbeat(now, event.host, event.session, &heartbeat);
             }
-            Word::Inventory(inventory) => self.fleet.handle_inventory(now, heard.host, inventory),
-            Word::Report(report) => self.fleet.handle_report(now, heard.host, report),
-            Word::Replicas(replicas) => self.fleet.handle_replicas(now, heard.host, replicas),
+            AgentMessage::Inventory(inventory) => self.fleet.handle_inventory(now, event.host, inventory),
+            AgentMessage::Report(report) => self.fleet.handle_report(now, event.host, report),
+            AgentMessage::Replicas(replicas) => self.fleet.handle_replicas(now, event.host, replicas),
         }
     }
 
-    /// Whoever led in between has given leases that this spell knows nothing of.
-    fn lasts(&self, status: Status) -> bool {
+    /// Checks the term too, because an intermediate leader may have granted leases that this term's
+    /// state lacks.
+    fn is_current(&self, status: RaftStatus) -> bool {
         status.ready && status.term == self.term
     }
 
-    /// Waits for `work`, and hears agents meanwhile: no lease waits for a slow disk.
-    async fn hear_during(
+    /// Awaits `work` while handling agent messages, so that a slow disk does not delay leases.
+    async fn handle_agents_during(
         &mut self,
         work: impl Future<Output = ()>,
-        heard: &mut mpsc::Receiver<Heard>,
+        inbox: &mut mpsc::Receiver<AgentEvent>,
     ) {
         let mut work = std::pin::pin!(work);
         loop {
             self.confirm();
             tokio::select! {
                 () = &mut work => return,
-                Some(word) = heard.recv() => self.hear(word),
+                Some(message) = inbox.recv() => self.handle_agent_event(message),
                 Some(confirmed) = self.confirming.join_next() => {
-                    self.give_leases(confirmed.unwrap_or(false));
+                    self.grant_leases(confirmed.unwrap_or(false));
                 }
             }
         }
     }
 
-    /// Begins to have the lead confirmed, if heartbeats wait for that.
+    /// Starts a quorum check of leadership if heartbeats are waiting for one.
     fn confirm(&mut self) {
         if self.fleet.leases().poll_confirmation() {
             self.confirming.spawn(confirmed(self.leader.raft.clone()));
         }
     }
 
-    /// Answers the heartbeats that the last confirmation covers.
-    fn give_leases(&mut self, confirmed: bool) {
-        if !confirmed || !self.lasts(*self.leader.raft.status().borrow()) {
+    /// Grants leases for the heartbeats that the last quorum check covers.
+    fn grant_leases(&mut self, confirmed: bool) {
+        if !confirmed || !self.is_current(*self.leader.raft.status().borrow()) {
             self.fleet.leases().handle_unconfirmed();
             return;
         }
         let state = self.leader.raft.state().borrow().clone();
-        for Grant { host, session, sent } in self.fleet.leases().handle_confirmed(&state) {
+        for LeaseGrant { host, session, sent } in self.fleet.leases().handle_confirmed(&state) {
             let live = self.leader.peers.session(Peer::Host(host));
             let Some(session) = live.filter(|live| live.stable_id() == session) else { continue };
-            if let Err(error) = session.try_send(Class::Lease, &ToAgent::Lease { sent }) {
+            if let Err(error) = session.try_send(TrafficClass::Lease, &ToAgent::Lease { sent }) {
                 tracing::debug!(%host, %error, "a lease was not sent");
             }
         }
     }
 
-    /// Does all that is to be done now, but for the commands that it gives.
-    fn work(&mut self, state: &State) -> Vec<Command> {
+    /// Runs one reconciliation pass and returns the commands to propose.
+    fn reconcile(&mut self, state: &State) -> Vec<Command> {
         let clock = &self.leader.clock;
-        self.tell_agents(state);
+        self.send_desired_sets(state);
         self.leader.raft.step_membership(state);
         self.autopilot.handle_group(clock.now(), &self.leader.raft.progress().borrow());
         let mut commands = self.fleet.reconcile(clock.now(), clock.timestamp(), state);
@@ -279,67 +283,68 @@ impl Spell<'_> {
         commands
     }
 
-    /// How long until there is more to do without anything happening.
+    /// Returns the time until the next timer-driven pass.
     fn idle_time(&self, state: &State) -> Duration {
         let next = self.fleet.poll_timeout(state).unwrap_or(Duration::MAX);
-        next.saturating_sub(self.leader.clock.now()).clamp(Duration::from_millis(10), LOOK_EVERY)
+        next.saturating_sub(self.leader.clock.now()).clamp(Duration::from_millis(10), RECONCILE_INTERVAL_MAX)
     }
 
-    /// Sends the whole desired set to each connected host that has not been told the newest.
-    fn tell_agents(&mut self, state: &State) {
+    /// Sends the full desired set to each connected host that lacks the newest generation.
+    fn send_desired_sets(&mut self, state: &State) {
         for session in self.leader.peers.sessions() {
             let Peer::Host(id) = session.peer() else { continue };
             let Some(host) = state.host(id) else { continue };
-            let told = (session.stable_id(), host.generation);
-            if self.told.get(&id) == Some(&told) {
+            let last_sent = (session.stable_id(), host.generation);
+            if self.last_sent.get(&id) == Some(&last_sent) {
                 continue;
             }
-            if tell(&session, &self.leader.authority, state, id) {
-                self.told.insert(id, told);
+            if send_desired_set(&session, &self.leader.authority, state, id) {
+                self.last_sent.insert(id, last_sent);
             }
         }
-        self.told.retain(|id, _| state.host(*id).is_some());
+        self.last_sent.retain(|id, _| state.host(*id).is_some());
     }
 }
 
-/// The leader stamps all commands, and the cluster's time never goes back: one leader whose clock was
-/// ahead is felt until the others' have come as far.
-fn check_clock(here: Timestamp, cluster: Timestamp) {
-    if cluster - here > SKEW_MAX {
-        let (here, cluster) = (UtcTime(here), UtcTime(cluster));
+/// Logs an error if this clock is behind the cluster time. Cluster time is monotonic, so a previous
+/// leader with a fast clock affects it until real time catches up.
+fn check_clock(local: Timestamp, cluster: Timestamp) {
+    if cluster - local > SKEW_MAX {
+        let (local, cluster) = (UtcTime(local), UtcTime(cluster));
         tracing::error!(
-            %here, %cluster,
-            "this machine's clock is behind the cluster's time; set the clocks of all members right. \
-             Until this one is there, join tokens count as expired and operations do not time out"
+            %local, %cluster,
+            "this member's clock is behind the cluster time; synchronize the clocks of all \
+             members. Until it catches up, join tokens count as expired and operations do not \
+             time out"
         );
     }
 }
 
-/// Whether a majority followed this member after the call, and it has applied all that was committed
-/// before.
-async fn confirmed(raft: Handle) -> bool {
+/// Returns whether a quorum confirmed this leader after the call and all earlier commits are
+/// applied.
+async fn confirmed(raft: RaftHandle) -> bool {
     let confirmed = async {
         let index = raft.confirmed_index().await.ok()?;
         raft.state().wait_for(|state| state.applied() >= index).await.ok().map(drop)
     };
-    timeout(CONFIRMATION_PATIENCE, confirmed).await.ok().flatten().is_some()
+    timeout(CONFIRMATION_TIMEOUT, confirmed).await.ok().flatten().is_some()
 }
 
-/// Whether the set is on its way; a full queue is tried again at the next look.
-fn tell(session: &Session, authority: &ClusterAuthority, state: &State, host: HostId) -> bool {
+/// Signs and queues a host's desired set. Returns `false` if the next pass should retry.
+fn send_desired_set(session: &Session, authority: &ClusterAuthority, state: &State, host: HostId) -> bool {
     let Some(set) = state.desired_set(host) else { return false };
-    let text = set.sealed_text(host).expect("a plain value always encodes");
-    let seal = match authority.seal(&text) {
-        Ok(seal) => seal,
+    let text = set.signing_input(host).expect("a plain value always encodes");
+    let signature = match authority.sign_message(&text) {
+        Ok(signature) => signature,
         Err(error) => {
-            tracing::error!(%host, %error, "cannot sign what the host should have");
+            tracing::error!(%host, %error, "cannot sign the host's desired set");
             return false;
         }
     };
-    match session.try_send(Class::Command, &ToAgent::Desired { set, seal }) {
+    match session.try_send(TrafficClass::Command, &ToAgent::Desired { set, signature }) {
         Ok(()) => true,
         Err(error @ SessionError::TooLong(_)) => {
-            tracing::error!(%host, %error, "the host cannot be told what it should have");
+            tracing::error!(%host, %error, "the host's desired set is too large to send");
             true
         }
         Err(error) => {

@@ -1,4 +1,4 @@
-//! `novacron-controlplane`: makes, joins and runs a member.
+//! The `novacron-controlplane` binary: initialises, joins, recovers and runs a member.
 
 use std::fs::File;
 use std::io::Read;
@@ -8,111 +8,111 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-use novacron_backup::Key;
-use novacron_backup::key::Purpose;
+use novacron_backup::BackupKey;
+use novacron_backup::key::KeyPurpose;
 use novacron_controlplane::config::Config;
 use novacron_controlplane::member::MemberError;
-use novacron_controlplane::recover::Recovery;
+use novacron_controlplane::recover::QuorumRecovery;
 use novacron_controlplane::{bootstrap, member, restore};
 use novacron_daemon::{Clock, log};
 use novacron_protocol::join_token::JoinToken;
 use novacron_protocol::{LogIndex, Name};
 
-/// The replicated state is many small pieces, made on one thread and given up on others. `.cargo/config.toml` has the
-/// options.
+/// jemalloc suits the replicated state, whose many small allocations are freed on other threads.
+/// Its options are in `.cargo/config.toml`.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const PROGRAM: &str = "novacron-controlplane";
 
-/// Exit status of a member that was removed: the unit does not start it again.
+/// Exit status of a removed member. The systemd unit does not restart on it.
 const REMOVED: u8 = 77;
 
-/// A control-plane member of a NovaCron cluster.
+/// Run a control-plane member of a NovaCron cluster.
 #[derive(Debug, Parser)]
 #[command(name = "novacron-controlplane", version, propagate_version = true)]
 struct Arguments {
     #[command(subcommand)]
-    verb: Verb,
+    command: MemberCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Make a new cluster whose first member is this machine, and print the admin's token once
+enum MemberCommand {
+    /// Create a cluster with this machine as its first member, and print the admin token
     Init {
         #[command(flatten)]
-        source: Source,
-        /// What people call the cluster
+        source: ConfigSource,
+        /// Set the name of the cluster
         #[arg(long, default_value = "novacron")]
         cluster_name: Name,
     },
-    /// Join an existing cluster as a further member
+    /// Join an existing cluster as an additional member
     Join {
         #[command(flatten)]
-        source: Source,
-        /// From `novacron token create --role member`
+        source: ConfigSource,
+        /// Use this join token, from `novacron token create --role member`
         #[arg(env = "NOVACRON_TOKEN", hide_env_values = true)]
         token: String,
     },
-    /// Go on with this member alone, after a majority is lost FOR GOOD; loses what only others had
+    /// Force a single-member cluster after quorum is PERMANENTLY lost; may lose data
     ///
-    /// Run it with the member stopped. Without --accept-data-loss-in it says what would be lost, and
-    /// changes nothing.
+    /// Stop the member first. Without --accept-data-loss-in, only the recovery plan is printed.
     Recover {
         #[command(flatten)]
-        source: Source,
-        /// The cluster's name, to say that you mean it
+        source: ConfigSource,
+        /// Confirm the recovery by giving the cluster's name
         #[arg(long, value_name = "CLUSTER")]
         accept_data_loss_in: Option<Name>,
     },
-    /// Make the first member of a lost cluster anew, from a backup
+    /// Restore a lost control plane from a backup, as its first member
     ///
-    /// Stop every member that is left of the lost cluster first. Hosts come back by themselves if this
-    /// member has the address of one that they know; no VM is touched.
+    /// Stop all remaining members of the old control plane first. Hosts reconnect automatically if
+    /// this member has the address of a former member. VMs are not affected.
     Restore {
         #[command(flatten)]
-        source: Source,
-        /// From `novacron cluster backup`; `-` reads it from standard input
+        source: ConfigSource,
+        /// Read this backup from `novacron cluster backup`, or `-` for standard input
         backup: PathBuf,
-        /// The file with its key; without one, its passphrase is asked for
+        /// Decrypt with this key file instead of prompting for a passphrase
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
-        /// Restore the cluster as of this entry of its log, not the last; `novacron cluster verify`
-        /// says which there are
+        /// Restore the state at this log index instead of the last; `novacron cluster verify`
+        /// prints the range
         #[arg(long, value_name = "INDEX")]
         to_index: Option<LogIndex>,
     },
     /// Run the member
     Run {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
-    /// Look at the configuration
+    /// Inspect the configuration
     Config {
         #[command(subcommand)]
-        verb: ConfigVerb,
+        command: ConfigCommand,
     },
 }
 
 #[derive(Debug, Subcommand)]
-enum ConfigVerb {
-    /// Say whether the configuration can be used
+enum ConfigCommand {
+    /// Validate the configuration
     Check {
         #[command(flatten)]
-        source: Source,
+        source: ConfigSource,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Source {
-    /// The configuration file; `controlplane.d/*.toml` beside it and NOVACRON_* variables override it
+struct ConfigSource {
+    /// Read this configuration file; `controlplane.d/*.toml` beside it and NOVACRON_* variables
+    /// override it
     #[arg(long, default_value = "/etc/novacron/controlplane.toml")]
     config: PathBuf,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match execute(arguments.verb) {
+    match execute(arguments.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -125,70 +125,70 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(verb: Verb) -> anyhow::Result<()> {
-    match verb {
-        Verb::Init { source, cluster_name } => init(&source, cluster_name),
-        Verb::Join { source, token } => join(&source, &token),
-        Verb::Recover { source, accept_data_loss_in } => {
+fn execute(command: MemberCommand) -> anyhow::Result<()> {
+    match command {
+        MemberCommand::Init { source, cluster_name } => init(&source, cluster_name),
+        MemberCommand::Join { source, token } => join(&source, &token),
+        MemberCommand::Recover { source, accept_data_loss_in } => {
             recover(&source, accept_data_loss_in.as_ref())
         }
-        Verb::Restore { source, backup, key_file, to_index } => {
+        MemberCommand::Restore { source, backup, key_file, to_index } => {
             restore(&source, &backup, key_file.as_deref(), to_index)
         }
-        Verb::Run { source } => run(&source),
-        Verb::Config { verb: ConfigVerb::Check { source } } => {
+        MemberCommand::Run { source } => run(&source),
+        MemberCommand::Config { command: ConfigCommand::Check { source } } => {
             let config = Config::load(&source.config)?;
-            println!("{} is fine: {:?}", source.config.display(), config.addresses()?);
+            println!("{} is valid: {:?}", source.config.display(), config.addresses()?);
             Ok(())
         }
     }
 }
 
-fn init(source: &Source, name: Name) -> anyhow::Result<()> {
+fn init(source: &ConfigSource, name: Name) -> anyhow::Result<()> {
     let config = load(source)?;
-    let made = bootstrap::init(&config, name, &Clock::start()).context("cannot make a cluster")?;
-    println!("cluster  {}", made.cluster);
-    println!("admin    {}", made.admin);
-    println!("context  {}", made.context.display());
+    let created = bootstrap::init(&config, name, &Clock::start()).context("cannot create the cluster")?;
+    println!("cluster  {}", created.cluster);
+    println!("admin    {}", created.admin);
+    println!("context  {}", created.context.display());
     println!();
     println!("The token is shown only now; the context file holds it for `novacron --config`.");
-    say_next(source);
+    print_next_steps(source);
     Ok(())
 }
 
-fn join(source: &Source, token: &str) -> anyhow::Result<()> {
+fn join(source: &ConfigSource, token: &str) -> anyhow::Result<()> {
     let config = load(source)?;
     let token: JoinToken = token.parse()?;
     let member = runtime()?.block_on(bootstrap::join(&config, &token)).context("cannot join")?;
     println!("member   {member}");
-    say_next(source);
+    print_next_steps(source);
     Ok(())
 }
 
-fn recover(source: &Source, confirmed: Option<&Name>) -> anyhow::Result<()> {
+fn recover(source: &ConfigSource, confirmed: Option<&Name>) -> anyhow::Result<()> {
     let config = load(source)?;
-    let recovery = runtime()?.block_on(Recovery::examine(&config, &Clock::start()));
-    let recovery = recovery.context("cannot go on alone")?;
-    let prospect = recovery.prospect().clone();
-    println!("{prospect}");
+    let recovery = runtime()?.block_on(QuorumRecovery::examine(&config, &Clock::start()));
+    let recovery = recovery.context("cannot recover the cluster")?;
+    let plan = recovery.plan().clone();
+    println!("{plan}");
     let Some(confirmed) = confirmed else {
-        println!("Nothing is changed. If you are sure:");
+        println!("No changes were made. To proceed, run:");
         println!(
             "  {PROGRAM} recover --config {} --accept-data-loss-in {}",
             source.config.display(),
-            prospect.cluster
+            plan.cluster
         );
         return Ok(());
     };
-    recovery.carry_out(&config, confirmed).context("cannot go on alone")?;
-    println!("{} is the only voter of {} now. Next:", prospect.member, prospect.cluster);
+    recovery.execute(&config, confirmed).context("cannot recover the cluster")?;
+    println!("{} is the only voter of {} now. Next:", plan.member, plan.cluster);
     println!("  systemctl start novacron-controlplane");
-    println!("  novacron member add        # for each further member, until three vote");
+    println!("  novacron member add        # for each additional member, until there are three voters");
     Ok(())
 }
 
 fn restore(
-    source: &Source,
+    source: &ConfigSource,
     backup: &Path,
     key_file: Option<&Path>,
     to: Option<LogIndex>,
@@ -200,54 +200,55 @@ fn restore(
             File::open(backup).with_context(|| format!("cannot read {}", backup.display()))?,
         ),
     };
-    let key = Key::obtain(key_file, Purpose::Open)?;
-    let made = restore::restore(&config, input, &key, to, &Clock::start(), &runtime()?)
+    let key = BackupKey::obtain(key_file, KeyPurpose::Decrypt)?;
+    let created = restore::restore(&config, input, &key, to, &Clock::start(), &runtime()?)
         .context("cannot restore")?;
-    println!("cluster  {} ({})", made.about.cluster, made.about.name);
-    println!("entry    {} of a backup taken at {}", made.index, made.about.taken_at);
-    println!("member   {}", made.member);
-    println!("context  {}", made.context.display());
+    println!("cluster  {} ({})", created.about.cluster, created.about.name);
+    println!("entry    {} of a backup taken at {}", created.index, created.about.taken_at);
+    println!("member   {}", created.member);
+    println!("context  {}", created.context.display());
     println!();
-    if !made.lacking.is_empty() {
+    if !created.missing_images.is_empty() {
         println!(
             "Import these images again before new VMs can use them: {}",
-            made.lacking.join(", ")
+            created.missing_images.join(", ")
         );
     }
-    println!("NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that is left; its log is void.");
-    println!("Users, hosts and tokens that were removed after the backup are there again.");
-    say_next(source);
+    println!("NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that remain; their logs are obsolete.");
+    println!("Users, hosts and tokens that were removed after the backup have been restored too.");
+    print_next_steps(source);
     Ok(())
 }
 
-fn run(source: &Source) -> anyhow::Result<()> {
+fn run(source: &ConfigSource) -> anyhow::Result<()> {
     log::start();
     let config = load(source)?;
     let result = runtime()?.block_on(member::run(config));
     if let Err(error) = &result {
-        tracing::error!(%error, "member ends");
+        tracing::error!(%error, "member failed");
     }
-    result.context("the member cannot go on")
+    result.context("cannot run the member")
 }
 
-fn say_next(source: &Source) {
+fn print_next_steps(source: &ConfigSource) {
     println!("Next: systemctl start novacron-controlplane");
-    println!("      or, without its package: {PROGRAM} run --config {}", source.config.display());
+    println!("      or, without systemd: {PROGRAM} run --config {}", source.config.display());
 }
 
-fn load(source: &Source) -> anyhow::Result<Config> {
+fn load(source: &ConfigSource) -> anyhow::Result<Config> {
     let config = Config::load(&source.config)?;
     check_user(&config.data_dir)?;
     Ok(config)
 }
 
-/// What root writes there the member could not read, which runs as the owner.
+/// Refuses to run as root in another user's data directory: the member could not read the files
+/// that root creates.
 fn check_user(data_dir: &Path) -> anyhow::Result<()> {
     let owner = std::fs::metadata(data_dir).map_or(0, |found| found.uid());
     if owner != 0 && rustix::process::geteuid().is_root() {
         let dir = data_dir.display();
         anyhow::bail!(
-            "{dir} is of another user (id {owner}), as whom the member runs and this must: \
+            "{dir} is owned by another user (id {owner}); run this command as that user: \
              runuser -u novacron -- {PROGRAM} ..."
         );
     }

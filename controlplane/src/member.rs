@@ -1,4 +1,4 @@
-//! The composition root: everything a running member consists of, and how it ends.
+//! The composition root: starts a member's components and shuts them down.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,13 +8,13 @@ use std::time::Duration;
 use novacron_controlplane_core::State;
 use novacron_daemon::{Clock, systemd};
 use novacron_protocol::MemberId;
-use novacron_protocol::wire::call::CallRefusal;
-use novacron_protocol::wire::hello::{HelloRefusal, Peer};
+use novacron_protocol::wire::call::CallRejection;
+use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_transport::identity::IdentityError;
 use novacron_transport::renew::{RenewError, keep_renewed};
 use novacron_transport::{
     AuthorityError, CloseReason, ClusterAuthority, ConnectError, Endpoint, EndpointOptions,
-    Identity, IdentityStore, LinkEvent, Links, RevokedSet, Session, Tcp,
+    Identity, IdentityStore, LinkEvent, Links, RevokedSet, Session, TcpListen,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Handle as Runtime;
@@ -24,39 +24,40 @@ use tokio::task::JoinHandle;
 use crate::admission::{Admission, addresses};
 use crate::api::{self, ApiContext};
 use crate::audit::Auditor;
-use crate::backup::{Backups, keep_backups};
+use crate::backup::{BackupSource, run_backup_schedule};
 use crate::blobs::{self, BlobError, BlobStore};
 use crate::bootstrap::{self, BootstrapError};
-use crate::cluster::Cluster;
+use crate::cluster::ClusterHandle;
 use crate::config::Config;
-use crate::leader::{HEARD_QUEUE_MAX, Leader};
-use crate::mesh::Mesh;
-use crate::peers::Peers;
-use crate::raft::{Driver, DriverError, DriverOptions, Handle, Pair, SegmentStore, StoreError};
-use crate::recall::recall;
-use crate::removal::{self, Removed};
-use crate::sessions::{Briefing, Sessions};
-use crate::site_days::SiteDays;
-use crate::snapshot_travel::Arrivals;
+use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
+use crate::mesh::RaftMesh;
+use crate::peers::PeerSessions;
+use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, Pair, SegmentStore, StoreError};
+use crate::recall::resync;
+use crate::removal::{self, MemberRemoved};
+use crate::sessions::{ClusterInfo, SessionServer};
+use crate::site_days::BandwidthProfiles;
+use crate::snapshot_travel::SnapshotReceiver;
 use crate::telemetry::{self, MetricStore};
 use crate::threads;
 
-/// Between two snapshots in a burst of writes (decision 31); set by hand.
+/// Minimum interval between snapshots during a burst of writes. Hand-tuned.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
-/// Entries kept behind a snapshot, for members that are a little late.
+/// Log entries retained before a snapshot, so that slightly lagging members need no snapshot
+/// transfer.
 const KEEP_ENTRIES: u64 = 2_000;
-/// How long Raft may take to end: it waits for another leader for a second.
-const RAFT_END: Duration = Duration::from_secs(2);
+/// Timeout for Raft shutdown, which waits up to a second for a leadership transfer.
+const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How Raft ended.
-type DriverEnd = JoinHandle<Result<(), DriverError>>;
+/// The Raft driver's task.
+type DriverTask = JoinHandle<Result<(), DriverError>>;
 
-/// Why a member does not run, or no longer.
+/// Error that prevents a member from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     #[error("{0}; run `novacron-controlplane init` or `join` first")]
     NoIdentity(IdentityError),
-    #[error("the identity in the data directory is a host's, not a member's")]
+    #[error("the identity in the data directory belongs to a host, not a member")]
     NotAMember,
     #[error(transparent)]
     Authority(#[from] AuthorityError),
@@ -68,20 +69,23 @@ pub enum MemberError {
     Driver(#[from] DriverError),
     #[error("cannot open the image store: {0}")]
     Blobs(#[from] BlobError),
-    #[error("cannot make a directory for what links usually carry: {0}")]
-    SiteDays(std::io::Error),
+    #[error("cannot create the bandwidth profile directory: {0}")]
+    BandwidthProfiles(std::io::Error),
     #[error("cannot listen on {addr}: {source}")]
     Listen { addr: std::net::SocketAddr, source: std::io::Error },
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
     #[error(transparent)]
-    Removed(#[from] Removed),
-    /// A panic says why itself, where it happens.
-    #[error("the Raft thread panicked; why stands above")]
+    Removed(#[from] MemberRemoved),
+    /// The panic message has already been printed.
+    #[error("the Raft thread panicked; see the panic message above")]
     Panicked,
 }
 
-/// Runs the member whose things are in `config.data_dir` until it is told to stop.
+/// Runs the member in `config.data_dir` until it receives a stop signal.
+///
+/// # Errors
+/// [`MemberError`] if startup fails, Raft fails, or the member is removed from the cluster.
 pub async fn run(config: Config) -> Result<(), MemberError> {
     let clock = Clock::start();
     let dir = config.data_dir.clone();
@@ -90,7 +94,8 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = Arc::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
-    // Raft and all that carries its messages share a runtime: between a packet and its answer nobody has to be woken.
+    // Raft shares a runtime with the member sessions, so a packet is processed without waking
+    // another thread.
     let pair = Pair::start().map_err(MemberError::Thread)?;
     let raft_runtime = pair.runtime().clone();
     let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
@@ -99,32 +104,32 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         .await
         .map_err(|source| MemberError::Listen { addr: config.api_listen, source })?;
 
-    let peers = Peers::default();
-    let mesh = Mesh::new(own, peers.clone());
-    let (raft, mut driver_end) = start_driver(&config, own, &mesh, &pair)?;
-    let cluster = Cluster::new(raft.clone(), peers.clone(), clock);
+    let peers = PeerSessions::default();
+    let mesh = RaftMesh::new(own, peers.clone());
+    let (raft, mut driver_task) = start_driver(&config, own, &mesh, &pair)?;
+    let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission::new(
         cluster.clone(),
         Arc::clone(&authority),
-        config.certificate_life(),
+        config.certificate_ttl(),
         auditor.clone(),
         clock,
     );
     let blobs = BlobStore::open(&dir)?;
     let metrics = MetricStore::new(clock);
-    let site_days = SiteDays::open(&dir, clock).map_err(MemberError::SiteDays)?;
-    let (heard_tx, heard) = mpsc::channel(HEARD_QUEUE_MAX);
+    let bandwidth_profiles = BandwidthProfiles::open(&dir, clock).map_err(MemberError::BandwidthProfiles)?;
+    let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
 
-    let leader = Leader {
+    let leader = LeaderLoop {
         raft: raft.clone(),
         peers: peers.clone(),
         clock,
         authority: Arc::clone(&authority),
-        silence_max: Duration::from_millis(config.agents.disconnect_after_ms),
+        unreachable_after: Duration::from_millis(config.agents.disconnect_after_ms),
     };
-    tokio::spawn(leader.run(heard));
-    let sessions = Arc::new(Sessions {
+    tokio::spawn(leader.run(agent_events));
+    let sessions = Arc::new(SessionServer {
         cluster: cluster.clone(),
         raft: raft.clone(),
         peers: peers.clone(),
@@ -132,10 +137,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         auditor: auditor.clone(),
         blobs: blobs.clone(),
         metrics: metrics.clone(),
-        heard: heard_tx,
-        arrivals: Arrivals::default(),
-        briefing: Briefing::follow(cluster.clone()),
-        site_days: site_days.clone(),
+        agent_events: agent_events_tx,
+        snapshot_receiver: SnapshotReceiver::default(),
+        cluster_info: ClusterInfo::follow(cluster.clone()),
+        bandwidth_profiles: bandwidth_profiles.clone(),
         mesh,
         runtime: Runtime::current(),
         raft_runtime,
@@ -143,23 +148,23 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     tokio::spawn(Arc::clone(&sessions).run(endpoint.clone()));
     let contacts = bootstrap::contacts(&dir)?;
     let contacts = contacts.into_iter().map(|member| (member.id, member.cluster)).collect();
-    let links = keep_links(endpoint.clone(), sessions, own, contacts);
+    let links = maintain_links(endpoint.clone(), sessions, own, contacts);
     let links = tokio::spawn(links);
-    tokio::spawn(keep_revoked(endpoint.clone(), cluster.clone()));
+    tokio::spawn(sync_revocations(endpoint.clone(), cluster.clone()));
     tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
-    tokio::spawn(site_days.sweep(cluster.clone()));
-    tokio::spawn(recall(cluster.clone(), peers.clone(), clock));
+    tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
+    tokio::spawn(resync(cluster.clone(), peers.clone(), clock));
     tokio::spawn(renew(Arc::clone(&identity), dir.clone(), admission, own));
     tokio::spawn(blobs::replicate(blobs.clone(), cluster.clone(), peers.clone(), clock));
 
     if let Some(schedule) = &config.backup {
-        let backups = Backups {
+        let backups = BackupSource {
             cluster: cluster.clone(),
             blobs: blobs.clone(),
             authority: Arc::clone(&authority),
             clock,
         };
-        tokio::spawn(keep_backups(backups, schedule.clone()));
+        tokio::spawn(run_backup_schedule(backups, schedule.clone()));
     }
 
     let context =
@@ -178,18 +183,18 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     ));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
-    tracing::info!(member = %own, quic = %endpoint.local_addr(), api = %config.api_listen, "member runs");
+    tracing::info!(member = %own, quic = %endpoint.local_addr(), api = %config.api_listen, "member started");
     let end = tokio::select! {
         () = systemd::stop_requested() => {
             tracing::info!("stopping");
             None
         }
         () = systemd::feed_watchdog(|| std::future::ready(())) => None,
-        end = &mut driver_end => Some(end),
-        by = refused(links) => {
-            tracing::error!(%by, "this member was removed from the cluster: it ends for good");
-            if let Err(error) = removal::note(&dir, by) {
-                tracing::error!(%error, "cannot note that; do not start it again");
+        end = &mut driver_task => Some(end),
+        by = wait_for_removal(links) => {
+            tracing::error!(%by, "this member was removed from the cluster; shutting down permanently");
+            if let Err(error) = removal::write_marker(&dir, by) {
+                tracing::error!(%error, "cannot write the removal marker; do not restart this member");
             }
             None
         }
@@ -198,10 +203,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     raft.stop();
     let _ = stop_api.send(());
     let _ = api.await;
-    // The lead is handed over by messages: sessions stay until the driver has ended.
+    // Keep sessions open until the driver exits, because leadership transfer needs them.
     let end = match end {
         Some(end) => Ok(end),
-        None => tokio::time::timeout(RAFT_END, driver_end).await,
+        None => tokio::time::timeout(RAFT_SHUTDOWN_TIMEOUT, driver_task).await,
     };
     endpoint.close(CloseReason::ShuttingDown).await;
     removal::check(&dir)?;
@@ -209,7 +214,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         Ok(Ok(ended)) => Ok(ended?),
         Ok(Err(_)) => Err(MemberError::Panicked),
         Err(_) => {
-            tracing::warn!("Raft takes long to end");
+            tracing::warn!("timed out waiting for Raft to stop");
             Ok(())
         }
     }
@@ -222,7 +227,7 @@ fn bind(
 ) -> Result<Endpoint, MemberError> {
     let options = EndpointOptions {
         software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
-        tcp: Tcp::Served,
+        tcp: TcpListen::Enabled,
         members_runtime: Some(raft_runtime.clone()),
         ..EndpointOptions::default()
     };
@@ -233,9 +238,9 @@ fn bind(
 fn start_driver(
     config: &Config,
     own: MemberId,
-    mesh: &Mesh,
+    mesh: &RaftMesh,
     pair: &Pair,
-) -> Result<(Handle, DriverEnd), MemberError> {
+) -> Result<(RaftHandle, DriverTask), MemberError> {
     let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir))?;
     let options = DriverOptions {
         member: own,
@@ -252,19 +257,19 @@ fn start_driver(
     Ok((handle, pair.runtime().spawn(driver.run())))
 }
 
-/// Waits until another member says that this one was removed; gives that other.
-async fn refused(links: JoinHandle<Option<MemberId>>) -> MemberId {
+/// Waits until a peer reports that this member was removed, and returns that peer.
+async fn wait_for_removal(links: JoinHandle<Option<MemberId>>) -> MemberId {
     match links.await {
         Ok(Some(by)) => by,
         _ => std::future::pending().await,
     }
 }
 
-/// Keeps a dialled session to each other member; calls leave by these. Ends when
-/// one of them refuses this member for good.
-async fn keep_links(
+/// Maintains an outbound session to each other member. Returns a peer's id if it rejects this
+/// member as revoked.
+async fn maintain_links(
     endpoint: Endpoint,
-    sessions: Arc<Sessions>,
+    sessions: Arc<SessionServer>,
     own: MemberId,
     contacts: Vec<(MemberId, std::net::SocketAddr)>,
 ) -> Option<MemberId> {
@@ -274,7 +279,7 @@ async fn keep_links(
     let mut known = contacts;
     let mut up: BTreeMap<MemberId, Session> = BTreeMap::new();
     loop {
-        let members: Vec<_> = addresses(&states.look())
+        let members: Vec<_> = addresses(&states.current())
             .into_iter()
             .filter(|member| member.id != own)
             .map(|member| (member.id, member.cluster))
@@ -284,7 +289,7 @@ async fn keep_links(
             known = members;
         }
         tokio::select! {
-            goes_on = states.changed() => goes_on.then_some(())?,
+            is_running = states.changed() => is_running.then_some(())?,
             event = events.recv() => match event? {
                 LinkEvent::Failed(by, error) if is_removal(&error) => return Some(by),
                 event => handle_link(event, &sessions, &mut up),
@@ -293,7 +298,7 @@ async fn keep_links(
     }
 }
 
-fn handle_link(event: LinkEvent, sessions: &Arc<Sessions>, up: &mut BTreeMap<MemberId, Session>) {
+fn handle_link(event: LinkEvent, sessions: &Arc<SessionServer>, up: &mut BTreeMap<MemberId, Session>) {
     match event {
         LinkEvent::Up(id, session) => {
             tracing::info!(member = %id, "connected");
@@ -306,11 +311,12 @@ fn handle_link(event: LinkEvent, sessions: &Arc<Sessions>, up: &mut BTreeMap<Mem
                 sessions.peers.remove(&session);
             }
         }
-        LinkEvent::Failed(id, ConnectError::Another { addr, found }) => {
+        LinkEvent::Failed(id, ConnectError::WrongMember { addr, found }) => {
             tracing::error!(
                 member = %id, %addr, %found,
-                "another member is at its address; if the cluster was restored from a backup, this \
-                 member is of the lost one: stop it"
+                "found a different member at this peer's address; if the cluster was restored \
+                 from a backup, this member belongs to the old control plane and must be \
+                 stopped"
             );
         }
         LinkEvent::Failed(id, error) => tracing::debug!(member = %id, %error, "cannot connect"),
@@ -318,14 +324,14 @@ fn handle_link(event: LinkEvent, sessions: &Arc<Sessions>, up: &mut BTreeMap<Mem
 }
 
 fn is_removal(error: &ConnectError) -> bool {
-    matches!(error, ConnectError::Refused { refusal: HelloRefusal::Revoked, .. })
+    matches!(error, ConnectError::Rejected { rejection: HelloRejection::Revoked, .. })
 }
 
-async fn keep_revoked(endpoint: Endpoint, cluster: Cluster) {
+async fn sync_revocations(endpoint: Endpoint, cluster: ClusterHandle) {
     let mut states = cluster.watch_throttled();
     let mut current = RevokedSet::default();
     loop {
-        let revoked = revoked_in(&states.look());
+        let revoked = revoked_in(&states.current());
         if revoked != current {
             endpoint.set_revoked(revoked.clone());
             current = revoked;
@@ -339,20 +345,20 @@ async fn keep_revoked(endpoint: Endpoint, cluster: Cluster) {
 fn revoked_in(state: &State) -> RevokedSet {
     RevokedSet {
         peers: state.revoked().copied().collect(),
-        replaced: state.returned().map(|(host, at)| (Peer::Host(host), at)).collect(),
-        first_member: state.restoration().map(|from| from.first_member).unwrap_or_default(),
+        replaced: state.rejoined().map(|(host, at)| (Peer::Host(host), at)).collect(),
+        first_member: state.last_restore().map(|from| from.first_member).unwrap_or_default(),
         ..RevokedSet::default()
     }
 }
 
-/// A member signs its own new certificates.
+/// Renews this member's certificate, signing it with the local copy of the CA.
 async fn renew(
     identity: Arc<IdentityStore>,
     dir: impl AsRef<Path>,
     admission: Admission,
     own: MemberId,
 ) {
-    let refused = |detail| RenewError::Refused(CallRefusal::Rejected(detail));
-    let ask = |csr: Vec<u8>| std::future::ready(admission.renew_member(&csr, own).map_err(refused));
-    keep_renewed(identity, dir.as_ref(), ask).await;
+    let refused = |detail| RenewError::Rejected(CallRejection::Rejected(detail));
+    let sign = |csr: Vec<u8>| std::future::ready(admission.renew_member(&csr, own).map_err(refused));
+    keep_renewed(identity, dir.as_ref(), sign).await;
 }

@@ -1,42 +1,42 @@
-//! Raft's messages on their way out: small ones on the `lease` stream of a session with a member,
-//! snapshots [on their own](crate::snapshot_travel).
+//! Sends Raft messages to other members on the `lease` stream. Snapshots use separate bulk
+//! transfers.
 //!
-//! Any two members dial each other. Both speak on the session that the one with the lower id has dialled, while there is
-//! one: then what QUIC has to acknowledge travels with Raft's answers.
+//! Each pair of members has two sessions. Both prefer the one dialled by the lower id, so that QUIC
+//! ACKs piggyback on Raft responses.
 
 use std::time::Duration;
 
 use novacron_protocol::MemberId;
 use novacron_protocol::version::RAFT_BOTH_WAYS;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_transport::Session;
 use tokio::runtime::Handle as Runtime;
 
-use crate::peers::Peers;
+use crate::peers::PeerSessions;
 use crate::raft::{Outbound, SnapshotDelivery};
 use crate::snapshot_travel;
 
-/// Sends over whatever session there is; Raft copes with loss. Clones are handles to the same one.
+/// Best-effort sender of Raft messages; Raft tolerates loss. Clones share their sessions.
 #[derive(Debug, Clone)]
-pub struct Mesh {
+pub struct RaftMesh {
     own: MemberId,
-    dialled: Peers,
-    /// Of members with lower ids.
-    accepted: Peers,
-    /// Where snapshots are sent from.
+    dialled: PeerSessions,
+    /// Inbound sessions from members with lower ids.
+    accepted: PeerSessions,
+    /// Runtime for snapshot transfers.
     runtime: Runtime,
 }
 
-impl Mesh {
+impl RaftMesh {
     /// Must be called inside a tokio runtime.
-    pub fn new(own: MemberId, dialled: Peers) -> Self {
-        Self { own, dialled, accepted: Peers::default(), runtime: Runtime::current() }
+    pub fn new(own: MemberId, dialled: PeerSessions) -> Self {
+        Self { own, dialled, accepted: PeerSessions::default(), runtime: Runtime::current() }
     }
 
-    /// Member `id` has dialled this one.
+    /// Registers an inbound session from member `id`.
     pub fn handle_accepted(&self, id: MemberId, session: &Session) {
         if id < self.own && session.version() >= RAFT_BOTH_WAYS {
             self.accepted.insert(session.clone());
@@ -48,11 +48,11 @@ impl Mesh {
     }
 }
 
-impl Outbound for Mesh {
-    fn send(&mut self, message: Message) -> bool {
+impl Outbound for RaftMesh {
+    fn send(&mut self, message: RaftMessage) -> bool {
         let to = Peer::Member(message.to);
         let session = self.accepted.session(to).or_else(|| self.dialled.session(to));
-        session.is_some_and(|it| it.try_send(Class::Lease, &FromMember::Raft(message)).is_ok())
+        session.is_some_and(|it| it.try_send(TrafficClass::Lease, &FromMember::Raft(message)).is_ok())
     }
 
     fn slowest_round_trip(&self) -> Duration {

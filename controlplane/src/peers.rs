@@ -1,7 +1,7 @@
-//! Live sessions of this member, by who is on the other end.
+//! Registry of this member's live sessions with hosts and other members.
 
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Body, Session, SessionError};
 use std::collections::BTreeMap;
@@ -10,11 +10,11 @@ use std::time::Duration;
 
 /// Sessions by peer; a newer session of the same peer replaces the older.
 #[derive(Debug, Clone, Default)]
-pub struct Peers {
+pub struct PeerSessions {
     sessions: Arc<RwLock<BTreeMap<Peer, Session>>>,
 }
 
-/// A call that could not be made or was not answered.
+/// Error from an RPC to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("{0} is not connected to this member")]
@@ -23,12 +23,12 @@ pub enum PeerError {
     Session(#[from] SessionError),
 }
 
-impl Peers {
+impl PeerSessions {
     pub fn insert(&self, session: Session) {
         self.sessions.write().expect("no panics under this lock").insert(session.peer(), session);
     }
 
-    /// Forgets a session, unless a newer one has taken its place.
+    /// Removes a session, unless a newer one has replaced it.
     pub fn remove(&self, session: &Session) {
         let mut sessions = self.sessions.write().expect("no panics under this lock");
         let current = sessions.get(&session.peer());
@@ -45,21 +45,24 @@ impl Peers {
         self.sessions.read().expect("no panics under this lock").values().cloned().collect()
     }
 
-    /// The slowest round trip to another member, without queues: one that was stopped for seconds, or
-    /// starved, is no further away for that, and nobody must wait longer for the next leader.
+    /// Returns the largest minimum RTT to another member. The minimum excludes queueing and stalls,
+    /// which must not lengthen the election timeout.
     pub fn slowest_member(&self) -> Duration {
         let sessions = self.sessions.read().expect("no panics under this lock");
         let members = sessions.iter().filter(|(peer, _)| matches!(peer, Peer::Member(_)));
         members.map(|(_, session)| session.stats().rtt_min).max().unwrap_or_default()
     }
 
-    /// Asks `peer` and waits for its answer.
+    /// Makes an RPC to `peer`.
+    ///
+    /// # Errors
+    /// If the peer is not connected or the session fails.
     pub async fn call(
         &self,
         peer: Peer,
-        class: Class,
-        request: &Request,
-    ) -> Result<(Response, Body), PeerError> {
+        class: TrafficClass,
+        request: &CallRequest,
+    ) -> Result<(CallResponse, Body), PeerError> {
         let session = self.session(peer).ok_or(PeerError::NotConnected(peer))?;
         Ok(session.call(class, request).await?)
     }

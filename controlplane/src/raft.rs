@@ -1,12 +1,10 @@
-//! Raft, as a member runs it: raft-rs decides, we carry, keep and apply.
+//! Raft consensus for a control-plane member: networking, storage and the apply loop around
+//! raft-rs.
 //!
-//! ```text
-//!  Cluster handle --Input--> driver thread --Message--> Outbound (sessions)
-//!                               |  ^
-//!             entries, votes -> log store (segments), synced before any message that promises them
-//!                               |
-//!                               '--> State, published after each batch of entries
-//! ```
+//! The [`Driver`] takes proposals and peer messages from a [`Handle`], writes entries and votes to
+//! the write-ahead log (WAL), sends messages through [`Outbound`], and publishes the state after
+//! each applied batch. A message that acknowledges an entry or a vote is sent only after the fsync.
+//!
 //! Only this module and its children name raft-rs types.
 
 mod configuration;
@@ -32,12 +30,12 @@ pub use deliveries::SnapshotDelivery;
 #[cfg(test)]
 pub(crate) use deliveries::to as snapshot_to;
 pub use disk::{Disk, DiskFile};
-pub use driver::{Driver, DriverError, DriverOptions, Outbound, Witness};
-pub use handle::{Handle, LogCopy, SnapshotRefusal};
+pub use driver::{Driver, DriverError, DriverOptions, Outbound, ApplyObserver};
+pub use handle::{RaftHandle, LogCopy, SnapshotRejection};
 pub use metrics::{Distribution, Durations, RaftMetrics};
 pub use pair::Pair;
-pub use proposals::{ProposeRefusal, ReadRefusal};
+pub use proposals::{ProposeRejection, ReadRejection};
 pub use segments::{LogSizes, SECTOR_BYTES, SegmentStore};
 pub use store::{
-    HardState, Loaded, LogStore, SnapshotStore, StoreError, StoredSnapshot, replay_entry,
+    HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot, replay_entry,
 };

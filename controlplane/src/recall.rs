@@ -1,7 +1,7 @@
-//! After a restoration: the leader asks each host, as it comes back, what the lost members had told it
-//! last, and puts that into the state. Until then a host is told nothing.
+//! Resyncs the state from agents after a restore.
 //!
-//! What to make of the answers is decided in `apply`; see `apply/recall.rs`.
+//! The leader asks each reconnecting host for its last desired set and proposes it for merging into
+//! the state. A host receives no new desired set until then.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,41 +12,41 @@ use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::HostId;
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
-use novacron_protocol::replica::ReplicaPart;
+use novacron_protocol::replica::ReplicationSide;
 use novacron_protocol::vm::{DesiredVm, VmState};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Held, HeldError, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, HostState, HostStateError, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Session, SessionError};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::clock::Clock;
-use crate::cluster::{Cluster, ClusterError};
-use crate::peers::Peers;
+use crate::cluster::{ClusterHandle, ClusterError};
+use crate::peers::PeerSessions;
 
-/// Hosts that are asked at once; each answer is a few replicated commands.
-const AT_ONCE: usize = 16;
-/// Pause between two looks at who has come back.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a host may take to answer; it is asked again.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Bytes of VMs in one command: half of what fits, for what is around them.
-const PIECE_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
+/// Number of hosts resynced concurrently. Each needs a few Raft entries.
+const CONCURRENCY: usize = 16;
+/// Interval between checks for reconnected hosts.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a host's response. The request is retried afterwards.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes of VM data per command: half the limit, leaving space for the envelope.
+const BATCH_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
 
-/// Why a host was not taken back yet.
+/// Error from resyncing one host.
 #[derive(Debug, thiserror::Error)]
-enum RecallError {
-    #[error("it does not answer")]
-    Silent,
+enum ResyncError {
+    #[error("the host did not respond")]
+    Timeout,
     #[error(transparent)]
     Session(#[from] SessionError),
-    #[error("it refused: {0}")]
-    Refused(CallRefusal),
-    #[error("its answer makes no sense")]
-    BadAnswer,
+    #[error("the host rejected the request: {0}")]
+    Refused(CallRejection),
+    #[error("the host sent an unexpected response")]
+    UnexpectedResponse,
     #[error(transparent)]
-    Held(#[from] HeldError),
+    Held(#[from] HostStateError),
     #[error(transparent)]
     Codec(#[from] CodecError),
     #[error(transparent)]
@@ -55,107 +55,107 @@ enum RecallError {
     Rejected(String),
 }
 
-/// Asks hosts whenever this member leads a restored cluster. Runs until the member stops.
-pub async fn recall(cluster: Cluster, peers: Peers, clock: Clock) {
+/// Resyncs hosts whenever this member leads a restored cluster. Runs until the member stops.
+pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     let mut states = cluster.watch_throttled();
-    while states.look().restoration().is_none() {
+    while states.current().last_restore().is_none() {
         if !states.changed().await {
             return;
         }
     }
-    let caller = Caller { cluster, clock, slots: Semaphore::new(AT_ONCE) };
-    let (mut asked, mut answers) = (BTreeSet::new(), FuturesUnordered::new());
-    // A host that joined after the backup may come back at any time.
+    let resyncer = HostResyncer { cluster, clock, slots: Semaphore::new(CONCURRENCY) };
+    let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+    // Never finish: a host that joined after the backup may reconnect at any time.
     loop {
-        let look_at = Instant::now() + LOOK_EVERY;
-        if caller.cluster.status().ready {
-            let state = caller.cluster.state();
+        let poll_at = Instant::now() + POLL_INTERVAL;
+        if resyncer.cluster.status().ready {
+            let state = resyncer.cluster.state();
             let due = peers.sessions().into_iter().filter_map(|session| due(&state, session));
-            let due = due.filter(|(host, _)| asked.insert(*host));
-            answers.extend(due.map(|(host, session)| caller.ask(host, session)));
+            let due = due.filter(|(host, _)| pending.insert(*host));
+            tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
         }
-        // One that is mute holds up nobody who comes back meanwhile.
-        while let Ok(Some(host)) = timeout_at(look_at, answers.next()).await {
-            asked.remove(&host);
+        // Stop waiting at the next poll, so that an unresponsive host does not delay others.
+        while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
+            pending.remove(&host);
         }
-        sleep_until(look_at).await;
+        sleep_until(poll_at).await;
     }
 }
 
-/// A host that has to be asked: one that was not since the restoration, or that is not known.
+/// Returns the session's host if it is unknown or has not been resynced since the restore.
 fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     let Peer::Host(id) = session.peer() else { return None };
-    state.host(id).is_none_or(|host| host.is_unasked).then_some((id, session))
+    state.host(id).is_none_or(|host| host.needs_resync).then_some((id, session))
 }
 
-struct Caller {
-    cluster: Cluster,
+struct HostResyncer {
+    cluster: ClusterHandle,
     clock: Clock,
     slots: Semaphore,
 }
 
-impl Caller {
-    async fn ask(&self, host: HostId, session: Session) -> HostId {
+impl HostResyncer {
+    async fn try_resync(&self, host: HostId, session: Session) -> HostId {
         let _slot = self.slots.acquire().await;
-        match self.recall(host, &session).await {
-            Ok(vms) => tracing::info!(%host, vms, "the host has said what it runs"),
-            Err(error) => tracing::info!(%host, %error, "a host is not back yet"),
+        match self.resync(host, &session).await {
+            Ok(vms) => tracing::info!(%host, vms, "resynced host"),
+            Err(error) => tracing::info!(%host, %error, "cannot resync host yet"),
         }
         host
     }
 
-    /// How many VMs the host holds.
-    async fn recall(&self, host: HostId, session: &Session) -> Result<usize, RecallError> {
-        let asked = timeout(PATIENCE, session.call(Class::Command, &Request::Held)).await;
-        let held = match asked.map_err(|_| RecallError::Silent)??.0 {
-            Response::Held(held) => held,
-            Response::Refused(refusal) => return Err(RecallError::Refused(refusal)),
-            _ => return Err(RecallError::BadAnswer),
+    /// Resyncs one host and returns its number of VMs.
+    async fn resync(&self, host: HostId, session: &Session) -> Result<usize, ResyncError> {
+        let pending = timeout(RESPONSE_TIMEOUT, session.call(TrafficClass::Command, &CallRequest::HostState)).await;
+        let held = match pending.map_err(|_| ResyncError::Timeout)??.0 {
+            CallResponse::HostState(held) => held,
+            CallResponse::Rejected(rejection) => return Err(ResyncError::Refused(rejection)),
+            _ => return Err(ResyncError::UnexpectedResponse),
         };
         held.check()?;
-        let Held { inventory, desired, states } = *held;
+        let HostState { inventory, desired, states } = *held;
         if self.cluster.state().host(host).is_none() {
             self.propose(Command::AdoptHost { host, inventory }).await?;
         }
         let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
         let (count, generation) = (vms.len(), desired.generation);
-        let kept =
-            desired.replicas.into_iter().filter(|it| matches!(it.part, ReplicaPart::Kept { .. }));
-        let kept: Vec<_> = kept.map(|replica| replica.vm).collect();
-        for held in pieces(desired.vms.into_iter().zip(states))? {
-            self.propose(Command::Recall { host, held }).await?;
+        let replicas =
+            desired.replicas.into_iter().filter(|it| matches!(it.side, ReplicationSide::Receiver { .. }));
+        let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
+        for held in batches(desired.vms.into_iter().zip(states))? {
+            self.propose(Command::ResyncVms { host, held }).await?;
         }
-        if !kept.is_empty() {
-            self.propose(Command::RecallReplicas { host, vms: kept }).await?;
+        if !replicas.is_empty() {
+            self.propose(Command::ResyncReplicas { host, vms: replicas }).await?;
         }
-        self.propose(Command::EndRecall { host, generation, vms }).await?;
+        self.propose(Command::FinishResync { host, generation, vms }).await?;
         Ok(count)
     }
 
-    async fn propose(&self, command: Command) -> Result<(), RecallError> {
+    async fn propose(&self, command: Command) -> Result<(), ResyncError> {
         let envelope = Envelope::system(self.clock.timestamp(), command);
         let written = self.cluster.propose(envelope).await?;
-        written.applied.map(drop).map_err(|refusal| RecallError::Rejected(refusal.to_string()))
+        written.applied.map(drop).map_err(|rejection| ResyncError::Rejected(rejection.to_string()))
     }
 }
 
-/// As many VMs together as fit one command.
-fn pieces(
+/// Splits VMs into batches that each fit in one command.
+fn batches(
     held: impl Iterator<Item = (DesiredVm, VmState)>,
 ) -> Result<Vec<Vec<(DesiredVm, VmState)>>, CodecError> {
-    let mut pieces = Vec::new();
-    let (mut piece, mut bytes) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let (mut batch, mut bytes) = (Vec::new(), 0);
     for vm in held {
         let len = codec::encode(&vm)?.len();
-        if bytes + len > PIECE_BYTES_MAX && !piece.is_empty() {
-            pieces.push(std::mem::take(&mut piece));
+        if bytes + len > BATCH_BYTES_MAX && !batch.is_empty() {
+            batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
         bytes += len;
-        piece.push(vm);
+        batch.push(vm);
     }
-    if !piece.is_empty() {
-        pieces.push(piece);
+    if !batch.is_empty() {
+        batches.push(batch);
     }
-    Ok(pieces)
+    Ok(batches)
 }

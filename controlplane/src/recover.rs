@@ -1,10 +1,8 @@
-//! `novacron-controlplane recover`: one member goes on alone, because a majority is lost for good.
+//! `novacron-controlplane recover`: forces a single-member cluster after permanent loss of quorum.
 //!
-//! Works on the data of a member that is stopped, and asks the others whether they are there: as long as
-//! one answers, nothing is lost for good. The log is replaced by a snapshot in one durable step, so there
-//! is no state between the old group and the new one. In the new one this member is the only voter, the
-//! others are refused for ever ([`crate::removal`] ends them), and terms begin so far ahead that agents
-//! who hear both groups follow the new one.
+//! It works on a stopped member's data directory and refuses if any other member is reachable. The
+//! log is atomically replaced by a snapshot in which this member is the only voter and the others
+//! are revoked. The term jumps far ahead, so agents that reach both groups follow the new one.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use novacron_controlplane_core::command::DecodeCommandError;
-use novacron_controlplane_core::{Command, Envelope, Refusal, State};
+use novacron_controlplane_core::{Command, Envelope, Rejection, State};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::codec::CodecError;
@@ -26,79 +24,82 @@ use novacron_transport::{
 
 use crate::bootstrap::{self, BootstrapError};
 use crate::config::Config;
-use crate::raft::{Loaded, LogStore as _, SegmentStore, StoreError, StoredSnapshot, replay_entry};
-use crate::removal::{self, Removed};
+use crate::raft::{LoadedLog, LogStore as _, SegmentStore, StoreError, StoredSnapshot, replay_entry};
+use crate::removal::{self, MemberRemoved};
 
-/// The new group's terms begin at the next multiple: an old group that still runs holds no million
-/// elections before it hears of the new one.
-const TERMS: u64 = 1_000_000;
-/// Entries that are passed over, so that no index means two things: more than are written while a
-/// member is away.
-const ENTRIES: u64 = 1_000_000_000;
-/// How long another member may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The recovered term is the next multiple of this, which a surviving old group cannot reach
+/// through elections.
+const TERM_JUMP: u64 = 1_000_000;
+/// Log indexes to skip, so that none is reused: more than the old group can have written without
+/// this member.
+const INDEX_JUMP: u64 = 1_000_000_000;
+/// Timeout for connecting to another member.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a member cannot go on alone.
+/// Error from forcing a single-member cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("the identity in the data directory is a host's, not a member's")]
+    #[error("the identity in the data directory belongs to a host, not a member")]
     NotAMember,
     #[error(transparent)]
-    Removed(#[from] Removed),
-    #[error("cannot read the log of this member, which has to be stopped")]
+    Removed(#[from] MemberRemoved),
+    #[error("cannot read this member's log; the member must be stopped")]
     Store(#[from] StoreError),
     #[error("cannot read the snapshot in the log")]
     Snapshot(#[from] RecordError),
     #[error("cannot read entry {index}")]
     Entry { index: LogIndex, source: DecodeCommandError },
-    #[error("this member never learned the cluster's state: there is nothing to go on with")]
+    #[error("this member never received the cluster state, so it cannot be recovered from")]
     Empty,
-    #[error("{0} is the only member: start it, nothing is missing")]
+    #[error("{0} is the only member and needs no recovery; start it normally")]
     Alone(Name),
-    #[error("cannot ask the other members: {0}")]
+    #[error("cannot probe the other members: {0}")]
     Endpoint(std::io::Error),
     #[error(
-        "{0}: not lost. Start as many as can be started: with a majority all goes on, and nothing is \
-         lost. Only when that is impossible for good: stop every member but the one that goes on"
+        "{0}. Start as many members as possible: with a quorum the cluster resumes without \
+         data loss. If that is permanently impossible, stop all other members and retry"
     )]
-    Answered(String),
-    #[error("the cluster is called {actual}, not {given}: nothing is changed")]
+    PeerReachable(String),
+    #[error("the cluster is called {actual}, not {given}; no changes were made")]
     WrongName { actual: Name, given: Name },
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     #[error("the state does not fit a snapshot: {0}")]
     Codec(#[from] CodecError),
     #[error(transparent)]
     Contacts(#[from] BootstrapError),
 }
 
-/// A member that could go on alone, with what that would cost. Its log is locked.
+/// A recovery that is checked but not yet executed. Holds the lock on the member's log.
 #[derive(Debug)]
-pub struct Recovery {
+pub struct QuorumRecovery {
     store: SegmentStore,
     own: MemberId,
     state: State,
-    prospect: Prospect,
+    plan: RecoveryPlan,
 }
 
-/// What an operator has to know before.
+/// Summary that the operator reviews before confirming a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prospect {
+pub struct RecoveryPlan {
     pub cluster: Name,
     pub member: Name,
     pub term: Term,
     pub last: LogIndex,
     pub committed: LogIndex,
-    /// When the newest command was written that this member has.
+    /// Timestamp of the newest command in this member's log.
     pub newest: Timestamp,
     pub now: Timestamp,
     pub others: Vec<(Name, SocketAddr)>,
 }
 
-impl Recovery {
-    /// Reads the log, and makes sure that no other member answers. Changes nothing.
+impl QuorumRecovery {
+    /// Reads the log and checks that no other member is reachable. Makes no changes.
+    ///
+    /// # Errors
+    /// If the log is locked or unreadable, or recovery is unnecessary.
     pub async fn examine(config: &Config, clock: &Clock) -> Result<Self, RecoverError> {
         let dir = &config.data_dir;
         removal::check(dir)?;
@@ -116,8 +117,8 @@ impl Recovery {
         if others.is_empty() {
             return Err(RecoverError::Alone(member.name.clone()));
         }
-        expect_silence(identity, &others).await?;
-        let prospect = Prospect {
+        ensure_unreachable(identity, &others).await?;
+        let plan = RecoveryPlan {
             cluster: cluster.name.clone(),
             member: member.name.clone(),
             term: loaded.hard_state.term,
@@ -127,34 +128,38 @@ impl Recovery {
             now: clock.timestamp(),
             others: others.into_iter().map(|(_, name, address)| (name, address)).collect(),
         };
-        Ok(Self { store, own, state, prospect })
+        Ok(Self { store, own, state, plan })
     }
 
-    pub fn prospect(&self) -> &Prospect {
-        &self.prospect
+    pub fn plan(&self) -> &RecoveryPlan {
+        &self.plan
     }
 
-    /// Makes this member the only voter. `confirmed` is the cluster's name, as the operator typed it.
-    pub fn carry_out(mut self, config: &Config, confirmed: &Name) -> Result<(), RecoverError> {
-        let Prospect { cluster, term, last, now, .. } = &self.prospect;
+    /// Makes this member the only voter. `confirmed` is the cluster name that the operator typed.
+    ///
+    /// # Errors
+    /// If the name does not match or the log cannot be written.
+    pub fn execute(mut self, config: &Config, confirmed: &Name) -> Result<(), RecoverError> {
+        let RecoveryPlan { cluster, term, last, now, .. } = &self.plan;
         if confirmed != cluster {
             let (actual, given) = (cluster.clone(), confirmed.clone());
             return Err(RecoverError::WrongName { actual, given });
         }
-        let index = LogIndex(last.0.saturating_add(ENTRIES));
-        let term = Term((term.0 / TERMS + 1) * TERMS);
+        let index = LogIndex(last.0.saturating_add(INDEX_JUMP));
+        let term = Term((term.0 / TERM_JUMP + 1) * TERM_JUMP);
         let command = Command::Recover { survivor: self.own, last: *last };
         self.state.apply(index, &Envelope::system(*now, command))?;
-        let (snapshot, hard_state) = StoredSnapshot::alone(&self.state, self.own, term)?;
-        // Before the log: a member without contacts finds the others in its state.
-        bootstrap::forget_contacts(&config.data_dir)?;
+        let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
+        // Clear contacts first: after a crash here, the old state still lists the other members.
+        bootstrap::clear_contacts(&config.data_dir)?;
         Ok(self.store.install_snapshot(&snapshot, hard_state)?)
     }
 }
 
-/// The state after the last entry, committed or not: who could say that it was not is gone.
-fn replay(loaded: &Loaded) -> Result<State, RecoverError> {
-    let mut state = loaded.snapshot.open()?;
+/// Applies all entries, including those not known to be committed: the lost members may have
+/// committed them.
+fn replay(loaded: &LoadedLog) -> Result<State, RecoverError> {
+    let mut state = loaded.snapshot.decode()?;
     for entry in &loaded.entries {
         let failed = |source| RecoverError::Entry { index: entry.index, source };
         replay_entry(&mut state, entry).map_err(failed)?;
@@ -162,14 +167,14 @@ fn replay(loaded: &Loaded) -> Result<State, RecoverError> {
     Ok(state)
 }
 
-/// Fails when one of `others` is there.
-async fn expect_silence(
+/// Fails if any of `others` is reachable.
+async fn ensure_unreachable(
     identity: Identity,
     others: &[(MemberId, Name, SocketAddr)],
 ) -> Result<(), RecoverError> {
     let options = EndpointOptions {
         software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
-        connect_timeout: PATIENCE,
+        connect_timeout: PROBE_TIMEOUT,
         ..EndpointOptions::default()
     };
     let any: SocketAddr = match others.iter().all(|(_, _, address)| address.is_ipv4()) {
@@ -178,29 +183,29 @@ async fn expect_silence(
     };
     let endpoint = Endpoint::bind(any, IdentityStore::new(identity), options);
     let endpoint = endpoint.map_err(RecoverError::Endpoint)?;
-    let answers = others.iter().map(|other| ask(&endpoint, other));
-    let answers: Vec<String> = join_all(answers).await.into_iter().flatten().collect();
+    let reachable = others.iter().map(|other| probe(&endpoint, other));
+    let reachable: Vec<String> = join_all(reachable).await.into_iter().flatten().collect();
     endpoint.close(CloseReason::Finished).await;
-    match answers.is_empty() {
+    match reachable.is_empty() {
         true => Ok(()),
-        false => Err(RecoverError::Answered(answers.join(", "))),
+        false => Err(RecoverError::PeerReachable(reachable.join(", "))),
     }
 }
 
-/// What a member that is there says.
-async fn ask(
+/// Connects to a member and returns a description if it is reachable.
+async fn probe(
     endpoint: &Endpoint,
     (id, name, address): &(MemberId, Name, SocketAddr),
 ) -> Option<String> {
     match endpoint.connect(*address, Some(Peer::Member(*id))).await {
-        Ok(_) => Some(format!("{name} answers at {address}")),
-        // Nobody, or somebody else: a new member on the old one's machine.
+        Ok(_) => Some(format!("{name} is reachable at {address}")),
+        // An untrusted peer is a different member that reuses the address.
         Err(ConnectError::Unreachable { .. } | ConnectError::Untrusted { .. }) => None,
-        Err(error) => Some(format!("{name} answers: {error}")),
+        Err(error) => Some(format!("{name} is reachable: {error}")),
     }
 }
 
-impl fmt::Display for Prospect {
+impl fmt::Display for RecoveryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, member, term, last, committed, .. } = self;
         let (newest, age_s) = (UtcTime(self.newest), (self.now - self.newest).0 / 1000);
@@ -211,18 +216,18 @@ impl fmt::Display for Prospect {
         writeln!(f, "  last entry      {last}, up to {committed} known to be committed")?;
         writeln!(f, "  newest change   {newest}, {age_s} s ago")?;
         for (name, address) in &self.others {
-            writeln!(f, "  no answer from  {name} at {address}")?;
+            writeln!(f, "  unreachable      {name} at {address}")?;
         }
         write!(
             f,
-            "\nIf {member} goes on alone:\n\
-             - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, also if it was acknowledged. Run this on each\n  \
-             member whose disk is left, and go on with the one that has the highest term, and of those\n  \
+            "\nIf {member} becomes the only member:\n\
+             - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, even if it was acknowledged. Run this on each\n  \
+             member whose disk survives, and recover the one with the highest term, then\n  \
              the highest last entry.\n\
-             - {names} can never come back: they are refused, and end by themselves. Switch them off,\n  \
+             - {names} will be revoked permanently and exit when they connect. Switch them off,\n  \
              and keep them off until their data directories are moved away.\n\
-             - VMs run on. Each host is asked what it was told last before it is told anything.\n\
-             If a majority of the members can be started in any way, do that instead: nothing is lost.\n"
+             - VMs keep running. The state is resynced from each host before the host gets updates.\n\
+             If a majority of the members can be started in any way, do that instead: no data is lost.\n"
         )
     }
 }
@@ -232,10 +237,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operator_is_told_what_is_lost() {
+    fn plan_warns_about_data_loss() {
         let name = |text: &str| text.parse::<Name>().unwrap();
         let address = |n| SocketAddr::from(([10, 0, 0, n], 7410));
-        let prospect = Prospect {
+        let plan = RecoveryPlan {
             cluster: name("lab"),
             member: name("m1"),
             term: Term(7),
@@ -245,7 +250,7 @@ mod tests {
             now: Timestamp(1_766_000_180_500),
             others: vec![(name("m2"), address(2)), (name("m3"), address(3))],
         };
-        insta::assert_snapshot!(prospect.to_string(), @r"
+        insta::assert_snapshot!(plan.to_string(), @r"
         member m1 of cluster lab
           term            7
           last entry      4711, up to 4709 known to be committed

@@ -1,8 +1,7 @@
-//! A member that was removed ends, and never runs again on this data.
+//! Marker file that stops a removed member from running again.
 //!
-//! The others refuse it for good, but with enough of its like about it could still make a group that
-//! answers agents and clients: the old majority, after one member went on without it
-//! ([`crate::recover`]). So the first refusal is put on disk, and ends the process.
+//! Removed members could otherwise form their own quorum, such as the old majority after a forced
+//! recovery. The first rejection by a peer is therefore persisted, and the process exits.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,28 +10,28 @@ use novacron_protocol::MemberId;
 
 use crate::files;
 
-/// What ends a member for good.
+/// Error for a data directory whose member was removed from the cluster.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this member was removed from the cluster, or the cluster went on without it: {} is of no use any \
-     more. Move it away; `novacron member add` on another machine prints how to join again",
+    "this member was removed from the cluster, or the cluster was recovered without it. Move \
+     {} away; `novacron member add` on another machine prints how to join again",
     dir.display()
 )]
-pub struct Removed {
+pub struct MemberRemoved {
     dir: PathBuf,
 }
 
 const FILE: &str = "removed";
 
-/// Makes it durable that the member in `dir` was refused by member `by`.
-pub(crate) fn note(dir: &Path, by: MemberId) -> io::Result<()> {
+/// Durably records that member `by` rejected the member in `dir` as removed.
+pub(crate) fn write_marker(dir: &Path, by: MemberId) -> io::Result<()> {
     files::replace(&dir.join(FILE), format!("refused by member {by}\n").as_bytes())
 }
 
-/// Refuses to go on with what is in `dir` if its member was removed.
-pub(crate) fn check(dir: &Path) -> Result<(), Removed> {
+/// Fails if `dir` contains the removal marker.
+pub(crate) fn check(dir: &Path) -> Result<(), MemberRemoved> {
     match dir.join(FILE).exists() {
-        true => Err(Removed { dir: dir.to_owned() }),
+        true => Err(MemberRemoved { dir: dir.to_owned() }),
         false => Ok(()),
     }
 }

@@ -1,23 +1,23 @@
-//! How a lost control plane comes back: a backup becomes the first member of a new one.
+//! Restores a lost control plane from a backup, as the first member of a new Raft group.
 //!
-//! The cluster stays the same to hosts and users: its id, its CA, its tokens. Its members are new, and
-//! what they count goes on from where no lost member can have got to, so that hosts which hear both
-//! follow the restored ones. The identity file is written last, as in [`crate::bootstrap`].
+//! The cluster id, CA and tokens are preserved. Member ids, terms and indexes restart beyond any
+//! value that the old members can have reached, so hosts that reach both groups follow the new one.
+//! The identity file is written last, as in bootstrap.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use novacron_backup::{About, Archive, BackupError, Images, Key, Part};
-use novacron_controlplane_core::apply::Beginning;
+use novacron_backup::{BackupManifest, Archive, BackupError, ImageInclusion, BackupKey, ArchiveEntry};
+use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::{NewMember, NewUser};
 use novacron_controlplane_core::user::Role;
-use novacron_controlplane_core::{Refusal, State};
+use novacron_controlplane_core::{Rejection, State};
 use novacron_daemon::Clock;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::record::{self, RecordError};
-use novacron_protocol::wire::raft::Entry;
+use novacron_protocol::wire::raft::RaftEntry;
 use novacron_protocol::{Digest, ImageId, LogIndex, MemberId, Term, UserId};
 use novacron_transport::authority::key_digest;
 use novacron_transport::{ClusterAuthority, KeyRequest};
@@ -31,14 +31,14 @@ use crate::bootstrap::{self, BootstrapError};
 use crate::config::Config;
 use crate::raft::replay_entry;
 
-/// The user that a restoration makes, or gives a new token: nobody may have one from before.
+/// Admin user that a restore creates or re-keys, because all earlier tokens may be lost.
 const ADMIN: &str = "restorer";
-/// Longest CA file that is read; ours have 1 KiB.
+/// Maximum size of the CA file in a backup. A typical one is 1 KiB.
 const AUTHORITY_BYTES_MAX: u64 = 64 << 10;
-/// Bytes of a blob that are taken at once.
-const PIECE_BYTES: usize = 256 << 10;
+/// Buffer size for copying blobs.
+const BUFFER_BYTES: usize = 256 << 10;
 
-/// Why a backup did not become a member.
+/// Error from restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("cannot read the backup")]
@@ -50,35 +50,39 @@ pub enum RestoreError {
     #[error("entry {index} of the backup cannot be applied: {detail}")]
     Entry { index: LogIndex, detail: String },
     #[error(transparent)]
-    Refused(#[from] Refusal),
-    #[error("cannot keep an image")]
+    Refused(#[from] Rejection),
+    #[error("cannot store an image")]
     Blob(#[from] BlobError),
     #[error(transparent)]
     Member(#[from] BootstrapError),
 }
 
-/// What a restoration has made.
+/// Result of [`restore`].
 #[derive(Debug)]
-pub struct Restored {
-    pub about: About,
-    /// The last entry that was taken over.
+pub struct RestoreSummary {
+    pub about: BackupManifest,
+    /// Index of the last restored log entry.
     pub index: LogIndex,
     pub member: MemberId,
-    /// The CLI context file of its admin.
+    /// Path of the CLI context file with the new admin token.
     pub context: PathBuf,
-    /// Images whose content is not there: they have to be imported again.
-    pub lacking: Vec<String>,
+    /// Images whose contents are not in the backup and must be imported again.
+    pub missing_images: Vec<String>,
 }
 
-/// Makes the first member of a cluster that comes back from `backup`, as of entry `to` or the last.
+/// Restores `backup` into `config.data_dir`, at log index `to` or at its last entry.
+///
+/// # Errors
+/// If the backup cannot be decrypted or is corrupt, `to` is out of range, or the directory is in
+/// use.
 pub fn restore(
     config: &Config,
     backup: impl Read,
-    key: &Key,
+    key: &BackupKey,
     to: Option<LogIndex>,
     clock: &Clock,
     runtime: &Runtime,
-) -> Result<Restored, RestoreError> {
+) -> Result<RestoreSummary, RestoreError> {
     let addresses = config.addresses().map_err(BootstrapError::from)?;
     let mut archive = Archive::open(novacron_backup::open(backup, key)?)?;
     let about = archive.about().clone();
@@ -88,58 +92,58 @@ pub fn restore(
         return Err(RestoreError::Index { wanted: index, first, last });
     }
     let dir = bootstrap::prepare(&config.data_dir)?;
-    let content = Content::read(&mut archive, &dir, index, runtime)?;
+    let content = BackupContent::read(&mut archive, &dir, index, runtime)?;
     let (authority, state, blobs) = (content.authority, content.state, content.blobs);
 
     let at = clock.timestamp();
     let member = state.first_member_after(at);
     let request = KeyRequest::generate().map_err(BootstrapError::from)?;
     let ips = [addresses.cluster.ip(), addresses.api.ip()];
-    let life = config.certificate_life();
-    let signed = authority.sign_member(request.csr(), member, &ips, life);
+    let ttl = config.certificate_ttl();
+    let signed = authority.sign_member(request.csr(), member, &ips, ttl);
     let certificate = signed.map_err(BootstrapError::from)?;
     let key = key_digest(request.csr()).map_err(BootstrapError::from)?;
     let identity = request.into_identity(&certificate, authority.certificate());
     let identity = identity.map_err(BootstrapError::from)?;
 
     let images = match about.images {
-        Images::Included => held_images(&state, &blobs, runtime),
-        Images::LeftOut => BTreeSet::new(),
+        ImageInclusion::Included => complete_images(&state, &blobs, runtime),
+        ImageInclusion::LeftOut => BTreeSet::new(),
     };
-    let lacking = state.images().filter(|image| !images.contains(&image.id));
-    let lacking = lacking.map(|image| image.name.to_string()).collect();
+    let missing_images = state.images().filter(|image| !images.contains(&image.id));
+    let missing_images = missing_images.map(|image| image.name.to_string()).collect();
     let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
     let name = config.member_name().map_err(BootstrapError::from)?;
-    let state = state.restored(&Beginning {
+    let state = state.restored(&RestoreParams {
         at,
         member: NewMember { id: member, name, addresses, key },
         admin: NewUser {
             id: admin.user,
-            name: ADMIN.parse().expect("it is a name"),
+            name: ADMIN.parse().expect("ADMIN is a valid name"),
             role: Role::Admin,
             secret: admin.secret.digest(),
         },
         images,
     })?;
-    // With a term that no lost member had.
+    // Use a term that no old member can have reached.
     bootstrap::write_first_log(&dir, &state, member, Term(state.applied().0))?;
     authority.save(&dir).map_err(BootstrapError::from)?;
     let context = dir.join("admin.toml");
     let endpoint = format!("https://{}", addresses.api);
     bootstrap::write_context(&context, &endpoint, &admin, &authority.certificate_pem())?;
     identity.save(&dir).map_err(BootstrapError::from)?;
-    Ok(Restored { about, index, member, context, lacking })
+    Ok(RestoreSummary { about, index, member, context, missing_images })
 }
 
-/// What there is in a backup; blobs are on disk already.
-struct Content {
+/// Contents of a backup. Its blobs have already been written to the store.
+struct BackupContent {
     authority: ClusterAuthority,
     state: State,
     blobs: BlobStore,
 }
 
-impl Content {
-    /// Reads an archive to its end: before that it is not known to be whole.
+impl BackupContent {
+    /// Reads the archive to its end, which is required to detect truncation.
     fn read(
         archive: &mut Archive<impl Read>,
         dir: &Path,
@@ -151,28 +155,28 @@ impl Content {
         let mut state = State::default();
         while let Some(part) = archive.next_part()? {
             match part {
-                Part::About => {}
-                Part::Authority => {
+                ArchiveEntry::About => {}
+                ArchiveEntry::Authority => {
                     let text = read_all(archive, AUTHORITY_BYTES_MAX)?;
                     let read = ClusterAuthority::from_pem(&String::from_utf8_lossy(&text));
                     authority = Some(read.map_err(BootstrapError::from)?);
                 }
-                Part::State => {
+                ArchiveEntry::State => {
                     let record = read_all(archive, RECORD_BYTES_MAX as u64)?;
                     if !record.is_empty() {
                         state = State::from_snapshot(&record)?;
                     }
                 }
-                Part::Log => {
+                ArchiveEntry::Log => {
                     let record = read_all(archive, RECORD_BYTES_MAX as u64)?;
-                    replay(&mut state, record::open(LOG_FORMAT, &record)?, to)?;
+                    replay(&mut state, record::decode(LOG_FORMAT, &record)?, to)?;
                 }
-                Part::Blob(digest) => {
-                    runtime.block_on(keep_blob(&blobs, digest, archive))?;
+                ArchiveEntry::Blob(digest) => {
+                    runtime.block_on(store_blob(&blobs, digest, archive))?;
                 }
             }
         }
-        let authority = authority.expect("an archive without a CA is no archive");
+        let authority = authority.expect("the archive reader requires a CA");
         Ok(Self { authority, state, blobs })
     }
 }
@@ -184,25 +188,25 @@ fn read_all(part: &mut impl Read, bytes_max: u64) -> Result<Vec<u8>, BackupError
 }
 
 /// Applies entries up to `to`.
-fn replay(state: &mut State, entries: Vec<Entry>, to: LogIndex) -> Result<(), RestoreError> {
+fn replay(state: &mut State, entries: Vec<RaftEntry>, to: LogIndex) -> Result<(), RestoreError> {
     for entry in entries.into_iter().take_while(|entry| entry.index <= to) {
         let failed = |detail| RestoreError::Entry { index: entry.index, detail };
         if entry.index != state.applied().next() {
-            return Err(failed(format!("it comes after {}", state.applied())));
+            return Err(failed(format!("the previous entry is {}", state.applied())));
         }
         replay_entry(state, &entry).map_err(|error| failed(error.to_string()))?;
     }
     Ok(())
 }
 
-/// Stores a blob as it comes, checked against its digest.
-async fn keep_blob(
+/// Streams a blob into the store, verifying its digest.
+async fn store_blob(
     blobs: &BlobStore,
     digest: Digest,
     content: &mut impl Read,
 ) -> Result<(), RestoreError> {
     let mut upload = blobs.upload(digest).await?;
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let len = content.read(&mut buffer).map_err(BackupError::from)?;
         if len == 0 {
@@ -213,15 +217,15 @@ async fn keep_blob(
     }
 }
 
-/// Images of which every blob is there. One that was deleted after entry `--to-index` is not.
-fn held_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTreeSet<ImageId> {
-    let is_whole = |image: &ImageId| {
+/// Returns the images whose blobs are all present. An image deleted after `--to-index` has none.
+fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTreeSet<ImageId> {
+    let is_complete = |image: &ImageId| {
         runtime.block_on(async {
             let digests = blobs.blobs_of([*image]).await?;
-            blobs.promised(digests).await.map(drop)
+            blobs.touch_all(digests).await.map(drop)
         })
     };
-    state.images().map(|image| image.id).filter(|image| is_whole(image).is_ok()).collect()
+    state.images().map(|image| image.id).filter(|image| is_complete(image).is_ok()).collect()
 }
 
 impl From<io::Error> for RestoreError {

@@ -1,4 +1,4 @@
-//! Sessions that come in: newcomers, agents, other members.
+//! Serves inbound sessions from agents, other members and joining nodes.
 
 use std::sync::Arc;
 
@@ -7,111 +7,112 @@ use novacron_controlplane_core::Actor;
 use novacron_hde::telemetry::{BatchDecoder, BatchError};
 use novacron_protocol::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{HostId, MemberId, Term};
-use novacron_transport::{CloseReason, Endpoint, Incoming, IncomingCall, Session, SessionError};
+use novacron_transport::{CloseReason, Endpoint, IncomingPeer, IncomingCall, Session, SessionError};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::admission::{Admission, addresses};
 use crate::audit::Auditor;
 use crate::blobs::BlobStore;
-use crate::cluster::Cluster;
-use crate::leader::{Heard, Word};
-use crate::mesh::Mesh;
-use crate::peers::Peers;
-use crate::raft::{Handle, SnapshotRefusal};
-use crate::site_days::SiteDays;
-use crate::snapshot_travel::Arrivals;
+use crate::cluster::ClusterHandle;
+use crate::leader::{AgentEvent, AgentMessage};
+use crate::mesh::RaftMesh;
+use crate::peers::PeerSessions;
+use crate::raft::{RaftHandle, SnapshotRejection};
+use crate::site_days::BandwidthProfiles;
+use crate::snapshot_travel::SnapshotReceiver;
 use crate::telemetry::MetricStore;
 
-/// Joins that are answered at once; more wait. Each is a replicated command.
-const JOINS_AT_ONCE: usize = 16;
-/// Calls of one peer that are answered at once; more wait.
-const CALLS_AT_ONCE: usize = 64;
+/// Maximum concurrent joins. Each costs a Raft entry.
+const CONCURRENT_JOINS_MAX: usize = 16;
+/// Maximum concurrent RPCs per peer.
+const CONCURRENT_CALLS_MAX: usize = 64;
 
-/// What answering peers needs.
+/// Dispatches the messages and RPCs of all sessions.
 #[derive(Debug)]
-pub struct Sessions {
-    pub cluster: Cluster,
-    pub raft: Handle,
-    pub peers: Peers,
+pub struct SessionServer {
+    pub cluster: ClusterHandle,
+    pub raft: RaftHandle,
+    pub peers: PeerSessions,
     pub admission: Admission,
     pub auditor: Auditor,
     pub blobs: BlobStore,
     pub metrics: MetricStore,
-    pub heard: mpsc::Sender<Heard>,
-    pub arrivals: Arrivals,
-    pub briefing: watch::Receiver<Briefing>,
-    pub site_days: SiteDays,
-    pub mesh: Mesh,
-    /// Where Raft's messages and proposals are taken in, and where all else is.
+    pub agent_events: mpsc::Sender<AgentEvent>,
+    pub snapshot_receiver: SnapshotReceiver,
+    pub cluster_info: watch::Receiver<ClusterInfo>,
+    pub bandwidth_profiles: BandwidthProfiles,
+    pub mesh: RaftMesh,
+    /// Runtime for Raft messages and forwarded proposals. Other work uses `runtime`.
     pub raft_runtime: Runtime,
     pub runtime: Runtime,
 }
 
-/// What every agent is told, at connect and on change.
+/// The leader and member addresses, sent to each agent on connect and on change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Briefing {
+pub struct ClusterInfo {
     leadership: (Term, Option<MemberId>),
     members: Vec<MemberAddress>,
 }
 
-impl Briefing {
-    /// Follows the cluster, so that sessions wake only for what concerns them.
-    pub fn follow(cluster: Cluster) -> watch::Receiver<Self> {
-        let (briefing_tx, briefing) = watch::channel(Self::default());
+impl ClusterInfo {
+    /// Spawns a task that derives this value from the state, so that sessions wake only when it
+    /// changes.
+    pub fn follow(cluster: ClusterHandle) -> watch::Receiver<Self> {
+        let (cluster_info_tx, cluster_info) = watch::channel(Self::default());
         tokio::spawn(async move {
             let (mut status, mut states) = (cluster.watch_status(), cluster.watch_throttled());
             loop {
                 let now = *status.borrow_and_update();
-                let members = addresses(&states.look());
+                let members = addresses(&states.current());
                 let next = Self { leadership: (now.term, now.leader), members };
-                briefing_tx.send_if_modified(|current| {
+                cluster_info_tx.send_if_modified(|current| {
                     let changed = *current != next;
                     *current = next;
                     changed
                 });
-                let goes_on = tokio::select! {
+                let is_running = tokio::select! {
                     changed = status.changed() => changed.is_ok(),
-                    goes_on = states.changed() => goes_on,
+                    is_running = states.changed() => is_running,
                 };
-                if !goes_on {
+                if !is_running {
                     return;
                 }
             }
         });
-        briefing
+        cluster_info
     }
 }
 
-impl Sessions {
-    /// Serves whoever comes in until the endpoint closes.
+impl SessionServer {
+    /// Accepts and serves sessions until the endpoint closes.
     pub async fn run(self: Arc<Self>, endpoint: Endpoint) {
-        let joins = Arc::new(Semaphore::new(JOINS_AT_ONCE));
+        let joins = Arc::new(Semaphore::new(CONCURRENT_JOINS_MAX));
         while let Some(incoming) = endpoint.accept().await {
             match incoming {
-                Incoming::Session(session) => {
+                IncomingPeer::Session(session) => {
                     let runtime = match session.peer() {
                         Peer::Member(_) => &self.raft_runtime,
                         Peer::Host(_) => &self.runtime,
                     };
                     runtime.spawn(Arc::clone(&self).serve(session));
                 }
-                Incoming::Refused(refused) => {
+                IncomingPeer::Rejected(refused) => {
                     let actor = Actor::Unknown { address: refused.from.ip().to_string() };
                     self.auditor.record(actor, "session", refused.reason.to_string());
                 }
-                Incoming::Join(exchange) => {
+                IncomingPeer::Join(exchange) => {
                     let (admission, joins) = (self.admission.clone(), Arc::clone(&joins));
                     tokio::spawn(async move {
-                        if let Ok(_turn) = joins.acquire().await {
+                        if let Ok(_permit) = joins.acquire().await {
                             admission.handle(exchange).await;
                         }
                     });
@@ -120,11 +121,11 @@ impl Sessions {
         }
     }
 
-    /// Takes a session that this member has dialled to another.
+    /// Registers an outbound session to another member and receives its Raft messages.
     pub fn handle_dialled(self: &Arc<Self>, id: MemberId, session: Session) {
         self.peers.insert(session.clone());
         let this = Arc::clone(self);
-        self.raft_runtime.spawn(async move { this.hear_member(&session, id).await });
+        self.raft_runtime.spawn(async move { this.receive_from_member(&session, id).await });
     }
 
     async fn serve(self: Arc<Self>, session: Session) {
@@ -135,7 +136,7 @@ impl Sessions {
             Peer::Member(id) => {
                 self.mesh.handle_accepted(id, &session);
                 let end = tokio::select! {
-                    end = self.hear_member(&session, id) => end,
+                    end = self.receive_from_member(&session, id) => end,
                     end = calls => end,
                 };
                 self.mesh.handle_ended(&session);
@@ -143,26 +144,27 @@ impl Sessions {
             }
             Peer::Host(id) => {
                 self.peers.insert(session.clone());
-                let mut site = self.site_days.of(id);
+                let mut profile = self.bandwidth_profiles.of(id);
                 let end = tokio::select! {
-                    end = self.hear_agent(&session, id) => end,
-                    end = self.brief_agent(&session) => end,
+                    end = self.receive_from_agent(&session, id) => end,
+                    end = self.send_cluster_info(&session) => end,
                     end = calls => end,
-                    never = site.follow(&session) => match never {},
+                    never = profile.follow(&session) => match never {},
                 };
                 self.peers.remove(&session);
-                site.save().await;
+                profile.save().await;
                 end
             }
         };
         tracing::debug!(%peer, %end, "session ended");
     }
 
-    async fn hear_member(&self, session: &Session, id: MemberId) -> SessionError {
-        // It would get a vote for entries that it cannot read.
-        let (speaks, needed) = (session.version(), self.cluster.state().version());
-        if speaks < needed {
-            let detail = format!("member {id} speaks {speaks}, the cluster {needed}: upgrade it");
+    async fn receive_from_member(&self, session: &Session, id: MemberId) -> SessionError {
+        // Reject an outdated member: it would acknowledge entries that it cannot apply.
+        let (version, needed) = (session.version(), self.cluster.state().version());
+        if version < needed {
+            let detail = format!("member {id} supports protocol {version}, but the cluster requires {needed}: \
+             upgrade it");
             tracing::error!("{detail}");
             session.close(CloseReason::Version(detail));
             return session.closed().await;
@@ -177,95 +179,95 @@ impl Sessions {
                     self.raft.handle_message(message);
                 }
                 Ok(FromMember::Raft(_)) => {
-                    return violation(session, "a member speaks in another's name");
+                    return violation(session, "the Raft message's sender does not match the session's identity");
                 }
                 Err(error) => return violation(session, &error.to_string()),
             }
         }
     }
 
-    async fn hear_agent(&self, session: &Session, host: HostId) -> SessionError {
+    async fn receive_from_agent(&self, session: &Session, host: HostId) -> SessionError {
         let mut samples = BatchDecoder::default();
         loop {
             let bytes = match session.recv().await {
                 Ok((_, bytes)) => bytes,
                 Err(end) => return end,
             };
-            let word = match FromAgent::open(&bytes) {
+            let agent_message = match FromAgent::from_frame(&bytes) {
                 Ok(FromAgent::Telemetry(batch)) => {
                     self.metrics.push(host, batch);
                     continue;
                 }
-                Ok(FromAgent::CodedTelemetry(message)) => match samples.decode(&message) {
+                Ok(FromAgent::CompressedTelemetry(message)) => match samples.decode(&message) {
                     Ok(batch) => {
                         let plain = codec::encode(&batch).map_or(0, |plain| plain.len());
                         session.count_compressed(plain as u64, message.len() as u64);
                         self.metrics.push(host, batch);
                         continue;
                     }
-                    // The agent gave one up that did not fit its queue.
-                    Err(BatchError::OutOfStep) => continue,
+                    // The agent dropped a batch because its queue was full.
+                    Err(BatchError::OutOfSync) => continue,
                     Err(error) => return violation(session, &error.to_string()),
                 },
                 Ok(FromAgent::RateMax(rate)) => {
                     session.set_rate_max(rate);
                     continue;
                 }
-                Ok(FromAgent::Heartbeat(heartbeat)) => Word::Heartbeat(heartbeat),
-                Ok(FromAgent::Inventory(inventory)) => Word::Inventory(inventory),
-                Ok(FromAgent::Report(report)) => Word::Report(report),
-                Ok(FromAgent::Replicas(replicas)) => Word::Replicas(replicas),
+                Ok(FromAgent::Heartbeat(heartbeat)) => AgentMessage::Heartbeat(heartbeat),
+                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory),
+                Ok(FromAgent::Report(report)) => AgentMessage::Report(report),
+                Ok(FromAgent::Replicas(replicas)) => AgentMessage::Replicas(replicas),
                 Err(error) => return violation(session, &error.to_string()),
             };
-            if self.heard.send(Heard { host, session: session.stable_id(), word }).await.is_err() {
+            if self.agent_events.send(AgentEvent { host, session: session.stable_id(), message: agent_message }).await.is_err() {
                 return session.closed().await;
             }
         }
     }
 
-    /// Keeps an agent informed of who leads and where the members are.
-    async fn brief_agent(&self, session: &Session) -> SessionError {
-        let mut briefing = self.briefing.clone();
-        let mut told = Briefing::default();
+    /// Sends an agent the leader and the member addresses whenever they change.
+    async fn send_cluster_info(&self, session: &Session) -> SessionError {
+        let mut cluster_info = self.cluster_info.clone();
+        let mut sent = ClusterInfo::default();
         loop {
-            let now = briefing.borrow_and_update().clone();
-            if told.leadership != now.leadership {
+            let now = cluster_info.borrow_and_update().clone();
+            if sent.leadership != now.leadership {
                 let (term, leader) = now.leadership;
-                let word = ToAgent::Leadership { term, leader };
-                if let Err(end) = session.send(Class::Command, &word).await {
+                let agent_message = ToAgent::Leadership { term, leader };
+                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
                     return end;
                 }
             }
-            if told.members != now.members {
-                let word = ToAgent::Members(now.members.clone());
-                if let Err(end) = session.send(Class::Command, &word).await {
+            if sent.members != now.members {
+                let agent_message = ToAgent::Members(now.members.clone());
+                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
                     return end;
                 }
             }
-            told = now;
-            if briefing.changed().await.is_err() {
+            sent = now;
+            if cluster_info.changed().await.is_err() {
                 return session.closed().await;
             }
         }
     }
 
     async fn serve_calls(self: &Arc<Self>, session: &Session) -> SessionError {
-        let turns = Arc::new(Semaphore::new(CALLS_AT_ONCE));
+        let permits = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
         loop {
-            let turn = Arc::clone(&turns).acquire_owned().await;
+            let permit = Arc::clone(&permits).acquire_owned().await;
             match session.accept_call().await {
                 Ok(call) => {
                     let (sessions, session) = (Arc::clone(self), session.clone());
                     let runtime = match (call.request(), session.peer()) {
-                        (Request::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
+                        (CallRequest::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
                         _ => &self.runtime,
                     };
                     runtime.spawn(async move {
                         let peer = session.peer();
-                        if let Err(error) = sessions.answer(&session, call).await {
-                            tracing::debug!(%peer, %error, "call not answered");
+                        if let Err(error) = sessions.handle_call(&session, call).await {
+                            tracing::debug!(%peer, %error, "cannot respond to an RPC");
                         }
-                        drop(turn);
+                        drop(permit);
                     });
                 }
                 Err(end) => return end,
@@ -273,97 +275,97 @@ impl Sessions {
         }
     }
 
-    async fn answer(&self, session: &Session, mut call: IncomingCall) -> Result<(), SessionError> {
+    async fn handle_call(&self, session: &Session, mut call: IncomingCall) -> Result<(), SessionError> {
         let peer = session.peer();
-        if let (Request::Propose { commands }, Peer::Member(_)) = (call.request(), peer) {
-            let proposed = self.cluster.answer_proposals(commands).await;
-            return call.respond(&Response::Proposed(proposed)).await;
+        if let (CallRequest::Propose { commands }, Peer::Member(_)) = (call.request(), peer) {
+            let proposed = self.cluster.propose_forwarded(commands).await;
+            return call.respond(&CallResponse::Proposed(proposed)).await;
         }
         let response = match (call.request().clone(), peer) {
-            (Request::RenewCertificate { csr }, _) => self.renew(peer, &csr),
-            (Request::Blob { digest }, _) => return self.blobs.answer(session, call, digest).await,
-            (Request::CodedBlob { digest, signature }, _) => {
+            (CallRequest::RenewCertificate { csr }, _) => self.renew(peer, &csr),
+            (CallRequest::Blob { digest }, _) => return self.blobs.serve(session, call, digest).await,
+            (CallRequest::DeltaBlob { digest, signature }, _) => {
                 let bytes_per_s = session.stats().path_bytes_per_s();
                 let blobs = &self.blobs;
-                return blobs.answer_coded(session, call, digest, &signature, bytes_per_s).await;
+                return blobs.serve_encoded(session, call, digest, &signature, bytes_per_s).await;
             }
-            (Request::Existing { mut vms }, Peer::Host(_)) => {
+            (CallRequest::ExistingVms { mut vms }, Peer::Host(_)) => {
                 let state = self.cluster.state();
                 vms.retain(|vm| state.vm(*vm).is_some());
-                Response::Existing(vms)
+                CallResponse::ExistingVms(vms)
             }
-            (Request::MaySlow { vm }, Peer::Host(_)) => {
-                Response::MaySlow(self.cluster.state().may_slow(vm))
+            (CallRequest::AutoConvergeAllowed { vm }, Peer::Host(_)) => {
+                CallResponse::AutoConvergeAllowed(self.cluster.state().auto_converges(vm))
             }
-            (Request::TransferLead { to }, Peer::Member(_)) => match self.cluster.hand_over(to) {
-                Ok(()) => Response::Done,
-                Err(why) => refuse(CallRefusal::Unavailable(why.to_owned())),
+            (CallRequest::TransferLeadership { to }, Peer::Member(_)) => match self.cluster.start_leadership_transfer(to) {
+                Ok(()) => CallResponse::Done,
+                Err(reason) => reject(CallRejection::Unavailable(reason.to_owned())),
             },
-            (Request::Metrics { host, since }, Peer::Member(_)) => {
-                Response::Metrics(self.metrics.range(host, since))
+            (CallRequest::Metrics { host, since }, Peer::Member(_)) => {
+                CallResponse::Metrics(self.metrics.range(host, since))
             }
-            (Request::SnapshotPart { digest }, Peer::Member(_)) => {
-                Response::SnapshotPart { len: self.arrivals.len_of(digest) }
+            (CallRequest::SnapshotOffset { digest }, Peer::Member(_)) => {
+                CallResponse::SnapshotOffset { len: self.snapshot_receiver.len_of(digest) }
             }
-            (Request::InstallSnapshot { message, state_len, digest, from }, Peer::Member(id)) => {
+            (CallRequest::InstallSnapshot { message, state_len, digest, from }, Peer::Member(id)) => {
                 match self.check_snapshot(id, &message, state_len) {
                     Ok(len) => {
-                        let state = self.arrivals.receive(digest, len, from, call.body()).await;
+                        let state = self.snapshot_receiver.receive(digest, len, from, call.body()).await;
                         self.install(*message, state).await
                     }
-                    Err(why) => refuse(CallRefusal::Rejected(why.to_owned())),
+                    Err(reason) => reject(CallRejection::Rejected(reason.to_owned())),
                 }
             }
-            _ => refuse(CallRefusal::Forbidden(format!("{peer} may not ask this"))),
+            _ => reject(CallRejection::Forbidden(format!("{peer} is not allowed to make this request"))),
         };
         call.respond(&response).await
     }
 
-    fn renew(&self, peer: Peer, csr: &[u8]) -> Response {
+    fn renew(&self, peer: Peer, csr: &[u8]) -> CallResponse {
         let signed = match peer {
             Peer::Host(host) => self.admission.renew_host(csr, host),
             Peer::Member(member) => self.admission.renew_member(csr, member),
         };
         match signed {
-            Ok(certificate) => Response::Certificate { certificate },
-            Err(detail) => refuse(CallRefusal::Rejected(detail)),
+            Ok(certificate) => CallResponse::Certificate { certificate },
+            Err(detail) => reject(CallRejection::Rejected(detail)),
         }
     }
 
-    /// Whether it is worth hearing the rest of a snapshot, and how long that is as a whole.
+    /// Validates a snapshot's header before its body is read, and returns its total length.
     fn check_snapshot(
         &self,
         from: MemberId,
-        message: &Message,
+        message: &RaftMessage,
         state_len: u64,
     ) -> Result<usize, &'static str> {
         let len = usize::try_from(state_len).unwrap_or(usize::MAX);
         if message.from != from || message.snapshot.is_none() || len > RECORD_BYTES_MAX {
-            return Err("not a snapshot this member can take");
+            return Err("invalid snapshot header");
         }
         if message.term < self.cluster.watch_status().borrow().term {
-            return Err("it is from a leader that is none any more");
+            return Err("the snapshot is from an earlier term");
         }
         Ok(len)
     }
 
-    async fn install(&self, message: Message, state: Result<Bytes, SessionError>) -> Response {
+    async fn install(&self, message: RaftMessage, state: Result<Bytes, SessionError>) -> CallResponse {
         let state = match state {
             Ok(state) => state,
-            Err(error) => return refuse(CallRefusal::Rejected(error.to_string())),
+            Err(error) => return reject(CallRejection::Rejected(error.to_string())),
         };
         match self.raft.handle_snapshot(message, state).await {
-            Ok(()) => Response::Done,
-            Err(refusal @ SnapshotRefusal::Unusable(_)) => {
-                refuse(CallRefusal::Rejected(refusal.to_string()))
+            Ok(()) => CallResponse::Done,
+            Err(rejection @ SnapshotRejection::Unusable(_)) => {
+                reject(CallRejection::Rejected(rejection.to_string()))
             }
-            Err(refusal) => refuse(CallRefusal::Unavailable(refusal.to_string())),
+            Err(rejection) => reject(CallRejection::Unavailable(rejection.to_string())),
         }
     }
 }
 
-fn refuse(refusal: CallRefusal) -> Response {
-    Response::Refused(refusal)
+fn reject(rejection: CallRejection) -> CallResponse {
+    CallResponse::Rejected(rejection)
 }
 
 fn violation(session: &Session, detail: &str) -> SessionError {

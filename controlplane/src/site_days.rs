@@ -1,8 +1,8 @@
-//! What the link to each host usually carries, by the hour of the week: what is expected of a path on which nothing was
-//! measured lately.
+//! Per-host bandwidth profiles by hour of the week, used to predict a path that has no recent
+//! measurement.
 //!
-//! A member learns from its own sessions while the network is their limit, and keeps what it knows in a small file for
-//! each host. It is never in Raft: whoever loses it learns it again.
+//! A member samples its own sessions while they are network-limited and stores one small file per
+//! host. Profiles are not replicated; a lost profile is learned again.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -10,53 +10,53 @@ use std::time::Duration;
 use std::{fs, io};
 
 use novacron_protocol::{Bitrate, HostId, Timestamp};
-use novacron_transport::pba::{Reason, SiteDay, UtcOffset};
+use novacron_transport::pba::{PredictionBasis, BandwidthProfile, UtcOffset};
 use novacron_transport::{Prediction, Session};
 use tokio::task::spawn_blocking;
 
 use crate::clock::Clock;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterHandle;
 use crate::files;
 
-/// Between two looks at a session.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Looks between two writes; the end of a session writes, too.
-const LOOKS_PER_SAVE: u32 = 360;
-const SWEEP_EVERY: Duration = Duration::from_secs(3_600);
+/// Interval between bandwidth samples of a session.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Samples between saves. The profile is also saved when the session ends.
+const SAMPLES_PER_SAVE: u32 = 360;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The files of all hosts.
+/// The directory of all hosts' bandwidth profiles.
 #[derive(Debug, Clone)]
-pub struct SiteDays {
+pub struct BandwidthProfiles {
     dir: PathBuf,
     clock: Clock,
 }
 
-/// What is known of one host's link.
+/// One host's bandwidth profile and its file.
 #[derive(Debug)]
-pub(crate) struct Site {
-    /// Most links never are the limit, and take no memory.
-    day: Option<Box<SiteDay>>,
+pub(crate) struct HostProfile {
+    /// Allocated on the first sample, because most links are never saturated.
+    profile: Option<Box<BandwidthProfile>>,
     path: PathBuf,
     clock: Clock,
     is_saved: bool,
 }
 
-impl SiteDays {
+impl BandwidthProfiles {
     pub fn open(data_dir: &Path, clock: Clock) -> io::Result<Self> {
         let dir = data_dir.join("sites");
         fs::create_dir_all(&dir)?;
         Ok(Self { dir, clock })
     }
 
-    /// What is known of the link to `host`.
-    pub(crate) fn of(&self, host: HostId) -> Site {
-        Site::open(self.dir.join(host.to_string()), self.clock)
+    /// Loads the bandwidth profile of `host`.
+    pub(crate) fn of(&self, host: HostId) -> HostProfile {
+        HostProfile::open(self.dir.join(host.to_string()), self.clock)
     }
 
-    /// Removes the files of hosts that the state does not know. Runs until it is dropped.
-    pub async fn sweep(self, cluster: Cluster) {
-        let mut ticks = tokio::time::interval(SWEEP_EVERY);
-        // The state is not there yet.
+    /// Periodically deletes the profiles of removed hosts. Runs until dropped.
+    pub async fn sweep(self, cluster: ClusterHandle) {
+        let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
+        // Skip the immediate first tick, when the state is not loaded yet.
         ticks.tick().await;
         loop {
             ticks.tick().await;
@@ -65,7 +65,7 @@ impl SiteDays {
             for entry in entries.flatten() {
                 let host = entry.file_name().to_str().and_then(|name| name.parse::<HostId>().ok());
                 if host.is_some_and(|host| state.host(host).is_none()) {
-                    // What is left over takes 4 KiB.
+                    // Best effort: a leftover file takes 4 KiB.
                     let _ = fs::remove_file(entry.path());
                 }
             }
@@ -73,96 +73,96 @@ impl SiteDays {
     }
 }
 
-impl Site {
+impl HostProfile {
     fn open(path: PathBuf, clock: Clock) -> Self {
         let known = match fs::read(&path) {
-            Ok(bytes) => SiteDay::decode(&bytes).map(Some).map_err(|error| error.to_string()),
+            Ok(bytes) => BandwidthProfile::decode(&bytes).map(Some).map_err(|error| error.to_string()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error.to_string()),
         };
-        let day = known.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "what a host's link usually carries is learnt anew");
+        let profile = known.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "cannot read a bandwidth profile; starting a new one");
             None
         });
-        Self { day: day.map(Box::new), path, clock, is_saved: true }
+        Self { profile: profile.map(Box::new), path, clock, is_saved: true }
     }
 
-    /// Learns from a session of the host's, and tells it what is usual, until it is dropped.
+    /// Samples a session's bandwidth and feeds the profile to its predictor. Runs until dropped.
     pub(crate) async fn follow(&mut self, session: &Session) -> Infallible {
-        let (mut ticks, mut looks) = (tokio::time::interval(LOOK_EVERY), 0_u32);
+        let (mut ticks, mut samples) = (tokio::time::interval(SAMPLE_INTERVAL), 0_u32);
         loop {
             ticks.tick().await;
-            looks = looks.wrapping_add(1);
+            samples = samples.wrapping_add(1);
             let (at, stats) = (self.clock.timestamp(), session.stats());
-            self.look(at, &stats.in_one_second, stats.bandwidth);
-            if let Some(day) = &self.day {
-                session.set_usual(day.usual_at(at));
+            self.sample(at, &stats.in_one_second, stats.bandwidth);
+            if let Some(profile) = &self.profile {
+                session.set_typical_bandwidth(profile.typical_at(at));
             }
-            if looks.is_multiple_of(LOOKS_PER_SAVE) {
+            if samples.is_multiple_of(SAMPLES_PER_SAVE) {
                 self.save().await;
             }
         }
     }
 
-    /// Learns from a session that carries `bandwidth`, if that is what the network lets it carry now.
-    fn look(&mut self, at: Timestamp, prediction: &Prediction, bandwidth: Bitrate) {
-        if matches!(prediction.reason, Reason::Measured(_)) && bandwidth > Bitrate::ZERO {
-            let day = self.day.get_or_insert_with(|| Box::new(SiteDay::new(UtcOffset::UTC)));
-            day.handle_sample(at, bandwidth);
+    /// Records `bandwidth` if the session is network-limited.
+    fn sample(&mut self, at: Timestamp, prediction: &Prediction, bandwidth: Bitrate) {
+        if matches!(prediction.reason, PredictionBasis::Measured(_)) && bandwidth > Bitrate::ZERO {
+            let profile = self.profile.get_or_insert_with(|| Box::new(BandwidthProfile::new(UtcOffset::UTC)));
+            profile.handle_sample(at, bandwidth);
             self.is_saved = false;
         }
     }
 
-    /// Writes down what was learnt since the last time.
+    /// Writes the profile to disk if it has changed.
     pub(crate) async fn save(&mut self) {
-        let Some(day) = self.day.as_ref().filter(|_| !self.is_saved) else { return };
-        let (path, bytes) = (self.path.clone(), day.encode());
+        let Some(profile) = self.profile.as_ref().filter(|_| !self.is_saved) else { return };
+        let (path, bytes) = (self.path.clone(), profile.encode());
         self.is_saved = true;
         let saved = spawn_blocking(move || files::replace(&path, &bytes)).await;
         if let Ok(Err(error)) = saved {
             let path = self.path.display();
-            tracing::warn!(%path, %error, "cannot keep what a host's link usually carries");
+            tracing::warn!(%path, %error, "cannot save a bandwidth profile");
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use novacron_transport::pba::Pattern;
+    use novacron_transport::pba::ForecastMethod;
 
     use super::*;
 
-    fn prediction(reason: Reason) -> Prediction {
+    fn prediction(reason: PredictionBasis) -> Prediction {
         let rate = Bitrate::mbit(1);
         Prediction { bandwidth: rate, low: rate, high: rate, reason }
     }
 
     #[tokio::test]
-    async fn what_a_session_has_shown_is_known_to_the_next() {
+    async fn profile_persists_across_sessions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("host");
         let clock = Clock::start();
-        let mut site = Site::open(path.clone(), clock);
+        let mut site = HostProfile::open(path.clone(), clock);
         for at in 0..120 {
             let at = Timestamp(at * 10_000);
-            site.look(at, &prediction(Reason::Measured(Pattern::Last)), Bitrate::mbit(20));
-            // A path that could have carried more says nothing.
-            site.look(
+            site.sample(at, &prediction(PredictionBasis::Measured(ForecastMethod::Last)), Bitrate::mbit(20));
+            // Application-limited samples are ignored.
+            site.sample(
                 at + novacron_protocol::Millis(5_000),
-                &prediction(Reason::Proven),
+                &prediction(PredictionBasis::LowerBound),
                 Bitrate::mbit(1),
             );
         }
         site.save().await;
-        let usual = Site::open(path, clock).day.unwrap().usual_at(Timestamp(0)).unwrap();
+        let usual = HostProfile::open(path, clock).profile.unwrap().typical_at(Timestamp(0)).unwrap();
         assert_eq!((usual.median.0 + 500_000) / 1_000_000, 20);
     }
 
     #[test]
-    fn a_damaged_file_is_learnt_anew() {
+    fn corrupt_profile_is_discarded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("host");
         fs::write(&path, b"nonsense").unwrap();
-        assert_eq!(Site::open(path, Clock::start()).day, None);
+        assert_eq!(HostProfile::open(path, Clock::start()).profile, None);
     }
 }

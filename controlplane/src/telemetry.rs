@@ -1,9 +1,9 @@
-//! The last hour of samples, in memory.
+//! In-memory store of the last hour of host and VM metrics.
 //!
-//! Samples are never in Raft: the agent's own ring is the replica, and a member that restarts
-//! begins with what comes. The newest batches of a host are kept as they came; older ones in
-//! blocks, column by column as differences ([`block`]), at some 10 to 20 bytes per VM and batch.
-//! 100 hosts of 10 VMs each at one batch every 10 s are 360,000 VM samples an hour: some 6 MiB.
+//! Samples are not replicated through Raft: agents keep their own ring buffer, and a restarted
+//! member starts empty. A host's newest batches are kept uncompressed; older ones are delta-encoded
+//! by column ([`block`]) at 10 to 20 bytes per VM sample. 100 hosts with 10 VMs each, sampled every
+//! 10 s, need about 6 MiB.
 
 mod block;
 mod series;
@@ -13,35 +13,35 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
-use novacron_protocol::wire::telemetry::{Batch, HostMetrics};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics};
 use novacron_protocol::{HostId, Millis, Timestamp};
 
 use crate::clock::Clock;
-use series::Series;
+use series::HostSeries;
 
 pub use sweep::sweep;
 
-/// How long samples are kept.
-pub const KEPT: Millis = Millis(3_600_000);
-/// Memory that samples may take on this member, as counted by [`MetricStore::bytes`]. At the bound
-/// a host that sends more loses its own oldest samples: 10,000 VMs at 10 s fit.
+/// Retention period of samples.
+pub const RETENTION: Millis = Millis(3_600_000);
+/// Memory limit for samples, enough for 10,000 VMs at a 10 s interval. At the limit, a host's new
+/// samples evict its own oldest ones.
 const BYTES_MAX: usize = 128 << 20;
-/// VM samples in one answer; with more, every second, third, ... batch is left out. Each takes at
-/// most 66 bytes on the wire, so that an answer fits a frame of 4 MiB.
-const ANSWER_SAMPLES_MAX: usize = 40_000;
-/// How far ahead of ours an agent's clock may be; a batch from further ahead counts as of now.
+/// Maximum VM samples per response; larger ranges are downsampled. At up to 66 bytes each they fit
+/// a 4 MiB frame.
+const RESPONSE_SAMPLES_MAX: usize = 40_000;
+/// A batch whose timestamp is further in the future than this gets the current time.
 const CLOCK_AHEAD_MAX: Millis = Millis(60_000);
 
-/// A cheap handle to this member's samples.
+/// Handle to this member's metric samples. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct MetricStore {
     clock: Clock,
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<SeriesByHost>>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
-    hosts: BTreeMap<HostId, Series>,
+struct SeriesByHost {
+    hosts: BTreeMap<HostId, HostSeries>,
     bytes: usize,
 }
 
@@ -56,61 +56,60 @@ impl MetricStore {
         Self { clock, inner: Arc::default() }
     }
 
-    /// Keeps one batch. A repeat, and one older than what is kept, changes nothing.
-    pub fn push(&self, host: HostId, batch: Batch) {
-        let batch = tidy(batch, self.clock.timestamp());
+    /// Stores a batch. Duplicates and batches that are too old are ignored.
+    pub fn push(&self, host: HostId, batch: SampleBatch) {
+        let batch = sanitize(batch, self.clock.timestamp());
         let oldest = self.oldest();
         self.locked().push(host, batch, oldest);
     }
 
-    /// What is held of `host` from `since` on, oldest first, thinned so that it fits a frame; `None`
-    /// when there never was any.
+    /// Returns a host's samples from `since` on, oldest first and downsampled to fit a frame.
+    /// `None` if the host has no samples.
     pub fn range(&self, host: HostId, since: Timestamp) -> Option<HostMetrics> {
         let since = since.max(self.oldest());
         let inner = self.locked();
         let series = inner.hosts.get(&host)?;
-        Some(HostMetrics { batches: series.range(since, ANSWER_SAMPLES_MAX) })
+        Some(HostMetrics { batches: series.range(since, RESPONSE_SAMPLES_MAX) })
     }
 
-    /// Drops hosts that are not to be kept, and samples that are too old.
+    /// Drops expired samples and the hosts for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(HostId) -> bool) {
         let oldest = self.oldest();
         let mut inner = self.locked();
         inner.hosts.retain(|host, series| {
-            series.forget_before(oldest);
+            series.evict_before(oldest);
             keep(*host) && !series.is_empty()
         });
-        inner.bytes = inner.hosts.values().map(Series::bytes).sum();
+        inner.bytes = inner.hosts.values().map(HostSeries::bytes).sum();
     }
 
-    /// Memory that the samples take, as far as it can be counted.
+    /// Returns the approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         self.locked().bytes
     }
 
     fn oldest(&self) -> Timestamp {
-        Timestamp(self.clock.timestamp().0.saturating_sub(KEPT.0))
+        Timestamp(self.clock.timestamp().0.saturating_sub(RETENTION.0))
     }
 
-    fn locked(&self) -> MutexGuard<'_, Inner> {
+    fn locked(&self) -> MutexGuard<'_, SeriesByHost> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Inner {
-    fn push(&mut self, host: HostId, batch: Batch, oldest: Timestamp) {
+impl SeriesByHost {
+    fn push(&mut self, host: HostId, batch: SampleBatch, oldest: Timestamp) {
         let series = self.hosts.entry(host).or_default();
         let before = series.bytes();
-        series.forget_before(oldest);
+        series.evict_before(oldest);
         series.push(batch);
-        while self.bytes - before + series.bytes() > BYTES_MAX && series.forget_oldest() {}
+        while self.bytes - before + series.bytes() > BYTES_MAX && series.evict_oldest() {}
         self.bytes = self.bytes - before + series.bytes();
     }
 }
 
-/// Makes a batch from outside one that fits: VMs in order, each once, no more than a host may
-/// have, and not of the future.
-fn tidy(mut batch: Batch, now: Timestamp) -> Batch {
+/// Normalizes an untrusted batch: sorts, deduplicates and limits its VMs, and clamps its timestamp.
+fn sanitize(mut batch: SampleBatch, now: Timestamp) -> SampleBatch {
     if batch.at > now + CLOCK_AHEAD_MAX {
         batch.at = now;
     }

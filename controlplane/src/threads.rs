@@ -1,18 +1,20 @@
-//! The API's threads, which live as long as the process. Raft has a [`Pair`](crate::raft::Pair); hosts and the leader's loops
-//! run on those of whoever runs the member. Decision 25 has the figures.
+//! The API's runtime, and a helper for CPU-heavy work.
+//!
+//! Raft has its own runtime. Host sessions and the leader's loop run on the main runtime.
 
 use std::io;
 use std::num::NonZero;
 
 use tokio::runtime::{Builder, Handle};
 
-/// More would only wait for Raft.
+/// With more API threads than this, Raft is the bottleneck.
 const API_THREADS_MAX: usize = 4;
 
-/// As many as there are processors beside Raft's: threads that take each other's processor serve less than one alone.
+/// Starts the API runtime with one thread per CPU, minus one for Raft. Oversubscribing the CPUs
+/// lowers throughput.
 pub(crate) fn for_api() -> io::Result<Handle> {
-    let processors = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = (processors - 1).clamp(1, API_THREADS_MAX);
+    let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let threads = (cpus - 1).clamp(1, API_THREADS_MAX);
     let mut builder =
         if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     let runtime = builder.worker_threads(threads).thread_name("api").enable_all().build()?;
@@ -22,8 +24,9 @@ pub(crate) fn for_api() -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// Does on another thread what takes as long as the fleet is large: other requests share the caller's.
-pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+/// Runs work that scales with cluster size on a blocking thread, so that it does not stall other
+/// requests.
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -1,5 +1,4 @@
-//! The state for work that looks at the whole of it and may come a moment late: as it changes while that
-//! is rare, and now and then while thousands of writes go on.
+//! A rate-limited watch on the state, for tasks that scan all of it and tolerate a short delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,37 +7,39 @@ use novacron_controlplane_core::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+/// Reports infrequent state changes immediately and coalesces frequent ones.
 #[derive(Debug)]
 pub struct ThrottledWatch {
     states: watch::Receiver<Arc<State>>,
-    /// Least time between two looks.
+    /// Minimum interval between reads.
     pause: Duration,
-    looked_at: Instant,
-    next_look: Instant,
+    read_at: Instant,
+    next_read: Instant,
 }
 
 impl ThrottledWatch {
     pub fn new(states: watch::Receiver<Arc<State>>, pause: Duration) -> Self {
         let now = Instant::now();
-        Self { states, pause, looked_at: now, next_look: now }
+        Self { states, pause, read_at: now, next_read: now }
     }
 
-    /// The present state; [`Self::changed`] waits for another.
-    pub fn look(&mut self) -> watch::Ref<'_, Arc<State>> {
-        self.looked_at = Instant::now();
-        self.next_look = self.looked_at + self.pause;
+    /// Returns the current state and marks it as seen.
+    pub fn current(&mut self) -> watch::Ref<'_, Arc<State>> {
+        self.read_at = Instant::now();
+        self.next_read = self.read_at + self.pause;
         self.states.borrow_and_update()
     }
 
-    /// All was looked at. What took long is done half of the time at most.
-    pub fn rest(&mut self) {
-        let took = self.looked_at.elapsed();
-        self.next_look = self.looked_at + self.pause.max(2 * took);
+    /// Marks the end of a pass over the state. Delays the next one so that passes take at most half
+    /// the time.
+    pub fn finish_pass(&mut self) {
+        let took = self.read_at.elapsed();
+        self.next_read = self.read_at + self.pause.max(2 * took);
     }
 
-    /// `false` when this member is stopping. May be cancelled.
+    /// Waits for a newer state. Returns `false` if the member is stopping. Cancel-safe.
     pub async fn changed(&mut self) -> bool {
-        sleep_until(self.next_look).await;
+        sleep_until(self.next_read).await;
         self.states.changed().await.is_ok()
     }
 }

@@ -1,4 +1,4 @@
-//! BLAKE3 digests: the names of contents.
+//! BLAKE3 content digests.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9a-f]{64}$"))]
 pub struct Digest(pub [u8; 32]);
 
-/// Text that is not 64 hexadecimal digits.
+/// Error parsing a [`Digest`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a digest is 64 hexadecimal digits, not `{0}`")]
+#[error("invalid digest `{0}`: expected 64 hexadecimal digits")]
 pub struct DigestError(String);
 
 impl Digest {
@@ -25,7 +25,7 @@ impl Digest {
         Self(*blake3::hash(content).as_bytes())
     }
 
-    /// Whether both digests are the same, in constant time: for digests of secrets.
+    /// Compares two digests in constant time. Use this for digests of secrets.
     pub fn matches(&self, other: &Self) -> bool {
         blake3::Hash::from_bytes(self.0) == blake3::Hash::from_bytes(other.0)
     }

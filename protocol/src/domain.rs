@@ -1,4 +1,4 @@
-//! Domains of a host's hypervisor that are no VM of NovaCron.
+//! libvirt domains that NovaCron does not manage.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -6,27 +6,28 @@ use serde::{Deserialize, Serialize};
 use crate::vm::{VmSpec, VmState};
 use crate::{ByteCount, VcpuCount, VmId};
 
-/// One of them, as its host sees it now.
+/// An unmanaged domain as reported by its host.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct ForeignDomain {
-    /// Its UUID.
+pub struct UnmanagedDomain {
+    /// UUID of the domain.
     pub id: VmId,
-    /// Whatever somebody called it: a VM's name is a [`Name`](crate::Name).
+    /// Domain name in libvirt, which may not be a valid [`Name`](crate::Name).
     pub name: String,
     pub state: VmState,
     pub cpus: VcpuCount,
     pub memory: ByteCount,
-    pub disks: Vec<ForeignDisk>,
-    /// What it would be as a VM, with its disks in the same order, or all that a VM cannot have.
+    pub disks: Vec<UnmanagedDisk>,
+    /// The equivalent VM spec, with disks in the same order, or the unsupported features that block
+    /// adoption.
     pub adoption: Result<Box<VmSpec>, Vec<String>>,
 }
 
-/// A disk where somebody else has put it.
+/// A disk of an unmanaged domain.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ForeignDisk {
-    /// `vda`
+pub struct UnmanagedDisk {
+    /// Target device name, such as `vda`.
     pub device: String,
-    /// The file on the host; empty where it is none.
+    /// Path on the host; empty if the disk is not backed by a file.
     pub file: String,
 }

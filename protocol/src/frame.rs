@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes of the length that precedes a frame.
+/// Size of a frame's length prefix.
 pub const HEADER_BYTES: usize = 4;
 
 /// A peer announced a frame longer than this stream allows. The stream cannot be resynchronised.
@@ -13,8 +13,8 @@ pub struct FrameTooLong {
     pub max: usize,
 }
 
-/// Cuts a byte stream into frames of at most `max` bytes. Holds no more than one frame and what
-/// the last read brought.
+/// Splits a byte stream into frames of at most `max` bytes. Buffers at most one frame plus the last
+/// read.
 #[derive(Debug)]
 pub struct FrameDecoder {
     buffer: BytesMut,
@@ -26,12 +26,15 @@ impl FrameDecoder {
         Self { buffer: BytesMut::new(), max }
     }
 
-    /// Takes bytes as they arrived.
+    /// Appends received bytes to the buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// The next whole frame, or `None` until more bytes come.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
+    ///
+    /// # Errors
+    /// [`FrameTooLong`] if the length prefix exceeds the limit.
     pub fn poll_frame(&mut self) -> Result<Option<Bytes>, FrameTooLong> {
         let Some(header) = self.buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let len = u32::from_le_bytes(*header) as usize;
@@ -45,18 +48,21 @@ impl FrameDecoder {
         Ok(Some(self.buffer.split_to(len).freeze()))
     }
 
-    /// What came after the frames taken so far: the raw bytes that follow them on the stream.
+    /// Returns the buffered bytes that follow the last returned frame.
     pub fn into_remainder(self) -> Bytes {
         self.buffer.freeze()
     }
 
-    /// Bytes of a frame that has begun and not ended: a stream that ends here was cut.
+    /// Number of buffered bytes. If nonzero at the end of the stream, the last frame was truncated.
     pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 }
 
 /// Appends `payload` as one frame.
+///
+/// # Errors
+/// [`FrameTooLong`] if `payload` is longer than `max` bytes.
 pub fn put_frame(out: &mut BytesMut, payload: &[u8], max: usize) -> Result<(), FrameTooLong> {
     let len = payload.len();
     let header = u32::try_from(len).ok().filter(|_| len <= max).ok_or(FrameTooLong { len, max })?;
@@ -73,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting(
+        fn frames_survive_any_fragmentation(
             frames in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..8),
             cuts in prop::collection::vec(1_usize..64, 1..64),
         ) {
@@ -106,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_over_the_limit_is_refused_on_both_ends() {
+    fn a_frame_over_the_limit_is_rejected_on_both_ends() {
         let mut out = BytesMut::new();
         assert_eq!(put_frame(&mut out, &[0; 11], 10), Err(FrameTooLong { len: 11, max: 10 }));
         let mut decoder = FrameDecoder::new(10);

@@ -1,4 +1,4 @@
-//! What a hypervisor host has and how it is doing.
+//! Inventory and health of a hypervisor host.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,21 +11,21 @@ use crate::vm::LocalName;
 use crate::volume::Volume;
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
 
-/// What a host offers to VMs. Reported by its agent at each connect and when it changes.
+/// The resources that a host offers to VMs. The agent reports them on connect and on every change.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostInventory {
     pub name: Name,
-    /// Of this agent: release, for people.
+    /// Software version of the agent, for display.
     pub agent_version: String,
-    /// Driver and its version, such as `QEMU 7.2.0 via libvirt 9.0.0 (tcg)`.
+    /// Hypervisor driver and version, such as `QEMU 7.2.0 via libvirt 9.0.0 (tcg)`.
     pub hypervisor: String,
     pub capacity: HostCapacity,
     pub labels: Labels,
-    /// Where other hosts' agents dial this one, to bring VMs; `None` where they cannot.
+    /// Address at which the agent accepts migrations and replicas; `None` if it accepts none.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<SocketAddr>,
-    /// Disks that no VM has, sorted by id.
+    /// Detached volumes, sorted by id.
     pub volumes: Vec<Volume>,
 }
 
@@ -35,19 +35,20 @@ impl HostInventory {
     }
 
     /// Its pools for disks, as its labels have them.
-    pub fn pools(&self) -> BTreeMap<Name, Room> {
+    pub fn pools(&self) -> BTreeMap<Name, PoolCapacity> {
         let pool = |(key, value): (&str, &str)| {
             let name = key.strip_prefix(POOL_LABEL)?.parse().ok()?;
-            Some((name, Room::from_label(value)))
+            Some((name, PoolCapacity::from_label(value)))
         };
         self.labels.iter().filter_map(pool).collect()
     }
 
-    /// The file system that `pool` is on, or the VMs' other files. `None` where there is no such pool.
-    pub fn room(&self, pool: Option<&Name>) -> Option<Room> {
-        let shared = Room { file_system: 0, disk: self.capacity.disk };
+    /// Returns the capacity of `pool`, or of the default location for `None`. Returns `None` for an
+    /// unknown pool.
+    pub fn pool_capacity(&self, pool: Option<&Name>) -> Option<PoolCapacity> {
+        let shared = PoolCapacity { file_system: 0, disk: self.capacity.disk };
         let Some(pool) = pool else { return Some(shared) };
-        let room = Room::from_label(self.labels.value(&pool_label(pool))?);
+        let room = PoolCapacity::from_label(self.labels.value(&pool_label(pool))?);
         Some(if room.file_system == 0 { shared } else { room })
     }
 }
@@ -61,13 +62,13 @@ pub fn pool_label(name: &Name) -> String {
 
 /// What placement may hand out of a file system. As a label's value: `107374182400:1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct PoolCapacity {
     /// Pools with the same number share it; 0 is that of the VMs' other files.
     pub file_system: u32,
     pub disk: ByteCount,
 }
 
-impl Room {
+impl PoolCapacity {
     /// Of a pool whose host does not say what it has: no disk is too large.
     const UNKNOWN: Self = Self { file_system: u32::MAX, disk: ByteCount(u64::MAX) };
 
@@ -100,51 +101,52 @@ pub fn network_label(name: &LocalName) -> String {
     format!("network/{name}")
 }
 
-/// What placement may hand out, after the host's own reserve.
+/// Resources that the scheduler may allocate, excluding the host's reserve.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostCapacity {
     /// Virtual CPUs, overcommit included.
     pub cpus: VcpuCount,
     pub memory: ByteCount,
-    /// Of the file system that holds the VMs' disks.
+    /// Size of the file system that holds VM disks by default.
     pub disk: ByteCount,
 }
 
-/// The small summary every heartbeat carries; placement needs no more of live data.
+/// Utilization summary sent with every heartbeat. It is the only live data that placement uses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostSummary {
-    /// Busy share of all processors, 0 to 1000 per mille.
+    /// Utilization of all CPUs, from 0 to 1000.
     pub cpu_busy_permille: u16,
     pub memory_used: ByteCount,
     pub disk_used: ByteCount,
     pub vms_running: u32,
 }
 
-/// Whether the hypervisor under the agent answers.
+/// Whether the agent can reach its hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum HypervisorHealth {
     Ready,
-    /// libvirtd is away; VMs run on, nothing can be changed.
+    /// libvirtd is not responding. VMs keep running but cannot be managed.
     Unreachable,
 }
 
-/// What the control plane knows of a host's agent, in lifecycle order.
+/// Connection state of a host's agent, in lifecycle order.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Connectivity {
-    /// Joined; its agent has not connected yet.
+    /// The host has joined, but its agent has not connected yet.
     Joining,
     Connected,
-    /// Its agent is not heard. Says nothing about its VMs.
+    /// The agent is unreachable. The host's VMs may still be running.
     Disconnected,
-    /// Fenced, or proven off by somebody. Never guessed from silence.
+    /// The host is fenced, or an operator confirmed that it is off. Never inferred from missed
+    /// heartbeats alone.
     Down,
 }
 

@@ -1,7 +1,7 @@
-//! Names for things that must not be mistaken for one another.
+//! Typed identifiers and counters.
 //!
-//! Ids are made by whoever creates the thing (uuid v7, so they sort by age) and never re-used.
-//! Counters (`Generation`, `LogIndex`, `Term`) only grow.
+//! Ids are UUIDv7, so they sort by creation time, and are never reused. Counters (`Generation`,
+//! `LogIndex`, `Term`) only increase.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::Digest;
 
-/// Text that is not an id of the wanted kind.
+/// Error parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a {kind} id ({expected})")]
 pub struct IdError {
@@ -85,21 +85,22 @@ macro_rules! uuid_id {
 }
 
 uuid_id! {
-    /// One NovaCron cluster, made at `init`.
+    /// Id of a cluster, assigned by `init`.
     ClusterId = "cluster";
-    /// A hypervisor machine, made when its agent joins.
+    /// Id of a hypervisor host, assigned when its agent joins.
     HostId = "host";
-    /// A virtual machine; also the UUID of its libvirt domain.
+    /// Id of a VM; also the UUID of its libvirt domain.
     VmId = "vm";
-    /// A disk that no VM has. It has a new one each time it is detached.
+    /// Id of a detached volume. A disk gets a new id each time it is detached.
     VolumeId = "volume";
-    /// A long-running request.
+    /// Id of a long-running operation.
     OperationId = "operation";
-    /// A join token; public, unlike its secret.
+    /// Id of a join token. Unlike the token's secret, it is public.
     TokenId = "token";
-    /// Somebody who may call the API.
+    /// Id of an API user.
     UserId = "user";
-    /// One try-once request to the replicated state; a repeat is answered from the first.
+    /// Id of a request to the replicated state. A retry with the same id returns the original
+    /// result.
     RequestId = "request";
 }
 
@@ -114,7 +115,7 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The next one. Saturates: at a million a second that takes 500,000 years.
+            /// Returns the next value, saturating at `u64::MAX`.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -142,17 +143,17 @@ macro_rules! counter {
 }
 
 counter! {
-    /// Number of a host's desired set; an agent refuses a lower one than it has seen.
+    /// Version number of a host's desired set. An agent rejects sets older than its current one.
     Generation = "generation";
     /// Position in the Raft log; also the version of the state after it and the cursor of events.
     LogIndex = "log index";
     /// Raft term.
     Term = "term";
-    /// A control-plane server; never 0, which Raft keeps for "nobody".
+    /// Id of a control-plane member. Never 0, which Raft reserves as the invalid id.
     MemberId = "member";
 }
 
-/// An image: the digest of its manifest, so an id names its content. All zeros is [`Self::NONE`].
+/// Id of an image: the digest of its manifest.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
 )]

@@ -1,7 +1,7 @@
-//! Images: a few files, cut into chunks, each named by the digest of its content.
+//! Images: a few files, split into content-addressed chunks.
 //!
-//! A blob (chunk or manifest) is stored and sent as zstd frames but named by the digest of what
-//! they expand to, so recompressing never renames it.
+//! A blob (chunk or manifest) is stored and sent as zstd frames, but is identified by the digest of
+//! its uncompressed content, so recompression does not change its id.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use crate::codec::{self, CodecError};
 use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES, CHUNKS_MAX, IMAGE_FILES_MAX, TEXT_LEN_MAX};
 use crate::{ByteCount, Digest, ImageId};
 
-/// What a file of an image is for.
+/// Purpose of a file in an image.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
 )]
@@ -27,7 +27,7 @@ pub enum FileRole {
     Initrd,
 }
 
-/// One file of an image: the content the agent must have before the VM starts.
+/// One file of an image. The agent fetches all files before it starts a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageFile {
@@ -39,7 +39,7 @@ pub struct ImageFile {
     pub virtual_size: ByteCount,
 }
 
-/// What an agent needs to know of an image to boot from it.
+/// The image metadata that an agent needs to boot a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageBoot {
@@ -51,50 +51,56 @@ pub struct ImageBoot {
 
 /// Digest and length of one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Chunk {
+pub struct ImageChunk {
     pub digest: Digest,
     pub len: u32,
 }
 
-/// A file with the chunks that it is the concatenation of.
+/// An image file and its chunks, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ManifestFile {
     pub file: ImageFile,
-    pub chunks: Vec<Chunk>,
+    pub chunks: Vec<ImageChunk>,
 }
 
-/// The whole content of an image. Its encoding is a blob, and that blob's digest is the image's id.
+/// Lists the content of an image. The encoded manifest is a blob whose digest is the image id.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Manifest {
+pub struct ImageManifest {
     pub files: Vec<ManifestFile>,
     pub cmdline: String,
 }
 
-/// A manifest that contradicts itself.
+/// Error decoding or validating an image manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("an image has 1 to {IMAGE_FILES_MAX} files, not {0}")]
+    #[error("an image must have 1 to {IMAGE_FILES_MAX} files, not {0}")]
     FileCount(usize),
     #[error("an image needs exactly one disk, or a kernel with an optional initrd and disk")]
     Roles,
-    #[error("the chunks of {role:?} do not add up to its {size}")]
+    #[error("the chunks of the {role:?} file do not add up to its size of {size}")]
     Chunks { role: FileRole, size: ByteCount },
-    #[error("a kernel command line is at most {TEXT_LEN_MAX} printable characters")]
+    #[error("a kernel command line must have at most {TEXT_LEN_MAX} printable characters")]
     Cmdline,
 }
 
-impl Manifest {
-    /// Encodes a manifest and names it. The name is a function of the content alone.
-    pub fn seal(&self) -> Result<(ImageId, Vec<u8>), ManifestError> {
+impl ImageManifest {
+    /// Encodes the manifest and returns the image id with the encoded bytes.
+    ///
+    /// # Errors
+    /// If the manifest fails validation.
+    pub fn to_blob(&self) -> Result<(ImageId, Vec<u8>), ManifestError> {
         self.validate()?;
         let bytes = codec::encode(self)?;
         Ok((ImageId(Digest::of(&bytes)), bytes))
     }
 
-    /// Decodes and checks a manifest from outside.
-    pub fn open(bytes: &[u8]) -> Result<Self, ManifestError> {
+    /// Decodes and validates an untrusted manifest.
+    ///
+    /// # Errors
+    /// If the bytes are malformed or the manifest is inconsistent.
+    pub fn from_blob(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = codec::decode(bytes, BLOB_BYTES_MAX)?;
         manifest.validate()?;
         Ok(manifest)
@@ -105,8 +111,8 @@ impl Manifest {
         ImageBoot { image, files, cmdline: self.cmdline.clone() }
     }
 
-    /// All chunks, in file order; the same digest may come more than once.
-    pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+    /// Iterates over all chunks in file order. Digests can repeat.
+    pub fn chunks(&self) -> impl Iterator<Item = &ImageChunk> {
         self.files.iter().flat_map(|file| &file.chunks)
     }
 
@@ -132,16 +138,16 @@ impl Manifest {
 
 impl ManifestFile {
     fn validate(&self) -> Result<(), ManifestError> {
-        let refuse = || ManifestError::Chunks { role: self.file.role, size: self.file.size };
-        let whole = self.file.size.0 / CHUNK_BYTES;
+        let invalid = || ManifestError::Chunks { role: self.file.role, size: self.file.size };
+        let full_chunks = self.file.size.0 / CHUNK_BYTES;
         let rest = self.file.size.0 % CHUNK_BYTES;
-        let expected = whole + u64::from(rest > 0);
+        let expected = full_chunks + u64::from(rest > 0);
         if self.chunks.len() as u64 != expected || self.chunks.len() > CHUNKS_MAX || expected == 0 {
-            return Err(refuse());
+            return Err(invalid());
         }
-        let expected_len = |at: usize| if (at as u64) < whole { CHUNK_BYTES } else { rest };
-        let even = |(at, chunk): (usize, &Chunk)| u64::from(chunk.len) == expected_len(at);
-        if self.chunks.iter().enumerate().all(even) { Ok(()) } else { Err(refuse()) }
+        let expected_len = |at: usize| if (at as u64) < full_chunks { CHUNK_BYTES } else { rest };
+        let has_expected_len = |(at, chunk): (usize, &ImageChunk)| u64::from(chunk.len) == expected_len(at);
+        if self.chunks.iter().enumerate().all(has_expected_len) { Ok(()) } else { Err(invalid()) }
     }
 }
 
@@ -158,7 +164,7 @@ impl ImageBoot {
         self.files.iter().map(|file| file.size).sum()
     }
 
-    /// No encoding of it is longer.
+    /// Upper bound of the encoded size in bytes.
     pub fn encoded_len_max(&self) -> usize {
         /// A role, a digest and two sizes.
         const FILE: usize = 1 + 32 + 2 * 9;

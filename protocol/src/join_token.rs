@@ -1,7 +1,8 @@
-//! The text a new host or member joins with.
+//! Join tokens for new hosts and members.
 //!
-//! `novacron1.` followed by URL-safe base64 of the encoded [`JoinToken`]. It carries all a machine
-//! needs to find the cluster, to know that it is the right one, and to be let in once.
+//! A token is `novacron1.` followed by the encoded [`JoinToken`] in URL-safe base64. It holds the
+//! member addresses, the CA fingerprint that authenticates the cluster, and a secret that
+//! authenticates the joining node.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use crate::{ClusterId, Digest, TokenId};
 
 const PREFIX: &str = "novacron1.";
 
-/// What the bearer of a token may become.
+/// The kind of node that may join with a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -32,8 +33,8 @@ pub enum JoinRole {
 pub struct Secret(pub [u8; 32]);
 
 impl Secret {
-    /// What the replicated state keeps of a secret. The secret has 256 random bits, so a plain
-    /// hash of it cannot be searched.
+    /// Returns the digest that the replicated state stores in place of the secret. A plain hash is
+    /// enough, because the secret has 256 random bits.
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
     }
@@ -45,7 +46,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A join token in the clear.
+/// A decoded join token, including its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinToken {
     pub cluster: ClusterId,
@@ -58,9 +59,9 @@ pub struct JoinToken {
     pub members: Vec<SocketAddr>,
 }
 
-/// Text that is not a join token.
+/// Error parsing a [`JoinToken`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a join token ({0}); make one with `novacron token create`")]
+#[error("invalid join token: {0}; create one with `novacron token create`")]
 pub struct JoinTokenError(&'static str);
 
 impl fmt::Display for JoinToken {
@@ -77,13 +78,13 @@ impl FromStr for JoinToken {
         let body = text
             .trim()
             .strip_prefix(PREFIX)
-            .ok_or(JoinTokenError("it does not begin with `novacron1.`"))?;
+            .ok_or(JoinTokenError("missing `novacron1.` prefix"))?;
         let bytes =
-            URL_SAFE_NO_PAD.decode(body).map_err(|_| JoinTokenError("it was cut or changed"))?;
+            URL_SAFE_NO_PAD.decode(body).map_err(|_| JoinTokenError("truncated or corrupted"))?;
         let token: Self = codec::decode(&bytes, HELLO_BYTES_MAX)
-            .map_err(|_| JoinTokenError("it was cut or changed"))?;
+            .map_err(|_| JoinTokenError("truncated or corrupted"))?;
         if !(1..=MEMBERS_MAX).contains(&token.members.len()) {
-            return Err(JoinTokenError("it names no member"));
+            return Err(JoinTokenError("invalid number of member addresses"));
         }
         Ok(token)
     }
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_being_copied_with_white_space() {
+    fn surrounding_whitespace_is_ignored() {
         let text = token().to_string();
         assert_eq!(format!("  {text}\n").parse(), Ok(token()));
     }
@@ -119,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cut_or_hostile_token_is_refused(cut in 0_usize..200, noise in ".{0,200}") {
+        fn truncated_or_hostile_token_is_rejected(cut in 0_usize..200, noise in ".{0,200}") {
             let text = token().to_string();
             let cut = cut.min(text.len() - 1);
             prop_assert!(text[..cut].parse::<JoinToken>().is_err());

@@ -1,14 +1,16 @@
-//! What agents and members agree on about leases.
+//! Lease timing shared by agents and members.
 //!
-//! A lease is the right of a host to run its protected VMs. It counts from the moment at which the
-//! agent sent the heartbeat that it answers, on the agent's own clock. No two clocks are ever
-//! compared, only how fast they run; so these numbers are the same for everybody and no setting:
+//! A lease is a host's right to run its HA-protected VMs. It starts when the agent sends the
+//! heartbeat that the leader then acknowledges, measured on the agent's clock. Clocks of different
+//! machines are never compared; only their rates must be close. All nodes must use the same
+//! durations, so they are not configurable:
 //!
-//! ```text
-//! heartbeat sent        agent stops them    guard kills    lease over      others may start them
-//! |---------------------------|------------------|------------|------------------|
-//! 0                     LIFE - FENCE_LEAD  LIFE - KILL_LEAD  LIFE          OVER_AFTER
-//! ```
+//! | time since the heartbeat | event |
+//! |---|---|
+//! | `TTL - FENCE_MARGIN` | the agent forces protected VMs off |
+//! | `TTL - KILL_MARGIN` | the fencer kills any that still run |
+//! | `TTL` | the lease expires |
+//! | `EXPIRED_AFTER` | other hosts may start the VMs |
 
 use std::time::Duration;
 
@@ -16,28 +18,30 @@ use crate::vm::{HaPolicy, OnDisconnect, VmSpec};
 
 /// How long a lease lasts. Longer than an election and a few lost packets, short enough that a lost
 /// host's VMs run elsewhere within half a minute.
-pub const LIFE: Duration = Duration::from_secs(20);
+pub const TTL: Duration = Duration::from_secs(20);
 
-/// So long before the end an agent begins to force its protected VMs off. A healthy libvirt needs
-/// far less than a second.
-pub const FENCE_LEAD: Duration = Duration::from_secs(5);
+/// How long before lease expiry the agent forces its protected VMs off. A healthy libvirt needs
+/// well under a second.
+pub const FENCE_MARGIN: Duration = Duration::from_secs(5);
 
-/// So long before the end the guard kills what still runs, past agent and libvirt.
-pub const KILL_LEAD: Duration = Duration::from_secs(1);
+/// How long before lease expiry the fencer kills protected VMs, bypassing the agent and libvirt.
+pub const KILL_MARGIN: Duration = Duration::from_secs(1);
 
-/// How much faster than another a machine's clock may run, in thousandths. Crystals are off by a
-/// tenth of one, and NTP corrects by half of one at most.
+/// Tolerated clock rate difference between machines, in thousandths. Crystal error is about 0.1,
+/// and NTP slews by at most 0.5.
 const DRIFT_PERMILLE: u64 = 10;
 
-/// Silence of a host, on the clock of whoever last heard it, after which no lease of it is left.
-pub const OVER_AFTER: Duration = Duration::from_millis(LIFE.as_secs() * (1000 + DRIFT_PERMILLE));
+/// Time since a host's last heartbeat, on a member's clock, after which its lease has certainly
+/// expired.
+pub const EXPIRED_AFTER: Duration = Duration::from_millis(TTL.as_secs() * (1000 + DRIFT_PERMILLE));
 
-/// Heartbeats may not be further apart than this: several must get lost before a lease is.
+/// Maximum heartbeat interval, chosen so that a lease survives several lost heartbeats.
 pub const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-/// When a lease ends: it began with the newest answer, or when the VM came under one, if that was later.
-pub fn end(answered: Option<Duration>, guarded_since: Option<Duration>) -> Duration {
-    answered.max(guarded_since).map_or(Duration::ZERO, |begin| begin + LIFE)
+/// Returns the lease's expiry time: [`TTL`] after the last renewal or after the VM became
+/// protected, whichever is later.
+pub fn expiry(renewed_at: Option<Duration>, protected_since: Option<Duration>) -> Duration {
+    renewed_at.max(protected_since).map_or(Duration::ZERO, |begin| begin + TTL)
 }
 
 impl VmSpec {

@@ -1,9 +1,8 @@
-//! The language members, agents and clients speak.
+//! Types and encodings shared by members, agents and clients.
 //!
-//! Everything here is a plain value: ids, units, messages and their encodings. Nothing in this
-//! crate opens a file or a socket, reads a clock, or draws a random number. Bytes from outside
-//! become these types through one fallible constructor each, and every list, name and frame has
-//! a bound in [`limits`].
+//! This crate contains only plain values: ids, units and messages. It does no I/O and uses no clock
+//! or random numbers. Untrusted bytes become these types through one fallible constructor each, and
+//! every list, name and frame has a bound in [`limits`].
 
 pub mod api;
 pub mod codec;

@@ -1,147 +1,153 @@
-//! Every bound of the system that an outsider can push against, with what happens there.
+//! System limits. Input that exceeds a limit is rejected, unless the limit's documentation says
+//! otherwise.
 
 use crate::unit::{Bitrate, ByteCount, Millis};
 
-/// Longest frame on a stream. A longer one is a protocol error and ends the session: 4 MiB holds
-/// the desired set of a host with 1,000 VMs of 4 KiB each.
+/// Maximum frame size. A larger frame closes the session. 4 MiB holds a desired set of 1,000 VMs of
+/// 4 KiB each.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
-/// Most that the descriptions of all VMs on one host take, so that its desired set fits a frame.
-/// Placement treats the host as full.
+/// Maximum encoded size of all VMs on one host, so that its desired set fits in a frame. At the
+/// limit, placement treats the host as full.
 pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (64 << 10));
-/// Longest frame before a peer has proven who it is. The session is refused beyond it.
+/// Maximum frame size before a peer is authenticated.
 pub const HELLO_BYTES_MAX: usize = 16 << 10;
-/// Largest Raft entry. A larger command is refused before it is proposed.
+/// Maximum size of a Raft entry. Larger commands are rejected before they are proposed.
 pub const COMMAND_BYTES_MAX: usize = 256 << 10;
-/// Largest record on disk: a snapshot of the fullest state, 50,000 VMs of 24 KiB and what goes with
-/// them. A larger one is refused as corrupt.
+/// Maximum size of an on-disk record, enough for a snapshot with 50,000 VMs of 24 KiB. A larger
+/// record is treated as corrupt.
 pub const RECORD_BYTES_MAX: usize = 1536 << 20;
 
 /// Longest name of a VM, host, image, user or cluster: one DNS label (RFC 1035 section 2.3.4).
 pub const NAME_LEN_MAX: usize = 63;
-/// Most labels on one object. One more is refused.
+/// Maximum number of labels on an object.
 pub const LABELS_MAX: usize = 32;
-/// Longest key or value of a label. A longer one is refused.
+/// Maximum length of a label key or value.
 pub const LABEL_LEN_MAX: usize = 63;
-/// Most bytes of all keys and values of one object's labels. More is refused.
+/// Maximum total size of an object's label keys and values.
 pub const LABELS_BYTES_MAX: usize = 1024;
-/// Longest free text: descriptions, reasons, kernel command lines. Longer text is refused when it
-/// comes from a user and cut when it comes from a driver's error.
+/// Maximum length in bytes of descriptions, reasons and kernel command lines. Longer user input is
+/// rejected; longer driver errors are truncated.
 pub const TEXT_LEN_MAX: usize = 1024;
 /// Longest socket address text a join token or configuration may carry.
 pub const ADDRESS_LEN_MAX: usize = 255;
 
-/// Most members, voters and learners together. One more `join` is refused.
+/// Maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 7;
-/// Most hosts. One more join is refused.
+/// Maximum number of hosts in a cluster.
 pub const HOSTS_MAX: usize = 10_000;
-/// Most VMs in the fleet. One more create is refused.
+/// Maximum number of VMs in a cluster.
 pub const VMS_MAX: usize = 50_000;
-/// Most VMs placed on one host. Placement treats the host as full.
+/// Maximum number of VMs on one host. At the limit, placement treats the host as full.
 pub const VMS_PER_HOST_MAX: usize = 1_000;
-/// Most images. One more import is refused.
+/// Maximum number of images in a cluster.
 pub const IMAGES_MAX: usize = 10_000;
-/// Most join tokens that are still valid. One more is refused.
+/// Maximum number of valid join tokens.
 pub const TOKENS_MAX: usize = 1_000;
-/// Most users. One more is refused.
+/// Maximum number of API users.
 pub const USERS_MAX: usize = 1_000;
 
-/// Events kept in the state of what people did, and as many of the rest. The oldest go first, and a
-/// reader that resumes from before them is told so.
-pub const EVENTS_KEPT: usize = 10_000;
-/// Finished operations kept in the state; the oldest go first.
-pub const OPERATIONS_KEPT: usize = 10_000;
-/// Operations that may be open at once. One more is refused, unless it supersedes an open one.
+/// Number of user-initiated events retained; as many other events are retained separately. The
+/// oldest are evicted first, and a client that resumes from an evicted event gets an error.
+pub const EVENTS_RETAINED: usize = 10_000;
+/// Number of finished operations retained. The oldest are evicted first.
+pub const OPERATIONS_RETAINED: usize = 10_000;
+/// Maximum number of running operations. An operation that supersedes another is accepted at the
+/// limit.
 pub const OPERATIONS_OPEN_MAX: usize = 20_000;
-/// Answers kept for repeated requests; the oldest go first, and a repeat after that is new.
-pub const REQUESTS_KEPT: usize = 50_000;
+/// Number of results retained for idempotent retries. After eviction, a retry counts as a new
+/// request.
+pub const REQUESTS_RETAINED: usize = 50_000;
 
-/// Fewest and most virtual CPUs of a VM.
+/// Minimum number of vCPUs of a VM.
 pub const VCPUS_MIN: u32 = 1;
+/// Maximum number of vCPUs of a VM.
 pub const VCPUS_MAX: u32 = 512;
-/// Least and most memory of a VM.
+/// Minimum memory of a VM.
 pub const MEMORY_MIN: ByteCount = ByteCount::mib(16);
+/// Maximum memory of a VM.
 pub const MEMORY_MAX: ByteCount = ByteCount::tib(16);
-/// Largest disk of a VM.
+/// Maximum size of a VM disk.
 pub const DISK_MAX: ByteCount = ByteCount::tib(64);
-/// Most disks of a VM beside its root disk; a `q35` machine has slots for them and the cards.
+/// Maximum number of data disks of a VM. A `q35` machine has enough slots for these and the NICs.
 pub const DISKS_MAX: usize = 16;
-/// Most disks without a VM that a host keeps. With one more no disk can be detached there, and none be kept
-/// of a VM that is deleted.
+/// Maximum number of detached volumes on a host. At the limit, disks can be neither detached nor
+/// kept when a VM is deleted.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
-/// Longest serial number of a disk: a virtio disk has no more room for it.
+/// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
-/// Most network cards of a VM.
+/// Maximum number of NICs of a VM.
 pub const NETWORKS_MAX: usize = 8;
 /// Longest name of a bridge: `IFNAMSIZ` of Linux without its NUL.
 pub const INTERFACE_NAME_LEN_MAX: usize = 15;
 /// Highest VLAN (IEEE 802.1Q); 0 and 4095 are reserved.
 pub const VLAN_MAX: u16 = 4094;
-/// Longest that a guest may take to power off before it is forced off: operations end after 15 min.
+/// Maximum grace period of a shutdown. It must stay below the operation deadline of 15 minutes.
 pub const STOP_GRACE_MAX: Millis = Millis(600_000);
 /// Highest priority of a VM.
 pub const PRIORITY_MAX: u8 = 100;
-/// Most bytes of a VM's cloud-init texts and keys together, as much as other clouds take. More is
-/// refused: a script can be fetched by the guest.
+/// Maximum total size of a VM's cloud-init data, as in public clouds. Guests can download larger
+/// scripts.
 pub const CLOUD_INIT_BYTES_MAX: usize = 16 << 10;
-/// Most SSH keys that a guest is given.
+/// Maximum number of SSH keys per VM.
 pub const SSH_KEYS_MAX: usize = 32;
-/// Longest line of an SSH key: 16,384 bits of RSA with a comment.
+/// Maximum length of an SSH public key line, enough for a 16,384-bit RSA key with a comment.
 pub const SSH_KEY_LEN_MAX: usize = 4096;
-/// Soonest that a VM is stopped because no member is heard: an election takes 2 s, a member's
-/// restart 10 s, and neither should stop a guest.
+/// Minimum delay of the `stop-after` policy. Neither an election (2 s) nor a member restart (10 s)
+/// should stop a guest.
 pub const STOP_AFTER_MIN: Millis = Millis(30_000);
 
-/// How often a VM's disks may be copied to another host: all of them are read each time, and a copy that is older
-/// than a week is no copy of what the VM is.
+/// Minimum disk replication interval. Every round reads all of the VM's disks.
 pub const REPLICATE_MIN: Millis = Millis(60_000);
+/// Maximum disk replication interval. An older replica is too stale for failover.
 pub const REPLICATE_MAX: Millis = Millis(7 * 86_400_000);
-/// Most copies of other hosts' VMs that a host keeps. Placement treats the host as full.
+/// Maximum number of replicas stored on a host. At the limit, placement treats the host as full.
 pub const REPLICAS_PER_HOST_MAX: usize = 1_000;
-/// Longest reason why a VM was not copied, so that those of a whole host fit a frame. The rest is cut.
-pub const REPLICA_TROUBLE_LEN_MAX: usize = 512;
-/// Most files of one copy: the root disk, data disks, and the variables of a UEFI.
+/// Replication errors are truncated to this many bytes, so that a host's report fits in a frame.
+pub const REPLICA_ERROR_LEN_MAX: usize = 512;
+/// Maximum number of files in a replica: the root disk, the data disks and the UEFI NVRAM.
 pub const REPLICA_FILES_MAX: usize = DISKS_MAX + 2;
 
 /// Length of an image's chunks; the last may be shorter. Small enough that a resumed transfer on
 /// a 1 Mbit/s link repeats under 10 s, large enough that the manifest of 1 TiB stays under 40 MiB.
 pub const CHUNK_BYTES: u64 = 1 << 20;
-/// Most chunks of one image file: 1 TiB. A larger file is refused.
+/// Maximum number of chunks per image file, which limits a file to 1 TiB.
 pub const CHUNKS_MAX: usize = 1 << 20;
-/// Most files of one image: a disk, a kernel and an initrd.
+/// Maximum number of files in an image: a disk, a kernel and an initrd.
 pub const IMAGE_FILES_MAX: usize = 3;
 
-/// Largest body of an API request; a larger one is answered with 413.
+/// Maximum size of an API request body. Larger requests get status 413.
 pub const API_BODY_BYTES_MAX: usize = 1 << 20;
 /// Largest body of an uploaded blob: a chunk that did not compress, or a manifest.
 pub const BLOB_BYTES_MAX: usize = 64 << 20;
-/// Items on a page of a list when the client does not say, and the most it may ask for.
+/// Default page size of list responses.
 pub const PAGE_LIMIT_DEFAULT: u32 = 100;
+/// Maximum page size of list responses.
 pub const PAGE_LIMIT_MAX: u32 = 1_000;
-/// Most of a VM's serial console handed out at once; the newest part is kept.
+/// Maximum amount of serial console output per request. Older output is omitted.
 pub const CONSOLE_TAIL_BYTES_MAX: usize = 256 << 10;
-/// Most that the variables of a VM's UEFI take: the flash memory of an ARM machine.
+/// Maximum size of a VM's UEFI NVRAM, equal to the flash size of an ARM machine.
 pub const NVRAM_BYTES_MAX: usize = 64 << 20;
-/// Consoles and screens that are open at once on one host, and through one member. One more is refused.
+/// Maximum number of concurrent serial and VNC sessions on a host.
 pub const CONSOLES_PER_HOST_MAX: usize = 64;
+/// Maximum number of concurrent serial and VNC sessions through a member.
 pub const CONSOLES_PER_MEMBER_MAX: usize = 256;
-/// Largest picture of a guest's screen, as PNG and before it is one: 3840 x 2160 points of 3 bytes fit.
-/// A larger one is refused.
+/// Maximum size of a screenshot, raw or as PNG. Fits 3840 x 2160 pixels of 3 bytes.
 pub const SCREENSHOT_BYTES_MAX: usize = 32 << 20;
-/// Longest name that a guest says it has, or its system: a host name of DNS. The rest is left out.
+/// Host and OS names reported by a guest are truncated to this length, the DNS name limit.
 pub const GUEST_TEXT_LEN_MAX: usize = 253;
-/// Most addresses of a guest that are told. Others are left out.
+/// Maximum number of IP addresses reported per guest. Further addresses are dropped.
 pub const GUEST_ADDRESSES_MAX: usize = 32;
-/// Life of an idempotency key text.
+/// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 128;
 
-/// Messages that may wait for a session's writer per class. At the bound the sender waits, and a
-/// telemetry sender drops its oldest batch.
+/// Capacity of a session's send queue per traffic class. When it is full the sender waits, except
+/// for telemetry, which drops its oldest batch.
 pub const CLASS_QUEUE_MESSAGES: usize = 256;
 
-/// Most rules of rates in the caps of one site's link. One more is refused.
+/// Maximum number of bandwidth cap rules for a site's link.
 pub const CAP_RULES_MAX: usize = 64;
-/// VMs that may leave a drained host at once.
+/// Maximum number of concurrent migrations during a drain.
 pub const DRAIN_PARALLEL_MAX: u32 = 16;
 
-/// Least cap of a link. A lower one is refused: not even leases would get through.
+/// Minimum bandwidth cap. Below it, not even lease renewals would get through.
 pub const CAP_MIN: Bitrate = Bitrate::kbit(8);

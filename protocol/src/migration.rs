@@ -1,8 +1,8 @@
-//! A VM on its way from one host to another.
+//! VM migration: roles, outcomes and progress.
 //!
-//! At each moment one host owns the VM: only its copy may run. The host that it leaves owns it until
-//! its copy has ended and a whole one waits, paused, on the other host; then it gives the VM away,
-//! once and for good. `docs/decisions` has the whole table.
+//! Exactly one host owns a VM at any time, and only the owner may run it. The source owns the VM
+//! until its own domain has stopped and a complete, paused copy exists on the destination. It then
+//! hands over ownership irrevocably.
 
 use std::net::SocketAddr;
 
@@ -13,103 +13,103 @@ use crate::{Bitrate, ByteCount, HostId, Millis};
 
 mod forecast;
 
-pub use forecast::{MigrationForecast, downtime_max, outruns};
+pub use forecast::{MigrationForecast, downtime_max, diverges};
 
-/// How a VM's entry in a host's desired set stands to that host.
+/// A host's role in the migration of a VM in its desired set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub enum Motion {
-    /// It is this host's alone.
+pub enum MigrationRole {
+    /// The VM is not migrating, and this host owns it.
     #[default]
-    Here,
-    /// It runs here and goes to another host.
-    Leaving(Departure),
-    /// It was to go and is to stay. The host says what is true: it may have gone already.
-    Recalled(Departure),
-    /// It runs elsewhere and comes here. What is here of it must not run before that host, or the
-    /// control plane by [`Self::Landed`], says so.
-    Arriving { attempt: u32, from: HostId },
-    /// It came from another host, which has given it away: it is this host's, and runs on from where
-    /// it was paused.
-    Landed,
-    /// It was given to another host, for certain. Nothing of it may run here again, whatever this host
-    /// remembers.
-    Given(Departure),
+    Resident,
+    /// This host is the migration source.
+    Source(MigrationTarget),
+    /// The migration from this host was cancelled. The source reports the actual outcome, because
+    /// the handover may already have happened.
+    Cancelling(MigrationTarget),
+    /// This host is the migration destination. It must not run the VM until the source confirms the
+    /// handover or the role becomes [`Self::Received`].
+    Destination { attempt: u32, from: HostId },
+    /// The source has handed the VM over to this host, which must resume it.
+    Received,
+    /// The VM was handed over to another host. This host must not run it, regardless of its
+    /// journal.
+    HandedOver(MigrationTarget),
 }
 
-impl Motion {
-    /// Whether the VM is this host's alone, and on no way.
-    pub const fn is_home(&self) -> bool {
-        matches!(self, Self::Here | Self::Landed)
+impl MigrationRole {
+    /// Returns whether this host owns the VM and no transfer is in progress.
+    pub const fn is_resident(&self) -> bool {
+        matches!(self, Self::Resident | Self::Received)
     }
 }
 
-/// Where a VM goes.
+/// The destination of a migration attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Departure {
-    /// Counts the migrations of this VM.
+pub struct MigrationTarget {
+    /// Sequence number of this migration among the VM's migrations.
     pub attempt: u32,
     pub to: HostId,
-    /// Where that host's agent is dialled.
+    /// Address of the destination's agent.
     pub address: SocketAddr,
 }
 
-/// What became of a migration, by the word of the host that the VM was on. Never taken back.
+/// Final outcome of a migration attempt, as reported by the source.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Verdict {
-    /// The VM is where it was. At most `TEXT_LEN_MAX` bytes of reason.
-    Stayed { attempt: u32, reason: String },
-    /// The VM is the other host's.
-    Left { attempt: u32 },
+pub enum MigrationOutcome {
+    /// The VM remains on the source. `reason` has at most `TEXT_LEN_MAX` bytes.
+    Aborted { attempt: u32, reason: String },
+    /// The destination owns the VM.
+    Completed { attempt: u32 },
 }
 
-impl Verdict {
-    /// Which migration it is about.
+impl MigrationOutcome {
+    /// Returns the sequence number of the migration attempt.
     pub const fn attempt(&self) -> u32 {
         match self {
-            Self::Stayed { attempt, .. } | Self::Left { attempt } => *attempt,
+            Self::Aborted { attempt, .. } | Self::Completed { attempt } => *attempt,
         }
     }
 }
 
-/// How far a migration is, as the hypervisor that sends says.
+/// Migration progress as reported by the source hypervisor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MigrationProgress {
     pub elapsed: Millis,
-    /// Of the guest's own disks, what was written since its image; grows while it writes.
+    /// Disk data to copy, excluding the base image. Grows as the guest writes.
     pub disk_total: ByteCount,
     pub disk_left: ByteCount,
     pub memory_total: ByteCount,
     pub memory_left: ByteCount,
-    /// Memory that was sent, repetitions included.
+    /// Memory sent so far, including pages that were sent more than once.
     pub memory_sent: ByteCount,
-    /// At which memory is sent; before that, what the link seems to carry.
+    /// Memory transfer rate, or the estimated link bandwidth before the transfer starts.
     pub bandwidth: Bitrate,
-    /// At which the guest writes to its memory. Above half of `bandwidth` it is slowed down, else it
-    /// might never arrive.
+    /// Rate at which the guest dirties memory. Above half of `bandwidth`, QEMU throttles the guest
+    /// so that the migration converges.
     pub dirty_rate: Bitrate,
-    /// How often the guest's memory was gone through.
+    /// Number of pre-copy iterations so far.
     pub rounds: u32,
-    /// How long the guest would stand still if it were switched over now.
+    /// Expected downtime if the switchover happened now.
     pub downtime_expected: Millis,
 }
 
-/// What the hypervisors of both hosts say to each other, each through a socket of its own.
+/// A connection between the source and destination hypervisors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum MigrationSocket {
-    /// Between their daemons.
+    /// The RPC connection between the two libvirt daemons.
     Control,
     Memory,
     Disks,
-    /// A further connection to the socket for memory, by its number: QEMU's multifd.
+    /// An additional memory connection (QEMU multifd), with its channel number.
     Multifd(u8),
 }
 
 impl MigrationSocket {
-    /// Those that have a file of their own.
+    /// The connections that have their own socket file.
     pub const ALL: [Self; 3] = [Self::Control, Self::Memory, Self::Disks];
 
-    /// Its file's name.
+    /// Returns the name of the socket file.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Control => "control",
@@ -118,12 +118,12 @@ impl MigrationSocket {
         }
     }
 
-    /// Whether what is sent is much, and travels compressed.
-    pub const fn is_coded(self) -> bool {
+    /// Returns whether the connection carries bulk data, which the tunnel compresses.
+    pub const fn is_compressed(self) -> bool {
         !matches!(self, Self::Control)
     }
 
-    /// Whether the guest's memory goes through it.
+    /// Returns whether the connection carries guest memory.
     pub const fn is_memory(self) -> bool {
         matches!(self, Self::Memory | Self::Multifd(_))
     }

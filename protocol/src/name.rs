@@ -1,4 +1,4 @@
-//! Names and labels that people give to things.
+//! Validated resource names and labels.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,14 +18,14 @@ use crate::limits::{LABEL_LEN_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_LEN_MAX};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))]
 pub struct Name(String);
 
-/// Text that cannot be a name.
+/// Error parsing a [`Name`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    #[error("a name needs at least one character")]
+    #[error("a name must not be empty")]
     Empty,
-    #[error("a name has at most {NAME_LEN_MAX} characters, not {0}")]
+    #[error("a name must have at most {NAME_LEN_MAX} characters, not {0}")]
     TooLong(usize),
-    #[error("a name has lower-case letters, digits and inner hyphens only, not {0:?}")]
+    #[error("a name may contain only lower-case letters, digits and inner hyphens, not {0:?}")]
     BadCharacter(char),
 }
 
@@ -94,32 +94,38 @@ impl<C> Decode<C> for Name {
 }
 bincode::impl_borrow_decode!(Name);
 
-/// Key and value pairs that placement and people select by; sorted by key.
+/// Key-value pairs for selectors and placement, sorted by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = BTreeMap<String, String>))]
 pub struct Labels(BTreeMap<String, String>);
 
-/// Text that cannot be a label.
+/// Error validating [`Labels`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
-    #[error("an object has at most {LABELS_MAX} labels, not {0}")]
+    #[error("an object can have at most {LABELS_MAX} labels, not {0}")]
     TooMany(usize),
     #[error(
-        "a label's key has 1 to {LABEL_LEN_MAX} letters, digits, `-`, `_`, `.` or `/`, not {0:?}"
+        "a label key must have 1 to {LABEL_LEN_MAX} letters, digits, `-`, `_`, `.` or `/`, \
+         not {0:?}"
     )]
     BadKey(String),
     #[error(
-        "a label's value has at most {LABEL_LEN_MAX} letters, digits, `-`, `_`, `.`, `/` or `:`, not {0:?}"
+        "a label value must have at most {LABEL_LEN_MAX} letters, digits, `-`, `_`, `.`, `/` \
+         or `:`, not {0:?}"
     )]
     BadValue(String),
-    #[error("an object's labels have at most {LABELS_BYTES_MAX} characters together, not {0}")]
+    #[error("an object's labels must total at most {LABELS_BYTES_MAX} characters, not {0}")]
     TooLong(usize),
-    #[error("a label is written key=value, not {0:?}")]
+    #[error("a label must have the form key=value, not {0:?}")]
     NoEquals(String),
 }
 
 impl Labels {
+    /// Validates key-value pairs.
+    ///
+    /// # Errors
+    /// If a key or value is invalid, or the labels exceed the count or size limit.
     pub fn parse(pairs: BTreeMap<String, String>) -> Result<Self, LabelError> {
         if pairs.len() > LABELS_MAX {
             return Err(LabelError::TooMany(pairs.len()));
@@ -140,7 +146,10 @@ impl Labels {
         Ok(Self(pairs))
     }
 
-    /// Labels from `key=value` texts, as on the command line.
+    /// Parses labels from `key=value` strings.
+    ///
+    /// # Errors
+    /// If a string lacks `=`, or [`Self::parse`] fails.
     pub fn from_pairs<'a>(pairs: impl IntoIterator<Item = &'a str>) -> Result<Self, LabelError> {
         let split = |pair: &str| match pair.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
@@ -161,7 +170,7 @@ impl Labels {
         self.0.is_empty()
     }
 
-    /// No encoding of them is longer.
+    /// Upper bound of the encoded size in bytes.
     pub(crate) fn encoded_len_max(&self) -> usize {
         1 + self.iter().map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>()
     }
@@ -219,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_refuse_what_a_selector_could_not_read() {
+    fn labels_reject_invalid_characters() {
         assert!(Labels::from_pairs(["zone=a", "rack/row=3"]).is_ok());
         for bad in ["zone", "=a", "zo ne=a", "zone=<x>"] {
             assert!(Labels::from_pairs([bad]).is_err(), "{bad}");

@@ -1,44 +1,44 @@
-//! Mistakes on purpose, for the simulator to find: they show that its checks can fail. Only the feature
-//! `planted` compiles them, and no program that is released asks for it.
+//! Injected bugs, which prove that the simulator's checks can fail. They are compiled only with the
+//! `planted` feature, which release builds never enable.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// A mistake that somebody has made before us, or might.
+/// A realistic bug that the simulator must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Bug {
-    /// Promises go out before what they promise is on the disk.
+pub enum InjectedBug {
+    /// Raft messages are sent before the state that they acknowledge is fsynced.
     AcknowledgeBeforeSync = 1,
-    /// A vote is not written down.
+    /// A Raft vote is not persisted.
     ForgetVote,
-    /// A read is answered without asking the others whether this member still knows the newest.
-    ReadWithoutAsking,
-    /// `apply` takes the leader's word that a host can take a VM.
+    /// A linearizable read skips the quorum check (ReadIndex).
+    ReadWithoutQuorum,
+    /// `apply` does not validate the leader's placement decision.
     SkipValidation,
-    /// An agent takes a desired set that is older than the one it has.
-    TakeLowerGeneration,
-    /// What `apply` does depends on the order of a hash map.
+    /// An agent accepts a desired set older than its current one.
+    AcceptLowerGeneration,
+    /// The result of `apply` depends on hash map iteration order.
     HashOrder,
     /// A learner votes before it has caught up.
     PromoteEarly,
-    /// A leader looks at what changes in the reports of a host, and takes the first for known: what ended
-    /// while nobody led is never heard of.
+    /// A new leader ignores a host's first report, and so misses operations that finished during
+    /// the election.
     LoseOperation,
-    /// A start takes the last write, which is whole, for torn.
+    /// WAL recovery discards a complete final write as torn.
     TruncateCommitted,
-    /// A leader answers any heartbeat, also of a host whose VMs go elsewhere and that does not know it.
+    /// The leader renews the lease of a host that does not yet know that its VMs have failed over.
     GrantLeaseTwice,
-    /// A leader of a newer release writes into the log what older members cannot read.
+    /// An upgraded leader proposes commands that older members cannot decode.
     WriteTooNew,
 }
 
-impl Bug {
+impl InjectedBug {
     pub const ALL: [Self; 11] = [
         Self::AcknowledgeBeforeSync,
         Self::ForgetVote,
-        Self::ReadWithoutAsking,
+        Self::ReadWithoutQuorum,
         Self::SkipValidation,
-        Self::TakeLowerGeneration,
+        Self::AcceptLowerGeneration,
         Self::HashOrder,
         Self::PromoteEarly,
         Self::LoseOperation,
@@ -48,13 +48,13 @@ impl Bug {
     ];
 }
 
-static PLANTED: AtomicU8 = AtomicU8::new(0);
+static INJECTED: AtomicU8 = AtomicU8::new(0);
 
-/// Has the whole process make this mistake, and no other.
-pub fn plant(bug: Bug) {
-    PLANTED.store(bug as u8, Ordering::Relaxed);
+/// Activates `bug` for the whole process, replacing any other injected bug.
+pub fn inject(bug: InjectedBug) {
+    INJECTED.store(bug as u8, Ordering::Relaxed);
 }
 
-pub fn is(bug: Bug) -> bool {
-    PLANTED.load(Ordering::Relaxed) == bug as u8
+pub fn is_injected(bug: InjectedBug) -> bool {
+    INJECTED.load(Ordering::Relaxed) == bug as u8
 }

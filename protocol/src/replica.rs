@@ -1,7 +1,7 @@
-//! Copies of a VM's disks that another host keeps, for when the VM's own host is lost.
+//! Disk replicas: copies of a VM's disks on another host, used for failover.
 //!
-//! The desired sets of both hosts name such a *replica*: one is told where copies go, the other whose it takes.
-//! The agents do the rest between them ([`wire::call`](crate::wire::call)), and say what came of it.
+//! The desired sets of the sending and the receiving host both list the replica. The agents
+//! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -11,94 +11,94 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
-use crate::unit::SpanError;
+use crate::unit::DurationError;
 use crate::{HostId, Millis, Name, Timestamp, VmId};
 
-/// How often the disks of a VM are copied to another host. Written as a span, `15m`.
+/// Interval between two replications of a VM's disks, written like `15m`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Every(pub Millis);
+pub struct ReplicationInterval(pub Millis);
 
-/// What a host has to do with one replica.
+/// A host's assignment in the replication of one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct DesiredReplica {
     pub vm: VmId,
-    pub part: ReplicaPart,
+    pub side: ReplicationSide,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum ReplicaPart {
-    /// The VM is on this host, and its disks are copied to that one.
-    Sent { to: HostId, address: SocketAddr },
-    /// This host keeps the copy, and takes newer ones `from` there.
-    Kept { from: Option<HostId> },
+pub enum ReplicationSide {
+    /// This host runs the VM and replicates its disks to host `to`.
+    Sender { to: HostId, address: SocketAddr },
+    /// This host stores the replica and accepts updates from host `from`.
+    Receiver { from: Option<HostId> },
 }
 
-/// What an agent says of a replica that its desired set names.
+/// An agent's report on a replica in its desired set.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ObservedReplica {
     pub vm: VmId,
-    pub news: ReplicaNews,
+    pub status: ReplicaStatus,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum ReplicaNews {
-    /// From the host that keeps it: the moment at which the disks were as they are there. `None` without a whole
-    /// copy.
-    Kept(Option<Timestamp>),
-    /// From the VM's host: why its last try made no copy; empty when it did. At most `REPLICA_TROUBLE_LEN_MAX` bytes.
-    Sent(String),
+pub enum ReplicaStatus {
+    /// Point in time that the stored replica reflects; `None` until a full copy exists.
+    Receiver(Option<Timestamp>),
+    /// Error of the last replication attempt, empty on success. At most `REPLICA_ERROR_LEN_MAX`
+    /// bytes.
+    Sender(String),
 }
 
-/// One file of a replica, and where it will be when the VM begins from it.
+/// One file of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct ReplicaFile {
-    pub role: ReplicaRole,
-    /// The pool that the VM has it in.
+    pub role: ReplicaFileRole,
+    /// Storage pool in which the file is placed on failover.
     pub pool: Option<Name>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum ReplicaRole {
+pub enum ReplicaFileRole {
     Root,
     Data(Name),
-    /// The variables of its UEFI.
+    /// The UEFI variable store.
     Nvram,
 }
 
-impl Every {
-    /// What is wrong with it.
+impl ReplicationInterval {
+    /// Returns a validation message if the interval is out of range.
     pub(crate) fn error(self) -> Option<String> {
-        let is_right = (REPLICATE_MIN..=REPLICATE_MAX).contains(&self.0);
+        let is_valid = (REPLICATE_MIN..=REPLICATE_MAX).contains(&self.0);
         let text = || format!("must be {REPLICATE_MIN} to {REPLICATE_MAX}, not {self}");
-        (!is_right).then(text)
+        (!is_valid).then(text)
     }
 }
 
-impl FromStr for Every {
-    type Err = SpanError;
+impl FromStr for ReplicationInterval {
+    type Err = DurationError;
 
-    fn from_str(text: &str) -> Result<Self, SpanError> {
+    fn from_str(text: &str) -> Result<Self, DurationError> {
         text.parse().map(Self)
     }
 }
 
-impl fmt::Display for Every {
+impl fmt::Display for ReplicationInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl TryFrom<String> for Every {
-    type Error = SpanError;
+impl TryFrom<String> for ReplicationInterval {
+    type Error = DurationError;
 
-    fn try_from(text: String) -> Result<Self, SpanError> {
+    fn try_from(text: String) -> Result<Self, DurationError> {
         text.parse()
     }
 }
 
-impl From<Every> for String {
-    fn from(every: Every) -> Self {
-        every.to_string()
+impl From<ReplicationInterval> for String {
+    fn from(interval: ReplicationInterval) -> Self {
+        interval.to_string()
     }
 }

@@ -51,23 +51,22 @@ macro_rules! quantity {
 }
 
 quantity! {
-    /// Bytes. Text accepts `512MiB`, `2GiB`, `10GB` or a plain number of bytes; requests and files
-    /// may have either.
+    /// A size in bytes. Requests and files accept a number or a string such as `512MiB`, `2GiB` or
+    /// `10GB`.
     ByteCount;
-    /// Bits per second. Text accepts `20Mbit/s`, `800kbit`, `1 Gbit/s` or a plain number of bits
-    /// per second.
+    /// A rate in bits per second. Parses from `20Mbit/s`, `800kbit`, `1 Gbit/s` or a plain number.
     #[derive(Deserialize)]
     Bitrate;
-    /// Milliseconds of a span. Text accepts a whole number with `ms`, `s`, `m`, `h` or `d`.
+    /// A duration in milliseconds. Parses from an integer followed by `ms`, `s`, `m`, `h` or `d`.
     #[derive(Deserialize)]
     Millis;
-    /// Milliseconds since 1970-01-01T00:00:00Z, as a member's clock had it. Only for people to
-    /// read: no decision compares the clocks of two machines.
+    /// Milliseconds since the Unix epoch on a member's clock. For display only: no decision
+    /// compares the clocks of two machines.
     #[derive(Deserialize)]
     Timestamp;
 }
 
-/// Virtual CPUs.
+/// A number of vCPUs.
 #[derive(
     Debug,
     Clone,
@@ -87,7 +86,7 @@ quantity! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = u32))]
 pub struct VcpuCount(pub u32);
 
-/// Text that is not a size.
+/// Error parsing a [`ByteCount`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a size: write a number with B, KiB, MiB, GiB, TiB, KB, MB, GB or TB")]
 pub struct SizeError(String);
@@ -127,23 +126,23 @@ impl FromStr for ByteCount {
     type Err = SizeError;
 
     fn from_str(text: &str) -> Result<Self, SizeError> {
-        let refuse = || SizeError(text.chars().take(32).collect());
+        let invalid = || SizeError(text.chars().take(32).collect());
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| refuse())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let (_, scale) = SIZE_UNITS
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()))
-            .ok_or_else(refuse)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(refuse)
+            .ok_or_else(invalid)?;
+        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
     }
 }
 
 impl<'de> Deserialize<'de> for ByteCount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Size;
+        struct SizeVisitor;
 
-        impl Visitor<'_> for Size {
+        impl Visitor<'_> for SizeVisitor {
             type Value = ByteCount;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -155,8 +154,8 @@ impl<'de> Deserialize<'de> for ByteCount {
             }
 
             fn visit_i64<E: de::Error>(self, bytes: i64) -> Result<ByteCount, E> {
-                let refuse = |_| E::invalid_value(Unexpected::Signed(bytes), &self);
-                u64::try_from(bytes).map(ByteCount).map_err(refuse)
+                let invalid = |_| E::invalid_value(Unexpected::Signed(bytes), &self);
+                u64::try_from(bytes).map(ByteCount).map_err(invalid)
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<ByteCount, E> {
@@ -164,12 +163,12 @@ impl<'de> Deserialize<'de> for ByteCount {
             }
         }
 
-        deserializer.deserialize_any(Size)
+        deserializer.deserialize_any(SizeVisitor)
     }
 }
 
 impl fmt::Display for ByteCount {
-    /// The largest binary unit with at most one decimal: `512 MiB`, `1.5 GiB`.
+    /// Formats in the largest binary unit with at most one decimal: `512 MiB`, `1.5 GiB`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
         let mut step = 0;
@@ -201,7 +200,7 @@ impl Bitrate {
     }
 }
 
-/// Text that is not a bitrate.
+/// Error parsing a [`Bitrate`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a bitrate: write a whole number with bit/s, kbit/s, Mbit/s or Gbit/s")]
 pub struct BitrateError(String);
@@ -213,22 +212,22 @@ impl FromStr for Bitrate {
     type Err = BitrateError;
 
     fn from_str(text: &str) -> Result<Self, BitrateError> {
-        let refuse = || BitrateError(text.chars().take(32).collect());
+        let invalid = || BitrateError(text.chars().take(32).collect());
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| refuse())?;
+        let number: u64 = number.parse().map_err(|_| invalid())?;
         let unit = unit.trim();
         let unit = unit.strip_suffix("/s").unwrap_or(unit);
         let (_, scale) = BITRATE_UNITS
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(unit))
-            .ok_or_else(refuse)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(refuse)
+            .ok_or_else(invalid)?;
+        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
     }
 }
 
 impl fmt::Display for Bitrate {
-    /// The largest decimal unit with at most one decimal: `800 kbit/s`, `1.5 Gbit/s`.
+    /// Formats in the largest decimal unit with at most one decimal: `800 kbit/s`, `1.5 Gbit/s`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [&str; 4] = ["bit/s", "kbit/s", "Mbit/s", "Gbit/s"];
         let mut step = 0;
@@ -249,10 +248,10 @@ impl fmt::Display for Bitrate {
 impl Mul<Duration> for Bitrate {
     type Output = ByteCount;
 
-    /// What the rate carries within `span`, rounded down to whole bytes.
-    fn mul(self, span: Duration) -> ByteCount {
-        // 2^64 bits per second for 2^64 seconds is below 2^158: such spans saturate.
-        let bits = u128::from(self.0).saturating_mul(span.as_nanos()) / 1_000_000_000;
+    /// Returns the bytes transferred at this rate in `duration`, rounded down.
+    fn mul(self, duration: Duration) -> ByteCount {
+        // The product can need 158 bits, so saturate.
+        let bits = u128::from(self.0).saturating_mul(duration.as_nanos()) / 1_000_000_000;
         ByteCount(u64::try_from(bits / 8).unwrap_or(u64::MAX))
     }
 }
@@ -260,8 +259,8 @@ impl Mul<Duration> for Bitrate {
 impl Div<Bitrate> for ByteCount {
     type Output = Duration;
 
-    /// How long the rate takes for so many bytes, rounded up to whole nanoseconds: after this
-    /// long they have passed. `Duration::MAX` at a rate of zero.
+    /// Returns the transfer time at `rate`, rounded up to nanoseconds; `Duration::MAX` if the rate
+    /// is zero.
     fn div(self, rate: Bitrate) -> Duration {
         const NANOS: u128 = 1_000_000_000;
         if rate.0 == 0 {
@@ -276,62 +275,63 @@ impl Div<Bitrate> for ByteCount {
 impl Div<Duration> for ByteCount {
     type Output = Bitrate;
 
-    /// The rate that carries so many bytes within `span`, rounded down; `u64::MAX` for no time.
-    fn div(self, span: Duration) -> Bitrate {
+    /// Returns the rate that transfers these bytes in `duration`, rounded down; `u64::MAX` if the
+    /// duration is zero.
+    fn div(self, duration: Duration) -> Bitrate {
         let bits = u128::from(self.0) * 8 * 1_000_000_000;
-        let rate = bits.checked_div(span.as_nanos()).unwrap_or(u128::from(u64::MAX));
+        let rate = bits.checked_div(duration.as_nanos()).unwrap_or(u128::from(u64::MAX));
         Bitrate(u64::try_from(rate).unwrap_or(u64::MAX))
     }
 }
 
-/// Text that is not a span.
+/// Error parsing a duration ([`Millis`]).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a span: write it like 90s, 30m, 12h or 7d")]
-pub struct SpanError(String);
+#[error("`{0}` is not a duration: expected a value such as 90s, 30m, 12h or 7d")]
+pub struct DurationError(String);
 
-/// Largest first.
-const SPAN_UNITS: [(&str, u64); 5] =
+/// Duration suffixes and their length in milliseconds, largest first.
+const DURATION_UNITS: [(&str, u64); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 impl FromStr for Millis {
-    type Err = SpanError;
+    type Err = DurationError;
 
-    fn from_str(text: &str) -> Result<Self, SpanError> {
-        let refuse = || SpanError(text.chars().take(32).collect());
+    fn from_str(text: &str) -> Result<Self, DurationError> {
+        let invalid = || DurationError(text.chars().take(32).collect());
         let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| refuse())?;
-        let (_, scale) = SPAN_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(refuse)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(refuse)
+        let number: u64 = number.parse().map_err(|_| invalid())?;
+        let (_, scale) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
     }
 }
 
 impl fmt::Display for Millis {
-    /// In the largest unit that it is a whole number of: what is read back is the same.
+    /// Formats in the largest unit that divides the duration exactly, so that parsing round-trips.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let whole = |(_, scale): &&(&str, u64)| self.0.is_multiple_of(*scale) && self.0 > 0;
-        let (unit, scale) = SPAN_UNITS.iter().find(whole).unwrap_or(&("s", 1_000));
+        let (unit, scale) = DURATION_UNITS.iter().find(whole).unwrap_or(&("s", 1_000));
         f.pad(&format!("{}{unit}", self.0 / scale))
     }
 }
 
 impl From<Duration> for Millis {
-    fn from(span: Duration) -> Self {
-        Self(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+    fn from(duration: Duration) -> Self {
+        Self(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
 impl From<Millis> for Duration {
-    fn from(span: Millis) -> Self {
-        Self::from_millis(span.0)
+    fn from(duration: Millis) -> Self {
+        Self::from_millis(duration.0)
     }
 }
 
 impl Add<Millis> for Timestamp {
     type Output = Self;
 
-    fn add(self, span: Millis) -> Self {
-        Self(self.0.saturating_add(span.0))
+    fn add(self, duration: Millis) -> Self {
+        Self(self.0.saturating_add(duration.0))
     }
 }
 
@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_back_what_people_write() {
+    fn sizes_parse() {
         for (text, bytes) in [
             ("0", 0),
             ("512MiB", 512 << 20),
@@ -378,12 +378,12 @@ mod tests {
     }
 
     #[test]
-    fn spans_read_back_what_people_write_and_what_they_print() {
-        for (text, span) in
+    fn durations_round_trip() {
+        for (text, duration) in
             [("0s", 0), ("250ms", 250), ("90s", 90_000), ("10m", 600_000), ("7d", 604_800_000)]
         {
-            assert_eq!(text.parse(), Ok(Millis(span)), "{text}");
-            assert_eq!(Millis(span).to_string(), text);
+            assert_eq!(text.parse(), Ok(Millis(duration)), "{text}");
+            assert_eq!(Millis(duration).to_string(), text);
         }
         for text in ["", "h", "1", "-1h", "1.5h", "1w", "1ü", "99999999999999999d"] {
             assert!(text.parse::<Millis>().is_err(), "{text}");
@@ -413,10 +413,10 @@ mod tests {
         assert_eq!(ByteCount(1) / Bitrate(24), Duration::from_nanos(333_333_334));
         assert_eq!(ByteCount(1) / Bitrate::ZERO, Duration::MAX);
         assert_eq!(ByteCount::ZERO / Bitrate::ZERO, Duration::ZERO);
-        // The time is rounded up, so that it always carries the bytes.
+        // The transfer time is rounded up, so it is always long enough for the bytes.
         for (bytes, rate) in [(1, 7), (1_350, 333_333_333), (u64::MAX, 9), (12, u64::MAX)] {
-            let span = ByteCount(bytes) / Bitrate(rate);
-            assert!(Bitrate(rate) * span >= ByteCount(bytes), "{bytes} bytes at {rate}");
+            let duration = ByteCount(bytes) / Bitrate(rate);
+            assert!(Bitrate(rate) * duration >= ByteCount(bytes), "{bytes} bytes at {rate}");
         }
     }
 
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn bitrates_read_back_what_people_write_and_what_they_print() {
+    fn bitrates_round_trip() {
         for (text, rate) in [
             ("0", Bitrate::ZERO),
             ("800kbit", Bitrate::kbit(800)),

@@ -1,8 +1,8 @@
-//! Protocol versions: what a peer speaks, and what two peers speak together.
+//! Protocol version negotiation.
 //!
-//! A *generation* names a wire format that cannot talk to another; it is part of the ALPN name and
-//! decided in the TLS handshake. Within a generation, *versions* add messages; the first message
-//! of a session offers a range and the answer picks one.
+//! The ALPN name selects a wire format during the TLS handshake; different names are incompatible.
+//! Within one format, versions add messages and fields. The first message of a session offers a
+//! range of versions, and the response selects one.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 
 /// ALPN name of a session between processes that hold certificates.
 pub const ALPN_SESSION: &[u8] = b"novacron/1";
-/// ALPN name of a process that comes with a join token and no certificate yet.
+/// ALPN name used by a joining node, which has a token but no certificate yet.
 pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
 
 /// One version of the protocol.
@@ -18,7 +18,6 @@ pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
 pub struct Version(pub u16);
 
 impl Default for Version {
-    /// The first there was.
     fn default() -> Self {
         Self(1)
     }
@@ -30,14 +29,14 @@ impl fmt::Display for Version {
     }
 }
 
-/// The versions a program speaks, both ends included.
+/// An inclusive range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct VersionRange {
     pub oldest: Version,
     pub newest: Version,
 }
 
-/// What this build speaks.
+/// The protocol versions that this build supports.
 pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(8) };
 /// From this one on a member hears Raft also on the sessions that it has dialled.
 pub const RAFT_BOTH_WAYS: Version = Version(5);
@@ -51,7 +50,8 @@ pub const SUPPLEMENT: Version = Version(8);
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "no common protocol version: this side speaks {ours}, the peer {theirs}; upgrade the older"
+    "no common protocol version: this node supports {ours}, the peer {theirs}; upgrade the \
+     older one"
 )]
 pub struct NoCommonVersion {
     pub ours: VersionRange,
@@ -59,7 +59,10 @@ pub struct NoCommonVersion {
 }
 
 impl VersionRange {
-    /// The newest version that both ranges hold.
+    /// Returns the newest version in both ranges.
+    ///
+    /// # Errors
+    /// [`NoCommonVersion`] if the ranges do not overlap.
     pub fn negotiate(self, theirs: Self) -> Result<Version, NoCommonVersion> {
         let newest = self.newest.min(theirs.newest);
         let oldest = self.oldest.max(theirs.oldest);
@@ -82,11 +85,11 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_one_version_away_is_served_and_one_too_far_is_told_so() {
+    fn negotiation_selects_the_newest_common_version() {
         assert_eq!(range(1, 2).negotiate(range(2, 3)), Ok(Version(2)));
         assert_eq!(range(1, 1).negotiate(range(1, 2)), Ok(Version(1)));
         let error = range(1, 1).negotiate(range(2, 3)).unwrap_err();
         assert!(error.to_string().contains("v2 to v3"), "{error}");
-        assert!(range(5, 4).negotiate(range(1, 9)).is_err(), "an inverted range is no range");
+        assert!(range(5, 4).negotiate(range(1, 9)).is_err(), "an inverted range is empty");
     }
 }

@@ -1,4 +1,4 @@
-//! What a VM should be and what it was last seen to be.
+//! Desired and observed state of VMs.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::image::ImageBoot;
-use crate::migration::{Motion, Verdict};
+use crate::migration::{MigrationRole, MigrationOutcome};
 use crate::replica::DesiredReplica;
 use crate::{Digest, Generation, HostId, Millis, Name, Timestamp, VmId};
 
@@ -21,27 +21,26 @@ mod spec;
 
 pub use cloud_init::CloudInit;
 pub use device::{
-    CardModel, DataDisk, DiskBus, DiskCache, DiskPlace, Display, Firmware, LocalName,
-    LocalNameError, MacAddress, MacAddressError, NetworkCard, serial_of,
+    NicModel, DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, LocalName,
+    LocalNameError, MacAddress, MacAddressError, Nic, serial_of,
 };
 pub use guest::GuestIdentity;
 pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift};
-pub use port::Port;
-pub use spec::{Effect, SpecError, VmSpec};
+pub use port::ConsoleKind;
+pub use spec::{ChangeEffect, SpecError, VmSpec};
 
-/// How a running VM is brought to a halt.
+/// How to stop a running VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum StopMode {
-    /// ACPI power button first; force when the guest has not gone after [`STOP_GRACE`].
+    /// Requests an ACPI shutdown, and forces the VM off after [`STOP_GRACE`].
     Graceful,
-    /// At once, as if the cord were pulled.
+    /// Forces the VM off immediately.
     Force,
-    /// As `Graceful`, with a patience of its own.
+    /// Like `Graceful`, with a custom grace period.
     Within(Millis),
 }
 
-/// How long a guest may take to answer the power button before it is forced off. Arbitrary: most
-/// Linux guests need 2 to 5 s.
+/// Default grace period of an ACPI shutdown. Most Linux guests need 2 to 5 s.
 pub const STOP_GRACE: Millis = Millis(10_000);
 
 impl StopMode {
@@ -55,36 +54,36 @@ impl StopMode {
     }
 }
 
-/// What a VM should be doing.
+/// The desired power state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum Target {
+pub enum TargetState {
     Running,
     Stopped,
-    /// Gone, with its domain and disks.
+    /// Deleted, including the domain and disks.
     Absent,
-    /// In memory, and not executing. One that is off stays off.
+    /// Suspended in memory. A stopped VM is not started to be paused.
     Paused,
 }
 
-/// What an agent saw a VM do, in lifecycle order.
+/// The state of a VM as observed by its agent, in lifecycle order.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VmState {
-    /// Nothing of it is on the host.
+    /// The host has no domain or files of the VM.
     Absent,
-    /// Its image is being fetched or its disk and domain made.
+    /// The agent is fetching the image or creating the disks and domain.
     Preparing,
     Stopped,
     Running,
     Paused,
-    /// Asked to stop and not gone yet.
+    /// A shutdown was requested, and the guest is still running.
     Stopping,
-    /// The last step towards its target was refused; the reason says why. Tried again slowly.
+    /// The last step towards the target state failed. The agent retries with backoff.
     Failed,
 }
 
@@ -118,7 +117,7 @@ impl fmt::Display for VmState {
     }
 }
 
-impl Target {
+impl TargetState {
     pub const ALL: [Self; 4] = [Self::Running, Self::Stopped, Self::Absent, Self::Paused];
 
     pub const fn as_str(self) -> &'static str {
@@ -130,7 +129,7 @@ impl Target {
         }
     }
 
-    /// Whether a VM seen in `state` is what it should be.
+    /// Returns whether `state` satisfies this target.
     pub fn is_met_by(self, state: VmState) -> bool {
         matches!(
             (self, state),
@@ -142,34 +141,35 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for TargetState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
 }
 
-/// Something that is done to a VM once, and not what it should be from then on.
+/// An action, such as a reset or snapshot, that runs at most once on a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Errand {
-    /// Grows by one with each. The agent does the one whose number is above what it has begun, and
-    /// keeps that number first: an errand is never done twice, whatever dies in between.
+pub struct OneShotAction {
+    /// Sequence number of the action. The agent journals it before running the action, so a crash
+    /// never causes a repeat.
     pub number: u32,
-    pub task: ErrandTask,
+    pub kind: OneShotKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum ErrandTask {
-    /// Let a paused guest go on, whoever paused it.
+pub enum OneShotKind {
+    /// Resumes a paused guest, regardless of how it was paused.
     Resume,
-    /// Press the reset button.
+    /// Resets the guest without a shutdown.
     Reset,
     TakeSnapshot(Name),
-    /// Make disks, and memory where it was kept, what they were.
+    /// Reverts the disks, and the memory if it was saved, to a snapshot.
     Revert(Name),
     DeleteSnapshot(Name),
-    /// Give the guest that runs what its spec has by now. `whole` when that is all in which they differ.
-    Adjust {
-        whole: bool,
+    /// Applies spec changes to the running guest. `complete` is set if no other change needs a
+    /// restart.
+    LiveUpdate {
+        complete: bool,
     },
 }
 
@@ -178,99 +178,100 @@ pub enum ErrandTask {
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
-    /// Generation of the host's set at which this entry last changed. What the agent reports of
-    /// the VM names the revision it acted on, so that an old failure is not taken for a new one.
+    /// Generation of the desired set in which this entry last changed. Reports echo it, so that a
+    /// stale failure is not attributed to a newer request.
     pub revision: Generation,
-    pub target: Target,
+    pub target: TargetState,
     pub stop_mode: StopMode,
-    /// Grows by one with each restart asked for; the agent restarts when it is above what it did.
+    /// Number of restarts requested. The agent restarts the VM when this exceeds its own count.
     pub restarts: u32,
     pub spec: VmSpec,
     pub boot: ImageBoot,
-    /// What is in its CD drive.
+    /// The image in the VM's CD-ROM drive.
     pub iso: Option<ImageBoot>,
-    pub motion: Motion,
-    /// What was last asked for once.
-    pub errand: Option<Errand>,
-    /// What its disks begin as, until they are there.
+    pub migration_role: MigrationRole,
+    /// The most recently requested one-shot action.
+    pub action: Option<OneShotAction>,
+    /// Initial content of the VM's disks; ignored once they exist.
     pub origin: DiskOrigin,
-    /// What stays when it is removed here.
-    pub keeps: Keeps,
+    /// The disks to retain when the VM is removed from this host.
+    pub retention: DiskRetention,
 }
 
-/// What the disks of a VM begin as.
+/// Source of the initial content of a VM's disks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum DiskOrigin {
-    /// As its image has them, or empty.
+    /// The root disk is based on the image, and data disks are empty.
     #[default]
     Image,
-    /// Copies of those of this VM, which is on the same host.
+    /// The disks are cloned from another VM on the same host.
     Vm(VmId),
-    /// The replica of the VM that this host keeps. Nothing else ever takes its place.
+    /// The disks come from this host's replica of the VM, with no fallback to the image.
     Replica,
 }
 
 /// Which disks of a VM stay on its host as volumes when the VM is removed there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-pub enum Keeps {
-    /// None that its spec names: those are old copies. Others were detached.
+pub enum DiskRetention {
+    /// Deletes all disks in the spec, which are stale copies. Disks detached earlier are retained.
     #[default]
-    Nothing,
-    /// Those that were volumes before, and those that were detached.
+    DetachedOnly,
+    /// Retains disks that were attached from volumes, and disks detached earlier.
     Volumes,
     All,
 }
 
-/// Everything one host should have. Always the whole set; an id that is missing is not ours to
-/// touch, removal is asked for with [`Target::Absent`].
+/// The complete desired state of one host. The agent leaves unlisted VMs alone; deletion is
+/// requested with [`TargetState::Absent`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredSet {
     pub generation: Generation,
-    /// No VM needs a lease at the moment: there is work on the network, and none is moved meanwhile.
+    /// Whether HA is disarmed, for example for network maintenance. VMs then need no lease and do
+    /// not fail over.
     pub disarmed: bool,
-    /// Sorted by id.
+    /// The host's VMs, sorted by id.
     pub vms: Vec<DesiredVm>,
-    /// Copies of disks that go from here to other hosts, and that are kept here for others; sorted by VM. One that
-    /// is not named, and that no VM begins from, is to be removed.
+    /// Replicas that this host sends or stores, sorted by VM id. The agent deletes an unlisted
+    /// replica unless a VM's disks are to be created from it.
     pub replicas: Vec<DesiredReplica>,
 }
 
 impl DesiredSet {
     /// What is signed, so that a set is good for one host, and also without a session: the host's id
     /// and a digest of the whole.
-    pub fn sealed_text(&self, host: HostId) -> Result<Vec<u8>, CodecError> {
+    pub fn signing_input(&self, host: HostId) -> Result<Vec<u8>, CodecError> {
         let digest = Digest::of(&codec::encode(self)?);
         Ok(format!("NovaCron desired set of host {host}: {digest}").into_bytes())
     }
 }
 
-/// One VM as its agent saw it.
+/// An agent's report on one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ObservedVm {
     pub id: VmId,
-    /// The [`DesiredVm::revision`] that `state` is the answer to.
+    /// The [`DesiredVm::revision`] that the agent acted on.
     pub revision: Generation,
     pub state: VmState,
-    /// [`DesiredVm::restarts`] as far as they were done, or superseded by a pause.
+    /// Number of requested restarts that were completed or superseded by a pause.
     pub restarts: u32,
-    /// Why it is `Failed` or still `Preparing`, or what somebody else has changed of it; may be empty. At most `TEXT_LEN_MAX` bytes.
+    /// Why the VM is `Failed` or still `Preparing`, or how it has drifted; may be empty. At most
+    /// `TEXT_LEN_MAX` bytes.
     pub reason: String,
-    /// What became of the migration that [`DesiredVm::motion`] tells this host of, once that is
-    /// certain.
-    pub verdict: Option<Verdict>,
-    /// [`Errand::number`] as far as errands have ended.
-    pub errands: u32,
-    /// Why the last errand was not done; empty when it was. At most `TEXT_LEN_MAX` bytes.
-    pub errand_failure: String,
-    /// The revision that its domain was last made from: later changes of the spec have not reached
-    /// the guest.
+    /// Outcome of the migration in [`DesiredVm::migration_role`], once it is final.
+    pub migration_outcome: Option<MigrationOutcome>,
+    /// [`OneShotAction::number`] of the last finished action.
+    pub actions: u32,
+    /// Error of the last one-shot action, empty on success. At most `TEXT_LEN_MAX` bytes.
+    pub action_failure: String,
+    /// The revision from which the domain was last defined. Later spec changes have not reached the
+    /// guest.
     pub defined: Generation,
-    /// States of it are kept in its disks: no hypervisor sends such a VM to another host.
+    /// Whether the VM has internal snapshots, which prevent migration.
     pub has_snapshots: bool,
 }
 
 impl ObservedVm {
-    /// A VM in `state`, of which nothing else is to be said.
+    /// Creates a report of `state` with all other fields empty.
     pub fn new(id: VmId, revision: Generation, state: VmState) -> Self {
         Self {
             id,
@@ -278,30 +279,30 @@ impl ObservedVm {
             state,
             restarts: 0,
             reason: String::new(),
-            errands: 0,
-            errand_failure: String::new(),
+            actions: 0,
+            action_failure: String::new(),
             defined: revision,
-            verdict: None,
+            migration_outcome: None,
             has_snapshots: false,
         }
     }
 }
 
-/// A state of a VM's disks that was kept, and of its memory if it ran.
+/// A snapshot of a VM's disks and, if the VM was running, its memory.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Snapshot {
-    /// As the hypervisor knows it; one of ours is a [`Name`].
+pub struct VmSnapshot {
+    /// Snapshot name in libvirt. It is a valid [`Name`] if NovaCron created the snapshot.
     pub name: String,
     pub taken_at: Timestamp,
-    /// What the VM did, in the hypervisor's word.
+    /// The libvirt domain state at the time of the snapshot.
     pub state: String,
 }
 
-/// What somebody on the host asked of a VM, when no member could be asked.
+/// A target state set by an operator on the host, for use while the control plane is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct LocalOrder {
-    pub target: Target,
+pub struct LocalOverride {
+    pub target: TargetState,
     pub stop_mode: StopMode,
-    /// Of the VM's entry that it overrules. A newer one overrules it.
+    /// The [`DesiredVm::revision`] that is overridden. A newer revision cancels the override.
     pub revision: Generation,
 }

@@ -1,4 +1,4 @@
-//! Volumes: disks that no VM has, on the host where they were left.
+//! Volumes: disks on a host that are not attached to a VM.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -9,18 +9,18 @@ use crate::{ByteCount, Name, VolumeId};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Volume {
     pub id: VolumeId,
-    /// For people: others may have it, too.
+    /// Display name; not necessarily unique.
     pub name: Name,
-    /// As a guest sees it.
+    /// Virtual size of the disk.
     pub size: ByteCount,
-    /// One of its host's pools; `None` is beside the VMs' files.
+    /// Storage pool; `None` for the host's default location.
     pub pool: Option<Name>,
 }
 
-/// What a host is asked to do with a volume. Safe to repeat.
+/// An idempotent request to a host to change a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum VolumeOrder {
-    /// Make it, empty.
+pub enum VolumeRequest {
+    /// Creates an empty volume.
     Create(Volume),
     Grow {
         id: VolumeId,

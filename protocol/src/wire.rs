@@ -3,11 +3,11 @@
 //! | family | from, to | carried by |
 //! |---|---|---|
 //! | [`hello`] | both | first frame of every session |
-//! | [`join`] | newcomer, member | the join ALPN, before there is a certificate |
+//! | [`join`] | joining node, member | the join ALPN, before there is a certificate |
 //! | [`agent`] | agent, member | long-lived streams, one per class |
 //! | [`member`] | member, member | long-lived streams and calls |
 //! | [`raft`] | member, member | `lease`-class frames, our own bounded encoding of raft messages |
-//! | [`call`] | both | one question and one answer on a stream of their own |
+//! | [`call`] | both | one stream per RPC |
 //! | [`telemetry`] | agent, member | `telemetry`-class frames |
 
 pub mod agent;
@@ -19,4 +19,4 @@ pub mod member;
 pub mod raft;
 pub mod telemetry;
 
-pub use class::Class;
+pub use class::TrafficClass;

@@ -1,23 +1,23 @@
-//! Random requests under random kills, and the judge of what came of them. Pure: no process is
-//! touched here, so that the judge itself can be tested.
+//! Workload generator and checker for the chaos test, which kills processes during random requests.
+//! The module is pure, so that the checker can be tested on its own.
 //!
-//! At most one request for each VM is under way at a time. So an acknowledged request has exactly
-//! one right outcome, and one whose answer was lost has two.
+//! Each VM has at most one request in flight. An acknowledged request therefore has one valid
+//! outcome, and a request with a lost response has two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use novacron_protocol::vm::Target;
+use novacron_protocol::vm::TargetState;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
-/// One thing asked of the fleet.
+/// A request for one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct VmRequest {
     pub vm: String,
-    pub verb: Verb,
+    pub command: Verb,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Verb {
     Delete,
 }
 
-/// Who is killed with SIGKILL. Numbers count hosts from 0.
+/// The process to kill with SIGKILL. Hosts are indexed from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Victim {
     Leader,
@@ -39,77 +39,77 @@ pub enum Victim {
     Libvirtd(usize),
 }
 
-/// What happens in one round.
+/// One round of requests and one killed process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Round {
-    pub requests: Vec<Request>,
+    pub requests: Vec<VmRequest>,
     pub victim: Victim,
-    /// From the first request to the kill.
+    /// Delay between the first request and the kill.
     pub kill_after: Duration,
-    /// From the kill to the restart.
+    /// Delay between the kill and the restart.
     pub dead_for: Duration,
 }
 
-/// What the asker heard.
+/// Outcome of a request, as seen by the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum RequestOutcome {
     Acknowledged,
-    /// An error, or none in time: it may have happened or not.
+    /// The request failed or timed out, and may or may not have been applied.
     Lost,
 }
 
-/// What must be true of one VM.
+/// Expected state of one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Expected {
-    /// [`Target::Absent`] for one that is gone.
-    target: Target,
+struct ExpectedVm {
+    /// [`Target::Absent`] for a deleted VM.
+    target: TargetState,
     /// How often the guest has booted since it was created.
     boots: u32,
 }
 
-/// What must be true of the fleet.
+/// Expected state of the fleet.
 #[derive(Debug, Clone, Default)]
 pub struct Model {
-    vms: BTreeMap<String, Expected>,
-    /// VMs with a request whose answer was lost: also this may be true.
-    also: BTreeMap<String, Expected>,
+    vms: BTreeMap<String, ExpectedVm>,
+    /// Alternative valid states of VMs whose last response was lost.
+    also: BTreeMap<String, ExpectedVm>,
     acknowledged: usize,
     lost: usize,
 }
 
-/// What was found when everything had settled.
+/// State of the fleet observed after a round has settled.
 #[derive(Debug, Clone, Default)]
-pub struct Findings {
-    /// By name, as the control plane lists them.
-    pub vms: BTreeMap<String, Found>,
+pub struct ObservedFleet {
+    /// VMs listed by the control plane, by name.
+    pub vms: BTreeMap<String, ObservedVm>,
     /// UUIDs of the domains on each host, as libvirt itself lists them, with whether each runs.
     pub domains: Vec<BTreeMap<String, bool>>,
-    /// Of operations that ended, and of those that did not.
+    /// Number of finished operations.
     pub operations_ended: usize,
     pub operations_open: Vec<String>,
-    /// Who leads in each term, by the members' own word.
+    /// Leaders reported by the members, by term.
     pub leaders: BTreeMap<u64, BTreeSet<String>>,
 }
 
-/// One VM as found.
+/// Observed state of one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct ObservedVm {
     pub uuid: String,
-    /// Whether it was seen running, by the control plane.
+    /// Whether the control plane reports the VM as running.
     pub is_running: bool,
     /// Boots counted on its serial console; `None` when the console was not read.
     pub boots: Option<u32>,
 }
 
 impl Round {
-    /// The next round of a run: what can sensibly be asked depends on what there is.
+    /// Generates a round of requests that are valid in the current model state.
     pub fn draw(rng: &mut StdRng, model: &Model, hosts: usize) -> Self {
         let mut requests = Vec::new();
         let mut names: Vec<String> = (1..=VMS).map(|number| format!("chaos-{number}")).collect();
         for _ in 0..rng.random_range(1..=REQUESTS_MAX) {
             let vm = names.swap_remove(rng.random_range(0..names.len()));
-            let verb = *model.sensible(&vm).choose(rng).expect("something can always be asked");
-            requests.push(Request { vm, verb });
+            let command = *model.valid_verbs(&vm).choose(rng).expect("every state has a valid verb");
+            requests.push(VmRequest { vm, command });
         }
         let victim = match rng.random_range(0..4) {
             0 => Victim::Leader,
@@ -123,33 +123,33 @@ impl Round {
 }
 
 impl Model {
-    fn sensible(&self, vm: &str) -> &'static [Verb] {
+    fn valid_verbs(&self, vm: &str) -> &'static [Verb] {
         match self.vms.get(vm).map(|expected| expected.target) {
-            None | Some(Target::Absent | Target::Paused) => &[Verb::Create],
-            Some(Target::Stopped) => &[Verb::Start, Verb::Start, Verb::Delete],
-            Some(Target::Running) => {
+            None | Some(TargetState::Absent | TargetState::Paused) => &[Verb::Create],
+            Some(TargetState::Stopped) => &[Verb::Start, Verb::Start, Verb::Delete],
+            Some(TargetState::Running) => {
                 &[Verb::Stop, Verb::ForceStop, Verb::Restart, Verb::Restart, Verb::Delete]
             }
         }
     }
 
-    /// Takes note of what was asked and heard.
-    pub fn record(&mut self, request: &Request, answer: Answer) {
-        let absent = Expected { target: Target::Absent, boots: 0 };
+    /// Records a request and its outcome.
+    pub fn record(&mut self, request: &VmRequest, response: RequestOutcome) {
+        let absent = ExpectedVm { target: TargetState::Absent, boots: 0 };
         let before = self.vms.get(&request.vm).cloned().unwrap_or(absent);
         let boots = before.boots;
-        let after = match request.verb {
-            Verb::Create => Expected { target: Target::Running, boots: 1 },
-            Verb::Start | Verb::Restart => Expected { target: Target::Running, boots: boots + 1 },
-            Verb::Stop | Verb::ForceStop => Expected { target: Target::Stopped, boots },
-            Verb::Delete => Expected { target: Target::Absent, boots: 0 },
+        let after = match request.command {
+            Verb::Create => ExpectedVm { target: TargetState::Running, boots: 1 },
+            Verb::Start | Verb::Restart => ExpectedVm { target: TargetState::Running, boots: boots + 1 },
+            Verb::Stop | Verb::ForceStop => ExpectedVm { target: TargetState::Stopped, boots },
+            Verb::Delete => ExpectedVm { target: TargetState::Absent, boots: 0 },
         };
-        match answer {
-            Answer::Acknowledged => {
+        match response {
+            RequestOutcome::Acknowledged => {
                 self.acknowledged += 1;
                 self.vms.insert(request.vm.clone(), after);
             }
-            Answer::Lost => {
+            RequestOutcome::Lost => {
                 self.lost += 1;
                 self.vms.insert(request.vm.clone(), before);
                 self.also.insert(request.vm.clone(), after);
@@ -165,9 +165,9 @@ impl Model {
         self.lost
     }
 
-    /// Compares; gives every way in which the findings cannot be. What was open about requests
-    /// with lost answers is settled by the findings.
-    pub fn judge(&mut self, findings: &Findings) -> Vec<String> {
+    /// Returns all differences between the observation and the model, and resolves the outcome of
+    /// requests with lost responses.
+    pub fn check(&mut self, findings: &ObservedFleet) -> Vec<String> {
         let mut wrong = Vec::new();
         for name in self.vms.keys().cloned().collect::<Vec<_>>() {
             let found = findings.vms.get(&name);
@@ -182,10 +182,10 @@ impl Model {
             }
         }
         for name in findings.vms.keys().filter(|name| !self.vms.contains_key(*name)) {
-            wrong.push(format!("{name}: nobody asked for it"));
+            wrong.push(format!("{name}: was never created"));
         }
-        wrong.extend(twice(&findings.domains));
-        wrong.extend(unlike(&findings.vms, &findings.domains));
+        wrong.extend(duplicate_domains(&findings.domains));
+        wrong.extend(domain_mismatches(&findings.vms, &findings.domains));
         wrong
             .extend(findings.operations_open.iter().map(|id| format!("operation {id} never ends")));
         for (term, names) in findings.leaders.iter().filter(|(_, names)| names.len() > 1) {
@@ -194,23 +194,23 @@ impl Model {
         let (least, most) = (self.acknowledged, self.acknowledged + self.lost);
         let operations = findings.operations_ended + findings.operations_open.len();
         if !(least..=most).contains(&operations) {
-            let asked = format!("{least} acknowledged requests and {} without answer", self.lost);
-            wrong.push(format!("{operations} operations came of {asked}"));
+            let asked = format!("{least} acknowledged and {} unacknowledged requests", self.lost);
+            wrong.push(format!("{operations} operations for {asked}"));
         }
         wrong
     }
 }
 
-impl Expected {
-    fn mismatch(&self, found: Option<&Found>) -> Option<String> {
+impl ExpectedVm {
+    fn mismatch(&self, found: Option<&ObservedVm>) -> Option<String> {
         match (self.target, found) {
-            (Target::Absent, None) => None,
-            (Target::Absent, Some(_)) => Some("should be gone".to_owned()),
+            (TargetState::Absent, None) => None,
+            (TargetState::Absent, Some(_)) => Some("should be gone".to_owned()),
             (_, None) => Some("is lost".to_owned()),
-            (target, Some(found)) if (target == Target::Running) != found.is_running => {
+            (target, Some(found)) if (target == TargetState::Running) != found.is_running => {
                 Some(format!("should be {target}, is_running={}", found.is_running))
             }
-            (_, Some(Found { boots: Some(boots), .. })) if *boots != self.boots => {
+            (_, Some(ObservedVm { boots: Some(boots), .. })) if *boots != self.boots => {
                 Some(format!("booted {boots} times, should have {}", self.boots))
             }
             _ => None,
@@ -218,19 +218,19 @@ impl Expected {
     }
 }
 
-/// VMs that are defined on two hosts. May be asked at any moment, settled or not.
-pub fn twice(domains: &[BTreeMap<String, bool>]) -> Vec<String> {
+/// Reports VMs that are defined on two hosts. Valid at any time, even before the fleet settles.
+pub fn duplicate_domains(domains: &[BTreeMap<String, bool>]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = domains.iter().flat_map(BTreeMap::keys);
     all.filter(|uuid| !seen.insert(*uuid)).map(|uuid| format!("{uuid} is on two hosts")).collect()
 }
 
-/// Differences between what the control plane lists and what libvirt lists.
-fn unlike(vms: &BTreeMap<String, Found>, domains: &[BTreeMap<String, bool>]) -> Vec<String> {
+/// Reports differences between the control plane's VM list and libvirt's domains.
+fn domain_mismatches(vms: &BTreeMap<String, ObservedVm>, domains: &[BTreeMap<String, bool>]) -> Vec<String> {
     let running = |uuid: &str| domains.iter().find_map(|host| host.get(uuid)).copied();
     let mut wrong = Vec::new();
     for (name, found) in vms {
-        // A stopped VM may have its domain or not; a running one runs.
+        // A stopped VM need not have a domain.
         if running(&found.uuid).unwrap_or(false) != found.is_running {
             let state = running(&found.uuid);
             wrong.push(format!("{name}: listed as running={}, domain {state:?}", found.is_running));
@@ -242,18 +242,18 @@ fn unlike(vms: &BTreeMap<String, Found>, domains: &[BTreeMap<String, bool>]) -> 
     wrong
 }
 
-impl fmt::Display for Request {
+impl fmt::Display for VmRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {}", self.verb, self.vm)
+        write!(f, "{:?} {}", self.command, self.vm)
     }
 }
 
-/// VMs that a run uses: few enough for two cores that emulate, enough to be under way together.
+/// Number of VMs: enough for concurrent requests, few enough to emulate on two cores.
 const VMS: usize = 5;
 const REQUESTS_MAX: usize = 3;
-/// A request is answered in some 50 ms and done in some 3 s: kills fall before, between and after.
+/// Requests are acknowledged in about 50 ms and complete in about 3 s, so kills hit every phase.
 const KILL_AFTER_MAX: Duration = Duration::from_millis(2_500);
-/// Shorter and longer than an election, a session's end and a reconnect.
+/// Downtimes range from below to above the election, session and reconnect timeouts.
 const DEAD_FOR_MAX: Duration = Duration::from_secs(4);
 
 #[cfg(test)]
@@ -261,14 +261,14 @@ mod tests {
     use super::*;
     use rand::SeedableRng;
 
-    fn request(verb: Verb) -> Request {
-        Request { vm: "chaos-1".to_owned(), verb }
+    fn request(command: Verb) -> VmRequest {
+        VmRequest { vm: "chaos-1".to_owned(), command }
     }
 
-    fn found(is_running: bool, boots: u32) -> Findings {
-        let found = Found { uuid: "u1".to_owned(), is_running, boots: Some(boots) };
+    fn found(is_running: bool, boots: u32) -> ObservedFleet {
+        let found = ObservedVm { uuid: "u1".to_owned(), is_running, boots: Some(boots) };
         let domains = BTreeMap::from([("u1".to_owned(), is_running)]);
-        Findings {
+        ObservedFleet {
             vms: BTreeMap::from([("chaos-1".to_owned(), found)]),
             domains: vec![domains, BTreeMap::new()],
             operations_ended: 1,
@@ -279,47 +279,47 @@ mod tests {
 
     fn created() -> Model {
         let mut model = Model::default();
-        model.record(&request(Verb::Create), Answer::Acknowledged);
+        model.record(&request(Verb::Create), RequestOutcome::Acknowledged);
         model
     }
 
     #[test]
-    fn what_was_asked_and_happened_is_right() {
-        assert_eq!(created().judge(&found(true, 1)), Vec::<String>::new());
+    fn matching_observation_passes() {
+        assert_eq!(created().check(&found(true, 1)), Vec::<String>::new());
     }
 
     #[test]
     fn an_acknowledged_request_that_was_lost_is_found() {
-        let nothing = Findings { operations_ended: 1, ..Findings::default() };
-        assert_eq!(created().judge(&nothing), ["chaos-1: is lost"]);
+        let empty = ObservedFleet { operations_ended: 1, ..ObservedFleet::default() };
+        assert_eq!(created().check(&empty), ["chaos-1: is lost"]);
         let mut model = created();
-        model.record(&request(Verb::Stop), Answer::Acknowledged);
-        let findings = Findings { operations_ended: 2, ..found(true, 1) };
-        assert_eq!(model.judge(&findings), ["chaos-1: should be stopped, is_running=true"]);
+        model.record(&request(Verb::Stop), RequestOutcome::Acknowledged);
+        let findings = ObservedFleet { operations_ended: 2, ..found(true, 1) };
+        assert_eq!(model.check(&findings), ["chaos-1: should be stopped, is_running=true"]);
     }
 
     #[test]
     fn a_request_done_twice_is_found() {
-        let twice = Findings { operations_ended: 2, ..found(true, 2) };
+        let twice = ObservedFleet { operations_ended: 2, ..found(true, 2) };
         assert_eq!(
-            created().judge(&twice),
+            created().check(&twice),
             [
                 "chaos-1: booted 2 times, should have 1",
-                "2 operations came of 1 acknowledged requests and 0 without answer"
+                "2 operations for 1 acknowledged and 0 unacknowledged requests"
             ]
         );
     }
 
     #[test]
-    fn a_request_without_an_answer_may_have_happened_once_or_not() {
+    fn a_request_without_an_response_may_have_happened_once_or_not() {
         let mut model = created();
-        model.record(&request(Verb::Delete), Answer::Lost);
-        assert_eq!(model.clone().judge(&found(true, 1)), Vec::<String>::new());
-        let gone = Findings { operations_ended: 2, ..Findings::default() };
-        assert_eq!(model.judge(&gone), Vec::<String>::new());
-        // From then on it is known which: back again would be wrong.
-        let back = Findings { operations_ended: 2, ..found(true, 1) };
-        assert_eq!(model.judge(&back), ["chaos-1: should be gone"]);
+        model.record(&request(Verb::Delete), RequestOutcome::Lost);
+        assert_eq!(model.clone().check(&found(true, 1)), Vec::<String>::new());
+        let gone = ObservedFleet { operations_ended: 2, ..ObservedFleet::default() };
+        assert_eq!(model.check(&gone), Vec::<String>::new());
+        // The outcome is now resolved, so the VM must not reappear.
+        let back = ObservedFleet { operations_ended: 2, ..found(true, 1) };
+        assert_eq!(model.check(&back), ["chaos-1: should be gone"]);
     }
 
     #[test]
@@ -328,28 +328,28 @@ mod tests {
         findings.domains[1].insert("u1".to_owned(), false);
         findings.domains[1].insert("u2".to_owned(), false);
         assert_eq!(
-            created().judge(&findings),
+            created().check(&findings),
             ["u1 is on two hosts", "a domain u2 was left behind"]
         );
     }
 
     #[test]
     fn an_operation_that_never_ends_is_found() {
-        let findings = Findings {
+        let findings = ObservedFleet {
             operations_ended: 0,
             operations_open: vec!["op".to_owned()],
             ..found(true, 1)
         };
-        assert_eq!(created().judge(&findings), ["operation op never ends"]);
+        assert_eq!(created().check(&findings), ["operation op never ends"]);
     }
 
     #[test]
     fn two_leaders_of_one_term_are_found() {
         let names = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
         let leaders = BTreeMap::from([(2, names(&["m1"])), (3, names(&["m1", "m3"]))]);
-        let findings = Findings { leaders, ..found(true, 1) };
-        let said = created().judge(&findings);
-        assert_eq!(said, ["term 3 has the leaders {\"m1\", \"m3\"}"]);
+        let findings = ObservedFleet { leaders, ..found(true, 1) };
+        let output = created().check(&findings);
+        assert_eq!(output, ["term 3 has the leaders {\"m1\", \"m3\"}"]);
     }
 
     #[test]
@@ -360,7 +360,7 @@ mod tests {
             let mut rounds = Vec::new();
             for _ in 0..20 {
                 let round = Round::draw(&mut rng, &model, 3);
-                round.requests.iter().for_each(|r| model.record(r, Answer::Acknowledged));
+                round.requests.iter().for_each(|r| model.record(r, RequestOutcome::Acknowledged));
                 rounds.push(round);
             }
             rounds

@@ -1,4 +1,4 @@
-//! A fleet on one machine: members, hosts and the network between them, all of it real.
+//! The lab: a fleet of real members and hosts in namespaces on one machine.
 //!
 //! ```text
 //! namespace nc-<lab>                        namespace nc-<lab>-h1 (own /run, /etc/libvirt, ..)
@@ -6,8 +6,8 @@
 //!       10.77.0.12  member m2    h1 ======    agent h1
 //!       10.77.0.13  member m3                 libvirtd, one QEMU per VM
 //! ```
-//! A lab is laid out, started and driven by one program, and taken down by any: see [`teardown`].
-//! It goes when its [`Lab`] is dropped, on Ctrl-C, and on a panic, unless it was told to
+//! One process creates a lab, but any process can remove it: see [`teardown`].
+//! The lab is removed on drop, Ctrl-C or panic, unless it was detached with
 //! [`Lab::leave_running`].
 
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ use network::Network;
 
 use crate::wait;
 
-/// What to build.
+/// Size and hypervisor of a lab.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// 1 to 10 lower-case letters and digits: part of namespace names.
@@ -56,32 +56,35 @@ pub struct Plan {
     pub driver: Driver,
 }
 
-/// A lab that stands.
+/// A provisioned lab.
 #[derive(Debug)]
 pub struct Lab {
     pub plan: Plan,
     pub binaries: Binaries,
-    /// What VMs boot from.
+    /// Boot files for test VMs.
     pub guest: Guest,
     pub network: Network,
     pub members: Vec<Member>,
     pub hosts: Vec<Host>,
     dir: PathBuf,
-    /// Whether somebody has decided what becomes of it; otherwise it is dropped in failure.
+    /// Whether the lab was explicitly removed or detached. Otherwise a drop counts as a failure.
     is_settled: bool,
-    /// Held while a test's lab stands, so that labs of tests take turns.
+    /// Machine-wide lock that serializes test labs.
     _turn: Option<File>,
 }
 
 impl Lab {
-    /// Namespaces, mounts and hypervisors; no process of NovaCron yet. Needs root.
+    /// Creates the namespaces, mounts and configuration, without starting any daemon.
+    ///
+    /// # Errors
+    /// If the plan is invalid or the process is not root.
     pub fn lay_out(plan: Plan) -> Result<Self> {
-        ensure!(is_lab_name(&plan.name), "{:?} cannot be the name of a lab", plan.name);
+        ensure!(is_lab_name(&plan.name), "invalid lab name {:?}", plan.name);
         ensure!((1..=MEMBERS_MAX).contains(&plan.members), "1 to {MEMBERS_MAX} members");
         ensure!(plan.hosts <= HOSTS_MAX, "at most {HOSTS_MAX} hosts");
         let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
-        teardown::down(&plan.name).context("clear what an earlier run left")?;
+        teardown::down(&plan.name).context("remove leftovers of an earlier run")?;
         interrupt::guard(&plan.name);
         let dir = teardown::state_dir(&plan.name);
         teardown::make_state_dir(&plan.name)?;
@@ -103,7 +106,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A whole lab for a test: waits for its turn on this machine, then starts everything.
+    /// Takes the machine-wide lab lock, then creates and starts a lab.
     pub fn for_test(plan: Plan) -> Result<Self> {
         let turn = wait_for_turn()?;
         let mut lab = Self::lay_out(plan)?;
@@ -120,7 +123,8 @@ impl Lab {
         self.fleet().wait_complete(self.plan.members, self.plan.hosts, START_LIMIT)
     }
 
-    /// Starts a libvirtd on each host. The first one alone: what it learns about QEMU is cached.
+    /// Starts libvirtd on each host. The first starts alone, to fill the shared QEMU capability
+    /// cache.
     pub fn start_hypervisors(&mut self) -> Result<()> {
         if self.plan.driver != Driver::Qemu {
             return Ok(());
@@ -130,7 +134,7 @@ impl Lab {
         in_parallel(rest, Host::start_libvirtd)
     }
 
-    /// Makes the cluster and starts every member.
+    /// Initializes the cluster and starts every member.
     pub fn start_members(&mut self) -> Result<()> {
         self.start_first_member()?;
         for at in 1..self.members.len() {
@@ -170,10 +174,10 @@ impl Lab {
         self.hosts[at].agent.start()
     }
 
-    /// The operator's command as admin.
+    /// Returns the CLI, authenticated as admin.
     pub fn cli(&self) -> Cli {
         let context = self.dir.join("admin.toml");
-        // With several members the context names them all: the admin outlives the first member.
+        // List all members as endpoints, so that the CLI survives the loss of the first.
         let made = self.members[0].admin_context();
         if !context.exists() && made.exists() {
             let _ = fleet::write_context(&made, &context, self.plan.members);
@@ -181,7 +185,7 @@ impl Lab {
         Cli::new(&self.network.net, &self.binaries.cli, &context)
     }
 
-    /// What the control plane says, as values.
+    /// Returns a typed view of the cluster.
     pub fn fleet(&self) -> Fleet {
         Fleet::new(self.cli())
     }
@@ -213,7 +217,7 @@ impl Lab {
         self.is_settled = true;
     }
 
-    /// Takes it down after a success. Dropping it does so too, and keeps the logs.
+    /// Removes the lab after a successful run. Dropping it instead also saves the logs.
     pub fn take_down(mut self) -> Result<()> {
         self.is_settled = true;
         interrupt::release(&self.plan.name);
@@ -238,7 +242,7 @@ impl Lab {
         Ok(())
     }
 
-    /// Copies the logs of a failed run to where they survive it.
+    /// Copies the logs of a failed run to the target directory.
     fn keep_logs(&self) -> Result<PathBuf> {
         let kept = self.binaries.target.join("lab/failed").join(&self.plan.name);
         let _ = fs::remove_dir_all(&kept);
@@ -249,7 +253,7 @@ impl Lab {
                 let _ =
                     fs::copy(self.dir.join(&name).join(log), kept.join(format!("{name}-{log}")));
             }
-            // One for each guest, with what QEMU itself has to say.
+            // Also save each guest's QEMU log.
             for log in fs::read_dir(self.dir.join(&name).join("log/qemu")).into_iter().flatten() {
                 let log = log?;
                 let to = format!("{name}-qemu-{}", log.file_name().to_string_lossy());
@@ -262,7 +266,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // On Ctrl-C another thread takes it down.
+        // On Ctrl-C the signal handler removes the lab.
         if self.is_settled || interrupt::is_interrupted() {
             return;
         }
@@ -271,7 +275,7 @@ impl Drop for Lab {
         }
         interrupt::release(&self.plan.name);
         if let Err(error) = teardown::down(&self.plan.name) {
-            eprintln!("lab {} is not down: {error:#}", self.plan.name);
+            eprintln!("cannot remove lab {}: {error:#}", self.plan.name);
         }
     }
 }
@@ -281,13 +285,13 @@ pub fn is_lab_name(name: &str) -> bool {
     (1..=LAB_NAME_LEN_MAX).contains(&name.len()) && name.chars().all(plain)
 }
 
-/// Waits until no other test's lab stands on this machine; the turn lasts as long as the file.
+/// Takes the machine-wide lab lock, which is held until the returned file is dropped.
 pub fn wait_for_turn() -> Result<File> {
     fs::create_dir_all("/run/lock")?;
     process::lock(Path::new("/run/lock/novacron-lab"))
 }
 
-/// Does the same to all of them at once; fails with the first failure.
+/// Runs `action` on all items in parallel and returns the first error.
 fn in_parallel<T: Send>(all: &mut [T], action: fn(&mut T) -> Result<()>) -> Result<()> {
     thread::scope(|scope| {
         let started: Vec<_> = all.iter_mut().map(|one| scope.spawn(move || action(one))).collect();

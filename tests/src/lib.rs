@@ -1,7 +1,7 @@
-//! The laboratory, and what stands on it: the demo and the end-to-end tests.
+//! Test harness for the demo and the end-to-end tests.
 //!
-//! Real processes, real sockets, real libvirt and QEMU, each host in network and mount namespaces
-//! of its own on one machine. Nothing here is linked into a product binary.
+//! Runs real members, agents, libvirt and QEMU on one machine, each host in its own network and
+//! mount namespaces. No product binary links this crate.
 
 pub mod chaos;
 pub mod demo;

@@ -1,11 +1,11 @@
-//! The rules of the house that a compiler does not check, as functions of text.
+//! Source checks for project rules that the compiler cannot enforce.
 //!
-//! Each takes what it judges and gives the violations, so that a test can show that it would
-//! speak up. `tests/tidy.rs` applies them to the whole tree.
+//! Each check is a pure function from text to violations. The `tidy` integration tests apply them
+//! to the whole tree.
 
 use std::fmt;
 
-/// One broken rule, where it is broken.
+/// A rule violation and its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub path: String,
@@ -71,7 +71,7 @@ fn is_impure(name: &str) -> bool {
     CRATES.contains(&name) || FAMILIES.iter().any(in_family)
 }
 
-/// Uses of the outside world in the source of a pure core, its tests aside.
+/// Finds I/O, clock and randomness use in the non-test source of a pure core.
 pub fn impure_source(path: &str, text: &str) -> Vec<Violation> {
     const FORBIDDEN: [(&str, &str); 14] = [
         ("Instant::now", "a core is told the time"),
@@ -103,7 +103,7 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
         &code_of(text),
         &[(" raft::", RULE), ("(raft::", RULE), ("<raft::", RULE), ("&raft::", RULE)],
     );
-    // Our own modules of that name are spelt from their crate.
+    // Paths to this workspace's own `raft` modules are always qualified.
     let own = ["crate::raft::", "self::raft::", "super::raft::", "protocol::raft::"];
     let line = |number: usize| text.lines().nth(number - 1).unwrap_or_default();
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
@@ -133,11 +133,11 @@ pub fn stray_unwrap(path: &str, text: &str) -> Vec<Violation> {
     words(path, without_tests(&code_of(text)), &[(".unwrap()", "say why it cannot fail: expect")])
 }
 
-/// A file that does not say what it is, or that has outgrown its subject.
+/// Finds files that lack a module comment or are too long.
 pub fn shape(path: &str, text: &str) -> Vec<Violation> {
     let mut found = Vec::new();
     if !text.starts_with("//!") {
-        let rule = "a file begins with `//!`: what it is".to_owned();
+        let rule = "a file must begin with a `//!` comment".to_owned();
         found.push(Violation { path: path.to_owned(), line: 1, rule });
     }
     let lines = without_tests(text).lines().count();
@@ -148,9 +148,9 @@ pub fn shape(path: &str, text: &str) -> Vec<Violation> {
     found
 }
 
-/// Private keys that somebody saved into the tree.
+/// Finds private keys committed to the tree.
 pub fn secrets(path: &str, text: &str) -> Vec<Violation> {
-    // In two parts, so that this file does not accuse itself.
+    // Split the marker, so that this file does not match it.
     let marker = ["PRIVATE KEY", "-----"].concat();
     let has_body = |rest: &str| {
         rest.lines().nth(1).is_some_and(|line| {
@@ -204,7 +204,7 @@ pub fn test_modules(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// What comes before the test module, which by house rule is the last thing in a file.
+/// Returns the text before the test module, which by convention ends the file.
 fn without_tests(text: &str) -> &str {
     text.find("#[cfg(test)]\nmod ").map_or(text, |at| &text[..at])
 }
@@ -274,7 +274,7 @@ fn char_len(text: &str) -> usize {
     }
 }
 
-/// STYLE: past 800 lines look for the seam; this is where looking ends.
+/// Hard limit on a file's length, excluding tests.
 const FILE_LINES_MAX: usize = 1_200;
 
 #[cfg(test)]
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_for_tests_is_told_from_others() {
+    fn test_only_modules_are_recognized() {
         let text = "mod a;\n#[cfg(test)]\nmod tests;\n#[cfg(test)]\npub(crate) mod fake;\n\
                     #[cfg(test)]\nmod inline {\n}";
         let of = |path| test_modules(path, text);
@@ -345,8 +345,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_an_opening_or_an_end_is_found() {
-        assert_eq!(shape("x.rs", "//! What it is.\n"), []);
+    fn missing_module_comment_and_excess_length_are_found() {
+        assert_eq!(shape("x.rs", "//! Summary.\n"), []);
         assert_eq!(shape("x.rs", "use std::fmt;\n").len(), 1);
         let long = format!("//! x\n{}", "\n".repeat(1_200));
         assert_eq!(shape("x.rs", &long).len(), 1);

@@ -1,43 +1,44 @@
-//! Waiting for a state instead of for time to pass.
+//! Polling helpers that wait for a condition instead of sleeping for a fixed time.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-/// Between two looks at a state: short beside what is waited for,
+/// Lower bound of the pause between polls.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
-/// and so many times as long as the last look. Most start a program, and take the processor from what is waited for.
-const PAUSE_LOOKS: u32 = 3;
+/// The pause is this multiple of the last poll's duration, so that polling leaves CPU time for the
+/// system under test.
+const PAUSE_FACTOR: u32 = 3;
 
-/// Looks until `look` gives a value, and fails with what was waited for when `limit` has passed.
+/// Calls `poll` until it returns a value. Errors are retried, because the target may be restarting.
 ///
-/// An error of `look` counts as "not yet" and is named if the limit passes: what is asked may be
-/// restarting.
+/// # Errors
+/// After `limit`, with `description` and the last error.
 pub fn until<T>(
-    what: &str,
+    description: &str,
     limit: Duration,
-    mut look: impl FnMut() -> Result<Option<T>>,
+    mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     let start = Instant::now();
     loop {
-        let looked = Instant::now();
-        let seen = look();
+        let poll_started = Instant::now();
+        let seen = poll();
         if let Ok(Some(value)) = seen {
             return Ok(value);
         }
         if start.elapsed() >= limit {
             match seen {
-                Err(error) => bail!("waited {limit:?} for {what}; at last: {error:#}"),
-                Ok(_) => bail!("waited {limit:?} for {what}"),
+                Err(error) => bail!("waited {limit:?} for {description}; last error: {error:#}"),
+                Ok(_) => bail!("waited {limit:?} for {description}"),
             }
         }
-        thread::sleep((looked.elapsed() * PAUSE_LOOKS).clamp(PAUSE_MIN, PAUSE_MAX));
+        thread::sleep((poll_started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
-/// [`until`] for a plain yes or no.
-pub fn for_true(what: &str, limit: Duration, mut look: impl FnMut() -> Result<bool>) -> Result<()> {
-    until(what, limit, || Ok(look()?.then_some(())))
+/// Like [`until`], for a boolean condition.
+pub fn for_true(description: &str, limit: Duration, mut poll: impl FnMut() -> Result<bool>) -> Result<()> {
+    until(description, limit, || Ok(poll()?.then_some(())))
 }

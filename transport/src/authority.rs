@@ -1,8 +1,8 @@
-//! The cluster CA: signs what hosts and members prove who they are with.
+//! The cluster's certificate authority (CA), which signs host and member certificates.
 //!
-//! Made once at `init`; every member holds its key, so that any of them can let hosts in. Of a
-//! newcomer's request only the public key is used: who it becomes, for how long and for what is
-//! the signer's decision alone.
+//! It is created once by `init`. Every member holds its key, so any member can admit hosts. Only
+//! the public key of a certificate signing request (CSR) is used; the signer chooses the identity,
+//! validity and key usage.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -30,27 +30,30 @@ pub struct ClusterAuthority {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// Why the authority did not sign, or is none.
+/// Why the CA could not be loaded, saved or used for signing.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// The newcomer's request is no PKCS #10 request for a P-256 key, signed by that key.
+    /// The CSR is not a self-signed PKCS #10 request for a P-256 key.
     #[error("certificate request is not valid: {0}")]
     BadRequest(String),
     /// The stored authority is damaged; restore it from another member.
-    #[error("stored authority is not usable: {0}")]
+    #[error("the stored CA is not usable: {0}")]
     Unusable(String),
-    #[error("the signing library failed")]
+    #[error("cannot sign the certificate")]
     Signing(#[source] rcgen::Error),
     #[error("cannot read or write {path}")]
     File { path: String, source: std::io::Error },
 }
 
 impl ClusterAuthority {
-    /// A new authority for a new cluster.
+    /// Generates the CA of a new cluster.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Signing`] if key generation or signing fails.
     pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
         let key = new_key().map_err(AuthorityError::Signing)?;
         let mut params = CertificateParams::default();
-        set_life(&mut params, BACKDATE, AUTHORITY_LIFE);
+        set_validity(&mut params, BACKDATE, AUTHORITY_TTL);
         params.serial_number = Some(new_serial());
         params.distinguished_name = common_name(format!("NovaCron {cluster}"));
         params.subject_alt_names = vec![uri(spiffe_authority_uri(cluster))];
@@ -60,22 +63,28 @@ impl ClusterAuthority {
         Self::from_parts(certificate.der(), key.serialized_der())
     }
 
-    /// The authority of an existing cluster: certificate (DER) and private key (PKCS #8 DER).
+    /// Builds the CA from its certificate (DER) and private key (PKCS #8 DER).
+    ///
+    /// # Errors
+    /// [`AuthorityError::Unusable`] if either is malformed or they do not match.
     pub fn from_parts(certificate: &[u8], key: &[u8]) -> Result<Self, AuthorityError> {
         let unusable =
             |detail: &dyn std::fmt::Display| AuthorityError::Unusable(detail.to_string());
         let cluster = authority_cluster(certificate).map_err(|error| unusable(&error))?;
         let certificate = CertificateDer::from(certificate.to_vec());
         let key = KeyPair::try_from(key).map_err(|error| unusable(&error))?;
-        if !carries_key(&certificate, &key) {
-            return Err(unusable(&"its key does not fit its certificate"));
+        if !matches_key(&certificate, &key) {
+            return Err(unusable(&"the private key does not match the certificate"));
         }
         let issuer =
             Issuer::from_ca_cert_der(&certificate, key).map_err(|error| unusable(&error))?;
         Ok(Self { cluster, certificate, issuer })
     }
 
-    /// Reads what [`Self::save`] wrote.
+    /// Loads the CA from `<dir>/authority.pem`.
+    ///
+    /// # Errors
+    /// [`AuthorityError`] if the file is unreadable or invalid.
     pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
         let path = dir.join(FILE_NAME);
         let sections = file::read(&path)
@@ -83,7 +92,10 @@ impl ClusterAuthority {
         Self::from_sections(&sections)
     }
 
-    /// Reads what [`Self::to_pem`] gave.
+    /// Parses the output of [`Self::to_pem`].
+    ///
+    /// # Errors
+    /// [`AuthorityError::Unusable`] if the text is not a valid CA.
     pub fn from_pem(text: &str) -> Result<Self, AuthorityError> {
         let sections =
             pem::parse_many(text).map_err(|error| AuthorityError::Unusable(error.to_string()))?;
@@ -93,12 +105,13 @@ impl ClusterAuthority {
     fn from_sections(sections: &[Pem]) -> Result<Self, AuthorityError> {
         let part = |label| {
             file::section(sections, label, 0)
-                .ok_or_else(|| AuthorityError::Unusable(format!("it has no section `{label}`")))
+                .ok_or_else(|| AuthorityError::Unusable(format!("missing PEM section `{label}`")))
         };
         Self::from_parts(part("CERTIFICATE")?, part("PRIVATE KEY")?)
     }
 
-    /// Key and certificate: whoever has them can let in anybody.
+    /// Returns the private key and certificate as PEM. Keep it secret: it can sign any identity in
+    /// the cluster.
     pub fn to_pem(&self) -> String {
         pem::encode_many(&self.sections())
     }
@@ -108,6 +121,9 @@ impl ClusterAuthority {
     }
 
     /// Writes `<dir>/authority.pem`, mode 0600, atomically.
+    ///
+    /// # Errors
+    /// [`AuthorityError::File`] if the file cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), AuthorityError> {
         let path = dir.join(FILE_NAME);
         file::write(&path, &self.sections())
@@ -118,7 +134,7 @@ impl ClusterAuthority {
         self.cluster
     }
 
-    /// Certificate, DER.
+    /// Returns the CA certificate as DER.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
@@ -127,7 +143,7 @@ impl ClusterAuthority {
         pem::encode(&Pem::new("CERTIFICATE", self.certificate()))
     }
 
-    /// Private key, PKCS #8 DER.
+    /// Returns the CA's private key as PKCS #8 DER.
     pub fn key(&self) -> &[u8] {
         self.issuer.key().serialized_der()
     }
@@ -141,31 +157,37 @@ impl ClusterAuthority {
         fingerprint(&self.certificate)
     }
 
-    /// Signs a host's key. Only the key is taken from the request. Returns DER.
+    /// Issues a host certificate (DER) for the public key in `csr`.
+    ///
+    /// # Errors
+    /// [`AuthorityError::BadRequest`] if the CSR is invalid.
     pub fn sign_host(
         &self,
         csr: &[u8],
         host: HostId,
-        life: Duration,
+        ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
-        self.sign(csr, Peer::Host(host), &[], life)
+        self.sign(csr, Peer::Host(host), &[], ttl)
     }
 
-    /// Signs a member's key; `addresses` are where clients reach its HTTPS API, which shows the
-    /// same certificate. `localhost` and the loopback addresses are always among them.
+    /// Issues a member certificate (DER). The HTTPS API uses the same certificate, so it also names
+    /// `addresses`, `localhost` and the loopback addresses.
+    ///
+    /// # Errors
+    /// [`AuthorityError::BadRequest`] if the CSR is invalid.
     pub fn sign_member(
         &self,
         csr: &[u8],
         member: MemberId,
         addresses: &[IpAddr],
-        life: Duration,
+        ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
         let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
         let others = addresses.iter().filter(|addr| !addr.is_unspecified() && !addr.is_loopback());
         let mut names: Vec<_> =
             loopback.iter().chain(others).map(|addr| SanType::IpAddress(*addr)).collect();
         names.push(SanType::DnsName("localhost".try_into().expect("localhost is ASCII")));
-        self.sign(csr, Peer::Member(member), &names, life)
+        self.sign(csr, Peer::Member(member), &names, ttl)
     }
 
     fn sign(
@@ -173,11 +195,11 @@ impl ClusterAuthority {
         csr: &[u8],
         peer: Peer,
         names: &[SanType],
-        life: Duration,
+        ttl: Duration,
     ) -> Result<Vec<u8>, AuthorityError> {
         let public_key = public_key(csr)?;
         let mut params = CertificateParams::default();
-        set_life(&mut params, BACKDATE.min(life / 10), life);
+        set_validity(&mut params, BACKDATE.min(ttl / 10), ttl);
         params.serial_number = Some(new_serial());
         params.distinguished_name = common_name(peer.to_string());
         params.subject_alt_names = vec![uri(spiffe_uri(self.cluster, peer))];
@@ -198,7 +220,7 @@ impl std::fmt::Debug for ClusterAuthority {
     }
 }
 
-/// SHA-256 of a certificate: how join tokens name a CA.
+/// Returns the SHA-256 of a certificate. Join tokens pin the CA by it.
 pub(crate) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
@@ -210,22 +232,25 @@ pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
 }
 
 /// Whether a certificate is for this key.
-pub(crate) fn carries_key(certificate: &[u8], key: &KeyPair) -> bool {
+pub(crate) fn matches_key(certificate: &[u8], key: &KeyPair) -> bool {
     use rcgen::PublicKeyData as _;
     use x509_parser::prelude::{FromDer, X509Certificate};
     X509Certificate::from_der(certificate)
         .is_ok_and(|(_, parsed)| parsed.public_key().raw == key.subject_public_key_info())
 }
 
-/// BLAKE3 of the public key that a request is for: how a newcomer that asks again is recognised.
+/// Returns the BLAKE3 digest of a CSR's public key, which identifies a retried join.
+///
+/// # Errors
+/// [`AuthorityError::BadRequest`] if the CSR is invalid.
 pub fn key_digest(csr: &[u8]) -> Result<Digest, AuthorityError> {
     Ok(Digest::of(public_key(csr)?.der_bytes()))
 }
 
-/// The key of a request whose self-signature holds.
+/// Verifies a CSR's self-signature and returns its public key.
 fn public_key(csr: &[u8]) -> Result<rcgen::PublicKey, AuthorityError> {
     if csr.len() > REQUEST_BYTES_MAX {
-        return Err(AuthorityError::BadRequest(format!("{} bytes are too many", csr.len())));
+        return Err(AuthorityError::BadRequest(format!("too large ({} bytes)", csr.len())));
     }
     let request =
         CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr))
@@ -253,21 +278,20 @@ fn uri(text: String) -> SanType {
     SanType::URI(text.try_into().expect("a URI of ids is ASCII"))
 }
 
-/// From `before` ago until `life` from now.
-fn set_life(params: &mut CertificateParams, before: Duration, life: Duration) {
+/// Sets the validity period from `before` ago until `ttl` from now.
+fn set_validity(params: &mut CertificateParams, before: Duration, ttl: Duration) {
     let now = Duration::from_millis(clock::now().0);
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + Duration::from_secs(now.saturating_sub(before).as_secs());
-    params.not_after = epoch + Duration::from_secs((now + life.min(LIFE_MAX)).as_secs());
+    params.not_after = epoch + Duration::from_secs((now + ttl.min(TTL_MAX)).as_secs());
 }
 
 const FILE_NAME: &str = "authority.pem";
-/// Certificates begin this much in the past, for machines whose clocks are behind; at most a
-/// tenth of their life.
+/// Certificates are backdated by this much, at most a tenth of their TTL, to tolerate clock skew.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
-/// The CA outlives the hardware; replacing one is an operator's work.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(20 * 365 * 86_400);
-/// Longest life of anything; more would leave the calendar of certificates.
-const LIFE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
-/// Longest certificate request; ours have 200 bytes.
+/// Validity of the CA certificate. It is long because CA rotation is manual.
+const AUTHORITY_TTL: Duration = Duration::from_secs(20 * 365 * 86_400);
+/// Upper limit of any validity period, which keeps X.509 dates in range.
+const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// Maximum CSR size. Ours are about 200 bytes.
 const REQUEST_BYTES_MAX: usize = 4 << 10;

@@ -1,4 +1,4 @@
-//! Raw bytes after a request or an answer, up to the stream's end.
+//! Streaming bodies: the raw bytes that follow a request or response on its stream.
 
 use std::io;
 use std::pin::Pin;
@@ -10,31 +10,33 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
 use crate::driver::{ReadError, RecvStream, WriteError};
 use crate::session::SessionError;
-use crate::session::connection::Connection;
+use crate::session::connection::PeerConnection;
 use crate::session::reader::{CHUNK_BYTES, FrameReader, STALL_TIMEOUT};
 use crate::session::writer::FrameWriter;
 
 /// The raw bytes that follow a frame. Also an [`AsyncRead`]. Dropping it tells the sender to stop.
 #[derive(Debug)]
 pub struct Body {
-    /// Came along with the frame.
+    /// Body bytes that were read together with the frame.
     head: Bytes,
     rest: RecvStream,
-    connection: Arc<Connection>,
+    connection: Arc<PeerConnection>,
 }
 
 impl Body {
-    pub(crate) fn new(reader: FrameReader, connection: Arc<Connection>) -> Self {
+    pub(crate) fn new(reader: FrameReader, connection: Arc<PeerConnection>) -> Self {
         let (head, rest) = reader.into_rest();
         Self { head, rest, connection }
     }
 
-    /// The next bytes in order; `None` at the sender's regular end. A body that was cut off is
-    /// an error, never an end.
+    /// Returns the next chunk, or `None` at the end of the body.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the body is aborted or stalls, or the session ends.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
-        // Most are here already, and a timer for each packet would cost more than it does.
+        // Fast path for buffered data, because a timer per packet would cost more than the read.
         if self.head.is_empty()
-            && let Some(chunk) = self.rest.taken(CHUNK_BYTES)
+            && let Some(chunk) = self.rest.buffered(CHUNK_BYTES)
         {
             return Ok(Some(chunk));
         }
@@ -42,34 +44,40 @@ impl Body {
         chunk.unwrap_or(Err(SessionError::Timeout(STALL_TIMEOUT)))
     }
 
-    /// The same, however long it takes to come.
+    /// Like [`Self::chunk`], without a timeout.
     pub(crate) async fn next_chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
         if !self.head.is_empty() {
             return Ok(Some(std::mem::take(&mut self.head)));
         }
         self.rest.chunk(CHUNK_BYTES).await.map_err(|error| match error {
-            ReadError::ConnectionLost(error) => self.connection.explain(error),
-            ReadError::Reset => SessionError::BadBody("the sender gave it up".into()),
+            ReadError::ConnectionLost(error) => self.connection.session_error(error),
+            ReadError::Reset => SessionError::BadBody("aborted by the sender".into()),
         })
     }
 
-    /// All of it, at most `max` bytes.
+    /// Reads the whole body.
+    ///
+    /// # Errors
+    /// As for [`Self::chunk`], and [`SessionError::BadBody`] if it exceeds `max` bytes.
     pub async fn read_to_end(&mut self, max: usize) -> Result<Bytes, SessionError> {
         let mut all = BytesMut::new();
         while let Some(chunk) = self.chunk().await? {
             if all.len() + chunk.len() > max {
-                return Err(SessionError::BadBody(format!("it is longer than {max} bytes")));
+                return Err(SessionError::BadBody(format!("longer than {max} bytes")));
             }
             all.extend_from_slice(&chunk);
         }
         Ok(all.freeze())
     }
 
-    /// All of it, exactly `len` bytes.
+    /// Reads a body of known length.
+    ///
+    /// # Errors
+    /// As for [`Self::chunk`], and [`SessionError::BadBody`] unless it has exactly `len` bytes.
     pub async fn read_exactly(&mut self, len: usize) -> Result<Bytes, SessionError> {
         let all = self.read_to_end(len).await?;
         if all.len() < len {
-            return Err(SessionError::BadBody(format!("it has {} of {len} bytes", all.len())));
+            return Err(SessionError::BadBody(format!("received {} of {len} bytes", all.len())));
         }
         Ok(all)
     }
@@ -91,11 +99,11 @@ impl AsyncRead for Body {
     }
 }
 
-/// Sends all of `body`. A reader that has heard enough is no failure.
+/// Sends all of `body`. It is not an error if the peer stops reading early.
 pub(crate) async fn send(
     writer: &mut FrameWriter,
     mut body: impl AsyncRead + Unpin,
-    connection: &Connection,
+    connection: &PeerConnection,
 ) -> Result<(), SessionError> {
     loop {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
@@ -106,7 +114,7 @@ pub(crate) async fn send(
         match tokio::time::timeout(STALL_TIMEOUT, writer.write(buffer.freeze())).await {
             Ok(Ok(())) => {}
             Ok(Err(WriteError::ConnectionLost(error))) => {
-                return Err(connection.explain(error));
+                return Err(connection.session_error(error));
             }
             Ok(Err(WriteError::Stopped)) => return Ok(()),
             Err(_) => return Err(SessionError::Timeout(STALL_TIMEOUT)),

@@ -1,10 +1,10 @@
-//! One question and one answer on a bidirectional stream of their own.
+//! Remote calls: one request and one response on a dedicated bidirectional stream.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
 
@@ -12,93 +12,106 @@ use crate::body::{self, Body};
 use crate::channel::{Channel, ChannelReader, ChannelWriter};
 use crate::driver::SendStream;
 use crate::session::SessionError;
-use crate::session::connection::Connection;
+use crate::session::connection::PeerConnection;
 use crate::session::reader::FrameReader;
 use crate::session::writer::{FrameWriter, framed};
 
-/// A question from the peer. Dropped without an answer, the caller sees
-/// [`SessionError::Unanswered`].
+/// A request from the peer. If it is dropped without a response, the caller gets
+/// [`SessionError::NoResponse`].
 #[derive(Debug)]
 pub struct IncomingCall {
-    class: Class,
-    request: Request,
+    class: TrafficClass,
+    request: CallRequest,
     body: Body,
-    answer: FrameWriter,
-    connection: Arc<Connection>,
+    stream: FrameWriter,
+    connection: Arc<PeerConnection>,
     bodies: Arc<Semaphore>,
 }
 
 impl IncomingCall {
     pub(crate) fn new(
-        class: Class,
-        request: Request,
+        class: TrafficClass,
+        request: CallRequest,
         reader: FrameReader,
-        mut answer: SendStream,
-        connection: Arc<Connection>,
+        mut stream: SendStream,
+        connection: Arc<PeerConnection>,
         bodies: Arc<Semaphore>,
     ) -> Self {
         let body = Body::new(reader, Arc::clone(&connection));
-        answer.set_class(class);
-        Self { class, request, body, answer: FrameWriter::new(answer), connection, bodies }
+        stream.set_class(class);
+        Self { class, request, body, stream: FrameWriter::new(stream), connection, bodies }
     }
 
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> TrafficClass {
         self.class
     }
 
-    pub fn request(&self) -> &Request {
+    pub fn request(&self) -> &CallRequest {
         &self.request
     }
 
-    /// What follows the request, e.g. a snapshot.
+    /// Returns the request body, for example a snapshot.
     pub fn body(&mut self) -> &mut Body {
         &mut self.body
     }
 
-    /// Resolves when the caller no longer waits for an answer.
+    /// Resolves when the caller cancels the call.
     pub fn abandoned(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.answer.settled()
+        self.stream.stopped()
     }
 
-    /// Answers. The answer is on its way, not there, when this returns.
-    pub async fn respond(mut self, response: &Response) -> Result<(), SessionError> {
-        let written = self.answer.write_last(framed(None, response)?).await;
-        self.connection.accept_early_end(written)
+    /// Queues the response, without waiting for its delivery.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the response is too large or the session has ended.
+    pub async fn respond(mut self, response: &CallResponse) -> Result<(), SessionError> {
+        let written = self.stream.write_last(framed(None, response)?).await;
+        self.connection.ignore_stopped(written)
     }
 
-    /// Answers, then sends all of `body`; waits while too many bodies are on their way to this
-    /// peer. When reading `body` fails, the caller sees a body that was cut off.
+    /// Sends the response followed by `body`. Waits while too many bodies are being sent to this
+    /// peer.
+    ///
+    /// # Errors
+    /// As for [`Self::respond`], and if reading `body` fails or the peer stalls. The peer then sees
+    /// an aborted body.
     pub async fn respond_with_body(
         mut self,
-        response: &Response,
+        response: &CallResponse,
         body: impl AsyncRead + Send + Unpin,
     ) -> Result<(), SessionError> {
-        self.begin(response).await?;
-        let _turn = self.bodies.acquire().await.expect("the semaphore is never closed");
-        body::send(&mut self.answer, body, &self.connection).await?;
-        self.answer.finish();
+        self.write_response(response).await?;
+        let _permit = self.bodies.acquire().await.expect("the semaphore is never closed");
+        body::send(&mut self.stream, body, &self.connection).await?;
+        self.stream.finish();
         Ok(())
     }
 
-    /// Answers, then sends bytes at hand.
+    /// Sends the response followed by an in-memory body.
+    ///
+    /// # Errors
+    /// As for [`Self::respond_with_body`].
     pub async fn respond_with_bytes(
         self,
-        response: &Response,
+        response: &CallResponse,
         body: Bytes,
     ) -> Result<(), SessionError> {
         self.respond_with_body(response, std::io::Cursor::new(body)).await
     }
 
-    /// Agrees with `response` to raw bytes both ways.
-    pub async fn open_channel(mut self, response: &Response) -> Result<Channel, SessionError> {
-        self.begin(response).await?;
-        let writer = ChannelWriter::new(self.answer, self.connection);
+    /// Sends the response and turns the stream into a bidirectional [`Channel`].
+    ///
+    /// # Errors
+    /// As for [`Self::respond`].
+    pub async fn open_channel(mut self, response: &CallResponse) -> Result<Channel, SessionError> {
+        self.write_response(response).await?;
+        let writer = ChannelWriter::new(self.stream, self.connection);
         Ok(Channel::new(ChannelReader::new(self.body), writer))
     }
 
-    /// Answers, with more to follow.
-    async fn begin(&mut self, response: &Response) -> Result<(), SessionError> {
-        let written = self.answer.write(framed(None, response)?).await;
-        self.connection.accept_early_end(written)
+    /// Writes the response and leaves the stream open.
+    async fn write_response(&mut self, response: &CallResponse) -> Result<(), SessionError> {
+        let written = self.stream.write(framed(None, response)?).await;
+        self.connection.ignore_stopped(written)
     }
 }

@@ -1,20 +1,19 @@
-//! What a certificate says about its bearer, and whether to believe it.
+//! Parsing and verification of host and member certificates.
 //!
-//! The subject is a SPIFFE URI: `spiffe://<cluster>/host/<id>` or `/member/<id>`. Names and
-//! addresses of machines are never part of the decision. [`verify`] is the one way from bytes of
-//! a peer to a trusted [`PeerCertificate`].
+//! The identity is a SPIFFE URI: `spiffe://<cluster>/host/<id>` or `/member/<id>`. Host names and
+//! addresses play no part in authentication. A peer's certificate is trusted only through
+//! [`verify`].
 
 use std::fmt;
 
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ClusterId, Timestamp};
-use novacron_transport_core::certificate::Life;
+use novacron_transport_core::certificate::ValidityPeriod;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// Serial number of a certificate: 16 bytes, random but for a first byte that keeps them one
-/// positive number. Unique in a cluster.
+/// A certificate's serial number: a random positive 16-byte integer, unique within the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial(pub [u8; 16]);
 
@@ -24,7 +23,7 @@ impl fmt::Display for Serial {
     }
 }
 
-/// A host's or member's certificate, taken apart.
+/// The parsed certificate of a host or member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerCertificate {
     pub cluster: ClusterId,
@@ -35,12 +34,15 @@ pub struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// Reads a DER certificate. Says nothing about who signed it: peers go through `verify`.
+    /// Parses a DER certificate without checking its signature or expiry.
+    ///
+    /// # Errors
+    /// [`CertificateError::Malformed`] if it is not a host or member certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
         let uri = only_uri(&certificate)?;
         let (cluster, peer) = parse_spiffe(&uri)
-            .ok_or_else(|| malformed(format!("`{uri}` names no host and no member")))?;
+            .ok_or_else(|| malformed(format!("`{uri}` is not a host or member identity")))?;
         let serial = certificate
             .raw_serial()
             .try_into()
@@ -55,52 +57,52 @@ impl PeerCertificate {
         })
     }
 
-    pub fn life(&self) -> Life {
-        Life { not_before: self.not_before, not_after: self.not_after }
+    pub fn validity(&self) -> ValidityPeriod {
+        ValidityPeriod { not_before: self.not_before, not_after: self.not_after }
     }
 }
 
-/// A certificate that is not a host's or member's of this cluster, now.
+/// Why a certificate is not valid for a host or member of this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    #[error("not a certificate of this kind: {0}")]
+    #[error("malformed certificate: {0}")]
     Malformed(String),
     #[error("the certificate is not signed by the cluster's CA")]
     NotSigned,
     #[error("the certificate expired")]
     Expired,
-    #[error("the certificate is not valid yet; compare the clocks")]
+    #[error("the certificate is not valid yet; check for clock skew")]
     NotYetValid,
     #[error("the certificate is for another cluster ({0})")]
     WrongCluster(ClusterId),
-    #[error("the certificate is {found}'s, not {expected}'s")]
+    #[error("the certificate belongs to {found}, expected {expected}")]
     WrongPeer { expected: String, found: Peer },
 }
 
-/// What a certificate is shown for.
+/// The TLS side on which a certificate is presented.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Role {
-    Dialler,
-    Acceptor,
+pub(crate) enum TlsRole {
+    Client,
+    Server,
 }
 
-/// Whether `der` is, at `now`, a certificate of `cluster` that `ca` signed for `role`.
+/// Verifies that `der` was signed by `ca` for `cluster` and `role`, and is valid at `now`.
 pub(crate) fn verify(
     der: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
     cluster: ClusterId,
-    role: Role,
+    role: TlsRole,
     now: Timestamp,
 ) -> Result<PeerCertificate, CertificateError> {
-    let leaf = EndEntityCert::try_from(der).map_err(refusal)?;
-    let anchor = webpki::anchor_from_trusted_cert(ca).map_err(refusal)?;
+    let leaf = EndEntityCert::try_from(der).map_err(from_webpki)?;
+    let anchor = webpki::anchor_from_trusted_cert(ca).map_err(from_webpki)?;
     let usage = match role {
-        Role::Dialler => KeyUsage::client_auth(),
-        Role::Acceptor => KeyUsage::server_auth(),
+        TlsRole::Client => KeyUsage::client_auth(),
+        TlsRole::Server => KeyUsage::server_auth(),
     };
     let time = UnixTime::since_unix_epoch(std::time::Duration::from_millis(now.0));
     let algorithms = [webpki::ring::ECDSA_P256_SHA256];
-    leaf.verify_for_usage(&algorithms, &[anchor], &[], time, usage, None, None).map_err(refusal)?;
+    leaf.verify_for_usage(&algorithms, &[anchor], &[], time, usage, None, None).map_err(from_webpki)?;
     let certificate = PeerCertificate::from_der(der)?;
     if certificate.cluster != cluster {
         return Err(CertificateError::WrongCluster(certificate.cluster));
@@ -121,12 +123,12 @@ pub(crate) fn spiffe_authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}")
 }
 
-/// The cluster whose CA a certificate names.
+/// Extracts the cluster ID from a CA certificate.
 pub(crate) fn authority_cluster(der: &[u8]) -> Result<ClusterId, CertificateError> {
     let uri = only_uri(&parse(der)?)?;
     uri.strip_prefix(SCHEME)
         .and_then(|cluster| cluster.parse().ok())
-        .ok_or_else(|| malformed(format!("`{uri}` names no cluster")))
+        .ok_or_else(|| malformed(format!("`{uri}` is not a cluster identity")))
 }
 
 const SCHEME: &str = "spiffe://";
@@ -145,24 +147,25 @@ fn parse_spiffe(uri: &str) -> Option<(ClusterId, Peer)> {
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
-        Ok(_) => Err(malformed("bytes follow it")),
+        Ok(_) => Err(malformed("trailing bytes")),
         Err(error) => Err(malformed(error)),
     }
 }
 
-/// The one URI among a certificate's alternative names. Two would leave open who the bearer is.
+/// Returns the only URI among the subject alternative names. Several would make the identity
+/// ambiguous.
 fn only_uri(certificate: &X509Certificate<'_>) -> Result<String, CertificateError> {
     let names = certificate
         .subject_alternative_name()
         .map_err(malformed)?
-        .ok_or_else(|| malformed("it names nobody"))?;
+        .ok_or_else(|| malformed("no subject alternative name"))?;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => Some((*uri).to_owned()),
         _ => None,
     });
     match (uris.next(), uris.next()) {
         (Some(uri), None) => Ok(uri),
-        _ => Err(malformed("it does not have one URI")),
+        _ => Err(malformed("expected exactly one URI name")),
     }
 }
 
@@ -174,7 +177,7 @@ fn malformed(detail: impl fmt::Display) -> CertificateError {
     CertificateError::Malformed(detail.to_string())
 }
 
-fn refusal(error: webpki::Error) -> CertificateError {
+fn from_webpki(error: webpki::Error) -> CertificateError {
     match error {
         webpki::Error::CertExpired { .. } => CertificateError::Expired,
         webpki::Error::CertNotValidYet { .. } => CertificateError::NotYetValid,
@@ -195,7 +198,7 @@ mod tests {
     const HOST: &str = "0190a1b2-0000-7000-8000-000000000002";
 
     #[test]
-    fn uris_name_one_peer_of_one_cluster() {
+    fn spiffe_uris_round_trip_and_invalid_ones_are_rejected() {
         let cluster: ClusterId = CLUSTER.parse().unwrap();
         let host = Peer::Host(HOST.parse::<HostId>().unwrap());
         let member = Peer::Member(MemberId(3));
@@ -209,7 +212,7 @@ mod tests {
             format!("spiffe://{CLUSTER}/member/3/4"),
             format!("spiffe://{CLUSTER}/member/x"),
             format!("spiffe://{CLUSTER}/root/3"),
-            format!("spiffe://nobody/host/{HOST}"),
+            format!("spiffe://invalid/host/{HOST}"),
         ] {
             assert_eq!(parse_spiffe(&wrong), None, "{wrong}");
         }

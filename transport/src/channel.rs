@@ -1,9 +1,8 @@
-//! Raw bytes both ways: what migrations travel in.
+//! Bidirectional byte streams, used for migration traffic.
 //!
-//! A channel begins as a [call](crate::call): a request says what it is for, and the answer whether
-//! the peer agrees. The caller may write from the start. Then each side writes and reads as it likes, for as
-//! long as it likes, and ends its own direction. A side that goes away without that has given the channel up, and the other
-//! hears of it.
+//! A channel starts as a call: the request states its purpose and the response accepts or rejects
+//! it. The caller may write before the response arrives. Each side finishes its own direction;
+//! dropping a side without finishing aborts the channel, and the peer gets an error.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use crate::body::Body;
 use crate::driver::WriteError;
 use crate::session::SessionError;
-use crate::session::connection::Connection;
+use crate::session::connection::PeerConnection;
 use crate::session::writer::FrameWriter;
 
 /// One end of a channel.
@@ -22,15 +21,15 @@ pub struct Channel {
     writer: ChannelWriter,
 }
 
-/// What the peer writes. Dropping it tells the peer to stop.
+/// The receiving half of a channel. Dropping it tells the peer to stop sending.
 #[derive(Debug)]
 pub struct ChannelReader(Body);
 
-/// What this side writes. Dropped before [`Self::finish`], the channel is given up.
+/// The sending half of a channel. Dropping it before [`Self::finish`] aborts the channel.
 #[derive(Debug)]
 pub struct ChannelWriter {
     writer: FrameWriter,
-    connection: Arc<Connection>,
+    connection: Arc<PeerConnection>,
 }
 
 impl Channel {
@@ -38,7 +37,7 @@ impl Channel {
         Self { reader, writer }
     }
 
-    /// Both directions, to be served by a task each.
+    /// Splits the channel into halves that separate tasks can use.
     pub fn split(self) -> (ChannelReader, ChannelWriter) {
         (self.reader, self.writer)
     }
@@ -49,38 +48,44 @@ impl ChannelReader {
         Self(body)
     }
 
-    /// The next bytes in order, however long they take to come; `None` at the peer's regular end.
-    /// May be cancelled.
+    /// Returns the next chunk, or `None` once the peer has finished. Has no timeout and is
+    /// cancel-safe.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the peer aborted the channel or the session ended.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
         self.0.next_chunk().await
     }
 }
 
 impl ChannelWriter {
-    pub(crate) fn new(writer: FrameWriter, connection: Arc<Connection>) -> Self {
+    pub(crate) fn new(writer: FrameWriter, connection: Arc<PeerConnection>) -> Self {
         Self { writer, connection }
     }
 
-    /// Queues a chunk as a whole; waits while too much waits already. May be cancelled: then
-    /// nothing was written.
+    /// Queues a whole chunk, waiting while the send queue is full. If cancelled, no bytes are
+    /// written.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the peer stopped reading or the session ended.
     pub async fn write(&mut self, chunk: Bytes) -> Result<(), SessionError> {
         self.writer.write(chunk).await.map_err(|error| match error {
-            WriteError::Stopped => SessionError::BadBody("the peer wants no more".to_owned()),
-            WriteError::ConnectionLost(error) => self.connection.explain(error),
+            WriteError::Stopped => SessionError::BadBody("the peer stopped reading".to_owned()),
+            WriteError::ConnectionLost(error) => self.connection.session_error(error),
         })
     }
 
-    /// Bytes that were written and wait for the link.
+    /// Returns the number of bytes queued but not yet sent.
     pub fn queued_bytes(&self) -> usize {
         self.writer.queued_bytes()
     }
 
-    /// Resolves when at most `queued_max` bytes wait for the link.
+    /// Waits until at most `queued_max` bytes are queued.
     pub async fn drained(&mut self, queued_max: usize) {
         self.writer.drained(queued_max).await;
     }
 
-    /// Ends this direction after what was written.
+    /// Closes the sending direction after the queued bytes.
     pub fn finish(mut self) {
         self.writer.finish();
     }

@@ -1,15 +1,15 @@
-//! The only place of this crate that reads a wall clock. Certificates are the only thing here
-//! that has wall-clock ends; every other wait is on tokio's monotonic clock.
+//! The crate's only wall clock, used for certificate validity. All other timing uses tokio's
+//! monotonic clock.
 
 use std::time::{Duration, SystemTime};
 
 use novacron_protocol::Timestamp;
 
-/// Longest sleep towards a wall-clock instant before the clock is read again, so that a clock
-/// that was set right meanwhile is noticed.
+/// Maximum sleep before a wall-clock deadline is checked again, so that clock corrections take
+/// effect.
 pub(crate) const RECHECK_AFTER: Duration = Duration::from_secs(60);
 
-/// Now, as this machine's clock has it.
+/// Returns the current wall-clock time.
 pub(crate) fn now() -> Timestamp {
     #[expect(clippy::disallowed_methods, reason = "this is the clock module")]
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);

@@ -1,17 +1,17 @@
-//! Why a session ended, in words and as QUIC close codes.
+//! Reasons for closing a session, and their QUIC application close codes.
 //!
-//! Codes are part of the protocol: a code never changes its meaning, new ones are added.
+//! The codes are part of the protocol: add new ones, never change existing ones.
 
-use novacron_protocol::wire::hello::HelloRefusal;
+use novacron_protocol::wire::hello::HelloRejection;
 
-/// Why a session ended, told to the peer in the connection's close.
+/// Why a session ended. Sent to the peer in the QUIC `CONNECTION_CLOSE` frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
     #[error("no longer needed")]
     Finished,
     #[error("shutting down")]
     ShuttingDown,
-    /// The peer sent what the protocol does not allow.
+    /// The peer violated the protocol.
     #[error("protocol violation: {0}")]
     Violation(String),
     #[error("no common protocol version: {0}")]
@@ -32,7 +32,7 @@ pub enum CloseReason {
     Other { code: u64, text: String },
 }
 
-/// Longest text in a close that is sent or believed: it must fit a packet.
+/// Maximum length of a sent or received reason phrase, which must fit in one packet.
 const TEXT_CHARS_MAX: usize = 200;
 
 impl CloseReason {
@@ -51,18 +51,18 @@ impl CloseReason {
         }
     }
 
-    /// The words that go with the code.
+    /// Returns the reason phrase sent with the code.
     pub(crate) fn text(&self) -> String {
         let text = match self {
             Self::Violation(text) | Self::Version(text) | Self::Other { text, .. } => text.clone(),
             other => other.to_string(),
         };
-        clean(&text)
+        sanitize(&text)
     }
 
-    /// What a peer's close says.
+    /// Decodes the close code and reason phrase from a peer.
     pub(crate) fn from_wire(code: u64, text: &[u8]) -> Self {
-        let text = clean(&String::from_utf8_lossy(text));
+        let text = sanitize(&String::from_utf8_lossy(text));
         match code {
             0 => Self::Finished,
             1 => Self::ShuttingDown,
@@ -78,18 +78,18 @@ impl CloseReason {
     }
 }
 
-impl From<&HelloRefusal> for CloseReason {
-    fn from(refusal: &HelloRefusal) -> Self {
-        match refusal {
-            HelloRefusal::Version(_) => Self::Version(refusal.to_string()),
-            HelloRefusal::WrongCluster(_) => Self::WrongCluster,
-            HelloRefusal::Revoked => Self::Revoked,
+impl From<&HelloRejection> for CloseReason {
+    fn from(rejection: &HelloRejection) -> Self {
+        match rejection {
+            HelloRejection::Version(_) => Self::Version(rejection.to_string()),
+            HelloRejection::WrongCluster(_) => Self::WrongCluster,
+            HelloRejection::Revoked => Self::Revoked,
         }
     }
 }
 
-/// Text fit for a log line, however it was made.
-fn clean(text: &str) -> String {
+/// Strips control characters and truncates untrusted text, so that it is safe to log.
+fn sanitize(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect()
 }
 
@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_close_a_peer_may_send_reads_back_as_itself(
+        fn close_reasons_round_trip(
             code in prop_oneof![0_u64..12, 0..1_u64 << 62], text in prop::collection::vec(any::<u8>(), 0..300),
         ) {
             let reason = CloseReason::from_wire(code, &text);

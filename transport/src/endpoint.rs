@@ -1,4 +1,4 @@
-//! The UDP socket: dials sessions, accepts sessions and joins.
+//! A transport endpoint: opens sessions, and accepts sessions and join requests.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use novacron_protocol::MemberId;
 use novacron_protocol::version::{SUPPORTED, VersionRange};
-use novacron_protocol::wire::hello::{HelloRefusal, Peer};
+use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use quinn::VarInt;
 use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
-use crate::driver::{self, Purpose};
+use crate::driver::{self, DialPurpose};
 use crate::identity::IdentityStore;
 use crate::join::JoinExchange;
 use crate::quic;
 use crate::revocation::RevokedSet;
 use crate::session::connection::EndpointClosing;
-use crate::session::{Agreement, Session};
+use crate::session::{SessionParams, Session};
 use crate::tls;
 
 mod accept;
@@ -28,29 +28,29 @@ mod roster;
 
 use accept::Acceptor;
 
-/// What may differ between endpoints.
+/// Configuration of an [`Endpoint`].
 #[derive(Debug, Clone)]
 pub struct EndpointOptions {
     pub versions: VersionRange,
-    /// Release, for people: `novacron-agent 0.1.0`.
+    /// Software name and version sent to peers, for example `novacron-agent 0.1.0`.
     pub software: String,
-    /// A dial that takes longer has failed.
+    /// Timeout for establishing a session.
     pub connect_timeout: Duration,
-    /// A session that was dialled from here is lost, on both sides, after so long a silence.
+    /// Idle timeout of sessions opened by this endpoint. It applies to both sides.
     pub idle_timeout: Duration,
-    pub tcp: Tcp,
-    /// Where the socket is read, and where sessions with members run once it is known whose they are: there they wait
-    /// behind no task of a host's. With `None` all runs where the endpoint was bound.
+    pub tcp: TcpListen,
+    /// Runtime for the receive loop and for sessions with members, which keeps Raft traffic from
+    /// queueing behind host sessions. `None` uses the runtime that calls [`Endpoint::bind`].
     pub members_runtime: Option<runtime::Handle>,
 }
 
-/// Whether packets may also come through TCP, on the port number of UDP: from peers whose network blocks UDP, and of
-/// sessions [for bulk](Endpoint::connect_for_bulk).
+/// Whether the endpoint also listens on TCP, on its UDP port number. TCP serves peers whose network
+/// blocks UDP, and [bulk sessions](Endpoint::connect_for_bulk).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tcp {
-    Closed,
-    /// If the port number is free; else a warning says so.
-    Served,
+pub enum TcpListen {
+    Disabled,
+    /// Logs a warning and continues if the TCP port is in use.
+    Enabled,
 }
 
 impl Default for EndpointOptions {
@@ -60,67 +60,66 @@ impl Default for EndpointOptions {
             software: concat!("novacron ", env!("CARGO_PKG_VERSION")).into(),
             connect_timeout: Duration::from_secs(4),
             idle_timeout: Duration::from_secs(10),
-            tcp: Tcp::Closed,
+            tcp: TcpListen::Disabled,
             members_runtime: None,
         }
     }
 }
 
-/// Why there is no session.
+/// Why a session could not be established.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// Nobody answered, or the connection broke. Try again.
+    /// The peer did not respond, or the connection broke. Retry later.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
-    /// Whoever answers is not whom we look for.
-    #[error("do not trust {addr}: {detail}")]
+    /// The peer's certificate is invalid or belongs to an unexpected identity.
+    #[error("cannot authenticate {addr}: {detail}")]
     Untrusted { addr: SocketAddr, detail: String },
-    /// Another member of our cluster says that it is there. Dial it as the one that it is.
-    #[error("at {addr} is member {found}, whom we do not look for")]
-    Another { addr: SocketAddr, found: MemberId },
+    /// The address belongs to a different member of this cluster. Reconnect expecting `found`.
+    #[error("found unexpected member {found} at {addr}")]
+    WrongMember { addr: SocketAddr, found: MemberId },
     /// The peer does not accept our certificate.
     #[error("{addr} does not accept our certificate: {detail}")]
     NotAccepted { addr: SocketAddr, detail: String },
-    /// The peer knows us and says no.
-    #[error("{addr} refused: {refusal}")]
-    Refused { addr: SocketAddr, refusal: HelloRefusal },
-    #[error("{addr} broke the protocol: {detail}")]
+    /// The peer authenticated us but rejected the session.
+    #[error("{addr} rejected the session: {refusal}")]
+    Rejected { addr: SocketAddr, rejection: HelloRejection },
+    #[error("protocol violation by {addr}: {detail}")]
     Violation { addr: SocketAddr, detail: String },
 }
 
-/// Who came in, or tried to.
+/// The outcome of an inbound connection.
 #[derive(Debug)]
-pub enum Incoming {
+pub enum IncomingPeer {
     Session(Session),
     Join(JoinExchange),
-    /// Somebody was turned away: for the audit record. Not every one is told of when many come.
-    Refused(Refused),
+    /// A rejected connection, reported for the audit log. These reports are dropped under load.
+    Rejected(RejectedPeer),
 }
 
-/// Somebody who was turned away before being anybody.
+/// A connection that was rejected during its handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
+pub struct RejectedPeer {
     pub from: SocketAddr,
     pub reason: CloseReason,
 }
 
-/// A bound socket. Clones are handles to the same one; when the last is dropped, all its sessions
-/// end.
+/// Handle to a bound socket. All its sessions close when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    shared: Arc<Shared>,
+    shared: Arc<EndpointInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    core: Arc<Core>,
-    incoming_rx: Mutex<mpsc::Receiver<Incoming>>,
+struct EndpointInner {
+    core: Arc<EndpointContext>,
+    incoming_rx: Mutex<mpsc::Receiver<IncomingPeer>>,
 }
 
-/// What dialling and accepting have in common.
+/// State shared by the connecting and accepting halves.
 #[derive(Debug)]
-struct Core {
-    quic: driver::Endpoint,
+struct EndpointContext {
+    quic: driver::QuicEndpoint,
     local_addr: SocketAddr,
     identity: Arc<IdentityStore>,
     options: EndpointOptions,
@@ -128,34 +127,36 @@ struct Core {
     closing: EndpointClosing,
 }
 
-/// Newcomers that wait for [`Endpoint::accept`]. At the bound further handshakes wait, and beyond
-/// the acceptor's own bound are refused.
+/// Maximum connections waiting for [`Endpoint::accept`]. Further handshakes block, and are
+/// eventually refused.
 const INCOMING_WAITING_MAX: usize = 64;
-/// How long a transfer to another site waits for its link to come back: an outage of half a minute, and time to find
-/// a way again.
+/// Idle timeout of bulk sessions to another site: a 30 s outage plus time to re-establish a path.
 const FAR_BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long a closing endpoint waits for its last packets to leave.
+/// How long a closing endpoint waits for its connections to drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Endpoint {
     /// Binds `listen` (port 0 picks one). Must be called inside a tokio runtime.
+    ///
+    /// # Errors
+    /// If the UDP socket cannot be bound.
     pub fn bind(
         listen: SocketAddr,
         identity: Arc<IdentityStore>,
         options: EndpointOptions,
     ) -> std::io::Result<Self> {
         let entered = options.members_runtime.as_ref().map(runtime::Handle::enter);
-        let quic = driver::Endpoint::new(
+        let quic = driver::QuicEndpoint::new(
             quic::endpoint_config(&identity.current()),
-            // The shorter of both sides counts, so who dials decides.
+            // QUIC uses the lower of both sides' idle timeouts, so this lets the client decide.
             Some(quic::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
             quic::socket(listen)?,
         )?;
         drop(entered);
-        if options.tcp == Tcp::Served {
+        if options.tcp == TcpListen::Enabled {
             serve_tcp(&quic, &identity)?;
         }
-        let core = Arc::new(Core {
+        let core = Arc::new(EndpointContext {
             local_addr: quic.local_addr()?,
             quic,
             identity,
@@ -165,25 +166,34 @@ impl Endpoint {
         });
         let (incoming_tx, incoming_rx) = mpsc::channel(INCOMING_WAITING_MAX);
         tokio::spawn(Acceptor::new(Arc::clone(&core), incoming_tx).run());
-        Ok(Self { shared: Arc::new(Shared { core, incoming_rx: Mutex::new(incoming_rx) }) })
+        Ok(Self { shared: Arc::new(EndpointInner { core, incoming_rx: Mutex::new(incoming_rx) }) })
     }
 
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.core.local_addr
     }
 
-    /// Dials. `expected` is who must answer; `None` accepts any member of the cluster.
+    /// Opens a session with the peer `expected` at `addr`. `None` accepts any member of the
+    /// cluster.
+    ///
+    /// # Errors
+    /// [`ConnectError`] if the peer is unreachable, fails authentication or rejects the session.
     pub async fn connect(
         &self,
         addr: SocketAddr,
         expected: Option<Peer>,
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
-        dial::session(core, addr, expected, Purpose::Everything, core.options.idle_timeout).await
+        dial::session(core, addr, expected, DialPurpose::General, core.options.idle_timeout).await
     }
 
-    /// The same for a session of its own that carries much at once, such as a guest. To a peer close by that also
-    /// serves [`Tcp`], it takes half the processor time. To any other it outlives an outage of half a minute.
+    /// Opens a dedicated session for a large transfer, such as a migration.
+    ///
+    /// To a nearby peer that listens on TCP it uses the TCP fast path, which halves the CPU time.
+    /// To any other peer it survives a 30 s outage.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`].
     pub async fn connect_for_bulk(
         &self,
         addr: SocketAddr,
@@ -191,19 +201,19 @@ impl Endpoint {
     ) -> Result<Session, ConnectError> {
         let core = &self.shared.core;
         let (purpose, idle_timeout) = match dial::is_near(addr).await {
-            true => (Purpose::Bulk, core.options.idle_timeout),
-            false => (Purpose::Everything, FAR_BULK_IDLE_TIMEOUT),
+            true => (DialPurpose::Bulk, core.options.idle_timeout),
+            false => (DialPurpose::General, FAR_BULK_IDLE_TIMEOUT),
         };
         dial::session(core, addr, expected, purpose, idle_timeout).await
     }
 
-    /// The next session or join; `None` after [`Self::close`]. May be cancelled. An endpoint
-    /// whose owner never calls this refuses newcomers once its short queue is full.
-    pub async fn accept(&self) -> Option<Incoming> {
+    /// Waits for the next inbound connection, or returns `None` after [`Self::close`]. Cancel-safe.
+    /// If it is never called, new peers are refused once a short queue fills.
+    pub async fn accept(&self) -> Option<IncomingPeer> {
         self.shared.incoming_rx.lock().await.recv().await
     }
 
-    /// Replaces who is revoked; takes effect on live sessions at once.
+    /// Replaces the revocation list. Live sessions of revoked peers close immediately.
     pub fn set_revoked(&self, revoked: RevokedSet) {
         self.shared.core.revoked.send_replace(revoked);
     }
@@ -212,37 +222,37 @@ impl Endpoint {
         &self.shared.core.identity
     }
 
-    /// Closes all sessions with `reason` and waits, shortly, until the peers could hear of it.
+    /// Closes all sessions with `reason`, and waits briefly for the close to reach the peers.
     pub async fn close(&self, reason: CloseReason) {
         self.shared.core.close(reason);
         let idle = self.shared.core.quic.wait_idle();
-        // Peers that are gone never acknowledge; they find out by their own timeouts.
+        // Unreachable peers never acknowledge; their idle timeout ends the session.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, idle).await;
     }
 }
 
-/// A port number that TCP cannot have is no reason not to serve UDP.
-fn serve_tcp(quic: &driver::Endpoint, identity: &Arc<IdentityStore>) -> std::io::Result<()> {
+/// Listens for TCP tunnels. A bind failure is only logged, because UDP still works.
+fn serve_tcp(quic: &driver::QuicEndpoint, identity: &Arc<IdentityStore>) -> std::io::Result<()> {
     let addr = quic.local_addr()?;
     match std::net::TcpListener::bind(addr) {
-        Ok(listener) => quic.serve_tunnels(listener, tls::acceptor(identity)),
+        Ok(listener) => quic.serve_tunnels(listener, tls::server(identity)),
         Err(error) => {
-            tracing::warn!(%addr, "nobody can come through TCP, as peers do whose network blocks UDP: {error}");
+            tracing::warn!(%addr, "cannot listen on TCP; peers whose network blocks UDP cannot connect: {error}");
             Ok(())
         }
     }
 }
 
-impl Core {
-    fn start_session(&self, agreement: Agreement) -> Session {
+impl EndpointContext {
+    fn start_session(&self, params: SessionParams) -> Session {
         let (Some(runtime), Peer::Member(_)) =
-            (&self.options.members_runtime, agreement.theirs.peer)
+            (&self.options.members_runtime, params.theirs.peer)
         else {
-            return Session::start(agreement);
+            return Session::start(params);
         };
         let _entered = runtime.enter();
-        agreement.connection.quic.move_to(runtime.clone());
-        Session::start(agreement)
+        params.connection.quic.move_to(runtime.clone());
+        Session::start(params)
     }
 
     fn close(&self, reason: CloseReason) {
@@ -251,7 +261,7 @@ impl Core {
     }
 }
 
-impl Drop for Shared {
+impl Drop for EndpointInner {
     fn drop(&mut self) {
         self.core.close(CloseReason::Finished);
     }

@@ -1,8 +1,7 @@
-//! One process's key, certificate and CA.
+//! A node's identity: its private key, its certificate and the CA certificate.
 //!
-//! Kept as one private PEM file, so that key and certificate are never of different ages. An
-//! [`Identity`] does not change; renewal puts a new one into the [`IdentityStore`], where the next
-//! handshake finds it.
+//! All are stored in one PEM file, so that they are replaced atomically. An [`Identity`] is
+//! immutable; renewal puts a new one into the [`IdentityStore`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +13,8 @@ use rcgen::KeyPair;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use crate::authority::{carries_key, fingerprint};
-use crate::certificate::{self, CertificateError, PeerCertificate, Role, Serial};
+use crate::authority::{matches_key, fingerprint};
+use crate::certificate::{self, CertificateError, PeerCertificate, TlsRole, Serial};
 
 pub(crate) mod file;
 mod key_request;
@@ -24,38 +23,40 @@ mod store;
 pub use key_request::KeyRequest;
 pub use store::IdentityStore;
 
-/// Who this process is. Its key is never printed.
+/// The credentials of this host or member. `Debug` output omits the key.
 pub struct Identity {
     key: PrivatePkcs8KeyDer<'static>,
     certificate: CertificateDer<'static>,
     ca: CertificateDer<'static>,
-    about: PeerCertificate,
-    /// What rustls shows and signs with: leaf and CA, and the parsed key.
+    info: PeerCertificate,
+    /// The certificate chain and parsed key, for rustls.
     certified: Arc<CertifiedKey>,
     endpoint_secret: [u8; 32],
 }
 
-/// Why there is no such identity.
+/// Why an identity cannot be created, loaded or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The directory holds none: join first.
+    /// The directory has no identity file, because the node has not joined yet.
     #[error("there is no identity in {0}; join the cluster first")]
     Missing(String),
     #[error("{path} is damaged: {detail}; join the cluster again")]
     Damaged { path: String, detail: String },
     #[error("cannot read or write {path}")]
     File { path: String, source: std::io::Error },
-    /// The certificate is not one of this key, this CA or this process.
+    /// The certificate does not match the key, the CA or this node.
     #[error("the certificate cannot be used: {0}")]
     Unusable(String),
-    #[error("the key library failed: {0}")]
+    #[error("private key operation failed: {0}")]
     Key(String),
 }
 
 impl Identity {
-    /// The identity made of a key (PKCS #8 DER), its certificate and the CA's (DER). All three
-    /// must belong together; a certificate that expired meanwhile is still an identity, which a
-    /// peer will refuse with the reason.
+    /// Builds an identity from a key (PKCS #8 DER), its certificate and the CA certificate (DER).
+    /// An expired certificate is accepted here; peers reject it with a clear reason.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if a part is malformed or the parts do not match.
     pub fn new(key: &[u8], certificate: &[u8], ca: &[u8]) -> Result<Self, IdentityError> {
         Self::with_secret(key, certificate, ca, rand::random())
     }
@@ -67,22 +68,26 @@ impl Identity {
         endpoint_secret: [u8; 32],
     ) -> Result<Self, IdentityError> {
         let pair = KeyPair::try_from(key).map_err(|error| IdentityError::Key(error.to_string()))?;
-        if !carries_key(certificate, &pair) {
+        if !matches_key(certificate, &pair) {
             return Err(IdentityError::Unusable("it is for another key".into()));
         }
         let key = PrivatePkcs8KeyDer::from(key.to_vec());
         let certificate = CertificateDer::from(certificate.to_vec());
         let ca = CertificateDer::from(ca.to_vec());
-        let about = believe(&certificate, &ca)?;
+        let info = verify_issuer(&certificate, &ca)?;
         let signer =
             rustls::crypto::ring::sign::any_ecdsa_type(&PrivateKeyDer::from(key.clone_key()))
                 .map_err(|error| IdentityError::Key(error.to_string()))?;
-        let shown = vec![certificate.clone(), ca.clone()];
-        let certified = Arc::new(CertifiedKey::new(shown, signer));
-        Ok(Self { key, certificate, ca, about, certified, endpoint_secret })
+        let chain = vec![certificate.clone(), ca.clone()];
+        let certified = Arc::new(CertifiedKey::new(chain, signer));
+        Ok(Self { key, certificate, ca, info, certified, endpoint_secret })
     }
 
-    /// Reads what [`Self::save`] wrote.
+    /// Loads the identity from `<dir>/identity.pem`.
+    ///
+    /// # Errors
+    /// [`IdentityError::Missing`] if the file does not exist, other variants if it is unreadable or
+    /// invalid.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         let path = dir.join(FILE_NAME);
         let sections = file::read(&path).map_err(|source| match source.kind() {
@@ -104,6 +109,9 @@ impl Identity {
 
     /// Writes `<dir>/identity.pem`, mode 0600, atomically, and removes the key of an unfinished
     /// join.
+    ///
+    /// # Errors
+    /// [`IdentityError::File`] if the file cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let path = dir.join(FILE_NAME);
         let sections = [
@@ -113,41 +121,41 @@ impl Identity {
             Pem::new(SECRET_LABEL, self.endpoint_secret),
         ];
         file::write(&path, &sections)
-            .and_then(|()| KeyRequest::forget(dir))
+            .and_then(|()| KeyRequest::remove_pending(dir))
             .map_err(|source| IdentityError::File { path: path.display().to_string(), source })
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.about.cluster
+        self.info.cluster
     }
 
     pub fn peer(&self) -> Peer {
-        self.about.peer
+        self.info.peer
     }
 
     pub fn serial(&self) -> Serial {
-        self.about.serial
+        self.info.serial
     }
 
     pub fn not_before(&self) -> Timestamp {
-        self.about.not_before
+        self.info.not_before
     }
 
     pub fn not_after(&self) -> Timestamp {
-        self.about.not_after
+        self.info.not_after
     }
 
-    /// What the certificate says.
-    pub fn about(&self) -> &PeerCertificate {
-        &self.about
+    /// Returns the parsed certificate.
+    pub fn info(&self) -> &PeerCertificate {
+        &self.info
     }
 
-    /// The certificate, DER.
+    /// Returns this node's certificate as DER.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// The CA's certificate, DER.
+    /// Returns the CA certificate as DER.
     pub fn ca(&self) -> &[u8] {
         &self.ca
     }
@@ -169,8 +177,8 @@ impl Identity {
         &self.certified
     }
 
-    /// Random, and the same across restarts and renewals: with it a restarted endpoint can tell
-    /// peers at once that their sessions are gone, rather than leave them to their timeouts.
+    /// Returns the key for QUIC stateless resets. It survives restarts and renewals, so a restarted
+    /// endpoint can reset old sessions instead of letting them time out.
     pub(crate) fn endpoint_secret(&self) -> &[u8; 32] {
         &self.endpoint_secret
     }
@@ -182,20 +190,20 @@ impl Identity {
 
 impl std::fmt::Debug for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity").field("about", &self.about).finish_non_exhaustive()
+        f.debug_struct("Identity").field("about", &self.info).finish_non_exhaustive()
     }
 }
 
-/// The certificate taken apart, if the CA signed it at all. Its end is not looked at: the chain is
-/// checked at an instant at which the certificate says it is valid.
-fn believe(
+/// Verifies that `ca` signed `certificate`. Expiry is ignored by checking at the start of its
+/// validity.
+fn verify_issuer(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
 ) -> Result<PeerCertificate, IdentityError> {
     let unusable = |error: CertificateError| IdentityError::Unusable(error.to_string());
-    let about = PeerCertificate::from_der(certificate).map_err(unusable)?;
+    let info = PeerCertificate::from_der(certificate).map_err(unusable)?;
     let cluster = certificate::authority_cluster(ca).map_err(unusable)?;
-    certificate::verify(certificate, ca, cluster, Role::Dialler, about.not_before).map_err(unusable)
+    certificate::verify(certificate, ca, cluster, TlsRole::Client, info.not_before).map_err(unusable)
 }
 
 fn damaged(path: &Path, detail: &dyn std::fmt::Display) -> IdentityError {

@@ -1,7 +1,7 @@
-//! A newcomer's only exchange: token and key request in, certificate out.
+//! The join protocol: a new node sends a token and a CSR, and receives a certificate.
 //!
-//! The newcomer knows the CA by its fingerprint, so it tells its token's secret to nobody but a
-//! member of that cluster. The member knows nothing of the newcomer but what the request proves.
+//! The token pins the CA's fingerprint, so the node reveals the token's secret only to a real
+//! member. The secret is the node's only credential.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -11,58 +11,58 @@ use novacron_protocol::ClusterId;
 use novacron_protocol::codec;
 use novacron_protocol::join_token::JoinToken;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::join::{JoinAnswer, JoinRefusal, JoinRequest};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::join::{JoinResponse, JoinRejection, JoinRequest};
 
 use crate::authority::fingerprint;
 use crate::close::CloseReason;
-use crate::driver::{self, Purpose};
+use crate::driver::{self, DialPurpose};
 use crate::endpoint::{ConnectError, dial};
-use crate::quic::{self, Dial};
+use crate::quic::{self, DialConfig};
 use crate::session::SessionError;
-use crate::session::connection::Connection;
+use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
 use crate::session::writer::{FrameWriter, framed};
-use crate::tls::{self, AcceptorCheck, Expected};
+use crate::tls::{self, ServerVerifier, ExpectedServer};
 
-/// Why a join got no answer. (A refusal is an answer.)
+/// Why a join request got no response. A rejection is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// Try another member, or again.
+    /// The member did not respond. Retry, possibly with another member.
     #[error("cannot reach {addr}: {detail}")]
     Unreachable { addr: SocketAddr, detail: String },
-    /// Whoever answers there is not the cluster that the token is for. Do not try again.
-    #[error("{addr} is not the token's cluster: {detail}")]
+    /// The server does not belong to the token's cluster. Do not retry.
+    #[error("{addr} does not belong to the token's cluster: {detail}")]
     WrongCluster { addr: SocketAddr, detail: String },
-    #[error("{addr} broke the protocol: {detail}")]
+    #[error("protocol violation by {addr}: {detail}")]
     Violation { addr: SocketAddr, detail: String },
 }
 
-/// A newcomer that waits for its answer. Dropped without one, the newcomer sees its connection
-/// end and tries again.
+/// A join request awaiting its response. Dropping it closes the connection, and the joining node
+/// retries.
 #[derive(Debug)]
 pub struct JoinExchange {
     request: JoinRequest,
-    answer: FrameWriter,
-    connection: Arc<Connection>,
+    writer: FrameWriter,
+    connection: Arc<PeerConnection>,
 }
 
-/// A join must be answered after this long: the token's use is a replicated command.
+/// Timeout for a join. It is long because redeeming the token needs a Raft commit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a member waits until the newcomer has read its answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member waits for its response to be delivered.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl JoinExchange {
-    /// Reads a newcomer's request.
-    pub(crate) async fn receive(connection: Arc<Connection>) -> Result<Self, SessionError> {
-        let opened = connection.quic.accept_bi(Class::Command).await;
-        let (send, recv) = opened.map_err(|error| connection.explain(error))?;
+    /// Reads the join request from a new connection.
+    pub(crate) async fn receive(connection: Arc<PeerConnection>) -> Result<Self, SessionError> {
+        let opened = connection.quic.accept_bi(TrafficClass::Command).await;
+        let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
         let mut reader = FrameReader::new(recv, HELLO_BYTES_MAX);
-        let frame = reader.expect_frame().await.map_err(|failure| connection.blame(failure))?;
+        let frame = reader.expect_frame().await.map_err(|failure| connection.protocol_violation(failure))?;
         let request =
-            codec::decode(&frame, HELLO_BYTES_MAX).map_err(|error| connection.blame(error))?;
-        Ok(Self { request, answer: FrameWriter::new(send), connection })
+            codec::decode(&frame, HELLO_BYTES_MAX).map_err(|error| connection.protocol_violation(error))?;
+        Ok(Self { request, writer: FrameWriter::new(send), connection })
     }
 
     pub fn request(&self) -> &JoinRequest {
@@ -73,16 +73,19 @@ impl JoinExchange {
         self.connection.quic.remote_address()
     }
 
-    /// Answers, and waits until the newcomer has the answer.
-    pub async fn answer(mut self, answer: &JoinAnswer) -> Result<(), JoinError> {
+    /// Sends the response and waits for its delivery.
+    ///
+    /// # Errors
+    /// [`JoinError`] if the response is too large or the joining node is unreachable.
+    pub async fn respond(mut self, respond: &JoinResponse) -> Result<(), JoinError> {
         let addr = self.remote_addr();
-        let frame = framed(None, answer)
+        let frame = framed(None, respond)
             .map_err(|error| JoinError::Violation { addr, detail: error.to_string() })?;
         let gone = |detail: &str| JoinError::Unreachable { addr, detail: detail.into() };
-        self.answer.write_last(frame).await.map_err(|error| gone(&error.to_string()))?;
-        tokio::time::timeout(ANSWER_TIMEOUT, self.answer.settled())
+        self.writer.write_last(frame).await.map_err(|error| gone(&error.to_string()))?;
+        tokio::time::timeout(RESPONSE_TIMEOUT, self.writer.stopped())
             .await
-            .map_err(|_| gone("the newcomer went away"))
+            .map_err(|_| gone("the joining node did not acknowledge the response"))
     }
 }
 
@@ -92,26 +95,31 @@ impl Drop for JoinExchange {
     }
 }
 
-/// Asks the member at `addr`, which must show a certificate of the CA that the token pins. The
-/// answer's CA and cluster are the token's.
+/// Sends a join request to the member at `addr`. Both its certificate and its response must match
+/// the CA and cluster that the token pins.
+///
+/// # Errors
+/// [`JoinError`] if no valid response arrives.
 pub async fn join(
     addr: SocketAddr,
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<JoinAnswer, JoinError> {
-    tokio::time::timeout(JOIN_TIMEOUT, ask(addr, token, request)).await.unwrap_or_else(|_| {
-        Err(JoinError::Unreachable { addr, detail: format!("no answer within {JOIN_TIMEOUT:?}") })
+) -> Result<JoinResponse, JoinError> {
+    tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, token, request)).await.unwrap_or_else(|_| {
+        Err(JoinError::Unreachable { addr, detail: format!("no response within {JOIN_TIMEOUT:?}") })
     })
 }
 
-/// Asks the token's members in turn until one answers something else than
-/// [`JoinRefusal::Unavailable`].
-pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinAnswer, JoinError> {
+/// Tries the token's members in order until one responds with anything but `Unavailable`.
+///
+/// # Errors
+/// The last [`JoinError`] if no member responded.
+pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
     let mut last = None;
     for addr in &token.members {
         match join(*addr, token, request).await {
-            busy @ Ok(JoinAnswer::Refused(JoinRefusal::Unavailable(_))) => last = Some(busy),
-            Ok(answer) => return Ok(answer),
+            busy @ Ok(JoinResponse::Rejected(JoinRejection::Unavailable(_))) => last = Some(busy),
+            Ok(response) => return Ok(response),
             Err(error) => {
                 tracing::info!(%addr, "cannot join: {error}");
                 last = last.filter(Result::is_ok).or(Some(Err(error)));
@@ -121,51 +129,51 @@ pub async fn join_any(token: &JoinToken, request: &JoinRequest) -> Result<JoinAn
     last.expect("a token names at least one member")
 }
 
-async fn ask(
+async fn send_request(
     addr: SocketAddr,
     token: &JoinToken,
     request: &JoinRequest,
-) -> Result<JoinAnswer, JoinError> {
+) -> Result<JoinResponse, JoinError> {
     let violation =
         |detail: &dyn std::fmt::Display| JoinError::Violation { addr, detail: detail.to_string() };
     let connection = connect(addr, token).await?;
     let lost = |error: quinn::ConnectionError| JoinError::Unreachable {
         addr,
-        detail: connection.explain(error).to_string(),
+        detail: connection.session_error(error).to_string(),
     };
     let frame = framed(None, request).map_err(|error| violation(&error))?;
-    let answer = dial::ask(&connection.quic, frame).await.map_err(|failure| match failure {
+    let response = dial::first_request(&connection.quic, frame).await.map_err(|failure| match failure {
         ReadFailure::Lost(error) => lost(error),
         failure => violation(&failure),
     })?;
-    let answer = codec::decode(&answer, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
+    let response = codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
     connection.close(CloseReason::Finished);
-    match named_cluster(&answer) {
+    match named_cluster(&response) {
         Some((cluster, ca))
             if cluster != token.cluster || fingerprint(ca) != token.ca_fingerprint =>
         {
-            Err(violation(&"its answer is for another cluster than its certificate"))
+            Err(violation(&"its response and its certificate are for different clusters"))
         }
-        _ => Ok(answer),
+        _ => Ok(response),
     }
 }
 
-/// A connection from a socket of its own: a newcomer has no endpoint yet.
-async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<Connection>, JoinError> {
+/// Connects from a temporary socket, because a joining node has no endpoint yet.
+async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<PeerConnection>, JoinError> {
     let unreachable = |detail: String| JoinError::Unreachable { addr, detail };
     let local: SocketAddr = match addr {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let endpoint = quic::socket(local)
-        .and_then(|socket| driver::Endpoint::new(quinn::EndpointConfig::default(), None, socket))
+        .and_then(|socket| driver::QuicEndpoint::new(quinn::EndpointConfig::default(), None, socket))
         .map_err(|error| unreachable(error.to_string()))?;
-    let expected = Expected::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
-    let check = AcceptorCheck::new(expected);
-    let tls = tls::join_dialler(Arc::clone(&check));
-    let dial = Dial { tls, idle_timeout: IDLE_TIMEOUT, purpose: Purpose::Everything };
+    let expected = ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
+    let check = ServerVerifier::new(expected);
+    let tls = tls::join_client(Arc::clone(&check));
+    let dial = DialConfig { tls, idle_timeout: IDLE_TIMEOUT, purpose: DialPurpose::General };
     match dial::connect(&endpoint, dial, addr, &check).await {
-        Ok(quic) => Ok(Connection::new(quic, Arc::new(OnceLock::new()))),
+        Ok(quic) => Ok(PeerConnection::new(quic, Arc::new(OnceLock::new()))),
         Err(ConnectError::Untrusted { detail, .. }) => {
             Err(JoinError::WrongCluster { addr, detail })
         }
@@ -174,10 +182,10 @@ async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<Connection>,
     }
 }
 
-fn named_cluster(answer: &JoinAnswer) -> Option<(ClusterId, &[u8])> {
-    match answer {
-        JoinAnswer::Host(welcome) => Some((welcome.cluster, &welcome.ca)),
-        JoinAnswer::Member(welcome) => Some((welcome.cluster, &welcome.ca)),
-        JoinAnswer::Refused(_) => None,
+fn named_cluster(response: &JoinResponse) -> Option<(ClusterId, &[u8])> {
+    match response {
+        JoinResponse::Host(welcome) => Some((welcome.cluster, &welcome.ca)),
+        JoinResponse::Member(welcome) => Some((welcome.cluster, &welcome.ca)),
+        JoinResponse::Rejected(_) => None,
     }
 }

@@ -1,25 +1,13 @@
-//! DWCP over QUIC: who talks to whom, and over which streams.
+//! The cluster transport (DWCP): mutually authenticated sessions over QUIC.
 //!
-//! | module | noun |
-//! |---|---|
-//! | [`authority`] | the cluster CA: signs hosts and members |
-//! | [`identity`] | one process's key, certificate and CA, on disk and in memory |
-//! | [`certificate`] | what a certificate says: cluster, peer, serial, life |
-//! | [`endpoint`] | the UDP socket: dials sessions, accepts sessions and joins |
-//! | [`session`] | one mutually authenticated connection: class streams and calls |
-//! | [`call`] | one question, one answer, and the [`body`] that may follow either |
-//! | [`channel`] | raw bytes both ways, begun by a call |
-//! | [`links`] | keeps one warm session to every member |
-//! | [`join`] | a newcomer's only exchange: token in, certificate out |
-//! | [`renew`] | new certificates at two thirds of the old one's life |
-//! | [`revocation`] | who may no longer talk, live sessions included |
-//! | [`driver`] | moves packets: our shell around quinn-proto |
-//! | [`stats`] | how a session is doing, for people and programs |
-//! | [`close`] | why a session ended, in words and as QUIC close codes |
+//! An [`Endpoint`] opens and accepts [`Session`]s, which carry messages by traffic class, remote
+//! calls and byte [`Channel`]s. [`Links`] keeps a session open to every member. New nodes get their
+//! certificate through [`join`], and keep it valid with [`renew`]. [`pki`] holds the cluster CA and
+//! node identities.
 //!
-//! Decisions without I/O (backoff, when to renew, link states, class priorities) live in
-//! `novacron-transport-core`. Every byte from a peer is bounded before it is read and decoded
-//! through one fallible function; a peer that breaks the protocol loses its session with a reason.
+//! The I/O-free algorithms (congestion control, scheduling, backoff) are in
+//! `novacron-transport-core`. All input from peers is size-limited and validated; a peer that
+//! violates the protocol is disconnected with a reason.
 
 pub mod authority;
 pub mod body;
@@ -47,12 +35,12 @@ pub use call::IncomingCall;
 pub use certificate::{PeerCertificate, Serial};
 pub use channel::{Channel, ChannelReader, ChannelWriter};
 pub use close::CloseReason;
-pub use endpoint::{ConnectError, Endpoint, EndpointOptions, Incoming, Refused, Tcp};
+pub use endpoint::{ConnectError, Endpoint, EndpointOptions, IncomingPeer, RejectedPeer, TcpListen};
 pub use identity::{Identity, IdentityStore, KeyRequest};
 pub use join::{JoinError, JoinExchange};
 pub use links::{LinkEvent, Links};
 pub use novacron_protocol::wire::hello::Peer;
-pub use novacron_transport_core::fallback::Way;
+pub use novacron_transport_core::fallback::PacketTransport;
 pub use novacron_transport_core::freshness::sample_due;
 pub use novacron_transport_core::pba::{self, Prediction};
 pub use revocation::RevokedSet;

@@ -1,48 +1,49 @@
-//! New certificates at two thirds of the old one's life.
+//! Certificate renewal, at two thirds of the validity period.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 
 use crate::identity::{Identity, IdentityError, IdentityStore, KeyRequest};
 use crate::session::{Session, SessionError};
 use crate::{AuthorityError, clock};
 
-/// Why a renewal did not work; it is tried again.
+/// Why a certificate renewal failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     #[error("no member is connected")]
     NoSession,
     #[error(transparent)]
     Session(#[from] SessionError),
-    #[error("a member refused: {0}")]
-    Refused(#[from] CallRefusal),
-    #[error("a member gave another answer than a certificate")]
-    WrongAnswer,
+    #[error("the member rejected the renewal: {0}")]
+    Rejected(#[from] CallRejection),
+    #[error("the member's response contains no certificate")]
+    UnexpectedResponse,
     #[error(transparent)]
     Authority(#[from] AuthorityError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
-/// Renews the store's identity for ever: at two thirds of each certificate's life `ask` is called
-/// with a new key's request and answers with its certificate (DER): a host with [`ask`] on a
-/// session that is up, a member with its own authority. The new identity is saved in `dir`, put
-/// into the store, and shown on live sessions, which go on.
-pub async fn keep_renewed<A, F>(store: Arc<IdentityStore>, dir: &Path, ask: A)
+/// Renews the identity in `store` whenever it is due, retrying failures. Never returns.
+///
+/// `sign` turns a CSR into a certificate (DER): a host uses [`request_certificate`], a member its
+/// own CA. The new identity is saved in `dir` and presented on live sessions without interrupting
+/// them.
+pub async fn keep_renewed<A, F>(store: Arc<IdentityStore>, dir: &Path, sign: A)
 where
     A: Fn(Vec<u8>) -> F,
     F: Future<Output = Result<Vec<u8>, RenewError>>,
 {
     loop {
         wait_until_due(&store).await;
-        match obtain(&store, &ask).await {
+        match obtain(&store, &sign).await {
             Ok(identity) => {
                 tracing::info!(serial = %identity.serial(), "renewed the certificate");
-                // Already in use: should the disk fail, the process lives on and keeps trying.
+                // The new identity is already in use, so keep running and retry if saving fails.
                 while let Err(error) = identity.save(dir) {
                     retry_later(&store, &error.into()).await;
                 }
@@ -52,59 +53,65 @@ where
     }
 }
 
-/// Renews the store's identity once, now.
+/// Renews the identity once, immediately.
+///
+/// # Errors
+/// [`RenewError`] if the certificate cannot be obtained or saved.
 pub async fn renew<A, F>(
     store: &IdentityStore,
     dir: &Path,
-    ask: A,
+    sign: A,
 ) -> Result<Arc<Identity>, RenewError>
 where
     A: FnOnce(Vec<u8>) -> F,
     F: Future<Output = Result<Vec<u8>, RenewError>>,
 {
-    let renewed = obtain(store, ask).await?;
+    let renewed = obtain(store, sign).await?;
     renewed.save(dir)?;
     Ok(renewed)
 }
 
-/// Asks a member for a certificate: the usual `ask` of [`keep_renewed`].
-pub async fn ask(session: &Session, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
-    let request = Request::RenewCertificate { csr };
-    match session.call(Class::Command, &request).await?.0 {
-        Response::Certificate { certificate } => Ok(certificate),
-        Response::Refused(refusal) => Err(refusal.into()),
-        _ => Err(RenewError::WrongAnswer),
+/// Asks a member to sign `csr`, and returns the certificate (DER).
+///
+/// # Errors
+/// [`RenewError`] if the call fails or the member rejects it.
+pub async fn request_certificate(session: &Session, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
+    let request = CallRequest::RenewCertificate { csr };
+    match session.call(TrafficClass::Command, &request).await?.0 {
+        CallResponse::Certificate { certificate } => Ok(certificate),
+        CallResponse::Rejected(rejection) => Err(rejection.into()),
+        _ => Err(RenewError::UnexpectedResponse),
     }
 }
 
-/// Gets a certificate for a new key and puts both to use.
-async fn obtain<A, F>(store: &IdentityStore, ask: A) -> Result<Arc<Identity>, RenewError>
+/// Obtains a certificate for a new key and installs both in `store`.
+async fn obtain<A, F>(store: &IdentityStore, sign: A) -> Result<Arc<Identity>, RenewError>
 where
     A: FnOnce(Vec<u8>) -> F,
     F: Future<Output = Result<Vec<u8>, RenewError>>,
 {
     let request = KeyRequest::generate()?;
-    let certificate = ask(request.csr().to_vec()).await?;
+    let certificate = sign(request.csr().to_vec()).await?;
     let renewed = request.into_identity(&certificate, store.current().ca())?;
     Ok(store.replace(renewed)?)
 }
 
-/// Tells what failed, and waits before the next try.
+/// Logs a failure and sleeps until the next attempt.
 async fn retry_later(store: &IdentityStore, error: &RenewError) {
-    let (life, now) = (store.current().about().life(), clock::now());
-    let wait = life.retry_in(now, rand::random());
-    tracing::warn!(left = ?life.left(now), retry_in = ?wait, "cannot renew the certificate: {error}");
+    let (validity, now) = (store.current().info().validity(), clock::now());
+    let wait = validity.retry_in(now, rand::random());
+    tracing::warn!(remaining = ?validity.remaining(now), retry_in = ?wait, "cannot renew the certificate: {error}");
     tokio::time::sleep(wait).await;
 }
 
-/// Waits until the current certificate should be renewed. Reads the clock again and again,
-/// because clocks are set, and looks at the store, because others may renew.
+/// Waits until the current certificate is due for renewal. Rechecks periodically, because the wall
+/// clock may jump, and whenever the identity changes.
 async fn wait_until_due(store: &IdentityStore) {
     let mut identity_rx = store.subscribe();
     let entropy = rand::random();
     loop {
-        let life = identity_rx.borrow_and_update().about().life();
-        let wait = life.renew_in(clock::now(), entropy);
+        let validity = identity_rx.borrow_and_update().info().validity();
+        let wait = validity.renew_in(clock::now(), entropy);
         if wait == Duration::ZERO {
             return;
         }

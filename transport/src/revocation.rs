@@ -1,4 +1,4 @@
-//! Who may no longer talk.
+//! The certificate revocation list.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +12,21 @@ use crate::certificate::{PeerCertificate, Serial};
 pub struct RevokedSet {
     pub serials: BTreeSet<Serial>,
     pub peers: BTreeSet<Peer>,
-    /// Peers that were given another identity at that time: certificates from before are refused.
+    /// Peers that rejoined with a new key, and when. Their older certificates are rejected.
     pub replaced: BTreeMap<Peer, Timestamp>,
-    /// Members with lower ids are of a control plane that was lost and restored from a backup.
+    /// Lowest valid member ID. Lower IDs belong to the control plane as it was before a restore
+    /// from backup.
     pub first_member: MemberId,
 }
 
-/// Certificates are backdated, and clocks of members differ: one that was made so shortly before a
-/// replacement is taken for a new one.
-const UNCERTAINTY: Millis = Millis(10 * 60 * 1000);
+/// Tolerance for backdating and clock skew. A certificate valid from this shortly before a
+/// replacement counts as the new one.
+const CLOCK_TOLERANCE: Millis = Millis(10 * 60 * 1000);
 
 impl RevokedSet {
-    /// Whether the bearer of this certificate is refused.
+    /// Returns whether `certificate` is revoked.
     pub fn covers(&self, certificate: &PeerCertificate) -> bool {
-        let is_replaced = |at: &Timestamp| certificate.not_before + UNCERTAINTY < *at;
+        let is_replaced = |at: &Timestamp| certificate.not_before + CLOCK_TOLERANCE < *at;
         let is_lost = matches!(certificate.peer, Peer::Member(id) if id < self.first_member);
         is_lost
             || self.serials.contains(&certificate.serial)
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_peer_that_was_replaced_only_the_certificates_from_before_are_refused() {
+    fn replacement_revokes_only_older_certificates() {
         const HOUR_MS: u64 = 3_600_000;
         const CLUSTER: &str = "00000000-0000-4000-8000-000000000009";
         let host = |n| Peer::Host(format!("00000000-0000-4000-8000-{n:012x}").parse().unwrap());
@@ -53,7 +54,7 @@ mod tests {
         let replaced = [(host(1), Timestamp(5 * HOUR_MS))].into();
         let revoked = RevokedSet { replaced, ..RevokedSet::default() };
         assert!(revoked.covers(&made_at(host(1), 4)));
-        assert!(!revoked.covers(&made_at(host(1), 5)), "the new one");
-        assert!(!revoked.covers(&made_at(host(2), 4)), "another's");
+        assert!(!revoked.covers(&made_at(host(1), 5)), "the new certificate");
+        assert!(!revoked.covers(&made_at(host(2), 4)), "another host's certificate");
     }
 }

@@ -1,12 +1,12 @@
-//! One mutually authenticated connection: streams per class, and calls.
+//! Sessions: mutually authenticated connections that carry messages and remote calls.
 //!
 //! ```text
 //!   send ──> outbox ──> one stream per class ──> peer's inbox ──> recv
 //!   call ──> a stream of its own ──────────────> peer's accept_call
 //! ```
 //!
-//! The peer's name is what its certificate said; a guard ends the session when that certificate
-//! ends or is revoked. Nothing a peer does to one class, or to one call, stops another.
+//! The peer is identified by its certificate, and a monitor closes the session when that certificate
+//! expires or is revoked. A stalled class or call never blocks another.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use bincode::Encode;
 use bytes::Bytes;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Bitrate, codec};
 use novacron_transport_core::header::StreamHeader;
-use novacron_transport_core::pba::Usual;
+use novacron_transport_core::pba::TypicalBandwidth;
 use tokio::io::AsyncRead;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 
@@ -47,132 +47,133 @@ mod receiver;
 mod standing;
 pub(crate) mod writer;
 
-use connection::Connection;
-use copies::Arrivals;
-use guard::Guard;
+use connection::PeerConnection;
+use copies::HedgeMerger;
+use guard::CertificateMonitor;
 use inbox::Inbox;
 use outbox::Outbox;
 use reader::{FrameReader, ReadFailure};
-use receiver::Receiver;
-use standing::Standing;
+use receiver::SessionReceiver;
+use standing::PeerCredentials;
 use writer::{FrameWriter, framed};
 
-/// A live session. Clones are handles to the same one; it lives until somebody closes it, the
-/// network loses it, or the last handle is dropped.
+/// Handle to a session. The session ends when either side closes it, it times out, or the last
+/// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Session {
-    shared: Arc<Shared>,
+    shared: Arc<SessionShared>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SessionShared {
     id: u64,
     peer: Peer,
     version: Version,
-    connection: Arc<Connection>,
-    standing: Arc<Standing>,
+    connection: Arc<PeerConnection>,
+    credentials: Arc<PeerCredentials>,
     outbox: Outbox,
     inbox: Arc<Inbox>,
     calls_rx: Mutex<mpsc::Receiver<IncomingCall>>,
     bodies: Arc<Semaphore>,
-    compression: Compression,
+    compression: CompressionCounters,
 }
 
-/// Bytes that travelled compressed, in either direction, and what they were before.
+/// Bytes before and after compression, summed over both directions.
 #[derive(Debug, Default)]
-struct Compression {
+struct CompressionCounters {
     plain: AtomicU64,
-    coded: AtomicU64,
+    compressed: AtomicU64,
 }
 
-/// Why a session did not do what was asked.
+/// Why an operation on a session failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SessionError {
-    /// Somebody ended the session on purpose. Dial again unless the reason forbids it.
+    /// One side closed the session deliberately. Reconnect unless the reason is permanent.
     #[error("the session was closed: {0}")]
     Closed(CloseReason),
-    /// The network or the peer's process went away. Dial again.
+    /// The network or the peer's process failed. Reconnect.
     #[error("the session was lost: {0}")]
     Lost(String),
-    /// The class's queue is full; nothing was sent.
+    /// The class's send queue is full, and the message was dropped.
     #[error("the {0} queue is full")]
-    QueueFull(Class),
-    /// The message does not fit a frame; nothing was sent.
+    QueueFull(TrafficClass),
+    /// The message exceeds the maximum frame size and was not sent.
     #[error("the message cannot be sent: {0}")]
     TooLong(String),
-    /// No answer, or no progress, within the deadline. The peer may or may not have acted.
-    #[error("no answer within {0:?}")]
+    /// No response or progress within the deadline. The peer may or may not have processed the
+    /// request.
+    #[error("no response within {0:?}")]
     Timeout(Duration),
-    /// The peer gave the call up. It may or may not have acted.
-    #[error("the peer gave no answer")]
-    Unanswered,
+    /// The peer dropped the call. It may or may not have processed the request.
+    #[error("the peer sent no response")]
+    NoResponse,
     /// A body ended early, is longer than allowed, or could not be read at its source.
-    #[error("the body is not whole: {0}")]
+    #[error("body transfer failed: {0}")]
     BadBody(String),
 }
 
 impl SessionError {
     /// Whether the session itself is over, rather than one message or call.
-    pub fn is_end(&self) -> bool {
+    pub fn is_fatal(&self) -> bool {
         matches!(self, Self::Closed(_) | Self::Lost(_))
     }
 }
 
-/// What the two sides have agreed on when a session begins.
+/// The result of a session's handshake.
 #[derive(Debug)]
-pub(crate) struct Agreement {
-    pub(crate) connection: Arc<Connection>,
+pub(crate) struct SessionParams {
+    pub(crate) connection: Arc<PeerConnection>,
     pub(crate) version: Version,
     pub(crate) theirs: PeerCertificate,
     pub(crate) identity: Arc<IdentityStore>,
-    /// The certificate that this side has shown.
-    pub(crate) shown: Serial,
+    /// Serial number of the certificate that this side presented.
+    pub(crate) presented: Serial,
     pub(crate) revoked: Arc<watch::Sender<RevokedSet>>,
 }
 
-/// Calls that wait for `accept_call`. At the bound the peer's next call is not read further.
+/// Maximum calls queued for `accept_call`. Further calls are subject to backpressure.
 const CALLS_WAITING_MAX: usize = 64;
 /// Deadline of [`Session::call`].
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Session {
     /// Starts the tasks of a session; they end with its connection.
-    pub(crate) fn start(agreement: Agreement) -> Self {
-        let Agreement { connection, version, theirs, identity, shown, revoked } = agreement;
+    pub(crate) fn start(params: SessionParams) -> Self {
+        let SessionParams { connection, version, theirs, identity, presented, revoked } = params;
         let peer = theirs.peer;
-        let standing = Standing::new(Arc::clone(&identity), theirs);
+        let credentials = PeerCredentials::new(Arc::clone(&identity), theirs);
         let inbox = Inbox::new(Arc::clone(&connection));
         let bodies = Arc::new(Semaphore::new(BODIES_MAX));
         let (calls_tx, calls_rx) = mpsc::channel(CALLS_WAITING_MAX);
-        let receiver = Receiver {
+        let receiver = SessionReceiver {
             connection: Arc::clone(&connection),
             inbox: Arc::clone(&inbox),
-            standing: Arc::clone(&standing),
+            credentials: Arc::clone(&credentials),
             calls_tx,
             bodies: Arc::clone(&bodies),
             opened: Default::default(),
-            arrivals: Arrivals::default(),
+            merger: HedgeMerger::default(),
         };
-        let guard = Guard {
+        let monitor = CertificateMonitor {
             connection: Arc::clone(&connection),
-            standing: Arc::clone(&standing),
+            credentials: Arc::clone(&credentials),
             identity,
             revoked,
-            shown,
+            presented,
         };
         tokio::spawn(receiver.run());
-        tokio::spawn(guard.run());
+        tokio::spawn(monitor.run());
         let outbox = Outbox::new(Arc::clone(&connection));
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let calls_rx = Mutex::new(calls_rx);
-        let compression = Compression::default();
+        let compression = CompressionCounters::default();
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SessionShared {
                 id,
                 peer,
                 version,
                 connection,
-                standing,
+                credentials,
                 outbox,
                 inbox,
                 calls_rx,
@@ -186,16 +187,16 @@ impl Session {
         self.shared.peer
     }
 
-    /// The certificate that the peer has shown last.
+    /// Returns the peer's most recent certificate.
     pub fn certificate(&self) -> PeerCertificate {
-        self.shared.standing.current()
+        self.shared.credentials.current()
     }
 
     pub fn version(&self) -> Version {
         self.shared.version
     }
 
-    /// Unique among the sessions of this process, and growing.
+    /// Returns an ID that is unique within this process and higher for newer sessions.
     pub fn stable_id(&self) -> u64 {
         self.shared.id
     }
@@ -204,92 +205,124 @@ impl Session {
         self.shared.connection.quic.remote_address()
     }
 
-    /// Queues a message on its class's stream; waits while the queue is full. When this returns
-    /// the message is queued, not received. May be cancelled: then nothing was sent.
-    pub async fn send<T: Encode>(&self, class: Class, message: &T) -> Result<(), SessionError> {
+    /// Queues a message on its class's stream, waiting while the queue is full. Does not wait for
+    /// delivery. If cancelled, the message is not sent.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the message is too large or the session has ended.
+    pub async fn send<T: Encode>(&self, class: TrafficClass, message: &T) -> Result<(), SessionError> {
         let frame = framed(None, message)?;
         self.shared.outbox.send(class, frame).await
     }
 
-    /// Queues a message, or drops it and says [`SessionError::QueueFull`].
-    pub fn try_send<T: Encode>(&self, class: Class, message: &T) -> Result<(), SessionError> {
+    /// Queues a message without waiting.
+    ///
+    /// # Errors
+    /// [`SessionError::QueueFull`] if it was dropped, otherwise as for [`Self::send`].
+    pub fn try_send<T: Encode>(&self, class: TrafficClass, message: &T) -> Result<(), SessionError> {
         self.try_send_by(class, message, None)
     }
 
-    /// Queues a message that is news until `due`: late ones go ahead of what has no deadline. Or drops
-    /// it, as [`Self::try_send`] does.
+    /// Like [`Self::try_send`], with a deadline. As `due` approaches, the message overtakes data
+    /// without a deadline.
+    ///
+    /// # Errors
+    /// As for [`Self::try_send`].
     pub fn try_send_by<T: Encode>(
         &self,
-        class: Class,
+        class: TrafficClass,
         message: &T,
         due: Option<Instant>,
     ) -> Result<(), SessionError> {
         self.shared.outbox.try_send(class, framed(None, message)?, due)
     }
 
-    /// The next message of any class, most urgent class first. What the peer sent before it
-    /// closed is still handed out. May be cancelled.
-    pub async fn recv(&self) -> Result<(Class, Bytes), SessionError> {
-        self.shared.inbox.recv(&Class::ALL).await
+    /// Receives the next message, most urgent class first. Messages received before the peer closed
+    /// are still returned. Cancel-safe.
+    ///
+    /// # Errors
+    /// The reason why the session ended.
+    pub async fn recv(&self) -> Result<(TrafficClass, Bytes), SessionError> {
+        self.shared.inbox.recv(&TrafficClass::ALL).await
     }
 
-    /// The next message of one class. May be cancelled.
-    pub async fn recv_class(&self, class: Class) -> Result<Bytes, SessionError> {
+    /// Receives the next message of one class. Cancel-safe.
+    ///
+    /// # Errors
+    /// The reason why the session ended.
+    pub async fn recv_class(&self, class: TrafficClass) -> Result<Bytes, SessionError> {
         self.shared.inbox.recv(&[class]).await.map(|(_, frame)| frame)
     }
 
-    /// Asks and waits for the answer, at most 10 s. Nothing needs to be read of the body.
+    /// Sends a request and waits up to 10 s for the response. The body may be dropped unread.
+    ///
+    /// # Errors
+    /// [`SessionError`] on a timeout, if the peer drops the call, or if the session ends.
     pub async fn call(
         &self,
-        class: Class,
-        request: &Request,
-    ) -> Result<(Response, Body), SessionError> {
+        class: TrafficClass,
+        request: &CallRequest,
+    ) -> Result<(CallResponse, Body), SessionError> {
         self.call_within(class, request, CALL_TIMEOUT).await
     }
 
-    /// Asks and waits for the answer, at most for `deadline`. The answer's body is not part of
-    /// the deadline.
+    /// Like [`Self::call`], with a custom timeout. Reading the response body is not covered by it.
+    ///
+    /// # Errors
+    /// As for [`Self::call`].
     pub async fn call_within(
         &self,
-        class: Class,
-        request: &Request,
+        class: TrafficClass,
+        request: &CallRequest,
         deadline: Duration,
-    ) -> Result<(Response, Body), SessionError> {
-        self.ask(class, request, None::<tokio::io::Empty>, deadline).await
+    ) -> Result<(CallResponse, Body), SessionError> {
+        self.call_inner(class, request, None::<tokio::io::Empty>, deadline).await
     }
 
-    /// Asks with raw bytes after the request; `deadline` bounds the whole until the answer.
+    /// Sends a request followed by `body`. `deadline` covers both sending and waiting for the
+    /// response.
+    ///
+    /// # Errors
+    /// As for [`Self::call`], and [`SessionError::BadBody`] if reading `body` fails.
     pub async fn call_with_body(
         &self,
-        class: Class,
-        request: &Request,
+        class: TrafficClass,
+        request: &CallRequest,
         body: impl AsyncRead + Send + Unpin,
         deadline: Duration,
-    ) -> Result<(Response, Body), SessionError> {
-        self.ask(class, request, Some(body), deadline).await
+    ) -> Result<(CallResponse, Body), SessionError> {
+        self.call_inner(class, request, Some(body), deadline).await
     }
 
-    /// Asks for raw bytes both ways, and waits at most 10 s for the answer. Whether the peer agrees
-    /// is in the answer; only then is the channel of use.
+    /// Requests a bidirectional channel and waits up to 10 s for the response. The channel is
+    /// usable only if the response accepts it.
+    ///
+    /// # Errors
+    /// As for [`Self::call`].
     pub async fn open_channel(
         &self,
-        class: Class,
-        request: &Request,
-    ) -> Result<(Response, Channel), SessionError> {
-        let (writer, answer) = self.begin_channel(class, request).await?;
-        let (response, reader) = answer.await?;
+        class: TrafficClass,
+        request: &CallRequest,
+    ) -> Result<(CallResponse, Channel), SessionError> {
+        let (writer, pending) = self.begin_channel(class, request).await?;
+        let (response, reader) = pending.await?;
         Ok((response, Channel::new(reader, writer)))
     }
 
-    /// The same for a caller who has something to say already: it travels along with the request, and is
-    /// lost when the peer does not agree. The answer is waited for as above, and whoever writes has to
-    /// hear it: that a peer wants no more does not say why.
+    /// Like [`Self::open_channel`], but returns the writer before the response arrives, saving a
+    /// round trip.
+    ///
+    /// Early data is discarded if the peer rejects the channel. Always await the returned future,
+    /// because only the response says why.
+    ///
+    /// # Errors
+    /// As for [`Self::call`].
     pub async fn begin_channel(
         &self,
-        class: Class,
-        request: &Request,
+        class: TrafficClass,
+        request: &CallRequest,
     ) -> Result<
-        (ChannelWriter, impl Future<Output = Result<(Response, ChannelReader), SessionError>>),
+        (ChannelWriter, impl Future<Output = Result<(CallResponse, ChannelReader), SessionError>>),
         SessionError,
     > {
         let frame = framed(Some(StreamHeader::Call(class).to_byte()), request)?;
@@ -298,19 +331,22 @@ impl Session {
         let late = |_| SessionError::Timeout(CALL_TIMEOUT);
         let begin = async {
             let (mut writer, recv) = self.open_stream(class).await?;
-            connection.accept_early_end(writer.write(frame).await)?;
+            connection.ignore_stopped(writer.write(frame).await)?;
             Ok::<_, SessionError>((ChannelWriter::new(writer, Arc::clone(connection)), recv))
         };
         let (writer, recv) = tokio::time::timeout_at(due, begin).await.map_err(late)??;
-        let answer = async move {
-            let heard = tokio::time::timeout_at(due, self.hear_answer(recv)).await;
-            let (response, body) = heard.map_err(late)??;
+        let pending = async move {
+            let received = tokio::time::timeout_at(due, self.read_response(recv)).await;
+            let (response, body) = received.map_err(late)??;
             Ok((response, ChannelReader::new(body)))
         };
-        Ok((writer, answer))
+        Ok((writer, pending))
     }
 
-    /// The next call from the peer. May be cancelled.
+    /// Waits for the next call from the peer. Cancel-safe.
+    ///
+    /// # Errors
+    /// The reason why the session ended.
     pub async fn accept_call(&self) -> Result<IncomingCall, SessionError> {
         let mut calls_rx = self.shared.calls_rx.lock().await;
         tokio::select! {
@@ -322,7 +358,7 @@ impl Session {
         }
     }
 
-    /// Waits for the end.
+    /// Waits until the session ends and returns the reason.
     pub async fn closed(&self) -> SessionError {
         self.shared.connection.closed().await
     }
@@ -332,50 +368,52 @@ impl Session {
         self.shared.connection.ended()
     }
 
-    /// Ends the session at once; what is queued is lost.
+    /// Closes the session immediately, discarding queued data.
     pub fn close(&self, reason: CloseReason) {
         self.shared.connection.close(reason);
     }
 
-    /// Limits what this side sends from now on, headers and repetitions included: kept within 2 % in
-    /// every second. `None` lifts the limit.
+    /// Caps the send rate, including headers and retransmissions, to within 2 % in every second.
+    /// `None` removes the cap.
     pub fn set_rate_max(&self, rate: Option<Bitrate>) {
         self.shared.connection.quic.set_rate_max(rate);
     }
 
-    /// What the path usually carries at this time: expected while nothing was measured lately.
-    pub fn set_usual(&self, usual: Option<Usual>) {
-        self.shared.connection.quic.set_usual(usual);
+    /// Sets the path's typical bandwidth, which the forecast uses while it has no recent
+    /// measurements.
+    pub fn set_typical_bandwidth(&self, typical: Option<TypicalBandwidth>) {
+        self.shared.connection.quic.set_typical_bandwidth(typical);
     }
 
-    /// What the session has carried, and how it is doing now.
+    /// Returns the session's traffic counters and current path estimates.
     pub fn stats(&self) -> SessionStats {
         self.shared.connection.quic.stats()
     }
 
-    /// Takes note that `plain` bytes travelled as `coded`. Who compresses and expands is the session's
-    /// user, so only that knows.
-    pub fn count_compressed(&self, plain: u64, coded: u64) {
+    /// Records that `plain` bytes were transferred as `compressed` bytes. The caller reports this
+    /// because compression happens above the session.
+    pub fn count_compressed(&self, plain: u64, compressed: u64) {
         let compression = &self.shared.compression;
         compression.plain.fetch_add(plain, Ordering::Relaxed);
-        compression.coded.fetch_add(coded, Ordering::Relaxed);
+        compression.compressed.fetch_add(compressed, Ordering::Relaxed);
     }
 
-    /// Bytes before compression for each that travelled; `None` before there were any.
+    /// Returns uncompressed divided by compressed bytes, or `None` if no compressed data was
+    /// transferred.
     pub fn compression_ratio(&self) -> Option<f64> {
         let compression = &self.shared.compression;
-        let coded = compression.coded.load(Ordering::Relaxed);
+        let compressed = compression.compressed.load(Ordering::Relaxed);
         let plain = compression.plain.load(Ordering::Relaxed);
-        (coded > 0).then(|| plain as f64 / coded as f64)
+        (compressed > 0).then(|| plain as f64 / compressed as f64)
     }
 
-    async fn ask(
+    async fn call_inner(
         &self,
-        class: Class,
-        request: &Request,
+        class: TrafficClass,
+        request: &CallRequest,
         body: Option<impl AsyncRead + Send + Unpin>,
         deadline: Duration,
-    ) -> Result<(Response, Body), SessionError> {
+    ) -> Result<(CallResponse, Body), SessionError> {
         let frame = framed(Some(StreamHeader::Call(class).to_byte()), request)?;
         tokio::time::timeout(deadline, self.exchange(class, frame, body))
             .await
@@ -384,46 +422,46 @@ impl Session {
 
     async fn exchange(
         &self,
-        class: Class,
+        class: TrafficClass,
         request: Bytes,
         body: Option<impl AsyncRead + Send + Unpin>,
-    ) -> Result<(Response, Body), SessionError> {
+    ) -> Result<(CallResponse, Body), SessionError> {
         let connection = &self.shared.connection;
         let (mut writer, recv) = self.open_stream(class).await?;
-        // A peer may answer before it has read all.
+        // The peer may respond without reading the whole request.
         match body {
-            None => connection.accept_early_end(writer.write_last(request).await)?,
+            None => connection.ignore_stopped(writer.write_last(request).await)?,
             Some(body) => {
-                connection.accept_early_end(writer.write(request).await)?;
-                let _turn = self.shared.bodies.acquire().await.expect("never closed");
+                connection.ignore_stopped(writer.write(request).await)?;
+                let _permit = self.shared.bodies.acquire().await.expect("never closed");
                 body::send(&mut writer, body, connection).await?;
                 writer.finish();
             }
         }
-        self.hear_answer(recv).await
+        self.read_response(recv).await
     }
 
-    async fn open_stream(&self, class: Class) -> Result<(FrameWriter, RecvStream), SessionError> {
+    async fn open_stream(&self, class: TrafficClass) -> Result<(FrameWriter, RecvStream), SessionError> {
         let connection = &self.shared.connection;
         let opened = connection.quic.open_bi(class).await;
-        let (send, recv) = opened.map_err(|error| connection.explain(error))?;
+        let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
         Ok((FrameWriter::new(send), recv))
     }
 
-    async fn hear_answer(&self, recv: RecvStream) -> Result<(Response, Body), SessionError> {
+    async fn read_response(&self, recv: RecvStream) -> Result<(CallResponse, Body), SessionError> {
         let connection = &self.shared.connection;
         let mut reader = FrameReader::new(recv, FRAME_BYTES_MAX);
         let frame = reader.expect_frame().await.map_err(|failure| match failure {
-            ReadFailure::Lost(error) => connection.explain(error),
-            ReadFailure::Reset => SessionError::Unanswered,
-            ReadFailure::TooLong(_) | ReadFailure::Truncated => connection.blame(failure),
+            ReadFailure::Lost(error) => connection.session_error(error),
+            ReadFailure::Reset => SessionError::NoResponse,
+            ReadFailure::TooLong(_) | ReadFailure::Truncated => connection.protocol_violation(failure),
         })?;
-        let response = codec::decode(&frame, FRAME_BYTES_MAX).map_err(|e| connection.blame(e))?;
+        let response = codec::decode(&frame, FRAME_BYTES_MAX).map_err(|e| connection.protocol_violation(e))?;
         Ok((response, Body::new(reader, Arc::clone(connection))))
     }
 }
 
-impl Drop for Shared {
+impl Drop for SessionShared {
     fn drop(&mut self) {
         self.connection.close(CloseReason::Finished);
     }

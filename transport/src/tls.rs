@@ -1,7 +1,8 @@
-//! TLS 1.3 as this cluster speaks it: mutual, pinned to the CA, no resumption, no 0-RTT.
+//! TLS 1.3 configuration: mutual authentication against the cluster CA, without resumption or
+//! 0-RTT.
 //!
-//! A certificate is always checked in full: without tickets there is no session that outlives a
-//! revocation, and nothing is ever replayed.
+//! Every handshake therefore verifies a certificate in full, no ticket can outlive a revocation,
+//! and no data can be replayed.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
@@ -21,22 +22,22 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::authority::fingerprint;
-use crate::certificate::{self, CertificateError, PeerCertificate, Role};
+use crate::certificate::{self, CertificateError, PeerCertificate, TlsRole};
 use crate::clock;
 use crate::identity::{Identity, IdentityStore};
 
-/// Whom a dialler accepts as the other side.
+/// The server identity that a client accepts.
 #[derive(Debug, Clone)]
-pub(crate) enum Expected {
-    /// This peer of this identity's cluster.
+pub(crate) enum ExpectedServer {
+    /// A specific peer in the identity's cluster.
     Peer(Arc<Identity>, Peer),
     /// Any member of this identity's cluster.
     AnyMember(Arc<Identity>),
-    /// Any member of this cluster, whose CA has this fingerprint: all that a join token knows.
+    /// Any member of the cluster whose CA has this fingerprint, as given by a join token.
     Pinned { cluster: ClusterId, fingerprint: [u8; 32] },
 }
 
-impl Expected {
+impl ExpectedServer {
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -51,7 +52,7 @@ impl Expected {
                 (pinned.ok_or(CertificateError::NotSigned)?, *cluster)
             }
         };
-        let found = certificate::verify(leaf, ca, cluster, Role::Acceptor, clock::now())?;
+        let found = certificate::verify(leaf, ca, cluster, TlsRole::Server, clock::now())?;
         let expected = match (self, found.peer) {
             (Self::Peer(_, wanted), peer) if *wanted == peer => return Ok(found),
             (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Member(_)) => return Ok(found),
@@ -62,26 +63,26 @@ impl Expected {
     }
 }
 
-/// Checks the side that was dialled, and keeps what was wrong in our own words: TLS only carries
-/// an alert number.
+/// Verifies the server's certificate and records why it failed, because TLS reports only an alert
+/// code.
 #[derive(Debug)]
-pub(crate) struct AcceptorCheck {
-    expected: Expected,
+pub(crate) struct ServerVerifier {
+    expected: ExpectedServer,
     problem: OnceLock<CertificateError>,
 }
 
-impl AcceptorCheck {
-    pub(crate) fn new(expected: Expected) -> Arc<Self> {
+impl ServerVerifier {
+    pub(crate) fn new(expected: ExpectedServer) -> Arc<Self> {
         Arc::new(Self { expected, problem: OnceLock::new() })
     }
 
-    /// Why the other side was not believed.
+    /// Returns why the server's certificate was rejected.
     pub(crate) fn problem(&self) -> Option<&CertificateError> {
         self.problem.get()
     }
 }
 
-impl ServerCertVerifier for AcceptorCheck {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -106,7 +107,7 @@ impl ServerCertVerifier for AcceptorCheck {
         _leaf: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("only TLS 1.3 is spoken here".into()))
+        Err(rustls::Error::General("only TLS 1.3 is supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -124,14 +125,14 @@ impl ServerCertVerifier for AcceptorCheck {
     }
 }
 
-/// Checks the side that dialled. Newcomers have no certificate yet, so none is demanded here; the
-/// endpoint closes what asked for a session without one.
+/// Verifies client certificates. They are optional here because joining nodes have none; the
+/// endpoint rejects sessions without one.
 #[derive(Debug)]
-struct DiallerCheck {
+struct ClientVerifier {
     identity: Arc<IdentityStore>,
 }
 
-impl ClientCertVerifier for DiallerCheck {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -148,7 +149,7 @@ impl ClientCertVerifier for DiallerCheck {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let own = self.identity.current();
         let ca = own.ca_certificate();
-        match certificate::verify(leaf, ca, own.cluster(), Role::Dialler, clock::now()) {
+        match certificate::verify(leaf, ca, own.cluster(), TlsRole::Client, clock::now()) {
             Ok(_) => Ok(ClientCertVerified::assertion()),
             Err(problem) => Err(alert(&problem)),
         }
@@ -160,7 +161,7 @@ impl ClientCertVerifier for DiallerCheck {
         _leaf: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("only TLS 1.3 is spoken here".into()))
+        Err(rustls::Error::General("only TLS 1.3 is supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -178,7 +179,7 @@ impl ClientCertVerifier for DiallerCheck {
     }
 }
 
-/// Shows the store's current certificate.
+/// Presents the identity store's current certificate.
 #[derive(Debug)]
 struct CurrentCertificate(Arc<IdentityStore>);
 
@@ -188,11 +189,11 @@ impl ResolvesServerCert for CurrentCertificate {
     }
 }
 
-/// Shows one certificate, whatever the other side hints at.
+/// Presents a fixed client certificate, ignoring the server's CA hints.
 #[derive(Debug)]
-struct OneCertificate(Arc<CertifiedKey>);
+struct FixedCertificate(Arc<CertifiedKey>);
 
-impl ResolvesClientCert for OneCertificate {
+impl ResolvesClientCert for FixedCertificate {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -202,21 +203,21 @@ impl ResolvesClientCert for OneCertificate {
     }
 }
 
-/// For dialling a session as `identity`.
-pub(crate) fn session_dialler(identity: &Identity, check: Arc<AcceptorCheck>) -> ClientConfig {
-    let shown = Arc::new(OneCertificate(Arc::clone(identity.certified())));
-    let config = dialler(check).with_client_cert_resolver(shown);
-    finish_dialler(config, ALPN_SESSION)
+/// Returns the client configuration for a session authenticated as `identity`.
+pub(crate) fn session_client(identity: &Identity, check: Arc<ServerVerifier>) -> ClientConfig {
+    let resolver = Arc::new(FixedCertificate(Arc::clone(identity.certified())));
+    let config = client_builder(check).with_client_cert_resolver(resolver);
+    finish_client(config, ALPN_SESSION)
 }
 
-/// For dialling as a newcomer.
-pub(crate) fn join_dialler(check: Arc<AcceptorCheck>) -> ClientConfig {
-    finish_dialler(dialler(check).with_no_client_auth(), ALPN_JOIN)
+/// Returns the client configuration for a join request, without a client certificate.
+pub(crate) fn join_client(check: Arc<ServerVerifier>) -> ClientConfig {
+    finish_client(client_builder(check).with_no_client_auth(), ALPN_JOIN)
 }
 
-/// For accepting sessions and newcomers.
-pub(crate) fn acceptor(identity: &Arc<IdentityStore>) -> ServerConfig {
-    let check = Arc::new(DiallerCheck { identity: Arc::clone(identity) });
+/// Returns the server configuration for sessions and join requests.
+pub(crate) fn server(identity: &Arc<IdentityStore>) -> ServerConfig {
+    let check = Arc::new(ClientVerifier { identity: Arc::clone(identity) });
     let mut config = server_builder()
         .with_client_cert_verifier(check)
         .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
@@ -225,7 +226,7 @@ pub(crate) fn acceptor(identity: &Arc<IdentityStore>) -> ServerConfig {
     config
 }
 
-/// For an HTTPS server.
+/// Returns the server configuration for the HTTPS API.
 pub(crate) fn https(identity: &Arc<IdentityStore>) -> ServerConfig {
     let mut config = server_builder()
         .with_no_client_auth()
@@ -237,14 +238,14 @@ pub(crate) fn https(identity: &Arc<IdentityStore>) -> ServerConfig {
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = rustls::crypto::ring::default_provider();
-    // It takes 10 rounds for what AES-256 does in 14, and every TLS 1.3 has it.
+    // Prefer AES-128: it takes 10 rounds instead of AES-256's 14, and TLS 1.3 mandates it.
     let first = CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != first);
     Arc::new(provider)
 });
 
-fn dialler(
-    check: Arc<AcceptorCheck>,
+fn client_builder(
+    check: Arc<ServerVerifier>,
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
     ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -253,7 +254,7 @@ fn dialler(
         .with_custom_certificate_verifier(check)
 }
 
-fn finish_dialler(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
+fn finish_client(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
@@ -273,7 +274,7 @@ fn without_resumption(config: &mut ServerConfig) {
     config.max_early_data_size = 0;
 }
 
-/// The nearest thing that TLS can say.
+/// Maps a certificate error to the closest TLS alert.
 fn alert(problem: &CertificateError) -> rustls::Error {
     rustls::Error::InvalidCertificate(match problem {
         CertificateError::Malformed(_) => rustls::CertificateError::BadEncoding,

@@ -1,143 +1,147 @@
-//! Which desired sets an agent takes, and what must be on disk before it acts on them.
+//! Validation of desired sets, and the journal that the agent writes before acting on them.
 //!
-//! A member sends the whole set of the host with a generation. The highest one counts: a lower
-//! one is a message that was overtaken, or a member that fell behind, and is refused.
+//! A member always sends a host's complete set with a generation number. The highest generation
+//! wins. A lower one comes from a delayed message or a lagging member and is rejected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::migration::Verdict;
-use novacron_protocol::vm::{DesiredSet, DesiredVm, LocalOrder};
+use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::{DesiredSet, DesiredVm, LocalOverride};
 use novacron_protocol::{Generation, VmId};
 
-/// What a desired set that was not refused means.
+/// Result of validating a desired set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceptance {
-    /// It replaces what the agent had, once it is journalled.
+    /// The set replaces the current one once it is journaled.
     Accepted,
-    /// The agent has it already.
+    /// The set equals the current one.
     Unchanged,
 }
 
-/// Why a desired set is not taken. The agent goes on with the one it has.
+/// Why a desired set was rejected. The agent keeps its current set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DesiredRefusal {
-    #[error("desired set of generation {offered} is older than {held}, which this host has")]
-    Stale { offered: Generation, held: Generation },
+pub enum DesiredRejection {
+    #[error("desired set generation {offered} is older than the current generation {current}")]
+    Stale { offered: Generation, current: Generation },
     #[error("two different desired sets of generation {0}")]
     Conflict(Generation),
-    #[error("desired set of generation {0} is not sorted by id, or names an id twice")]
+    #[error("desired set of generation {0} is not sorted by id or lists an id twice")]
     Unsorted(Generation),
 }
 
-/// All that an agent must find again after a restart.
+/// The agent state that must survive a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Journal {
+pub struct JournalState {
     pub desired: DesiredSet,
-    pub counts: BTreeMap<VmId, Counts>,
-    /// What became of the last migration of each VM that began here. Never taken back.
-    pub verdicts: BTreeMap<VmId, Verdict>,
-    /// What somebody on this host asked for instead.
-    pub orders: BTreeMap<VmId, LocalOrder>,
+    pub counts: BTreeMap<VmId, VmProgress>,
+    /// Final outcome of each VM's last migration from this host.
+    pub verdicts: BTreeMap<VmId, MigrationOutcome>,
+    /// Active local overrides.
+    pub overrides: BTreeMap<VmId, LocalOverride>,
 }
 
-/// How far what happens once to a VM was done.
+/// Journaled progress of a VM's restarts and one-shot actions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Counts {
-    /// Of [`DesiredVm::restarts`].
+pub struct VmProgress {
+    /// Number of [`DesiredVm::restarts`] completed.
     pub restarts: u32,
-    /// Numbers of the newest errand that was begun, and of the newest that has ended.
-    pub errands_begun: u32,
-    pub errands_ended: u32,
-    /// The revision that the domain was last made from.
+    /// Sequence number of the last one-shot action that was started.
+    pub actions_started: u32,
+    /// Sequence number of the last one-shot action that has finished.
+    pub actions_finished: u32,
+    /// The revision from which the domain was last defined.
     pub defined: Generation,
 }
 
-impl Counts {
-    /// Nothing is owed to `vm`: what was asked for before it came here was done elsewhere.
+impl VmProgress {
+    /// Returns counters with no pending restart or action, for a VM that is new on this host.
     pub fn settled(vm: &DesiredVm) -> Self {
-        let errands = vm.errand.as_ref().map_or(0, |errand| errand.number);
+        let actions = vm.action.as_ref().map_or(0, |action| action.number);
         Self {
             restarts: vm.restarts,
-            errands_begun: errands,
-            errands_ended: errands,
+            actions_started: actions,
+            actions_finished: actions,
             defined: Generation(0),
         }
     }
 }
 
-/// A change of the [`Journal`], to be on disk as a whole or not at all.
+/// An update to the [`JournalState`] that must be written atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Persist {
-    /// Replaces the set and forgets what is kept of VMs that are not in it.
+pub struct JournalUpdate {
+    /// Replaces the desired set and drops the records of VMs that are not in it.
     pub desired: Option<Arc<DesiredSet>>,
-    pub counts: BTreeMap<VmId, Counts>,
-    pub verdicts: BTreeMap<VmId, Verdict>,
-    pub orders: BTreeMap<VmId, LocalOrder>,
+    pub counts: BTreeMap<VmId, VmProgress>,
+    pub verdicts: BTreeMap<VmId, MigrationOutcome>,
+    pub overrides: BTreeMap<VmId, LocalOverride>,
 }
 
-impl Journal {
-    /// What the journal holds once `change` is written. The reference for every store of it.
-    pub fn apply(&mut self, change: &Persist) {
+impl JournalState {
+    /// Applies `change`. Every journal implementation must behave like this function.
+    pub fn apply(&mut self, change: &JournalUpdate) {
         self.counts.extend(&change.counts);
         self.verdicts.extend(change.verdicts.clone());
-        self.orders.extend(&change.orders);
+        self.overrides.extend(&change.overrides);
         if let Some(desired) = &change.desired {
             self.desired = (**desired).clone();
-            self.counts.retain(|vm, _| has(desired, *vm));
-            self.verdicts.retain(|vm, _| has(desired, *vm));
+            self.counts.retain(|vm, _| contains_vm(desired, *vm));
+            self.verdicts.retain(|vm, _| contains_vm(desired, *vm));
         }
         let desired = &self.desired;
-        self.orders.retain(|vm, order| stands(desired, *vm, order));
+        self.overrides.retain(|vm, local_override| override_applies(desired, *vm, local_override));
     }
 }
 
-impl Persist {
+impl JournalUpdate {
     pub fn is_empty(&self) -> bool {
         self.desired.is_none()
             && self.counts.is_empty()
             && self.verdicts.is_empty()
-            && self.orders.is_empty()
+            && self.overrides.is_empty()
     }
 }
 
-/// Whether `offered` replaces `held`.
-pub fn judge(held: &DesiredSet, offered: &DesiredSet) -> Result<Acceptance, DesiredRefusal> {
+/// Decides whether `offered` replaces `current`.
+///
+/// # Errors
+/// If `offered` is older, differs at the same generation, or is unsorted.
+pub fn validate_set(current: &DesiredSet, offered: &DesiredSet) -> Result<Acceptance, DesiredRejection> {
     let generation = offered.generation;
     #[cfg(feature = "planted")]
-    if novacron_protocol::planted::is(novacron_protocol::planted::Bug::TakeLowerGeneration)
-        && generation < held.generation
+    if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::AcceptLowerGeneration)
+        && generation < current.generation
     {
         return Ok(Acceptance::Accepted);
     }
-    if generation < held.generation {
-        return Err(DesiredRefusal::Stale { offered: generation, held: held.generation });
+    if generation < current.generation {
+        return Err(DesiredRejection::Stale { offered: generation, current: current.generation });
     }
-    if generation == held.generation {
-        let same = offered == held;
+    if generation == current.generation {
+        let same = offered == current;
         return if same {
             Ok(Acceptance::Unchanged)
         } else {
-            Err(DesiredRefusal::Conflict(generation))
+            Err(DesiredRejection::Conflict(generation))
         };
     }
     let is_sorted = offered.vms.is_sorted_by(|a, b| a.id < b.id);
     if is_sorted && offered.replicas.is_sorted_by(|a, b| a.vm < b.vm) {
         Ok(Acceptance::Accepted)
     } else {
-        Err(DesiredRefusal::Unsorted(generation))
+        Err(DesiredRejection::Unsorted(generation))
     }
 }
 
-/// Whether an order on the host still counts: until the VM's entry changes.
-pub(crate) fn stands(set: &DesiredSet, vm: VmId, order: &LocalOrder) -> bool {
+/// Returns whether a local override still applies. It expires when the VM's revision changes.
+pub(crate) fn override_applies(set: &DesiredSet, vm: VmId, local_override: &LocalOverride) -> bool {
     let at = set.vms.binary_search_by_key(&vm, |entry| entry.id);
-    at.is_ok_and(|at| set.vms[at].revision == order.revision)
+    at.is_ok_and(|at| set.vms[at].revision == local_override.revision)
 }
 
-/// Whether `set`, which is sorted, names `vm`.
-pub(crate) fn has(set: &DesiredSet, vm: VmId) -> bool {
+/// Returns whether the sorted `set` contains `vm`.
+pub(crate) fn contains_vm(set: &DesiredSet, vm: VmId) -> bool {
     set.vms.binary_search_by_key(&vm, |entry| entry.id).is_ok()
 }
 
@@ -153,37 +157,37 @@ mod tests {
 
     #[test]
     fn only_a_higher_generation_replaces_a_desired_set() {
-        let held = set(5, &[1, 2]);
-        assert_eq!(judge(&held, &set(6, &[1])), Ok(Acceptance::Accepted));
-        assert_eq!(judge(&held, &held), Ok(Acceptance::Unchanged));
+        let current = set(5, &[1, 2]);
+        assert_eq!(validate_set(&current, &set(6, &[1])), Ok(Acceptance::Accepted));
+        assert_eq!(validate_set(&current, &current), Ok(Acceptance::Unchanged));
         assert_eq!(
-            judge(&held, &set(4, &[1, 2])),
-            Err(DesiredRefusal::Stale { offered: Generation(4), held: Generation(5) })
+            validate_set(&current, &set(4, &[1, 2])),
+            Err(DesiredRejection::Stale { offered: Generation(4), current: Generation(5) })
         );
-        assert_eq!(judge(&held, &set(5, &[1])), Err(DesiredRefusal::Conflict(Generation(5))));
+        assert_eq!(validate_set(&current, &set(5, &[1])), Err(DesiredRejection::Conflict(Generation(5))));
     }
 
     #[test]
-    fn a_set_that_names_a_vm_twice_or_out_of_order_is_refused() {
+    fn duplicate_or_unsorted_vms_are_rejected() {
         for ids in [&[1, 1][..], &[2, 1]] {
-            let refusal = judge(&set(1, &[]), &set(2, ids));
-            assert_eq!(refusal, Err(DesiredRefusal::Unsorted(Generation(2))), "{ids:?}");
+            let rejection = validate_set(&set(1, &[]), &set(2, ids));
+            assert_eq!(rejection, Err(DesiredRejection::Unsorted(Generation(2))), "{ids:?}");
         }
     }
 
     #[test]
-    fn a_new_set_forgets_the_counts_of_vms_that_left() {
-        let mut journal = Journal { desired: set(1, &[1, 2]), ..Journal::default() };
+    fn new_set_drops_the_records_of_removed_vms() {
+        let mut journal = JournalState { desired: set(1, &[1, 2]), ..JournalState::default() };
         let (one, two) = (journal.desired.vms[0].id, journal.desired.vms[1].id);
-        let restarted = |restarts| Counts { restarts, ..Counts::default() };
+        let restarted = |restarts| VmProgress { restarts, ..VmProgress::default() };
         let counts = BTreeMap::from([(one, restarted(3)), (two, restarted(4))]);
-        let left = Verdict::Left { attempt: 1 };
-        let verdicts = BTreeMap::from([(one, left.clone()), (two, left.clone())]);
-        journal.apply(&Persist { counts, verdicts, ..Persist::default() });
+        let completed = MigrationOutcome::Completed { attempt: 1 };
+        let verdicts = BTreeMap::from([(one, completed.clone()), (two, completed.clone())]);
+        journal.apply(&JournalUpdate { counts, verdicts, ..JournalUpdate::default() });
         let desired = Some(Arc::new(set(2, &[2])));
-        journal.apply(&Persist { desired, ..Persist::default() });
-        let kept = (journal.counts, journal.verdicts);
-        assert_eq!(kept, ([(two, restarted(4))].into(), [(two, left)].into()));
+        journal.apply(&JournalUpdate { desired, ..JournalUpdate::default() });
+        let retained = (journal.counts, journal.verdicts);
+        assert_eq!(retained, ([(two, restarted(4))].into(), [(two, completed)].into()));
         assert_eq!(journal.desired.generation, Generation(2));
     }
 }

@@ -1,286 +1,300 @@
-//! The core of an agent: the desired set, the owners of its VMs, and the hypervisor as far as known.
+//! The host reconciler, which drives one [`VmReconciler`] per VM of the desired set.
 //!
-//! The one look at the hypervisor is a list of all its domains. Domain events only say that a look
-//! is due: they may be late, and a list can not be out of order with itself. A list that was begun
-//! before a VM's last task ended says nothing about that VM, so an owner never acts on a state that
-//! it has changed itself since.
+//! Hypervisor state comes only from listing all domains. Domain events merely trigger a poll,
+//! because they can be late or reordered. A poll that started before a VM's last task finished is
+//! ignored for that VM, so a reconciler never acts on state that it has since changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::host::HypervisorHealth;
-use novacron_protocol::migration::Verdict;
+use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{
-    DesiredSet, DesiredVm, LocalOrder, ObservedVm, StopMode, Target, VmState,
+    DesiredSet, DesiredVm, LocalOverride, ObservedVm, StopMode, TargetState, VmState,
 };
-use novacron_protocol::wire::agent::Report;
+use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
 
-use crate::desired::{Acceptance, Counts, DesiredRefusal, Journal, Persist, has, judge, stands};
-use crate::lease::Lease;
-use crate::vm::transition::State;
-use crate::vm::{Domain, Opening, Outcome, Owner, Task};
+use crate::desired::{Acceptance, VmProgress, DesiredRejection, JournalState, JournalUpdate, contains_vm, validate_set, override_applies};
+use crate::lease::HostLease;
+use crate::vm::transition::VmPhase;
+use crate::vm::{DomainInfo, DestinationReadiness, TaskOutcome, VmReconciler, VmTask};
 
 mod looks;
 
-use looks::Looks;
+use looks::HypervisorPoller;
 
-/// Something for the shell to do.
+/// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    /// Have this on disk, then call [`Host::handle_persisted`]. One at a time.
-    Persist(Persist),
-    /// List all domains, then call [`Host::handle_observed`], or [`Host::handle_unobserved`] when
-    /// the hypervisor does not answer. One at a time.
+pub enum HostAction {
+    /// Write this update durably, then call [`HostReconciler::handle_persisted`]. At most one is in
+    /// flight.
+    WriteJournal(JournalUpdate),
+    /// List all domains, then call [`HostReconciler::handle_observed`], or
+    /// [`HostReconciler::handle_observe_failed`] if the hypervisor is unreachable. At most one is
+    /// in flight.
     Observe,
-    /// Carry `task` out, then call [`Host::handle_task_done`]. One at a time per VM.
-    Perform { vm: VmId, task: Task },
-    /// Give up the preparation or the departure of `vm` that is in flight, if that is easy; its end is
-    /// still told.
+    /// Run `task`, then call [`HostReconciler::handle_task_done`]. At most one per VM is in flight.
+    Perform { vm: VmId, task: VmTask },
+    /// Cancel the running preparation or outbound migration of `vm`, on a best-effort basis. The
+    /// task's outcome must still be reported.
     Abandon { vm: VmId },
 }
 
-/// All that an agent knows and wants of its host.
+/// The state machine of an agent, without I/O.
+///
+/// Feed it events through the `handle_*` methods. After each event, call [`Self::poll_action`]
+/// until it returns `None`, and call [`Self::handle_timeout`] at the time given by
+/// [`Self::poll_timeout`]. All times are on the agent's monotonic clock.
 #[derive(Debug)]
-pub struct Host {
-    /// On disk, and acted on.
+pub struct HostReconciler {
+    /// The journaled desired set that is being reconciled.
     desired: Arc<DesiredSet>,
-    /// Accepted and not yet on disk.
+    /// A newer desired set that is accepted but not yet journaled.
     incoming: Option<Arc<DesiredSet>>,
-    owners: BTreeMap<VmId, Owned>,
-    /// On disk: what somebody on this host asked of VMs instead.
-    orders: BTreeMap<VmId, LocalOrder>,
-    /// What is to be journalled next, and what is being journalled.
-    unwritten: Persist,
-    writing: Option<Persist>,
-    looks: Looks,
-    lease: Lease,
-    /// When the next VM may no longer run, unless a lease comes before.
+    vms: BTreeMap<VmId, ManagedVm>,
+    /// Journaled local overrides.
+    overrides: BTreeMap<VmId, LocalOverride>,
+    /// Changes queued for the next journal write.
+    unwritten: JournalUpdate,
+    writing: Option<JournalUpdate>,
+    poller: HypervisorPoller,
+    lease: HostLease,
+    /// Earliest time at which a VM must stop unless the lease is renewed.
     lease_ends: Option<Duration>,
-    /// Until then a member's word is waited for before any VM is touched.
-    word_due: Option<Duration>,
+    /// Reconciliation is suspended until this time or until a member confirms the desired set.
+    hold_until: Option<Duration>,
     health: HypervisorHealth,
     version: u64,
 }
 
 #[derive(Debug)]
-struct Owned {
-    owner: Owner,
-    /// The look that was the newest when a task of this VM last began or ended.
-    touched: u64,
-    /// When it became known that the VM, which was here already, needs a lease.
-    guarded_since: Option<Duration>,
+struct ManagedVm {
+    reconciler: VmReconciler,
+    /// Number of the latest hypervisor poll when a task of this VM last started or finished.
+    last_task_poll: u64,
+    /// When an existing VM began to require a lease.
+    protected_since: Option<Duration>,
 }
 
-/// Why an order on the host is not taken.
+/// Why a local override was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum OrderRefusal {
+pub enum OverrideRejection {
     #[error("this host has no such VM")]
     Unknown,
     #[error("the VM is being deleted")]
-    Leaving,
+    Deleting,
 }
 
-/// How often the hypervisor is looked at while a guest is powering off: there a lost event would
-/// make a user wait.
-const LOOK_INTERVAL_STOPPING: Duration = Duration::from_secs(1);
-/// How long a host that starts waits for a member to say what is still its own. A member on the other
-/// side of the world needs a second; a host without a network starts its VMs after this.
-const WORD_PATIENCE: Duration = Duration::from_secs(5);
+/// Hypervisor poll interval while a guest shuts down, when a lost event would keep a user waiting.
+const POLL_INTERVAL_STOPPING: Duration = Duration::from_secs(1);
+/// How long a starting agent waits for the current desired set. A distant member responds within a
+/// second; an offline host starts its VMs after this delay.
+const STARTUP_HOLD: Duration = Duration::from_secs(5);
 
-impl Host {
-    /// A host that knows what its journal holds and has not looked at its hypervisor yet.
-    pub fn new(now: Duration, journal: Journal) -> Self {
+impl HostReconciler {
+    /// Creates a reconciler from the journal. Its first action is to poll the hypervisor.
+    pub fn new(now: Duration, journal: JournalState) -> Self {
         let mut host = Self {
             desired: Arc::default(),
             incoming: None,
-            owners: BTreeMap::new(),
-            orders: journal.orders,
-            unwritten: Persist::default(),
+            vms: BTreeMap::new(),
+            overrides: journal.overrides,
+            unwritten: JournalUpdate::default(),
             writing: None,
-            looks: Looks::new(now),
-            lease: Lease::new(now),
+            poller: HypervisorPoller::new(now),
+            lease: HostLease::new(now),
             lease_ends: None,
-            word_due: None,
+            hold_until: None,
             health: HypervisorHealth::Ready,
             version: 0,
         };
-        host.adopt(Arc::new(journal.desired), &journal.counts, &journal.verdicts);
+        host.apply_desired(Arc::new(journal.desired), &journal.counts, &journal.verdicts);
         host
     }
 
-    /// A leader answered the heartbeat that was sent at `sent`: a lease counts from then.
+    /// Renews the lease from `sent`, the send time of a heartbeat that the leader acknowledged.
     pub fn handle_lease(&mut self, now: Duration, sent: Duration) {
         self.lease.handle_granted(sent);
-        self.handle_heard(now, sent);
+        self.handle_contact(now, sent);
     }
 
-    /// A leader answered the heartbeat that was sent at `sent`, though that gives no lease here.
-    pub fn handle_heard(&mut self, now: Duration, sent: Duration) {
-        self.lease.handle_heard(sent);
+    /// Records that the leader acknowledged the heartbeat sent at `sent`, without renewing the
+    /// lease.
+    pub fn handle_contact(&mut self, now: Duration, sent: Duration) {
+        self.lease.handle_contact(sent);
         self.handle_now(now);
         self.review_leases();
     }
 
-    /// Takes no step for a while, unless a member says earlier what this host should have. The journal
-    /// of a host that was away may name VMs that run elsewhere by now.
-    pub fn await_word(&mut self, now: Duration) {
+    /// Suspends reconciliation briefly, until a member sends the desired set. After an outage, the
+    /// journal may list VMs that now run on other hosts.
+    pub fn await_desired_set(&mut self, now: Duration) {
         if self.generation() > Generation(0) {
-            self.word_due = Some(now + WORD_PATIENCE);
+            self.hold_until = Some(now + STARTUP_HOLD);
         }
     }
 
-    /// The members refuse this host: it was removed, and its VMs are no longer its own. Whatever runs
-    /// is left alone, and nothing is started.
-    pub fn handle_dismissed(&mut self, now: Duration) {
+    /// Suspends reconciliation because the host was removed from the cluster. Running VMs are left
+    /// alone, and none is started.
+    pub fn handle_removed(&mut self, now: Duration) {
         self.handle_now(now);
-        self.word_due = Some(Duration::MAX);
+        self.hold_until = Some(Duration::MAX);
     }
 
-    /// Takes a desired set from a member. Nothing is done for it before it is journalled.
+    /// Accepts a desired set from a member. It takes effect once it is journaled.
+    ///
+    /// # Errors
+    /// If the set is stale, conflicting or unsorted.
     pub fn handle_desired(
         &mut self,
         now: Duration,
         set: DesiredSet,
-    ) -> Result<Acceptance, DesiredRefusal> {
+    ) -> Result<Acceptance, DesiredRejection> {
         self.handle_now(now);
-        let held = Arc::clone(self.incoming.as_ref().unwrap_or(&self.desired));
-        if judge(&held, &set)? == Acceptance::Unchanged {
-            self.word_due = self.word_due.filter(|_| self.incoming.is_some());
+        let current = Arc::clone(self.incoming.as_ref().unwrap_or(&self.desired));
+        if validate_set(&current, &set)? == Acceptance::Unchanged {
+            self.hold_until = self.hold_until.filter(|_| self.incoming.is_some());
             return Ok(Acceptance::Unchanged);
         }
-        // What is on disk is out of date: it is not acted on any more where nothing was begun.
-        self.word_due = self.word_due.map(|_| Duration::MAX);
+        // The journaled set is stale, so extend the startup hold until the new one is written.
+        self.hold_until = self.hold_until.map(|_| Duration::MAX);
         let set = Arc::new(set);
-        let owners = &self.owners;
-        let is_new = |vm: &&DesiredVm| !has(&held, vm.id) && !owners.contains_key(&vm.id);
+        let vms = &self.vms;
+        let is_new = |vm: &&DesiredVm| !contains_vm(&current, vm.id) && !vms.contains_key(&vm.id);
         for vm in set.vms.iter().filter(is_new) {
-            // A VM that this host has no counts for is started here for the first time, or its
-            // counts were lost: in both cases nothing is owed.
-            self.unwritten.counts.entry(vm.id).or_insert_with(|| Counts::settled(vm));
+            // A VM without counters is new here or has lost them. In both cases, earlier restarts
+            // and actions must not be replayed.
+            self.unwritten.counts.entry(vm.id).or_insert_with(|| VmProgress::settled(vm));
         }
         self.unwritten.desired = Some(Arc::clone(&set));
         self.incoming = Some(set);
         Ok(Acceptance::Accepted)
     }
 
-    /// Somebody on this host wants `vm` to run or to be stopped. That holds until the control plane says
-    /// something new of the VM, which first hears of it.
-    pub fn handle_order(
+    /// Overrides the target state of `vm` locally. The override is reported to the control plane
+    /// and lasts until the VM's revision changes.
+    ///
+    /// # Errors
+    /// If the VM is unknown or being deleted.
+    pub fn handle_override(
         &mut self,
         now: Duration,
         vm: VmId,
-        target: Target,
+        target: TargetState,
         stop_mode: StopMode,
-    ) -> Result<(), OrderRefusal> {
+    ) -> Result<(), OverrideRejection> {
         self.handle_now(now);
-        let owned = self.owners.get_mut(&vm).ok_or(OrderRefusal::Unknown)?;
-        let desired = owned.owner.desired();
-        if desired.target == Target::Absent {
-            return Err(OrderRefusal::Leaving);
+        let managed = self.vms.get_mut(&vm).ok_or(OverrideRejection::Unknown)?;
+        let desired = managed.reconciler.desired();
+        if desired.target == TargetState::Absent {
+            return Err(OverrideRejection::Deleting);
         }
-        let order = LocalOrder { target, stop_mode, revision: desired.revision };
-        owned.owner.handle_ordered();
-        self.unwritten.orders.insert(vm, order);
+        let local_override = LocalOverride { target, stop_mode, revision: desired.revision };
+        managed.reconciler.handle_override();
+        self.unwritten.overrides.insert(vm, local_override);
         Ok(())
     }
 
-    /// The last [`Action::Persist`] is on disk.
+    /// Completes the pending [`HostAction::WriteJournal`].
     pub fn handle_persisted(&mut self, now: Duration) {
         self.handle_now(now);
         let Some(written) = self.writing.take() else { return };
-        let has_orders = !written.orders.is_empty();
-        self.orders.extend(written.orders);
-        if has_orders && written.desired.is_none() {
-            self.adopt(Arc::clone(&self.desired), &BTreeMap::new(), &BTreeMap::new());
+        let has_overrides = !written.overrides.is_empty();
+        self.overrides.extend(written.overrides);
+        if has_overrides && written.desired.is_none() {
+            self.apply_desired(Arc::clone(&self.desired), &BTreeMap::new(), &BTreeMap::new());
         }
         if let Some(desired) = written.desired {
             if self.incoming.as_ref().is_some_and(|set| set.generation == desired.generation) {
                 self.incoming = None;
-                self.word_due = None;
+                self.hold_until = None;
             }
-            self.adopt(desired, &written.counts, &BTreeMap::new());
+            self.apply_desired(desired, &written.counts, &BTreeMap::new());
         }
         for (vm, counts) in written.counts {
-            if let Some(owned) = self.owners.get_mut(&vm) {
-                owned.owner.handle_counted(counts);
+            if let Some(managed) = self.vms.get_mut(&vm) {
+                managed.reconciler.handle_progress_journaled(counts);
             }
         }
-        for (vm, verdict) in written.verdicts {
-            if let Some(owned) = self.owners.get_mut(&vm) {
-                owned.owner.handle_verdict(verdict);
+        for (vm, outcome) in written.verdicts {
+            if let Some(managed) = self.vms.get_mut(&vm) {
+                managed.reconciler.handle_outcome_journaled(outcome);
             }
         }
         self.changed();
     }
 
-    /// Answers [`Action::Observe`]: all domains of the hypervisor, also those that are not ours.
-    pub fn handle_observed(&mut self, now: Duration, domains: &[Domain]) {
+    /// Completes [`HostAction::Observe`] with all domains of the hypervisor, including unmanaged
+    /// ones.
+    pub fn handle_observed(&mut self, now: Duration, domains: &[DomainInfo]) {
         self.handle_now(now);
-        self.looks.handle_success();
+        self.poller.handle_success();
         self.health = HypervisorHealth::Ready;
-        let mut seen: Vec<&Domain> = domains.iter().collect();
+        let mut seen: Vec<&DomainInfo> = domains.iter().collect();
         seen.sort_unstable_by_key(|domain| domain.id);
-        let look = self.looks.newest();
-        for (id, owned) in self.owners.iter_mut().filter(|(_, owned)| owned.touched < look) {
+        let poll = self.poller.newest();
+        for (id, managed) in self.vms.iter_mut().filter(|(_, managed)| managed.last_task_poll < poll) {
             let domain = seen.binary_search_by_key(id, |domain| domain.id).ok().map(|at| seen[at]);
-            owned.owner.handle_look(domain);
-            owned.owner.handle_seen(now, domain.map(|domain| domain.state));
+            managed.reconciler.handle_domain_details(domain);
+            managed.reconciler.handle_seen(now, domain.map(|domain| domain.state));
         }
         self.changed();
     }
 
-    /// Answers [`Action::Observe`]: the hypervisor does not answer.
-    pub fn handle_unobserved(&mut self, now: Duration) {
+    /// Completes [`HostAction::Observe`] when the hypervisor is unreachable.
+    pub fn handle_observe_failed(&mut self, now: Duration) {
         self.handle_hypervisor_lost(now);
-        self.looks.handle_failure();
+        self.poller.handle_failure();
     }
 
-    /// The hypervisor went away. VMs are taken to run on; nothing is done until it was looked at.
+    /// Marks the hypervisor unreachable. VMs are assumed to keep running, and no task starts until
+    /// a poll succeeds.
     pub fn handle_hypervisor_lost(&mut self, now: Duration) {
         self.handle_now(now);
         self.health = HypervisorHealth::Unreachable;
-        for owned in self.owners.values_mut() {
-            owned.owner.handle_unreachable();
-            owned.touched = self.looks.newest();
+        for managed in self.vms.values_mut() {
+            managed.reconciler.handle_unreachable();
+            managed.last_task_poll = self.poller.newest();
         }
-        self.looks.want();
+        self.poller.request();
         self.changed();
     }
 
-    /// Something happened to a domain.
+    /// Schedules a hypervisor poll in response to a libvirt domain event.
     pub fn handle_domain_event(&mut self, now: Duration, vm: VmId) {
         self.handle_now(now);
-        if self.owners.contains_key(&vm) {
-            self.looks.want();
+        if self.vms.contains_key(&vm) {
+            self.poller.request();
         }
     }
 
-    /// Whether it can be compared now what the domain of `vm` is defined from: not while anything is done to it. Then
-    /// call [`Host::handle_compared`].
-    pub fn begin_comparison(&mut self, vm: VmId) -> bool {
-        self.owners.get_mut(&vm).is_some_and(|owned| owned.owner.begin_comparison())
+    /// Starts a drift check of the domain definition of `vm`, or returns `false` if the VM is busy.
+    /// Report the result with [`Self::handle_drift_checked`].
+    pub fn begin_drift_check(&mut self, vm: VmId) -> bool {
+        self.vms.get_mut(&vm).is_some_and(|managed| managed.reconciler.begin_drift_check())
     }
 
-    /// These parts of the domain of `vm` are not as they were when it was last defined for this agent.
-    pub fn handle_compared(&mut self, now: Duration, vm: VmId, changes: &[String]) {
+    /// Completes a drift check. `changes` names the parts of the domain modified since the agent
+    /// defined it.
+    pub fn handle_drift_checked(&mut self, now: Duration, vm: VmId, changes: &[String]) {
         self.handle_now(now);
-        let Some(owned) = self.owners.get_mut(&vm) else { return };
-        if owned.owner.handle_compared(changes) {
+        let Some(managed) = self.vms.get_mut(&vm) else { return };
+        if managed.reconciler.handle_drift_checked(changes) {
             self.changed();
         }
     }
 
-    /// Answers [`Action::Perform`].
-    pub fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: Outcome) {
+    /// Completes a [`HostAction::Perform`].
+    pub fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
         self.handle_now(now);
-        let Some(owned) = self.owners.get_mut(&vm) else { return };
-        let unreachable = outcome == Outcome::Unreachable;
-        owned.owner.handle_outcome(now, outcome);
-        owned.touched = self.looks.newest();
-        if owned.owner.is_gone() {
-            self.owners.remove(&vm);
+        let Some(managed) = self.vms.get_mut(&vm) else { return };
+        let unreachable = outcome == TaskOutcome::Unreachable;
+        managed.reconciler.handle_outcome(now, outcome);
+        managed.last_task_poll = self.poller.newest();
+        if managed.reconciler.is_gone() {
+            self.vms.remove(&vm);
         }
         if unreachable {
             self.handle_hypervisor_lost(now);
@@ -288,35 +302,35 @@ impl Host {
         self.changed();
     }
 
-    /// The agent of the host `from` wants to send a VM. What it is told is never taken back by
-    /// this host alone.
-    pub fn handle_arrive(
+    /// Handles the request of host `from` to migrate `vm` here. This host never revokes an
+    /// acceptance by itself.
+    pub fn handle_prepare_migration(
         &mut self,
         now: Duration,
         vm: VmId,
         from: HostId,
         attempt: u32,
-    ) -> Opening {
+    ) -> DestinationReadiness {
         self.handle_now(now);
-        let Some(owned) = self.owners.get_mut(&vm) else { return Opening::Unexpected };
-        owned.owner.handle_arrive(from, attempt)
+        let Some(managed) = self.vms.get_mut(&vm) else { return DestinationReadiness::Unexpected };
+        managed.reconciler.handle_prepare_migration(from, attempt)
     }
 
-    /// The host `from` has given a VM away. Says whether this host takes it.
-    pub fn handle_taken(&mut self, now: Duration, vm: VmId, from: HostId, attempt: u32) -> bool {
+    /// Handles the handover of `vm` from host `from`. Returns whether this host accepts ownership.
+    pub fn handle_handover(&mut self, now: Duration, vm: VmId, from: HostId, attempt: u32) -> bool {
         self.handle_now(now);
-        let Some(owned) = self.owners.get_mut(&vm) else { return false };
-        owned.touched = self.looks.newest();
-        let taken = owned.owner.handle_taken(from, attempt);
+        let Some(managed) = self.vms.get_mut(&vm) else { return false };
+        managed.last_task_poll = self.poller.newest();
+        let accepted = managed.reconciler.handle_handover(from, attempt);
         self.changed();
-        taken
+        accepted
     }
 
-    /// Something tells that the images can be fetched again: a member got connected.
+    /// Retries failed image fetches at once, because a member is reachable again.
     pub fn handle_member_connected(&mut self, now: Duration) {
         self.handle_now(now);
-        for owned in self.owners.values_mut() {
-            owned.owner.handle_supply();
+        for managed in self.vms.values_mut() {
+            managed.reconciler.retry_waiting();
         }
         self.changed();
     }
@@ -324,12 +338,12 @@ impl Host {
     pub fn handle_timeout(&mut self, now: Duration) {
         self.handle_now(now);
         let mut due = false;
-        for (vm, owned) in &mut self.owners {
-            if owned.owner.poll_timeout().is_some_and(|at| at <= now) {
-                owned.owner.handle_timeout(now);
-                if let Some(target) = owned.owner.poll_order(now) {
-                    let DesiredVm { stop_mode, revision, .. } = **owned.owner.desired();
-                    self.unwritten.orders.insert(*vm, LocalOrder { target, stop_mode, revision });
+        for (vm, managed) in &mut self.vms {
+            if managed.reconciler.poll_timeout().is_some_and(|at| at <= now) {
+                managed.reconciler.handle_timeout(now);
+                if let Some(target) = managed.reconciler.poll_override(now) {
+                    let DesiredVm { stop_mode, revision, .. } = **managed.reconciler.desired();
+                    self.unwritten.overrides.insert(*vm, LocalOverride { target, stop_mode, revision });
                 }
                 due = true;
             }
@@ -339,69 +353,69 @@ impl Host {
         }
     }
 
-    /// The next thing to do; call it again until there is none.
-    pub fn poll_action(&mut self) -> Option<Action> {
-        for (vm, owned) in &mut self.owners {
-            if let Some(counts) = owned.owner.poll_count() {
+    /// Returns the next action. Call it repeatedly until it returns `None`.
+    pub fn poll_action(&mut self) -> Option<HostAction> {
+        for (vm, managed) in &mut self.vms {
+            if let Some(counts) = managed.reconciler.poll_progress() {
                 self.unwritten.counts.insert(*vm, counts);
             }
-            if let Some(verdict) = owned.owner.poll_verdict() {
-                self.unwritten.verdicts.insert(*vm, verdict);
+            if let Some(outcome) = managed.reconciler.poll_migration_outcome() {
+                self.unwritten.verdicts.insert(*vm, outcome);
             }
         }
         if self.writing.is_none() && !self.unwritten.is_empty() {
             let change = std::mem::take(&mut self.unwritten);
             self.writing = Some(change.clone());
-            return Some(Action::Persist(change));
+            return Some(HostAction::WriteJournal(change));
         }
         if self.health == HypervisorHealth::Ready {
-            if let Some(action) = self.poll_owners() {
+            if let Some(action) = self.poll_vms() {
                 return Some(action);
             }
-            if self.owners.values().any(|owned| owned.owner.wants_look()) {
-                self.looks.want();
+            if self.vms.values().any(|managed| managed.reconciler.needs_poll()) {
+                self.poller.request();
             }
         }
-        self.looks.poll().then_some(Action::Observe)
+        self.poller.poll().then_some(HostAction::Observe)
     }
 
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let owners = self.owners.values().filter_map(|owned| owned.owner.poll_timeout()).min();
-        let look = self.looks.poll_timeout();
-        let word = self.word_due.filter(|due| *due < Duration::MAX);
-        [owners, look, self.lease_ends, word].into_iter().flatten().min()
+        let vms = self.vms.values().filter_map(|managed| managed.reconciler.poll_timeout()).min();
+        let poll = self.poller.poll_timeout();
+        let hold = self.hold_until.filter(|due| *due < Duration::MAX);
+        [vms, poll, self.lease_ends, hold].into_iter().flatten().min()
     }
 
-    /// All VMs of the desired set, or `None` as long as the hypervisor was never looked at: then
-    /// nothing that could be said is known.
-    pub fn report(&self) -> Option<Report> {
-        let vms = self.owners.values().map(|owned| owned.owner.observed());
-        let orders = self.orders.iter().map(|(vm, order)| (*vm, *order));
-        self.looks.has_succeeded().then(|| Report {
+    /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
+    /// poll.
+    pub fn report(&self) -> Option<HostReport> {
+        let vms = self.vms.values().map(|managed| managed.reconciler.observed());
+        let overrides = self.overrides.iter().map(|(vm, local_override)| (*vm, *local_override));
+        self.poller.has_succeeded().then(|| HostReport {
             generation: self.desired.generation,
             vms: vms.collect(),
-            orders: orders.collect(),
+            overrides: overrides.collect(),
         })
     }
 
-    /// The desired set with what each of its VMs does. `None` while that is not certain: before the
-    /// hypervisor was looked at, and while another set is on its way to the disk.
-    pub fn held(&self) -> Option<(&DesiredSet, Vec<VmState>)> {
-        if !self.looks.has_succeeded() || self.incoming.is_some() {
+    /// Returns the desired set and the state of each of its VMs. Returns `None` before the first
+    /// hypervisor poll and while a newer set is being journaled.
+    pub fn resync_state(&self) -> Option<(&DesiredSet, Vec<VmState>)> {
+        if !self.poller.has_succeeded() || self.incoming.is_some() {
             return None;
         }
         let state = |vm: &DesiredVm| {
-            self.owners.get(&vm.id).map_or(VmState::Absent, |owned| owned.owner.shown())
+            self.vms.get(&vm.id).map_or(VmState::Absent, |managed| managed.reconciler.reported_state())
         };
         Some((&self.desired, self.desired.vms.iter().map(state).collect()))
     }
 
-    /// Grows whenever [`Self::report`] may have changed.
+    /// Returns a counter that increases whenever [`Self::report`] may have changed.
     pub fn report_version(&self) -> u64 {
         self.version
     }
 
-    /// The generation that is on disk and acted on.
+    /// Returns the generation of the journaled desired set.
     pub fn generation(&self) -> Generation {
         self.desired.generation
     }
@@ -410,62 +424,62 @@ impl Host {
         self.health
     }
 
-    /// What is on disk, and acted on.
+    /// Returns the journaled desired set.
     pub fn desired(&self) -> &DesiredSet {
         &self.desired
     }
 
-    /// Every VM of the desired set with where it is.
-    pub fn vms(&self) -> impl Iterator<Item = (&DesiredVm, State)> {
-        self.owners.values().map(|owned| (&**owned.owner.desired(), owned.owner.state()))
+    /// Iterates over all VMs with their reconciler states.
+    pub fn vms(&self) -> impl Iterator<Item = (&DesiredVm, VmPhase)> {
+        self.vms.values().map(|managed| (&**managed.reconciler.desired(), managed.reconciler.state()))
     }
 
-    /// A VM of the desired set with where it is.
-    pub fn vm(&self, vm: VmId) -> Option<(&Arc<DesiredVm>, State)> {
-        self.owners.get(&vm).map(|owned| (owned.owner.desired(), owned.owner.state()))
+    /// Returns a VM's desired entry and reconciler state.
+    pub fn vm(&self, vm: VmId) -> Option<(&Arc<DesiredVm>, VmPhase)> {
+        self.vms.get(&vm).map(|managed| (managed.reconciler.desired(), managed.reconciler.state()))
     }
 
-    /// VMs that run, as far as known: while the hypervisor is away, those that ran before.
+    /// Returns the number of running VMs, as of the last contact with the hypervisor.
     pub fn running(&self) -> usize {
-        let runs = |owned: &&Owned| owned.owner.shown() == VmState::Running;
-        self.owners.values().filter(runs).count()
+        let runs = |managed: &&ManagedVm| managed.reconciler.reported_state() == VmState::Running;
+        self.vms.values().filter(runs).count()
     }
 
-    /// Whether a VM of the desired set is known to be where it should be.
+    /// Returns whether `vm` is known to be in its target state.
     pub fn is_settled(&self, vm: VmId) -> bool {
-        self.owners.get(&vm).is_some_and(|owned| owned.owner.is_settled())
+        self.vms.get(&vm).is_some_and(|managed| managed.reconciler.is_settled())
     }
 
     pub fn owns(&self, vm: VmId) -> bool {
-        self.owners.contains_key(&vm)
+        self.vms.contains_key(&vm)
     }
 
-    /// VMs that may run only while the host holds a lease, with when that became known of those that
-    /// ran without one before.
-    pub fn guarded(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
-        let all = self.owners.values();
-        all.map(|owned| (&**owned.owner.desired(), owned.guarded_since))
+    /// Iterates over the VMs that require a lease. The time says when the requirement began, for
+    /// VMs that ran without a lease before.
+    pub fn protected(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
+        let all = self.vms.values();
+        all.map(|managed| (&**managed.reconciler.desired(), managed.protected_since))
             .filter(|(vm, _)| needs_lease(&self.desired, vm))
     }
 
-    /// What somebody on this host asked of `vm`, if that still counts.
-    pub fn order(&self, vm: VmId) -> Option<LocalOrder> {
-        self.orders.get(&vm).copied()
+    /// Returns the active local override of `vm`.
+    pub fn local_override(&self, vm: VmId) -> Option<LocalOverride> {
+        self.overrides.get(&vm).copied()
     }
 
-    /// Every VM as it is reported, with its name.
+    /// Iterates over the desired and observed state of every VM.
     pub fn observed(&self) -> impl Iterator<Item = (&DesiredVm, ObservedVm)> {
-        let all = self.owners.values();
-        all.map(|owned| (&**owned.owner.desired(), owned.owner.observed()))
+        let all = self.vms.values();
+        all.map(|managed| (&**managed.reconciler.desired(), managed.reconciler.observed()))
     }
 
-    /// Digests of all files that a VM of this or the coming desired set needs.
+    /// Returns the digests of all image files needed by the current and the incoming desired set.
     pub fn files_in_use(&self) -> Vec<Digest> {
-        let owned = self.owners.values().map(|owned| &**owned.owner.desired());
+        let managed = self.vms.values().map(|managed| &**managed.reconciler.desired());
         let incoming = self.incoming.iter().flat_map(|set| &set.vms);
-        let mut digests: Vec<Digest> = owned
+        let mut digests: Vec<Digest> = managed
             .chain(incoming)
-            .filter(|vm| vm.target != Target::Absent)
+            .filter(|vm| vm.target != TargetState::Absent)
             .flat_map(|vm| [Some(&vm.boot), vm.iso.as_ref()].into_iter().flatten())
             .flat_map(|boot| boot.files.iter().map(|file| file.digest))
             .collect();
@@ -474,100 +488,100 @@ impl Host {
         digests
     }
 
-    /// Acts on a set that is on disk.
-    fn adopt(
+    /// Passes a journaled desired set to the VM reconcilers.
+    fn apply_desired(
         &mut self,
         desired: Arc<DesiredSet>,
-        counts: &BTreeMap<VmId, Counts>,
-        verdicts: &BTreeMap<VmId, Verdict>,
+        counts: &BTreeMap<VmId, VmProgress>,
+        verdicts: &BTreeMap<VmId, MigrationOutcome>,
     ) {
-        for (id, owned) in &mut self.owners {
-            if !has(&desired, *id) {
-                owned.owner.handle_left();
+        for (id, managed) in &mut self.vms {
+            if !contains_vm(&desired, *id) {
+                managed.reconciler.handle_unlisted();
             }
         }
-        self.orders.retain(|vm, order| stands(&desired, *vm, order));
+        self.overrides.retain(|vm, local_override| override_applies(&desired, *vm, local_override));
         for vm in &desired.vms {
-            let counts = counts.get(&vm.id).copied().unwrap_or_else(|| Counts::settled(vm));
-            let verdict = verdicts.get(&vm.id).cloned();
+            let counts = counts.get(&vm.id).copied().unwrap_or_else(|| VmProgress::settled(vm));
+            let outcome = verdicts.get(&vm.id).cloned();
             let mut vm = vm.clone();
-            if let Some(order) = self.orders.get(&vm.id) {
-                (vm.target, vm.stop_mode) = (order.target, order.stop_mode);
+            if let Some(local_override) = self.overrides.get(&vm.id) {
+                (vm.target, vm.stop_mode) = (local_override.target, local_override.stop_mode);
             }
             let vm = Arc::new(vm);
-            match self.owners.get_mut(&vm.id) {
-                Some(owned) => {
-                    let needed = needs_lease(&self.desired, owned.owner.desired());
+            match self.vms.get_mut(&vm.id) {
+                Some(managed) => {
+                    let needed = needs_lease(&self.desired, managed.reconciler.desired());
                     if needs_lease(&desired, &vm) && !needed {
-                        owned.guarded_since = Some(self.looks.now());
+                        managed.protected_since = Some(self.poller.now());
                     }
-                    owned.owner.handle_desired(vm);
+                    managed.reconciler.handle_desired(vm);
                 }
                 None => {
-                    let touched = self.looks.newest();
-                    let owner = Owner::new(vm, counts, verdict);
-                    let owned = Owned { touched, guarded_since: None, owner };
-                    self.owners.insert(owned.owner.desired().id, owned);
+                    let last_task_poll = self.poller.newest();
+                    let reconciler = VmReconciler::new(vm, counts, outcome);
+                    let managed = ManagedVm { last_task_poll, protected_since: None, reconciler };
+                    self.vms.insert(managed.reconciler.desired().id, managed);
                 }
             }
         }
-        self.owners.retain(|_, owned| !owned.owner.is_gone());
+        self.vms.retain(|_, managed| !managed.reconciler.is_gone());
         self.desired = desired;
         self.review_leases();
         self.changed();
     }
 
     fn handle_now(&mut self, now: Duration) {
-        self.looks.handle_now(now);
-        self.word_due = self.word_due.filter(|due| *due > self.looks.now());
-        if self.lease_ends.is_some_and(|end| end <= self.looks.now()) {
+        self.poller.handle_now(now);
+        self.hold_until = self.hold_until.filter(|due| *due > self.poller.now());
+        if self.lease_ends.is_some_and(|end| end <= self.poller.now()) {
             self.review_leases();
         }
     }
 
-    /// Tells each VM whether it may run now, and finds when that changes next.
+    /// Updates each VM's permission to run, and computes the next lease deadline.
     fn review_leases(&mut self) {
-        let now = self.looks.now();
+        let now = self.poller.now();
         self.lease_ends = None;
-        for owned in self.owners.values_mut() {
-            let spec = &owned.owner.desired().spec;
-            let end = self.lease.end_of(spec, owned.guarded_since);
+        for managed in self.vms.values_mut() {
+            let spec = &managed.reconciler.desired().spec;
+            let end = self.lease.stop_deadline(spec, managed.protected_since);
             let end = end.filter(|_| !self.desired.disarmed);
-            let over = end.filter(|(at, _)| *at <= now);
-            if over.is_none()
+            let expired = end.filter(|(at, _)| *at <= now);
+            if expired.is_none()
                 && let Some((at, _)) = end
             {
                 self.lease_ends = Some(self.lease_ends.map_or(at, |next| next.min(at)));
             }
-            if owned.owner.handle_hold(over.map(|(_, mode)| mode)) {
+            if managed.reconciler.handle_hold(expired.map(|(_, mode)| mode)) {
                 self.version += 1;
             }
         }
     }
 
-    fn poll_owners(&mut self) -> Option<Action> {
-        for (vm, owned) in &mut self.owners {
-            if owned.owner.poll_abandon() {
-                return Some(Action::Abandon { vm: *vm });
+    fn poll_vms(&mut self) -> Option<HostAction> {
+        for (vm, managed) in &mut self.vms {
+            if managed.reconciler.poll_abandon() {
+                return Some(HostAction::Abandon { vm: *vm });
             }
-            // What must stop stops whatever the members say.
-            if self.word_due.is_some() && !owned.owner.is_held() {
+            // A VM without a lease must stop even during the startup hold.
+            if self.hold_until.is_some() && !managed.reconciler.is_held() {
                 continue;
             }
-            if let Some(task) = owned.owner.poll_task() {
-                owned.touched = self.looks.newest();
+            if let Some(task) = managed.reconciler.poll_task() {
+                managed.last_task_poll = self.poller.newest();
                 self.version += 1;
-                return Some(Action::Perform { vm: *vm, task });
+                return Some(HostAction::Perform { vm: *vm, task });
             }
         }
         if self.is_stopping() {
-            self.looks.want_within(LOOK_INTERVAL_STOPPING);
+            self.poller.request_within(POLL_INTERVAL_STOPPING);
         }
         None
     }
 
     fn is_stopping(&self) -> bool {
-        self.owners.values().any(|owned| owned.owner.state() == State::Stopping)
+        self.vms.values().any(|managed| managed.reconciler.state() == VmPhase::Stopping)
     }
 
     fn changed(&mut self) {

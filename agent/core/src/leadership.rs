@@ -1,8 +1,8 @@
-//! Who leads, as far as members said so. The highest term wins; within a term there is one leader.
+//! Tracks the control plane's leader from members' announcements. The highest term wins.
 
 use novacron_protocol::{MemberId, Term};
 
-/// What is known of the control plane's leader.
+/// The agent's view of the current Raft term and leader.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
     term: Term,
@@ -10,9 +10,9 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Takes one member's word; tells whether the leader is another one now. A member that knows
-    /// of a newer term and of no leader yet ends the old leader's time.
-    pub fn handle_word(&mut self, term: Term, leader: Option<MemberId>) -> bool {
+    /// Records a member's announcement and returns whether the leader changed. A newer term without
+    /// a leader clears the old leader.
+    pub fn handle_announcement(&mut self, term: Term, leader: Option<MemberId>) -> bool {
         let before = self.leader;
         if term > self.term {
             *self = Self { term, leader };
@@ -36,15 +36,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_term_wins_whatever_order_words_arrive_in() {
+    fn highest_term_wins_in_any_order() {
         let mut leadership = Leadership::default();
         let (one, two) = (Some(MemberId(1)), Some(MemberId(2)));
-        assert!(leadership.handle_word(Term(3), one));
-        assert!(!leadership.handle_word(Term(2), two), "an old term");
-        assert!(!leadership.handle_word(Term(3), None), "a follower that has not heard yet");
+        assert!(leadership.handle_announcement(Term(3), one));
+        assert!(!leadership.handle_announcement(Term(2), two), "an old term");
+        assert!(!leadership.handle_announcement(Term(3), None), "a follower that does not know the leader yet");
         assert_eq!(leadership.leader(), one);
-        assert!(leadership.handle_word(Term(4), None), "an election");
-        assert!(leadership.handle_word(Term(4), two));
+        assert!(leadership.handle_announcement(Term(4), None), "an election");
+        assert!(leadership.handle_announcement(Term(4), two));
         assert_eq!(leadership.leader(), two);
     }
 }

@@ -1,52 +1,55 @@
-//! How long VMs may run while no member is heard.
+//! Computes how long VMs may run while the control plane is unreachable.
 //!
-//! A leader answers each heartbeat; all that counts is when the newest answered one was sent. From
-//! there on a VM that needs a lease has the life of one, a VM with `stop-after` has its span, and
-//! every other runs for ever.
+//! Time counts from the sending of the latest heartbeat that the leader acknowledged. A protected
+//! VM may run for the lease's TTL, a `stop-after` VM for its configured delay, and any other VM
+//! indefinitely.
 
 use std::time::Duration;
 
-use novacron_protocol::lease::{self, FENCE_LEAD};
+use novacron_protocol::lease::{self, FENCE_MARGIN};
 use novacron_protocol::vm::{OnDisconnect, StopMode, VmSpec};
 
-/// What an agent knows of its host's lease.
+/// The agent's view of its host's lease.
 #[derive(Debug, Clone, Copy)]
-pub struct Lease {
-    /// When the newest heartbeat was sent that a leader answered; before the first, the start.
-    heard: Duration,
-    /// The same, for those answers that gave a lease.
+pub struct HostLease {
+    /// Send time of the latest acknowledged heartbeat; initially the agent's start time.
+    last_contact: Duration,
+    /// Send time of the latest heartbeat that renewed the lease.
     granted: Option<Duration>,
 }
 
-impl Lease {
+impl HostLease {
     pub fn new(now: Duration) -> Self {
-        Self { heard: now, granted: None }
+        Self { last_contact: now, granted: None }
     }
 
-    /// Takes the answer to the heartbeat that was sent at `sent`. Answers may overtake each other.
-    pub fn handle_heard(&mut self, sent: Duration) {
-        self.heard = self.heard.max(sent);
+    /// Records the acknowledgement of the heartbeat sent at `sent`. Acknowledgements may be
+    /// reordered.
+    pub fn handle_contact(&mut self, sent: Duration) {
+        self.last_contact = self.last_contact.max(sent);
     }
 
-    /// The same of an answer that gives a lease.
+    /// Renews the lease from the heartbeat sent at `sent`.
     pub fn handle_granted(&mut self, sent: Duration) {
         self.granted = self.granted.max(Some(sent));
     }
 
-    /// When the VM has to begin to stop, and how; `None` is never. One that ran without a lease until
-    /// `guarded_since` has its first from then: before this agent said that it knows, nobody moves it.
-    pub fn end_of(
+    /// Returns when and how a VM must be stopped, or `None` if it may run indefinitely.
+    ///
+    /// A VM that became protected at `protected_since` gets its first lease from that time. This is
+    /// safe because it cannot fail over before the agent has acknowledged the change.
+    pub fn stop_deadline(
         &self,
         spec: &VmSpec,
-        guarded_since: Option<Duration>,
+        protected_since: Option<Duration>,
     ) -> Option<(Duration, StopMode)> {
         if spec.needs_lease() {
-            let end = lease::end(self.granted, guarded_since);
-            return Some((end.saturating_sub(FENCE_LEAD), StopMode::Force));
+            let end = lease::expiry(self.granted, protected_since);
+            return Some((end.saturating_sub(FENCE_MARGIN), StopMode::Force));
         }
         match spec.on_disconnect {
-            OnDisconnect::StopAfter(span) => {
-                Some((self.heard + Duration::from(span), StopMode::Graceful))
+            OnDisconnect::StopAfter(delay) => {
+                Some((self.last_contact + Duration::from(delay), StopMode::Graceful))
             }
             OnDisconnect::Keep | OnDisconnect::Fence => None,
         }

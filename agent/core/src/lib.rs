@@ -1,19 +1,21 @@
-//! The pure part of the agent: which desired sets are taken, one owner per VM, what is reported.
+//! The agent's decision logic: desired set validation, VM reconciliation and reporting.
 //!
-//! Nothing in here knows a clock, a socket, a disk or a hypervisor. `now` is the time since an
-//! arbitrary start, handed in by whoever drives it. To drive a [`Host`]:
+//! This crate uses no clock, socket, disk or hypervisor. The caller passes `now`, the time since an
+//! arbitrary origin. To drive a [`HostReconciler`]:
 //!
-//! 1. make it from what the journal holds;
-//! 2. feed it what happens through the `handle_*` functions, in the order in which it happens;
-//! 3. after each of them call [`Host::poll_action`] until it gives `None` and carry the actions
-//!    out, in any order and at any speed, answering each with the `handle_*` it names;
-//! 4. call [`Host::handle_timeout`] when [`Host::poll_timeout`] has come;
-//! 5. send [`Host::report`] whenever [`Host::report_version`] has grown.
+//! 1. Create it from the journal.
+//! 2. Pass events, in order, to the `handle_*` methods.
+//! 3. After each event, drain [`HostReconciler::poll_action`]. Actions may complete in any order.
+//! 4. Call [`HostReconciler::handle_timeout`] at [`HostReconciler::poll_timeout`].
+//! 5. Send [`HostReconciler::report`] when [`HostReconciler::report_version`] increases.
 //!
-//! Invariants: nothing is done for a desired set before it is journalled; a VM has at most one
-//! task in flight; an id that is missing from the desired set is never named in an action; without
-//! a look at the hypervisor nothing is guessed; a VM that needs a lease is not started without one,
-//! and begins to stop in time before its end.
+//! Invariants:
+//!
+//! - A desired set is journaled before it takes effect.
+//! - A VM has at most one task in flight.
+//! - No action refers to a VM outside the desired set.
+//! - A VM's state comes from the hypervisor and is never guessed.
+//! - A protected VM starts only under a lease, and begins to stop before the lease expires.
 
 pub mod desired;
 pub mod host;
@@ -24,6 +26,6 @@ pub mod replication;
 pub mod telemetry;
 pub mod vm;
 
-pub use desired::{Acceptance, Counts, DesiredRefusal, Journal, Persist};
-pub use host::{Action, Host, OrderRefusal};
-pub use vm::{Domain, DomainState, Ending, Opening, Outcome, Task};
+pub use desired::{Acceptance, VmProgress, DesiredRejection, JournalState, JournalUpdate};
+pub use host::{HostAction, HostReconciler, OverrideRejection};
+pub use vm::{DomainInfo, DomainState, ShutoffReason, DestinationReadiness, TaskOutcome, VmTask};

@@ -1,11 +1,12 @@
-//! Which member takes a host's telemetry: highest random weight (Thaler and Ravishankar, 1998).
+//! Chooses the member that receives a host's telemetry, by rendezvous hashing (Thaler and
+//! Ravishankar, 1998).
 //!
-//! Every agent picks by itself, hosts spread evenly over members, and a member that comes or goes
-//! moves only the hosts that it takes or leaves.
+//! Agents choose independently and spread evenly. Adding or removing a member reassigns only that
+//! member's hosts.
 
 use novacron_protocol::{Digest, HostId, MemberId};
 
-/// The member among `members` that takes the telemetry of `host`.
+/// Returns the member that receives the telemetry of `host`, or `None` if `members` is empty.
 pub fn choose(host: HostId, members: impl IntoIterator<Item = MemberId>) -> Option<MemberId> {
     members.into_iter().max_by_key(|member| (weight(host, *member), *member))
 }
@@ -36,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_goes_moves_only_its_own_hosts() {
+    fn removing_a_member_reassigns_only_its_hosts() {
         for host in hosts() {
             let before = choose(host, [1, 2, 3].map(MemberId));
             let after = choose(host, [1, 3].map(MemberId));

@@ -1,75 +1,76 @@
-//! When each VM of a host is copied to another: one at a time, those first that have waited longest.
+//! Schedules disk replication: one VM at a time, most overdue first.
 //!
-//! How old the last copy is, is the word of the host that keeps it. So nothing has to be remembered here: a VM that
-//! is new to the schedule, as all are after a restart, is due at once, and its keeper is asked before it is copied.
+//! The schedule is not persisted. A newly added VM, as after an agent restart, is due at once, and
+//! the caller asks the replica host for the replica's age before copying.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use novacron_protocol::VmId;
 
-/// The VMs that are to be copied, each with when that is.
+/// The next replication time of each replicated VM.
 #[derive(Debug, Default)]
-pub struct Schedule(BTreeMap<VmId, Plan>);
+pub struct ReplicationSchedule(BTreeMap<VmId, ScheduleEntry>);
 
 #[derive(Debug, Clone, Copy)]
-struct Plan {
-    every: Duration,
+struct ScheduleEntry {
+    interval: Duration,
     next: Duration,
-    /// Tries in a row that made no copy.
+    /// Number of consecutive failed attempts.
     failures: u32,
 }
 
-/// First and longest wait before a copy that failed is tried again, unless the VM is copied more often than that.
+/// Initial and maximum retry delay after a failed replication. The VM's interval also caps the
+/// delay.
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
-impl Schedule {
-    /// Takes all VMs that are to be copied, with how often.
+impl ReplicationSchedule {
+    /// Replaces the set of replicated VMs and their intervals.
     pub fn handle_wanted(&mut self, now: Duration, wanted: &BTreeMap<VmId, Duration>) {
         self.0.retain(|vm, _| wanted.contains_key(vm));
-        for (vm, every) in wanted {
-            let plan = self.0.entry(*vm).or_insert(Plan { every: *every, next: now, failures: 0 });
-            if plan.every != *every {
-                *plan = Plan { every: *every, next: now, failures: 0 };
+        for (vm, interval) in wanted {
+            let entry = self.0.entry(*vm).or_insert(ScheduleEntry { interval: *interval, next: now, failures: 0 });
+            if entry.interval != *interval {
+                *entry = ScheduleEntry { interval: *interval, next: now, failures: 0 };
             }
         }
     }
 
-    /// Another host keeps the copies of `vm` now, or it is worth a try again.
-    pub fn want_now(&mut self, now: Duration, vm: VmId) {
-        if let Some(plan) = self.0.get_mut(&vm) {
-            (plan.next, plan.failures) = (now, 0);
+    /// Makes `vm` due immediately, for example because its replica host changed.
+    pub fn schedule_now(&mut self, now: Duration, vm: VmId) {
+        if let Some(entry) = self.0.get_mut(&vm) {
+            (entry.next, entry.failures) = (now, 0);
         }
     }
 
-    /// The VM to be copied now.
+    /// Returns the most overdue VM, if any is due.
     pub fn due(&self, now: Duration) -> Option<VmId> {
-        let due = self.0.iter().filter(|(_, plan)| plan.next <= now);
-        due.min_by_key(|(_, plan)| plan.next).map(|(vm, _)| *vm)
+        let due = self.0.iter().filter(|(_, entry)| entry.next <= now);
+        due.min_by_key(|(_, entry)| entry.next).map(|(vm, _)| *vm)
     }
 
     pub fn poll_timeout(&self) -> Option<Duration> {
-        self.0.values().map(|plan| plan.next).min()
+        self.0.values().map(|entry| entry.next).min()
     }
 
-    /// There is a copy of `vm` that is so old.
+    /// Schedules the next replication of `vm`, whose replica is now `age` old.
     pub fn handle_copied(&mut self, now: Duration, vm: VmId, age: Duration) {
-        if let Some(plan) = self.0.get_mut(&vm) {
-            (plan.next, plan.failures) = (now + plan.every.saturating_sub(age), 0);
+        if let Some(entry) = self.0.get_mut(&vm) {
+            (entry.next, entry.failures) = (now + entry.interval.saturating_sub(age), 0);
         }
     }
 
     pub fn handle_failed(&mut self, now: Duration, vm: VmId) {
-        let Some(plan) = self.0.get_mut(&vm) else { return };
+        let Some(entry) = self.0.get_mut(&vm) else { return };
         let (first, longest) = RETRY;
-        let wait = first.saturating_mul(1_u32.checked_shl(plan.failures).unwrap_or(u32::MAX));
-        plan.next = now + wait.min(longest).min(plan.every);
-        plan.failures = plan.failures.saturating_add(1);
+        let wait = first.saturating_mul(1_u32.checked_shl(entry.failures).unwrap_or(u32::MAX));
+        entry.next = now + wait.min(longest).min(entry.interval);
+        entry.failures = entry.failures.saturating_add(1);
     }
 
-    /// How often `vm` is copied; `None` when it is not.
-    pub fn every(&self, vm: VmId) -> Option<Duration> {
-        self.0.get(&vm).map(|plan| plan.every)
+    /// Returns the replication interval of `vm`, or `None` if it is not replicated.
+    pub fn interval(&self, vm: VmId) -> Option<Duration> {
+        self.0.get(&vm).map(|entry| entry.interval)
     }
 }
 
@@ -87,8 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn each_vm_has_its_turn_and_the_one_that_waits_longest_is_first() {
-        let mut schedule = Schedule::default();
+    fn most_overdue_vm_is_replicated_first() {
+        let mut schedule = ReplicationSchedule::default();
         let wanted = BTreeMap::from([(vm(1), at(60)), (vm(2), at(900))]);
         schedule.handle_wanted(at(0), &wanted);
         assert_eq!(schedule.due(at(0)), Some(vm(1)));
@@ -96,9 +97,9 @@ mod tests {
         assert_eq!(
             schedule.due(at(200)),
             Some(vm(2)),
-            "a slow copy of one holds up the other once"
+            "a slow replication delays another VM only once"
         );
-        // An agent that starts anew finds a copy that its last life made.
+        // A restarted agent finds a replica that was made before the restart.
         schedule.handle_copied(at(200), vm(2), at(600));
         assert_eq!((schedule.due(at(200)), schedule.poll_timeout()), (Some(vm(1)), Some(at(160))));
         schedule.handle_copied(at(200), vm(1), at(0));
@@ -108,8 +109,8 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_is_tried_ever_later_and_never_later_than_it_would_be_anyway() {
-        let mut schedule = Schedule::default();
+    fn retry_backoff_is_capped_by_the_interval() {
+        let mut schedule = ReplicationSchedule::default();
         schedule.handle_wanted(at(0), &BTreeMap::from([(vm(1), at(60)), (vm(2), at(86_400))]));
         let mut waits = |vm| {
             [(); 8].map(|()| {
@@ -119,7 +120,7 @@ mod tests {
         };
         assert_eq!(waits(vm(1)), [10, 20, 40, 60, 60, 60, 60, 60]);
         assert_eq!(waits(vm(2)), [10, 20, 40, 80, 160, 320, 600, 600]);
-        schedule.want_now(at(5), vm(2));
+        schedule.schedule_now(at(5), vm(2));
         assert_eq!(schedule.due(at(5)), Some(vm(2)));
     }
 }

@@ -1,4 +1,4 @@
-//! Counters into rates: what a VM did between two samples.
+//! Converts cumulative VM counters to rates.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use novacron_protocol::VmId;
 use novacron_protocol::wire::telemetry::VmSample;
 
-/// What the hypervisor has counted of a VM since it started, and what it uses now.
+/// A VM's cumulative CPU and I/O counters since boot, and its current memory use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VmCounters {
     pub cpu_time_ns: u64,
@@ -17,15 +17,15 @@ pub struct VmCounters {
     pub net_tx_bytes: u64,
 }
 
-/// Keeps the last counters of each VM, as many as the last sample had.
+/// Computes VM rates from the counters of the previous sample.
 #[derive(Debug, Default)]
 pub struct VmRates {
     last: Option<(Duration, BTreeMap<VmId, VmCounters>)>,
 }
 
 impl VmRates {
-    /// Rates since the last call, sorted by id. A VM that was not in it, or that was started anew
-    /// in between, begins at zero.
+    /// Returns the rates since the previous call, sorted by VM id. New and restarted VMs get zero
+    /// rates.
     pub fn handle_counters(
         &mut self,
         now: Duration,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_started_anew_has_no_huge_or_negative_rate() {
+    fn counter_reset_gives_a_zero_rate() {
         let mut rates = VmRates::default();
         let vm = vm_id(1);
         let high = VmCounters { cpu_time_ns: u64::MAX, net_rx_bytes: 9, ..Default::default() };

@@ -1,22 +1,15 @@
-//! The owner of one VM: what it should be, where it is, and the one next step.
+//! The reconciler of one VM, which chooses the next step towards the VM's desired state.
 //!
-//! An [`Owner`] runs the table of [`transition`]. Beside the table it keeps what a table cannot
-//! say: how long a guest has left to power off, when a step that went wrong is tried again, and
-//! which restarts were done.
+//! [`VmReconciler`] runs the table in [`transition`] and adds timers, retries and journaled
+//! counters:
 //!
-//! - A step that was *refused* makes the VM `Failed` with the reason, and is tried again slowly. A
-//!   new revision of what is wanted forgets the failure at once.
-//! - A step that *could not be tried* (no member to fetch an image from) keeps the state it had
-//!   with the reason, and is tried again soon.
-//! - A guest that powered itself off though it should run is started again, ever more slowly.
-//! - What somebody else did to a VM is undone, unless its policy adopts it: then it becomes an order.
-//! - A VM that may not run, because no member was heard for too long, is *held* off. That is no
-//!   failure, and comes before every wait.
-//! - A restart is done when the VM was off with the restart pending. That is journalled before it
-//!   is started again, so a restart is never done twice, whatever dies in between. A pause
-//!   supersedes one that is pending: the guest is not restarted when it is resumed.
-//! - An errand waits until the VM is where it should be. That it begins is journalled first; after
-//!   it the hypervisor is asked what is true.
+//! - A rejected step marks the VM `Failed` and is retried slowly. A new revision clears the error.
+//! - A step with an unavailable dependency, such as an image source, is retried soon.
+//! - A guest that stops unexpectedly is restarted with exponential backoff.
+//! - Drift is reverted, unless the VM's policy adopts it as a local override.
+//! - A VM whose lease or `stop-after` delay ran out is held off, regardless of any backoff.
+//! - A restart is journaled while the VM is off, so a crash never repeats it. A pause cancels it.
+//! - A one-shot action waits for the target state, and is journaled before it runs.
 
 mod domain;
 mod drift;
@@ -30,466 +23,477 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::TEXT_LEN_MAX;
-use novacron_protocol::migration::{Motion, Verdict};
-use novacron_protocol::vm::{DesiredVm, Errand, ErrandTask, ObservedVm, StopMode, Target, VmState};
+use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
+use novacron_protocol::vm::{DesiredVm, OneShotAction, OneShotKind, ObservedVm, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId};
 
-use crate::desired::Counts;
-pub use domain::{Domain, DomainState, Ending};
-use drift::Drift;
-pub use passage::Opening;
-use passage::{Look, Passage};
-pub use task::{Outcome, Task};
-use transition::{Fact, Goal, State, Step};
+use crate::desired::VmProgress;
+pub use domain::{DomainInfo, DomainState, ShutoffReason};
+use drift::DriftTracker;
+pub use passage::DestinationReadiness;
+use passage::{Repoll, Handover};
+pub use task::{TaskOutcome, VmTask};
+use transition::{VmEvent, VmGoal, VmPhase, VmStep};
 
-/// Runs the life of one VM.
+/// The state machine that reconciles one VM with its desired state.
 #[derive(Debug)]
-pub struct Owner {
+pub struct VmReconciler {
     desired: Arc<DesiredVm>,
-    /// The desired set no longer names the VM: nothing more is begun.
-    left: bool,
-    /// The VM may not run now, and how it is stopped then.
+    /// Whether the VM was dropped from the desired set. No new task starts then.
+    unlisted: bool,
+    /// Set while the VM must not run because the control plane is unreachable; says how to stop it.
     hold: Option<StopMode>,
-    state: State,
-    /// The last state that was certain, for reports while the state is not known.
-    shown: VmState,
-    /// What is on disk, and what should be there.
-    counted: Counts,
-    counts: Counts,
-    /// What was last handed out to be written.
-    told: Counts,
-    /// An errand that is counted as begun and was not begun yet.
-    errand: Option<Errand>,
-    errand_failure: String,
-    trouble: Option<Trouble>,
+    state: VmPhase,
+    /// The last known state, which is also reported while the current state is unknown.
+    reported_state: VmState,
+    /// The progress counters in the journal; `counts` has the current values.
+    journaled: VmProgress,
+    counts: VmProgress,
+    /// The progress counters last submitted for journaling.
+    submitted: VmProgress,
+    /// A one-shot action that is counted as started but has not been dispatched yet.
+    action: Option<OneShotAction>,
+    action_failure: String,
+    retry: Option<RetryState>,
     attempts: u32,
     crashes: u32,
     on_since: Option<Duration>,
     grace_until: Option<Duration>,
-    abandon: Abandon,
-    passage: Passage,
-    drift: Drift,
-    /// The VM has come or gone since the task in flight began: what that leaves is looked at before the next step.
-    has_moved: bool,
-    /// The revision that the domain is being made from.
+    abandon: AbandonState,
+    handover: Handover,
+    drift: DriftTracker,
+    /// Whether the migration role changed during the current task. The hypervisor must then be
+    /// polled before the next step.
+    role_changed: bool,
+    /// The revision that the running task is applying to the domain.
     defining: Generation,
     has_snapshots: bool,
-    ending: Ending,
-    /// Nothing was done to the domain since its definition began to be compared.
-    is_comparing: bool,
-    /// What is to be said of parts of its definition that somebody else has changed; empty when nobody has.
-    changed: String,
+    shutoff_reason: ShutoffReason,
+    /// Whether a drift check is running and no task has invalidated it.
+    is_checking_drift: bool,
+    /// Description of external changes to the domain definition; empty if there are none.
+    drift_message: String,
 }
 
-/// Why the owner is not where it should be, and when it goes on.
+/// The last error of a VM and the time of the next retry.
 #[derive(Debug)]
-struct Trouble {
-    kind: TroubleKind,
-    step: Option<Step>,
+struct RetryState {
+    kind: RetryKind,
+    step: Option<VmStep>,
     reason: String,
-    /// `None` once that has come and the step is being tried again.
+    /// Time of the next retry; `None` once the retry is due.
     until: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TroubleKind {
+enum RetryKind {
     Failed,
     Waiting,
-    /// The guest went off, and the owner had no part in it.
+    /// The guest stopped without a request from the reconciler.
     Crashed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Abandon {
+enum AbandonState {
     No,
     Wanted,
-    Asked,
+    Requested,
 }
 
-/// First and longest wait before a refused step is tried again. A refusal seldom goes away by
-/// itself, so trying costs more than it brings.
-const FAILED_WAIT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// The same where something was not to be had: a link that comes back is noticed within seconds.
-const WAITING_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
-/// The same for a guest that powers itself off: a guest that dies while booting must not load
-/// the host.
-const CRASHED_WAIT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
-/// What is said of a guest that its hypervisor keeps from executing.
-const HELD: &str = "the hypervisor holds it, as it does when a disk is full; resume it after that";
-/// What is said where the hypervisor went away during a step.
-const UNREACHABLE: &str = "the hypervisor did not answer";
-/// What is said of a VM that may not run for now.
-const UNHEARD: &str = "off, as its host heard no member in time";
-/// What is said of an errand whose end nobody saw.
-const INTERRUPTED: &str = "interrupted: whether it was done is not known";
-/// A guest that ran this long did not die while booting; the next wait is the first again.
+/// Initial and maximum retry delay after a rejected step. They are long because such errors rarely
+/// clear by themselves.
+const FAILED_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+/// Initial and maximum retry delay while a dependency is unavailable, short enough to notice a
+/// recovered link within seconds.
+const WAITING_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
+/// Initial and maximum restart delay for a crashed guest, so that a boot loop does not load the
+/// host.
+const CRASHED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+/// Reason reported for a guest that the hypervisor has paused.
+const HELD: &str = "paused by the hypervisor, for example because a disk is full; fix the cause, then resume the VM";
+/// Reason reported when the hypervisor connection fails during a step.
+const UNREACHABLE: &str = "the hypervisor did not respond";
+/// Reason reported for a VM that is held off by its lease or disconnect policy.
+const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
+/// Error reported for a one-shot action with an unknown result.
+const INTERRUPTED: &str = "interrupted: the action may or may not have completed";
+/// Uptime after which the crash backoff is reset.
 const STEADY_AFTER: Duration = Duration::from_secs(60);
 
-impl Owner {
-    /// `verdict` is what became of the last migration that began here.
-    pub fn new(desired: Arc<DesiredVm>, counted: Counts, verdict: Option<Verdict>) -> Self {
-        let mut counts = counted;
-        let was_interrupted = counted.errands_begun > counted.errands_ended;
-        counts.errands_ended = counted.errands_begun;
+impl VmReconciler {
+    /// Creates a reconciler from journaled state. `outcome` is the result of the VM's last
+    /// migration from this host.
+    pub fn new(desired: Arc<DesiredVm>, journaled: VmProgress, outcome: Option<MigrationOutcome>) -> Self {
+        let mut counts = journaled;
+        let was_interrupted = journaled.actions_started > journaled.actions_finished;
+        counts.actions_finished = journaled.actions_started;
         Self {
             desired,
-            left: false,
+            unlisted: false,
             hold: None,
-            state: State::Unseen,
-            shown: VmState::Preparing,
-            counted,
+            state: VmPhase::Unknown,
+            reported_state: VmState::Preparing,
+            journaled,
             counts,
-            told: counted,
-            errand: None,
-            errand_failure: if was_interrupted { INTERRUPTED.to_owned() } else { String::new() },
-            trouble: None,
+            submitted: journaled,
+            action: None,
+            action_failure: if was_interrupted { INTERRUPTED.to_owned() } else { String::new() },
+            retry: None,
             attempts: 0,
             crashes: 0,
             on_since: None,
             grace_until: None,
-            abandon: Abandon::No,
-            passage: Passage::new(verdict),
-            drift: Drift::default(),
-            has_moved: false,
+            abandon: AbandonState::No,
+            handover: Handover::new(outcome),
+            drift: DriftTracker::default(),
+            role_changed: false,
             defining: Generation(0),
             has_snapshots: false,
-            ending: Ending::Unknown,
-            is_comparing: false,
-            changed: String::new(),
+            shutoff_reason: ShutoffReason::Unknown,
+            is_checking_drift: false,
+            drift_message: String::new(),
         }
     }
 
-    /// Takes a new entry of the desired set; the same one changes nothing.
+    /// Updates the VM's desired state. An identical entry has no effect.
     pub fn handle_desired(&mut self, desired: Arc<DesiredVm>) {
-        self.left = false;
+        self.unlisted = false;
         if *self.desired == *desired {
             return;
         }
         if self.desired.revision != desired.revision {
-            self.trouble = None;
+            self.retry = None;
             self.attempts = 0;
             self.crashes = 0;
         }
-        let useless = desired.target == Target::Absent || desired.boot != self.desired.boot;
-        let called_off = !matches!(desired.motion, Motion::Leaving(_) | Motion::Given(_));
-        let is_vain = match self.state {
-            State::Preparing => useless,
-            State::Leaving => called_off,
+        let obsolete = desired.target == TargetState::Absent || desired.boot != self.desired.boot;
+        let cancelled = !matches!(desired.migration_role, MigrationRole::Source(_) | MigrationRole::HandedOver(_));
+        let should_abandon = match self.state {
+            VmPhase::Preparing => obsolete,
+            VmPhase::Migrating => cancelled,
             _ => false,
         };
-        if is_vain && self.abandon == Abandon::No {
-            self.abandon = Abandon::Wanted;
+        if should_abandon && self.abandon == AbandonState::No {
+            self.abandon = AbandonState::Wanted;
         }
-        self.handle_motion(&desired.motion);
+        self.handle_migration_role(&desired.migration_role);
         self.drift.handle_desired(&self.desired, &desired);
         self.desired = desired;
-        if self.state == State::Starting {
-            // What that is told as depends on what is wanted.
-            self.enter(State::Starting);
+        if self.state == VmPhase::Starting {
+            // The state reported for `Starting` depends on the target, so recompute it.
+            self.enter(VmPhase::Starting);
         }
     }
 
-    /// What came from another host came unseen, so that it is looked for first.
-    fn handle_motion(&mut self, next: &Motion) {
-        let arrives = |motion: &Motion| matches!(motion, Motion::Arriving { .. });
-        if arrives(&self.desired.motion) != arrives(next) {
-            self.passage.handle_moved();
+    /// Forces a hypervisor poll when this host becomes or stops being the migration destination,
+    /// because an inbound migration creates the domain without a task.
+    fn handle_migration_role(&mut self, next: &MigrationRole) {
+        let is_destination = |role: &MigrationRole| matches!(role, MigrationRole::Destination { .. });
+        if is_destination(&self.desired.migration_role) != is_destination(next) {
+            self.handover.handle_role_changed();
             if self.state.is_busy() {
-                self.has_moved = true;
-            } else if self.state != State::On {
-                self.state = State::Unseen;
+                self.role_changed = true;
+            } else if self.state != VmPhase::On {
+                self.state = VmPhase::Unknown;
             }
         }
     }
 
-    /// The agent of the VM's last host wants to send it.
-    pub fn handle_arrive(&mut self, from: HostId, attempt: u32) -> Opening {
-        if self.left || self.desired.motion != (Motion::Arriving { attempt, from }) {
-            return Opening::Unexpected;
+    /// Handles the source agent's request to start sending the VM to this host.
+    pub fn handle_prepare_migration(&mut self, from: HostId, attempt: u32) -> DestinationReadiness {
+        if self.unlisted || self.desired.migration_role != (MigrationRole::Destination { attempt, from }) {
+            return DestinationReadiness::Unexpected;
         }
         if self.hold.is_some() {
-            // It could not run here.
-            return Opening::NotYet;
+            // The VM could not run here while it is held off.
+            return DestinationReadiness::Preparing;
         }
-        let (opening, look) = self.passage.handle_arrive(self.state);
-        if look == Look::Needed {
-            self.state = State::Unseen;
+        let (readiness, repoll) = self.handover.handle_prepare(self.state);
+        if repoll == Repoll::Needed {
+            self.state = VmPhase::Unknown;
         }
-        match (opening, &self.trouble) {
-            (Opening::NotYet, Some(Trouble { reason, until: Some(_), .. })) => {
-                Opening::Hindered(reason.clone())
+        match (readiness, &self.retry) {
+            (DestinationReadiness::Preparing, Some(RetryState { reason, until: Some(_), .. })) => {
+                DestinationReadiness::Failed(reason.clone())
             }
-            (opening, _) => opening,
+            (readiness, _) => readiness,
         }
     }
 
-    /// The host `from` has given the VM away: all of it is here, paused. Says whether the VM is this
-    /// host's now.
-    pub fn handle_taken(&mut self, from: HostId, attempt: u32) -> bool {
-        if self.left || matches!(self.desired.motion, Motion::Here | Motion::Landed) {
-            return !self.left && self.desired.target != Target::Absent;
+    /// Handles the handover of the complete, paused guest from host `from`. Returns whether this
+    /// host now owns the VM.
+    pub fn handle_handover(&mut self, from: HostId, attempt: u32) -> bool {
+        if self.unlisted || matches!(self.desired.migration_role, MigrationRole::Resident | MigrationRole::Received) {
+            return !self.unlisted && self.desired.target != TargetState::Absent;
         }
-        if self.desired.motion != (Motion::Arriving { attempt, from }) || self.state.is_busy() {
+        if self.desired.migration_role != (MigrationRole::Destination { attempt, from }) || self.state.is_busy() {
             return false;
         }
-        self.passage.handle_taken();
-        if self.state != State::On {
-            self.enter(State::Paused);
+        self.handover.handle_received();
+        if self.state != VmPhase::On {
+            self.enter(VmPhase::Paused);
         }
         true
     }
 
-    /// The desired set no longer names the VM: it stays as it is, and no further step is taken.
-    pub fn handle_left(&mut self) {
-        self.left = true;
-        if self.state == State::Preparing && self.abandon == Abandon::No {
-            self.abandon = Abandon::Wanted;
+    /// Stops reconciling a VM that was dropped from the desired set, leaving its domain as it is.
+    pub fn handle_unlisted(&mut self) {
+        self.unlisted = true;
+        if self.state == VmPhase::Preparing && self.abandon == AbandonState::No {
+            self.abandon = AbandonState::Wanted;
         }
     }
 
-    /// Says whether the VM may run now, or how it is to be stopped; tells whether that is news.
+    /// Holds the VM off with the given stop mode, or lets it run for `None`. Returns whether the
+    /// hold changed.
     pub fn handle_hold(&mut self, hold: Option<StopMode>) -> bool {
         if self.hold == hold {
             return false;
         }
         self.hold = hold;
         self.drift.forget();
-        self.trouble = None;
+        self.retry = None;
         self.attempts = 0;
-        if hold.is_some() && self.errand.take().is_some() {
-            self.counts.errands_ended = self.counts.errands_begun;
-            self.errand_failure = UNHEARD.to_owned();
+        if hold.is_some() && self.action.take().is_some() {
+            self.counts.actions_finished = self.counts.actions_started;
+            self.action_failure = DISCONNECTED.to_owned();
         }
         true
     }
 
-    /// Somebody on the host has said what the VM should be.
-    pub fn handle_ordered(&mut self) {
+    /// Discards pending drift, because a local override supersedes it.
+    pub fn handle_override(&mut self) {
         self.drift.forget();
     }
 
-    /// Whether the VM may not run now.
+    /// Returns whether the VM is held off by its lease or disconnect policy.
     pub fn is_held(&self) -> bool {
         self.hold.is_some()
     }
 
-    /// What a list of all domains said of the VM beside its state.
-    pub fn handle_look(&mut self, domain: Option<&Domain>) {
+    /// Records the domain's snapshot flag and shutoff reason from a hypervisor poll.
+    pub fn handle_domain_details(&mut self, domain: Option<&DomainInfo>) {
         self.has_snapshots = domain.is_some_and(|domain| domain.has_snapshots);
-        self.ending = domain.map(|domain| domain.ending).unwrap_or_default();
+        self.shutoff_reason = domain.map(|domain| domain.shutoff_reason).unwrap_or_default();
     }
 
-    /// Whether there is a domain that nothing is being done to. What comes of the comparison counts until something is.
-    pub fn begin_comparison(&mut self) -> bool {
-        self.is_comparing = self.has_domain() && !self.left && self.desired.motion.is_home();
-        self.is_comparing
+    /// Starts a drift check if the domain exists and is idle. A task that starts meanwhile
+    /// invalidates the check.
+    pub fn begin_drift_check(&mut self) -> bool {
+        self.is_checking_drift = self.has_domain() && !self.unlisted && self.desired.migration_role.is_resident();
+        self.is_checking_drift
     }
 
-    /// Takes the parts of the domain's definition that somebody else has changed; tells whether that is news.
-    pub fn handle_compared(&mut self, changes: &[String]) -> bool {
-        let changed = match changes {
+    /// Records which parts of the domain definition were changed externally. Returns whether the
+    /// report changed.
+    pub fn handle_drift_checked(&mut self, changes: &[String]) -> bool {
+        let drift_message = match changes {
             [] => String::new(),
-            parts => cut(format!(
-                "somebody on its host changed its definition ({}), as virsh does; its next start undoes that",
+            parts => truncate_reason(format!(
+                "the domain definition ({}) was changed outside NovaCron; the next start \
+                 reverts the change",
                 parts.join(", ")
             )),
         };
-        let is_news = self.is_comparing && changed != self.changed;
-        if is_news {
-            self.changed = changed;
+        let has_changed = self.is_checking_drift && drift_message != self.drift_message;
+        if has_changed {
+            self.drift_message = drift_message;
         }
-        self.is_comparing = false;
-        is_news
+        self.is_checking_drift = false;
+        has_changed
     }
 
-    /// What a list of all domains said: `None` when the VM was not on it.
+    /// Records the domain state from a hypervisor poll; `None` if the domain does not exist.
     pub fn handle_seen(&mut self, now: Duration, seen: Option<DomainState>) {
-        let fact = match seen {
-            None => Fact::SeenAbsent,
-            Some(DomainState::Off) => Fact::SeenOff,
-            // Members would take it for proof that its last host has given it away.
-            Some(DomainState::On) if self.passage.is_awaiting(&self.desired.motion) => {
-                Fact::SeenPaused
+        let event = match seen {
+            None => VmEvent::SeenAbsent,
+            Some(DomainState::Off) => VmEvent::SeenOff,
+            // Do not report an inbound guest as running: the control plane would treat that as
+            // proof of the handover.
+            Some(DomainState::On) if self.handover.is_awaiting(&self.desired.migration_role) => {
+                VmEvent::SeenPaused
             }
-            Some(DomainState::On) => Fact::SeenOn,
-            Some(DomainState::Paused) => Fact::SeenPaused,
-            // What ran counts as running until it is off; nothing begins to.
-            Some(DomainState::Dying) if self.state == State::On => Fact::SeenOn,
-            Some(DomainState::Held | DomainState::Dying) => Fact::SeenHeld,
+            Some(DomainState::On) => VmEvent::SeenOn,
+            Some(DomainState::Paused) => VmEvent::SeenPaused,
+            // A terminating domain counts as running only if it was running before.
+            Some(DomainState::Terminating) if self.state == VmPhase::On => VmEvent::SeenOn,
+            Some(DomainState::Blocked | DomainState::Terminating) => VmEvent::SeenBlocked,
         };
-        let was_up = matches!(self.state, State::On | State::Paused | State::Held);
+        let was_up = matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked);
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let (before, was_at_rest) = (self.state, self.is_settled() || self.drift.is_pending());
-        self.settle(now, fact);
+        self.apply_event(now, event);
         if self.state != before && was_at_rest && self.hold.is_none() {
-            self.drift.handle_change(now, &self.desired, self.state, self.ending);
+            self.drift.handle_change(now, &self.desired, self.state, self.shutoff_reason);
         }
         if was_up
             && !self.drift.is_pending()
             && self.state.is_halted()
-            && matches!(self.goal(), Goal::Run | Goal::Resume)
+            && matches!(self.goal(), VmGoal::Run | VmGoal::Resume)
         {
             self.handle_crash(now, up_for);
         }
     }
 
-    /// The hypervisor does not answer: what is not in flight is not known any more.
+    /// Marks the state unknown because the hypervisor is unreachable. A task in flight is
+    /// unaffected.
     pub fn handle_unreachable(&mut self) {
         if !self.state.is_busy() {
-            self.state = State::Unseen;
+            self.state = VmPhase::Unknown;
             self.grace_until = None;
             self.on_since = None;
         }
     }
 
-    /// The task in flight ended.
-    pub fn handle_outcome(&mut self, now: Duration, outcome: Outcome) {
-        if self.state == State::Attending {
-            self.handle_errand_ended(outcome);
+    /// Handles the completion of the task in flight.
+    pub fn handle_outcome(&mut self, now: Duration, outcome: TaskOutcome) {
+        if self.state == VmPhase::InAction {
+            self.handle_action_ended(outcome);
             return;
         }
         let step = step_in_flight(self.state);
         debug_assert!(step.is_some(), "an outcome without a task");
-        self.abandon = Abandon::No;
-        if step == Some(Step::Define) && outcome == Outcome::Done {
+        self.abandon = AbandonState::No;
+        if step == Some(VmStep::Define) && outcome == TaskOutcome::Done {
             self.counts.defined = self.defining;
-            self.changed.clear();
+            self.drift_message.clear();
         }
         match outcome {
-            Outcome::Done | Outcome::Reverted(_) => {
-                if self.trouble.as_ref().is_some_and(|trouble| trouble.step == step) {
-                    self.trouble = None;
+            TaskOutcome::Done | TaskOutcome::Reverted(_) => {
+                if self.retry.as_ref().is_some_and(|retry| retry.step == step) {
+                    self.retry = None;
                 }
                 match step {
-                    Some(Step::Leave) => self.passage.handle_end(&self.desired.motion, None),
-                    Some(Step::Tell) => self.passage.handle_told(),
+                    Some(VmStep::Migrate) => self.handover.handle_end(&self.desired.migration_role, None),
+                    Some(VmStep::Confirm) => self.handover.handle_confirmed(),
                     _ => {}
                 }
-                self.settle(now, Fact::Done);
+                self.apply_event(now, VmEvent::Done);
             }
-            Outcome::Refused(reason) if step == Some(Step::Leave) => {
-                self.settle(now, Fact::Failed);
-                self.trouble = None;
-                self.passage.handle_end(&self.desired.motion, Some(cut(reason)));
+            TaskOutcome::Rejected(reason) if step == Some(VmStep::Migrate) => {
+                self.apply_event(now, VmEvent::Failed);
+                self.retry = None;
+                self.handover.handle_end(&self.desired.migration_role, Some(truncate_reason(reason)));
             }
-            Outcome::Refused(reason) => {
-                self.settle(now, Fact::Failed);
-                if self.state != State::Stopping {
-                    self.trouble(now, TroubleKind::Failed, step, reason);
+            TaskOutcome::Rejected(reason) => {
+                self.apply_event(now, VmEvent::Failed);
+                if self.state != VmPhase::Stopping {
+                    self.schedule_retry(now, RetryKind::Failed, step, reason);
                 }
             }
-            Outcome::Unavailable(reason) => {
-                self.settle(now, Fact::Failed);
-                self.trouble(now, TroubleKind::Waiting, step, reason);
+            TaskOutcome::Unavailable(reason) => {
+                self.apply_event(now, VmEvent::Failed);
+                self.schedule_retry(now, RetryKind::Waiting, step, reason);
             }
-            Outcome::NotFound => {
-                self.state = State::Unseen;
-                self.trouble(now, TroubleKind::Waiting, step, "its domain vanished".to_owned());
+            TaskOutcome::NotFound => {
+                self.state = VmPhase::Unknown;
+                self.schedule_retry(now, RetryKind::Waiting, step, "the domain no longer exists".to_owned());
             }
-            Outcome::Unreachable => {
-                self.state = State::Unseen;
-                self.trouble(now, TroubleKind::Waiting, step, UNREACHABLE.to_owned());
+            TaskOutcome::Unreachable => {
+                self.state = VmPhase::Unknown;
+                self.schedule_retry(now, RetryKind::Waiting, step, UNREACHABLE.to_owned());
             }
-            Outcome::Abandoned => self.state = State::Unseen,
+            TaskOutcome::Abandoned => self.state = VmPhase::Unknown,
         }
-        if std::mem::take(&mut self.has_moved) && self.state != State::On {
-            self.state = State::Unseen;
+        if std::mem::take(&mut self.role_changed) && self.state != VmPhase::On {
+            self.state = VmPhase::Unknown;
         }
-        self.rest_if_reached();
+        self.clear_retry_if_settled();
     }
 
     pub fn handle_timeout(&mut self, now: Duration) {
         if self.grace_until.is_some_and(|until| until <= now) {
-            self.settle(now, Fact::GraceOver);
+            self.apply_event(now, VmEvent::GraceOver);
         }
-        if let Some(trouble) = &mut self.trouble {
-            trouble.until = trouble.until.filter(|until| *until > now);
+        if let Some(retry) = &mut self.retry {
+            retry.until = retry.until.filter(|until| *until > now);
         }
     }
 
-    /// What could not be had may be there now: not waited for any longer.
-    pub fn handle_supply(&mut self) {
-        if let Some(trouble) = &mut self.trouble
-            && trouble.kind == TroubleKind::Waiting
+    /// Retries at once a step that was waiting for an unavailable dependency.
+    pub fn retry_waiting(&mut self) {
+        if let Some(retry) = &mut self.retry
+            && retry.kind == RetryKind::Waiting
         {
-            trouble.until = None;
+            retry.until = None;
         }
     }
 
-    /// These counts are on disk.
-    pub fn handle_counted(&mut self, counts: Counts) {
-        self.counted = counts;
+    /// Records that `counts` is now in the journal.
+    pub fn handle_progress_journaled(&mut self, counts: VmProgress) {
+        self.journaled = counts;
     }
 
-    /// Counts that are to be on disk, some of them before the next step.
-    pub fn poll_count(&mut self) -> Option<Counts> {
-        if self.left {
+    /// Returns the progress counters if they need to be journaled.
+    pub fn poll_progress(&mut self) -> Option<VmProgress> {
+        if self.unlisted {
             return None;
         }
-        if self.state.is_halted() || self.desired.target == Target::Paused {
+        if self.state.is_halted() || self.desired.target == TargetState::Paused {
             self.counts.restarts = self.counts.restarts.max(self.desired.restarts);
         }
-        if let Some(errand) = self.next_errand() {
-            self.counts.errands_begun = errand.number;
-            self.errand = Some(errand);
+        if let Some(action) = self.next_action() {
+            self.counts.actions_started = action.number;
+            self.action = Some(action);
         }
         let mut counts = self.counts;
-        if matches!(self.state, State::Defined | State::Starting) {
-            // A start does not wait for it, and one write tells of both.
-            counts.defined = self.told.defined;
+        if matches!(self.state, VmPhase::Defined | VmPhase::Starting) {
+            // Journal the defined revision only after the start, which saves a write.
+            counts.defined = self.submitted.defined;
         }
-        let is_news = counts != self.told;
-        self.told = counts;
-        is_news.then_some(counts)
+        let has_changed = counts != self.submitted;
+        self.submitted = counts;
+        has_changed.then_some(counts)
     }
 
-    /// What somebody has made of the VM, to be ordered on this host.
-    pub fn poll_order(&mut self, now: Duration) -> Option<Target> {
-        self.drift.poll_order(now)
+    /// Returns adopted drift as the target of a new local override.
+    pub fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
+        self.drift.poll_override(now)
     }
 
-    /// What became of a migration, to be on disk before the next step.
-    pub fn poll_verdict(&mut self) -> Option<Verdict> {
-        self.passage.poll_verdict()
+    /// Returns a migration outcome that must be journaled before the next step.
+    pub fn poll_migration_outcome(&mut self) -> Option<MigrationOutcome> {
+        self.handover.poll_outcome()
     }
 
-    /// What [`Self::poll_verdict`] gave is on disk.
-    pub fn handle_verdict(&mut self, verdict: Verdict) {
-        self.passage.handle_journalled(verdict);
+    /// Records that the result of [`Self::poll_migration_outcome`] is now in the journal.
+    pub fn handle_outcome_journaled(&mut self, outcome: MigrationOutcome) {
+        self.handover.handle_journalled(outcome);
     }
 
-    /// The next task, if it is time for one. The owner is busy until its outcome comes.
-    pub fn poll_task(&mut self) -> Option<Task> {
-        let held = self.trouble.as_ref().is_some_and(|trouble| trouble.until.is_some());
-        let waits = self.is_counting() || self.passage.is_waiting() || self.drift.is_pending();
-        if self.left || waits || held || self.state.is_busy() {
+    /// Returns the next task if one is due. No other task starts until [`Self::handle_outcome`] is
+    /// called.
+    pub fn poll_task(&mut self) -> Option<VmTask> {
+        let backing_off = self.retry.as_ref().is_some_and(|retry| retry.until.is_some());
+        let waits = self.is_journaling() || self.handover.is_waiting() || self.drift.is_pending();
+        if self.unlisted || waits || backing_off || self.state.is_busy() {
             return None;
         }
-        if let Some(errand) = self.errand.take() {
-            self.enter(State::Attending);
-            self.defining = match errand.task {
-                ErrandTask::Adjust { whole: true } => self.desired.revision,
+        if let Some(action) = self.action.take() {
+            self.enter(VmPhase::InAction);
+            self.defining = match action.kind {
+                OneShotKind::LiveUpdate { complete: true } => self.desired.revision,
                 _ => self.counts.defined,
             };
-            return Some(Task::Errand(errand.task, Arc::clone(&self.desired)));
+            return Some(VmTask::Action(action.kind, Arc::clone(&self.desired)));
         }
         let (next, step) = self.state.towards(self.goal());
         self.enter(next);
-        self.rest_if_reached();
+        self.clear_retry_if_settled();
         step.map(|step| self.task(step))
     }
 
-    /// Whether the task in flight has become useless; says so once.
+    /// Returns `true` once when the task in flight should be cancelled.
     pub fn poll_abandon(&mut self) -> bool {
-        let wanted = self.abandon == Abandon::Wanted;
+        let wanted = self.abandon == AbandonState::Wanted;
         if wanted {
-            self.abandon = Abandon::Asked;
+            self.abandon = AbandonState::Requested;
         }
         wanted
     }
 
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let retry = self.trouble.as_ref().and_then(|trouble| trouble.until);
+        let retry = self.retry.as_ref().and_then(|trouble| trouble.until);
         [self.grace_until, retry, self.drift.poll_timeout()].into_iter().flatten().min()
     }
 
@@ -497,158 +501,160 @@ impl Owner {
         &self.desired
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> VmPhase {
         self.state
     }
 
-    /// Whether the VM is known to be where it should be.
+    /// Returns whether the VM is known to be in its target state.
     pub fn is_settled(&self) -> bool {
-        let is_known = !matches!(self.state, State::Unseen | State::Stopping | State::Overdue);
+        let is_known = !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
         is_known && !self.state.is_busy() && self.state.towards(self.goal()).1.is_none()
     }
 
-    /// What the VM does, or did when that was last known, whatever went wrong.
-    pub fn shown(&self) -> VmState {
-        self.shown
+    /// Returns the VM's last known state, ignoring errors.
+    pub fn reported_state(&self) -> VmState {
+        self.reported_state
     }
 
-    /// Whether nothing is known of the VM and a list of all domains would tell.
-    pub fn wants_look(&self) -> bool {
-        self.state == State::Unseen
+    /// Returns whether the VM's state is unknown until the hypervisor is polled.
+    pub fn needs_poll(&self) -> bool {
+        self.state == VmPhase::Unknown
     }
 
-    /// Whether the owner can be forgotten.
+    /// Returns whether the reconciler can be dropped.
     pub fn is_gone(&self) -> bool {
-        self.left && !self.state.is_busy()
+        self.unlisted && !self.state.is_busy()
     }
 
     pub fn observed(&self) -> ObservedVm {
-        let (state, reason) = match &self.trouble {
-            Some(Trouble { kind: TroubleKind::Failed, reason, .. }) => {
+        let (state, reason) = match &self.retry {
+            Some(RetryState { kind: RetryKind::Failed, reason, .. }) => {
                 (VmState::Failed, reason.as_str())
             }
-            Some(Trouble { kind: TroubleKind::Waiting | TroubleKind::Crashed, reason, .. }) => {
-                (self.shown, reason.as_str())
+            Some(RetryState { kind: RetryKind::Waiting | RetryKind::Crashed, reason, .. }) => {
+                (self.reported_state, reason.as_str())
             }
-            _ if self.goal() == Goal::Resume && self.state == State::Absent => {
-                (VmState::Failed, "nothing is left here of what came from its last host")
+            _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
+                (VmState::Failed, "the migrated domain no longer exists on the destination host")
             }
-            _ if self.is_held_off() => (self.shown, UNHEARD),
-            _ if self.state == State::Held => (self.shown, HELD),
-            _ => (self.shown, self.changed.as_str()),
+            _ if self.is_held_off() => (self.reported_state, DISCONNECTED),
+            _ if self.state == VmPhase::Blocked => (self.reported_state, HELD),
+            _ => (self.reported_state, self.drift_message.as_str()),
         };
         ObservedVm {
             id: self.desired.id,
             revision: self.desired.revision,
             state,
-            restarts: self.counted.restarts,
+            restarts: self.journaled.restarts,
             reason: reason.to_owned(),
-            verdict: self.passage.verdict(&self.desired.motion).cloned(),
-            errands: self.counts.errands_ended,
-            errand_failure: self.errand_failure.clone(),
+            migration_outcome: self.handover.outcome(&self.desired.migration_role).cloned(),
+            actions: self.counts.actions_finished,
+            action_failure: self.action_failure.clone(),
             defined: self.counts.defined,
             has_snapshots: self.has_snapshots,
         }
     }
 
-    /// Whether something has to be on disk before the next step.
-    fn is_counting(&self) -> bool {
-        let (on_disk, wanted) = (&self.counted, &self.counts);
-        (on_disk.restarts, on_disk.errands_begun) != (wanted.restarts, wanted.errands_begun)
+    /// Returns whether a journal write must complete before the next step.
+    fn is_journaling(&self) -> bool {
+        let (on_disk, wanted) = (&self.journaled, &self.counts);
+        (on_disk.restarts, on_disk.actions_started) != (wanted.restarts, wanted.actions_started)
     }
 
-    /// The errand to begin, once the VM is where it should be.
-    fn next_errand(&self) -> Option<Errand> {
-        let errand = self.desired.errand.as_ref()?;
-        let is_new = errand.number > self.counts.errands_begun;
+    /// Returns the pending one-shot action once the VM is in its target state.
+    fn next_action(&self) -> Option<OneShotAction> {
+        let action = self.desired.action.as_ref()?;
+        let is_new = action.number > self.counts.actions_started;
         let at_rest = self.has_domain() && self.state.towards(self.goal()).1.is_none();
-        // A snapshot of a guest that ran would bring it back running.
-        (is_new && at_rest && self.hold.is_none()).then(|| errand.clone())
+        // Run no action while the VM is held off: reverting to a live snapshot would start the
+        // guest.
+        (is_new && at_rest && self.hold.is_none()).then(|| action.clone())
     }
 
-    /// Whether it is known to have one, and nothing is being done to it.
+    /// Returns whether the domain is known to exist and no task is in flight.
     fn has_domain(&self) -> bool {
-        matches!(self.state, State::On | State::Paused | State::Held | State::Off | State::Defined)
+        matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked | VmPhase::Off | VmPhase::Defined)
     }
 
-    /// Whether it is off, or about to be, for nothing but the silence of the members.
+    /// Returns whether the VM is being kept off only because the control plane is unreachable.
     fn is_held_off(&self) -> bool {
-        self.hold.is_some() && matches!(self.desired.target, Target::Running | Target::Paused)
+        self.hold.is_some() && matches!(self.desired.target, TargetState::Running | TargetState::Paused)
     }
 
-    fn handle_errand_ended(&mut self, outcome: Outcome) {
-        self.state = State::Unseen;
-        self.counts.errands_ended = self.counts.errands_begun;
+    fn handle_action_ended(&mut self, outcome: TaskOutcome) {
+        self.state = VmPhase::Unknown;
+        self.counts.actions_finished = self.counts.actions_started;
         match outcome {
-            Outcome::Done => self.counts.defined = self.defining,
-            Outcome::Reverted(revision) => self.counts.defined = revision,
+            TaskOutcome::Done => self.counts.defined = self.defining,
+            TaskOutcome::Reverted(revision) => self.counts.defined = revision,
             _ => {}
         }
-        self.errand_failure = match outcome {
-            Outcome::Done | Outcome::Reverted(_) => String::new(),
-            Outcome::Refused(reason) | Outcome::Unavailable(reason) => cut(reason),
-            Outcome::NotFound => "its domain vanished".to_owned(),
-            Outcome::Unreachable | Outcome::Abandoned => INTERRUPTED.to_owned(),
+        self.action_failure = match outcome {
+            TaskOutcome::Done | TaskOutcome::Reverted(_) => String::new(),
+            TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => truncate_reason(reason),
+            TaskOutcome::NotFound => "the domain no longer exists".to_owned(),
+            TaskOutcome::Unreachable | TaskOutcome::Abandoned => INTERRUPTED.to_owned(),
         };
     }
 
-    fn goal(&self) -> Goal {
+    fn goal(&self) -> VmGoal {
         let mode = match (self.desired.stop_mode, self.hold) {
             (StopMode::Force, _) | (_, Some(StopMode::Force)) => StopMode::Force,
-            // What differs in patience does not differ in what is to be done.
+            // The length of the grace period does not affect the steps.
             _ => StopMode::Graceful,
         };
         let goal = match (self.desired.target, self.hold) {
-            (Target::Absent, _) => Goal::Remove(mode),
-            (Target::Stopped, _) => Goal::Stop(mode),
-            // A paused guest has its disk open, and whoever lets it go on does not ask first.
-            (Target::Running | Target::Paused, Some(held)) => Goal::Stop(held),
-            (Target::Paused, None) => Goal::Pause,
-            (Target::Running, None) if self.desired.restarts > self.counted.restarts => {
-                Goal::Restart(mode)
+            (TargetState::Absent, _) => VmGoal::Remove(mode),
+            (TargetState::Stopped, _) => VmGoal::Stop(mode),
+            // Stop a paused guest too: it has its disks open and could be resumed outside NovaCron.
+            (TargetState::Running | TargetState::Paused, Some(held)) => VmGoal::Stop(held),
+            (TargetState::Paused, None) => VmGoal::Pause,
+            (TargetState::Running, None) if self.desired.restarts > self.journaled.restarts => {
+                VmGoal::Restart(mode)
             }
-            (Target::Running, None) => Goal::Run,
+            (TargetState::Running, None) => VmGoal::Run,
         };
-        let is_up = matches!(self.state, State::On | State::Paused | State::Held);
+        let is_up = matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked);
         let is_missing =
-            self.state == State::Absent && self.passage.has_landed(&self.desired.motion);
-        match self.passage.goal(&self.desired.motion, goal) {
-            // One that is made anew only to be off would have its last host remove the only disks that there are.
-            Goal::Stop(_) | Goal::Restart(_) | Goal::Pause if is_missing => Goal::Resume,
-            // It is not sent either: what may not run ends first, and its journey after it.
-            Goal::Leave if is_up && self.hold == Some(StopMode::Force) => goal,
+            self.state == VmPhase::Absent && self.handover.was_received(&self.desired.migration_role);
+        match self.handover.goal(&self.desired.migration_role, goal) {
+            // Never recreate a migrated VM that is missing. Reporting it as stopped would make the
+            // source delete the only real disks.
+            VmGoal::Stop(_) | VmGoal::Restart(_) | VmGoal::Pause if is_missing => VmGoal::Resume,
+            // A VM without a lease is forced off before its migration is resolved.
+            VmGoal::Migrate if is_up && self.hold == Some(StopMode::Force) => goal,
             goal => goal,
         }
     }
 
-    fn settle(&mut self, now: Duration, fact: Fact) {
-        let next = self.state.after(fact);
+    fn apply_event(&mut self, now: Duration, event: VmEvent) {
+        let next = self.state.after(event);
         self.enter(next);
-        self.on_since = (next == State::On).then(|| self.on_since.unwrap_or(now));
-        // One that may not run is stopped as its hold says, however somebody had it stopped before.
+        self.on_since = (next == VmPhase::On).then(|| self.on_since.unwrap_or(now));
+        // A hold's stop mode takes precedence over the mode of the last stop request.
         let mode = self.hold.filter(|_| self.is_held_off()).unwrap_or(self.desired.stop_mode);
         let grace_over = now + Duration::from(mode.grace());
         self.grace_until =
-            (next == State::Stopping).then(|| self.grace_until.unwrap_or(grace_over));
-        self.rest_if_reached();
+            (next == VmPhase::Stopping).then(|| self.grace_until.unwrap_or(grace_over));
+        self.clear_retry_if_settled();
     }
 
-    fn enter(&mut self, next: State) {
+    fn enter(&mut self, next: VmPhase) {
         self.state = next;
-        self.is_comparing &= !next.is_busy();
-        if matches!(next, State::Absent | State::Gone | State::Removed) {
-            self.changed.clear();
+        self.is_checking_drift &= !next.is_busy();
+        if matches!(next, VmPhase::Absent | VmPhase::Migrated | VmPhase::Removed) {
+            self.drift_message.clear();
         }
-        if next == State::Removed {
-            self.passage.handle_removed();
+        if next == VmPhase::Removed {
+            self.handover.handle_removed();
         }
-        self.shown = shown_as(next, self.desired.target).unwrap_or(self.shown);
+        self.reported_state = reported_as(next, self.desired.target).unwrap_or(self.reported_state);
     }
 
-    /// Forgets trouble once there is nothing left to do.
-    fn rest_if_reached(&mut self) {
+    /// Clears the error and backoff once the VM is in its target state.
+    fn clear_retry_if_settled(&mut self) {
         if self.is_settled() {
-            self.trouble = None;
+            self.retry = None;
             self.attempts = 0;
         }
     }
@@ -657,87 +663,88 @@ impl Owner {
         if up_for >= STEADY_AFTER {
             self.crashes = 0;
         }
-        let (first, longest) = CRASHED_WAIT;
-        let until = now + doubled(first, self.crashes, longest);
+        let (first, longest) = CRASHED_BACKOFF;
+        let until = now + backoff(first, self.crashes, longest);
         self.crashes = self.crashes.saturating_add(1);
-        self.trouble = Some(Trouble {
-            kind: TroubleKind::Crashed,
+        self.retry = Some(RetryState {
+            kind: RetryKind::Crashed,
             step: None,
-            reason: format!("{}, and it is started again", self.ending.as_str()),
+            reason: format!("{}; restarting the VM", self.shutoff_reason.as_str()),
             until: Some(until),
         });
     }
 
-    fn trouble(&mut self, now: Duration, kind: TroubleKind, step: Option<Step>, reason: String) {
+    fn schedule_retry(&mut self, now: Duration, kind: RetryKind, step: Option<VmStep>, reason: String) {
         let (first, longest) = match kind {
-            TroubleKind::Failed => FAILED_WAIT,
-            TroubleKind::Waiting | TroubleKind::Crashed => WAITING_WAIT,
+            RetryKind::Failed => FAILED_BACKOFF,
+            RetryKind::Waiting | RetryKind::Crashed => WAITING_BACKOFF,
         };
-        let until = now + doubled(first, self.attempts, longest);
+        let until = now + backoff(first, self.attempts, longest);
         self.attempts = self.attempts.saturating_add(1);
-        self.trouble = Some(Trouble { kind, step, reason: cut(reason), until: Some(until) });
+        self.retry = Some(RetryState { kind, step, reason: truncate_reason(reason), until: Some(until) });
     }
 
-    fn task(&mut self, step: Step) -> Task {
+    fn task(&mut self, step: VmStep) -> VmTask {
         match step {
-            Step::Prepare => Task::Prepare(Arc::clone(&self.desired)),
-            Step::Define => {
+            VmStep::Prepare => VmTask::Prepare(Arc::clone(&self.desired)),
+            VmStep::Define => {
                 self.defining = self.desired.revision;
-                Task::Define(Arc::clone(&self.desired))
+                VmTask::Define(Arc::clone(&self.desired))
             }
-            Step::Pause => Task::Pause,
-            Step::Start => Task::Start,
-            Step::Shutdown => Task::Shutdown,
-            Step::Destroy => Task::Destroy,
-            Step::Remove => Task::Remove(Arc::clone(&self.desired)),
-            Step::Leave => Task::Leave(Arc::clone(&self.desired)),
-            Step::Tell => Task::Tell(Arc::clone(&self.desired)),
-            Step::Resume => Task::Resume,
+            VmStep::Pause => VmTask::Pause,
+            VmStep::Start => VmTask::Start,
+            VmStep::Shutdown => VmTask::Shutdown,
+            VmStep::Destroy => VmTask::Destroy,
+            VmStep::Remove => VmTask::Remove(Arc::clone(&self.desired)),
+            VmStep::Migrate => VmTask::Migrate(Arc::clone(&self.desired)),
+            VmStep::Confirm => VmTask::Confirm(Arc::clone(&self.desired)),
+            VmStep::Resume => VmTask::Resume,
         }
     }
 }
 
-const fn step_in_flight(state: State) -> Option<Step> {
+const fn step_in_flight(state: VmPhase) -> Option<VmStep> {
     match state {
-        State::Preparing => Some(Step::Prepare),
-        State::Defining => Some(Step::Define),
-        State::Starting => Some(Step::Start),
-        State::Pressing => Some(Step::Shutdown),
-        State::Destroying => Some(Step::Destroy),
-        State::Removing => Some(Step::Remove),
-        State::Leaving => Some(Step::Leave),
-        State::Resuming => Some(Step::Resume),
-        State::Telling => Some(Step::Tell),
-        State::Pausing => Some(Step::Pause),
+        VmPhase::Preparing => Some(VmStep::Prepare),
+        VmPhase::Defining => Some(VmStep::Define),
+        VmPhase::Starting => Some(VmStep::Start),
+        VmPhase::Signalling => Some(VmStep::Shutdown),
+        VmPhase::Destroying => Some(VmStep::Destroy),
+        VmPhase::Removing => Some(VmStep::Remove),
+        VmPhase::Migrating => Some(VmStep::Migrate),
+        VmPhase::Resuming => Some(VmStep::Resume),
+        VmPhase::Confirming => Some(VmStep::Confirm),
+        VmPhase::Pausing => Some(VmStep::Pause),
         _ => None,
     }
 }
 
-/// What is reported of a state; `None` where the last certain state stands.
-const fn shown_as(state: State, target: Target) -> Option<VmState> {
+/// Maps a reconciler state to the reported state; `None` keeps the previous one.
+const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
     Some(match state {
-        State::Unseen | State::Leaving | State::Attending => return None,
-        // Its guest runs on elsewhere, which nobody is told before the journal has it.
-        State::Gone | State::Telling => return None,
-        State::Removed if matches!(target, Target::Absent) => VmState::Absent,
-        // Without a domain there may still be files, and nobody asks for them once it is absent.
-        State::Absent if matches!(target, Target::Absent) => VmState::Stopped,
-        State::Absent | State::Removed => VmState::Preparing,
-        State::Preparing | State::Prepared | State::Defining => VmState::Preparing,
-        // It is about to run, and only then stops.
-        State::Starting if matches!(target, Target::Stopped) => VmState::Stopping,
-        State::Defined | State::Off | State::Starting | State::Removing => VmState::Stopped,
-        State::On | State::Pausing => VmState::Running,
-        State::Paused | State::Resuming | State::Held => VmState::Paused,
-        State::Pressing | State::Stopping | State::Overdue | State::Destroying => VmState::Stopping,
+        VmPhase::Unknown | VmPhase::Migrating | VmPhase::InAction => return None,
+        // The guest runs on the destination, which must not be reported before the outcome is
+        // journaled.
+        VmPhase::Migrated | VmPhase::Confirming => return None,
+        VmPhase::Removed if matches!(target, TargetState::Absent) => VmState::Absent,
+        // Files may remain without a domain. Reporting `Absent` now would leak them.
+        VmPhase::Absent if matches!(target, TargetState::Absent) => VmState::Stopped,
+        VmPhase::Absent | VmPhase::Removed => VmState::Preparing,
+        VmPhase::Preparing | VmPhase::Prepared | VmPhase::Defining => VmState::Preparing,
+        // A start in flight completes before the VM can be stopped.
+        VmPhase::Starting if matches!(target, TargetState::Stopped) => VmState::Stopping,
+        VmPhase::Defined | VmPhase::Off | VmPhase::Starting | VmPhase::Removing => VmState::Stopped,
+        VmPhase::On | VmPhase::Pausing => VmState::Running,
+        VmPhase::Paused | VmPhase::Resuming | VmPhase::Blocked => VmState::Paused,
+        VmPhase::Signalling | VmPhase::Stopping | VmPhase::Overdue | VmPhase::Destroying => VmState::Stopping,
     })
 }
 
-fn doubled(first: Duration, times: u32, longest: Duration) -> Duration {
+fn backoff(first: Duration, times: u32, longest: Duration) -> Duration {
     first.saturating_mul(1_u32.checked_shl(times).unwrap_or(u32::MAX)).min(longest)
 }
 
-fn cut(mut text: String) -> String {
+fn truncate_reason(mut text: String) -> String {
     if text.len() > TEXT_LEN_MAX {
         let end = (0..=TEXT_LEN_MAX).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
         text.truncate(end);

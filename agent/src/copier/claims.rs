@@ -1,5 +1,5 @@
-//! Who works on the disks of which VM. Copies for other hosts give way to everything that is asked of the VM; a clone
-//! does not, and what would disturb it waits.
+//! Per-VM locks on disks. A replication copy is cancelled by any other operation on the VM. A clone
+//! is not, so conflicting operations wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -8,111 +8,114 @@ use std::time::Duration;
 use novacron_protocol::VmId;
 use tokio_util::sync::CancellationToken;
 
-/// All of this host.
+/// The disk claims of all VMs on this host.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Claims(Arc<Shared>);
+pub(crate) struct DiskClaims(Arc<SharedClaims>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    claims: Mutex<All>,
+struct SharedClaims {
+    claims: Mutex<ClaimTable>,
     released: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct All {
+struct ClaimTable {
     /// VMs that are being cloned.
     cloned: BTreeSet<VmId>,
-    /// VMs that are being copied for other hosts, each with what gives that up.
+    /// VMs with a replication copy in progress, and the token that cancels it.
     copied: BTreeMap<VmId, CancellationToken>,
-    /// VMs that something else is done to, and how many such things.
+    /// Number of other operations in progress per VM.
     held: BTreeMap<VmId, u32>,
 }
 
-/// Ends when it is dropped.
+/// A claim on one VM's disks, released on drop.
 #[derive(Debug)]
-pub(crate) struct Claim {
-    claims: Claims,
+pub(crate) struct DiskClaim {
+    claims: DiskClaims,
     vm: VmId,
-    kind: Kind,
+    kind: ClaimKind,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum ClaimKind {
     Clone,
     Copy,
     Hold,
 }
 
-/// How long a copy that was given up may take to end: libvirt parts disks within 10 s or not at all.
-const END_WITHIN: Duration = Duration::from_secs(15);
+/// Time allowed for a cancelled copy to end. libvirt detaches a mirror within 10 s or not at all.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Claims {
+impl DiskClaims {
     /// Whether `vm` is being cloned.
     pub(crate) fn is_cloned(&self, vm: VmId) -> bool {
         self.all().cloned.contains(&vm)
     }
 
-    /// The disks of `vm` are being cloned; `None` when they are already. Waits for a copy that gives way.
-    pub(crate) fn clone_from(&self, vm: VmId) -> Option<Claim> {
+    /// Claims `vm` as the source of a clone, after cancelling any replication copy. Returns `None`
+    /// if it is already being cloned.
+    pub(crate) fn clone_from(&self, vm: VmId) -> Option<DiskClaim> {
         if !self.all().cloned.insert(vm) {
             return None;
         }
         self.end_copy(vm);
-        Some(self.claim(vm, Kind::Clone))
+        Some(self.claim(vm, ClaimKind::Clone))
     }
 
-    /// The disks of `vm` are being copied until `given_up`; `None` when something else is done to them.
-    pub(crate) fn copy(&self, vm: VmId, given_up: &CancellationToken) -> Option<Claim> {
+    /// Claims `vm` for a replication copy that `cancellation` can cancel. Returns `None` if its
+    /// disks are already claimed.
+    pub(crate) fn copy(&self, vm: VmId, cancellation: &CancellationToken) -> Option<DiskClaim> {
         let mut all = self.all();
         if all.cloned.contains(&vm) || all.held.contains_key(&vm) || all.copied.contains_key(&vm) {
             return None;
         }
-        all.copied.insert(vm, given_up.clone());
-        Some(self.claim(vm, Kind::Copy))
+        all.copied.insert(vm, cancellation.clone());
+        Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// No copy of `vm` begins until this ends; `None` when one is being made. Whatever else is done to the VM does not
-    /// matter: only files of copies are touched.
-    pub(crate) fn between_copies(&self, vm: VmId) -> Option<Claim> {
+    /// Blocks new replication copies of `vm` so that old copy files can be removed. Returns `None`
+    /// if a copy is in progress; other claims do not conflict.
+    pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
         let mut all = self.all();
         if all.copied.contains_key(&vm) {
             return None;
         }
         all.copied.insert(vm, CancellationToken::new());
-        Some(self.claim(vm, Kind::Copy))
+        Some(self.claim(vm, ClaimKind::Copy))
     }
 
-    /// Something is done to `vm` that no copy may disturb. Waits for one that gives way.
-    pub(crate) fn hold(&self, vm: VmId) -> Claim {
+    /// Claims `vm` for an operation that excludes replication copies. Cancels a running copy and
+    /// waits for it to end.
+    pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
         *self.all().held.entry(vm).or_default() += 1;
         self.end_copy(vm);
-        self.claim(vm, Kind::Hold)
+        self.claim(vm, ClaimKind::Hold)
     }
 
-    fn claim(&self, vm: VmId, kind: Kind) -> Claim {
-        Claim { claims: self.clone(), vm, kind }
+    fn claim(&self, vm: VmId, kind: ClaimKind) -> DiskClaim {
+        DiskClaim { claims: self.clone(), vm, kind }
     }
 
     fn end_copy(&self, vm: VmId) {
         let all = self.all();
-        let Some(given_up) = all.copied.get(&vm) else { return };
-        given_up.cancel();
-        let is_copied = |all: &mut All| all.copied.contains_key(&vm);
-        drop(self.0.released.wait_timeout_while(all, END_WITHIN, is_copied));
+        let Some(cancellation) = all.copied.get(&vm) else { return };
+        cancellation.cancel();
+        let is_copied = |all: &mut ClaimTable| all.copied.contains_key(&vm);
+        drop(self.0.released.wait_timeout_while(all, CANCEL_TIMEOUT, is_copied));
     }
 
-    fn all(&self) -> MutexGuard<'_, All> {
+    fn all(&self) -> MutexGuard<'_, ClaimTable> {
         self.0.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Claim {
+impl Drop for DiskClaim {
     fn drop(&mut self) {
         let mut all = self.claims.all();
         match self.kind {
-            Kind::Clone => drop(all.cloned.remove(&self.vm)),
-            Kind::Copy => drop(all.copied.remove(&self.vm)),
-            Kind::Hold => {
+            ClaimKind::Clone => drop(all.cloned.remove(&self.vm)),
+            ClaimKind::Copy => drop(all.copied.remove(&self.vm)),
+            ClaimKind::Hold => {
                 let left = all.held.get(&self.vm).map_or(0, |count| count - 1);
                 match left {
                     0 => drop(all.held.remove(&self.vm)),
@@ -130,16 +133,16 @@ mod tests {
     use crate::testing::vm_id;
 
     #[test]
-    fn a_copy_gives_way_to_everything_and_begins_when_nothing_is_done() {
-        let (claims, vm) = (Claims::default(), vm_id(1));
-        for disturb in [Claims::hold as fn(&Claims, VmId) -> Claim, |claims, vm| {
+    fn replication_copy_yields_to_every_other_claim() {
+        let (claims, vm) = (DiskClaims::default(), vm_id(1));
+        for disturb in [DiskClaims::hold as fn(&DiskClaims, VmId) -> DiskClaim, |claims, vm| {
             claims.clone_from(vm).unwrap()
         }] {
-            let given_up = CancellationToken::new();
-            let copy = claims.copy(vm, &given_up).unwrap();
-            assert!(claims.copy(vm, &given_up).is_none(), "one copy at a time");
+            let cancellation = CancellationToken::new();
+            let copy = claims.copy(vm, &cancellation).unwrap();
+            assert!(claims.copy(vm, &cancellation).is_none(), "one copy at a time");
             let copying = std::thread::spawn(move || {
-                while !given_up.is_cancelled() {
+                while !cancellation.is_cancelled() {
                     std::thread::yield_now();
                 }
                 drop(copy);
@@ -151,7 +154,7 @@ mod tests {
         }
         let (first, second) = (claims.hold(vm), claims.hold(vm));
         drop(first);
-        assert!(claims.copy(vm, &CancellationToken::new()).is_none(), "the second lasts");
+        assert!(claims.copy(vm, &CancellationToken::new()).is_none(), "the second claim is still held");
         drop(second);
         assert!(claims.copy(vm, &CancellationToken::new()).is_some());
     }

@@ -1,5 +1,6 @@
-//! A watchdog device, which resets the machine unless it is fed: the last fence, for a guard or a kernel that hangs and
-//! for a guest that no signal ends. The kernel's `Documentation/watchdog/watchdog-api.rst` has the interface.
+//! Hardware watchdog that resets the machine unless it is fed. It is the last resort when the
+//! fencer or the kernel hangs, or a guest cannot be killed. See the kernel's
+//! `Documentation/watchdog/watchdog-api.rst`.
 
 use std::ffi::c_int;
 use std::fs::File;
@@ -9,16 +10,18 @@ use std::time::Duration;
 
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
-/// From the last meal to the reset. Enough for systemd to replace a guard that hangs, and less than what is left of a
-/// lease that is being renewed.
+/// Time from the last feed to the reset. Long enough for systemd to restart a hung fencer, and
+/// shorter than the remaining time of a regularly renewed lease.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// Guests are killed so much sooner where there is one: they have to be gone before the reset, also on a busy host.
+/// With a watchdog, guests are killed this much earlier, so that they exit before the reset even on
+/// a busy host.
 pub(super) const KILL_SOONER: Duration = Duration::from_secs(2);
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<c_int>(b'W', 6);
-/// Written last, it has the device stop when it is closed. Any other byte feeds it.
+/// Written before close, this byte disarms the watchdog. Any other byte feeds it.
 const MAGIC_CLOSE: &[u8] = b"V";
 
-/// One that is dropped, as by a guard that dies, is fed once more by the kernel and counts on.
+/// A watchdog device. If it is dropped without being disarmed, the kernel feeds it once and it
+/// stays armed.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     path: PathBuf,
@@ -27,12 +30,13 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// It counts from its first meal on.
+    /// Creates a handle. The first feed arms the device.
     pub(super) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), device: None, has_failed: false }
     }
 
-    /// A device that does not work is no reason to stop guarding, and is tried again: its driver may come late.
+    /// Feeds the watchdog. A failure is logged and retried on the next call, because the driver may
+    /// load late.
     pub(super) fn feed(&mut self) {
         let fed = match &mut self.device {
             Some(device) => device.write_all(b"."),
@@ -40,40 +44,40 @@ impl Watchdog {
         };
         let had_failed = std::mem::replace(&mut self.has_failed, fed.is_err());
         if let (Err(error), false) = (fed, had_failed) {
-            tracing::error!(path = %self.path.display(), %error, "cannot use the watchdog; guards without it");
+            tracing::error!(path = %self.path.display(), %error, "cannot use the watchdog; fencing continues without it");
         }
     }
 
-    /// Has it stop counting, where its driver allows that.
+    /// Disarms the watchdog, if its driver allows that.
     pub(super) fn disarm(self) -> io::Result<()> {
         self.device.map_or(Ok(()), |mut device| device.write_all(MAGIC_CLOSE))
     }
 
     fn open(&mut self) -> io::Result<()> {
         let mut device = File::options().write(true).open(&self.path)?;
-        let refusal = match set_timeout(&device) {
+        let rejection = match set_timeout(&device) {
             Ok(timeout) if timeout == TIMEOUT => {
-                tracing::info!(path = %self.path.display(), ?timeout, "the watchdog counts");
+                tracing::info!(path = %self.path.display(), ?timeout, "watchdog armed");
                 self.device = Some(device);
                 return Ok(());
             }
-            Ok(timeout) => format!("it waits {timeout:?}"),
+            Ok(timeout) => format!("the device chose {timeout:?}"),
             Err(error) => error.to_string(),
         };
-        // To open it has started it.
+        // Opening the device armed it, so disarm it again.
         device.write_all(MAGIC_CLOSE)?;
-        Err(io::Error::other(format!("cannot be set to {TIMEOUT:?}: {refusal}")))
+        Err(io::Error::other(format!("cannot set watchdog timeout to {TIMEOUT:?}: {rejection}")))
     }
 }
 
-/// Whether the kernel calls a watchdog so. Anything else, a disk for one, must not be written to.
+/// Whether `path` names a watchdog device. Prevents writing to another device, such as a disk.
 pub(crate) fn is_watchdog(path: &Path) -> bool {
     let number = path.to_str().and_then(|path| path.strip_prefix("/dev/watchdog"));
     number.is_some_and(|number| number.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
-/// Gives what the device has made of it.
-#[expect(unsafe_code, reason = "the kernel takes it in no other way")]
+/// Sets the watchdog timeout and returns the value that the device applied.
+#[expect(unsafe_code, reason = "the timeout can only be set by ioctl")]
 fn set_timeout(device: &File) -> io::Result<Duration> {
     let mut seconds = TIMEOUT.as_secs() as c_int;
     // SAFETY: this request reads and writes one `int`.

@@ -1,4 +1,4 @@
-//! What a domain is defined from, in brief: enough to tell which parts of it somebody has changed.
+//! Digests of a domain definition, used to detect which parts were changed outside NovaCron.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,26 @@ use roxmltree::{Document, Node};
 
 use super::xml::{element, elements};
 
-/// A digest for each kind of part, by its tag in libvirt's XML: `memory`, `disk`, `interface`; and for each kind that can
-/// be plugged into a guest alone, as by `virsh --live`: `live disk`.
+/// One digest per element type in libvirt's XML (`memory`, `disk`, `interface`), and one per type
+/// that can be hot-plugged with `virsh --live` (`live disk`).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Definition(BTreeMap<String, Digest>);
+pub struct DefinitionDigest(BTreeMap<String, Digest>);
 
-/// Where we keep notes of our own; holds no part of the machine.
+/// Element that holds the agent's own annotations; ignored when comparing definitions.
 const METADATA: &str = "metadata";
 const DEVICES: &str = "devices";
 const LIVE: &str = "live ";
-/// Devices that a guest takes while it runs, with the element and attribute that tell one from another; without those
-/// they are counted. Much else in them is the hypervisor's own business, and changes by itself.
+/// Hot-pluggable device types, with the child element and attribute that identify a device. Devices
+/// without them are only counted. Other details are ignored because libvirt changes them at run
+/// time.
 const PLUGGED: [(&str, &str, &str); 3] =
     [("disk", "target", "dev"), ("hostdev", "alias", "name"), ("interface", "mac", "address")];
 
-impl Definition {
-    /// Of XML as libvirt writes it, which writes the same of what has not changed.
+impl DefinitionDigest {
+    /// Digests domain XML from libvirt, whose output is stable for unchanged parts.
+    ///
+    /// # Errors
+    /// If `xml` is malformed.
     pub fn of(xml: &str) -> Result<Self, roxmltree::Error> {
         let document = Document::parse(xml)?;
         let is_device = |part: &Node<'_, '_>| part.tag_name().name() == DEVICES;
@@ -39,7 +43,11 @@ impl Definition {
         Ok(Self(digests.collect()))
     }
 
-    /// With the CPUs and devices of a guest, by its own XML or by that which it will be started from.
+    /// Adds digests of the vCPUs and hot-pluggable devices in the guest's live XML, or in the XML
+    /// that it will start from.
+    ///
+    /// # Errors
+    /// If `xml` is malformed.
     pub fn with_guest(mut self, xml: &str) -> Result<Self, roxmltree::Error> {
         let document = Document::parse(xml)?;
         let domain = document.root_element();
@@ -59,7 +67,8 @@ impl Definition {
         Ok(self)
     }
 
-    /// Tags of the parts that are not what they were in `before`; those of a guest where both know of one.
+    /// Returns the tags of the parts that differ from `before`. Live parts are compared only if
+    /// both sides have them.
     pub fn changes_since<'a>(&'a self, before: &'a Self) -> Vec<&'a str> {
         let tags = self.0.keys().chain(before.0.keys().filter(|tag| !self.0.contains_key(*tag)));
         let has_changed = |tag: &&String| match (self.0.get(*tag), before.0.get(*tag)) {
@@ -74,12 +83,12 @@ impl Definition {
 mod tests {
     use super::*;
 
-    fn definition(memory: u32, devices: &str) -> Definition {
+    fn definition(memory: u32, devices: &str) -> DefinitionDigest {
         let xml = format!(
             "<domain type='kvm'>\n  <metadata>{memory}{devices}</metadata>\n  <memory unit='KiB'>{memory}</memory>\n  \
              <devices>\n    <disk><source file='/a'/></disk>\n    {devices}\n  </devices>\n</domain>"
         );
-        Definition::of(&xml).unwrap()
+        DefinitionDigest::of(&xml).unwrap()
     }
 
     #[test]
@@ -89,11 +98,11 @@ mod tests {
         assert_eq!(definition(2, "<interface/>").changes_since(&before), ["memory"]);
         let other = definition(1, "<disk><source file='/b'/></disk><hostdev/>");
         assert_eq!(other.changes_since(&before), ["disk", "hostdev", "interface"]);
-        assert!(Definition::of("<domain").is_err());
+        assert!(DefinitionDigest::of("<domain").is_err());
     }
 
     #[test]
-    fn of_a_guest_it_counts_what_is_plugged_in_and_not_what_libvirt_adds_to_that() {
+    fn live_digest_covers_hotplug_but_not_runtime_details() {
         let bare = definition(1, "");
         let guest = |cpus: &str, devices: &str| {
             let xml = format!("<domain>{cpus}<devices>{devices}</devices></domain>");
@@ -105,7 +114,7 @@ mod tests {
         assert_eq!(started.changes_since(&before), Vec::<&str>::new());
         let other = guest("<vcpu current='1'>2</vcpu>", "<hostdev/>");
         assert_eq!(other.changes_since(&before), ["live disk", "live hostdev", "live vcpu"]);
-        assert_eq!(bare.changes_since(&before), Vec::<&str>::new(), "it is off");
-        assert_eq!(before.changes_since(&bare), Vec::<&str>::new(), "nothing was noted of it");
+        assert_eq!(bare.changes_since(&before), Vec::<&str>::new(), "the domain is off");
+        assert_eq!(before.changes_since(&bare), Vec::<&str>::new(), "no live digest was recorded");
     }
 }

@@ -1,38 +1,38 @@
-//! All that a domain is made from, as far as this host has it: paths instead of images, links
-//! instead of wishes.
+//! The host-local description of a domain, with images resolved to paths and networks to links.
 
 use std::path::PathBuf;
 
 use novacron_protocol::vm::{
-    CardModel, DiskBus, DiskCache, Display, Firmware, LocalName, MacAddress,
+    NicModel, DiskBus, DiskCache, DisplayKind, Firmware, LocalName, MacAddress,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
-/// What a domain is defined from.
+/// Input for rendering a domain's XML.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DomainSpec {
     pub vm: VmId,
     pub name: Name,
     pub revision: Generation,
     pub cpus: VcpuCount,
-    /// As many as it can be given while it runs.
+    /// Maximum number of vCPUs that can be hot-plugged.
     pub cpus_max: VcpuCount,
     pub memory: ByteCount,
-    /// As much as it can be given while it runs.
+    /// Maximum memory that the balloon can give the running guest.
     pub memory_max: ByteCount,
     pub cpu_model: Option<LocalName>,
     pub machine: Option<LocalName>,
     pub firmware: Firmware,
-    /// Where the variables of its UEFI are. The hypervisor begins the file when there is none.
+    /// Path of the UEFI variable store. The hypervisor creates the file if it is missing.
     pub nvram: Option<PathBuf>,
-    pub display: Display,
+    pub display: DisplayKind,
     pub kernel: Option<KernelBoot>,
-    /// The root disk first.
+    /// The domain's disks, starting with the root disk.
     pub disks: Vec<DomainDisk>,
-    /// Disks of its own that it should not have any more. What else it has, somebody else has attached.
-    pub leaving: Vec<PathBuf>,
-    pub cards: Vec<DomainCard>,
-    /// Where the serial console is written to; `None` has no console.
+    /// Managed disks to detach. Any other extra disk was attached outside NovaCron and is left
+    /// alone.
+    pub detaching: Vec<PathBuf>,
+    pub nics: Vec<DomainNic>,
+    /// Log file for the serial console, or `None` for no console.
     pub console_log: Option<PathBuf>,
 }
 
@@ -50,48 +50,48 @@ pub struct DomainDisk {
     pub path: PathBuf,
     pub bus: DiskBus,
     pub cache: DiskCache,
-    /// The guest finds the disk by it.
+    /// Name exposed to the guest as the disk's serial number.
     pub name: Option<Name>,
-    /// What the guest should see, where somebody said so.
+    /// Virtual size, if the spec sets one.
     pub size: Option<ByteCount>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskKind {
-    /// The VM's own, in qcow2.
-    Own,
-    /// What the guest is told at its first boot. Raw, read-only.
+    /// A writable qcow2 disk owned by the VM.
+    Writable,
+    /// The cloud-init seed image. Raw and read-only.
     Seed,
-    /// A CD in its drive. Raw, read-only, shared with other VMs.
+    /// A CD image. Raw, read-only and shared with other VMs.
     Cd,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DomainCard {
+pub struct DomainNic {
     pub mac: MacAddress,
-    pub link: CardLink,
+    pub link: NicLink,
     pub vlan: Option<u16>,
-    pub model: CardModel,
+    pub model: NicModel,
 }
 
-/// What a card is plugged into.
+/// The host network that a NIC attaches to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CardLink {
-    /// What the driver finds to be this host's default.
+pub enum NicLink {
+    /// This host's default network, as resolved by the driver.
     HostDefault,
     Bridge(LocalName),
-    /// A bridge of Open vSwitch.
+    /// An Open vSwitch bridge.
     OpenVswitch(LocalName),
-    /// A network of libvirt.
+    /// A libvirt network.
     Network(LocalName),
-    /// QEMU's own: the guest gets out, and nobody gets in.
+    /// QEMU user-mode networking: outbound connections only.
     User,
 }
 
 impl DomainSpec {
-    /// The barest machine of that size.
+    /// Creates a minimal domain with no disks or NICs.
     pub fn new(vm: VmId, cpus: VcpuCount, memory: ByteCount) -> Self {
-        let name = format!("vm-{vm}").parse().expect("39 characters of an id");
+        let name = format!("vm-{vm}").parse().expect("`vm-` and a UUID form a valid name");
         Self {
             vm,
             name,
@@ -104,27 +104,27 @@ impl DomainSpec {
             machine: None,
             firmware: Firmware::default(),
             nvram: None,
-            display: Display::default(),
+            display: DisplayKind::default(),
             kernel: None,
             disks: Vec::new(),
-            leaving: Vec::new(),
-            cards: Vec::new(),
+            detaching: Vec::new(),
+            nics: Vec::new(),
             console_log: None,
         }
     }
 
-    /// A domain that only finds out whether guests run: its firmware finds nothing to boot.
+    /// Creates a diskless domain for probing whether KVM works.
     pub(crate) fn probe(vm: VmId) -> Self {
-        let name = format!("novacron-probe-{vm}").parse().expect("51 characters of an id");
+        let name = format!("novacron-probe-{vm}").parse().expect("the prefix and a UUID form a valid name");
         Self { name, ..Self::new(vm, VcpuCount(1), ByteCount::mib(32)) }
     }
 }
 
 impl DomainDisk {
-    /// The VM's own disk at `path`, attached as usual.
-    pub fn own(path: PathBuf) -> Self {
+    /// Creates a writable disk at `path` with the default bus and cache mode.
+    pub fn writable(path: PathBuf) -> Self {
         Self {
-            kind: DiskKind::Own,
+            kind: DiskKind::Writable,
             path,
             bus: DiskBus::default(),
             cache: DiskCache::default(),

@@ -1,31 +1,31 @@
-//! A domain's XML, as libvirt's "Domain XML format" describes it.
+//! Renders domain XML; see libvirt's "Domain XML format".
 
 use std::collections::BTreeSet;
 
 use novacron_protocol::Name;
-use novacron_protocol::vm::{CardModel, DiskBus, DiskCache, Display, Firmware, serial_of};
+use novacron_protocol::vm::{NicModel, DiskBus, DiskCache, DisplayKind, Firmware, serial_of};
 
-use super::domain::{CardLink, DiskKind, DomainCard, DomainDisk, DomainSpec};
-use super::xml::Xml;
+use super::domain::{NicLink, DiskKind, DomainNic, DomainDisk, DomainSpec};
+use super::xml::XmlWriter;
 
-/// What kind of domain libvirt makes.
+/// The `type` attribute of a libvirt domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DomainType {
     Kvm,
-    /// QEMU's own emulation.
+    /// QEMU's software emulation.
     Tcg,
-    /// Of `test:///`: nothing runs.
+    /// libvirt's `test:///` driver, which runs no guests.
     Test,
 }
 
-/// Marks our element in a domain's metadata.
+/// XML namespace of NovaCron's element in a domain's metadata.
 pub const NAMESPACE: &str = "https://novacron.dev/domain/1";
-/// The element in it that says which revision the domain is of.
+/// Metadata element that holds the domain's spec revision.
 pub const REVISION: &str = "novacron:revision";
 
-/// The XML that `spec` is defined from.
+/// Renders the domain XML for `spec`.
 pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
-    let mut xml = Xml::default();
+    let mut xml = XmlWriter::default();
     let id = spec.vm.to_string();
     xml.open("domain", &[("type", domain_type.as_str())]);
     xml.leaf("uuid", &[], &id);
@@ -65,16 +65,17 @@ pub fn render(spec: &DomainSpec, domain_type: DomainType) -> String {
     xml.into_text()
 }
 
-/// The XML that a snapshot is taken by: all of the VM's own disks, and the memory of one that is on.
+/// Renders the XML for an internal snapshot of all writable disks and, if the domain is active, its
+/// memory.
 pub fn snapshot(name: &Name) -> String {
-    let mut xml = Xml::default();
+    let mut xml = XmlWriter::default();
     xml.open("domainsnapshot", &[]);
     xml.leaf("name", &[], name.as_str());
     xml.close("domainsnapshot");
     xml.into_text()
 }
 
-fn render_boot(xml: &mut Xml, spec: &DomainSpec, domain_type: DomainType) {
+fn render_boot(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
     match spec.firmware {
         Firmware::Default => xml.open("os", &[]),
         Firmware::Uefi => {
@@ -104,7 +105,7 @@ fn render_boot(xml: &mut Xml, spec: &DomainSpec, domain_type: DomainType) {
         }
         None => {
             xml.empty("boot", &[("dev", "hd")]);
-            // An empty disk boots nothing: then it is the turn of what installs something on it.
+            // Fall back to the installer CD while the disk is still empty.
             if spec.disks.iter().any(|disk| disk.kind == DiskKind::Cd) {
                 xml.empty("boot", &[("dev", "cdrom")]);
             }
@@ -113,7 +114,7 @@ fn render_boot(xml: &mut Xml, spec: &DomainSpec, domain_type: DomainType) {
     xml.close("os");
 }
 
-fn render_cpu(xml: &mut Xml, spec: &DomainSpec, domain_type: DomainType) {
+fn render_cpu(xml: &mut XmlWriter, spec: &DomainSpec, domain_type: DomainType) {
     match &spec.cpu_model {
         Some(mode) if CPU_MODES.contains(&mode.as_str()) => {
             xml.empty("cpu", &[("mode", mode.as_str())]);
@@ -128,12 +129,12 @@ fn render_cpu(xml: &mut Xml, spec: &DomainSpec, domain_type: DomainType) {
     }
 }
 
-fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
+fn render_devices(xml: &mut XmlWriter, spec: &DomainSpec) {
     xml.open("devices", &[]);
     if has_pcie(spec) {
-        // A port takes one device, and no port comes to a guest that runs.
+        // Each PCIe root port takes one device, and ports cannot be hot-plugged.
         xml.empty("controller", &[("type", "pci"), ("index", "0"), ("model", "pcie-root")]);
-        for _ in 0..spec.disks.len() + spec.cards.len() + OTHER_DEVICES + SPARE_PORTS {
+        for _ in 0..spec.disks.len() + spec.nics.len() + OTHER_DEVICES + SPARE_PORTS {
             xml.empty("controller", &[("type", "pci"), ("model", "pcie-root-port")]);
         }
     }
@@ -145,8 +146,8 @@ fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
         xml.empty("controller", &SCSI_CONTROLLER);
     }
     xml.empty("controller", &[("type", "usb"), ("model", "none")]);
-    for card in &spec.cards {
-        render_card(xml, card);
+    for nic in &spec.nics {
+        render_nic(xml, nic);
     }
     if let Some(log) = &spec.console_log {
         xml.open("serial", &[("type", "pty")]);
@@ -154,12 +155,12 @@ fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
         xml.empty("target", &[("port", "0")]);
         xml.close("serial");
     }
-    // `qemu-ga` in the guest, if it is there, says who it is and powers off when it is asked to.
+    // Channel for `qemu-ga`, which reports the guest's identity and handles shutdown requests.
     xml.open("channel", &[("type", "unix")]);
     xml.empty("target", &[("type", "virtio"), ("name", "org.qemu.guest_agent.0")]);
     xml.close("channel");
-    if spec.display == Display::Vnc {
-        // It listens nowhere: whoever may see it is handed in by libvirt.
+    if spec.display == DisplayKind::Vnc {
+        // VNC has no listening socket; clients are passed in through libvirt.
         xml.open("graphics", &[("type", "vnc")]);
         xml.empty("listen", &[("type", "none")]);
         xml.close("graphics");
@@ -168,33 +169,33 @@ fn render_devices(xml: &mut Xml, spec: &DomainSpec) {
         xml.close("video");
     }
     xml.empty("memballoon", &[("model", "virtio")]);
-    // A guest without entropy waits at its first boot, when it makes its keys.
+    // Without an entropy source, key generation stalls the guest's first boot.
     xml.open("rng", &[("model", "virtio")]);
     xml.leaf("backend", &[("model", "random")], "/dev/urandom");
     xml.close("rng");
     xml.close("devices");
 }
 
-/// The XML that a disk is attached by while its domain runs.
+/// Renders the XML for hot-plugging a disk.
 pub(super) fn disk(disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) -> String {
-    let mut xml = Xml::default();
+    let mut xml = XmlWriter::default();
     render_disk(&mut xml, disk, spec, names);
     xml.into_text()
 }
 
-/// What a guest needs before its first SCSI disk.
+/// Renders the controller that must be attached before the first SCSI disk.
 pub(super) fn scsi_controller() -> String {
-    let mut xml = Xml::default();
+    let mut xml = XmlWriter::default();
     xml.empty("controller", &SCSI_CONTROLLER);
     xml.into_text()
 }
 
-fn render_disk(xml: &mut Xml, disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) {
+fn render_disk(xml: &mut XmlWriter, disk: &DomainDisk, spec: &DomainSpec, names: &mut DeviceNames) {
     let is_cd = disk.kind == DiskKind::Cd;
     let bus = if is_cd { cd_bus(spec) } else { bus_name(disk.bus) };
     xml.open("disk", &[("type", "file"), ("device", if is_cd { "cdrom" } else { "disk" })]);
     match disk.kind {
-        DiskKind::Own => {
+        DiskKind::Writable => {
             let cache = ("cache", cache_name(disk.cache));
             let kind = [("name", "qemu"), ("type", "qcow2"), cache, ("discard", "unmap")];
             xml.empty("driver", &kind);
@@ -203,7 +204,7 @@ fn render_disk(xml: &mut Xml, disk: &DomainDisk, spec: &DomainSpec, names: &mut 
     }
     xml.empty("source", &[("file", &disk.path.to_string_lossy())]);
     xml.empty("target", &[("dev", &names.next(bus)), ("bus", bus)]);
-    if disk.kind != DiskKind::Own {
+    if disk.kind != DiskKind::Writable {
         xml.empty("readonly", &[]);
     }
     if let Some(name) = &disk.name {
@@ -212,49 +213,49 @@ fn render_disk(xml: &mut Xml, disk: &DomainDisk, spec: &DomainSpec, names: &mut 
     xml.close("disk");
 }
 
-/// An `interface` on `link` that has `parts` beside that, which are XML.
-pub(crate) fn card_on(link: &CardLink, parts: &str) -> String {
-    let mut xml = Xml::default();
-    open_card(&mut xml, link);
+/// Renders an `interface` element on `link`, with the XML in `parts` as additional children.
+pub(crate) fn nic_on(link: &NicLink, parts: &str) -> String {
+    let mut xml = XmlWriter::default();
+    open_nic(&mut xml, link);
     format!("{}{parts}</interface>", xml.into_text())
 }
 
-fn open_card(xml: &mut Xml, link: &CardLink) {
+fn open_nic(xml: &mut XmlWriter, link: &NicLink) {
     let (kind, source) = match link {
-        CardLink::Bridge(bridge) | CardLink::OpenVswitch(bridge) => {
+        NicLink::Bridge(bridge) | NicLink::OpenVswitch(bridge) => {
             ("bridge", Some(("bridge", bridge.as_str())))
         }
-        CardLink::Network(network) => ("network", Some(("network", network.as_str()))),
-        CardLink::HostDefault | CardLink::User => ("user", None),
+        NicLink::Network(network) => ("network", Some(("network", network.as_str()))),
+        NicLink::HostDefault | NicLink::User => ("user", None),
     };
     xml.open("interface", &[("type", kind)]);
     if let Some(source) = source {
         xml.empty("source", &[source]);
     }
-    if let CardLink::OpenVswitch(_) = link {
+    if let NicLink::OpenVswitch(_) = link {
         xml.empty("virtualport", &[("type", "openvswitch")]);
     }
 }
 
-fn render_card(xml: &mut Xml, card: &DomainCard) {
-    open_card(xml, &card.link);
-    xml.empty("mac", &[("address", &card.mac.to_string())]);
-    if let Some(vlan) = card.vlan {
+fn render_nic(xml: &mut XmlWriter, nic: &DomainNic) {
+    open_nic(xml, &nic.link);
+    xml.empty("mac", &[("address", &nic.mac.to_string())]);
+    if let Some(vlan) = nic.vlan {
         xml.open("vlan", &[]);
         xml.empty("tag", &[("id", &vlan.to_string())]);
         xml.close("vlan");
     }
-    let model = match card.model {
-        CardModel::Virtio => "virtio",
-        CardModel::E1000e => "e1000e",
+    let model = match nic.model {
+        NicModel::Virtio => "virtio",
+        NicModel::E1000e => "e1000e",
     };
     xml.empty("model", &[("type", model)]);
-    // Nobody boots from the network here, and a guest is up sooner without the ROM for it.
+    // Network boot is not supported, and guests boot faster without the PXE ROM.
     xml.empty("rom", &[("enabled", "no")]);
     xml.close("interface");
 }
 
-/// Names of disks as libvirt wants them, by the letters of their bus: those that are taken.
+/// Allocates disk target names such as `vda` and `sdb`; holds the names in use.
 #[derive(Default)]
 pub(super) struct DeviceNames(BTreeSet<String>);
 
@@ -287,7 +288,7 @@ const fn bus_name(bus: DiskBus) -> &'static str {
     }
 }
 
-/// Only the old PC has no SATA, and only it and `q35` have anything but SCSI.
+/// Returns the bus for CD drives: SATA on `q35`, IDE on i440FX and SCSI on other machine types.
 fn cd_bus(spec: &DomainSpec) -> &'static str {
     let machine = spec.machine.as_ref().map_or(MACHINE, |machine| machine.as_str());
     match machine {
@@ -321,12 +322,12 @@ const VIDEO: &str = "virtio";
 #[cfg(not(target_arch = "aarch64"))]
 const VIDEO: &str = "vga";
 const ARCH: &str = std::env::consts::ARCH;
-/// Models that are no model but a way to follow the host's.
+/// Values of `cpu_model` that name a libvirt CPU mode instead of a model.
 const CPU_MODES: [&str; 3] = ["host-model", "host-passthrough", "maximum"];
 const SCSI_CONTROLLER: [(&str, &str); 2] = [("type", "scsi"), ("model", "virtio-scsi")];
-/// Balloon, random numbers, SCSI, the guest's agent and a screen.
+/// PCIe ports for the balloon, RNG, SCSI controller, guest agent channel and video device.
 const OTHER_DEVICES: usize = 5;
-/// Disks that a guest can be given while it runs.
+/// Spare PCIe ports for hot-plugged disks.
 const SPARE_PORTS: usize = 4;
 
 impl DomainType {
@@ -349,17 +350,17 @@ mod tests {
         "0191e7a0-0000-7000-8000-000000000001".parse().unwrap()
     }
 
-    fn card(link: CardLink, vlan: Option<u16>) -> DomainCard {
+    fn nic(link: NicLink, vlan: Option<u16>) -> DomainNic {
         let mac = "52:54:00:12:34:56".parse().unwrap();
-        DomainCard { mac, link, vlan, model: CardModel::Virtio }
+        DomainNic { mac, link, vlan, model: NicModel::Virtio }
     }
 
     fn spec() -> DomainSpec {
         DomainSpec {
             name: "web1".parse().unwrap(),
             revision: Generation(7),
-            disks: vec![DomainDisk::own("/vms/web1/disk.qcow2".into())],
-            cards: vec![card(CardLink::Network("default".parse().unwrap()), None)],
+            disks: vec![DomainDisk::writable("/vms/web1/disk.qcow2".into())],
+            nics: vec![nic(NicLink::Network("default".parse().unwrap()), None)],
             console_log: Some("/var/lib/novacron/vms/web1/console.log".into()),
             ..DomainSpec::new(id(), VcpuCount(2), ByteCount::mib(512))
         }
@@ -378,31 +379,31 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_boots_by_itself() {
+    fn renders_disk_boot() {
         insta::assert_snapshot!("disk_boot", rendered(&spec(), DomainType::Kvm));
     }
 
     #[test]
-    fn a_kernel_boots_directly() {
+    fn renders_direct_kernel_boot() {
         let kernel = KernelBoot {
             kernel: "/images/kernel".into(),
             initrd: Some("/images/initrd".into()),
             cmdline: "console=ttyS0 quiet".to_owned(),
         };
         let spec =
-            DomainSpec { kernel: Some(kernel), disks: Vec::new(), cards: Vec::new(), ..spec() };
+            DomainSpec { kernel: Some(kernel), disks: Vec::new(), nics: Vec::new(), ..spec() };
         insta::assert_snapshot!("kernel_boot", rendered(&spec, DomainType::Tcg));
     }
 
     #[test]
-    fn everything_that_can_be_chosen_is_in_the_domain() {
+    fn renders_every_option() {
         let bridge = "br0".parse().unwrap();
-        let disk = |kind, path: &str| DomainDisk { kind, ..DomainDisk::own(path.into()) };
+        let disk = |kind, path: &str| DomainDisk { kind, ..DomainDisk::writable(path.into()) };
         let data = DomainDisk {
             bus: DiskBus::Scsi,
             cache: DiskCache::None,
             name: Some("a-name-longer-than-a-serial".parse().unwrap()),
-            ..DomainDisk::own("/pool/data.qcow2".into())
+            ..DomainDisk::writable("/pool/data.qcow2".into())
         };
         let spec = DomainSpec {
             cpus_max: VcpuCount(4),
@@ -411,16 +412,16 @@ mod tests {
             machine: Some("pc-q35-7.2".parse().unwrap()),
             firmware: Firmware::Uefi,
             nvram: Some("/vms/web1/nvram.fd".into()),
-            display: Display::Vnc,
+            display: DisplayKind::Vnc,
             disks: vec![
-                disk(DiskKind::Own, "/vms/web1/disk.qcow2"),
+                disk(DiskKind::Writable, "/vms/web1/disk.qcow2"),
                 data,
                 disk(DiskKind::Seed, "/vms/web1/seed.iso"),
                 disk(DiskKind::Cd, "/images/cd"),
             ],
-            cards: vec![
-                card(CardLink::OpenVswitch(bridge), Some(12)),
-                DomainCard { model: CardModel::E1000e, ..card(CardLink::User, None) },
+            nics: vec![
+                nic(NicLink::OpenVswitch(bridge), Some(12)),
+                DomainNic { model: NicModel::E1000e, ..nic(NicLink::User, None) },
             ],
             ..spec()
         };

@@ -1,15 +1,15 @@
-//! Reads the description of a domain that somebody else has made: what it would be as a VM, or why it cannot be
-//! one.
+//! Converts the XML of an unmanaged domain to a VM spec, and lists the features that block
+//! adoption.
 //!
-//! From its next start on a VM has the hardware that [`domain_xml`](super::domain_xml) gives it. So whatever would
-//! be lost by that is an obstacle, in libvirt's words, and nothing counts as harmless that is not named here: what
-//! libvirt puts into every domain by itself, and ways to reach the guest for which ours have others.
+//! From its next start, an adopted VM has the hardware that `domain_xml` renders, so any feature
+//! that would be lost is a blocker, reported by its libvirt name. Only an explicit allowlist is
+//! ignored: devices that libvirt adds to every domain, and consoles that NovaCron replaces.
 
 use std::path::Path;
 
-use novacron_protocol::domain::ForeignDisk;
+use novacron_protocol::domain::UnmanagedDisk;
 use novacron_protocol::vm::{
-    CardModel, DataDisk, DiskBus, DiskCache, Display, NetworkCard, VmSpec,
+    NicModel, DataDisk, DiskBus, DiskCache, DisplayKind, Nic, VmSpec,
 };
 use novacron_protocol::{ByteCount, ImageId, Name, VcpuCount};
 use roxmltree::{Document, Node};
@@ -17,43 +17,43 @@ use roxmltree::{Document, Node};
 use super::domain_xml::DomainType;
 use super::xml::{element, elements};
 
-/// What a description says.
+/// The result of converting an unmanaged domain's XML.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct ImportedDomain {
     pub(super) spec: VmSpec,
-    /// Where the disks of `spec` are, and perhaps others.
-    pub(super) disks: Vec<ForeignDisk>,
-    /// All that `spec` does not have of it.
-    pub(super) obstacles: Vec<String>,
+    /// The domain's disk files, including any that `spec` cannot represent.
+    pub(super) disks: Vec<UnmanagedDisk>,
+    /// Features of the domain that `spec` cannot represent.
+    pub(super) blockers: Vec<String>,
 }
 
-/// Gives the size that a guest sees of the disk in a file, or why it cannot be one of a VM.
-pub(super) type Measure<'a> = &'a dyn Fn(&Path) -> Result<ByteCount, String>;
+/// Returns the virtual size of a disk file, or the reason why it cannot be adopted.
+pub(super) type DiskSizer<'a> = &'a dyn Fn(&Path) -> Result<ByteCount, String>;
 
-/// Reads the XML of a domain as it is when it next starts.
-pub(super) fn read(xml: &str, kind: DomainType, measure: Measure<'_>) -> Result<Reading, String> {
+/// Converts a domain's persistent XML.
+pub(super) fn read(xml: &str, kind: DomainType, measure: DiskSizer<'_>) -> Result<ImportedDomain, String> {
     let document = Document::parse(xml).map_err(|error| error.to_string())?;
     let spec = VmSpec {
         networks: Vec::new(),
         ..VmSpec::new(VcpuCount(1), ByteCount::ZERO, ImageId::NONE)
     };
-    let mut reading = Reading { spec, disks: Vec::new(), obstacles: Vec::new() };
-    reading.read_domain(document.root_element(), kind, measure);
-    if reading.spec.disks.is_empty() {
-        reading.obstacles.push("no disk to boot from".to_owned());
+    let mut imported = ImportedDomain { spec, disks: Vec::new(), blockers: Vec::new() };
+    imported.read_domain(document.root_element(), kind, measure);
+    if imported.spec.disks.is_empty() {
+        imported.blockers.push("no disk to boot from".to_owned());
     }
-    let errors = reading.spec.errors().into_iter();
-    reading.obstacles.extend(errors.map(|error| format!("{}: {}", error.field, error.message)));
-    Ok(reading)
+    let errors = imported.spec.errors().into_iter();
+    imported.blockers.extend(errors.map(|error| format!("{}: {}", error.field, error.message)));
+    Ok(imported)
 }
 
-impl Reading {
-    fn read_domain(&mut self, domain: Node<'_, '_>, kind: DomainType, measure: Measure<'_>) {
+impl ImportedDomain {
+    fn read_domain(&mut self, domain: Node<'_, '_>, kind: DomainType, measure: DiskSizer<'_>) {
         self.expect("domain", domain, "type", &[kind.as_str()]);
         for part in elements(domain) {
             match part.tag_name().name() {
                 "name" | "uuid" | "title" | "description" | "metadata" | "resource" => {}
-                // What becomes of it then is ours to say.
+                // NovaCron sets its own lifecycle actions and labels.
                 "on_poweroff" | "on_reboot" | "on_crash" | "pm" | "seclabel" => {}
                 "memory" => self.spec.memory = size(part),
                 "currentMemory" => {
@@ -72,7 +72,7 @@ impl Reading {
                     elements(part).for_each(|it| self.expect("timer", it, "name", &timers));
                 }
                 "devices" => elements(part).for_each(|device| self.read_device(device, measure)),
-                other => self.obstacles.push(other.to_owned()),
+                other => self.blockers.push(other.to_owned()),
             }
         }
     }
@@ -83,15 +83,15 @@ impl Reading {
         self.spec.cpus = current.unwrap_or(all);
         self.spec.cpus_max = Some(all).filter(|all| *all != self.spec.cpus);
         if vcpu.has_attribute("cpuset") {
-            self.obstacles.push("vcpu cpuset".to_owned());
+            self.blockers.push("vcpu cpuset".to_owned());
         }
     }
 
     fn read_os(&mut self, os: Node<'_, '_>) {
         self.allow("os", os, &["type", "boot"]);
         if os.has_attribute("firmware") {
-            // Its variables, with what it boots, would be made anew.
-            self.obstacles.push("os firmware".to_owned());
+            // The UEFI variables, including the boot entries, would be reset.
+            self.blockers.push("os firmware".to_owned());
         }
         if let Some(kind) = element(os, "type") {
             self.expect("os type", kind, "arch", &[std::env::consts::ARCH]);
@@ -112,7 +112,7 @@ impl Reading {
         self.spec.cpu_model = self.parse("cpu", model);
     }
 
-    fn read_device(&mut self, device: Node<'_, '_>, measure: Measure<'_>) {
+    fn read_device(&mut self, device: Node<'_, '_>, measure: DiskSizer<'_>) {
         let tag = device.tag_name().name();
         match tag {
             "emulator" | "input" | "video" | "audio" | "memballoon" | "rng" | "panic" => {}
@@ -125,7 +125,7 @@ impl Reading {
             }
             "graphics" => {
                 self.expect(tag, device, "type", &["vnc", "spice"]);
-                self.spec.display = Display::Vnc;
+                self.spec.display = DisplayKind::Vnc;
             }
             "serial" | "console" => self.expect(tag, device, "type", &["pty"]),
             "watchdog" => self.expect(tag, device, "model", &["itco"]),
@@ -135,33 +135,33 @@ impl Reading {
                 self.expect(tag, target, "name", &known);
             }
             "disk" => self.read_disk(device, measure),
-            "interface" => self.read_card(device),
-            other => self.obstacles.push(other.to_owned()),
+            "interface" => self.read_nic(device),
+            other => self.blockers.push(other.to_owned()),
         }
     }
 
-    fn read_disk(&mut self, disk: Node<'_, '_>, measure: Measure<'_>) {
+    fn read_disk(&mut self, disk: Node<'_, '_>, measure: DiskSizer<'_>) {
         let of = |tag, name| element(disk, tag).and_then(|it| it.attribute(name));
         let device = of("target", "dev").unwrap_or("disk");
         let file = of("source", "file").unwrap_or_default();
         if disk.attribute("device") == Some("cdrom") {
             if element(disk, "source").is_some() {
-                self.obstacles.push(format!("{device}: there is a CD in the drive"));
+                self.blockers.push(format!("{device}: there is a CD in the drive"));
             }
             return;
         }
-        self.disks.push(ForeignDisk { device: device.to_owned(), file: file.to_owned() });
+        self.disks.push(UnmanagedDisk { device: device.to_owned(), file: file.to_owned() });
         self.expect(device, disk, "device", &["disk"]);
         self.expect(device, disk, "type", &["file"]);
         let known = ["driver", "source", "target", "address", "alias", "serial", "backingStore"];
         self.allow(device, disk, &known);
-        // A key, a part of the file, a label: whatever is said of it there, a VM's disk does not have.
+        // Children of `source` (encryption, slices, labels) are not supported.
         element(disk, "source").into_iter().for_each(|source| self.allow(device, source, &[]));
         if let Some(driver) = element(disk, "driver") {
             self.expect(device, driver, "type", &["qcow2"]);
             let known = ["name", "type", "cache", "discard"];
             let others = driver.attributes().map(|it| it.name()).filter(|it| !known.contains(it));
-            self.obstacles.extend(others.map(|name| format!("{device}: driver {name}")));
+            self.blockers.extend(others.map(|name| format!("{device}: driver {name}")));
         }
         let bus = match of("target", "bus") {
             Some("virtio") => Some(DiskBus::Virtio),
@@ -177,73 +177,73 @@ impl Reading {
             Some("unsafe") => Some(DiskCache::Unsafe),
             other => self.refuse(device, "cache", other),
         };
-        // The guest may know it by its serial number, which is made of its name here.
+        // The disk name becomes the serial number, which the guest may rely on.
         let name: Option<Name> =
             self.parse(device, element(disk, "serial").map(text).or(Some(device)));
         let size = measure(Path::new(file));
-        let size = size.map_err(|why| self.obstacles.push(format!("{device}: {why}"))).ok();
+        let size = size.map_err(|why| self.blockers.push(format!("{device}: {why}"))).ok();
         if let (Some(bus), Some(cache), Some(name), Some(size)) = (bus, cache, name, size) {
             let disk = DataDisk { name, size, bus, cache, pool: None, volume: None };
             self.spec.disks.push(disk);
         }
     }
 
-    fn read_card(&mut self, card: Node<'_, '_>) {
-        let of = |tag, name| element(card, tag).and_then(|it| it.attribute(name));
-        let what = "interface";
-        self.expect(what, card, "type", &["network", "bridge"]);
+    fn read_nic(&mut self, nic: Node<'_, '_>) {
+        let of = |tag, name| element(nic, tag).and_then(|it| it.attribute(name));
+        let context = "interface";
+        self.expect(context, nic, "type", &["network", "bridge"]);
         let known = ["mac", "source", "model", "address", "alias", "target", "virtualport", "vlan"];
-        self.allow(what, card, &known);
-        if let Some(port) = element(card, "virtualport") {
-            self.expect(what, port, "type", &["openvswitch"]);
+        self.allow(context, nic, &known);
+        if let Some(port) = element(nic, "virtualport") {
+            self.expect(context, port, "type", &["openvswitch"]);
         }
         if of("source", "portgroup").is_some() {
-            self.obstacles.push("interface portgroup".to_owned());
+            self.blockers.push("interface portgroup".to_owned());
         }
-        let tags = element(card, "vlan").into_iter().flat_map(elements).collect::<Vec<_>>();
+        let tags = element(nic, "vlan").into_iter().flat_map(elements).collect::<Vec<_>>();
         if tags.len() > 1 {
-            self.obstacles.push("interface with several VLANs".to_owned());
+            self.blockers.push("interface with several VLANs".to_owned());
         }
         let model = match of("model", "type") {
-            Some("virtio") => Some(CardModel::Virtio),
-            Some("e1000e") => Some(CardModel::E1000e),
-            other => self.refuse(what, "model", other),
+            Some("virtio") => Some(NicModel::Virtio),
+            Some("e1000e") => Some(NicModel::E1000e),
+            other => self.refuse(context, "model", other),
         };
-        let card = NetworkCard {
-            bridge: self.parse(what, of("source", "bridge")),
-            network: self.parse(what, of("source", "network")),
+        let nic = Nic {
+            bridge: self.parse(context, of("source", "bridge")),
+            network: self.parse(context, of("source", "network")),
             vlan: tags.first().and_then(|tag| tag.attribute("id")?.parse().ok()),
-            mac: self.parse(what, of("mac", "address")),
+            mac: self.parse(context, of("mac", "address")),
             model: model.unwrap_or_default(),
         };
-        self.spec.networks.push(card);
+        self.spec.networks.push(nic);
     }
 
-    /// Notes all in `node` that is not `known`.
-    fn allow(&mut self, what: &str, node: Node<'_, '_>, known: &[&str]) {
+    /// Records a blocker for each child of `node` that is not in `known`.
+    fn allow(&mut self, context: &str, node: Node<'_, '_>, known: &[&str]) {
         let others = elements(node).map(|it| it.tag_name().name()).filter(|it| !known.contains(it));
-        self.obstacles.extend(others.map(|tag| format!("{what}: {tag}")));
+        self.blockers.extend(others.map(|tag| format!("{context}: {tag}")));
     }
 
-    /// Notes an attribute that is there and says something else than one of `known`.
-    fn expect(&mut self, what: &str, node: Node<'_, '_>, name: &str, known: &[&str]) {
+    /// Records a blocker if the attribute is present with a value that is not in `known`.
+    fn expect(&mut self, context: &str, node: Node<'_, '_>, name: &str, known: &[&str]) {
         if let Some(value) = node.attribute(name).filter(|value| !known.contains(value)) {
-            self.refuse::<()>(what, name, Some(value));
+            self.refuse::<()>(context, name, Some(value));
         }
     }
 
-    fn refuse<T>(&mut self, what: &str, name: &str, value: Option<&str>) -> Option<T> {
-        self.obstacles.push(format!("{what}: {name} {}", value.unwrap_or("missing")));
+    fn refuse<T>(&mut self, context: &str, name: &str, value: Option<&str>) -> Option<T> {
+        self.blockers.push(format!("{context}: {name} {}", value.unwrap_or("missing")));
         None
     }
 
     fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(
         &mut self,
-        what: &str,
+        context: &str,
         text: Option<&str>,
     ) -> Option<T> {
         let parsed = text.map(str::parse).transpose();
-        parsed.map_err(|error| self.obstacles.push(format!("{what}: {error}"))).ok()?
+        parsed.map_err(|error| self.blockers.push(format!("{context}: {error}"))).ok()?
     }
 }
 
@@ -251,7 +251,7 @@ fn text<'a>(node: Node<'a, '_>) -> &'a str {
     node.text().unwrap_or_default().trim()
 }
 
-/// libvirt writes sizes in KiB, whatever they were given in.
+/// Parses a size, which libvirt always writes in KiB.
 fn size(node: Node<'_, '_>) -> ByteCount {
     ByteCount(text(node).parse::<u64>().unwrap_or_default().saturating_mul(1024))
 }
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
     use novacron_protocol::vm::MacAddress;
 
-    /// As `virt-install` makes one, with what libvirt adds.
+    /// A typical domain from `virt-install`, including libvirt's defaults.
     const PLAIN: &str = "<domain type='kvm'>
   <name>Mail</name>
   <uuid>0191e7a0-0000-7000-8000-000000000001</uuid>
@@ -309,7 +309,7 @@ mod tests {
   </devices>
 </domain>";
 
-    fn reading(xml: &str) -> Reading {
+    fn imported(xml: &str) -> ImportedDomain {
         let measure = |path: &Path| match path.ends_with("overlay.qcow2") {
             true => Err("the file has a backing file".to_owned()),
             false => Ok(ByteCount::gib(8)),
@@ -318,9 +318,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_usual_becomes_a_vm_with_all_that_it_has() {
-        let Reading { spec, disks, obstacles } = reading(PLAIN);
-        assert_eq!(obstacles, Vec::<String>::new());
+    fn typical_domain_converts_without_loss() {
+        let ImportedDomain { spec, disks, blockers } = imported(PLAIN);
+        assert_eq!(blockers, Vec::<String>::new());
         let disk = |name: &str, bus, cache| DataDisk {
             name: name.parse().unwrap(),
             size: ByteCount::gib(8),
@@ -334,16 +334,16 @@ mod tests {
             memory_max: Some(ByteCount::gib(2)),
             cpu_model: Some("host-passthrough".parse().unwrap()),
             machine: Some("pc-q35-7.2".parse().unwrap()),
-            display: Display::Vnc,
+            display: DisplayKind::Vnc,
             disks: vec![
                 disk("vda", DiskBus::Virtio, DiskCache::None),
                 disk("spool", DiskBus::Scsi, DiskCache::Writeback),
             ],
-            networks: vec![NetworkCard {
+            networks: vec![Nic {
                 bridge: Some("br0".parse().unwrap()),
                 vlan: Some(12),
                 mac: Some("52:54:00:12:34:56".parse::<MacAddress>().unwrap()),
-                ..NetworkCard::default()
+                ..Nic::default()
             }],
             ..VmSpec::new(VcpuCount(2), ByteCount::gib(1), ImageId::NONE)
         };
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_vm_would_lose_is_named() {
+    fn every_unsupported_feature_is_a_blocker() {
         let mut found = String::new();
         for (from, to) in [
             ("type='kvm'", "type='xen'"),
@@ -385,11 +385,11 @@ mod tests {
             ("<graphics type='vnc'", "<graphics type='sdl'"),
         ] {
             assert!(PLAIN.contains(from), "{from}");
-            let obstacles = reading(&PLAIN.replacen(from, to, 1)).obstacles;
-            assert!(!obstacles.is_empty(), "{to}");
-            found.push_str(&format!("{}\n", obstacles.join(" | ")));
+            let blockers = imported(&PLAIN.replacen(from, to, 1)).blockers;
+            assert!(!blockers.is_empty(), "{to}");
+            found.push_str(&format!("{}\n", blockers.join(" | ")));
         }
-        insta::assert_snapshot!("obstacles", found);
+        insta::assert_snapshot!("blockers", found);
         assert!(read("<domain>", DomainType::Kvm, &|_| Ok(ByteCount::ZERO)).is_err());
     }
 }

@@ -1,8 +1,8 @@
-//! The driver for everything that libvirt knows: `qemu:///system`, `qemu+unix://...`, `test:///...`.
+//! The libvirt driver, for URIs such as `qemu:///system`, `qemu+unix://...` and `test:///...`.
 //!
-//! It holds at most one connection. A call that finds none opens one; a call that finds out that
-//! libvirtd went away drops it and says [`HypervisorError::Unreachable`], so that the next call
-//! begins anew, events registered again. All unsafe code of the agent is in the submodules.
+//! The driver opens one shared connection on demand. A call that finds libvirtd gone drops the
+//! connection and returns [`HypervisorError::Unreachable`]; the next call reconnects and registers
+//! for events again. The unsafe FFI code is in the submodules.
 
 mod adjust;
 mod connection;
@@ -26,39 +26,39 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use novacron_agent_core::telemetry::VmCounters;
-use novacron_agent_core::{Domain, DomainState};
-use novacron_protocol::domain::ForeignDomain;
-use novacron_protocol::vm::{GuestIdentity, LocalName, Port, Snapshot};
+use novacron_agent_core::{DomainInfo, DomainState};
+use novacron_protocol::domain::UnmanagedDomain;
+use novacron_protocol::vm::{GuestIdentity, LocalName, ConsoleKind, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 use virt::error::{Error, ErrorDomain, ErrorNumber};
 
 use super::domain_xml::{self, DomainType};
-use super::migrations::Migrations;
-use super::{About, Acceleration, DomainSpec, EventSink, Hypervisor, HypervisorError, Networks};
+use super::migrations::MigrationDriver;
+use super::{HostInfo, Acceleration, DomainSpec, EventSink, Hypervisor, HypervisorError, HostNetworks};
 use crate::vm_files::DiskCopy;
 use connection::Connection;
-use copy::Standing;
+use copy::CopyPauses;
 pub use footprint::keep_footprint_small;
 pub(crate) use footprint::release_freed_memory;
 use stats::StatsRecord;
 
-/// Where libvirt keeps the variables of a UEFI when nobody says where.
+/// libvirt's default directory for UEFI variable stores.
 const NVRAM_DIR: &str = "/var/lib/libvirt/qemu/nvram";
 
-/// libvirt at one URI.
+/// Driver for one libvirt URI.
 pub struct Libvirt {
     uri: String,
     acceleration: Acceleration,
-    /// What cards are on that ask for nothing else, where somebody chose.
+    /// Configured default bridge for NICs that name no network.
     bridge: Option<LocalName>,
     sink: EventSink,
     connection: Mutex<Option<Arc<Connection>>>,
-    /// How guests are run here, once that is known.
+    /// The domain type (KVM or TCG), cached after the first probe.
     domain_type: Mutex<Option<DomainType>>,
-    standing: Standing,
-    /// One for each guest whose agent may be powering it off.
+    copy_pauses: CopyPauses,
+    /// Limits concurrent shutdowns through guest agents.
     powering_off: Arc<Semaphore>,
 }
 
@@ -71,12 +71,12 @@ impl Libvirt {
             sink,
             connection: Mutex::new(None),
             domain_type: Mutex::new(None),
-            standing: Standing::default(),
+            copy_pauses: CopyPauses::default(),
             powering_off: Arc::new(Semaphore::new(guest::POWERING_OFF_MAX)),
         }
     }
 
-    /// The same, with a choice for network cards that ask for nothing else.
+    /// Sets the default bridge for NICs that name no network.
     #[must_use]
     pub fn with_default_bridge(self, bridge: Option<LocalName>) -> Self {
         Self { bridge, ..self }
@@ -98,10 +98,10 @@ impl Libvirt {
     }
 
     fn connection(&self) -> Result<Arc<Connection>, HypervisorError> {
-        if let Some(connection) = self.held() {
+        if let Some(connection) = self.live_connection() {
             return Ok(connection);
         }
-        // Opened without the lock: where opening hangs, the calls after it must not.
+        // Connect without holding the lock, so that a hung attempt does not block later calls.
         let opened = Arc::new(self.open(Arc::clone(&self.sink))?);
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let connection = Arc::clone(held.get_or_insert_with(|| Arc::clone(&opened)));
@@ -115,8 +115,8 @@ impl Libvirt {
             .map_err(|error| HypervisorError::Unreachable(error.message().to_owned()))
     }
 
-    /// The connection, unless it is known to be gone.
-    fn held(&self) -> Option<Arc<Connection>> {
+    /// Returns the cached connection if it is still alive.
+    fn live_connection(&self) -> Option<Arc<Connection>> {
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let (live, gone) = match held.take() {
             Some(connection) if connection.is_alive() => (Some(connection), None),
@@ -124,7 +124,7 @@ impl Libvirt {
         };
         held.clone_from(&live);
         drop(held);
-        // Closing it may take a while.
+        // Close the dead connection outside the lock, because closing can block.
         drop(gone);
         live
     }
@@ -134,7 +134,7 @@ impl Libvirt {
         held.take_if(|connection| Arc::ptr_eq(connection, lost));
     }
 
-    /// How guests are run here; remembered, because it takes a probe.
+    /// Returns the domain type, probing for KVM on the first call.
     fn domain_type(&self, connection: &Connection) -> Result<DomainType, CallError> {
         match self.known_type() {
             Some(known) => Ok(known),
@@ -151,12 +151,13 @@ impl Libvirt {
             _ if self.uri.starts_with("test:") => DomainType::Test,
             Acceleration::Kvm => DomainType::Kvm,
             Acceleration::Tcg => DomainType::Tcg,
-            // Two that probe at once cost a moment; one that waits for a hung one would hang too.
+            // Probe without a lock: a duplicate probe is cheap, while waiting for a hung one is
+            // not.
             Acceleration::Auto => match why_no_kvm(connection)? {
                 None => DomainType::Kvm,
                 Some(why) => {
                     if self.known_type().is_none() {
-                        tracing::warn!(%why, "guests are emulated, which is slow: KVM does not work");
+                        tracing::warn!(%why, "KVM does not work; falling back to slow software emulation");
                     }
                     DomainType::Tcg
                 }
@@ -167,8 +168,8 @@ impl Libvirt {
     }
 }
 
-/// KVM counts only when a guest really runs on it: on some machines there is a `/dev/kvm` that
-/// opens, and even makes virtual CPUs, and then QEMU fails.
+/// Returns the reason why KVM is unusable, if any. Starts a probe guest, because on some machines
+/// `/dev/kvm` opens and creates vCPUs but QEMU still fails.
 fn why_no_kvm(connection: &Connection) -> Result<Option<HypervisorError>, CallError> {
     let probe = DomainSpec::probe(VmId::from_uuid(Uuid::new_v4()));
     let probed = match connection.offers_kvm().and_then(|()| kvm::probe()) {
@@ -184,10 +185,10 @@ fn why_no_kvm(connection: &Connection) -> Result<Option<HypervisorError>, CallEr
 }
 
 impl Hypervisor for Libvirt {
-    fn about(&self) -> Result<About, HypervisorError> {
+    fn host_info(&self) -> Result<HostInfo, HypervisorError> {
         self.call(|connection| {
             let domain_type = match self.known_type() {
-                // KVM that failed may work by now: it is asked for anew whenever the host is described.
+                // After a fallback to TCG, probe again, because KVM may have been fixed.
                 Some(known) if known != DomainType::Tcg => known,
                 _ => self.find_type(connection)?,
             };
@@ -197,23 +198,23 @@ impl Hypervisor for Libvirt {
                 DomainType::Tcg => "tcg",
                 DomainType::Test => "test",
             };
-            Ok(About {
+            Ok(HostInfo {
                 description: format!("{} ({name})", connection.describe()?),
                 cpus: VcpuCount(node.cpus),
                 memory: ByteCount(node.memory_kib << 10),
                 disk: None,
                 pools: BTreeMap::new(),
-                // All else is worth knowing also where the part of libvirt that has networks does not work.
+                // Report the other resources even if libvirt's network driver is down.
                 networks: network::all(connection, domain_type).unwrap_or_default(),
             })
         })
     }
 
-    fn networks(&self) -> Result<Option<Networks>, HypervisorError> {
+    fn networks(&self) -> Result<Option<HostNetworks>, HypervisorError> {
         self.call(|connection| network::all(connection, self.domain_type(connection)?))
     }
 
-    fn domains(&self) -> Result<Vec<Domain>, HypervisorError> {
+    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
         self.call(|connection| {
             let records = connection.states()?;
             let with_snapshots = connection.with_snapshots()?;
@@ -221,9 +222,9 @@ impl Hypervisor for Libvirt {
                 let (domain, has_snapshots) =
                     (record.domain(), with_snapshots.contains(&record.id));
                 let is_copied =
-                    domain.state == DomainState::Paused && self.standing.contains(record.id);
+                    domain.state == DomainState::Paused && self.copy_pauses.contains(record.id);
                 let state = if is_copied { DomainState::On } else { domain.state };
-                Domain { state, has_snapshots, ..domain }
+                DomainInfo { state, has_snapshots, ..domain }
             };
             Ok(records.iter().map(domain).collect())
         })
@@ -242,7 +243,7 @@ impl Hypervisor for Libvirt {
                 && other != spec.vm
             {
                 let text = format!(
-                    "another domain on this host ({other}) has the name {}; it is left alone",
+                    "another domain on this host ({other}) already has the name {}",
                     spec.name
                 );
                 return Err(CallError::Refused(text));
@@ -251,8 +252,8 @@ impl Hypervisor for Libvirt {
             let domain_type = self.domain_type(connection)?;
             let mut spec = spec.clone();
             if domain_type != DomainType::Test {
-                for card in &mut spec.cards {
-                    card.link = network::plug(connection, &card.link, self.bridge.as_ref())?;
+                for nic in &mut spec.nics {
+                    nic.link = network::resolve_link(connection, &nic.link, self.bridge.as_ref())?;
                 }
             }
             if let Some(path) = &spec.nvram {
@@ -301,11 +302,11 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.adjust(spec))
     }
 
-    fn note_revision(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
-        self.call(|connection| connection.note_revision(spec.vm, spec.revision))
+    fn record_revision(&self, spec: &DomainSpec) -> Result<(), HypervisorError> {
+        self.call(|connection| connection.record_revision(spec.vm, spec.revision))
     }
 
-    fn snapshots(&self, vm: VmId) -> Result<Vec<Snapshot>, HypervisorError> {
+    fn snapshots(&self, vm: VmId) -> Result<Vec<VmSnapshot>, HypervisorError> {
         self.call(|connection| connection.snapshots(vm))
     }
 
@@ -325,15 +326,15 @@ impl Hypervisor for Libvirt {
         &self,
         vm: VmId,
         disks: &[DiskCopy],
-        is_vain: &dyn Fn() -> bool,
+        should_abort: &dyn Fn() -> bool,
     ) -> Result<Vec<DiskCopy>, HypervisorError> {
-        self.call(|connection| connection.copy_disks(vm, disks, &self.standing, is_vain))
+        self.call(|connection| connection.copy_disks(vm, disks, &self.copy_pauses, should_abort))
     }
 
-    fn open_port(&self, vm: VmId, port: Port) -> Result<UnixStream, HypervisorError> {
+    fn open_port(&self, vm: VmId, port: ConsoleKind) -> Result<UnixStream, HypervisorError> {
         self.call(|connection| match port {
-            Port::Serial => console::serial(&self.uri, vm),
-            Port::Vnc => console::screen(&connection.domain(vm)?),
+            ConsoleKind::Serial => console::serial(&self.uri, vm),
+            ConsoleKind::Vnc => console::screen(&connection.domain(vm)?),
         })
     }
 
@@ -345,11 +346,11 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.identity(vm))
     }
 
-    fn foreign(
+    fn unmanaged_domains(
         &self,
         is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<ForeignDomain>, HypervisorError> {
-        self.call(|connection| connection.foreign(self.domain_type(connection)?, is_wanted))
+    ) -> Result<Vec<UnmanagedDomain>, HypervisorError> {
+        self.call(|connection| connection.unmanaged(self.domain_type(connection)?, is_wanted))
     }
 
     fn definition(&self, vm: VmId) -> Result<String, HypervisorError> {
@@ -360,7 +361,7 @@ impl Hypervisor for Libvirt {
         self.call(|connection| connection.live_definition(vm))
     }
 
-    /// The client of a connection on which a call hangs is not trusted with another.
+    /// Drops the shared connection, because a hung call may block others on it.
     fn handle_hang(&self) {
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let hung = held.take();
@@ -368,7 +369,7 @@ impl Hypervisor for Libvirt {
         drop(hung);
     }
 
-    fn migrations(&self) -> Option<&dyn Migrations> {
+    fn migrations(&self) -> Option<&dyn MigrationDriver> {
         (!self.uri.starts_with("test:")).then_some(self)
     }
 
@@ -383,7 +384,7 @@ impl std::fmt::Debug for Libvirt {
     }
 }
 
-/// Why a call on a connection did not work.
+/// Failure of a call on a libvirt connection, before classification.
 #[derive(Debug)]
 enum CallError {
     Libvirt(Error),
@@ -403,9 +404,9 @@ impl CallError {
         matches!(self, Self::Libvirt(error) if error.code() == number.into())
     }
 
-    /// Sorts errors by what the caller should do. When libvirtd goes away during a call, the code may be
-    /// anything; the dead connection gives it away. An error of the RPC layer on a live one speaks of
-    /// another daemon that libvirtd needs and does not reach, such as virtlogd.
+    /// Classifies an error by how the caller should react. If libvirtd dies during a call, the
+    /// error code is arbitrary, so the connection is checked too. An RPC error on a live connection
+    /// means that libvirtd cannot reach another daemon, such as virtlogd.
     fn classify(self, connection: &Connection) -> HypervisorError {
         let error = match self {
             Self::Refused(text) => return HypervisorError::Refused(text),

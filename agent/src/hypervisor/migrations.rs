@@ -1,110 +1,116 @@
-//! What a hypervisor does for guests that change their host.
+//! The hypervisor operations needed for live migration.
 //!
-//! A guest arrives paused: the hypervisors never let it run by themselves. So whoever calls these
-//! functions decides at which moment which copy may run.
+//! A guest always arrives paused, so the caller alone decides when, and on which host, it runs.
 
 use std::num::NonZeroU8;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use novacron_agent_core::vm::journey::{Guest, Here};
+use novacron_agent_core::vm::journey::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
-use super::{CardLink, DomainDisk, HypervisorError};
+use super::{NicLink, DomainDisk, HypervisorError};
 
-/// How long a guest may stand still for the mirrors of its disks to begin, and what is said after that.
-pub(crate) const BEGUN_WITHIN: Duration = Duration::from_secs(20);
-pub(crate) const NOT_BEGUN: &str = "its QEMU takes too long to begin a copy of its disks, and would miss what the guest \
-    writes meanwhile; stop the VM for it, or run it on QEMU 10.0.9, 10.1.5, 10.2.2 or later";
+/// Longest time that a guest may stay paused while its disk mirrors start.
+pub(crate) const MIRROR_START_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const MIRROR_START_FAILED: &str = "timed out starting disk mirrors, and this QEMU version misses guest writes until they start; \
+ stop the VM first, or use QEMU 10.0.9, 10.1.5, 10.2.2 or later";
 
-/// A hypervisor that can send guests to another one.
-pub trait Migrations: Send + Sync {
-    /// Sends a guest with its disks, and waits until that has ended. One that is off is started for it
-    /// without executing. After a success the
-    /// guest is off here and whole, paused, there, and has stood still for so long; after a failure
-    /// [`Self::reclaim`] says what is.
-    fn send(&self, vm: VmId, guest: Guest, route: &Route) -> Result<Duration, HypervisorError>;
+/// Live migration operations of a hypervisor.
+///
+/// Every fallible method returns a [`HypervisorError`], whose variant tells the caller whether to
+/// retry.
+pub trait MigrationDriver: Send + Sync {
+    /// Migrates a guest with its disks, blocking until the end, and returns the downtime. A stopped
+    /// VM is started paused for the transfer.
+    ///
+    /// On success the guest is off here and paused on the destination. After a failure, call
+    /// [`Self::reclaim`] to learn its state.
+    fn send(&self, vm: VmId, guest: MigrationMode, route: &MigrationRoute) -> Result<Duration, HypervisorError>;
 
-    /// Where a guest is that is being sent. [`Self::send`] says later that it has left: first the hypervisors take
-    /// leave of each other.
-    fn whereabouts(&self, vm: VmId) -> Result<Whereabouts, HypervisorError>;
+    /// Returns the location of a migrating guest. Reports completion earlier than [`Self::send`],
+    /// which also waits for the libvirt daemons to disconnect.
+    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, HypervisorError>;
 
-    /// A handle of the process that runs a guest: it can be read from once that has ended.
+    /// Returns a pidfd of the guest's QEMU process, which becomes readable when the process exits.
     fn process(&self, vm: VmId) -> Result<OwnedFd, HypervisorError>;
 
-    /// Whether all of a guest that comes from another host is here, paused, and the hypervisors have nothing more to
-    /// settle that could undo it.
+    /// Whether an incoming guest is complete and paused here, and libvirt can no longer roll the
+    /// migration back.
     fn has_arrived(&self, vm: VmId) -> Result<bool, HypervisorError>;
 
-    /// Has [`Self::send`] fail, if it is not too late.
+    /// Makes [`Self::send`] fail, unless the switchover has already happened.
     fn abort(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// How long the guest may stand still for its last memory to travel.
+    /// Sets the maximum downtime of the migration.
     fn allow_downtime(&self, vm: VmId, downtime: Duration) -> Result<(), HypervisorError>;
 
-    /// Has a guest stand still whose disks are about to be mirrored, if what it writes meanwhile could be missed. Gives
-    /// how many mirrors it waits for; 0 when it was left alone.
+    /// Pauses a guest whose disk mirrors are about to start, if its QEMU could miss writes. Returns
+    /// the number of mirrors to wait for, or 0 if no pause is needed.
     fn hold_for_mirrors(&self, vm: VmId) -> Result<usize, HypervisorError>;
 
-    /// Lets that guest run on if so many mirrors have begun, and says whether they have. Its memory must not have left.
+    /// Resumes the guest if `mirrors` mirror jobs have started, and returns whether it did. Must be
+    /// called before the switchover.
     fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError>;
 
-    /// All that the guest has written to its disks on this host.
+    /// Returns the total bytes that the guest has written to its disks on this host.
     fn written(&self, vm: VmId) -> Result<ByteCount, HypervisorError>;
 
-    /// From now on each write to the guest's disks waits until the other host has it too. Not every hypervisor can do that.
+    /// Makes each guest disk write wait until it reaches the destination. Not all QEMU versions
+    /// support this.
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// `None` when the guest is not being sent.
+    /// Returns the progress of the outgoing migration, or `None` if there is none.
     fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError>;
 
-    /// Begins to measure how fast a guest that is not being sent yet writes to its memory. It runs on meanwhile.
+    /// Starts measuring the memory dirty rate of a running guest that is not yet migrating.
     fn measure_dirty_rate(&self, vm: VmId) -> Result<(), HypervisorError>;
 
-    /// What [`Self::measure_dirty_rate`] has found; `None` before, which takes a second.
+    /// Returns the result of [`Self::measure_dirty_rate`], or `None` during the one-second
+    /// measurement.
     fn dirty_rate(&self, vm: VmId) -> Result<Option<Bitrate>, HypervisorError>;
 
-    /// Ends whatever is left of an earlier [`Self::send`], and lets the guest run on if it is here. One
-    /// that was started only for that is off again.
-    fn reclaim(&self, vm: VmId, guest: Guest) -> Result<Here, HypervisorError>;
+    /// Aborts any leftover migration job and resumes the guest if it is still here. A VM that was
+    /// started only for the transfer is stopped again.
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, HypervisorError>;
 
-    /// What a card that comes from another host and wishes for `link` is plugged into here. That carries traffic then.
-    fn plug(&self, link: &CardLink) -> Result<CardLink, HypervisorError>;
+    /// Resolves `link` for an incoming guest's NIC, starting the libvirt network if needed.
+    fn resolve_link(&self, link: &NicLink) -> Result<NicLink, HypervisorError>;
 
-    /// Where this host's hypervisor takes in others.
+    /// Returns the socket on which this host's libvirt daemon accepts incoming migrations.
     fn control_socket(&self) -> PathBuf;
 }
 
-/// Where a guest is on its way.
+/// Location of a migrating guest, as seen by the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whereabouts {
-    Here,
-    /// Here, and it stands still for the last of it to be sent.
-    Halted,
-    /// Off here and whole, paused, there.
-    Left,
+pub enum GuestLocation {
+    Source,
+    /// Paused on the source while the last pages are sent.
+    Switchover,
+    /// Off on the source; complete and paused on the destination.
+    Destination,
 }
 
-/// How a guest gets to the other host.
+/// Sockets and path mappings for an outgoing migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Route {
-    /// Sockets that lead to the other hypervisor are in here, under [`MigrationSocket::as_str`].
-    /// The other host has a directory of the same name, for both hypervisors are told one path.
+pub struct MigrationRoute {
+    /// Directory of the tunnel sockets, named by [`MigrationSocket::as_str`]. It has the same path
+    /// on both hosts because libvirt passes one URI to both.
     pub dir: PathBuf,
-    /// Paths here, and what the same is called there.
-    pub places: Vec<(String, String)>,
-    /// Cards that are plugged into something of that host's choosing there.
-    pub cards: Vec<(MacAddress, CardLink)>,
-    /// What the VM should have. What is sent is what the guest has, so one that has others is refused.
+    /// Pairs of source path and destination path.
+    pub path_map: Vec<(String, String)>,
+    /// The links that the destination chose for NICs, by MAC address.
+    pub nics: Vec<(MacAddress, NicLink)>,
+    /// The disks in the VM's spec. The migration is rejected if the guest's live disks differ.
     pub disks: Vec<DomainDisk>,
-    /// Connections that share its memory; `None` where it goes through the one that there always is.
+    /// Number of parallel memory connections, or `None` to use only the main one.
     pub multifd: Option<NonZeroU8>,
 }
 
-impl Route {
+impl MigrationRoute {
     pub fn socket(&self, socket: MigrationSocket) -> PathBuf {
         self.dir.join(socket.as_str())
     }

@@ -1,4 +1,4 @@
-//! What network cards can be on here, which placement has to know.
+//! The bridges and networks of this host, which placement checks NICs against.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,13 @@ use novacron_protocol::vm::LocalName;
 
 /// All bridges and all networks of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Networks {
+pub struct HostNetworks {
     pub bridges: BTreeSet<LocalName>,
-    /// Of libvirt.
+    /// Names of libvirt networks.
     pub networks: BTreeSet<LocalName>,
 }
 
-impl Networks {
+impl HostNetworks {
     /// `labels`, and one for each of these. Without any where they are more than labels may be: then
     /// nothing is known of them.
     pub fn add_to(&self, labels: Labels) -> Labels {
@@ -39,13 +39,13 @@ mod tests {
     #[test]
     fn a_host_names_all_its_networks_or_none() {
         let own = Labels::parse(BTreeMap::from([("zone".to_owned(), "a".to_owned())])).unwrap();
-        let few = Networks {
+        let few = HostNetworks {
             bridges: names(["br0".to_owned()]),
             networks: names(["default".to_owned()]),
         };
         let labels = few.add_to(own.clone()).to_string();
         assert_eq!(labels, "bridge/br0=,network/default=,networks/known=,zone=a");
-        let many = Networks { bridges: names((0..100).map(|id| format!("br{id}"))), ..few };
+        let many = HostNetworks { bridges: names((0..100).map(|id| format!("br{id}"))), ..few };
         assert_eq!(many.add_to(own.clone()), own);
     }
 }

@@ -1,8 +1,8 @@
-//! A hypervisor that runs nothing: `sim://?cpus=16&memory=64GiB&disk=1TiB&latency=20ms`.
+//! A simulated hypervisor: `sim://?cpus=16&memory=64GiB&disk=1TiB&latency=20ms`.
 //!
-//! One machine can stand for a thousand hosts with it. As with a real one, its domains outlive
-//! the agent: they are kept in a file under the agent's `data_dir`, written at every change. Not
-//! synced: a real host that loses its power has no running domains either.
+//! It runs no guests, so one machine can simulate a thousand hosts. Domains are saved in the
+//! agent's `data_dir` on every change and survive an agent restart. The file is not fsynced, since
+//! real guests do not survive a power loss either.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,20 +11,20 @@ use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
 use novacron_agent_core::telemetry::VmCounters;
-use novacron_agent_core::{Domain, DomainState};
+use novacron_agent_core::{DomainInfo, DomainState};
 use novacron_protocol::{ByteCount, Name, VcpuCount, VmId, record};
 
-use super::{About, DomainSpec, EventSink, Hypervisor, HypervisorError, HypervisorEvent};
+use super::{HostInfo, DomainSpec, EventSink, Hypervisor, HypervisorError, HypervisorEvent};
 use crate::files;
 
-/// What the URI of a simulated hypervisor begins with.
+/// URI prefix that selects the simulated hypervisor.
 pub const SCHEME: &str = "sim:";
 const FILE: &str = "simulated.bin";
 const FILE_VERSION: u16 = 1;
 
 /// A simulated hypervisor.
 pub struct Simulated {
-    options: Options,
+    options: SimulatedOptions,
     file: PathBuf,
     sink: EventSink,
     began: Instant,
@@ -37,37 +37,37 @@ type Domains = BTreeMap<VmId, SimulatedDomain>;
 struct SimulatedDomain {
     name: Name,
     memory: ByteCount,
-    power: Power,
+    power: PowerState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-enum Power {
+enum PowerState {
     Off,
     On,
     Paused,
 }
 
-/// What the URI says.
+/// Parameters parsed from the `sim://` URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Options {
+struct SimulatedOptions {
     cpus: VcpuCount,
     memory: ByteCount,
     disk: ByteCount,
     latency: Duration,
 }
 
-/// A domain that does nothing still costs a little: 5 % of a processor.
+/// CPU usage reported for each running domain, in percent of one CPU.
 const CPU_SHARE_PERCENT: u64 = 5;
 
 impl Simulated {
     pub fn open(uri: &str, data_dir: &Path, sink: EventSink) -> Result<Self, HypervisorError> {
-        let options = Options::parse(uri).map_err(HypervisorError::Refused)?;
+        let options = SimulatedOptions::parse(uri).map_err(HypervisorError::Refused)?;
         let file = data_dir.join(FILE);
         let domains = load(&file).map_err(HypervisorError::Refused)?;
         Ok(Self { options, file, sink, began: Instant::now(), domains: Mutex::new(domains) })
     }
 
-    /// Waits as long as a call takes, then hands out the domains.
+    /// Sleeps for the simulated latency, then locks the domains.
     fn call(&self) -> MutexGuard<'_, Domains> {
         if !self.options.latency.is_zero() {
             std::thread::sleep(self.options.latency);
@@ -78,13 +78,13 @@ impl Simulated {
     fn save(&self, domains: &Domains) -> Result<(), HypervisorError> {
         let refuse = |detail: String| HypervisorError::Refused(detail);
         let bytes =
-            record::seal(FILE_VERSION, domains).map_err(|error| refuse(error.to_string()))?;
-        files::replace(&self.file, &bytes, files::Sync::No)
+            record::encode(FILE_VERSION, domains).map_err(|error| refuse(error.to_string()))?;
+        files::replace(&self.file, &bytes, files::Fsync::No)
             .map_err(|error| refuse(format!("cannot write {}: {error}", self.file.display())))
     }
 
-    /// Gives a domain that is in one of the states `from` the state `to`.
-    fn switch(&self, vm: VmId, from: &[Power], to: Power) -> Result<(), HypervisorError> {
+    /// Sets a domain's state to `to`. Fails unless its current state is in `from`.
+    fn switch(&self, vm: VmId, from: &[PowerState], to: PowerState) -> Result<(), HypervisorError> {
         let mut domains = self.call();
         let domain = domains.get_mut(&vm).ok_or(HypervisorError::NotFound)?;
         if !from.contains(&domain.power) {
@@ -99,12 +99,12 @@ impl Simulated {
     }
 }
 
-const ANY: &[Power] = &[Power::Off, Power::On, Power::Paused];
-const UP: &[Power] = &[Power::On, Power::Paused];
+const ANY: &[PowerState] = &[PowerState::Off, PowerState::On, PowerState::Paused];
+const UP: &[PowerState] = &[PowerState::On, PowerState::Paused];
 
 impl Hypervisor for Simulated {
-    fn about(&self) -> Result<About, HypervisorError> {
-        Ok(About {
+    fn host_info(&self) -> Result<HostInfo, HypervisorError> {
+        Ok(HostInfo {
             description: "simulated".to_owned(),
             cpus: self.options.cpus,
             memory: self.options.memory,
@@ -114,14 +114,14 @@ impl Hypervisor for Simulated {
         })
     }
 
-    fn domains(&self) -> Result<Vec<Domain>, HypervisorError> {
+    fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
         let domains = self.call();
         let state = |domain: &SimulatedDomain| match domain.power {
-            Power::Off => DomainState::Off,
-            Power::On => DomainState::On,
-            Power::Paused => DomainState::Paused,
+            PowerState::Off => DomainState::Off,
+            PowerState::On => DomainState::On,
+            PowerState::Paused => DomainState::Paused,
         };
-        Ok(domains.iter().map(|(id, domain)| Domain::new(*id, state(domain))).collect())
+        Ok(domains.iter().map(|(id, domain)| DomainInfo::new(*id, state(domain))).collect())
     }
 
     fn counters(&self) -> Result<BTreeMap<VmId, VmCounters>, HypervisorError> {
@@ -132,7 +132,7 @@ impl Hypervisor for Simulated {
             ..VmCounters::default()
         };
         let domains = self.call();
-        let running = domains.iter().filter(|(_, domain)| domain.power != Power::Off);
+        let running = domains.iter().filter(|(_, domain)| domain.power != PowerState::Off);
         Ok(running.map(|(id, domain)| (*id, counters(domain.memory))).collect())
     }
 
@@ -143,40 +143,40 @@ impl Hypervisor for Simulated {
             let text = format!("another domain on this host has the name {}", spec.name);
             return Err(HypervisorError::Refused(text));
         }
-        let power = domains.get(&spec.vm).map_or(Power::Off, |domain| domain.power);
+        let power = domains.get(&spec.vm).map_or(PowerState::Off, |domain| domain.power);
         let domain = SimulatedDomain { name: spec.name.clone(), memory: spec.memory, power };
         domains.insert(spec.vm, domain);
         self.save(&domains)
     }
 
     fn start(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, ANY, Power::On)
+        self.switch(vm, ANY, PowerState::On)
     }
 
     fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, ANY, Power::Off)
+        self.switch(vm, ANY, PowerState::Off)
     }
 
     fn destroy(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, ANY, Power::Off)
+        self.switch(vm, ANY, PowerState::Off)
     }
 
     fn pause(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, UP, Power::Paused)
+        self.switch(vm, UP, PowerState::Paused)
     }
 
     fn resume(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, UP, Power::On)
+        self.switch(vm, UP, PowerState::On)
     }
 
     fn reset(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.switch(vm, UP, Power::On)
+        self.switch(vm, UP, PowerState::On)
     }
 
     fn undefine(&self, vm: VmId) -> Result<(), HypervisorError> {
         let mut domains = self.call();
-        if domains.get(&vm).is_some_and(|domain| domain.power != Power::Off) {
-            return Err(HypervisorError::Refused("the domain is on".to_owned()));
+        if domains.get(&vm).is_some_and(|domain| domain.power != PowerState::Off) {
+            return Err(HypervisorError::Refused("cannot undefine a running domain".to_owned()));
         }
         match domains.remove(&vm) {
             Some(_) => self.save(&domains),
@@ -205,13 +205,13 @@ fn load(file: &Path) -> Result<Domains, String> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Domains::new()),
         Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
     };
-    record::open(FILE_VERSION, &bytes).map_err(|error| {
+    record::decode(FILE_VERSION, &bytes).map_err(|error| {
         let file = file.display();
-        format!("{file} is no list of simulated domains ({error}); remove it to begin with none")
+        format!("cannot decode simulated domains in {file} ({error}); remove it to start with none")
     })
 }
 
-impl Options {
+impl SimulatedOptions {
     fn parse(uri: &str) -> Result<Self, String> {
         let rest = uri.strip_prefix(SCHEME).unwrap_or(uri).trim_start_matches('/');
         let mut options = Self::default();
@@ -223,17 +223,17 @@ impl Options {
     }
 
     fn set(&mut self, pair: &str) -> Result<(), String> {
-        let (key, value) = pair.split_once('=').ok_or("write key=value")?;
+        let (key, value) = pair.split_once('=').ok_or("expected key=value")?;
         match key {
             "cpus" => {
-                self.cpus = VcpuCount(value.parse().map_err(|_| "cpus is a number".to_owned())?);
+                self.cpus = VcpuCount(value.parse().map_err(|_| "cpus must be a number".to_owned())?);
             }
             "memory" => self.memory = value.parse().map_err(|error| format!("{error}"))?,
             "disk" => self.disk = value.parse().map_err(|error| format!("{error}"))?,
             "latency" => {
                 let ms = value.strip_suffix("ms").and_then(|ms| ms.parse().ok());
                 self.latency =
-                    ms.map(Duration::from_millis).ok_or("latency is written like 20ms")?;
+                    ms.map(Duration::from_millis).ok_or("latency must be in milliseconds, such as 20ms")?;
             }
             _ => return Err("the keys are cpus, memory, disk and latency".to_owned()),
         }
@@ -241,7 +241,7 @@ impl Options {
     }
 }
 
-impl Default for Options {
+impl Default for SimulatedOptions {
     fn default() -> Self {
         Self {
             cpus: VcpuCount(16),
@@ -258,21 +258,21 @@ mod tests {
     use crate::hypervisor::testing::{domain_spec, recorded};
 
     #[test]
-    fn a_uri_says_what_the_host_has() {
-        let options = Options::parse("sim://?cpus=4&memory=8GiB&disk=10GiB&latency=20ms");
-        let expected = Options {
+    fn uri_sets_host_resources() {
+        let options = SimulatedOptions::parse("sim://?cpus=4&memory=8GiB&disk=10GiB&latency=20ms");
+        let expected = SimulatedOptions {
             cpus: VcpuCount(4),
             memory: ByteCount::gib(8),
             disk: ByteCount::gib(10),
             latency: Duration::from_millis(20),
         };
         assert_eq!(options, Ok(expected));
-        assert_eq!(Options::parse("sim://"), Ok(Options::default()));
+        assert_eq!(SimulatedOptions::parse("sim://"), Ok(SimulatedOptions::default()));
         for bad in
             ["sim://?cpus", "sim://?cpus=x", "sim://?memory=1", "sim://?latency=1", "sim://?a=b"]
         {
             let ok = bad == "sim://?memory=1";
-            assert_eq!(Options::parse(bad).is_ok(), ok, "{bad}");
+            assert_eq!(SimulatedOptions::parse(bad).is_ok(), ok, "{bad}");
         }
     }
 
@@ -286,15 +286,15 @@ mod tests {
         hypervisor.start(spec.vm).unwrap();
         drop(hypervisor);
         let again = Simulated::open("sim://", dir.path(), sink).unwrap();
-        let on = Domain::new(spec.vm, DomainState::On);
+        let on = DomainInfo::new(spec.vm, DomainState::On);
         assert_eq!(again.domains(), Ok(vec![on]));
         assert!(again.counters().unwrap().contains_key(&spec.vm));
-        assert!(again.undefine(spec.vm).is_err(), "a domain that is on is kept");
+        assert!(again.undefine(spec.vm).is_err(), "a running domain must not be undefined");
         again.pause(spec.vm).unwrap();
         assert_eq!(again.domains().unwrap()[0].state, DomainState::Paused);
         again.resume(spec.vm).unwrap();
         again.shutdown(spec.vm).unwrap();
-        assert!(again.reset(spec.vm).is_err(), "a domain that is off has nothing to reset");
+        assert!(again.reset(spec.vm).is_err(), "a stopped domain cannot be reset");
         again.undefine(spec.vm).unwrap();
         assert_eq!(again.domains(), Ok(Vec::new()));
         assert_eq!(again.start(spec.vm), Err(HypervisorError::NotFound));
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_refused_with_what_to_do() {
+    fn corrupt_file_is_rejected_with_a_hint() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), b"junk").unwrap();
         let error = Simulated::open("sim://", dir.path(), recorded().0).unwrap_err();

@@ -14,13 +14,13 @@ pub(crate) fn domain_spec(id: u64) -> DomainSpec {
     DomainSpec {
         name: format!("vm{id}").parse().unwrap(),
         revision: Generation(1),
-        disks: vec![DomainDisk::own("/nowhere/disk.qcow2".into())],
+        disks: vec![DomainDisk::writable("/nowhere/disk.qcow2".into())],
         console_log: Some("/nowhere/console.log".into()),
         ..DomainSpec::new(vm_id(id), VcpuCount(1), ByteCount::mib(64))
     }
 }
 
-/// A sink and what came into it.
+/// Returns an event sink and the list of events that it receives.
 pub(crate) fn recorded() -> (EventSink, Arc<Mutex<Vec<HypervisorEvent>>>) {
     let events = Arc::new(Mutex::new(Vec::new()));
     let kept = Arc::clone(&events);

@@ -1,20 +1,20 @@
-//! The one place where text becomes XML: whatever comes in stays text, whoever it came from. And ways into what was parsed.
+//! An XML writer that escapes all values, and helpers for navigating parsed XML.
 
 use std::fmt::Write as _;
 
 use roxmltree::Node;
 
-/// Lines of XML, indented. Tags and names of attributes are ours; all else is escaped.
+/// Writes indented XML. Tag and attribute names are static strings; all values are escaped.
 #[derive(Debug, Default)]
-pub(super) struct Xml {
+pub(super) struct XmlWriter {
     text: String,
     depth: usize,
 }
 
-/// Names and values.
+/// Attribute names and values.
 pub(super) type Attributes<'a> = &'a [(&'static str, &'a str)];
 
-impl Xml {
+impl XmlWriter {
     pub(super) fn open(&mut self, tag: &'static str, attributes: Attributes<'_>) {
         self.line(tag, attributes, ">");
         self.depth += 1;
@@ -50,19 +50,20 @@ impl Xml {
     }
 }
 
-/// The elements right inside `node`.
+/// Returns the child elements of `node`.
 pub(crate) fn elements<'a, 'input>(
     node: Node<'a, 'input>,
 ) -> impl Iterator<Item = Node<'a, 'input>> {
     node.children().filter(Node::is_element)
 }
 
-/// The first of them that is a `tag`.
+/// Returns the first child element named `tag`.
 pub(crate) fn element<'a, 'input>(node: Node<'a, 'input>, tag: &str) -> Option<Node<'a, 'input>> {
     elements(node).find(|child| child.tag_name().name() == tag)
 }
 
-/// Text for content and attributes alike. Characters that XML 1.0 cannot carry become U+FFFD.
+/// Escapes text for element content or attributes. Characters that are invalid in XML 1.0 become
+/// U+FFFD.
 pub(crate) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -72,7 +73,7 @@ pub(crate) fn escape(text: &str) -> String {
             '>' => out.push_str("&gt;"),
             '\'' => out.push_str("&apos;"),
             '"' => out.push_str("&quot;"),
-            '\t' | '\n' | '\r' => write!(out, "&#{};", c as u32).expect("a String"),
+            '\t' | '\n' | '\r' => write!(out, "&#{};", c as u32).expect("writing to a String does not fail"),
             '\0'..='\x1f' | '\u{fffe}' | '\u{ffff}' => out.push('\u{fffd}'),
             _ => out.push(c),
         }
@@ -87,7 +88,7 @@ mod tests {
     #[test]
     fn hostile_text_stays_text() {
         let hostile = "'\"/><evil a='&amp;\u{0}\u{b}\n]]>--";
-        let mut xml = Xml::default();
+        let mut xml = XmlWriter::default();
         xml.open("a", &[("b", hostile)]);
         xml.leaf("c", &[("d", hostile)], hostile);
         xml.empty("e", &[("f", hostile), ("g", "1")]);

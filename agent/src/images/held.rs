@@ -1,4 +1,4 @@
-//! What this host has already that a new file may be like: an older image, most often.
+//! Selects a cached image file, usually an older version, as the base for delta downloads.
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use novacron_protocol::Digest;
-use novacron_protocol::image::{Chunk, ManifestFile};
+use novacron_protocol::image::{ImageChunk, ManifestFile};
 use novacron_protocol::limits::CHUNK_BYTES;
 
-/// A whole file of another image.
+/// A complete file of another cached image.
 #[derive(Debug, Clone)]
-pub(super) struct Held {
+pub(super) struct DeltaBase {
     path: PathBuf,
 }
 
-impl Held {
+impl DeltaBase {
     /// The file in `dir` that is nearest in size to `wanted`, and the newest of those.
-    pub(super) fn like(dir: &Path, wanted: &ManifestFile) -> io::Result<Option<Self>> {
+    pub(super) fn closest(dir: &Path, wanted: &ManifestFile) -> io::Result<Option<Self>> {
         let mut best = None;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -38,9 +38,9 @@ impl Held {
         Ok(best.map(|(_, path)| Self { path }))
     }
 
-    /// What lies where chunk number `index` of the new file will. Empty where there is nothing, or
-    /// nothing that can be read: then the chunk comes whole.
-    pub(super) fn chunk(&self, index: usize, chunk: Chunk) -> Bytes {
+    /// Reads the base's data at the position of chunk `index`. Returns no bytes if that fails, so
+    /// the full chunk is fetched.
+    pub(super) fn chunk(&self, index: usize, chunk: ImageChunk) -> Bytes {
         let read = || -> io::Result<Vec<u8>> {
             let file = File::open(&self.path)?;
             let start = index as u64 * CHUNK_BYTES;

@@ -1,4 +1,4 @@
-//! Images are fetched once, whole, and only what their digests say.
+//! Tests that image downloads are shared, resumable and verified.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,30 +8,30 @@ use novacron_protocol::ByteCount;
 
 use super::*;
 
-/// Members that hold blobs in memory, count what is asked for, and may lie.
+/// An in-memory blob source that counts fetches and can serve corrupt data.
 #[derive(Default)]
-struct Members {
+struct FakeMembers {
     blobs: Mutex<HashMap<Digest, Bytes>>,
     fetches: AtomicUsize,
-    /// After so many fetches the link is lost.
+    /// Number of fetches after which the link fails.
     cut_after: Option<usize>,
 }
 
-impl BlobSource for Members {
-    async fn fetch(&self, digest: Digest, max: usize) -> Result<Bytes, ImageError> {
+impl BlobSource for FakeMembers {
+    async fn fetch(&self, digest: Digest, max: usize) -> Result<Bytes, StorageError> {
         let count = self.fetches.fetch_add(1, Ordering::SeqCst);
         if self.cut_after.is_some_and(|cut| count >= cut) {
-            return Err(ImageError::Unavailable("the link is cut".to_owned()));
+            return Err(StorageError::Unavailable("the link is cut".to_owned()));
         }
         tokio::task::yield_now().await;
         let blob = self.blobs.lock().unwrap().get(&digest).cloned();
-        let blob = blob.ok_or_else(|| ImageError::Unavailable("not found".to_owned()))?;
+        let blob = blob.ok_or_else(|| StorageError::Unavailable("not found".to_owned()))?;
         assert!(blob.len() <= max, "asked with too small a bound");
         Ok(blob)
     }
 }
 
-impl Members {
+impl FakeMembers {
     fn put(&self, content: &[u8]) -> Digest {
         let digest = Digest::of(content);
         let stored = zstd::encode_all(content, 3).unwrap();
@@ -43,15 +43,15 @@ impl Members {
     fn import(&self, files: &[(FileRole, &[u8])]) -> ImageBoot {
         let files = files.iter().map(|(role, content)| {
             let chunk =
-                |content: &[u8]| Chunk { digest: self.put(content), len: content.len() as u32 };
+                |content: &[u8]| ImageChunk { digest: self.put(content), len: content.len() as u32 };
             let chunks = content.chunks(CHUNK_BYTES as usize).map(chunk).collect();
             let size = ByteCount(content.len() as u64);
             let digest = Digest::of(content);
             let file = ImageFile { role: *role, digest, size, virtual_size: ByteCount(0) };
             ManifestFile { file, chunks }
         });
-        let manifest = Manifest { files: files.collect(), cmdline: "console=ttyS0".to_owned() };
-        let (image, bytes) = manifest.seal().unwrap();
+        let manifest = ImageManifest { files: files.collect(), cmdline: "console=ttyS0".to_owned() };
+        let (image, bytes) = manifest.to_blob().unwrap();
         self.put(&bytes);
         manifest.boot(image)
     }
@@ -80,9 +80,9 @@ fn store() -> (tempfile::TempDir, ImageStore) {
 }
 
 #[tokio::test]
-async fn an_image_is_fetched_once_and_is_what_was_imported() {
+async fn image_is_fetched_once_and_matches_import() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let content = disk_content();
     let boot = members.import(&[(FileRole::RawDisk, &content), (FileRole::Kernel, b"kernel")]);
     store.ensure(&boot, &members).await.unwrap();
@@ -90,14 +90,14 @@ async fn an_image_is_fetched_once_and_is_what_was_imported() {
     assert_eq!(fs::read(store.path(boot.files[1].digest)).unwrap(), b"kernel");
     let fetches = members.fetches();
     store.ensure(&boot, &members).await.unwrap();
-    assert_eq!(members.fetches(), fetches, "what is there is not fetched again");
-    assert!(store.busy.lock().unwrap().is_empty());
+    assert_eq!(members.fetches(), fetches, "cached files are not fetched again");
+    assert!(store.download_lock.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn vms_that_need_the_same_image_share_one_fetch() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let boot = members.import(&[(FileRole::RawDisk, &disk_content())]);
     let (one, two) = tokio::join!(store.ensure(&boot, &members), store.ensure(&boot, &members));
     assert_eq!((one, two), (Ok(()), Ok(())));
@@ -105,15 +105,15 @@ async fn vms_that_need_the_same_image_share_one_fetch() {
 }
 
 #[tokio::test]
-async fn a_fetch_that_was_cut_off_goes_on_where_it_ended() {
+async fn interrupted_download_resumes() {
     let (dir, store) = store();
-    let mut members = Members { cut_after: Some(3), ..Members::default() };
+    let mut members = FakeMembers { cut_after: Some(3), ..FakeMembers::default() };
     let boot = members.import(&[(FileRole::RawDisk, &disk_content())]);
     let cut = store.ensure(&boot, &members).await;
-    assert!(matches!(cut, Err(ImageError::Unavailable(_))), "{cut:?}");
+    assert!(matches!(cut, Err(StorageError::Unavailable(_))), "{cut:?}");
     members.cut_after = None;
     members.fetches = AtomicUsize::new(0);
-    // A restart of the agent changes nothing.
+    // The download also resumes across an agent restart.
     let store = ImageStore::open(dir.path().join("images")).unwrap();
     store.ensure(&boot, &members).await.unwrap();
     assert!(members.fetches() < 1 + 4, "{} fetches", members.fetches());
@@ -121,14 +121,14 @@ async fn a_fetch_that_was_cut_off_goes_on_where_it_ended() {
 }
 
 #[tokio::test]
-async fn a_draft_that_was_damaged_is_fetched_again_from_there() {
+async fn corrupt_partial_file_is_refetched_from_first_bad_chunk() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let boot = members.import(&[(FileRole::RawDisk, &disk_content())]);
     let digest = boot.files[0].digest;
-    let mut draft = disk_content();
-    draft[CHUNK_BYTES as usize + 5] = 9;
-    fs::write(store.dir.join(PARTIAL).join(digest.to_string()), draft).unwrap();
+    let mut partial = disk_content();
+    partial[CHUNK_BYTES as usize + 5] = 9;
+    fs::write(store.dir.join(PARTIAL).join(digest.to_string()), partial).unwrap();
     store.ensure(&boot, &members).await.unwrap();
     assert_eq!(fs::read(store.path(digest)).unwrap(), disk_content());
     assert_eq!(members.fetches(), 1 + 3);
@@ -142,12 +142,12 @@ async fn hostile_blobs_are_thrown_away() {
         [("bomb", bomb), ("other", other), ("junk", b"junk".to_vec()), ("empty", Vec::new())]
     {
         let (_dir, store) = store();
-        let members = Members::default();
+        let members = FakeMembers::default();
         let boot = members.import(&[(FileRole::Kernel, b"kernel")]);
         let digest = boot.files[0].digest;
         members.replace(digest, stored.clone());
         let refused = store.ensure(&boot, &members).await;
-        assert!(matches!(refused, Err(ImageError::Unavailable(_))), "{name}: {refused:?}");
+        assert!(matches!(refused, Err(StorageError::Unavailable(_))), "{name}: {refused:?}");
         assert!(!store.path(digest).exists());
         members.put(b"kernel");
         store.ensure(&boot, &members).await.expect("another member's copy is taken");
@@ -161,45 +161,45 @@ async fn hostile_blobs_are_thrown_away() {
 #[tokio::test]
 async fn a_manifest_that_contradicts_itself_or_the_boot_is_refused() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let mut boot = members.import(&[(FileRole::Kernel, b"kernel")]);
     boot.files[0].size = ByteCount(7);
-    assert!(matches!(store.ensure(&boot, &members).await, Err(ImageError::Refused(_))));
+    assert!(matches!(store.ensure(&boot, &members).await, Err(StorageError::Refused(_))));
 
-    let chunk = Chunk { digest: members.put(b"kernel"), len: 6 };
+    let chunk = ImageChunk { digest: members.put(b"kernel"), len: 6 };
     let file = ImageFile {
         role: FileRole::Kernel,
         digest: Digest::of(b"not its chunks"),
         size: ByteCount(6),
         virtual_size: ByteCount(0),
     };
-    let manifest = Manifest {
+    let manifest = ImageManifest {
         files: vec![ManifestFile { file, chunks: vec![chunk] }],
         cmdline: String::new(),
     };
-    let (image, bytes) = manifest.seal().unwrap();
+    let (image, bytes) = manifest.to_blob().unwrap();
     members.put(&bytes);
     let refused = store.ensure(&manifest.boot(image), &members).await;
-    assert!(matches!(refused, Err(ImageError::Refused(_))), "{refused:?}");
+    assert!(matches!(refused, Err(StorageError::Refused(_))), "{refused:?}");
 }
 
 #[tokio::test]
 async fn a_qcow2_with_a_backing_file_never_becomes_an_image() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let mut content = b"QFI\xfb\0\0\0\x03".to_vec();
     content.extend(512_u64.to_be_bytes());
     content.resize(1024, 0);
     let boot = members.import(&[(FileRole::Qcow2Disk, &content)]);
     let refused = store.ensure(&boot, &members).await;
-    assert!(matches!(&refused, Err(ImageError::Refused(text)) if text.contains("backing")));
+    assert!(matches!(&refused, Err(StorageError::Refused(text)) if text.contains("backing")));
     assert!(!store.path(boot.files[0].digest).exists());
 }
 
 #[tokio::test]
-async fn only_files_that_nobody_uses_are_collected() {
+async fn only_unused_files_are_collected() {
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let boot = members.import(&[(FileRole::RawDisk, b"disk"), (FileRole::Kernel, b"kernel")]);
     store.ensure(&boot, &members).await.unwrap();
     fs::write(store.dir.join(PARTIAL).join(Digest::of(b"x").to_string()), b"").unwrap();
@@ -209,24 +209,24 @@ async fn only_files_that_nobody_uses_are_collected() {
     assert!(store.dir.join("not-ours").exists());
 }
 
-/// What a fetch that was given up still has to write is written before the next one begins.
+/// A cancelled download finishes its pending writes before the next one starts.
 #[test]
 fn two_fetches_of_a_file_never_write_to_it_at_once() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
     let (_dir, store) = store();
-    let members = Members::default();
+    let members = FakeMembers::default();
     let boot = members.import(&[(FileRole::Kernel, b"kernel")]);
     let file = &boot.files[0];
-    let chunks = vec![Chunk { digest: file.digest, len: 6 }];
+    let chunks = vec![ImageChunk { digest: file.digest, len: 6 }];
     let wanted = ManifestFile { file: file.clone(), chunks };
     runtime.unwrap().block_on(async {
         let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
         let busy = spawn_blocking(move || release_rx.recv());
-        let making = store.busy(file.digest).lock_owned().await;
-        let mut made = Box::pin(store.make(&wanted, &members, making));
+        let making = store.download_lock(file.digest).lock_owned().await;
+        let mut made = Box::pin(store.download(&wanted, &members, making));
         assert!((&mut made).now_or_never().is_none(), "the only thread is busy");
         drop(made);
-        assert!(store.busy(file.digest).try_lock().is_err(), "its work is not done");
+        assert!(store.download_lock(file.digest).try_lock().is_err(), "the pending write still holds the lock");
         drop(release_tx);
         let _ = busy.await;
         store.ensure(&boot, &members).await.unwrap();

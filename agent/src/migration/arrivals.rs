@@ -1,4 +1,4 @@
-//! Takes in VMs from other hosts.
+//! The destination side of a live migration.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_agent_core::Opening;
+use novacron_agent_core::DestinationReadiness;
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, NVRAM_BYTES_MAX};
 use novacron_protocol::migration::MigrationSocket;
-use novacron_protocol::wire::call::{Arrival, CallRefusal, Request, Response};
+use novacron_protocol::wire::call::{DestinationStatus, CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{HostId, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -19,219 +19,220 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::keepsakes::{Keepsake, Keepsakes};
-use super::room::Room;
+use super::keepsakes::{CacheEntry, MigrationCache};
+use super::room::SocketDir;
 use super::{cards, migrations_of, supplement};
-use crate::hypervisor::{CardLink, DomainCard, Hypervisor, HypervisorError};
+use crate::hypervisor::{NicLink, DomainNic, Hypervisor, HypervisorError};
 use crate::images::ImageStore;
 use crate::pool;
-use crate::runtime::Input;
+use crate::runtime::LoopInput;
 use crate::tunnel;
 use crate::vm_files::VmFiles;
 
-/// The receiving side of this host.
+/// Serves the RPCs and tunnels of incoming migrations.
 #[derive(Debug, Clone)]
-pub(crate) struct Arrivals {
+pub(crate) struct MigrationDestination {
     hypervisor: Arc<dyn Hypervisor>,
     vms: VmFiles,
     images: Arc<ImageStore>,
-    keepsakes: Keepsakes,
-    inputs_tx: mpsc::Sender<Input>,
-    rooms: Arc<Mutex<BTreeMap<VmId, Reception>>>,
-    /// One more of them is open.
+    migration_cache: MigrationCache,
+    inputs_tx: mpsc::Sender<LoopInput>,
+    incoming: Arc<Mutex<BTreeMap<VmId, IncomingMigration>>>,
+    /// Notified whenever an incoming migration has been prepared.
     opened: Arc<Notify>,
 }
 
-/// Who sends a VM, and by which try.
+/// The source host and attempt number of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Sender {
+struct SourceAttempt {
     host: HostId,
     attempt: u32,
 }
 
-/// What is open for a VM that comes.
+/// State of one incoming migration.
 #[derive(Debug)]
-struct Reception {
-    from: Sender,
-    /// A migration does not outlive the session that it goes through.
+struct IncomingMigration {
+    from: SourceAttempt,
+    /// The session that carries the migration; the state is dropped when it ends.
     session_id: u64,
-    room: Room,
-    /// What the sender knows that this host has of the VM.
-    keepsake: Option<Keepsake>,
-    /// How many bytes of the guest's memory the hypervisor has taken in, by their connection. Each is held back
-    /// on its own: one may have to wait for what another has yet to bring.
-    taken: BTreeMap<MigrationSocket, watch::Sender<u64>>,
+    socket_dir: SocketDir,
+    /// The cache entry whose signature was sent to the source.
+    cache_entry: Option<CacheEntry>,
+    /// Bytes delivered to QEMU per socket. Flow control is per socket, because QEMU may stall one
+    /// connection while it waits for data on another.
+    consumed: BTreeMap<MigrationSocket, watch::Sender<u64>>,
 }
 
-/// What another host's agent asks the event loop.
+/// A request from a migration source that the event loop must decide.
 #[derive(Debug)]
-pub(crate) enum Asked {
-    /// To send the VM. The answer has its cards, too.
-    Arrive { answer_tx: oneshot::Sender<(Opening, Vec<DomainCard>)> },
-    /// To take the VM for its own.
-    TakeOver { answer_tx: oneshot::Sender<bool> },
+pub(crate) enum MigrationQuery {
+    /// Asks whether this host is ready to receive the VM. The response includes the VM's NICs.
+    Arrive { response_tx: oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)> },
+    /// Hands ownership of the VM to this host.
+    TakeOver { response_tx: oneshot::Sender<bool> },
 }
 
-/// How long an answer may wait until there is room. The other host waits 10 s for it, and asks again.
-const ROOM_WITHIN: Duration = Duration::from_secs(5);
-/// The same for one that waits until a keepsake is written.
-const KEEPSAKE_WITHIN: Duration = Duration::from_secs(8);
-/// Pause between two looks whether all of a guest is here, which stands still meanwhile.
-const WHOLE_PAUSE: Duration = Duration::from_millis(2);
-/// What a hypervisor takes in of a guest, or the time that passes, before the sender hears of it.
-const TAKEN_BYTES: u64 = 1 << 20;
-const TAKEN_PAUSE: Duration = Duration::from_millis(2);
-/// Pause between two looks whether there is room.
-const ROOM_PAUSE: Duration = Duration::from_millis(10);
-/// What may wait for the hypervisor here, as far as `net.core.wmem_max` allows: a whole write to a disk, so that neither
-/// wakes the other for each fifth of one.
+/// How long a response may wait for this host to become ready. The source times out after 10 s and
+/// retries.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a response may wait for the VM's cache entry to be written.
+const CACHE_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Polling interval for the guest's arrival; short because it adds to downtime.
+const ARRIVAL_POLL: Duration = Duration::from_millis(2);
+/// Consumption is reported to the source after this many bytes, or after [`ACK_DELAY`].
+const ACK_BYTES: u64 = 1 << 20;
+const ACK_DELAY: Duration = Duration::from_millis(2);
+/// Polling interval while this host prepares for the VM.
+const PREPARE_POLL: Duration = Duration::from_millis(10);
+/// Send buffer towards QEMU, capped by `net.core.wmem_max`. It holds a whole disk write, which
+/// avoids five wakeups per write.
 const SOCKET_BYTES: usize = 1 << 20;
 
-impl Arrivals {
+impl MigrationDestination {
     pub(crate) fn new(
         hypervisor: &Arc<dyn Hypervisor>,
         vms: VmFiles,
         images: Arc<ImageStore>,
-        keepsakes: Keepsakes,
-        inputs_tx: mpsc::Sender<Input>,
+        migration_cache: MigrationCache,
+        inputs_tx: mpsc::Sender<LoopInput>,
     ) -> Self {
         if hypervisor.migrations().is_some() {
-            // What came when the agent ended has not arrived.
-            Room::remove_all();
+            // Migrations do not survive an agent restart, so their socket directories are stale.
+            SocketDir::remove_all();
         }
         let hypervisor = Arc::clone(hypervisor);
-        let (rooms, opened) = Default::default();
-        Self { hypervisor, vms, images, keepsakes, inputs_tx, rooms, opened }
+        let (incoming, opened) = Default::default();
+        Self { hypervisor, vms, images, migration_cache, inputs_tx, incoming, opened }
     }
 
-    /// Closes what was open for VMs that came through a session which has ended.
+    /// Drops the incoming migrations of a session that has ended.
     pub(crate) fn close(&self, session_id: u64) {
-        self.rooms().retain(|_, reception| reception.session_id != session_id);
+        self.incoming().retain(|_, migration| migration.session_id != session_id);
     }
 
-    /// Answers the agent of `host`, which asks through the session `session_id`.
-    pub(crate) async fn answer(
+    /// Handles a migration RPC from the agent of `host` on session `session_id`.
+    pub(crate) async fn handle(
         &self,
         host: HostId,
         session_id: u64,
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
         let response = match *call.request() {
-            Request::Arrive { vm, attempt, room } => {
-                self.arrive(vm, Sender { host, attempt }, session_id, room).await
+            CallRequest::PrepareMigration { vm, attempt, socket_dir_id: socket_dir } => {
+                self.prepare(vm, SourceAttempt { host, attempt }, session_id, socket_dir).await
             }
-            Request::TakeOver { vm, attempt } => self.take_over(vm, Sender { host, attempt }).await,
-            Request::MigrationSocket { vm, attempt, socket } => {
-                return self.carry(call, vm, Sender { host, attempt }, socket, None).await;
+            CallRequest::ConfirmMigration { vm, attempt } => self.take_over(vm, SourceAttempt { host, attempt }).await,
+            CallRequest::MigrationSocket { vm, attempt, socket } => {
+                return self.carry(call, vm, SourceAttempt { host, attempt }, socket, None).await;
             }
-            Request::AbridgedSocket { vm, attempt, socket } => {
-                let from = Sender { host, attempt };
-                match self.keepsake(vm, from) {
-                    None => unavailable("nothing is kept of this VM".to_owned()),
-                    kept => return self.carry(call, vm, from, socket, kept).await,
+            CallRequest::DeduplicatedSocket { vm, attempt, socket } => {
+                let from = SourceAttempt { host, attempt };
+                match self.cache_entry(vm, from) {
+                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
+                    cached => return self.carry(call, vm, from, socket, cached).await,
                 }
             }
-            Request::Arrived { vm, attempt } => {
-                match self.reception(vm, Sender { host, attempt }, |_| ()) {
-                    Some(()) => self.await_whole(vm).await,
-                    None => unavailable("nobody expects this VM".to_owned()),
+            CallRequest::AwaitTransfer { vm, attempt } => {
+                match self.with_migration(vm, SourceAttempt { host, attempt }, |_| ()) {
+                    Some(()) => self.await_arrived(vm).await,
+                    None => unavailable("the destination does not expect this VM".to_owned()),
                 }
             }
-            Request::Taken { vm, attempt } => {
-                return tell_taken(
+            CallRequest::MemoryConsumed { vm, attempt } => {
+                return report_consumed(
                     call,
-                    self.taken(vm, Sender { host, attempt }, MigrationSocket::Memory),
+                    self.consumed(vm, SourceAttempt { host, attempt }, MigrationSocket::Memory),
                 )
                 .await;
             }
-            Request::MultifdTaken { vm, attempt, number } => {
+            CallRequest::MultifdConsumed { vm, attempt, number } => {
                 let socket = MigrationSocket::Multifd(number);
-                return tell_taken(call, self.taken(vm, Sender { host, attempt }, socket)).await;
+                return report_consumed(call, self.consumed(vm, SourceAttempt { host, attempt }, socket)).await;
             }
-            Request::Keepsake { vm, attempt } => {
-                match self.find_keepsake(vm, Sender { host, attempt }).await {
+            CallRequest::MigrationCache { vm, attempt } => {
+                match self.find_cache_entry(vm, SourceAttempt { host, attempt }).await {
                     Some(signature) => {
                         let signature_len = signature.len() as u64;
-                        let response = Response::Keepsake { signature_len };
+                        let response = CallResponse::DeltaSignature { signature_len };
                         return call.respond_with_bytes(&response, signature.into()).await;
                     }
-                    None => unavailable("nothing is kept of this VM".to_owned()),
+                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
                 }
             }
-            Request::Supplement { vm, attempt } => {
-                match self.keepsake(vm, Sender { host, attempt }).map(|kept| kept.follow()) {
+            CallRequest::CacheExtension { vm, attempt } => {
+                match self.cache_entry(vm, SourceAttempt { host, attempt }).map(|cached| cached.follow()) {
                     Some(hashes) => {
-                        let (_, there) = call.open_channel(&Response::Done).await?.split();
-                        return supplement::tell(hashes, there).await;
+                        let (_, there) = call.open_channel(&CallResponse::Done).await?.split();
+                        return supplement::send_hashes(hashes, there).await;
                     }
-                    None => unavailable("nothing is kept of this VM".to_owned()),
+                    None => unavailable("the migration cache has no entry for this VM".to_owned()),
                 }
             }
-            Request::ConsoleHistory { vm, attempt } => {
+            CallRequest::ConsoleHistory { vm, attempt } => {
                 let before = call.body().read_to_end(CONSOLE_TAIL_BYTES_MAX).await?;
-                self.keep_console(vm, Sender { host, attempt }, &before)
+                self.save_console_history(vm, SourceAttempt { host, attempt }, &before)
             }
-            Request::Nvram { vm, attempt } => {
+            CallRequest::Nvram { vm, attempt } => {
                 let nvram = call.body().read_to_end(NVRAM_BYTES_MAX).await?;
-                let kept = self.reception(vm, Sender { host, attempt }, |_| ());
-                match kept.map(|()| self.vms.keep_nvram(vm, &nvram)) {
-                    Some(Ok(())) => Response::Done,
+                let expected = self.with_migration(vm, SourceAttempt { host, attempt }, |_| ());
+                match expected.map(|()| self.vms.save_nvram(vm, &nvram)) {
+                    Some(Ok(())) => CallResponse::Done,
                     Some(Err(error)) => unavailable(error.to_string()),
-                    None => unavailable("nobody expects this VM".to_owned()),
+                    None => unavailable("the destination does not expect this VM".to_owned()),
                 }
             }
-            Request::Noise => {
+            CallRequest::BandwidthProbe => {
                 while call.body().chunk().await?.is_some() {}
-                Response::Done
+                CallResponse::Done
             }
-            _ => Response::Refused(CallRefusal::Forbidden("a host may not ask this".to_owned())),
+            _ => CallResponse::Rejected(CallRejection::Forbidden("hosts may not make this request".to_owned())),
         };
         call.respond(&response).await
     }
 
-    async fn arrive(&self, vm: VmId, from: Sender, session_id: u64, room: u128) -> Response {
-        let cards = match self.await_opening(vm, from).await {
-            Some((Opening::Ready, cards)) => cards,
-            Some((Opening::NotYet, _)) => return Response::Arrival(Arrival::NotYet),
-            Some((Opening::Hindered(why), _)) => {
-                return unavailable(format!("its new host cannot make room for it: {why}"));
+    async fn prepare(&self, vm: VmId, from: SourceAttempt, session_id: u64, socket_dir: u128) -> CallResponse {
+        let nics = match self.await_ready(vm, from).await {
+            Some((DestinationReadiness::Ready, nics)) => nics,
+            Some((DestinationReadiness::Preparing, _)) => return CallResponse::DestinationStatus(DestinationStatus::Preparing),
+            Some((DestinationReadiness::Failed(why), _)) => {
+                return unavailable(format!("the destination cannot prepare for the VM: {why}"));
             }
-            Some((Opening::Unexpected, _)) => {
+            Some((DestinationReadiness::Unexpected, _)) => {
                 return unavailable(
-                    "the control plane has not told this host of the VM".to_owned(),
+                    "the control plane has not assigned the VM to the destination".to_owned(),
                 );
             }
-            None => return unavailable("the agent stops".to_owned()),
+            None => return unavailable("the agent is stopping".to_owned()),
         };
-        let mut places = self.vms.places(vm, &self.images);
-        match self.plug(cards).await {
-            Ok(default) => places.extend(default.as_ref().and_then(cards::place)),
-            Err(error) => return unavailable(format!("its new host cannot connect it: {error}")),
+        let mut places = self.vms.migration_paths(vm, &self.images);
+        match self.resolve_links(nics).await {
+            Ok(default) => places.extend(default.as_ref().and_then(cards::default_link_entry)),
+            Err(error) => return unavailable(format!("the destination cannot attach the VM's NICs: {error}")),
         }
-        // It asks again for the same room when it has not heard the answer. It may have heard of the
-        // keepsake, and refer to it.
-        let before = self.rooms().remove(&vm).filter(|before| before.from == from);
-        let keepsake = before.and_then(|before| before.keepsake);
-        let room = match Room::make(room) {
-            Ok(room) => room,
-            Err(error) => return unavailable(format!("cannot make room for its sockets: {error}")),
+        // The source repeats the request if the response was lost. Keep the cache entry, because
+        // the source may already have its signature.
+        let before = self.incoming().remove(&vm).filter(|before| before.from == from);
+        let cache_entry = before.and_then(|before| before.cache_entry);
+        let socket_dir = match SocketDir::create(socket_dir) {
+            Ok(socket_dir) => socket_dir,
+            Err(error) => return unavailable(format!("cannot create the migration socket directory: {error}")),
         };
-        let taken = BTreeMap::new();
-        self.rooms().insert(vm, Reception { from, session_id, room, keepsake, taken });
+        let consumed = BTreeMap::new();
+        self.incoming().insert(vm, IncomingMigration { from, session_id, socket_dir, cache_entry, consumed });
         self.opened.notify_waiters();
-        // Without the note what comes is lost with a migration that breaks off.
-        let _ = self.vms.note_arriving(vm);
-        Response::Arrival(Arrival::Ready(places))
+        // Best effort: the marker only lets a retry reuse the disk data of an aborted migration.
+        let _ = self.vms.mark_arriving(vm);
+        CallResponse::DestinationStatus(DestinationStatus::Ready(places))
     }
 
-    /// Has what `cards` will be plugged into carry traffic. Gives this host's default, if one of them wishes for that.
-    async fn plug(&self, cards: Vec<DomainCard>) -> Result<Option<CardLink>, HypervisorError> {
+    /// Activates the networks of `nics`. Returns this host's default link if any NIC uses it.
+    async fn resolve_links(&self, nics: Vec<DomainNic>) -> Result<Option<NicLink>, HypervisorError> {
         let hypervisor = Arc::clone(&self.hypervisor);
         let plugged = pool::apart(move || {
             let mut default = None;
-            for card in cards {
-                let link = migrations_of(&*hypervisor)?.plug(&card.link)?;
-                if card.link == CardLink::HostDefault {
+            for nic in nics {
+                let link = migrations_of(&*hypervisor)?.resolve_link(&nic.link)?;
+                if nic.link == NicLink::HostDefault {
                     default = Some(link);
                 }
             }
@@ -240,171 +241,175 @@ impl Arrivals {
         plugged.await?
     }
 
-    /// Asks the event loop until there is room, or the other host wants to hear something.
-    async fn await_opening(&self, vm: VmId, from: Sender) -> Option<(Opening, Vec<DomainCard>)> {
-        let until = Instant::now() + ROOM_WITHIN;
+    /// Polls the event loop until this host is ready for the VM, or [`PREPARE_TIMEOUT`] expires.
+    async fn await_ready(&self, vm: VmId, from: SourceAttempt) -> Option<(DestinationReadiness, Vec<DomainNic>)> {
+        let until = Instant::now() + PREPARE_TIMEOUT;
         loop {
-            let (answer_tx, answer_rx) = oneshot::channel();
-            match self.put(vm, from, Asked::Arrive { answer_tx }, answer_rx).await {
-                // The desired set that names the VM may be on its way here.
-                Some((opening, _)) if opening != Opening::Ready && Instant::now() < until => {
-                    sleep(ROOM_PAUSE).await;
+            let (response_tx, response_rx) = oneshot::channel();
+            match self.query_loop(vm, from, MigrationQuery::Arrive { response_tx }, response_rx).await {
+                // The desired set that assigns the VM may still be in flight.
+                Some((opening, _)) if opening != DestinationReadiness::Ready && Instant::now() < until => {
+                    sleep(PREPARE_POLL).await;
                 }
                 opening => return opening,
             }
         }
     }
 
-    /// Waits until all of a guest is here, which is a matter of milliseconds once it has halted there.
-    async fn await_whole(&self, vm: VmId) -> Response {
+    /// Waits until the guest has fully arrived, normally milliseconds after it paused on the
+    /// source.
+    async fn await_arrived(&self, vm: VmId) -> CallResponse {
         let hypervisor = Arc::clone(&self.hypervisor);
-        let looked = pool::apart(move || {
-            let until = std::time::Instant::now() + ROOM_WITHIN;
+        let polled = pool::apart(move || {
+            let until = std::time::Instant::now() + PREPARE_TIMEOUT;
             while !migrations_of(&*hypervisor)?.has_arrived(vm)? {
                 if std::time::Instant::now() > until {
-                    return Err(HypervisorError::Busy("not all of it is here".to_owned()));
+                    return Err(HypervisorError::Busy("the guest has not fully arrived".to_owned()));
                 }
-                std::thread::sleep(WHOLE_PAUSE);
+                std::thread::sleep(ARRIVAL_POLL);
             }
             Ok(())
         });
-        match looked.await.and_then(|looked| looked) {
-            Ok(()) => Response::Done,
+        match polled.await.and_then(|polled| polled) {
+            Ok(()) => CallResponse::Done,
             Err(error) => unavailable(error.to_string()),
         }
     }
 
-    async fn take_over(&self, vm: VmId, from: Sender) -> Response {
-        let (answer_tx, answer_rx) = oneshot::channel();
-        match self.put(vm, from, Asked::TakeOver { answer_tx }, answer_rx).await {
+    async fn take_over(&self, vm: VmId, from: SourceAttempt) -> CallResponse {
+        let (response_tx, response_rx) = oneshot::channel();
+        match self.query_loop(vm, from, MigrationQuery::TakeOver { response_tx }, response_rx).await {
             Some(true) => {
-                // The whole guest is here.
-                self.forget_keepsake(vm);
-                let _ = self.vms.note_arrived(vm);
-                Response::Done
+                // The migration is complete, so the cached pages are obsolete.
+                self.forget_cache_entry(vm);
+                let _ = self.vms.mark_arrived(vm);
+                CallResponse::Done
             }
-            Some(false) => unavailable("the VM is not expected".to_owned()),
-            None => unavailable("the agent stops".to_owned()),
+            Some(false) => unavailable("the destination does not expect this VM".to_owned()),
+            None => unavailable("the agent is stopping".to_owned()),
         }
     }
 
-    /// The last that is heard of a migration: the room is closed.
-    fn keep_console(&self, vm: VmId, from: Sender, before: &[u8]) -> Response {
-        if self.reception(vm, from, |_| ()).is_none() {
-            return unavailable("nobody expects this VM".to_owned());
+    /// Saves the console history, which is the last message of a migration, and drops the
+    /// migration's state.
+    fn save_console_history(&self, vm: VmId, from: SourceAttempt, before: &[u8]) -> CallResponse {
+        if self.with_migration(vm, from, |_| ()).is_none() {
+            return unavailable("the destination does not expect this VM".to_owned());
         }
-        self.rooms().remove(&vm);
-        match self.vms.keep_console(vm, before) {
-            Ok(()) => Response::Done,
+        self.incoming().remove(&vm);
+        match self.vms.save_console_history(vm, before) {
+            Ok(()) => CallResponse::Done,
             Err(error) => unavailable(error.to_string()),
         }
     }
 
-    /// Carries one of the hypervisor's sockets until it is closed. What comes may refer to `kept`.
+    /// Tunnels one hypervisor socket until it closes. The stream may reference pages in `cached`.
     async fn carry(
         &self,
         call: IncomingCall,
         vm: VmId,
-        from: Sender,
+        from: SourceAttempt,
         socket: MigrationSocket,
-        kept: Option<Keepsake>,
+        cached: Option<CacheEntry>,
     ) -> Result<(), SessionError> {
         let local = match self.connect(vm, from, socket).await {
             Ok(local) => local,
             Err(error) => return call.respond(&unavailable(error.to_string())).await,
         };
-        let remote = call.open_channel(&Response::Done).await?;
-        let taken = self.taken(vm, from, socket).unwrap_or_default();
+        let remote = call.open_channel(&CallResponse::Done).await?;
+        let consumed = self.consumed(vm, from, socket).unwrap_or_default();
         let _syncing = (socket == MigrationSocket::Disks).then(|| {
             AbortOnDropHandle::new(tokio::spawn(write_behind(
                 self.vms.clone(),
                 vm,
-                taken.subscribe(),
+                consumed.subscribe(),
             )))
         });
-        let ended = match socket.is_coded() {
-            true => tunnel::receive(local, remote, kept, taken).await,
-            false => tunnel::carry(local, remote).await,
+        let ended = match socket.is_compressed() {
+            true => tunnel::receive(local, remote, cached, consumed).await,
+            false => tunnel::forward(local, remote).await,
         };
         match &ended {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
-                tracing::warn!(%vm, %error, "what was kept of it is of no use: the next try goes without");
-                self.forget_keepsake(vm);
+                tracing::warn!(%vm, %error, "migration cache entry is corrupt; the next attempt will not use it");
+                self.forget_cache_entry(vm);
             }
-            Err(error) if socket.is_coded() => {
-                tracing::info!(%vm, socket = socket.as_str(), %error, "what came of it broke off");
+            Err(error) if socket.is_compressed() => {
+                tracing::info!(%vm, socket = socket.as_str(), %error, "incoming migration stream failed");
             }
-            _ => tracing::debug!(%vm, socket = socket.as_str(), ?ended, "a socket was closed"),
+            _ => tracing::debug!(%vm, socket = socket.as_str(), ?ended, "migration socket closed"),
         }
         Ok(())
     }
 
-    /// Counts what the hypervisor takes in through `socket`.
-    fn taken(&self, vm: VmId, from: Sender, socket: MigrationSocket) -> Option<watch::Sender<u64>> {
-        self.reception(vm, from, |reception| reception.taken.entry(socket).or_default().clone())
+    /// Returns the counter of bytes delivered to QEMU through `socket`.
+    fn consumed(&self, vm: VmId, from: SourceAttempt, socket: MigrationSocket) -> Option<watch::Sender<u64>> {
+        self.with_migration(vm, from, |migration| migration.consumed.entry(socket).or_default().clone())
     }
 
-    fn keepsake(&self, vm: VmId, from: Sender) -> Option<Keepsake> {
-        self.reception(vm, from, |reception| reception.keepsake.clone()).flatten()
+    fn cache_entry(&self, vm: VmId, from: SourceAttempt) -> Option<CacheEntry> {
+        self.with_migration(vm, from, |migration| migration.cache_entry.clone()).flatten()
     }
 
-    /// The signature of what is kept of `vm`, which its streams may refer to from now on. The other host asks
-    /// for it along with the room.
-    async fn find_keepsake(&self, vm: VmId, from: Sender) -> Option<Vec<u8>> {
-        let asked = Instant::now();
-        timeout(ROOM_WITHIN, self.await_reception(vm, from)).await.ok()?;
-        // Of a guest that has only just left. After that all of it travels.
-        let _ = timeout_at(asked + KEEPSAKE_WITHIN, self.keepsakes.finished(vm)).await;
-        let keepsakes = self.keepsakes.clone();
-        let found = spawn_blocking(move || keepsakes.find(vm)).await.ok()?.ok()?;
-        // Who asks again may have heard of what the first has gained.
-        let first = self.reception(vm, from, |it| it.keepsake.get_or_insert(found).clone())?;
+    /// Returns the signature of the VM's cache entry, which migration streams may then reference.
+    /// The source sends this request in parallel with the prepare request.
+    async fn find_cache_entry(&self, vm: VmId, from: SourceAttempt) -> Option<Vec<u8>> {
+        let started = Instant::now();
+        timeout(PREPARE_TIMEOUT, self.await_prepared(vm, from)).await.ok()?;
+        // The entry of a VM that just left may still be being written. On timeout, all pages are
+        // sent.
+        let _ = timeout_at(started + CACHE_WRITE_TIMEOUT, self.migration_cache.finished(vm)).await;
+        let migration_cache = self.migration_cache.clone();
+        let found = spawn_blocking(move || migration_cache.find(vm)).await.ok()?.ok()?;
+        // Keep the first entry on a repeated request, because the source may reference its
+        // extension.
+        let first = self.with_migration(vm, from, |it| it.cache_entry.get_or_insert(found).clone())?;
         spawn_blocking(move || first.signature()).await.ok()?.ok()
     }
 
-    async fn await_reception(&self, vm: VmId, from: Sender) {
+    async fn await_prepared(&self, vm: VmId, from: SourceAttempt) {
         loop {
             let opened = self.opened.notified();
-            if self.reception(vm, from, |_| ()).is_some() {
+            if self.with_migration(vm, from, |_| ()).is_some() {
                 return;
             }
             opened.await;
         }
     }
 
-    /// Removes what is kept of `vm`, aside: that takes a while.
-    fn forget_keepsake(&self, vm: VmId) {
-        let keepsakes = self.keepsakes.clone();
-        drop(spawn_blocking(move || keepsakes.forget(vm)));
+    /// Deletes the VM's cache entry in the background.
+    fn forget_cache_entry(&self, vm: VmId) {
+        let migration_cache = self.migration_cache.clone();
+        drop(spawn_blocking(move || migration_cache.remove(vm)));
     }
 
-    /// Looks at what is open for `vm`; `None` when it does not come from there.
-    fn reception<T>(
+    /// Runs `access` on the incoming migration of `vm`. Returns `None` unless it comes from `from`.
+    fn with_migration<T>(
         &self,
         vm: VmId,
-        from: Sender,
-        look: impl FnOnce(&mut Reception) -> T,
+        from: SourceAttempt,
+        access: impl FnOnce(&mut IncomingMigration) -> T,
     ) -> Option<T> {
-        self.rooms().get_mut(&vm).filter(|reception| reception.from == from).map(look)
+        self.incoming().get_mut(&vm).filter(|migration| migration.from == from).map(access)
     }
 
-    /// Connects to one of the sockets that the hypervisor here has for this VM.
+    /// Connects to the local libvirt or QEMU socket for this migration.
     async fn connect(
         &self,
         vm: VmId,
-        from: Sender,
+        from: SourceAttempt,
         socket: MigrationSocket,
     ) -> std::io::Result<UnixStream> {
-        let path = self.reception(vm, from, |reception| match socket {
+        let path = self.with_migration(vm, from, |migration| match socket {
             MigrationSocket::Control => None,
-            _ => Some(reception.room.socket(socket)),
+            _ => Some(migration.socket_dir.socket(socket)),
         });
-        let path = path.ok_or_else(|| std::io::Error::other("nobody expects this VM"))?;
+        let path = path.ok_or_else(|| std::io::Error::other("the destination does not expect this VM"))?;
         let path = match path {
             Some(path) => path,
             None => match self.hypervisor.migrations() {
                 Some(migrations) => migrations.control_socket(),
-                None => return Err(std::io::Error::other("the hypervisor here does not migrate")),
+                None => return Err(std::io::Error::other("the destination's hypervisor does not support migration")),
             },
         };
         let local = UnixStream::connect(path).await?;
@@ -412,61 +417,61 @@ impl Arrivals {
         Ok(local)
     }
 
-    /// Puts a question to the event loop; `None` when that has ended.
-    async fn put<T>(
+    /// Sends a query to the event loop. Returns `None` if the agent is stopping.
+    async fn query_loop<T>(
         &self,
         vm: VmId,
-        from: Sender,
-        asked: Asked,
-        answer_rx: oneshot::Receiver<T>,
+        from: SourceAttempt,
+        query: MigrationQuery,
+        response_rx: oneshot::Receiver<T>,
     ) -> Option<T> {
-        let Sender { host: from, attempt } = from;
-        self.inputs_tx.send(Input::Asked { vm, from, attempt, asked }).await.ok()?;
-        answer_rx.await.ok()
+        let SourceAttempt { host: from, attempt } = from;
+        self.inputs_tx.send(LoopInput::Migration { vm, from, attempt, query }).await.ok()?;
+        response_rx.await.ok()
     }
 
-    fn rooms(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, Reception>> {
-        self.rooms.lock().unwrap_or_else(PoisonError::into_inner)
+    fn incoming(&self) -> std::sync::MutexGuard<'_, BTreeMap<VmId, IncomingMigration>> {
+        self.incoming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Tells the sender of a guest how much of it was taken in, until that has ended.
-async fn tell_taken(
+/// Streams the count of consumed bytes to the source, for flow control, until the migration ends.
+async fn report_consumed(
     call: IncomingCall,
-    taken: Option<watch::Sender<u64>>,
+    consumed: Option<watch::Sender<u64>>,
 ) -> Result<(), SessionError> {
-    let Some(mut taken) = taken.map(|taken| taken.subscribe()) else {
-        return call.respond(&unavailable("nobody expects this VM".to_owned())).await;
+    let Some(mut consumed) = consumed.map(|consumed| consumed.subscribe()) else {
+        return call.respond(&unavailable("the destination does not expect this VM".to_owned())).await;
     };
-    // The question may have come after all that the sender dares to send.
-    taken.mark_changed();
-    let (_, mut to_there) = call.open_channel(&Response::Done).await?.split();
-    let mut told = 0;
-    while taken.changed().await.is_ok() {
-        let much = taken.wait_for(|taken| *taken >= told + TAKEN_BYTES);
-        let _ = timeout(TAKEN_PAUSE, much).await;
-        told = *taken.borrow_and_update();
-        to_there.write(Bytes::copy_from_slice(&told.to_be_bytes())).await?;
+    // Report immediately, because the source may already have exhausted its window.
+    consumed.mark_changed();
+    let (_, mut writer) = call.open_channel(&CallResponse::Done).await?.split();
+    let mut reported = 0;
+    while consumed.changed().await.is_ok() {
+        let threshold = consumed.wait_for(|consumed| *consumed >= reported + ACK_BYTES);
+        let _ = timeout(ACK_DELAY, threshold).await;
+        reported = *consumed.borrow_and_update();
+        writer.write(Bytes::copy_from_slice(&reported.to_be_bytes())).await?;
     }
-    to_there.finish();
+    writer.finish();
     Ok(())
 }
 
-/// Has disks written out while more of them comes. The hypervisor would do so after the last of it, with the link idle.
-/// What is written leaves the page cache, which other guests need.
-async fn write_behind(vms: VmFiles, vm: VmId, mut taken: watch::Receiver<u64>) {
+/// Flushes incoming disk data during the transfer; QEMU would otherwise flush at the end, with the
+/// link idle. Flushed data is dropped from the page cache.
+async fn write_behind(vms: VmFiles, vm: VmId, mut consumed: watch::Receiver<u64>) {
     const UNSYNCED_BYTES: u64 = 16 << 20;
     let mut synced = 0;
-    while taken.wait_for(|taken| taken.abs_diff(synced) >= UNSYNCED_BYTES).await.is_ok() {
-        synced = *taken.borrow();
+    while consumed.wait_for(|consumed| consumed.abs_diff(synced) >= UNSYNCED_BYTES).await.is_ok() {
+        synced = *consumed.borrow();
         let vms = vms.clone();
-        // The hypervisor's own sync hears of every failure too, and that one counts.
+        // Errors are ignored here because QEMU's final fsync reports them too.
         let _ = spawn_blocking(move || vms.write_out_disks(vm)).await;
     }
 }
 
-fn unavailable(reason: String) -> Response {
-    Response::Refused(CallRefusal::Unavailable(reason))
+fn unavailable(reason: String) -> CallResponse {
+    CallResponse::Rejected(CallRejection::Unavailable(reason))
 }
 
 #[cfg(test)]
@@ -480,43 +485,43 @@ mod tests {
     use crate::testing::{vm_files, vm_id};
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_for_room_is_answered_when_there_is_some() {
+    async fn prepare_request_waits_until_destination_is_ready() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let simulated = Simulated::open("sim://", dir.path(), recorded().0).unwrap();
         let hypervisor: Arc<dyn Hypervisor> = Arc::new(simulated);
         let (inputs_tx, mut inputs_rx) = mpsc::channel(1);
-        let arrivals = Arrivals::new(
+        let inbound = MigrationDestination::new(
             &hypervisor,
             vm_files(dir.path()),
             Arc::new(ImageStore::open(path("images")).unwrap()),
-            Keepsakes::open(path("keepsakes"), ByteCount::ZERO),
+            MigrationCache::open(path("migration-cache"), ByteCount::ZERO),
             inputs_tx,
         );
-        let from = Sender { host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
-        let mut openings = [Opening::Unexpected, Opening::NotYet, Opening::Ready].into_iter();
+        let from = SourceAttempt { host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
+        let mut openings = [DestinationReadiness::Unexpected, DestinationReadiness::Preparing, DestinationReadiness::Ready].into_iter();
         let event_loop = async {
-            while let Some(Input::Asked { asked: Asked::Arrive { answer_tx }, .. }) =
+            while let Some(LoopInput::Migration { query: MigrationQuery::Arrive { response_tx }, .. }) =
                 inputs_rx.recv().await
             {
-                answer_tx.send((openings.next().unwrap_or(Opening::NotYet), Vec::new())).unwrap();
+                response_tx.send((openings.next().unwrap_or(DestinationReadiness::Preparing), Vec::new())).unwrap();
             }
         };
-        let questions = async {
+        let requests = async {
             assert_eq!(
-                arrivals.await_opening(vm_id(1), from).await,
-                Some((Opening::Ready, vec![]))
+                inbound.await_ready(vm_id(1), from).await,
+                Some((DestinationReadiness::Ready, vec![]))
             );
             let began = Instant::now();
             assert_eq!(
-                arrivals.await_opening(vm_id(1), from).await,
-                Some((Opening::NotYet, vec![]))
+                inbound.await_ready(vm_id(1), from).await,
+                Some((DestinationReadiness::Preparing, vec![]))
             );
-            assert!(began.elapsed() < 2 * ROOM_WITHIN, "the other host waits no longer");
+            assert!(began.elapsed() < 2 * PREPARE_TIMEOUT, "the response must precede the source's timeout");
         };
         tokio::select! {
-            () = questions => {}
-            () = event_loop => panic!("the questions have not ended"),
+            () = requests => {}
+            () = event_loop => panic!("the event loop ended early"),
         }
     }
 }

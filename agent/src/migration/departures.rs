@@ -1,7 +1,8 @@
-//! Sends VMs to other hosts, and gives them away.
+//! The source side of a live migration.
 //!
-//! Two tasks of a VM's owner: [`Departures::leave`] has the guest end here and wait, whole, on the other
-//! host; [`Departures::tell`] gives the VM away, after the journal has that it left.
+//! The VM's reconciler runs two tasks. [`MigrationSource::migrate`] transfers the guest, leaving it
+//! off here and paused on the destination. After that outcome is journaled,
+//! [`MigrationSource::confirm`] hands ownership to the destination.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
@@ -10,15 +11,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use novacron_agent_core::Outcome;
-use novacron_agent_core::vm::journey::{End, Guest, Journey, Step};
-use novacron_agent_core::vm::mirror::Lag;
+use novacron_agent_core::TaskOutcome;
+use novacron_agent_core::vm::journey::{MigrationEnd, MigrationMode, SourceMigration, MigrationStep};
+use novacron_agent_core::vm::mirror::MirrorLag;
 use novacron_protocol::VmId;
-use novacron_protocol::migration::{Departure, MigrationProgress, Motion, downtime_max};
+use novacron_protocol::migration::{MigrationTarget, MigrationProgress, MigrationRole, downtime_max};
 use novacron_protocol::version::MULTIFD;
-use novacron_protocol::vm::{DesiredVm, Target};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Arrival, Request, Response};
+use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{DestinationStatus, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{Endpoint, Links, Session};
 use tokio::sync::Notify;
@@ -27,82 +28,83 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::keepsakes::Keepsakes;
-use super::outlook::Outlook;
-use super::room::Room;
-use super::way::{Kept, Stage, Way};
+use super::keepsakes::MigrationCache;
+use super::outlook::ConvergenceEstimator;
+use super::room::SocketDir;
+use super::way::{CacheOffer, TunnelStage, MigrationTunnel};
 use super::{ask, ask_for_hours, cards, places};
-use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN, Route, Whereabouts};
+use crate::hypervisor::migrations::{MIRROR_START_TIMEOUT, MIRROR_START_FAILED, MigrationRoute, GuestLocation};
 use crate::hypervisor::{DiskKind, Hypervisor, HypervisorError};
 use crate::images::{ImageStore, blocking};
-use crate::pool::Pool;
+use crate::pool::BlockingWorkers;
 use crate::uplink::Uplink;
 use crate::vm_files::VmFiles;
 
-/// The sending side of this host.
+/// Runs this host's outgoing migrations.
 #[derive(Debug, Clone)]
-pub(crate) struct Departures {
+pub(crate) struct MigrationSource {
     hypervisor: Arc<dyn Hypervisor>,
-    pub(super) pool: Arc<Pool>,
+    pub(super) pool: Arc<BlockingWorkers>,
     endpoint: Endpoint,
     links: Arc<Links>,
     pub(super) vms: VmFiles,
     pub(super) images: Arc<ImageStore>,
-    keepsakes: Keepsakes,
+    migration_cache: MigrationCache,
     multifd: Option<NonZeroU8>,
-    /// Guests on their way.
-    moving: Arc<Mutex<BTreeMap<VmId, Moving>>>,
+    /// Outgoing migrations in progress.
+    active: Arc<Mutex<BTreeMap<VmId, OutgoingMigration>>>,
 }
 
-/// What is known of a guest on its way.
+/// State of one outgoing migration.
 #[derive(Debug, Default)]
-struct Moving {
-    /// As seen last.
+struct OutgoingMigration {
+    /// The most recently polled progress.
     progress: Option<MigrationProgress>,
-    /// The hypervisor has something to say of it.
+    /// Notified on each libvirt event for the domain.
     changed: Arc<Notify>,
-    /// The guest has been sent on this session, and stands still since then.
+    /// Set after the transfer: its session, and the time at which downtime began.
     sent: Option<(Session, Instant)>,
 }
 
-/// Dials before the other host counts as out of reach; each takes up to 4 s.
+/// Connection attempts before the destination counts as unreachable. Each takes up to 4 s.
 const DIALS: u32 = 3;
-/// How long the other host may not have heard yet that the VM comes, or fail to make room for it.
-const EXPECTED_WITHIN: Duration = Duration::from_secs(30);
-/// Pause between two questions whether there is room, each of which the other host answers when there is, or after
-/// seconds.
-const ROOM_PAUSE: Duration = Duration::from_millis(100);
-/// Pauses before the other host is told once more that the VM is its own. After the last the control
-/// plane tells it.
-const TELL_PAUSES: [Duration; 5] = [
+/// How long the destination may keep rejecting the prepare request, for example before it receives
+/// its desired set.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between prepare requests. The destination holds each one for seconds unless it is ready.
+const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Delays before each attempt to hand the VM over. If all fail, the control plane completes the
+/// handover.
+const CONFIRM_DELAYS: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(50),
     Duration::from_millis(500),
     Duration::from_secs(2),
     Duration::from_secs(4),
 ];
-/// What a guest wrote to its console on this host is dropped when it takes longer to send.
-const CONSOLE_WITHIN: Duration = Duration::from_secs(5);
-/// 64 MiB at 10 Mbit/s.
-const NVRAM_WITHIN: Duration = Duration::from_secs(60);
-/// How often progress is asked for, and the downtime judged anew.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Between two looks while a guest stands still for its mirrors.
-const HELD_PAUSE: Duration = Duration::from_millis(2);
-/// Looks in a row, a minute of them, that find no migration under way: then the call that waits for it
-/// has missed its end. libvirt's client does so when its daemon is killed at the wrong moment.
-const IDLE_LOOKS_MAX: u32 = 120;
-/// How long the hypervisors may take leave of each other after the guest has left, a matter of two round trips.
-const FAREWELL_WITHIN: Duration = Duration::from_secs(10);
+/// Time allowed for sending the console history, after which it is discarded.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for sending UEFI variables: 64 MiB at 10 Mbit/s.
+const NVRAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval for polling progress and adjusting the downtime limit.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Polling interval while the guest is paused for its disk mirrors to start.
+const MIRROR_POLL: Duration = Duration::from_millis(2);
+/// Consecutive polls (one minute) without a migration job, after which the migrate call counts as
+/// hung. libvirt's client can hang if its daemon is killed.
+const IDLE_POLLS_MAX: u32 = 120;
+/// Time that the tunnel stays open after the switchover so that the libvirt daemons can disconnect,
+/// which takes two round trips.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Departures {
+impl MigrationSource {
     pub(crate) fn new(
         hypervisor: &Arc<dyn Hypervisor>,
-        pool: &Arc<Pool>,
+        pool: &Arc<BlockingWorkers>,
         uplink: &Uplink,
         vms: VmFiles,
         images: Arc<ImageStore>,
-        keepsakes: Keepsakes,
+        migration_cache: MigrationCache,
         multifd: Option<NonZeroU8>,
     ) -> Self {
         let (hypervisor, pool) = (Arc::clone(hypervisor), Arc::clone(pool));
@@ -114,99 +116,101 @@ impl Departures {
             links,
             vms,
             images,
-            keepsakes,
+            migration_cache,
             multifd,
-            moving: Arc::default(),
+            active: Arc::default(),
         }
     }
 
-    /// Has `desired` leave, or finds out that it stays. A VM that is `called_off` in time stays.
-    pub(crate) async fn leave(
+    /// Migrates `desired` to its destination. The VM stays here if `cancellation` fires before the
+    /// switchover.
+    pub(crate) async fn migrate(
         &self,
         desired: &DesiredVm,
-        called_off: CancellationToken,
-    ) -> Outcome {
-        let to = match &desired.motion {
-            Motion::Leaving(to) => to,
-            Motion::Recalled(to) => {
-                called_off.cancel();
+        cancellation: CancellationToken,
+    ) -> TaskOutcome {
+        let to = match &desired.migration_role {
+            MigrationRole::Source(to) => to,
+            MigrationRole::Cancelling(to) => {
+                cancellation.cancel();
                 to
             }
-            _ => return Outcome::Refused("the VM is not on its way".to_owned()),
+            _ => return TaskOutcome::Rejected("the VM is not migrating".to_owned()),
         };
         if self.hypervisor.migrations().is_none() {
-            return Outcome::Refused("the host's hypervisor does not migrate".to_owned());
+            return TaskOutcome::Rejected("the source's hypervisor does not support migration".to_owned());
         }
-        let ended = self.travel(desired, Guest::of(desired), to, &called_off).await;
-        if ended != Ok(End::Left) {
-            self.moving().remove(&desired.id);
+        let ended = self.run_attempt(desired, MigrationMode::of(desired), to, &cancellation).await;
+        if ended != Ok(MigrationEnd::Completed) {
+            self.active().remove(&desired.id);
         }
         tracing::info!(vm = %desired.id, attempt = to.attempt, to = %to.to, ?ended, "migration ended");
         match ended {
-            Ok(End::Left) => Outcome::Done,
-            Ok(End::Stayed { reason }) => Outcome::Refused(reason),
-            // What is true is found out by the next try, which begins by looking.
-            Err(HypervisorError::Refused(reason)) => Outcome::Unavailable(reason),
+            Ok(MigrationEnd::Completed) => TaskOutcome::Done,
+            Ok(MigrationEnd::Aborted { reason }) => TaskOutcome::Rejected(reason),
+            // The outcome is unknown, so retry: the next attempt first checks the domain's state.
+            Err(HypervisorError::Refused(reason)) => TaskOutcome::Unavailable(reason),
             Err(error) => error.into_outcome(),
         }
     }
 
-    /// What this host keeps of guests that were on their way.
-    pub(crate) fn keepsakes(&self) -> &Keepsakes {
-        &self.keepsakes
+    /// Returns this host's migration cache.
+    pub(crate) fn migration_cache(&self) -> &MigrationCache {
+        &self.migration_cache
     }
 
-    /// How far the migration of a VM is that leaves this host.
+    /// Returns the progress of the VM's outgoing migration.
     pub(crate) fn progress(&self, vm: VmId) -> Option<MigrationProgress> {
-        self.moving().get(&vm)?.progress
+        self.active().get(&vm)?.progress
     }
 
-    /// Does what the journey says until it has ended. Fails with the hypervisor here.
-    async fn travel(
+    /// Executes the steps of the migration state machine until it ends. Fails only if the local
+    /// hypervisor does.
+    async fn run_attempt(
         &self,
         desired: &DesiredVm,
-        guest: Guest,
-        to: &Departure,
-        called_off: &CancellationToken,
-    ) -> Result<End, HypervisorError> {
+        guest: MigrationMode,
+        to: &MigrationTarget,
+        cancellation: &CancellationToken,
+    ) -> Result<MigrationEnd, HypervisorError> {
         let vm = desired.id;
-        let mut journey = Journey::new(guest);
-        let mut way: Option<(Way, Outlook)> = None;
+        let mut migration = SourceMigration::new(guest);
+        let mut tunnel: Option<(MigrationTunnel, ConvergenceEstimator)> = None;
         loop {
-            if called_off.is_cancelled() {
-                journey.handle_called_off();
+            if cancellation.is_cancelled() {
+                migration.handle_cancelled();
             }
-            match journey.step().clone() {
-                Step::Reclaim => {
+            match migration.step().clone() {
+                MigrationStep::Recover => {
                     let here = ask(&self.pool, move |it| it.reclaim(vm, guest));
-                    journey.handle_reclaimed(here.await?);
+                    migration.handle_recovered(here.await?);
                 }
-                Step::AskRoom => {
-                    match called_off.run_until_cancelled(self.open_way(desired, to)).await {
+                MigrationStep::Prepare => {
+                    match cancellation.run_until_cancelled(self.open_tunnel(desired, to)).await {
                         None => {}
                         Some(Ok(opened)) => {
-                            way = Some(opened);
-                            journey.handle_room(Ok(()));
+                            tunnel = Some(opened);
+                            migration.handle_prepared(Ok(()));
                         }
-                        Some(Err(reason)) => journey.handle_room(Err(reason)),
+                        Some(Err(reason)) => migration.handle_prepared(Err(reason)),
                     }
                 }
-                Step::Send => {
-                    let way = way.take().expect("a journey asks for room before");
-                    let sent = self.drive(vm, guest, way, called_off).await;
-                    journey.handle_sent(sent.map_err(|error| error.to_string()));
+                MigrationStep::Send => {
+                    let tunnel = tunnel.take().expect("the prepare step precedes the send step");
+                    let sent = self.drive(vm, guest, tunnel, cancellation).await;
+                    migration.handle_sent(sent.map_err(|error| error.to_string()));
                 }
-                Step::End(end) => return Ok(end),
+                MigrationStep::End(end) => return Ok(end),
             }
         }
     }
 
-    /// Waits until the other host has room, and opens a way there.
-    async fn open_way(
+    /// Waits until the destination is prepared, then opens a tunnel to it.
+    async fn open_tunnel(
         &self,
         desired: &DesiredVm,
-        to: &Departure,
-    ) -> Result<(Way, Outlook), String> {
+        to: &MigrationTarget,
+    ) -> Result<(MigrationTunnel, ConvergenceEstimator), String> {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
         let spec = blocking(move || vms.domain_spec(&wanted, &images)).await;
@@ -214,149 +218,151 @@ impl Departures {
         let session = self.dial(to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot listen for the hypervisor: {error}");
-        let room = Room::make(id).map_err(io)?;
-        let (outlook, answer) = tokio::join!(
-            Outlook::begin(&self.pool, desired, session.clone()),
-            ask_room(&session, vm, to, id)
+        let socket_dir = SocketDir::create(id).map_err(io)?;
+        let (estimator, response) = tokio::join!(
+            ConvergenceEstimator::begin(&self.pool, desired, session.clone()),
+            prepare_destination(&session, vm, to, id)
         );
-        let (theirs, kept) = answer?;
-        if desired.target != Target::Running {
+        let (destination_paths, cache_offer) = response?;
+        if desired.target != TargetState::Running {
             self.send_nvram(vm, to, &session).await?;
         }
-        let mut places = places::pair(&self.vms.places(vm, &self.images), &theirs);
-        places.extend(self.vms.moves(desired, &theirs).map_err(|error| error.to_string())?);
+        let mut path_map = places::pair(&self.vms.migration_paths(vm, &self.images), &destination_paths);
+        path_map.extend(self.vms.linked_disk_paths(desired, &destination_paths).map_err(|error| error.to_string())?);
         let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
-        let (dir, cards) = (room.dir().to_owned(), cards::moves(&spec.cards, &theirs));
-        let route = Route { dir, places, cards, disks: spec.disks, multifd };
-        let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
-        let draft = self.keepsakes.begin(vm, own.map(|disk| disk.path.clone()).collect());
-        let way = Way::open(session, (vm, to.attempt), room, route, draft, kept).await;
-        Ok((way.map_err(io)?, outlook))
+        let (dir, nics) = (socket_dir.dir().to_owned(), cards::moves(&spec.nics, &destination_paths));
+        let route = MigrationRoute { dir, path_map, nics, disks: spec.disks, multifd };
+        let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
+        let pending_entry = self.migration_cache.begin(vm, own.map(|disk| disk.path.clone()).collect());
+        let tunnel = MigrationTunnel::open(session, (vm, to.attempt), socket_dir, route, pending_entry, cache_offer).await;
+        Ok((tunnel.map_err(io)?, estimator))
     }
 
-    /// QEMU sends the variables of a UEFI with the guest's memory, and writes them to their file once the guest
-    /// executes. One that is off or paused may be ended before.
-    async fn send_nvram(&self, vm: VmId, to: &Departure, session: &Session) -> Result<(), String> {
-        let lost = |why: &dyn std::fmt::Display| format!("cannot send its UEFI's variables: {why}");
+    /// Sends the UEFI variables of a stopped or paused VM. QEMU migrates them with memory, but
+    /// writes them to the file only once the guest runs.
+    async fn send_nvram(&self, vm: VmId, to: &MigrationTarget, session: &Session) -> Result<(), String> {
+        let lost = |why: &dyn std::fmt::Display| format!("cannot send UEFI variables: {why}");
         let Some(nvram) = self.vms.nvram(vm).map_err(|error| lost(&error))? else { return Ok(()) };
-        let request = Request::Nvram { vm, attempt: to.attempt };
-        let sent = session.call_with_body(Class::Migration, &request, &*nvram, NVRAM_WITHIN).await;
+        let request = CallRequest::Nvram { vm, attempt: to.attempt };
+        let sent = session.call_with_body(TrafficClass::Migration, &request, &*nvram, NVRAM_TIMEOUT).await;
         match sent.map_err(|error| lost(&error))? {
-            (Response::Done, _) => Ok(()),
-            (Response::Refused(refusal), _) => Err(lost(&refusal)),
-            _ => Err(lost(&"the other host's answer makes no sense")),
+            (CallResponse::Done, _) => Ok(()),
+            (CallResponse::Rejected(rejection), _) => Err(lost(&rejection)),
+            _ => Err(lost(&"unexpected response from the destination")),
         }
     }
 
-    /// The hypervisor has something to say of `vm`.
+    /// Wakes the migration of `vm`, if any, after a libvirt event.
     pub(crate) fn handle_domain_event(&self, vm: VmId) {
-        if let Some(moving) = self.moving().get(&vm) {
-            moving.changed.notify_one();
+        if let Some(active) = self.active().get(&vm) {
+            active.changed.notify_one();
         }
     }
 
-    /// Has the hypervisor send the guest by `way`, until it has left.
+    /// Runs the libvirt migration through `tunnel` until the guest has left.
     async fn drive(
         &self,
         vm: VmId,
-        guest: Guest,
-        (way, outlook): (Way, Outlook),
-        called_off: &CancellationToken,
+        guest: MigrationMode,
+        (tunnel, estimator): (MigrationTunnel, ConvergenceEstimator),
+        cancellation: &CancellationToken,
     ) -> Result<(), HypervisorError> {
-        // Not every hypervisor can be told before it begins; then it keeps its own bound at first.
+        // Some hypervisors reject this before the migration starts and use their default limit at
+        // first.
         let _ = ask(&self.pool, move |it| it.allow_downtime(vm, downtime_max(0))).await;
-        let (hypervisor, route) = (Arc::clone(&self.hypervisor), way.route.clone());
+        let (hypervisor, route) = (Arc::clone(&self.hypervisor), tunnel.route.clone());
         let mut sending = tokio::spawn(async move {
             ask_for_hours(&hypervisor, move |it| it.send(vm, guest, &route)).await
         });
-        let downtime = self.watch(vm, &mut sending, &way, outlook, called_off).await?;
-        // Its end here is final: whoever asks from now on, also after a crash, hears that it was sent.
-        way.handle_left();
+        let downtime = self.watch(vm, &mut sending, &tunnel, estimator, cancellation).await?;
+        // From here on the outcome is final: libvirt reports the domain as migrated, even after an
+        // agent crash.
+        tunnel.handle_left();
         let since = Instant::now().checked_sub(downtime).unwrap_or_else(Instant::now);
-        self.moving().entry(vm).or_default().sent = Some((way.session.clone(), since));
+        self.active().entry(vm).or_default().sent = Some((tunnel.session.clone(), since));
         tokio::spawn(async move {
             if !sending.is_finished() {
-                let _ = timeout(FAREWELL_WITHIN, sending).await;
+                let _ = timeout(DISCONNECT_TIMEOUT, sending).await;
             }
-            drop(way);
+            drop(tunnel);
         });
         Ok(())
     }
 
-    /// Watches a guest that is being sent. Gives for how long it has stood still when it has left.
+    /// Supervises a running migration and returns the downtime so far once the guest has left.
     async fn watch(
         &self,
         vm: VmId,
         sending: &mut JoinHandle<Result<Duration, HypervisorError>>,
-        way: &Way,
-        outlook: Outlook,
-        called_off: &CancellationToken,
+        tunnel: &MigrationTunnel,
+        estimator: ConvergenceEstimator,
+        cancellation: &CancellationToken,
     ) -> Result<Duration, HypervisorError> {
-        let refusal = OnceLock::new();
+        let rejection = OnceLock::new();
         let left = async {
-            self.begin_mirrors(vm, way).await?;
-            Ok(self.await_left(vm, way).await)
+            self.begin_mirrors(vm, tunnel).await?;
+            Ok(self.await_left(vm, tunnel).await)
         };
-        // Beside each other: libvirt says nothing of a guest while it ends its process, and that takes a fifth of a
-        // second.
+        // Watch concurrently, because libvirt does not respond for about 200 ms while it reaps the
+        // QEMU process.
         tokio::select! {
-            stood_still = left => stood_still,
-            error = self.steer(vm, outlook, called_off, &refusal) => Err(error),
+            downtime = left => downtime,
+            error = self.monitor_progress(vm, estimator, cancellation, &rejection) => Err(error),
             sent = sending => {
-                let sent = sent.expect("nobody aborts it");
-                sent.map_err(|error| refusal.into_inner().map_or(error, HypervisorError::Refused))
+                let sent = sent.expect("the migration task is never aborted");
+                sent.map_err(|error| rejection.into_inner().map_or(error, HypervisorError::Refused))
             }
         }
     }
 
-    /// Opens the way step by step, so that nothing is missed of what the guest writes while its disks set out.
-    async fn begin_mirrors(&self, vm: VmId, way: &Way) -> Result<(), HypervisorError> {
-        way.await_prepared().await;
-        let held = Instant::now();
+    /// Opens the tunnel in stages, so that no guest write is missed while the disk mirrors start.
+    async fn begin_mirrors(&self, vm: VmId, tunnel: &MigrationTunnel) -> Result<(), HypervisorError> {
+        tunnel.await_prepared().await;
+        let paused_at = Instant::now();
         let mirrors = ask(&self.pool, move |it| it.hold_for_mirrors(vm)).await?;
-        way.enter(Stage::Disks);
+        tunnel.enter(TunnelStage::Disks);
         if mirrors > 0 {
             let released = async {
                 while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
-                    sleep(HELD_PAUSE).await;
+                    sleep(MIRROR_POLL).await;
                 }
                 Ok::<(), HypervisorError>(())
             };
-            timeout(BEGUN_WITHIN, released)
+            timeout(MIRROR_START_TIMEOUT, released)
                 .await
-                .map_err(|_| HypervisorError::Refused(NOT_BEGUN.to_owned()))??;
-            let held_ms = held.elapsed().as_millis();
-            tracing::info!(%vm, held_ms, "it stood still while its disks set out, as its QEMU needs it");
+                .map_err(|_| HypervisorError::Refused(MIRROR_START_FAILED.to_owned()))??;
+            let held_ms = paused_at.elapsed().as_millis();
+            tracing::info!(%vm, held_ms, "paused guest while disk mirrors started (workaround for QEMU issue 3273)");
         }
-        way.enter(Stage::Memory);
+        tunnel.enter(TunnelStage::Memory);
         Ok(())
     }
 
-    /// Waits until a guest has left, and gives for how long it has stood still.
-    async fn await_left(&self, vm: VmId, way: &Way) -> Duration {
-        let changed = Arc::clone(&self.moving().entry(vm).or_default().changed);
+    /// Waits until the guest has left, and returns how long it has been paused.
+    async fn await_left(&self, vm: VmId, tunnel: &MigrationTunnel) -> Duration {
+        let changed = Arc::clone(&self.active().entry(vm).or_default().changed);
         let mut halted: Option<Instant> = None;
         let mut end: Option<BoxFuture<'_, bool>> = None;
         loop {
-            let look = async {
+            let poll = async {
                 changed.notified().await;
-                ask(&self.pool, move |it| it.whereabouts(vm)).await
+                ask(&self.pool, move |it| it.guest_location(vm)).await
             };
             tokio::select! {
-                has_left = async { end.as_mut().expect("it was looked at").await }, if end.is_some() => {
+                has_left = async { end.as_mut().expect("guarded by the branch condition").await }, if end.is_some() => {
                     end = None;
                     if has_left {
                         break;
                     }
                 }
-                seen = look => match seen {
-                    Ok(Whereabouts::Left) => break,
-                    Ok(Whereabouts::Halted) if halted.is_none() => {
+                seen = poll => match seen {
+                    Ok(GuestLocation::Destination) => break,
+                    Ok(GuestLocation::Switchover) if halted.is_none() => {
                         halted = Some(Instant::now());
                         let process = ask(&self.pool, move |it| it.process(vm)).await;
-                        end = process.ok().map(|process| way.await_end(vm, process).boxed());
+                        end = process.ok().map(|process| tunnel.await_end(vm, process).boxed());
                     }
-                    Ok(Whereabouts::Halted) => {}
+                    Ok(GuestLocation::Switchover) => {}
                     _ => (halted, end) = (None, None),
                 },
             }
@@ -364,38 +370,39 @@ impl Departures {
         halted.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Looks how far a guest is, and allows it the downtime that it needs. Has one stay that is `called_off`, or
-    /// for which there is a `refusal`. Ends only when nobody sends it any more.
-    async fn steer(
+    /// Polls progress and raises the downtime limit as rounds pass. Aborts the migration on
+    /// `cancellation` or once `rejection` is set. Returns only if the migration job disappears.
+    async fn monitor_progress(
         &self,
         vm: VmId,
-        mut outlook: Outlook,
-        called_off: &CancellationToken,
-        refusal: &OnceLock<String>,
+        mut estimator: ConvergenceEstimator,
+        cancellation: &CancellationToken,
+        rejection: &OnceLock<String>,
     ) -> HypervisorError {
-        let (mut allowed, mut idle_looks) = (downtime_max(0), 0);
-        while idle_looks <= IDLE_LOOKS_MAX {
-            sleep(LOOK_INTERVAL).await;
-            if called_off.is_cancelled() || refusal.get().is_some() {
-                // Fails before it has begun and when it is too late; tried until it has ended.
+        let (mut allowed, mut idle_polls) = (downtime_max(0), 0);
+        while idle_polls <= IDLE_POLLS_MAX {
+            sleep(PROGRESS_INTERVAL).await;
+            if cancellation.is_cancelled() || rejection.get().is_some() {
+                // An abort fails before the job starts and after the switchover, so repeat it on
+                // every poll.
                 let _ = ask(&self.pool, move |hypervisor| hypervisor.abort(vm)).await;
             }
             let seen = ask(&self.pool, move |hypervisor| hypervisor.progress(vm)).await;
             let Ok(Some(progress)) = seen else {
-                idle_looks += u32::from(seen.is_ok());
+                idle_polls += u32::from(seen.is_ok());
                 continue;
             };
-            idle_looks = 0;
-            let progress = outlook.complete(&self.pool, progress).await;
-            self.moving().entry(vm).or_default().progress = Some(progress);
-            if let Some(reason) = outlook.judge(&progress)
-                && !self.may_slow(vm).await
+            idle_polls = 0;
+            let progress = estimator.complete(&self.pool, progress).await;
+            self.active().entry(vm).or_default().progress = Some(progress);
+            if let Some(reason) = estimator.check_convergence(&progress)
+                && !self.may_auto_converge(vm).await
             {
-                let _ = refusal.set(reason);
+                let _ = rejection.set(reason);
             }
-            let lag = outlook.lag(&self.pool, &progress).await;
-            if let Err(reason) = self.help_mirror(vm, lag).await {
-                let _ = refusal.set(reason);
+            let lag = estimator.lag(&self.pool, &progress).await;
+            if let Err(reason) = self.throttle_disk_writes(vm, lag).await {
+                let _ = rejection.set(reason);
             }
             let next = downtime_max(progress.rounds);
             if next > allowed {
@@ -403,20 +410,22 @@ impl Departures {
                 let _ = ask(&self.pool, move |it| it.allow_downtime(vm, allowed)).await;
             }
         }
-        HypervisorError::Busy("the guest is sent no more, and nobody said why".to_owned())
+        HypervisorError::Busy("the migration job disappeared without reporting a result".to_owned())
     }
 
-    /// Has a guest write through whose disks would arrive late otherwise, or never. Fails with why it has to stay.
-    async fn help_mirror(&self, vm: VmId, lag: Option<Lag>) -> Result<(), String> {
+    /// Switches lagging disk mirrors to write-blocking mode. Fails if they cannot converge and QEMU
+    /// lacks that mode.
+    async fn throttle_disk_writes(&self, vm: VmId, lag: Option<MirrorLag>) -> Result<(), String> {
         let Some(lag) = lag else { return Ok(()) };
-        // Each time, for the mirror of another disk may have begun since.
+        // Repeat on every poll, because another disk's mirror may have started.
         match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
-            (Ok(()), Lag::Begins) => {
-                tracing::info!(%vm, "it writes much to its disks: each write waits for the other host");
+            (Ok(()), MirrorLag::Started) => {
+                tracing::info!(%vm, "disk mirror lags behind the guest; switched to write-blocking mode");
             }
-            (Err(error), Lag::Stays) => {
+            (Err(error), MirrorLag::Stalled) => {
                 return Err(format!(
-                    "the copy of its disks does not catch up with the guest, and {error}; send it when it writes less, or is off"
+                    "the disk mirror does not catch up with the guest, and {error}; migrate \
+                     the VM when it writes less or is stopped"
                 ));
             }
             _ => {}
@@ -424,65 +433,66 @@ impl Departures {
         Ok(())
     }
 
-    /// Whether the guest may be slowed down as much as it takes. When no member says no, it may.
-    async fn may_slow(&self, vm: VmId) -> bool {
+    /// Asks the control plane whether heavy CPU throttling is allowed. Defaults to yes if no member
+    /// responds.
+    async fn may_auto_converge(&self, vm: VmId) -> bool {
         for (_, session) in self.links.sessions() {
-            let asked = session.call(Class::Command, &Request::MaySlow { vm }).await;
-            if let Ok((Response::MaySlow(may_slow), _)) = asked {
-                return may_slow;
+            let result = session.call(TrafficClass::Command, &CallRequest::AutoConvergeAllowed { vm }).await;
+            if let Ok((CallResponse::AutoConvergeAllowed(may_auto_converge), _)) = result {
+                return may_auto_converge;
             }
         }
         true
     }
 
-    /// Tells the other host that the VM is its own; done when it runs there. Where that cannot be told,
-    /// the control plane does it.
-    pub(crate) async fn tell(&self, desired: &DesiredVm) -> Outcome {
+    /// Hands the VM over to the destination, which resumes it. If the destination is unreachable,
+    /// the control plane completes the handover.
+    pub(crate) async fn confirm(&self, desired: &DesiredVm) -> TaskOutcome {
         let vm = desired.id;
-        let (Motion::Leaving(to) | Motion::Recalled(to) | Motion::Given(to)) = &desired.motion
+        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to) | MigrationRole::HandedOver(to)) = &desired.migration_role
         else {
-            return Outcome::Done;
+            return TaskOutcome::Done;
         };
-        let (mut session, since) = self.moving().remove(&vm).and_then(|it| it.sent).unzip();
+        let (mut session, since) = self.active().remove(&vm).and_then(|it| it.sent).unzip();
         let sent_bytes = session.as_ref().map(|session| session.stats().sent_bytes);
-        let request = Request::TakeOver { vm, attempt: to.attempt };
-        for pause in TELL_PAUSES {
+        let request = CallRequest::ConfirmMigration { vm, attempt: to.attempt };
+        for pause in CONFIRM_DELAYS {
             sleep(pause).await;
             if session.as_ref().is_none_or(|session| session.ended().is_some()) {
                 session = self.dial(to).await.ok();
             }
             let Some(open) = &session else { continue };
-            match open.call(Class::Lease, &request).await {
-                Ok((Response::Done, _)) => {
+            match open.call(TrafficClass::Lease, &request).await {
+                Ok((CallResponse::Done, _)) => {
                     let downtime_ms = since.map(|since| since.elapsed().as_millis());
                     let to_host = to.to;
-                    tracing::info!(%vm, to = %to_host, downtime_ms, sent_bytes, "the VM runs on the other host");
+                    tracing::info!(%vm, to = %to_host, downtime_ms, sent_bytes, "VM is running on the destination");
                     self.send_console(vm, to, open).await;
-                    return Outcome::Done;
+                    return TaskOutcome::Done;
                 }
-                Ok((answer, _)) => tracing::debug!(%vm, ?answer, "the VM was not taken yet"),
-                Err(error) => tracing::debug!(%vm, %error, "the VM was not taken yet"),
+                Ok((response, _)) => tracing::debug!(%vm, ?response, "handover was not accepted yet"),
+                Err(error) => tracing::debug!(%vm, %error, "handover request failed"),
             }
         }
-        tracing::warn!(%vm, to = %to.to, "the control plane has to say that the VM is that host's");
-        Outcome::Done
+        tracing::warn!(%vm, to = %to.to, "cannot confirm handover; the control plane will complete it");
+        TaskOutcome::Done
     }
 
-    /// People find the console whole on the other host. It is only for them: it may fail.
-    async fn send_console(&self, vm: VmId, to: &Departure, session: &Session) {
+    /// Copies the console log to the destination, on a best-effort basis.
+    async fn send_console(&self, vm: VmId, to: &MigrationTarget, session: &Session) {
         let before = self.vms.console_tail(vm, u32::MAX).unwrap_or_default();
-        let request = Request::ConsoleHistory { vm, attempt: to.attempt };
-        let sent = session.call_with_body(Class::Bulk, &request, &*before, CONSOLE_WITHIN).await;
+        let request = CallRequest::ConsoleHistory { vm, attempt: to.attempt };
+        let sent = session.call_with_body(TrafficClass::Bulk, &request, &*before, CONSOLE_TIMEOUT).await;
         if let Err(error) = sent {
-            tracing::debug!(%vm, %error, "the console's history was not sent");
+            tracing::debug!(%vm, %error, "cannot send console history");
         }
     }
 
-    fn moving(&self) -> MutexGuard<'_, BTreeMap<VmId, Moving>> {
-        self.moving.lock().unwrap_or_else(PoisonError::into_inner)
+    fn active(&self) -> MutexGuard<'_, BTreeMap<VmId, OutgoingMigration>> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) async fn dial(&self, to: &Departure) -> Result<Session, String> {
+    pub(super) async fn dial(&self, to: &MigrationTarget) -> Result<Session, String> {
         let mut reason = String::new();
         for _ in 0..DIALS {
             match self.endpoint.connect_for_bulk(to.address, Some(Peer::Host(to.to))).await {
@@ -494,34 +504,34 @@ impl Departures {
     }
 }
 
-/// Waits until the other host has room, however long it fetches the VM's image. Gives the places there, and what
-/// it has of the VM.
-async fn ask_room(
+/// Waits until the destination is prepared, which may include downloading the image. Returns its
+/// paths and its offer of cached pages.
+async fn prepare_destination(
     session: &Session,
     vm: VmId,
-    to: &Departure,
-    room: u128,
-) -> Result<(Vec<(String, String)>, Option<Kept>), String> {
-    let mut at_work = Instant::now();
+    to: &MigrationTarget,
+    socket_dir: u128,
+) -> Result<(Vec<(String, String)>, Option<CacheOffer>), String> {
+    let mut last_progress = Instant::now();
     loop {
-        let request = Request::Arrive { vm, attempt: to.attempt, room };
-        let (answer, kept) = tokio::join!(
-            session.call(Class::Command, &request),
-            Kept::ask(session, vm, to.attempt)
+        let request = CallRequest::PrepareMigration { vm, attempt: to.attempt, socket_dir_id: socket_dir };
+        let (response, cache_offer) = tokio::join!(
+            session.call(TrafficClass::Command, &request),
+            CacheOffer::request(session, vm, to.attempt)
         );
-        let refusal = match answer {
-            Ok((Response::Arrival(Arrival::Ready(places)), _)) => return Ok((places, kept)),
-            Ok((Response::Arrival(Arrival::NotYet), _)) => None,
-            Ok((Response::Refused(refusal), _)) => Some(refusal.to_string()),
-            Ok(_) => return Err("the other host's answer makes no sense".to_owned()),
+        let rejection = match response {
+            Ok((CallResponse::DestinationStatus(DestinationStatus::Ready(path_map)), _)) => return Ok((path_map, cache_offer)),
+            Ok((CallResponse::DestinationStatus(DestinationStatus::Preparing), _)) => None,
+            Ok((CallResponse::Rejected(rejection), _)) => Some(rejection.to_string()),
+            Ok(_) => return Err("unexpected response from the destination".to_owned()),
             Err(error) if session.ended().is_some() => return Err(error.to_string()),
             Err(error) => Some(error.to_string()),
         };
-        match refusal {
-            None => at_work = Instant::now(),
-            Some(reason) if at_work.elapsed() > EXPECTED_WITHIN => return Err(reason),
+        match rejection {
+            None => last_progress = Instant::now(),
+            Some(reason) if last_progress.elapsed() > PREPARE_TIMEOUT => return Err(reason),
             Some(_) => {}
         }
-        sleep(ROOM_PAUSE).await;
+        sleep(PREPARE_RETRY_DELAY).await;
     }
 }

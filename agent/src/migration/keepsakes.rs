@@ -1,19 +1,16 @@
-//! What this host keeps of guests that have left: the pages of their memory and disks. One that comes back brings
-//! only others.
+//! Cache of memory and disk pages from VMs that migrated away. If a VM migrates back, only pages
+//! missing from this cache are sent.
 //!
-//! ```text
-//! leaves    its memory ──> tunnel ──> other host
-//!                             └ Scribe ──> a thread, memory ──> draft ──signed──> <vm>
-//! has left  the files of its disks ───────────────────────────────┘
-//! returns   its signature ──> other host, which names pages that it finds in it
-//!           its pages ──> tunnel ──> hypervisor
-//!                           └ new pages ──> supplement, whose hashes follow the signature
+//! During an outgoing migration, a [`CacheWriter`] passes each memory stream to a background
+//! thread. After the switchover that thread appends the disks' pages and a signature of page
+//! hashes. For a migration back, the source receives the signature and replaces known pages by
+//! references.
 //!
-//! <vm>      page* signature pages_len:u64                                         (little-endian)
-//! ```
-//! Pages are content without a place, found by hashes and checked when they are put back. So a keepsake may be
-//! old, damaged, or have only a part: that costs bytes on the link, and never a guest. Hence memory that comes faster
-//! than the disk takes it is left out, and all of it gives way to whoever needs the disk.
+//! An entry is one file named after the VM: `page* signature pages_len:u64` (little-endian).
+//!
+//! Pages are looked up by hash and verified on use, so a stale, partial or corrupt entry costs
+//! bandwidth but cannot damage a guest. The cache therefore drops data when the disk is too slow,
+//! and is evicted when disk space runs low.
 
 mod buffers;
 mod disks;
@@ -33,7 +30,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use novacron_hde::delta::{Base, Cut, PAGE_BYTES, PageFinder, Part, Signature, SignatureBuilder};
+use novacron_hde::delta::{DeltaBase, Chunking, PAGE_BYTES, PageFinder, StreamSegment, BaseSignature, SignatureBuilder};
 use novacron_hde::limits::{SIGNATURE_BYTES_MAX, SIGNATURE_HASHES_MAX};
 use novacron_protocol::{ByteCount, VmId};
 use tokio::sync::watch;
@@ -42,179 +39,183 @@ use uuid::Uuid;
 
 use crate::hypervisor::libvirt::release_freed_memory;
 use crate::{disk_capacity, files};
-use buffers::Buffers;
-use disks::Disks;
+use buffers::BufferPool;
+use disks::DiskPages;
 use large_file::LargeFile;
 use pages::PageFile;
-use supplement::Supplement;
+use supplement::CacheExtension;
 
-/// All that this host keeps, in a directory of its own.
+/// The migration cache of this host.
 #[derive(Debug, Clone)]
-pub(crate) struct Keepsakes {
+pub(crate) struct MigrationCache {
     dir: PathBuf,
     bytes_max: ByteCount,
-    buffers: Arc<Buffers>,
-    /// Whose keepsakes are being written, once for each writer.
+    buffers: Arc<BufferPool>,
+    /// VMs whose entries are being written, listed once per writer.
     unfinished: watch::Sender<Vec<VmId>>,
 }
 
-/// Has a VM count as one whose keepsake is being written.
+/// Marks a VM's entry as being written until dropped.
 #[derive(Debug)]
-struct Unfinished {
+struct WriteGuard {
     all: watch::Sender<Vec<VmId>>,
     vm: VmId,
 }
 
-/// The pages of a guest that was here. They can be read until this is dropped, also when they were removed.
+/// The cached pages of one VM. They stay readable through this handle even after eviction.
 #[derive(Debug, Clone)]
-pub(crate) struct Keepsake {
+pub(crate) struct CacheEntry {
     file: Arc<LargeFile>,
-    /// Of the pages in `file`.
+    /// Bytes of page data in `file`.
     len: u64,
-    /// Those that follow them.
-    supplement: Arc<Supplement>,
+    /// Pages added during the incoming migration, addressed after those in `file`.
+    extension: Arc<CacheExtension>,
 }
 
-/// Takes down what is sent of a guest. Nothing is kept of it unless [`Self::keep`] was called before the last
-/// clone and the last [`Scribe`] are dropped.
+/// A cache entry being recorded from an outgoing migration. It is discarded unless [`Self::commit`]
+/// is called before the last clone and [`CacheWriter`] are dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct Draft {
-    notes_tx: SyncSender<Note>,
+pub(crate) struct PendingEntry {
+    batches_tx: SyncSender<StreamBatch>,
     streams: Arc<AtomicU32>,
     has_left: Arc<AtomicBool>,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
 }
 
-/// Takes down one stream of a guest's memory.
+/// Records one memory stream of an outgoing migration.
 #[derive(Debug)]
-pub(crate) struct Scribe {
-    notes_tx: SyncSender<Note>,
-    /// What was taken down last.
-    note: Note,
+pub(crate) struct CacheWriter {
+    batches_tx: SyncSender<StreamBatch>,
+    /// The batch being filled.
+    batch: StreamBatch,
 }
 
-/// Content of a stream, and where it lies there. Its memory goes back to `buffers`.
+/// A run of stream data and its offset. Its memory returns to `buffers` on drop.
 #[derive(Debug)]
-struct Note {
+struct StreamBatch {
     stream: u32,
     position: u64,
     pieces: Vec<Bytes>,
     len: usize,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferPool>,
 }
 
-/// A guest's memory is nobody else's to read.
+/// File mode of cache entries, which contain guest memory.
 const MODE: u32 = 0o600;
-/// Of one note: another thread takes it, and to wake that for each piece takes more time than to pass them on.
-const NOTE_BYTES: usize = 1 << 20;
-/// Notes that wait for the disk: half a second of a quick link. More are left out, and the migration goes on.
-const NOTES_MAX: usize = 52;
-/// The share of the host's memory that a guest's notes may take, before they are written while it leaves.
-const HELD_SHARE: u64 = 64;
-/// How long a guest takes to go on at the other host, once all of it is there.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// Time for a host's maintenance and the night after it.
+/// Batch size. Waking the writer thread for every read would cost more than forwarding the data.
+const BATCH_BYTES: usize = 1 << 20;
+/// Maximum queued batches, about half a second of a fast link. Further data is dropped so that the
+/// migration is not slowed.
+const BATCHES_MAX: usize = 52;
+/// Batches may occupy the host's RAM divided by this number before they are written to disk.
+const BUFFER_DIVISOR: u64 = 64;
+/// Delay before writing the entry, so that disk I/O does not compete with the switchover.
+const SWITCHOVER_DELAY: Duration = Duration::from_secs(1);
+/// Maximum age of an entry; covers a maintenance day and the following night.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The share of the file system that stays free,
-const FREE_SHARE: u64 = 10;
-/// unless this is less: more than a quick disk takes between two looks. A tenth of a large one would lie idle.
+/// The cache leaves the file system's size divided by this number free, up to [`FREE_MAX`].
+const FREE_DIVISOR: u64 = 10;
+/// Upper bound of the free-space reserve; more than a fast disk can write between two checks.
 const FREE_MAX: ByteCount = ByteCount::gib(8);
-/// What a draft grows by between two looks whether there is room for more. Synced each time: less than can wait
-/// in notes meanwhile, and little for others who sync when the guest stands still.
+/// Growth of an entry between fsyncs and free-space checks. Smaller than the batch queue, and small
+/// enough not to delay other fsyncs during downtime.
 const GROWTH_BYTES: u64 = 16 << 20;
-/// Pages beyond could not be signed.
+/// Maximum page data that a signature can cover.
 const PAGES_BYTES_MAX: u64 = (SIGNATURE_HASHES_MAX * PAGE_BYTES) as u64;
-/// How often members are asked which VMs were deleted. Thousands of hosts may ask after a night of maintenance.
-const ASK_INTERVAL: Duration = Duration::from_secs(30);
-/// How often it is looked whether others need the disk while a guest leaves.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval for asking the members which cached VMs were deleted. Thousands of hosts may ask after
+/// a maintenance window.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between free-space checks while an entry is recorded.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PART_BYTES: usize = 256 << 10;
 
-impl Keepsakes {
-    /// Keeps at most `bytes_max` in `dir`, nothing when that is 0.
+impl MigrationCache {
+    /// Opens the cache in `dir`, limited to `bytes_max`. A limit of 0 disables it.
     pub(crate) fn open(dir: PathBuf, bytes_max: ByteCount) -> Self {
-        let keepsakes =
+        let migration_cache =
             Self { dir, bytes_max, buffers: Arc::default(), unfinished: watch::Sender::default() };
-        // Drafts of an agent that has ended.
-        for (path, _) in keepsakes.entries().into_iter().filter(|(_, vm)| vm.is_none()) {
+        // Remove temporary files left by a previous agent process.
+        for (path, _) in migration_cache.entries().into_iter().filter(|(_, vm)| vm.is_none()) {
             let _ = files::remove(&path);
         }
-        keepsakes
+        migration_cache
     }
 
-    /// Begins to take down what is sent of `vm`, which has the files `disks`; `None` where that is not wanted or not
-    /// possible.
-    pub(crate) fn begin(&self, vm: VmId, disks: Vec<PathBuf>) -> Option<Draft> {
+    /// Starts recording an entry for `vm`, whose disk files are `disks`. Returns `None` if the
+    /// cache is disabled or unwritable.
+    pub(crate) fn begin(&self, vm: VmId, disks: Vec<PathBuf>) -> Option<PendingEntry> {
         if self.bytes_max == ByteCount::ZERO {
             return None;
         }
-        let (notes_tx, notes_rx) = sync_channel(NOTES_MAX);
+        let (batches_tx, batches_rx) = sync_channel(BATCHES_MAX);
         let buffers = Arc::clone(&self.buffers);
-        let draft = Draft { notes_tx, streams: Arc::default(), has_left: Arc::default(), buffers };
-        let has_left = Arc::clone(&draft.has_left);
-        let begun = Writer::create(self, vm).and_then(|writer| {
-            let unfinished = Unfinished::new(self, vm);
+        let pending = PendingEntry { batches_tx, streams: Arc::default(), has_left: Arc::default(), buffers };
+        let has_left = Arc::clone(&pending.has_left);
+        let spawned = EntryBuilder::create(self, vm).and_then(|writer| {
+            let unfinished = WriteGuard::new(self, vm);
             let work = move || {
-                writer.run(&disks, &notes_rx, &has_left);
+                writer.run(&disks, &batches_rx, &has_left);
                 drop(unfinished);
             };
-            thread::Builder::new().name("keepsake".to_owned()).spawn(work)
+            thread::Builder::new().name("migration-cache".to_owned()).spawn(work)
         });
-        begun.inspect_err(|error| tracing::warn!(%vm, %error, "nothing is kept of it")).ok()?;
-        Some(draft)
+        spawned.inspect_err(|error| tracing::warn!(%vm, %error, "cannot write migration cache entry")).ok()?;
+        Some(pending)
     }
 
-    /// Keeps what has come of `vm`, whose way here broke off: the first of `disks` that can be had without a copy,
-    /// which is gone then. Signed aside, which takes a while; the next try sends the rest.
+    /// Turns a disk of an aborted incoming migration into a cache entry, so that a retry sends only
+    /// the rest. Moves the first of `disks` that is on the cache's file system, and hashes it in
+    /// the background.
     pub(crate) fn salvage(&self, vm: VmId, disks: &[PathBuf]) {
         if disks.is_empty() || self.bytes_max == ByteCount::ZERO {
             return;
         }
-        let draft = self.draft();
+        let temp_path = self.temp_path();
         let has_one = fs::create_dir_all(&self.dir).is_ok()
-            && disks.iter().any(|disk| fs::rename(disk, &draft).is_ok());
-        let (keepsakes, unfinished) = (self.clone(), Unfinished::new(self, vm));
+            && disks.iter().any(|disk| fs::rename(disk, &temp_path).is_ok());
+        let (migration_cache, unfinished) = (self.clone(), WriteGuard::new(self, vm));
         let keep = move || {
-            match keepsakes.keep(vm, &draft) {
-                Ok(bytes) => tracing::info!(%vm, bytes, "what came of it is kept for the next try"),
-                Err(error) => tracing::warn!(%vm, %error, "nothing is kept of it"),
+            match migration_cache.adopt_file(vm, &temp_path) {
+                Ok(bytes) => tracing::info!(%vm, bytes, "cached partially migrated disk for the next attempt"),
+                Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
             }
-            // It is not there any more when it was published.
-            let _ = files::remove(&draft);
+            // Remove the temporary file unless it was published.
+            let _ = files::remove(&temp_path);
             drop(unfinished);
         };
         if has_one {
-            let thread = thread::Builder::new().name("keepsake".to_owned());
+            let thread = thread::Builder::new().name("migration-cache".to_owned());
             if let Err(error) = thread.spawn(keep) {
-                tracing::warn!(%vm, %error, "nothing is kept of it");
+                tracing::warn!(%vm, %error, "cannot write migration cache entry");
             }
         }
     }
 
-    /// Has the file `draft` be what is kept of `vm`, unless there is more already. Gives its length.
-    fn keep(&self, vm: VmId, draft: &Path) -> io::Result<u64> {
-        fs::set_permissions(draft, fs::Permissions::from_mode(MODE))?;
-        let len = fs::metadata(draft)?.len().min(self.pages_bytes_max());
+    /// Publishes `temp_path` as the entry of `vm`, unless a larger one exists. Returns its length
+    /// in bytes.
+    fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
+        fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
+        let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());
         let len = len - len % PAGE_BYTES as u64;
-        if !self.find(vm).is_ok_and(|kept| kept.len >= len) {
-            self.publish(vm, draft, len)?;
-            self.make_room()?;
+        if !self.find(vm).is_ok_and(|cached| cached.len >= len) {
+            self.publish(vm, temp_path, len)?;
+            self.evict()?;
         }
         Ok(len)
     }
 
-    /// Of one keepsake, whose signature takes room too.
+    /// Maximum page data of one entry, leaving space for its signature.
     fn pages_bytes_max(&self) -> u64 {
         (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX)
     }
 
-    /// Signs the first `len` bytes of the file at `path` and has them be what is kept of `vm`, whole also after a loss
-    /// of power.
+    /// Appends the signature of the first `len` bytes of `path`, fsyncs the file and renames it to
+    /// the entry of `vm`.
     fn publish(&self, vm: VmId, path: &Path, len: u64) -> io::Result<()> {
         let file = File::options().read(true).write(true).open(path)?;
         file.set_len(len)?;
         let mut builder =
-            SignatureBuilder::new(Cut::Fixed(PAGE_BYTES as u32), Uuid::new_v4().as_u64_pair().0);
+            SignatureBuilder::new(Chunking::Fixed(PAGE_BYTES as u32), Uuid::new_v4().as_u64_pair().0);
         for offset in (0..len).step_by(PART_BYTES) {
             let mut part = vec![0; PART_BYTES.min((len - offset) as usize)];
             file.read_exact_at(&mut part, offset)?;
@@ -227,43 +228,43 @@ impl Keepsakes {
         fs::rename(path, self.path(vm))
     }
 
-    /// Waits until nothing more of `vm` is being written.
+    /// Waits until no entry of `vm` is being written.
     pub(crate) async fn finished(&self, vm: VmId) {
-        // It cannot be closed: `self` has a sender.
+        // The channel cannot close, because `self` holds a sender.
         let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
     }
 
-    /// What is kept of `vm`.
-    pub(crate) fn find(&self, vm: VmId) -> io::Result<Keepsake> {
+    /// Opens the entry of `vm`.
+    pub(crate) fn find(&self, vm: VmId) -> io::Result<CacheEntry> {
         let file = File::open(self.path(vm))?;
         let (len, signature) = read_signature(&file)?;
-        let hasher = Signature::decode(&signature).map_err(io::Error::other)?.hasher();
-        let supplement = Arc::new(Supplement::new(self, len, hasher));
-        Ok(Keepsake { file: Arc::new(file.into()), len, supplement })
+        let hasher = BaseSignature::decode(&signature).map_err(io::Error::other)?.hasher();
+        let extension = Arc::new(CacheExtension::new(self, len, hasher));
+        Ok(CacheEntry { file: Arc::new(file.into()), len, extension })
     }
 
-    /// Removes what is kept of `vm`, if there is anything.
-    pub(crate) fn forget(&self, vm: VmId) {
+    /// Removes the entry of `vm`, if any.
+    pub(crate) fn remove(&self, vm: VmId) {
         if let Err(error) = files::remove(&self.path(vm)) {
-            tracing::warn!(%vm, %error, "cannot remove what was kept of it");
+            tracing::warn!(%vm, %error, "cannot remove migration cache entry");
         }
     }
 
-    /// Removes all that is kept, and drafts.
-    pub(crate) fn forget_all(&self) {
+    /// Removes all entries and temporary files.
+    pub(crate) fn clear(&self) {
         for (path, _) in self.entries() {
             if let Err(error) = files::remove(&path) {
-                tracing::warn!(path = %path.display(), %error, "cannot remove what was kept of a VM");
+                tracing::warn!(path = %path.display(), %error, "cannot remove migration cache entry");
             }
         }
     }
 
-    /// Removes what is kept of deleted VMs, what is old, and what others need the disk for; gives memory back that
-    /// no guest has needed lately. Ends never.
-    /// `existing` says which VMs there still are, if it can.
-    pub(crate) async fn look_after(&self, existing: impl AsyncFn(Vec<VmId>) -> Option<Vec<VmId>>) {
+    /// Periodically evicts entries that are old, over the limit or of deleted VMs, and frees idle
+    /// buffers. `existing` filters VM ids down to those that still exist, or returns `None` if that
+    /// is unknown.
+    pub(crate) async fn run_cleanup(&self, existing: impl AsyncFn(Vec<VmId>) -> Option<Vec<VmId>>) {
         loop {
-            sleep(ASK_INTERVAL).await;
+            sleep(CLEANUP_INTERVAL).await;
             if self.buffers.release_idle() {
                 release_freed_memory();
             }
@@ -275,31 +276,31 @@ impl Keepsakes {
                 Some(existing) => gone.retain(|vm| !existing.contains(vm)),
                 None => gone.clear(),
             }
-            let keepsakes = self.clone();
-            // Large files take their time.
-            let looked = tokio::task::spawn_blocking(move || {
-                gone.into_iter().for_each(|vm| keepsakes.forget(vm));
-                keepsakes.make_room()
+            let migration_cache = self.clone();
+            // Deleting large files can block for a long time.
+            let cleanup = tokio::task::spawn_blocking(move || {
+                gone.into_iter().for_each(|vm| migration_cache.remove(vm));
+                migration_cache.evict()
             });
-            let _ = looked.await;
+            let _ = cleanup.await;
         }
     }
 
-    /// Removes the oldest until the rest is within the bound. Says whether it is: drafts stay. Fails when others
-    /// need the disk all the same.
-    fn make_room(&self) -> io::Result<bool> {
-        let mut kept = Vec::new();
+    /// Evicts the oldest entries until the cache fits its limit, and returns whether it does;
+    /// temporary files are never evicted. Fails if disk space is still low.
+    fn evict(&self) -> io::Result<bool> {
+        let mut cached = Vec::new();
         let mut bytes = 0;
         for (path, vm) in self.entries() {
-            // One that was removed in the meantime takes no room.
+            // Skip a file that was removed concurrently.
             let Ok(file) = fs::metadata(&path) else { continue };
             bytes += file.len();
             if vm.is_some() {
-                kept.push((file.modified()?, path, file.len()));
+                cached.push((file.modified()?, path, file.len()));
             }
         }
-        kept.sort();
-        for (at, path, len) in kept {
+        cached.sort();
+        for (at, path, len) in cached {
             let is_old = at.elapsed().is_ok_and(|age| age > AGE_MAX);
             if !is_old && bytes <= self.bytes_max.0 && self.is_disk_free()? {
                 break;
@@ -314,26 +315,26 @@ impl Keepsakes {
     fn check_disk_free(&self) -> io::Result<()> {
         match self.is_disk_free()? {
             true => Ok(()),
-            false => Err(io::Error::new(ErrorKind::StorageFull, "others need the disk")),
+            false => Err(io::Error::new(ErrorKind::StorageFull, "disk space is low")),
         }
     }
 
     fn is_disk_free(&self) -> io::Result<bool> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Ok(bytes(disk.f_bavail) >= FREE_MAX.0.min(bytes(disk.f_blocks) / FREE_SHARE))
+        Ok(bytes(disk.f_bavail) >= FREE_MAX.0.min(bytes(disk.f_blocks) / FREE_DIVISOR))
     }
 
     fn path(&self, vm: VmId) -> PathBuf {
         self.dir.join(vm.to_string())
     }
 
-    /// A place for what has no name yet.
-    fn draft(&self) -> PathBuf {
+    /// Returns a unique path for a temporary file.
+    fn temp_path(&self) -> PathBuf {
         self.dir.join(format!("draft-{}", Uuid::new_v4().simple()))
     }
 
-    /// Everything in the directory; a draft is no VM's yet.
+    /// Lists all files in the cache with their VM, which is `None` for temporary files.
     fn entries(&self) -> Vec<(PathBuf, Option<VmId>)> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         entries
@@ -342,14 +343,14 @@ impl Keepsakes {
     }
 }
 
-impl Unfinished {
-    fn new(keepsakes: &Keepsakes, vm: VmId) -> Self {
-        keepsakes.unfinished.send_modify(|all| all.push(vm));
-        Self { all: keepsakes.unfinished.clone(), vm }
+impl WriteGuard {
+    fn new(migration_cache: &MigrationCache, vm: VmId) -> Self {
+        migration_cache.unfinished.send_modify(|all| all.push(vm));
+        Self { all: migration_cache.unfinished.clone(), vm }
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for WriteGuard {
     fn drop(&mut self) {
         self.all.send_modify(|all| {
             if let Some(at) = all.iter().position(|vm| *vm == self.vm) {
@@ -359,219 +360,225 @@ impl Drop for Unfinished {
     }
 }
 
-/// The length of a keepsake's pages, and their signature.
+/// Reads an entry's page data length and signature.
 fn read_signature(file: &File) -> io::Result<(u64, Vec<u8>)> {
-    let cut_off = || io::Error::new(ErrorKind::InvalidData, "it was cut off");
+    let truncated = || io::Error::new(ErrorKind::InvalidData, "the cache entry is truncated");
     let mut len = [0; 8];
-    let end = file.metadata()?.len().checked_sub(len.len() as u64).ok_or_else(cut_off)?;
+    let end = file.metadata()?.len().checked_sub(len.len() as u64).ok_or_else(truncated)?;
     file.read_exact_at(&mut len, end)?;
     let len = u64::from_le_bytes(len);
     let signature_len = end.checked_sub(len).and_then(|len| usize::try_from(len).ok());
     let signature_len = signature_len.filter(|len| *len <= SIGNATURE_BYTES_MAX);
-    let mut signature = vec![0; signature_len.ok_or_else(cut_off)?];
+    let mut signature = vec![0; signature_len.ok_or_else(truncated)?];
     file.read_exact_at(&mut signature, len)?;
     Ok((len, signature))
 }
 
-impl Keepsake {
-    /// Reads that of the pages that were kept.
+impl CacheEntry {
+    /// Reads the encoded signature of the entry's pages.
     pub(crate) fn signature(&self) -> io::Result<Vec<u8>> {
         Ok(read_signature(&self.file)?.1)
     }
 
-    /// Has it gain the pages that come whole, for as long as their hashes are followed.
+    /// Subscribes to the hashes of the entry's extension, which grows only while it has a
+    /// subscriber.
     pub(crate) fn follow(&self) -> watch::Receiver<Vec<u64>> {
-        self.supplement.follow()
+        self.extension.follow()
     }
 }
 
-impl Base for Keepsake {
+impl DeltaBase for CacheEntry {
     fn len(&self) -> u64 {
-        self.len + self.supplement.len()
+        self.len + self.extension.len()
     }
 
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()> {
-        let kept_len = self.len.saturating_sub(offset).min(content.len() as u64);
-        let (kept, gained) = content.split_at_mut(kept_len as usize);
-        self.file.read_exact_at(kept, offset)?;
-        if !gained.is_empty() {
-            self.supplement.read_at(offset.saturating_sub(self.len), gained)?;
+        let cached_len = self.len.saturating_sub(offset).min(content.len() as u64);
+        let (cached, extended) = content.split_at_mut(cached_len as usize);
+        self.file.read_exact_at(cached, offset)?;
+        if !extended.is_empty() {
+            self.extension.read_at(offset.saturating_sub(self.len), extended)?;
         }
         Ok(())
     }
 
     fn offer(&self, pages: &[u8]) {
-        self.supplement.add(pages);
+        self.extension.add(pages);
     }
 }
 
-impl Draft {
-    /// For one more stream of the guest's memory.
-    pub(crate) fn scribe(&self) -> Scribe {
+impl PendingEntry {
+    /// Creates a writer for another memory stream.
+    pub(crate) fn cache_writer(&self) -> CacheWriter {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-        let note = Note::new(stream, 0, Arc::clone(&self.buffers));
-        Scribe { notes_tx: self.notes_tx.clone(), note }
+        let batch = StreamBatch::new(stream, 0, Arc::clone(&self.buffers));
+        CacheWriter { batches_tx: self.batches_tx.clone(), batch }
     }
 
-    /// The guest has left.
-    pub(crate) fn keep(&self) {
+    /// Marks the migration as completed, so that the entry is published.
+    pub(crate) fn commit(&self) {
         self.has_left.store(true, Ordering::Release);
     }
 }
 
-impl Scribe {
-    /// Takes down the next content, unless the disk is too slow for it. Never waits.
-    pub(crate) fn note(&mut self, content: &Bytes) {
-        self.note.pieces.push(content.clone());
-        self.note.len += content.len();
-        if self.note.len >= NOTE_BYTES {
-            self.pass_on();
+impl CacheWriter {
+    /// Records the next stream data without blocking. The data is dropped if the disk cannot keep
+    /// up.
+    pub(crate) fn record(&mut self, content: &Bytes) {
+        self.batch.pieces.push(content.clone());
+        self.batch.len += content.len();
+        if self.batch.len >= BATCH_BYTES {
+            self.flush();
         }
     }
 
-    /// Room for what is noted next.
+    /// Returns a pooled buffer for the next read.
     pub(crate) fn buffer(&self) -> BytesMut {
-        self.note.buffers.take()
+        self.batch.buffers.take()
     }
 
-    fn pass_on(&mut self) {
-        let Note { stream, position, len, ref buffers, .. } = self.note;
-        let next = Note::new(stream, position + len as u64, Arc::clone(buffers));
-        let _ = self.notes_tx.try_send(std::mem::replace(&mut self.note, next));
+    fn flush(&mut self) {
+        let StreamBatch { stream, position, len, ref buffers, .. } = self.batch;
+        let next = StreamBatch::new(stream, position + len as u64, Arc::clone(buffers));
+        let _ = self.batches_tx.try_send(std::mem::replace(&mut self.batch, next));
     }
 }
 
-impl Drop for Scribe {
+impl Drop for CacheWriter {
     fn drop(&mut self) {
-        self.pass_on();
+        self.flush();
     }
 }
 
-impl Note {
-    fn new(stream: u32, position: u64, buffers: Arc<Buffers>) -> Self {
+impl StreamBatch {
+    fn new(stream: u32, position: u64, buffers: Arc<BufferPool>) -> Self {
         Self { stream, position, pieces: Vec::new(), len: 0, buffers }
     }
 }
 
-impl Drop for Note {
+impl Drop for StreamBatch {
     fn drop(&mut self) {
         self.pieces.drain(..).for_each(|piece| self.buffers.give_back(piece));
     }
 }
 
-/// Writes the draft of one keepsake, in a thread of its own.
-struct Writer {
-    keepsakes: Keepsakes,
+/// Builds one cache entry on a background thread.
+struct EntryBuilder {
+    migration_cache: MigrationCache,
     vm: VmId,
     path: PathBuf,
     file: PageFile,
-    /// Of the pages so far, and what they may come to before the next look.
+    /// Bytes of pages written so far.
     len: u64,
+    /// Length that may be reached before the next free-space check.
     len_max: u64,
-    /// What memory may take: it comes first, and less of the disks has changed when the guest comes back.
+    /// Limit for memory pages. It leaves space for disk pages, which are more likely to be
+    /// unchanged when the VM returns.
     memory_bytes_max: u64,
-    /// What it grows by with each look; 0 since there was no room for more.
+    /// Bytes reserved at each free-space check, or 0 once the cache is full.
     growth: u64,
-    looked: Instant,
-    streams: BTreeMap<u32, Stream>,
+    checked_at: Instant,
+    streams: BTreeMap<u32, StreamCursor>,
 }
 
-/// What is known of a stream that is taken down.
+/// Parser state of one recorded stream.
 #[derive(Default)]
-struct Stream {
+struct StreamCursor {
     finder: PageFinder,
-    /// Where its next content should lie.
+    /// Expected stream offset of the next batch.
     position: u64,
 }
 
-/// Notes that wait in memory until the guest has left: a disk at work takes time from the processors that it needs.
-fn held_bytes_max() -> usize {
-    usize::try_from(rustix::system::sysinfo().totalram / HELD_SHARE).unwrap_or(usize::MAX)
+/// Returns how much data is buffered in RAM until the switchover, because disk writes take CPU time
+/// from the migration.
+fn buffered_bytes_max() -> usize {
+    usize::try_from(rustix::system::sysinfo().totalram / BUFFER_DIVISOR).unwrap_or(usize::MAX)
 }
 
-impl Writer {
-    fn create(keepsakes: &Keepsakes, vm: VmId) -> io::Result<Self> {
-        fs::create_dir_all(&keepsakes.dir)?;
-        let path = keepsakes.draft();
+impl EntryBuilder {
+    fn create(migration_cache: &MigrationCache, vm: VmId) -> io::Result<Self> {
+        fs::create_dir_all(&migration_cache.dir)?;
+        let path = migration_cache.temp_path();
         let file = PageFile::create(&path, MODE)?;
         Ok(Self {
-            keepsakes: keepsakes.clone(),
+            migration_cache: migration_cache.clone(),
             vm,
             path,
             file,
             len: 0,
             len_max: 0,
-            memory_bytes_max: keepsakes.pages_bytes_max(),
+            memory_bytes_max: migration_cache.pages_bytes_max(),
             growth: GROWTH_BYTES,
-            looked: Instant::now(),
+            checked_at: Instant::now(),
             streams: BTreeMap::new(),
         })
     }
 
-    fn run(mut self, disks: &[PathBuf], notes_rx: &Receiver<Note>, has_left: &AtomicBool) {
+    fn run(mut self, disks: &[PathBuf], batches_rx: &Receiver<StreamBatch>, has_left: &AtomicBool) {
         let vm = self.vm;
-        let bytes_max = self.keepsakes.pages_bytes_max();
-        let disks_bytes: u64 = disks.iter().map(|disk| disk_capacity::taken(disk)).sum();
+        let bytes_max = self.migration_cache.pages_bytes_max();
+        let disks_bytes: u64 = disks.iter().map(|disk| disk_capacity::allocated_bytes(disk)).sum();
         self.memory_bytes_max = bytes_max - disks_bytes.min(bytes_max / 2);
-        let disks = Disks::open(disks, bytes_max);
-        let written = self.write(notes_rx).and_then(|held| {
+        let disks = DiskPages::open(disks, bytes_max);
+        let written = self.write(batches_rx).and_then(|buffered| {
             if !has_left.load(Ordering::Acquire) {
                 return Ok(());
             }
-            thread::sleep(FAREWELL);
-            held.into_iter().try_for_each(|note| self.take(&note))?;
+            thread::sleep(SWITCHOVER_DELAY);
+            buffered.into_iter().try_for_each(|batch| self.take(&batch))?;
             self.take_disks(disks)?;
             if self.len > 0 { self.publish() } else { Ok(()) }
         });
         match written {
-            Ok(()) => tracing::debug!(%vm, pages_bytes = self.len, "the draft of a keepsake ends"),
-            Err(error) => tracing::warn!(%vm, %error, "nothing is kept of it"),
+            Ok(()) => tracing::debug!(%vm, pages_bytes = self.len, "finished writing migration cache entry"),
+            Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
         }
-        // It is not there any more when it was published.
+        // Remove the temporary file unless it was published.
         let _ = files::remove(&self.path);
     }
 
-    /// Writes what comes. Gives what waits in memory at the end.
-    fn write(&mut self, notes_rx: &Receiver<Note>) -> io::Result<VecDeque<Note>> {
-        let held_max = held_bytes_max();
-        let (mut held, mut held_bytes) = (VecDeque::new(), 0);
+    /// Receives batches until the migration ends, writing those that exceed the RAM limit. Returns
+    /// the rest.
+    fn write(&mut self, batches_rx: &Receiver<StreamBatch>) -> io::Result<VecDeque<StreamBatch>> {
+        let buffered_max = buffered_bytes_max();
+        let (mut buffered, mut buffered_bytes) = (VecDeque::new(), 0);
         loop {
-            match notes_rx.recv_timeout(LOOK_INTERVAL) {
-                Ok(note) => {
-                    held_bytes += note.len;
-                    held.push_back(note);
+            match batches_rx.recv_timeout(SPACE_CHECK_INTERVAL) {
+                Ok(batch) => {
+                    buffered_bytes += batch.len;
+                    buffered.push_back(batch);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Ok(held),
+                Err(RecvTimeoutError::Disconnected) => return Ok(buffered),
             }
-            while held_bytes > held_max
-                && let Some(note) = held.pop_front()
+            while buffered_bytes > buffered_max
+                && let Some(batch) = buffered.pop_front()
             {
-                held_bytes -= note.len;
-                self.take(&note)?;
+                buffered_bytes -= batch.len;
+                self.take(&batch)?;
             }
-            if self.looked.elapsed() >= LOOK_INTERVAL {
-                self.look()?;
+            if self.checked_at.elapsed() >= SPACE_CHECK_INTERVAL {
+                self.reserve_space()?;
             }
         }
     }
 
-    fn take(&mut self, note: &Note) -> io::Result<()> {
-        // Its first page may have begun in the note before.
-        let bytes = note.len + PAGE_BYTES;
-        if self.len + bytes as u64 > self.memory_bytes_max || !self.has_room(bytes)? {
+    fn take(&mut self, batch: &StreamBatch) -> io::Result<()> {
+        // The batch may complete a page that started in the previous one.
+        let bytes = batch.len + PAGE_BYTES;
+        if self.len + bytes as u64 > self.memory_bytes_max || !self.has_space(bytes)? {
             return Ok(());
         }
-        let stream = self.streams.entry(note.stream).or_default();
-        if stream.position != note.position {
-            // Something was left out, and with it perhaps the header of what follows.
+        let stream = self.streams.entry(batch.stream).or_default();
+        if stream.position != batch.position {
+            // Data was dropped, possibly including a page header, so resynchronize the parser.
             stream.finder = PageFinder::default();
         }
-        stream.position = note.position + note.len as u64;
+        stream.position = batch.position + batch.len as u64;
         let (file, len, mut written) = (&mut self.file, &mut self.len, Ok(()));
-        for piece in &note.pieces {
+        for piece in &batch.pieces {
             stream.finder.push(piece, |part| {
-                if let (Part::Page(page), Ok(())) = (part, &written) {
+                if let (StreamSegment::Page(page), Ok(())) = (part, &written) {
                     written = file.push(page);
                     *len += page.len() as u64;
                 }
@@ -580,9 +587,9 @@ impl Writer {
         written
     }
 
-    fn take_disks(&mut self, mut disks: Disks) -> io::Result<()> {
+    fn take_disks(&mut self, mut disks: DiskPages) -> io::Result<()> {
         while let Some(pages) = disks.next_pages() {
-            if !self.has_room(pages.len() * PAGE_BYTES)? {
+            if !self.has_space(pages.len() * PAGE_BYTES)? {
                 break;
             }
             for page in pages {
@@ -593,27 +600,28 @@ impl Writer {
         Ok(())
     }
 
-    /// For so many more bytes. At the bound the rest of the guest is left out.
-    fn has_room(&mut self, bytes: usize) -> io::Result<bool> {
+    /// Whether `bytes` more fit in the entry. Pages beyond the limit are skipped.
+    fn has_space(&mut self, bytes: usize) -> io::Result<bool> {
         let len = self.len + bytes as u64;
         if len > self.len_max && self.growth > 0 {
-            self.look()?;
+            self.reserve_space()?;
         }
         Ok(len <= self.len_max)
     }
 
-    /// Has the disk take what was written, and looks whether there is room for more.
-    fn look(&mut self) -> io::Result<()> {
-        self.looked = Instant::now();
-        // One that was removed would grow unseen.
+    /// Fsyncs the entry and reserves space for its next growth step.
+    fn reserve_space(&mut self) -> io::Result<()> {
+        self.checked_at = Instant::now();
+        // Stop if the file was unlinked, because it would grow without being accounted for.
         fs::metadata(&self.path)?;
         self.file.flush()?;
         let file = self.file.file();
         file.sync_data()?;
-        // The file is as long as it may get, signature included, so that others count with that.
+        // Extend the file to its next maximum, including the signature, so that eviction accounts
+        // for it.
         let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
         reserve(self.len + self.growth)?;
-        if !self.keepsakes.make_room()? || self.len + self.growth > PAGES_BYTES_MAX {
+        if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
             self.growth = 0;
             reserve(self.len)?;
         }
@@ -623,7 +631,7 @@ impl Writer {
 
     fn publish(&mut self) -> io::Result<()> {
         self.file.flush()?;
-        self.keepsakes.publish(self.vm, &self.path, self.len)
+        self.migration_cache.publish(self.vm, &self.path, self.len)
     }
 }
 
@@ -637,210 +645,210 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_what_is_being_written_finds_it() {
+    async fn finished_waits_for_pending_entry() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::mib(64));
-        let draft = keepsakes.begin(vm_id(1), Vec::new()).unwrap();
-        draft.scribe().note(&page(1));
-        keepsakes.finished(vm_id(2)).await;
-        draft.keep();
-        drop(draft);
-        keepsakes.finished(vm_id(1)).await;
-        assert_eq!(keepsakes.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::mib(64));
+        let pending = migration_cache.begin(vm_id(1), Vec::new()).unwrap();
+        pending.cache_writer().record(&page(1));
+        migration_cache.finished(vm_id(2)).await;
+        pending.commit();
+        drop(pending);
+        migration_cache.finished(vm_id(1)).await;
+        assert_eq!(migration_cache.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
     }
 
-    /// Keeps `pages` pages of `vm`, which has left, or stays.
-    fn note(keepsakes: &Keepsakes, vm: VmId, pages: u8, has_left: bool) {
-        let draft = keepsakes.begin(vm, Vec::new()).unwrap();
-        let mut scribe = draft.scribe();
-        (0..pages).for_each(|byte| scribe.note(&page(byte)));
+    /// Records `pages` pages of `vm`, and commits the entry if `has_left`.
+    fn write_entry(migration_cache: &MigrationCache, vm: VmId, pages: u8, has_left: bool) {
+        let pending = migration_cache.begin(vm, Vec::new()).unwrap();
+        let mut cache_writer = pending.cache_writer();
+        (0..pages).for_each(|byte| cache_writer.record(&page(byte)));
         if has_left {
-            draft.keep();
+            pending.commit();
         }
-        drop((draft, scribe));
-        wait(|| keepsakes.entries().iter().all(|(_, vm)| vm.is_some()));
+        drop((pending, cache_writer));
+        wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
     }
 
-    fn note_at(position: u64, content: Bytes) -> Note {
-        let mut note = Note::new(0, position, Arc::default());
-        note.len = content.len();
-        note.pieces.push(content);
-        note
+    fn batch_at(position: u64, content: Bytes) -> StreamBatch {
+        let mut batch = StreamBatch::new(0, position, Arc::default());
+        batch.len = content.len();
+        batch.pieces.push(content);
+        batch
     }
 
-    fn wait(is_so: impl Fn() -> bool) {
+    fn wait(condition: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !is_so() {
-            assert!(Instant::now() < deadline, "it does not end");
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting for the cache");
             thread::yield_now();
         }
     }
 
-    fn kept(keepsakes: &Keepsakes) -> Vec<VmId> {
-        let mut kept: Vec<_> = keepsakes.entries().into_iter().filter_map(|(_, vm)| vm).collect();
-        kept.sort();
-        kept
+    fn cached(migration_cache: &MigrationCache) -> Vec<VmId> {
+        let mut cached: Vec<_> = migration_cache.entries().into_iter().filter_map(|(_, vm)| vm).collect();
+        cached.sort();
+        cached
     }
 
     #[test]
-    fn pages_that_were_gained_follow_those_that_were_kept() {
+    fn extension_pages_follow_cached_pages() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        note(&keepsakes, vm_id(1), 2, true);
-        let keepsake = keepsakes.find(vm_id(1)).unwrap();
-        let _hashes = keepsake.follow();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 2, true);
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        let _hashes = cache_entry.follow();
         let all = [0, 1, 2, 3].map(|byte| vec![byte; PAGE_BYTES]).concat();
-        keepsake.offer(&all[2 * PAGE_BYTES..]);
-        assert_eq!(keepsake.len(), all.len() as u64);
+        cache_entry.offer(&all[2 * PAGE_BYTES..]);
+        assert_eq!(cache_entry.len(), all.len() as u64);
         for offset in (0..all.len()).step_by(PAGE_BYTES) {
             let mut rest = vec![9; all.len() - offset];
-            keepsake.read_at(offset as u64, &mut rest).unwrap();
+            cache_entry.read_at(offset as u64, &mut rest).unwrap();
             assert!(rest == all[offset..], "from {offset}");
         }
     }
 
     #[test]
-    fn only_a_guest_that_has_left_is_kept() {
+    fn only_completed_migrations_are_cached() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        note(&keepsakes, vm_id(1), 3, false);
-        assert_eq!(kept(&keepsakes), []);
-        note(&keepsakes, vm_id(1), 3, true);
-        let keepsake = keepsakes.find(vm_id(1)).unwrap();
-        assert_eq!(keepsake.len(), 3 * PAGE_BYTES as u64);
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 3, false);
+        assert_eq!(cached(&migration_cache), []);
+        write_entry(&migration_cache, vm_id(1), 3, true);
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert_eq!(cache_entry.len(), 3 * PAGE_BYTES as u64);
         let mut page = [0; PAGE_BYTES];
-        keepsake.read_at(PAGE_BYTES as u64, &mut page).unwrap();
+        cache_entry.read_at(PAGE_BYTES as u64, &mut page).unwrap();
         assert_eq!(page, [1; PAGE_BYTES]);
-        keepsakes.forget(vm_id(1));
-        assert_eq!(kept(&keepsakes), []);
-        assert!(keepsake.read_at(0, &mut page).is_ok(), "a migration under way needs it");
-        let unwanted = Keepsakes::open(dir.path().to_owned(), ByteCount::ZERO);
+        migration_cache.remove(vm_id(1));
+        assert_eq!(cached(&migration_cache), []);
+        assert!(cache_entry.read_at(0, &mut page).is_ok(), "an open entry stays readable");
+        let unwanted = MigrationCache::open(dir.path().to_owned(), ByteCount::ZERO);
         assert!(unwanted.begin(vm_id(1), Vec::new()).is_none());
     }
 
     #[test]
-    fn disks_are_kept_from_their_files_and_memory_leaves_room_for_them() {
+    fn memory_pages_leave_space_for_disk_pages() {
         let dir = tempfile::tempdir().unwrap();
-        let (disk, room) = (dir.path().join("disk"), 3 * GROWTH_BYTES);
-        let keepsakes = Keepsakes::open(dir.path().join("keepsakes"), ByteCount(room));
-        fs::write(&disk, vec![7; room as usize]).unwrap();
-        let draft = keepsakes.begin(vm_id(1), vec![disk]).unwrap();
-        let (mut scribe, memory) = (draft.scribe(), Bytes::from(page(1).repeat(500)));
-        (0..room / memory.len() as u64).for_each(|_| scribe.note(&memory));
-        draft.keep();
-        drop((draft, scribe));
-        wait(|| keepsakes.entries().iter().all(|(_, vm)| vm.is_some()));
-        let keepsake = keepsakes.find(vm_id(1)).unwrap();
+        let (disk, capacity) = (dir.path().join("disk"), 3 * GROWTH_BYTES);
+        let migration_cache = MigrationCache::open(dir.path().join("migration-cache"), ByteCount(capacity));
+        fs::write(&disk, vec![7; capacity as usize]).unwrap();
+        let pending = migration_cache.begin(vm_id(1), vec![disk]).unwrap();
+        let (mut cache_writer, memory) = (pending.cache_writer(), Bytes::from(page(1).repeat(500)));
+        (0..capacity / memory.len() as u64).for_each(|_| cache_writer.record(&memory));
+        pending.commit();
+        drop((pending, cache_writer));
+        wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
         let byte_at = |offset| {
             let mut byte = [0];
-            keepsake.read_at(offset, &mut byte).map(|()| byte[0]).unwrap()
+            cache_entry.read_at(offset, &mut byte).map(|()| byte[0]).unwrap()
         };
-        assert_eq!([0, room / 3, room / 2, keepsake.len() - 1].map(byte_at), [1, 1, 7, 7]);
+        assert_eq!([0, capacity / 3, capacity / 2, cache_entry.len() - 1].map(byte_at), [1, 1, 7, 7]);
     }
 
     #[test]
-    fn the_oldest_goes_when_there_is_more_than_may_be() {
+    fn oldest_entry_is_evicted_first() {
         let dir = tempfile::tempdir().unwrap();
-        let room = GROWTH_BYTES + GROWTH_BYTES / 256 + 3 * PAGE_BYTES as u64;
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount(room));
+        let capacity = GROWTH_BYTES + GROWTH_BYTES / 256 + 3 * PAGE_BYTES as u64;
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount(capacity));
         let age = |vm: VmId, hours: u64| {
-            let file = File::options().write(true).open(keepsakes.path(vm)).unwrap();
+            let file = File::options().write(true).open(migration_cache.path(vm)).unwrap();
             let at = file.metadata().unwrap().modified().unwrap();
             file.set_modified(at - Duration::from_secs(hours * 3600)).unwrap();
         };
-        note(&keepsakes, vm_id(1), 2, true);
+        write_entry(&migration_cache, vm_id(1), 2, true);
         age(vm_id(1), 1);
-        note(&keepsakes, vm_id(2), 1, true);
+        write_entry(&migration_cache, vm_id(2), 1, true);
         age(vm_id(2), 2);
-        assert_eq!(kept(&keepsakes), [vm_id(1), vm_id(2)]);
-        note(&keepsakes, vm_id(3), 2, true);
-        assert_eq!(kept(&keepsakes), [vm_id(1), vm_id(3)]);
+        assert_eq!(cached(&migration_cache), [vm_id(1), vm_id(2)]);
+        write_entry(&migration_cache, vm_id(3), 2, true);
+        assert_eq!(cached(&migration_cache), [vm_id(1), vm_id(3)]);
         age(vm_id(3), 25);
-        assert!(keepsakes.make_room().unwrap());
-        assert_eq!(kept(&keepsakes), [vm_id(1)], "the other is too old");
-        keepsakes.forget_all();
-        assert_eq!(kept(&keepsakes), []);
+        assert!(migration_cache.evict().unwrap());
+        assert_eq!(cached(&migration_cache), [vm_id(1)], "the other is too old");
+        migration_cache.clear();
+        assert_eq!(cached(&migration_cache), []);
     }
 
     #[test]
-    fn of_a_guest_that_is_larger_than_may_be_a_part_is_kept() {
+    fn oversized_guest_is_cached_partially() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount(2 * GROWTH_BYTES));
-        let mut writer = Writer::create(&keepsakes, vm_id(1)).unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount(2 * GROWTH_BYTES));
+        let mut writer = EntryBuilder::create(&migration_cache, vm_id(1)).unwrap();
         let content: Bytes = page(1).repeat(500).into();
         for at in 0..3 * GROWTH_BYTES / content.len() as u64 {
             let position = at * content.len() as u64;
-            writer.take(&note_at(position, content.clone())).unwrap();
+            writer.take(&batch_at(position, content.clone())).unwrap();
         }
         writer.publish().unwrap();
-        assert!(keepsakes.make_room().unwrap());
-        let keepsake = keepsakes.find(vm_id(1)).unwrap();
-        assert!(keepsake.len() > GROWTH_BYTES / 2, "{} bytes", keepsake.len());
+        assert!(migration_cache.evict().unwrap());
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert!(cache_entry.len() > GROWTH_BYTES / 2, "{} bytes", cache_entry.len());
     }
 
     #[test]
-    fn what_came_of_a_guest_is_kept_for_its_next_try() {
+    fn aborted_incoming_disk_is_cached_for_retry() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().join("keepsakes"), ByteCount::mib(1));
+        let migration_cache = MigrationCache::open(dir.path().join("migration-cache"), ByteCount::mib(1));
         let salvage = |vm, pages: usize| {
             let disks = ["missing", "disk"].map(|name| dir.path().join(name));
             fs::write(&disks[1], vec![pages as u8; pages * PAGE_BYTES + 9]).unwrap();
-            keepsakes.salvage(vm, &disks);
-            assert!(!disks[1].exists(), "it was copied");
-            wait(|| keepsakes.entries().iter().all(|(_, vm)| vm.is_some()));
+            migration_cache.salvage(vm, &disks);
+            assert!(!disks[1].exists(), "the disk must be moved, not copied");
+            wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
         };
-        keepsakes.salvage(vm_id(1), &[]);
-        assert_eq!(kept(&keepsakes), []);
+        migration_cache.salvage(vm_id(1), &[]);
+        assert_eq!(cached(&migration_cache), []);
         for pages in [2, 3, 1] {
             salvage(vm_id(1), pages);
         }
-        let keepsake = keepsakes.find(vm_id(1)).unwrap();
-        assert_eq!(keepsake.len(), 3 * PAGE_BYTES as u64, "the most that ever came");
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert_eq!(cache_entry.len(), 3 * PAGE_BYTES as u64, "the largest entry is kept");
         let mut end = [0; 9];
-        keepsake.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
+        cache_entry.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
         assert_eq!(end, [3; 9]);
         salvage(vm_id(2), 300);
-        // The oldest gives way, and a part is kept.
-        wait(|| kept(&keepsakes) == [vm_id(2)]);
+        // The older entry is evicted, and the oversized disk is truncated.
+        wait(|| cached(&migration_cache) == [vm_id(2)]);
     }
 
     #[test]
-    fn a_keepsake_that_was_cut_off_is_none() {
+    fn truncated_entry_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        note(&keepsakes, vm_id(1), 3, true);
-        let file = File::options().write(true).open(keepsakes.path(vm_id(1))).unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 3, true);
+        let file = File::options().write(true).open(migration_cache.path(vm_id(1))).unwrap();
         for len in [3 * PAGE_BYTES as u64, 7, 0] {
             file.set_len(len).unwrap();
-            let error = keepsakes.find(vm_id(1)).unwrap_err();
+            let error = migration_cache.find(vm_id(1)).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{len} bytes");
         }
     }
 
     #[test]
-    fn what_was_left_out_costs_no_more_than_its_neighbours() {
+    fn dropped_data_loses_only_adjacent_pages() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        let mut writer = Writer::create(&keepsakes, vm_id(1)).unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        let mut writer = EntryBuilder::create(&migration_cache, vm_id(1)).unwrap();
         let stream: Bytes = (0..9).flat_map(page).collect();
         for range in [0..5000, 9000..20_000, 20_000..stream.len()] {
             let (position, content) = (range.start as u64, stream.slice(range));
-            writer.take(&note_at(position, content)).unwrap();
+            writer.take(&batch_at(position, content)).unwrap();
         }
         assert_eq!(writer.len, 7 * PAGE_BYTES as u64);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_kept_of_a_deleted_vm_is_removed() {
+    async fn entry_of_deleted_vm_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        (1..3).for_each(|vm| note(&keepsakes, vm_id(vm), 1, true));
-        let looks = 3 * ASK_INTERVAL;
-        let unknown = keepsakes.look_after(async |_| None);
-        assert!(tokio::time::timeout(looks, unknown).await.is_err());
-        assert_eq!(kept(&keepsakes), [vm_id(1), vm_id(2)], "no member has said that they are gone");
-        let known = keepsakes.look_after(async |_| Some(vec![vm_id(2)]));
-        assert!(tokio::time::timeout(looks, known).await.is_err());
-        assert_eq!(kept(&keepsakes), [vm_id(2)]);
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        (1..3).for_each(|vm| write_entry(&migration_cache, vm_id(vm), 1, true));
+        let duration = 3 * CLEANUP_INTERVAL;
+        let unknown = migration_cache.run_cleanup(async |_| None);
+        assert!(tokio::time::timeout(duration, unknown).await.is_err());
+        assert_eq!(cached(&migration_cache), [vm_id(1), vm_id(2)], "no member has said that they are gone");
+        let known = migration_cache.run_cleanup(async |_| Some(vec![vm_id(2)]));
+        assert!(tokio::time::timeout(duration, known).await.is_err());
+        assert_eq!(cached(&migration_cache), [vm_id(2)]);
     }
 }

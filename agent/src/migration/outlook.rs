@@ -1,77 +1,80 @@
-//! What is known of a guest's way before its hypervisor knows it: how fast it writes to its memory, which is
-//! measured while the other host makes room, and what the link carries. The latter shows in the first seconds,
-//! before anybody is slowed down; so that is also when a guest is found out that would have to be.
+//! Estimates the dirty rate and bandwidth of a migration before QEMU reports them.
+//!
+//! The dirty rate is measured while the destination prepares, and the bandwidth during the first
+//! seconds of the transfer. A non-convergent migration is therefore detected before the guest is
+//! throttled.
 
 use std::time::Duration;
 
-use novacron_agent_core::vm::journey::Guest;
-use novacron_agent_core::vm::mirror::{HomeStretch, Lag, Mirror};
-use novacron_protocol::migration::{MigrationProgress, outruns};
+use novacron_agent_core::vm::journey::MigrationMode;
+use novacron_agent_core::vm::mirror::{WriteBlockingTrigger, MirrorLag, MirrorMonitor};
+use novacron_protocol::migration::{MigrationProgress, diverges};
 use novacron_protocol::vm::DesiredVm;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use novacron_transport::Session;
 
 use super::ask;
-use crate::pool::Pool;
+use crate::pool::BlockingWorkers;
 
-/// Of one guest that leaves.
+/// Dirty-rate and bandwidth estimates for one outgoing migration.
 #[derive(Debug, Clone)]
-pub(super) struct Outlook {
+pub(super) struct ConvergenceEstimator {
     vm: VmId,
     memory: ByteCount,
-    /// The one that the guest will be sent through.
+    /// The session that carries the migration.
     session: Session,
-    /// `None` while it is being measured, zero where it cannot be.
+    /// Memory dirty rate: `None` while it is being measured, zero if it cannot be measured.
     dirty_rate: Option<Bitrate>,
-    /// When memory began to be sent, and what had been sent by then.
+    /// Elapsed time and bytes sent when the memory transfer was first observed.
     memory_since: Option<(Millis, ByteCount)>,
-    /// Since when the link has been full, and what had been sent by then.
-    full_since: Option<(Millis, ByteCount)>,
-    is_judged: bool,
-    mirror: Mirror,
-    home_stretch: HomeStretch,
+    /// Elapsed time and bytes sent when the link became saturated.
+    saturated_since: Option<(Millis, ByteCount)>,
+    is_non_convergent: bool,
+    mirror: MirrorMonitor,
+    write_blocking: WriteBlockingTrigger,
 }
 
-/// How long the link has to be full before anything is concluded from what it carries.
-const FULL_FOR: Duration = Duration::from_secs(3);
-/// QEMU looks at 512 pages in each GiB, so that one page stands for 2 MiB a second. Fewer than four may be chance.
+/// How long the link must be saturated before its throughput is trusted.
+const SATURATION_MIN: Duration = Duration::from_secs(3);
+/// Noise floor of the dirty rate: four sampled pages. QEMU samples 512 pages per GiB, so each
+/// represents 2 MiB/s.
 const DIRTY_RATE_MIN: Bitrate = Bitrate(4 * (2 << 20) * 8);
 
-impl Outlook {
-    /// Begins to measure the guest.
-    pub(super) async fn begin(pool: &Pool, desired: &DesiredVm, session: Session) -> Self {
+impl ConvergenceEstimator {
+    /// Starts measuring the guest's dirty rate.
+    pub(super) async fn begin(pool: &BlockingWorkers, desired: &DesiredVm, session: Session) -> Self {
         let (vm, memory) = (desired.id, desired.spec.memory);
-        let begun = match Guest::of(desired) {
-            Guest::Running => ask(pool, move |it| it.measure_dirty_rate(vm)).await.is_ok(),
-            Guest::Off => false,
+        let is_measuring = match MigrationMode::of(desired) {
+            MigrationMode::Live => ask(pool, move |it| it.measure_dirty_rate(vm)).await.is_ok(),
+            MigrationMode::Cold => false,
         };
-        let dirty_rate = if begun { None } else { Some(Bitrate::ZERO) };
+        let dirty_rate = if is_measuring { None } else { Some(Bitrate::ZERO) };
         Self {
             vm,
             memory,
             session,
             dirty_rate,
             memory_since: None,
-            full_since: None,
-            is_judged: false,
-            mirror: Mirror::default(),
-            home_stretch: HomeStretch::default(),
+            saturated_since: None,
+            is_non_convergent: false,
+            mirror: MirrorMonitor::default(),
+            write_blocking: WriteBlockingTrigger::default(),
         }
     }
 
-    /// Adds to what the hypervisor says of its sending what it does not know yet.
+    /// Fills in the progress fields that QEMU does not report yet.
     pub(super) async fn complete(
         &mut self,
-        pool: &Pool,
+        pool: &BlockingWorkers,
         seen: MigrationProgress,
     ) -> MigrationProgress {
         let mut progress = seen;
         if progress.memory_total == ByteCount::ZERO {
             (progress.memory_total, progress.memory_left) = (self.memory, self.memory);
         }
-        progress.bandwidth = match self.pace_of_memory(&seen) {
-            Bitrate::ZERO => pace_of_disks(&seen).max(link(&self.session)),
+        progress.bandwidth = match self.memory_throughput(&seen) {
+            Bitrate::ZERO => disk_throughput(&seen).max(link(&self.session)),
             pace => pace,
         };
         if progress.dirty_rate == Bitrate::ZERO {
@@ -80,8 +83,8 @@ impl Outlook {
         progress
     }
 
-    /// At which memory was sent so far. What the hypervisor says is of a tenth of a second, and jumps.
-    fn pace_of_memory(&mut self, seen: &MigrationProgress) -> Bitrate {
+    /// Returns the average memory throughput. QEMU's own figure covers only 100 ms and is noisy.
+    fn memory_throughput(&mut self, seen: &MigrationProgress) -> Bitrate {
         if seen.memory_sent == ByteCount::ZERO {
             return Bitrate::ZERO;
         }
@@ -92,66 +95,69 @@ impl Outlook {
         }
     }
 
-    /// Why the guest cannot leave as fast as it is, as soon as that is certain; says so once.
-    pub(super) fn judge(&mut self, progress: &MigrationProgress) -> Option<String> {
+    /// Returns an explanation, at most once, if the migration cannot converge without throttling
+    /// the guest.
+    pub(super) fn check_convergence(&mut self, progress: &MigrationProgress) -> Option<String> {
         let link = link(&self.session);
-        // A link that is not full holds nobody up, and later on the guest may have been slowed down already.
-        if self.is_judged || link == Bitrate::ZERO || progress.rounds > 1 {
-            self.full_since = None;
+        // An unsaturated link is not the bottleneck, and after the first round the guest may
+        // already be throttled.
+        if self.is_non_convergent || link == Bitrate::ZERO || progress.rounds > 1 {
+            self.saturated_since = None;
             return None;
         }
         let sent = sent(progress);
-        let (since, before) = *self.full_since.get_or_insert((progress.elapsed, sent));
+        let (since, before) = *self.saturated_since.get_or_insert((progress.elapsed, sent));
         let span = Duration::from(progress.elapsed.saturating_sub(since));
         let dirty_rate = self.dirty_rate.filter(|rate| *rate >= DIRTY_RATE_MIN)?;
         let carried = (sent.saturating_sub(before) / span).max(link);
-        self.is_judged = span >= FULL_FOR && outruns(dirty_rate, carried);
-        self.is_judged.then(|| {
+        self.is_non_convergent = span >= SATURATION_MIN && diverges(dirty_rate, carried);
+        self.is_non_convergent.then(|| {
             let [dirty, carried] = [dirty_rate, carried].map(|rate| rate * Duration::from_secs(1));
             format!(
-                "the guest writes {dirty}/s to its memory, and the link to its new host carries {carried}/s: it \
-                 would have to be slowed down a lot, which `vm migrate --slow-guest` allows"
+                "the guest dirties memory at {dirty}/s, but the link to the destination \
+                 carries {carried}/s: the migration needs heavy CPU throttling, which `vm \
+                 migrate --auto-converge` allows"
             )
         })
     }
 
-    /// Whether the copy of its disks lags so much behind the guest that it should write through.
-    pub(super) async fn lag(&mut self, pool: &Pool, progress: &MigrationProgress) -> Option<Lag> {
+    /// Returns the disk mirror's lag if it calls for write-blocking mode.
+    pub(super) async fn lag(&mut self, pool: &BlockingWorkers, progress: &MigrationProgress) -> Option<MirrorLag> {
         let vm = self.vm;
         let written = ask(pool, move |it| it.written(vm)).await.ok();
         let link = Bitrate((self.session.stats().path_bytes_per_s() * 8.0) as u64);
-        let near_end = written.and_then(|it| self.home_stretch.handle_progress(progress, it, link));
+        let near_end = written.and_then(|it| self.write_blocking.handle_progress(progress, it, link));
         self.mirror.handle_progress(progress).or(near_end)
     }
 
-    /// `None` while it is being measured.
-    pub(super) async fn dirty_rate(&mut self, pool: &Pool) -> Option<Bitrate> {
+    /// Returns the memory dirty rate, or `None` while it is being measured.
+    pub(super) async fn dirty_rate(&mut self, pool: &BlockingWorkers) -> Option<Bitrate> {
         let vm = self.vm;
         if self.dirty_rate.is_none() {
-            let asked = ask(pool, move |it| it.dirty_rate(vm)).await;
-            self.dirty_rate = asked.unwrap_or(Some(Bitrate::ZERO));
+            let measured = ask(pool, move |it| it.dirty_rate(vm)).await;
+            self.dirty_rate = measured.unwrap_or(Some(Bitrate::ZERO));
         }
         self.dirty_rate
     }
 }
 
-/// Bytes of the guest that have left so far, as they were before they were compressed.
+/// Returns the uncompressed disk and memory bytes sent so far.
 fn sent(seen: &MigrationProgress) -> ByteCount {
     seen.disk_total.saturating_sub(seen.disk_left) + seen.memory_sent
 }
 
-/// What got to the other host so far, expanded: memory will shrink on its way as they do.
-fn pace_of_disks(seen: &MigrationProgress) -> Bitrate {
+/// Returns the uncompressed disk throughput, an estimate for memory, which compresses similarly.
+fn disk_throughput(seen: &MigrationProgress) -> Bitrate {
     match seen.disk_total.saturating_sub(seen.disk_left) {
         ByteCount::ZERO => Bitrate::ZERO,
         sent => sent / Duration::from(seen.elapsed),
     }
 }
 
-/// What the link carries while it is full; nothing is known of one that could carry more.
+/// Returns the link's bandwidth while it is saturated, or zero when it is unknown.
 fn link(session: &Session) -> Bitrate {
     let stats = session.stats();
-    match stats.classes[Class::Migration as usize].queued_bytes {
+    match stats.classes[TrafficClass::Migration as usize].queued_bytes {
         0 => Bitrate::ZERO,
         _ => stats.bandwidth,
     }

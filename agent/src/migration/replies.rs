@@ -1,19 +1,16 @@
-//! Finds the moment at which the other host's libvirt says that it is prepared for a guest.
+//! Detects the destination libvirt's reply to the Prepare call in the tunneled control stream.
 //!
-//! What it sends are messages of libvirt's remote protocol (`src/rpc/virnetprotocol.x`), which never changes:
-//!
-//! ```text
-//! len:u32 program:u32 version:u32 procedure:u32 type:u32 serial:u32 status:u32 payload     (big-endian)
-//! ```
+//! Messages of libvirt's remote protocol (`src/rpc/virnetprotocol.x`) have a stable header of seven
+//! big-endian `u32`: length, program, version, procedure, type, serial and status.
 
 use bytes::Buf as _;
 
-/// Reads along.
+/// Incremental scanner of libvirt RPC message headers.
 #[derive(Debug, Default)]
-pub(super) struct Replies {
-    /// As much of the next header as has come.
+pub(super) struct PrepareDetector {
+    /// The bytes of the next header received so far.
     header: Vec<u8>,
-    /// What has yet to come of the message before it.
+    /// Bytes of the current payload that remain to be skipped.
     payload_len: usize,
 }
 
@@ -21,8 +18,9 @@ const HEADER_BYTES: usize = 28;
 /// `REMOTE_PROGRAM`, `REMOTE_PROC_DOMAIN_MIGRATE_PREPARE3_PARAMS`, `VIR_NET_REPLY` and `VIR_NET_OK`.
 const PREPARED: [u32; 4] = [0x2000_8086, 303, 1, 0];
 
-impl Replies {
-    /// Takes the next bytes. Says whether they end the header of that reply.
+impl PrepareDetector {
+    /// Scans the next bytes and returns whether they complete the header of a successful Prepare
+    /// reply.
     pub(super) fn push(&mut self, mut bytes: &[u8]) -> bool {
         let mut is_prepared = false;
         while !bytes.is_empty() {
@@ -56,12 +54,12 @@ mod tests {
     }
 
     #[test]
-    fn the_reply_is_found_however_it_is_cut_and_neither_an_error_nor_a_payload_is_taken_for_it() {
+    fn only_successful_prepare_reply_is_detected_at_any_chunk_size() {
         let prepared = reply(303, 0, b"cookie");
         let before = [reply(1, 0, b""), reply(303, 1, b"no"), reply(60, 0, &prepared)].concat();
         let all = [&before[..], &prepared, &reply(2, 0, b"")].concat();
         for len in 1..=all.len() {
-            let mut replies = Replies::default();
+            let mut replies = PrepareDetector::default();
             let found = all.chunks(len).enumerate().filter(|(_, chunk)| replies.push(chunk));
             let found: Vec<usize> = found.map(|(at, _)| at).collect();
             assert_eq!(found, [(before.len() + HEADER_BYTES - 1) / len]);

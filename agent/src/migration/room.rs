@@ -1,8 +1,8 @@
-//! A directory for the sockets of one migration.
+//! The directory for the Unix sockets of one migration.
 //!
-//! Both hypervisors are told one path, so both hosts have a directory of the same name. QEMU runs as a
-//! user of its own and makes sockets in it; so anybody may, and its name is a random number that
-//! nobody can list.
+//! libvirt passes the same socket paths to both hosts. QEMU runs as a separate user and must create
+//! sockets, so the directory is world-writable; it is protected by a random name in a parent that
+//! cannot be listed.
 
 use std::fs;
 use std::io;
@@ -14,42 +14,41 @@ use rustix::fs::XattrFlags;
 
 use crate::vm_files::DIR_MODE;
 
-/// The same on every host.
+/// Parent of all socket directories; must be the same on every host.
 const PARENT: &str = "/run/novacron/migrations";
-const ROOM_MODE: u32 = 0o777;
-/// `u::rwx,g::rwx,o::rwx` in the form of Linux (`posix_acl_xattr.h`): version 2, then tag, permissions
-/// and id of each entry. As a default it makes sockets open to their other end, whatever the mask of
-/// whoever makes them.
+const SOCKET_DIR_MODE: u32 = 0o777;
+/// The ACL `u::rwx,g::rwx,o::rwx` in Linux's xattr encoding (`posix_acl_xattr.h`). As a default
+/// ACL, it makes new sockets accessible regardless of their creator's umask.
 const OPEN_TO_ALL: [u8; 28] = [
     2, 0, 0, 0, 1, 0, 7, 0, 255, 255, 255, 255, 4, 0, 7, 0, 255, 255, 255, 255, 32, 0, 7, 0, 255,
     255, 255, 255,
 ];
 
-/// Removed when it is dropped.
+/// A migration's socket directory, removed on drop.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct SocketDir {
     dir: PathBuf,
 }
 
-impl Room {
-    pub(super) fn make(id: u128) -> io::Result<Self> {
+impl SocketDir {
+    pub(super) fn create(id: u128) -> io::Result<Self> {
         let parent = Path::new(PARENT);
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(parent)?;
-        let room = Self { dir: parent.join(format!("{id:032x}")) };
-        fs::create_dir(&room.dir)?;
-        // Past the mask of this process.
-        fs::set_permissions(&room.dir, fs::Permissions::from_mode(ROOM_MODE))?;
-        // A file system that knows no such lists is no harm where QEMU runs as root.
+        let socket_dir = Self { dir: parent.join(format!("{id:032x}")) };
+        fs::create_dir(&socket_dir.dir)?;
+        // Set the mode explicitly to bypass the umask.
+        fs::set_permissions(&socket_dir.dir, fs::Permissions::from_mode(SOCKET_DIR_MODE))?;
+        // Ignore missing ACL support, which is harmless if QEMU runs as root.
         let _ = rustix::fs::setxattr(
-            &room.dir,
+            &socket_dir.dir,
             "system.posix_acl_default",
             &OPEN_TO_ALL,
             XattrFlags::empty(),
         );
-        Ok(room)
+        Ok(socket_dir)
     }
 
-    /// Removes all that an agent before this one has left.
+    /// Removes the socket directories left by a previous agent process.
     pub(super) fn remove_all() {
         let _ = fs::remove_dir_all(PARENT);
     }
@@ -63,7 +62,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for SocketDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.dir);
     }

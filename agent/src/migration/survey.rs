@@ -1,57 +1,59 @@
-//! What it would take to send a VM, found out without sending it: for two seconds the link to the other host is
-//! filled with bytes that are worth nothing, while it is measured how fast the guest writes to its memory.
+//! Dry run of a migration: saturates the link to the destination for two seconds while measuring
+//! the guest's dirty rate.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::migration::{Departure, MigrationProgress};
+use novacron_protocol::migration::{MigrationTarget, MigrationProgress};
 use novacron_protocol::vm::DesiredVm;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport::{Session, SessionError};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep};
 
-use super::departures::Departures;
-use super::outlook::Outlook;
+use super::departures::MigrationSource;
+use super::outlook::ConvergenceEstimator;
 use crate::disk_capacity;
 use crate::hypervisor::DiskKind;
 use crate::images::blocking;
-use crate::pool::CALL_PATIENCE;
+use crate::pool::CALL_TIMEOUT;
 
-/// Until a congestion control has found out what a link on the other side of the world carries.
-const FILLED_FOR: Duration = Duration::from_secs(2);
-/// In so many a link may not be full yet.
+/// Duration of the bandwidth probe; enough for congestion control to ramp up on an intercontinental
+/// link.
+const PROBE_DURATION: Duration = Duration::from_secs(2);
+/// Round trips during which the sender may still be ramping up.
 const START_ROUND_TRIPS: u32 = 8;
-/// A link that carries these sooner is fast enough for any guest.
-const NOISE_BYTES: u64 = 256 << 20;
-/// How long a guest is measured at most; it takes a second.
-const MEASURED_WITHIN: Duration = Duration::from_secs(3);
+/// Maximum probe size. A link that carries it within the probe duration is fast enough for any
+/// guest.
+const PROBE_BYTES: u64 = 256 << 20;
+/// Timeout for the dirty-rate measurement, which normally takes a second.
+const DIRTY_RATE_TIMEOUT: Duration = Duration::from_secs(3);
 const MEASURE_PAUSE: Duration = Duration::from_millis(100);
 
-impl Departures {
-    /// How the migration of `desired` would stand just after its beginning. What its memory and disks shrink to on
-    /// their way is not known: it takes that long at most.
-    pub(crate) async fn survey(
+impl MigrationSource {
+    /// Estimates the initial progress values of migrating `desired`. Compression is ignored, so the
+    /// implied duration is an upper bound.
+    pub(crate) async fn probe(
         &self,
         desired: &DesiredVm,
-        to: &Departure,
+        to: &MigrationTarget,
     ) -> Result<MigrationProgress, String> {
         let session = self.dial(to).await?;
-        let mut outlook = Outlook::begin(&self.pool, desired, session.clone()).await;
+        let mut estimator = ConvergenceEstimator::begin(&self.pool, desired, session.clone()).await;
         let (bandwidth, dirty_rate, (memory, disk)) = tokio::join!(
-            fill(&session),
+            probe_bandwidth(&session),
             async {
-                let until = Instant::now() + MEASURED_WITHIN;
+                let until = Instant::now() + DIRTY_RATE_TIMEOUT;
                 loop {
-                    match outlook.dirty_rate(&self.pool).await {
+                    match estimator.dirty_rate(&self.pool).await {
                         None if Instant::now() < until => sleep(MEASURE_PAUSE).await,
                         rate => return rate.unwrap_or_default(),
                     }
                 }
             },
-            self.weigh(desired),
+            self.transfer_sizes(desired),
         );
         Ok(MigrationProgress {
             disk_total: disk,
@@ -64,31 +66,31 @@ impl Departures {
         })
     }
 
-    /// Memory that the guest has touched, and what its disks take here.
-    async fn weigh(&self, desired: &DesiredVm) -> (ByteCount, ByteCount) {
+    /// Returns the guest's resident memory and the allocated size of its disks.
+    async fn transfer_sizes(&self, desired: &DesiredVm) -> (ByteCount, ByteCount) {
         let vm = desired.id;
-        let counters = self.pool.ask(CALL_PATIENCE, |hypervisor| hypervisor.counters()).await;
+        let counters = self.pool.ask(CALL_TIMEOUT, |hypervisor| hypervisor.counters()).await;
         let touched =
             counters.ok().and_then(|all| all.get(&vm).map(|it| ByteCount(it.memory_bytes)));
         let memory = touched.unwrap_or_default().min(desired.spec.memory);
         let (vms, images, desired) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
-        let weighed = blocking(move || {
+        let disk_bytes = blocking(move || {
             let disks = vms.domain_spec(&desired, &images)?.disks.into_iter();
-            let own = disks.filter(|disk| disk.kind == DiskKind::Own);
-            Ok(ByteCount(own.map(|disk| disk_capacity::taken(&disk.path)).sum()))
+            let own = disks.filter(|disk| disk.kind == DiskKind::Writable);
+            Ok(ByteCount(own.map(|disk| disk_capacity::allocated_bytes(&disk.path)).sum()))
         });
-        (memory, weighed.await.unwrap_or_default())
+        (memory, disk_bytes.await.unwrap_or_default())
     }
 }
 
-/// Finds what the link to the other host carries beside all else.
-async fn fill(session: &Session) -> Result<Bitrate, String> {
-    let noise = tokio::io::repeat(0).take(NOISE_BYTES);
+/// Measures the bandwidth available for a migration to the destination.
+async fn probe_bandwidth(session: &Session) -> Result<Bitrate, String> {
+    let padding = tokio::io::repeat(0).take(PROBE_BYTES);
     let began = Instant::now();
-    match session.call_with_body(Class::Migration, &Request::Noise, noise, FILLED_FOR).await {
-        Ok((Response::Done, _)) => Ok(ByteCount(NOISE_BYTES) / began.elapsed()),
-        Ok((Response::Refused(refusal), _)) => Err(refusal.to_string()),
-        Ok(_) => Err("the other host's answer makes no sense".to_owned()),
+    match session.call_with_body(TrafficClass::Migration, &CallRequest::BandwidthProbe, padding, PROBE_DURATION).await {
+        Ok((CallResponse::Done, _)) => Ok(ByteCount(PROBE_BYTES) / began.elapsed()),
+        Ok((CallResponse::Rejected(rejection), _)) => Err(rejection.to_string()),
+        Ok(_) => Err("unexpected response from the destination".to_owned()),
         Err(SessionError::Timeout(_)) => {
             let stats = session.stats();
             let most = rate_max(ByteCount(stats.delivered_bytes), stats.rtt_min);
@@ -98,10 +100,10 @@ async fn fill(session: &Session) -> Result<Bitrate, String> {
     }
 }
 
-/// The most that a link carries which has delivered so much while it was filled. What a session says is of a moment, and
-/// that may be the one in which TCP lets go of all that has waited behind a lost packet.
+/// Returns an upper bound on bandwidth from the bytes delivered during the probe. The session's own
+/// estimate can spike when TCP releases data queued behind a lost packet.
 fn rate_max(delivered: ByteCount, rtt: Duration) -> Bitrate {
-    delivered / FILLED_FOR.saturating_sub(rtt * START_ROUND_TRIPS).max(FILLED_FOR / 8)
+    delivered / PROBE_DURATION.saturating_sub(rtt * START_ROUND_TRIPS).max(PROBE_DURATION / 8)
 }
 
 #[cfg(test)]
@@ -109,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_near_link_carries_what_it_has_delivered_and_a_far_one_may_have_been_full_only_at_the_end()
+    fn bandwidth_bound_allows_for_ramp_up_on_long_links()
     {
         let rate = |rtt_ms| rate_max(ByteCount(2_000_000), Duration::from_millis(rtt_ms));
         assert_eq!([0, 125, 600].map(rate), [8, 16, 64].map(Bitrate::mbit));

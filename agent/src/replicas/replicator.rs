@@ -1,7 +1,7 @@
-//! Copies the disks of this host's VMs to others, one VM at a time.
+//! Replicates the disks of this host's VMs, one VM at a time.
 //!
-//! When is decided by the core's [`Schedule`]. A copy that is given up, for whatever reason, leaves nothing here; what
-//! has come of it there, the next one refers to.
+//! The core's [`Schedule`] decides when. An aborted run leaves no files here, and the next run
+//! reuses the data that already reached the replica host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_agent_core::replication::Schedule;
+use novacron_agent_core::replication::ReplicationSchedule;
 use novacron_daemon::{Clock, clock};
-use novacron_hde::delta::Signature;
+use novacron_hde::delta::BaseSignature;
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
-use novacron_protocol::limits::REPLICA_TROUBLE_LEN_MAX;
+use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
 use novacron_protocol::replica::ReplicaFile;
 use novacron_protocol::vm::DesiredVm;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ByteCount, HostId, Timestamp, VmId};
 use novacron_transport::{Endpoint, Session, SessionError};
@@ -30,92 +30,93 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::coding;
-use crate::copier::{Copier, Look, Moment};
+use crate::copier::{DiskCopier, FileStamp, PointInTimeCopy};
 use crate::images::blocking;
 use crate::pool;
 
-/// One VM to be copied, as it is now.
+/// A VM to replicate and its replica host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Job {
+pub(crate) struct ReplicationJob {
     pub(crate) vm: Arc<DesiredVm>,
     pub(crate) to: HostId,
     pub(crate) address: SocketAddr,
 }
 
-/// All of them.
-pub(crate) type Jobs = BTreeMap<VmId, Job>;
+/// All replication jobs of this host.
+pub(crate) type ReplicationJobs = BTreeMap<VmId, ReplicationJob>;
 
-/// Why VMs were not copied when that was last tried.
-pub(crate) type Troubles = BTreeMap<VmId, String>;
+/// The error of each VM whose last replication failed.
+pub(crate) type ReplicationErrors = BTreeMap<VmId, String>;
 
 #[derive(Debug)]
 pub(crate) struct Replicator {
-    copier: Copier,
+    copier: DiskCopier,
     endpoint: Endpoint,
     clock: Clock,
-    jobs_rx: watch::Receiver<Jobs>,
-    troubles: watch::Sender<Troubles>,
-    /// What was copied by this life of the agent, and where to: one that nobody has written to since is the same still.
-    copied: BTreeMap<VmId, Copied>,
+    jobs_rx: watch::Receiver<ReplicationJobs>,
+    last_errors: watch::Sender<ReplicationErrors>,
+    /// The last replica of each VM sent by this process, used to skip VMs whose disks are
+    /// unchanged.
+    copied: BTreeMap<VmId, LastReplica>,
 }
 
 #[derive(Debug, Clone)]
-struct Copied {
+struct LastReplica {
     to: HostId,
-    looks: Vec<Look>,
+    file_stamps: Vec<FileStamp>,
     files: Vec<ReplicaFile>,
 }
 
-/// Why there is no new copy.
+/// Failure of one replication run.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
-    /// Something else was more important.
-    #[error("it gave way")]
-    GaveWay,
+enum ReplicationError {
+    /// Another operation on the VM took priority.
+    #[error("preempted by another operation")]
+    Preempted,
     #[error("{0}")]
-    Trouble(String),
+    Failed(String),
 }
 
-/// Pause before the last agent's copies are ended again, when the hypervisor does not answer.
-const LEFT_PAUSE: Duration = Duration::from_secs(5);
-/// The desired set that tells the other host may be on its way there, or that host may be looking at what it has.
-const EXPECTED_WITHIN: Duration = Duration::from_secs(10);
-const EXPECTED_PAUSE: Duration = Duration::from_millis(500);
-/// How long the other host may take to read what it has: 1 TiB from slow disks.
-const SIGNED_WITHIN: Duration = Duration::from_secs(4 * 3600);
-/// How long a file may take; a link that stalls is found out long before.
-const SENT_WITHIN: Duration = Duration::from_secs(7 * 86_400);
-/// Between what codes and what sends.
+/// Delay before retrying the startup cleanup while the hypervisor is unreachable.
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Time allowed for the replica host to receive its desired set and scan its files.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Time allowed for the replica host to hash its copy: 1 TiB on slow disks.
+const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+/// Upper bound for sending one file. The session detects a stalled link much earlier.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// Buffer between the encoder thread and the network task.
 const PIPE_BYTES: usize = 1 << 20;
 
 impl Replicator {
     pub(crate) fn new(
-        copier: Copier,
+        copier: DiskCopier,
         endpoint: Endpoint,
         clock: Clock,
-        jobs_rx: watch::Receiver<Jobs>,
+        jobs_rx: watch::Receiver<ReplicationJobs>,
     ) -> Self {
-        let troubles = watch::Sender::default();
-        Self { copier, endpoint, clock, jobs_rx, troubles, copied: BTreeMap::new() }
+        let last_errors = watch::Sender::default();
+        Self { copier, endpoint, clock, jobs_rx, last_errors, copied: BTreeMap::new() }
     }
 
-    pub(crate) fn troubles(&self) -> watch::Receiver<Troubles> {
-        self.troubles.subscribe()
+    pub(crate) fn last_errors(&self) -> watch::Receiver<ReplicationErrors> {
+        self.last_errors.subscribe()
     }
 
-    /// Copies for as long as somebody tells what.
+    /// Runs replication until the job channel closes.
     pub(crate) async fn run(mut self) {
-        self.end_left().await;
-        let mut schedule = Schedule::default();
-        let mut keepers: BTreeMap<VmId, HostId> = BTreeMap::new();
+        self.abort_stale_copies().await;
+        let mut schedule = ReplicationSchedule::default();
+        let mut replica_hosts: BTreeMap<VmId, HostId> = BTreeMap::new();
         loop {
             let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
-            let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.every()?))).collect();
+            let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
             schedule.handle_wanted(now, &wanted);
-            keepers.retain(|vm, _| jobs.contains_key(vm));
+            replica_hosts.retain(|vm, _| jobs.contains_key(vm));
             for (vm, job) in &jobs {
-                if keepers.insert(*vm, job.to).is_some_and(|before| before != job.to) {
-                    schedule.want_now(now, *vm);
+                if replica_hosts.insert(*vm, job.to).is_some_and(|before| before != job.to) {
+                    schedule.schedule_now(now, *vm);
                 }
             }
             self.forget_others(&jobs);
@@ -134,83 +135,83 @@ impl Replicator {
             match copied {
                 Ok(age) => {
                     schedule.handle_copied(now, vm, age);
-                    self.tell(vm, None);
+                    self.set_error(vm, None);
                 }
                 Err(failure) => {
                     schedule.handle_failed(now, vm);
-                    tracing::info!(%vm, to = %job.to, %failure, "the VM was not copied");
-                    if let Failure::Trouble(text) = failure {
-                        self.tell(vm, Some(text));
+                    tracing::info!(%vm, to = %job.to, %failure, "replication failed");
+                    if let ReplicationError::Failed(text) = failure {
+                        self.set_error(vm, Some(text));
                     }
                 }
             }
         }
     }
 
-    /// Ends what the last agent was doing when it ended.
-    async fn end_left(&self) {
+    /// Aborts copies left by a previous agent process, retrying until that succeeds.
+    async fn abort_stale_copies(&self) {
         loop {
             let copier = self.copier.clone();
-            match pool::apart(move || copier.end_left_moments()).await {
+            match pool::apart(move || copier.abort_stale_copies()).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) | Err(error) => {
-                    tracing::debug!(%error, "what is left of copies was not ended yet");
+                    tracing::debug!(%error, "cannot abort stale disk copies yet");
                 }
             }
-            sleep(LEFT_PAUSE).await;
+            sleep(CLEANUP_RETRY_DELAY).await;
         }
     }
 
-    fn forget_others(&mut self, jobs: &Jobs) {
+    fn forget_others(&mut self, jobs: &ReplicationJobs) {
         self.copied.retain(|vm, copied| jobs.get(vm).is_some_and(|job| job.to == copied.to));
-        self.troubles.send_if_modified(|troubles| {
-            let before = troubles.len();
-            troubles.retain(|vm, _| jobs.contains_key(vm));
-            troubles.len() < before
+        self.last_errors.send_if_modified(|last_errors| {
+            let before = last_errors.len();
+            last_errors.retain(|vm, _| jobs.contains_key(vm));
+            last_errors.len() < before
         });
     }
 
-    fn tell(&self, vm: VmId, trouble: Option<String>) {
-        self.troubles.send_if_modified(|troubles| match trouble {
-            None => troubles.remove(&vm).is_some(),
+    fn set_error(&self, vm: VmId, error: Option<String>) {
+        self.last_errors.send_if_modified(|last_errors| match error {
+            None => last_errors.remove(&vm).is_some(),
             Some(text) => {
-                let text = cut(text);
-                troubles.insert(vm, text.clone()) != Some(text)
+                let text = truncate_error(text);
+                last_errors.insert(vm, text.clone()) != Some(text)
             }
         });
     }
 
-    /// Has a copy of the VM be on the other host that is new enough; says how old it is.
-    async fn copy(&mut self, job: &Job) -> Result<Duration, Failure> {
-        let given_up = CancellationToken::new();
-        let _given_up = given_up.clone().drop_guard();
+    /// Ensures that the replica host has a recent replica, and returns its age.
+    async fn copy(&mut self, job: &ReplicationJob) -> Result<Duration, ReplicationError> {
+        let cancellation = CancellationToken::new();
+        let _cancel_on_drop = cancellation.clone().drop_guard();
         let mut jobs_rx = self.jobs_rx.clone();
         let vm = job.vm.id;
-        let is_vain = jobs_rx.wait_for(|jobs| jobs.get(&vm).is_none_or(|now| now.to != job.to));
+        let should_abort = jobs_rx.wait_for(|jobs| jobs.get(&vm).is_none_or(|now| now.to != job.to));
         tokio::select! {
-            copied = self.copy_until(job, &given_up) => copied,
-            _ = is_vain => Err(Failure::GaveWay),
+            copied = self.copy_until(job, &cancellation) => copied,
+            _ = should_abort => Err(ReplicationError::Preempted),
         }
     }
 
     async fn copy_until(
         &mut self,
-        job: &Job,
-        given_up: &CancellationToken,
-    ) -> Result<Duration, Failure> {
+        job: &ReplicationJob,
+        cancellation: &CancellationToken,
+    ) -> Result<Duration, ReplicationError> {
         let session = self.endpoint.connect_for_bulk(job.address, Some(Peer::Host(job.to))).await;
-        let session = session.map_err(|error| Failure::Trouble(error.to_string()))?;
+        let session = session.map_err(|error| ReplicationError::Failed(error.to_string()))?;
         let vm = job.vm.id;
-        let every = job.every().unwrap_or_default();
-        let age = ask_age(&session, vm).await?;
-        // An earlier life of the agent has made it, or the VM's last host.
-        if let Some(age) = age.filter(|age| *age < every)
+        let interval = job.interval().unwrap_or_default();
+        let age = request_age(&session, vm).await?;
+        // A previous agent process, or the VM's previous host, sent a replica that is still recent.
+        if let Some(age) = age.filter(|age| *age < interval)
             && !self.copied.contains_key(&vm)
         {
             return Ok(age);
         }
         if let Some(copied) = self.copied.get(&vm).cloned()
-            && self.looks(job).await? == copied.looks
+            && self.file_stamps(job).await? == copied.file_stamps
         {
             self.copied.remove(&vm);
             self.publish(&session, vm, self.clock.timestamp(), copied.files.clone()).await?;
@@ -218,29 +219,29 @@ impl Replicator {
             return Ok(Duration::ZERO);
         }
         let (copier, desired, clock) = (self.copier.clone(), Arc::clone(&job.vm), self.clock);
-        let token = given_up.clone();
-        // It may be there and nobody wait for it any more.
-        let _removal = Removal { copier: self.copier.clone(), vm };
-        let taken = pool::apart(move || copier.take_moment(&desired, clock, &token)).await;
-        let taken = taken.map_err(|error| Failure::Trouble(error.to_string()))?;
-        let moment = taken.map_err(|error| Failure::Trouble(error.to_string()))?;
-        let moment = moment.ok_or(Failure::GaveWay)?;
-        let Moment { at, files, looks } = moment;
+        let token = cancellation.clone();
+        // Create the guard first, so that the files are removed even if this future is cancelled.
+        let _removal = CopyCleanup { copier: self.copier.clone(), vm };
+        let taken = pool::apart(move || copier.take_replication_copy(&desired, clock, &token)).await;
+        let taken = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let point_in_time = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let point_in_time = point_in_time.ok_or(ReplicationError::Preempted)?;
+        let PointInTimeCopy { at, files, file_stamps } = point_in_time;
         let mut sent_bytes = 0;
         for (file, path) in &files {
             sent_bytes += send(&session, vm, file, path).await?;
         }
         let files: Vec<ReplicaFile> = files.into_iter().map(|(file, _)| file).collect();
         self.publish(&session, vm, at, files.clone()).await?;
-        tracing::info!(%vm, to = %job.to, sent_bytes, "the VM's disks were copied");
-        self.copied.insert(vm, Copied { to: job.to, looks, files });
+        tracing::info!(%vm, to = %job.to, sent_bytes, "replicated VM disks");
+        self.copied.insert(vm, LastReplica { to: job.to, file_stamps, files });
         Ok(Duration::from(self.clock.timestamp() - at))
     }
 
-    async fn looks(&self, job: &Job) -> Result<Vec<Look>, Failure> {
+    async fn file_stamps(&self, job: &ReplicationJob) -> Result<Vec<FileStamp>, ReplicationError> {
         let (copier, desired) = (self.copier.clone(), Arc::clone(&job.vm));
-        let looks = blocking(move || copier.looks(&desired)).await;
-        looks.map_err(|error| Failure::Trouble(error.to_string()))
+        let file_stamps = blocking(move || copier.file_stamps(&desired)).await;
+        file_stamps.map_err(|error| ReplicationError::Failed(error.to_string()))
     }
 
     async fn publish(
@@ -249,110 +250,110 @@ impl Replicator {
         vm: VmId,
         at: Timestamp,
         files: Vec<ReplicaFile>,
-    ) -> Result<(), Failure> {
-        let request = Request::ReplicaWhole { vm, at, files };
-        let answer = session.call_within(Class::Bulk, &request, SIGNED_WITHIN).await;
-        done(answer.map(|(answer, _)| answer))
+    ) -> Result<(), ReplicationError> {
+        let request = CallRequest::CommitReplica { vm, at, files };
+        let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
+        expect_done(response.map(|(response, _)| response))
     }
 }
 
-impl Job {
-    fn every(&self) -> Option<Duration> {
-        self.vm.spec.replicate.map(|every| every.0.into())
+impl ReplicationJob {
+    fn interval(&self) -> Option<Duration> {
+        self.vm.spec.replicate.map(|interval| interval.0.into())
     }
 }
 
-/// Removes a copy of a VM from this host when it is dropped.
-struct Removal {
-    copier: Copier,
+/// Removes a VM's local point-in-time copy on drop.
+struct CopyCleanup {
+    copier: DiskCopier,
     vm: VmId,
 }
 
-impl Drop for Removal {
+impl Drop for CopyCleanup {
     fn drop(&mut self) {
         let (copier, vm) = (self.copier.clone(), self.vm);
-        drop(spawn_blocking(move || copier.remove_moment(vm)));
+        drop(spawn_blocking(move || copier.remove_replication_copy(vm)));
     }
 }
 
-/// How old the copy is that the other host has.
-async fn ask_age(session: &Session, vm: VmId) -> Result<Option<Duration>, Failure> {
+/// Returns the age of the replica host's current replica.
+async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, ReplicationError> {
     let began = clock::since_boot();
     loop {
-        match session.call(Class::Bulk, &Request::Replica { vm }).await {
-            Ok((Response::Replica { age }, _)) => return Ok(age.map(Duration::from)),
-            Ok((Response::Refused(CallRefusal::NotFound(_) | CallRefusal::Unavailable(_)), _))
-                if clock::since_boot().saturating_sub(began) < EXPECTED_WITHIN =>
+        match session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await {
+            Ok((CallResponse::Replica { age }, _)) => return Ok(age.map(Duration::from)),
+            Ok((CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_)), _))
+                if clock::since_boot().saturating_sub(began) < READY_TIMEOUT =>
             {
-                sleep(EXPECTED_PAUSE).await;
+                sleep(READY_RETRY_DELAY).await;
             }
-            answer => return done(answer.map(|(answer, _)| answer)).map(|()| None),
+            response => return expect_done(response.map(|(response, _)| response)).map(|()| None),
         }
     }
 }
 
-/// Sends one file, as its difference to what the other host has. Says how many bytes that took.
+/// Sends one file as a delta against the previous replica, and returns the bytes sent.
 async fn send(
     session: &Session,
     vm: VmId,
     file: &ReplicaFile,
     path: &Path,
-) -> Result<u64, Failure> {
-    let io = |error: io::Error| Failure::Trouble(format!("cannot read the copy: {error}"));
+) -> Result<u64, ReplicationError> {
+    let io = |error: io::Error| ReplicationError::Failed(format!("cannot read the copy: {error}"));
     let measured = path.to_owned();
     let measured = spawn_blocking(move || coding::measure(&measured)).await;
     let (len, digest) = measured.map_err(io::Error::other).and_then(|it| it).map_err(io)?;
-    let signature = ask_signature(session, vm, file, len).await?;
+    let signature = request_signature(session, vm, file, len).await?;
     let (body, mut pipe) = tokio::io::duplex(PIPE_BYTES);
     let (path, runtime): (PathBuf, _) = (path.to_owned(), Handle::current());
     let link = session.clone();
     let coded = spawn_blocking(move || {
-        let shown = || link.stats().path_bytes_per_s();
-        coding::encode(&path, signature, shown, |bytes| runtime.block_on(pipe.write_all(&bytes)))
+        let measured_rate = || link.stats().path_bytes_per_s();
+        coding::encode(&path, signature, measured_rate, |bytes| runtime.block_on(pipe.write_all(&bytes)))
     });
-    let request = Request::ReplicaFile { vm, file: file.clone(), len, digest };
-    let answer = session.call_with_body(Class::Bulk, &request, body, SENT_WITHIN).await;
-    // Its own end of the pipe breaks when nobody reads any more.
+    let request = CallRequest::ReplicaFile { vm, file: file.clone(), len, digest };
+    let response = session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
+    // If the call failed, the encoder ends with a broken pipe.
     let coded = coded.await.map_err(io::Error::other).and_then(|it| it);
-    done(answer.map(|(answer, _)| answer))?;
+    expect_done(response.map(|(response, _)| response))?;
     coded.map_err(io)
 }
 
-async fn ask_signature(
+async fn request_signature(
     session: &Session,
     vm: VmId,
     file: &ReplicaFile,
     len: ByteCount,
-) -> Result<Signature, Failure> {
-    let request = Request::ReplicaBase { vm, file: file.clone(), len };
-    let lost = |error: SessionError| Failure::Trouble(error.to_string());
-    let asked = session.call_within(Class::Bulk, &request, SIGNED_WITHIN).await;
-    let (answer, mut body) = asked.map_err(lost)?;
-    let len = match answer {
-        Response::Keepsake { signature_len } => {
+) -> Result<BaseSignature, ReplicationError> {
+    let request = CallRequest::ReplicaBase { vm, file: file.clone(), len };
+    let lost = |error: SessionError| ReplicationError::Failed(error.to_string());
+    let result = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
+    let (response, mut body) = result.map_err(lost)?;
+    let len = match response {
+        CallResponse::DeltaSignature { signature_len } => {
             usize::try_from(signature_len).unwrap_or(usize::MAX)
         }
-        other => return Err(done(Ok(other)).err().unwrap_or(Failure::GaveWay)),
+        other => return Err(expect_done(Ok(other)).err().unwrap_or(ReplicationError::Preempted)),
     };
     if len > SIGNATURE_BYTES_MAX {
-        return Err(Failure::Trouble("the other host's answer is too long".to_owned()));
+        return Err(ReplicationError::Failed("the replica host's signature is too large".to_owned()));
     }
     let signature = body.read_exactly(len).await.map_err(lost)?;
-    Signature::decode(&signature).map_err(|error| Failure::Trouble(error.to_string()))
+    BaseSignature::decode(&signature).map_err(|error| ReplicationError::Failed(error.to_string()))
 }
 
-fn cut(mut text: String) -> String {
-    let end = (0..=text.len().min(REPLICA_TROUBLE_LEN_MAX)).rev();
+fn truncate_error(mut text: String) -> String {
+    let end = (0..=text.len().min(REPLICA_ERROR_LEN_MAX)).rev();
     let end = end.into_iter().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
     text.truncate(end);
     text
 }
 
-fn done(answer: Result<Response, SessionError>) -> Result<(), Failure> {
-    match answer {
-        Ok(Response::Done) => Ok(()),
-        Ok(Response::Refused(refusal)) => Err(Failure::Trouble(refusal.to_string())),
-        Ok(_) => Err(Failure::Trouble("the other host's answer makes no sense".to_owned())),
-        Err(error) => Err(Failure::Trouble(error.to_string())),
+fn expect_done(response: Result<CallResponse, SessionError>) -> Result<(), ReplicationError> {
+    match response {
+        Ok(CallResponse::Done) => Ok(()),
+        Ok(CallResponse::Rejected(rejection)) => Err(ReplicationError::Failed(rejection.to_string())),
+        Ok(_) => Err(ReplicationError::Failed("unexpected response from the replica host".to_owned())),
+        Err(error) => Err(ReplicationError::Failed(error.to_string())),
     }
 }

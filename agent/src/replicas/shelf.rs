@@ -1,14 +1,16 @@
-//! What this host keeps of other hosts' VMs.
+//! Stores disk replicas of other hosts' VMs.
 //!
-//! ```text
-//! <dir>/replicas/<vm>/whole          a note: which files are the copy, and of when
-//! .../<number>.disk.qcow2            one of them; a later copy of it has another number
-//! .../new.disk.qcow2                 come, checked and synced, and not the copy yet
-//! .../draft.disk.qcow2               being written
-//! .../part.disk.qcow2                what came of an earlier try: the next refers to it
-//! ```
-//! The note is replaced in one step, so a crash leaves the old copy or the new one. The VM's disks are made of a copy
-//! by renames, and the note goes last: until then they are done again, after it they never are.
+//! Each `<dir>/replicas/<vm>/` contains:
+//!
+//! - `whole`: the manifest, with the replica's files and timestamp
+//! - `<number>.disk.qcow2`: a file of the replica; each version has a new number
+//! - `new.disk.qcow2`: received, verified and fsynced, but not committed
+//! - `draft.disk.qcow2`: being received
+//! - `part.disk.qcow2`: data of an aborted transfer, the delta base of the next
+//!
+//! The manifest is replaced atomically, so a crash leaves the old replica or the new one. Promotion
+//! renames the files into the VM's directory and removes the manifest last, so it resumes after a
+//! crash but never repeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -24,9 +26,9 @@ use bytes::Bytes;
 use novacron_daemon::Clock;
 use novacron_protocol::image::ImageFile;
 use novacron_protocol::limits::REPLICA_FILES_MAX;
-use novacron_protocol::replica::{ReplicaFile, ReplicaPart, ReplicaRole};
-use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, Target};
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::replica::{ReplicaFile, ReplicationSide, ReplicaFileRole};
+use novacron_protocol::vm::{DesiredSet, DesiredVm, DiskOrigin, TargetState};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId, record};
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::sync::{mpsc, watch};
@@ -36,228 +38,229 @@ use tokio::time::sleep;
 use super::coding;
 use crate::copier::free_in;
 use crate::files;
-use crate::images::{ImageError, ImageStore, blocking, overlay};
+use crate::images::{StorageError, ImageStore, blocking, overlay};
 use crate::vm_files::{VmFiles, file_name, make_dir};
 
-/// All copies that this host keeps.
+/// All replicas stored on this host.
 #[derive(Debug, Clone)]
-pub(crate) struct Shelf {
+pub(crate) struct ReplicaStore {
     files: VmFiles,
     clock: Clock,
-    state: Arc<Mutex<State>>,
-    kept: Arc<watch::Sender<Kept>>,
+    state: Arc<Mutex<StoreState>>,
+    timestamps: Arc<watch::Sender<ReplicaTimes>>,
 }
 
-/// The moment that each copy is of; `None` where there is no whole one. Those that cannot be looked at are missing.
-pub(crate) type Kept = BTreeMap<VmId, Option<Timestamp>>;
+/// The timestamp of each VM's replica, or `None` if it has no complete one. VMs on unmounted
+/// storage are omitted.
+pub(crate) type ReplicaTimes = BTreeMap<VmId, Option<Timestamp>>;
 
-/// Only looked at for a moment: the event loop does so too.
+/// In-memory state. Never hold its lock during I/O, because the event loop takes it too.
 #[derive(Debug, Default)]
-struct State {
-    /// From where newer copies are taken, by VM.
+struct StoreState {
+    /// The host that may send replicas of each VM.
     wanted: BTreeMap<VmId, Option<HostId>>,
-    /// VMs of this host that have yet to begin from their copies.
-    beginning: BTreeSet<VmId>,
-    /// VMs whose files somebody works on.
+    /// Local VMs whose replicas still have to be promoted.
+    promoting: BTreeSet<VmId>,
+    /// VMs whose replica files are locked.
     busy: BTreeSet<VmId>,
-    /// VMs whose notes have been read. That of others may be on a file system that is not mounted yet.
-    looked_at: BTreeSet<VmId>,
-    whole: BTreeMap<VmId, Whole>,
-    /// VMs that have some files of their copy already.
-    begun: BTreeSet<VmId>,
+    /// VMs whose manifests have been read. The others may be on unmounted storage.
+    loaded: BTreeSet<VmId>,
+    manifests: BTreeMap<VmId, ReplicaManifest>,
+    /// VMs whose replicas lack files, as after an interrupted promotion.
+    incomplete: BTreeSet<VmId>,
 }
 
 #[derive(Debug, Clone, Encode, Decode)]
-struct Whole {
-    /// By the clock of the host that it came from.
+struct ReplicaManifest {
+    /// When the copy was taken, by the sender's clock.
     at: Timestamp,
-    /// By that of this one.
-    came_at: Timestamp,
-    /// Each with its number.
+    /// When the replica was committed, by this host's clock.
+    received_at: Timestamp,
+    /// The replica's files with their version numbers.
     files: Vec<(ReplicaFile, u64)>,
 }
 
-/// Whoever works on the files of one VM; alone.
+/// Exclusive access to one VM's replica files.
 #[derive(Debug)]
-struct Turn {
-    shelf: Shelf,
+struct ReplicaLock {
+    store: ReplicaStore,
     vm: VmId,
 }
 
-const NOTE: &str = "whole";
-const NOTE_FORMAT: u16 = 1;
+const MANIFEST: &str = "whole";
+const MANIFEST_FORMAT: u16 = 1;
 const NEW: &str = "new";
 const DRAFT: &str = "draft";
 const PART: &str = "part";
-/// Pieces of a stream that wait for the disk.
+/// Maximum received chunks queued for the disk writer.
 const PIECES_MAX: usize = 16;
-/// What is said to a host that this one is not told of.
-const UNEXPECTED: &str = "nobody expects a copy of this VM from there";
-/// Between looks whether what comes is still wanted.
-const EXPECTED_PAUSE: Duration = Duration::from_secs(1);
-/// Between looks for file systems that are not mounted yet.
-const MOUNTED_PAUSE: Duration = Duration::from_secs(5);
+/// Rejection for a sender that the desired set does not name.
+const UNEXPECTED: &str = "no replica of this VM is expected from this host";
+/// Interval for checking that a running transfer is still wanted.
+const EXPECTED_POLL: Duration = Duration::from_secs(1);
+/// Interval for retrying replicas on unmounted storage.
+const MOUNT_POLL: Duration = Duration::from_secs(5);
 
-impl Shelf {
-    /// What is there of earlier lives.
+impl ReplicaStore {
+    /// Opens the store and loads the existing manifests.
     pub(crate) fn open(files: VmFiles, clock: Clock) -> Self {
-        let shelf = Self { files, clock, state: Arc::default(), kept: Arc::default() };
-        for vm in shelf.files.replicated() {
-            shelf.look_if_mounted(vm);
+        let store = Self { files, clock, state: Arc::default(), timestamps: Arc::default() };
+        for vm in store.files.replicated() {
+            store.try_load(vm);
         }
-        shelf
+        store
     }
 
-    /// Looks at copies that it could not see before, once their file systems are mounted.
-    pub(crate) async fn look_after(self) {
+    /// Periodically loads replicas whose storage was not mounted earlier.
+    pub(crate) async fn monitor_mounts(self) {
         loop {
-            sleep(MOUNTED_PAUSE).await;
-            if !self.state().unseen().is_empty() {
-                let shelf = self.clone();
-                let _ = spawn_blocking(move || shelf.look_at_unseen()).await;
+            sleep(MOUNT_POLL).await;
+            if !self.state().unloaded().is_empty() {
+                let store = self.clone();
+                let _ = spawn_blocking(move || store.load_pending()).await;
             }
         }
     }
 
-    /// What is known of the copies, now and after each change.
-    pub(crate) fn watch(&self) -> watch::Receiver<Kept> {
-        self.kept.subscribe()
+    /// Subscribes to the replicas' timestamps.
+    pub(crate) fn watch(&self) -> watch::Receiver<ReplicaTimes> {
+        self.timestamps.subscribe()
     }
 
-    /// Keeps what `set` names, and removes what it does not.
+    /// Keeps the replicas that `set` names and removes all others.
     pub(crate) fn handle_desired(&self, set: &DesiredSet) {
         if set.generation == Generation(0) {
-            // Nobody has told this host anything yet, or it has forgotten.
+            // This host has no desired set yet, or has lost its journal; keep all replicas.
             return;
         }
-        let wanted = set.replicas.iter().filter_map(|replica| match replica.part {
-            ReplicaPart::Kept { from } => Some((replica.vm, from)),
-            ReplicaPart::Sent { .. } => None,
+        let wanted = set.replicas.iter().filter_map(|replica| match replica.side {
+            ReplicationSide::Receiver { from } => Some((replica.vm, from)),
+            ReplicationSide::Sender { .. } => None,
         });
         let wanted: BTreeMap<VmId, Option<HostId>> = wanted.collect();
-        let begins =
-            |vm: &&DesiredVm| vm.origin == DiskOrigin::Replica && vm.target != Target::Absent;
-        let beginning = set.vms.iter().filter(begins).map(|vm| vm.id).collect();
+        let is_promoted =
+            |vm: &&DesiredVm| vm.origin == DiskOrigin::Replica && vm.target != TargetState::Absent;
+        let promoting = set.vms.iter().filter(is_promoted).map(|vm| vm.id).collect();
         let mut state = self.state();
-        (state.wanted, state.beginning) = (wanted, beginning);
+        (state.wanted, state.promoting) = (wanted, promoting);
         state.forget_gone();
-        self.tell(&state);
+        self.notify(&state);
         drop(state);
-        let shelf = self.clone();
+        let store = self.clone();
         drop(spawn_blocking(move || {
-            shelf.look_at_unseen();
-            shelf.clear();
+            store.load_pending();
+            store.clear();
         }));
     }
 
-    fn look_at_unseen(&self) {
-        let unseen = self.state().unseen();
-        for vm in unseen {
-            if let Some(_turn) = self.turn(vm, |state| !state.looked_at.contains(&vm)) {
-                self.look_if_mounted(vm);
+    fn load_pending(&self) {
+        let unloaded = self.state().unloaded();
+        for vm in unloaded {
+            if let Some(_lock) = self.try_lock(vm, |state| !state.loaded.contains(&vm)) {
+                self.try_load(vm);
             }
         }
     }
 
-    fn look_if_mounted(&self, vm: VmId) {
-        if let Err(error) = self.look(vm) {
-            tracing::debug!(%vm, %error, "a copy cannot be looked at yet");
+    fn try_load(&self, vm: VmId) {
+        if let Err(error) = self.load(vm) {
+            tracing::debug!(%vm, %error, "cannot read replica yet");
         }
     }
 
-    /// Learns what there is of a copy, unless that is known. For who works on its files.
-    fn look(&self, vm: VmId) -> Result<(), ImageError> {
-        if self.state().looked_at.contains(&vm) {
+    /// Loads the VM's manifest if needed. The caller must have exclusive access to its files.
+    fn load(&self, vm: VmId) -> Result<(), StorageError> {
+        if self.state().loaded.contains(&vm) {
             return Ok(());
         }
-        let whole = read(&self.files, vm)?;
-        let is_there = whole.as_ref().map(|whole| is_there(&self.files, vm, whole)).transpose()?;
+        let manifest = read(&self.files, vm)?;
+        let is_complete = manifest.as_ref().map(|manifest| is_complete(&self.files, vm, manifest)).transpose()?;
         let mut state = self.state();
-        state.looked_at.insert(vm);
-        state.whole.extend(whole.map(|whole| (vm, whole)));
-        if is_there == Some(false) {
-            state.begun.insert(vm);
+        state.loaded.insert(vm);
+        state.manifests.extend(manifest.map(|manifest| (vm, manifest)));
+        if is_complete == Some(false) {
+            state.incomplete.insert(vm);
         }
-        self.tell(&state);
+        self.notify(&state);
         Ok(())
     }
 
-    fn whole(&self, vm: VmId) -> Result<Option<Whole>, ImageError> {
-        self.look(vm)?;
-        Ok(self.state().whole.get(&vm).cloned())
+    fn manifest(&self, vm: VmId) -> Result<Option<ReplicaManifest>, StorageError> {
+        self.load(vm)?;
+        Ok(self.state().manifests.get(&vm).cloned())
     }
 
-    fn tell(&self, state: &State) {
-        self.kept.send_if_modified(|before| {
-            let kept = state.kept();
-            let is_news = *before != kept;
-            *before = kept;
-            is_news
+    fn notify(&self, state: &StoreState) {
+        self.timestamps.send_if_modified(|before| {
+            let timestamps = state.timestamps();
+            let has_changed = *before != timestamps;
+            *before = timestamps;
+            has_changed
         });
     }
 
-    /// Removes all that nobody needs. What is being worked on is looked at after that.
+    /// Removes unneeded replicas. Locked ones are skipped and cleaned up when their transfer ends.
     fn clear(&self) {
         for vm in self.files.replicated() {
-            let Some(turn) = self.turn(vm, |state| !state.needs(vm)) else { continue };
-            if let Err(error) = self.remove(&turn) {
-                tracing::warn!(%vm, %error, "cannot remove a copy that nobody needs");
+            let Some(lock) = self.try_lock(vm, |state| !state.needs(vm)) else { continue };
+            if let Err(error) = self.remove(&lock) {
+                tracing::warn!(%vm, %error, "cannot remove unneeded replica");
             }
         }
     }
 
-    fn remove(&self, Turn { vm, .. }: &Turn) -> io::Result<()> {
-        // Without its note it is no copy, whatever else is left of it.
+    fn remove(&self, ReplicaLock { vm, .. }: &ReplicaLock) -> io::Result<()> {
+        // Remove the manifest first, so that leftover files never count as a replica.
         for dir in self.files.replica_dirs(*vm) {
-            files::remove(&dir.join(NOTE))?;
+            files::remove(&dir.join(MANIFEST))?;
         }
         let mut state = self.state();
-        state.whole.remove(vm);
-        state.begun.remove(vm);
+        state.manifests.remove(vm);
+        state.incomplete.remove(vm);
         state.forget_gone();
-        self.tell(&state);
+        self.notify(&state);
         drop(state);
         self.files.replica_dirs(*vm).iter().try_for_each(|dir| files::remove_all(dir))
     }
 
-    /// Answers the agent of `host`, which has something of a VM's disks to send.
-    pub(crate) async fn answer(
+    /// Handles a replication RPC from the agent of `host`.
+    pub(crate) async fn handle(
         &self,
         host: HostId,
         mut call: IncomingCall,
     ) -> Result<(), SessionError> {
         let request = call.request().clone();
-        let (Request::Replica { vm }
-        | Request::ReplicaBase { vm, .. }
-        | Request::ReplicaFile { vm, .. }
-        | Request::ReplicaWhole { vm, .. }) = request
+        let (CallRequest::Replica { vm }
+        | CallRequest::ReplicaBase { vm, .. }
+        | CallRequest::ReplicaFile { vm, .. }
+        | CallRequest::CommitReplica { vm, .. }) = request
         else {
-            let text = "it is not about a copy".to_owned();
-            return call.respond(&Response::Refused(CallRefusal::Rejected(text))).await;
+            let text = "not a replication request".to_owned();
+            return call.respond(&CallResponse::Rejected(CallRejection::Rejected(text))).await;
         };
-        let turn = match self.take_turn(host, vm) {
-            Ok(turn) => turn,
-            Err(refusal) => return call.respond(&Response::Refused(refusal)).await,
+        let lock = match self.lock_for_host(host, vm) {
+            Ok(lock) => lock,
+            Err(rejection) => return call.respond(&CallResponse::Rejected(rejection)).await,
         };
-        let shelf = self.clone();
-        let answer = match request {
-            Request::ReplicaBase { file, len, .. } => {
-                let signed = blocking(move || shelf.sign((host, vm), &file, len)).await;
+        let store = self.clone();
+        let result = match request {
+            CallRequest::ReplicaBase { file, len, .. } => {
+                let signed = blocking(move || store.sign((host, vm), &file, len)).await;
                 match signed {
                     Ok(signature) => {
-                        let response = Response::Keepsake { signature_len: signature.len() as u64 };
-                        drop(turn);
+                        let response = CallResponse::DeltaSignature { signature_len: signature.len() as u64 };
+                        drop(lock);
                         return call.respond_with_bytes(&response, signature.into()).await;
                     }
                     Err(error) => Err(error),
                 }
             }
-            Request::ReplicaFile { file, len, digest, .. } => {
+            CallRequest::ReplicaFile { file, len, digest, .. } => {
                 let (bytes_tx, bytes_rx) = mpsc::channel(PIECES_MAX);
                 let written =
-                    blocking(move || shelf.write((host, vm), &file, (len, digest), bytes_rx));
+                    blocking(move || store.write((host, vm), &file, (len, digest), bytes_rx));
                 let fed = async {
-                    // When the stream breaks, its last piece is missing, and nothing of it is believed.
+                    // A broken stream lacks its final chunk and fails verification.
                     let fed = async {
                         while let Ok(Some(bytes)) = call.body().chunk().await {
                             if bytes_tx.send(bytes).await.is_err() {
@@ -271,57 +274,59 @@ impl Shelf {
                     }
                     drop(bytes_tx);
                 };
-                tokio::join!(written, fed).0.map(|()| Response::Done)
+                tokio::join!(written, fed).0.map(|()| CallResponse::Done)
             }
-            Request::ReplicaWhole { at, files, .. } => {
-                blocking(move || shelf.publish(vm, at, &files)).await.map(|()| Response::Done)
+            CallRequest::CommitReplica { at, files, .. } => {
+                blocking(move || store.publish(vm, at, &files)).await.map(|()| CallResponse::Done)
             }
-            _ => blocking(move || shelf.begin(vm)).await,
+            _ => blocking(move || store.begin(vm)).await,
         };
-        drop(turn);
+        drop(lock);
         if !self.state().needs(vm) {
-            let shelf = self.clone();
-            drop(spawn_blocking(move || shelf.clear()));
+            let store = self.clone();
+            drop(spawn_blocking(move || store.clear()));
         }
-        let response = answer.unwrap_or_else(|error| {
-            Response::Refused(match error {
-                ImageError::Unavailable(text) => CallRefusal::Unavailable(text),
-                ImageError::Refused(text) => CallRefusal::Rejected(text),
+        let response = result.unwrap_or_else(|error| {
+            CallResponse::Rejected(match error {
+                StorageError::Unavailable(text) => CallRejection::Unavailable(text),
+                StorageError::Refused(text) => CallRejection::Rejected(text),
             })
         });
         call.respond(&response).await
     }
 
-    fn take_turn(&self, host: HostId, vm: VmId) -> Result<Turn, CallRefusal> {
+    fn lock_for_host(&self, host: HostId, vm: VmId) -> Result<ReplicaLock, CallRejection> {
         if !self.expects(host, vm) {
-            return Err(CallRefusal::NotFound(UNEXPECTED.to_owned()));
+            return Err(CallRejection::NotFound(UNEXPECTED.to_owned()));
         }
-        let busy = || CallRefusal::Unavailable("the last try has not ended yet".to_owned());
-        self.turn(vm, |_| true).ok_or_else(busy)
+        let busy = || CallRejection::Unavailable("the previous transfer has not ended yet".to_owned());
+        self.try_lock(vm, |_| true).ok_or_else(busy)
     }
 
-    /// Whether copies of `vm` are to come from `host`. Long work looks again and again: when that host is lost, the VM
-    /// begins here once nobody works on its files.
+    /// Whether `host` may send replicas of `vm`. Long operations poll this, because a failover must
+    /// wait for them to release the lock.
     fn expects(&self, host: HostId, vm: VmId) -> bool {
         self.state().wanted.get(&vm) == Some(&Some(host))
     }
 
-    /// Comes back when that has changed. The next piece of a disk with little news may be minutes away.
+    /// Completes once `host` may no longer send replicas of `vm`. Polls, because the next chunk of
+    /// a mostly unchanged disk can be minutes away.
     async fn unexpected(&self, host: HostId, vm: VmId) {
         while self.expects(host, vm) {
-            sleep(EXPECTED_PAUSE).await;
+            sleep(EXPECTED_POLL).await;
         }
     }
 
-    /// The only one who works on the files of `vm`, if nobody else does and it still `is_right`.
-    fn turn(&self, vm: VmId, is_right: impl FnOnce(&State) -> bool) -> Option<Turn> {
+    /// Locks the replica of `vm` if it is unlocked and `condition` holds.
+    fn try_lock(&self, vm: VmId, condition: impl FnOnce(&StoreState) -> bool) -> Option<ReplicaLock> {
         let mut state = self.state();
-        let is_free = is_right(&state) && state.busy.insert(vm);
-        is_free.then(|| Turn { shelf: self.clone(), vm })
+        let is_free = condition(&state) && state.busy.insert(vm);
+        is_free.then(|| ReplicaLock { store: self.clone(), vm })
     }
 
-    /// A new try begins: what has come of earlier ones is only there to be referred to. Says how old the copy is.
-    fn begin(&self, vm: VmId) -> Result<Response, ImageError> {
+    /// Starts a transfer: turns uncommitted files into delta bases, and returns the current
+    /// replica's age.
+    fn begin(&self, vm: VmId) -> Result<CallResponse, StorageError> {
         for dir in self.files.replica_dirs(vm) {
             for prefix in [DRAFT, NEW] {
                 for (path, name) in named(&dir, prefix) {
@@ -329,10 +334,10 @@ impl Shelf {
                 }
             }
         }
-        // One that has lost a file is to be replaced now, not when it is old.
-        let whole = self.whole(vm)?.filter(|whole| is_there(&self.files, vm, whole) == Ok(true));
-        let age = whole.and_then(|whole| whole.age(self.clock.timestamp()));
-        Ok(Response::Replica { age })
+        // Report a replica with a missing file as absent, so that it is replaced immediately.
+        let manifest = self.manifest(vm)?.filter(|manifest| is_complete(&self.files, vm, manifest) == Ok(true));
+        let age = manifest.and_then(|manifest| manifest.age(self.clock.timestamp()));
+        Ok(CallResponse::Replica { age })
     }
 
     fn sign(
@@ -340,16 +345,17 @@ impl Shelf {
         (host, vm): (HostId, VmId),
         file: &ReplicaFile,
         len: ByteCount,
-    ) -> Result<Vec<u8>, ImageError> {
+    ) -> Result<Vec<u8>, StorageError> {
         let base = self.base(vm, file)?;
         let signed = coding::sign(base.as_deref(), len, || self.expects(host, vm));
         signed.map_err(|error| disk(&error))
     }
 
-    /// What there is here that may be like `file`: that of the last copy, or what came of an earlier try.
-    fn base(&self, vm: VmId, file: &ReplicaFile) -> Result<Option<PathBuf>, ImageError> {
+    /// Returns the delta base for `file`: its committed version, or the data of an aborted
+    /// transfer.
+    fn base(&self, vm: VmId, file: &ReplicaFile) -> Result<Option<PathBuf>, StorageError> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
-        let number = self.whole(vm)?.and_then(|whole| whole.number(file));
+        let number = self.manifest(vm)?.and_then(|manifest| manifest.number(file));
         let path = match number {
             Some(number) => dir.join(numbered(number, file)),
             None => dir.join(format!("{PART}.{}", file_name(&file.role))),
@@ -363,75 +369,75 @@ impl Shelf {
         file: &ReplicaFile,
         (len, digest): (ByteCount, Digest),
         mut bytes_rx: mpsc::Receiver<Bytes>,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), StorageError> {
         let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
         make_dir(&dir).map_err(|error| disk(&error))?;
         let free = ByteCount(free_in(&dir).map_err(|error| disk(&error))?);
         if len > free {
-            let text = format!("its disk takes {len}, and {} has {free} left", dir.display());
-            return Err(ImageError::Refused(text));
+            let text = format!("not enough disk space: the replica needs {len}, but {} has {free} left", dir.display());
+            return Err(StorageError::Refused(text));
         }
         let (base, name) = (self.base(vm, file)?, file_name(&file.role));
-        let draft = dir.join(format!("{DRAFT}.{name}"));
+        let temp_path = dir.join(format!("{DRAFT}.{name}"));
         let options = File::options().write(true).create(true).truncate(true).mode(0o600).clone();
-        let mut written = options.open(&draft).map_err(|error| disk(&error))?;
+        let mut written = options.open(&temp_path).map_err(|error| disk(&error))?;
         let next = || bytes_rx.blocking_recv();
         let is_wanted = || self.expects(host, vm);
         let decoded = coding::decode(base.as_deref(), (len, digest), &mut written, next, is_wanted);
         decoded
-            .map_err(|error| ImageError::Unavailable(format!("{name} did not come: {error}")))?;
+            .map_err(|error| StorageError::Unavailable(format!("cannot receive {name}: {error}")))?;
         written.sync_all().map_err(|error| disk(&error))?;
         let new = dir.join(format!("{NEW}.{name}"));
-        files::publish(&draft, &new, files::Sync::Yes).map_err(|error| disk(&error))
+        files::publish(&temp_path, &new, files::Fsync::Yes).map_err(|error| disk(&error))
     }
 
-    /// Has `files` be the copy of the VM from now on.
-    fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> Result<(), ImageError> {
+    /// Commits `files` as the VM's replica.
+    fn publish(&self, vm: VmId, at: Timestamp, files: &[ReplicaFile]) -> Result<(), StorageError> {
         let unique: BTreeSet<&ReplicaFile> = files.iter().collect();
         if files.is_empty() || files.len() > REPLICA_FILES_MAX || unique.len() < files.len() {
-            return Err(ImageError::Refused("no copy has such files".to_owned()));
+            return Err(StorageError::Refused("invalid list of replica files".to_owned()));
         }
-        let before = self.whole(vm)?;
-        let next = before.as_ref().map_or(1, |whole| whole.last_number() + 1);
+        let before = self.manifest(vm)?;
+        let next = before.as_ref().map_or(1, |manifest| manifest.last_number() + 1);
         let mut numbers = Vec::new();
         for file in files {
             let dir = self.files.replica_dir(vm, file.pool.as_ref())?;
             let new = dir.join(format!("{NEW}.{}", file_name(&file.role)));
             if new.exists() {
                 let path = dir.join(numbered(next, file));
-                files::publish(&new, &path, files::Sync::Yes).map_err(|error| disk(&error))?;
+                files::publish(&new, &path, files::Fsync::Yes).map_err(|error| disk(&error))?;
                 numbers.push((file.clone(), next));
                 continue;
             }
-            let number = before.as_ref().and_then(|whole| whole.number(file));
+            let number = before.as_ref().and_then(|manifest| manifest.number(file));
             let number = number.filter(|number| dir.join(numbered(*number, file)).exists());
-            let missing = || ImageError::Refused(format!("{} is missing", file_name(&file.role)));
+            let missing = || StorageError::Refused(format!("{} is missing", file_name(&file.role)));
             numbers.push((file.clone(), number.ok_or_else(missing)?));
         }
-        let whole = Whole { at, came_at: self.clock.timestamp(), files: numbers };
-        self.note(vm, &whole).map_err(|error| disk(&error))?;
-        self.remove_others(vm, &whole);
+        let manifest = ReplicaManifest { at, received_at: self.clock.timestamp(), files: numbers };
+        self.write_manifest(vm, &manifest).map_err(|error| disk(&error))?;
+        self.remove_others(vm, &manifest);
         let mut state = self.state();
-        state.whole.insert(vm, whole);
-        state.begun.remove(&vm);
-        self.tell(&state);
+        state.manifests.insert(vm, manifest);
+        state.incomplete.remove(&vm);
+        self.notify(&state);
         Ok(())
     }
 
-    fn note(&self, vm: VmId, whole: &Whole) -> io::Result<()> {
+    fn write_manifest(&self, vm: VmId, manifest: &ReplicaManifest) -> io::Result<()> {
         let dir = self.files.replica_dir(vm, None).map_err(io::Error::other)?;
         make_dir(&dir)?;
-        let note = record::seal(NOTE_FORMAT, whole).map_err(io::Error::other)?;
-        files::replace(&dir.join(NOTE), &note, files::Sync::Yes)
+        let bytes = record::encode(MANIFEST_FORMAT, manifest).map_err(io::Error::other)?;
+        files::replace(&dir.join(MANIFEST), &bytes, files::Fsync::Yes)
     }
 
-    /// What is left over takes room and harms nobody.
-    fn remove_others(&self, vm: VmId, whole: &Whole) {
+    /// Deletes files that the manifest does not list. A failure only wastes disk space.
+    fn remove_others(&self, vm: VmId, manifest: &ReplicaManifest) {
         let names: Vec<String> =
-            whole.files.iter().map(|(file, number)| numbered(*number, file)).collect();
+            manifest.files.iter().map(|(file, number)| numbered(*number, file)).collect();
         let is_other = |path: &PathBuf| {
             let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
-            name != NOTE && !names.iter().any(|its| its == name)
+            name != MANIFEST && !names.iter().any(|its| its == name)
         };
         let dirs = self.files.replica_dirs(vm);
         let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
@@ -440,66 +446,66 @@ impl Shelf {
         }
     }
 
-    /// Has the copy that is kept of `vm` be its disks. Done once, however often it is asked for: what the guest has
-    /// written since is never replaced.
-    pub(crate) fn begin_from(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), ImageError> {
-        let places = self.files.copied_files(vm)?;
-        let busy = || ImageError::Unavailable("the copy that it begins from is in use".to_owned());
-        let turn = self.turn(vm.id, |_| true).ok_or_else(busy)?;
-        let Some(whole) = self.whole(vm.id)? else {
-            let is_disk = |file: &ReplicaFile| file.role != ReplicaRole::Nvram;
-            if places.iter().any(|(file, path)| is_disk(file) && path.exists()) {
+    /// Turns the replica of `vm` into its disks. Idempotent: a repeated call never overwrites the
+    /// guest's later writes.
+    pub(crate) fn promote(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
+        let targets = self.files.copied_files(vm)?;
+        let busy = || StorageError::Unavailable("the VM's replica is in use".to_owned());
+        let lock = self.try_lock(vm.id, |_| true).ok_or_else(busy)?;
+        let Some(manifest) = self.manifest(vm.id)? else {
+            let is_disk = |file: &ReplicaFile| file.role != ReplicaFileRole::Nvram;
+            if targets.iter().any(|(file, path)| is_disk(file) && path.exists()) {
                 return Ok(());
             }
-            let text = "the copy that the VM is to begin from is not on this host any more";
-            return Err(ImageError::Refused(text.to_owned()));
+            let text = "the VM's replica is no longer on this host";
+            return Err(StorageError::Refused(text.to_owned()));
         };
-        for (file, number) in &whole.files {
-            // A disk that the VM does not have any more stays behind.
-            let Some((_, place)) = places.iter().find(|(its, _)| its == file) else { continue };
+        for (file, number) in &manifest.files {
+            // Skip disks that were removed from the VM's spec.
+            let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
-            let base = vm.boot.disk().filter(|_| file.role == ReplicaRole::Root);
+            let base = vm.boot.disk().filter(|_| file.role == ReplicaFileRole::Root);
             let base = base.map(|image| (image, images.path(image.digest)));
-            put(&dir.join(numbered(*number, file)), place, base)?;
+            move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
-        self.remove(&turn).map_err(|error| disk(&error))
+        self.remove(&lock).map_err(|error| disk(&error))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
-    fn kept(&self) -> Kept {
-        let at = |vm| self.whole.get(vm).filter(|_| !self.begun.contains(vm)).map(|whole| whole.at);
-        self.looked_at.iter().map(|vm| (*vm, at(vm))).collect()
+impl StoreState {
+    fn timestamps(&self) -> ReplicaTimes {
+        let at = |vm| self.manifests.get(vm).filter(|_| !self.incomplete.contains(vm)).map(|manifest| manifest.at);
+        self.loaded.iter().map(|vm| (*vm, at(vm))).collect()
     }
 
-    /// VMs whose copies are to be here, and may be.
-    fn unseen(&self) -> Vec<VmId> {
-        self.wanted.keys().filter(|vm| !self.looked_at.contains(vm)).copied().collect()
+    /// Returns the wanted VMs whose manifests have not been read yet.
+    fn unloaded(&self) -> Vec<VmId> {
+        self.wanted.keys().filter(|vm| !self.loaded.contains(vm)).copied().collect()
     }
 
-    /// Nobody asks any more for copies that are neither there nor to be.
+    /// Forgets VMs that have no replica here and need none.
     fn forget_gone(&mut self) {
-        let Self { looked_at, whole, wanted, .. } = self;
-        looked_at.retain(|vm| whole.contains_key(vm) || wanted.contains_key(vm));
+        let Self { loaded, manifests: manifest, wanted, .. } = self;
+        loaded.retain(|vm| manifest.contains_key(vm) || wanted.contains_key(vm));
     }
 
     fn needs(&self, vm: VmId) -> bool {
-        self.wanted.contains_key(&vm) || self.beginning.contains(&vm)
+        self.wanted.contains_key(&vm) || self.promoting.contains(&vm)
     }
 }
 
-impl Whole {
+impl ReplicaManifest {
     fn number(&self, file: &ReplicaFile) -> Option<u64> {
         self.files.iter().find(|(its, _)| its == file).map(|(_, number)| *number)
     }
 
-    /// `None` when it came later than now: a clock was wrong, and nobody knows.
+    /// Returns the time since the commit, or `None` if the clock has gone backwards.
     fn age(&self, now: Timestamp) -> Option<Millis> {
-        (self.came_at <= now).then(|| now - self.came_at)
+        (self.received_at <= now).then(|| now - self.received_at)
     }
 
     fn last_number(&self) -> u64 {
@@ -507,54 +513,54 @@ impl Whole {
     }
 }
 
-impl Drop for Turn {
+impl Drop for ReplicaLock {
     fn drop(&mut self) {
-        self.shelf.state().busy.remove(&self.vm);
+        self.store.state().busy.remove(&self.vm);
     }
 }
 
-/// Moves a file of a copy into its VM's place, unless that is done already.
-fn put(from: &Path, to: &Path, base: Option<(&ImageFile, PathBuf)>) -> Result<(), ImageError> {
+/// Moves a replica file into the VM's directory, unless that was already done.
+fn move_into_place(from: &Path, to: &Path, base: Option<(&ImageFile, PathBuf)>) -> Result<(), StorageError> {
     match (from.exists(), to.exists()) {
         (false, true) => return Ok(()),
         (true, false) => {}
         (true, true) => {
-            let text = format!("there is something in the place of its copy: {}", to.display());
-            return Err(ImageError::Refused(text));
+            let text = format!("cannot promote replica: a file already exists at {}", to.display());
+            return Err(StorageError::Refused(text));
         }
         (false, false) => {
-            let text = format!("a file of its copy is missing: {}", from.display());
-            return Err(ImageError::Refused(text));
+            let text = format!("cannot promote replica: a file is missing: {}", from.display());
+            return Err(StorageError::Refused(text));
         }
     }
     if let Some((image, base)) = base {
-        overlay::stand_on(from, image, &base)?;
+        overlay::set_backing_file(from, image, &base)?;
         File::open(from).and_then(|file| file.sync_all()).map_err(|error| disk(&error))?;
     }
-    files::close_to_others(from);
+    files::restrict_access(from);
     if let Some(dir) = to.parent() {
         make_dir(dir).map_err(|error| disk(&error))?;
     }
-    files::publish(from, to, files::Sync::Yes).map_err(|error| disk(&error))
+    files::publish(from, to, files::Fsync::Yes).map_err(|error| disk(&error))
 }
 
-/// The note of a copy. What makes no sense is none: another copy will come.
-fn read(files: &VmFiles, vm: VmId) -> Result<Option<Whole>, ImageError> {
-    match fs::read(files.replica_dir(vm, None)?.join(NOTE)) {
-        Ok(note) => Ok(record::open(NOTE_FORMAT, &note).ok()),
+/// Reads a VM's manifest. A corrupt one counts as missing, so that a new replica is sent.
+fn read(files: &VmFiles, vm: VmId) -> Result<Option<ReplicaManifest>, StorageError> {
+    match fs::read(files.replica_dir(vm, None)?.join(MANIFEST)) {
+        Ok(bytes) => Ok(record::decode(MANIFEST_FORMAT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(ImageError::Unavailable(format!("cannot read about a copy: {error}"))),
+        Err(error) => Err(StorageError::Unavailable(format!("cannot read replica manifest: {error}"))),
     }
 }
 
-/// Whether all files of a copy are where they were put.
-fn is_there(files: &VmFiles, vm: VmId, whole: &Whole) -> Result<bool, ImageError> {
-    for (file, number) in &whole.files {
+/// Whether all files listed in the manifest exist.
+fn is_complete(files: &VmFiles, vm: VmId, manifest: &ReplicaManifest) -> Result<bool, StorageError> {
+    for (file, number) in &manifest.files {
         match files.replica_dir(vm, file.pool.as_ref()) {
             Ok(dir) if dir.join(numbered(*number, file)).exists() => {}
-            Err(error @ ImageError::Unavailable(_)) => return Err(error),
-            // The host may have no such pool any more.
-            Ok(_) | Err(ImageError::Refused(_)) => return Ok(false),
+            Err(error @ StorageError::Unavailable(_)) => return Err(error),
+            // The pool may have been removed from the configuration.
+            Ok(_) | Err(StorageError::Refused(_)) => return Ok(false),
         }
     }
     Ok(true)
@@ -575,8 +581,8 @@ fn named(dir: &Path, prefix: &str) -> Vec<(PathBuf, String)> {
     named.collect()
 }
 
-fn disk(error: &io::Error) -> ImageError {
-    ImageError::Refused(format!("cannot keep a copy: {error}"))
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot store replica: {error}"))
 }
 
 #[cfg(test)]

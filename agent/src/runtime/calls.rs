@@ -1,62 +1,64 @@
-//! What is asked of the hypervisor, one question of a kind at a time. Each is answered: one that hangs
-//! is given up. A question about the host then counts as if the hypervisor were not there; a task of
-//! one VM says nothing about the others.
+//! Hypervisor calls made by the event loop.
+//!
+//! Every call produces exactly one input, even if it hangs. A host-level call that times out marks
+//! the hypervisor as unreachable; a VM task that times out affects only that VM.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_agent_core::Outcome;
+use novacron_agent_core::TaskOutcome;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 
-use super::Input;
-use super::definitions::{self, Guest};
-use crate::copier::Copier;
-use crate::disk_capacity::DiskRoom;
+use super::LoopInput;
+use super::definitions::{self, LiveState};
+use crate::copier::DiskCopier;
+use crate::disk_capacity::DiskCapacity;
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::pool::{CALL_PATIENCE, GIVEN_UP, Pool, apart};
+use crate::pool::{CALL_TIMEOUT, CALL_TIMED_OUT, BlockingWorkers, apart};
 
-/// 64 GiB of memory at 100 MB/s; less than an operation has.
-const LONG_PATIENCE: Duration = Duration::from_secs(700);
+/// Timeout for slow tasks: 64 GiB of memory at 100 MB/s, and less than the operation timeout.
+const LONG_TASK_TIMEOUT: Duration = Duration::from_secs(700);
 
-/// Asks the hypervisor, and remembers what is not answered yet.
-pub(super) struct Calls {
-    pool: Arc<Pool>,
-    /// For what takes minutes: nothing else waits behind it.
-    slow: Pool,
-    inputs_tx: mpsc::Sender<Input>,
+/// Dispatches hypervisor calls and tracks which are in flight.
+pub(super) struct HypervisorCalls {
+    pool: Arc<BlockingWorkers>,
+    /// Separate workers for tasks that take minutes, so that they delay no other call.
+    slow: BlockingWorkers,
+    inputs_tx: mpsc::Sender<LoopInput>,
     is_describing: bool,
     is_counting: bool,
 }
 
-impl Calls {
-    pub(super) fn new(pool: Arc<Pool>, slow: Pool, inputs_tx: mpsc::Sender<Input>) -> Self {
+impl HypervisorCalls {
+    pub(super) fn new(pool: Arc<BlockingWorkers>, slow: BlockingWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
         Self { pool, slow, inputs_tx, is_describing: false, is_counting: false }
     }
 
-    pub(super) fn inputs_tx(&self) -> mpsc::Sender<Input> {
+    pub(super) fn inputs_tx(&self) -> mpsc::Sender<LoopInput> {
         self.inputs_tx.clone()
     }
 
-    /// Ends with [`Input::Observed`]. The core asks for one at a time.
-    pub(super) fn look(&self) {
-        self.ask(Input::Observed(Err(hangs("list its domains"))), |hypervisor| {
-            Input::Observed(hypervisor.domains())
+    /// Lists the domains and sends [`LoopInput::Observed`]. The reconciler requests one poll at a
+    /// time.
+    pub(super) fn poll_domains(&self) {
+        self.call(LoopInput::Observed(Err(timed_out("list its domains"))), |hypervisor| {
+            LoopInput::Observed(hypervisor.domains())
         });
     }
 
-    /// Ends with [`Input::Supplies`]. `room` finds what the host has for disks.
-    pub(super) fn look_at_supplies(&self, room: impl FnOnce() -> DiskRoom + Send + 'static) {
-        self.ask(Input::Supplies(Err(hangs("list its networks")), None), |hypervisor| {
-            Input::Supplies(hypervisor.networks(), Some(room()))
+    /// Lists networks, runs `measure_disks`, and sends [`LoopInput::InventoryRefresh`].
+    pub(super) fn refresh_inventory(&self, measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static) {
+        self.call(LoopInput::InventoryRefresh(Err(timed_out("list its networks")), None), |hypervisor| {
+            LoopInput::InventoryRefresh(hypervisor.networks(), Some(measure_disks()))
         });
     }
 
-    /// Ends with [`Input::About`]. `room` finds what the host has for disks.
-    pub(super) fn describe(&mut self, room: impl FnOnce() -> DiskRoom + Send + 'static) {
+    /// Fetches host information, runs `measure_disks`, and sends [`LoopInput::HostInfo`].
+    pub(super) fn describe(&mut self, measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static) {
         if !std::mem::replace(&mut self.is_describing, true) {
-            self.ask(Input::About(Err(hangs("describe itself"))), move |hypervisor| {
-                Input::About(hypervisor.about().map(|about| (about, room())))
+            self.call(LoopInput::HostInfo(Err(timed_out("describe the host"))), move |hypervisor| {
+                LoopInput::HostInfo(hypervisor.host_info().map(|host_info| (host_info, measure_disks())))
             });
         }
     }
@@ -69,71 +71,72 @@ impl Calls {
         self.is_describing = false;
     }
 
-    /// Ends with [`Input::Counters`], unless the last such question is not answered yet.
-    pub(super) fn count(&mut self) -> Question {
+    /// Reads VM counters and sends [`LoopInput::Counters`], unless a read is in flight.
+    pub(super) fn count(&mut self) -> CallStatus {
         if std::mem::replace(&mut self.is_counting, true) {
-            return Question::Unanswered;
+            return CallStatus::AlreadyRunning;
         }
-        self.ask(Input::Counters(Err(hangs("count"))), |hypervisor| {
-            Input::Counters(hypervisor.counters())
+        self.call(LoopInput::Counters(Err(timed_out("read VM counters"))), |hypervisor| {
+            LoopInput::Counters(hypervisor.counters())
         });
-        Question::Asked
+        CallStatus::Started
     }
 
     pub(super) fn handle_counted(&mut self) {
         self.is_counting = false;
     }
 
-    /// Ends with [`Input::TaskDone`]. The core gives a VM one task at a time.
+    /// Runs a VM task and sends [`LoopInput::TaskDone`]. A VM has one task at a time.
     pub(super) fn task(
         &self,
         vm: VmId,
         task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
     ) {
-        self.submit(&self.pool, CALL_PATIENCE, vm, |hypervisor| outcome(task(hypervisor)));
+        self.submit(&self.pool, CALL_TIMEOUT, vm, |hypervisor| outcome(task(hypervisor)));
     }
 
-    /// The same, for what waits for the guest, or writes its memory to a disk.
+    /// Runs a VM task that waits for the guest or saves its memory.
     pub(super) fn long_task(
         &self,
         vm: VmId,
         task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
     ) {
-        self.submit(&self.slow, LONG_PATIENCE, vm, |hypervisor| outcome(task(hypervisor)));
+        self.submit(&self.slow, LONG_TASK_TIMEOUT, vm, |hypervisor| outcome(task(hypervisor)));
     }
 
-    pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: Copier) {
-        self.submit(&self.slow, LONG_PATIENCE, vm, move |hypervisor| {
+    pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: DiskCopier) {
+        self.submit(&self.slow, LONG_TASK_TIMEOUT, vm, move |hypervisor| {
             let _hold = copier.hold(vm);
             let reverted = hypervisor.revert(vm, &snapshot);
             if reverted.is_ok() {
-                definitions::note(&copier.vms, hypervisor, vm, Guest::Settled);
+                definitions::record(&copier.vms, hypervisor, vm, LiveState::Settled);
             }
-            reverted.map_or_else(HypervisorError::into_outcome, Outcome::Reverted)
+            reverted.map_or_else(HypervisorError::into_outcome, TaskOutcome::Reverted)
         });
     }
 
-    /// Ends with [`Input::Compared`].
+    /// Runs a drift check and sends [`LoopInput::Compared`].
     pub(super) fn compare(
         &self,
         vm: VmId,
         compare: impl FnOnce(&dyn Hypervisor) -> Result<Vec<String>, HypervisorError> + Send + 'static,
     ) {
-        let given_up = Input::Compared { vm, changes: Err(hangs("describe a domain")) };
-        self.ask(given_up, move |hypervisor| Input::Compared { vm, changes: compare(hypervisor) });
+        let on_timeout = LoopInput::Compared { vm, changes: Err(timed_out("describe a domain")) };
+        self.call(on_timeout, move |hypervisor| LoopInput::Compared { vm, changes: compare(hypervisor) });
     }
 
-    /// For somebody who waits, and beside the core: it learns from events what came of it.
-    pub(super) fn answer(
+    /// Runs `call` outside the reconciler and passes the result to `then`. The reconciler sees the
+    /// effect through libvirt events.
+    pub(super) fn call_then(
         &self,
         call: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
         then: impl FnOnce(Result<(), HypervisorError>) + Send + 'static,
     ) {
         let pool = Arc::clone(&self.pool);
-        tokio::spawn(async move { then(pool.ask(CALL_PATIENCE, call).await) });
+        tokio::spawn(async move { then(pool.ask(CALL_TIMEOUT, call).await) });
     }
 
-    /// A task of which something is left to do once the hypervisor has done its part.
+    /// Runs a VM task followed, on success, by slow file work in `rest`.
     pub(super) fn task_then(
         &self,
         vm: VmId,
@@ -142,49 +145,49 @@ impl Calls {
     ) {
         let (pool, inputs_tx) = (Arc::clone(&self.pool), self.inputs_tx.clone());
         tokio::spawn(async move {
-            let done = match pool.ask(CALL_PATIENCE, task).await {
-                // Large files take minutes, and others need the threads for short work.
+            let done = match pool.ask(CALL_TIMEOUT, task).await {
+                // Use a dedicated thread, because large files can take minutes.
                 Ok(()) => apart(rest).await.and_then(|done| done),
                 failed => failed,
             };
-            let _ = inputs_tx.send(Input::TaskDone { vm, outcome: outcome(done) }).await;
+            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome: outcome(done) }).await;
         });
     }
 
     fn submit(
         &self,
-        pool: &Pool,
-        patience: Duration,
+        pool: &BlockingWorkers,
+        time_limit: Duration,
         vm: VmId,
-        task: impl FnOnce(&dyn Hypervisor) -> Outcome + Send + 'static,
+        task: impl FnOnce(&dyn Hypervisor) -> TaskOutcome + Send + 'static,
     ) {
-        // What it did or did not do is found by looking.
-        let given_up = Input::TaskDone { vm, outcome: Outcome::Unavailable(GIVEN_UP.to_owned()) };
-        pool.submit(&self.inputs_tx, patience, given_up, move |hypervisor| Input::TaskDone {
+        // After a timeout, the next poll shows whether the task took effect.
+        let on_timeout = LoopInput::TaskDone { vm, outcome: TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()) };
+        pool.submit(&self.inputs_tx, time_limit, on_timeout, move |hypervisor| LoopInput::TaskDone {
             vm,
             outcome: task(hypervisor),
         });
     }
 
-    fn ask(&self, given_up: Input, call: impl FnOnce(&dyn Hypervisor) -> Input + Send + 'static) {
-        self.pool.submit(&self.inputs_tx, CALL_PATIENCE, given_up, call);
+    fn call(&self, on_timeout: LoopInput, call: impl FnOnce(&dyn Hypervisor) -> LoopInput + Send + 'static) {
+        self.pool.submit(&self.inputs_tx, CALL_TIMEOUT, on_timeout, call);
     }
 }
 
-/// What became of a question.
+/// Whether a deduplicated call was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question {
-    Asked,
-    /// It was not asked: the one before is still open.
-    Unanswered,
+pub(super) enum CallStatus {
+    Started,
+    /// The previous call of this kind is still in flight.
+    AlreadyRunning,
 }
 
-fn outcome(done: Result<(), HypervisorError>) -> Outcome {
-    done.map_or_else(HypervisorError::into_outcome, |()| Outcome::Done)
+fn outcome(done: Result<(), HypervisorError>) -> TaskOutcome {
+    done.map_or_else(HypervisorError::into_outcome, |()| TaskOutcome::Done)
 }
 
-fn hangs(what: &str) -> HypervisorError {
-    HypervisorError::Unreachable(format!("a call that makes it {what} hangs"))
+fn timed_out(action: &str) -> HypervisorError {
+    HypervisorError::Unreachable(format!("timed out waiting for it to {action}"))
 }
 
 #[cfg(test)]
@@ -193,30 +196,30 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
-    use novacron_agent_core::Domain;
+    use novacron_agent_core::DomainInfo;
     use novacron_agent_core::telemetry::VmCounters;
 
     use super::*;
-    use crate::hypervisor::{About, DomainSpec};
+    use crate::hypervisor::{HostInfo, DomainSpec};
     use crate::testing::vm_id;
 
-    /// A hypervisor that answers nothing as long as the sender lives.
+    /// A hypervisor whose calls block until the sender is dropped.
     #[derive(Debug)]
-    struct Silent(Mutex<Receiver<()>>);
+    struct HungHypervisor(Mutex<Receiver<()>>);
 
-    impl Silent {
+    impl HungHypervisor {
         fn hang<T>(&self) -> Result<T, HypervisorError> {
             let _ = self.0.lock().unwrap().recv();
             Err(HypervisorError::NotFound)
         }
     }
 
-    impl Hypervisor for Silent {
-        fn about(&self) -> Result<About, HypervisorError> {
+    impl Hypervisor for HungHypervisor {
+        fn host_info(&self) -> Result<HostInfo, HypervisorError> {
             self.hang()
         }
 
-        fn domains(&self) -> Result<Vec<Domain>, HypervisorError> {
+        fn domains(&self) -> Result<Vec<DomainInfo>, HypervisorError> {
             self.hang()
         }
 
@@ -265,33 +268,33 @@ mod tests {
         }
     }
 
-    /// Calls to a silent hypervisor, and where their ends go.
-    fn silent() -> (Calls, mpsc::Receiver<Input>, Sender<()>) {
-        let (silence_tx, silence_rx) = channel();
-        let hypervisor: Arc<dyn Hypervisor> = Arc::new(Silent(Mutex::new(silence_rx)));
+    /// Returns calls to a hung hypervisor, their input queue, and the sender that releases them.
+    fn hung_calls() -> (HypervisorCalls, mpsc::Receiver<LoopInput>, Sender<()>) {
+        let (release_tx, release_rx) = channel();
+        let hypervisor: Arc<dyn Hypervisor> = Arc::new(HungHypervisor(Mutex::new(release_rx)));
         let (inputs_tx, inputs_rx) = mpsc::channel(10);
-        let pool = || Pool::start(&hypervisor).unwrap();
-        (Calls::new(Arc::new(pool()), pool(), inputs_tx), inputs_rx, silence_tx)
+        let pool = || BlockingWorkers::start(&hypervisor).unwrap();
+        (HypervisorCalls::new(Arc::new(pool()), pool(), inputs_tx), inputs_rx, release_tx)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_that_hangs_is_answered_as_if_the_hypervisor_were_not_there() {
-        let (mut calls, mut inputs_rx, _silence) = silent();
+    async fn hung_host_call_reports_hypervisor_unreachable() {
+        let (mut calls, mut inputs_rx, _release) = hung_calls();
         let unreachable = |error| matches!(error, HypervisorError::Unreachable(_));
-        calls.look();
-        let Some(Input::Observed(Err(error))) = inputs_rx.recv().await else { panic!("no look") };
+        calls.poll_domains();
+        let Some(LoopInput::Observed(Err(error))) = inputs_rx.recv().await else { panic!("expected a poll result") };
         assert!(unreachable(error));
-        calls.describe(DiskRoom::default);
-        let Some(Input::About(Err(error))) = inputs_rx.recv().await else { panic!("no about") };
+        calls.describe(DiskCapacity::default);
+        let Some(LoopInput::HostInfo(Err(error))) = inputs_rx.recv().await else { panic!("expected host information") };
         assert!(unreachable(error));
-        assert_eq!(calls.count(), Question::Asked);
-        let Some(Input::Counters(Err(error))) = inputs_rx.recv().await else { panic!("no count") };
+        assert_eq!(calls.count(), CallStatus::Started);
+        let Some(LoopInput::Counters(Err(error))) = inputs_rx.recv().await else { panic!("expected counters") };
         assert!(unreachable(error));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_hangs_is_its_own_vms_trouble_and_not_the_hosts() {
-        let (calls, mut inputs_rx, _silence) = silent();
+    async fn hung_task_fails_only_its_vm() {
+        let (calls, mut inputs_rx, _release) = hung_calls();
         calls.task(vm_id(1), |hypervisor| hypervisor.start(vm_id(1)));
         calls.task_then(
             vm_id(2),
@@ -299,35 +302,35 @@ mod tests {
             || panic!("files are touched after the call was given up"),
         );
         for _ in 0..2 {
-            let Some(Input::TaskDone { outcome, .. }) = inputs_rx.recv().await else { panic!() };
-            assert_eq!(outcome, Outcome::Unavailable(GIVEN_UP.to_owned()));
+            let Some(LoopInput::TaskDone { outcome, .. }) = inputs_rx.recv().await else { panic!() };
+            assert_eq!(outcome, TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()));
         }
     }
 
     #[tokio::test]
-    async fn what_takes_minutes_holds_up_nothing_else() {
-        let (calls, mut inputs_rx, _silence) = silent();
+    async fn long_tasks_do_not_block_short_ones() {
+        let (calls, mut inputs_rx, _release) = hung_calls();
         for id in 0..10 {
             calls.long_task(vm_id(id), |hypervisor| hypervisor.pause(vm_id(0)));
         }
         calls.task(vm_id(11), |_| Ok(()));
-        let Some(Input::TaskDone { vm, outcome }) = inputs_rx.recv().await else { panic!() };
-        assert_eq!((vm, outcome), (vm_id(11), Outcome::Done));
+        let Some(LoopInput::TaskDone { vm, outcome }) = inputs_rx.recv().await else { panic!() };
+        assert_eq!((vm, outcome), (vm_id(11), TaskOutcome::Done));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_question_that_is_open_is_not_asked_again() {
-        let (mut calls, mut inputs_rx, _silence) = silent();
-        assert_eq!(calls.count(), Question::Asked);
-        assert_eq!(calls.count(), Question::Unanswered);
-        calls.describe(DiskRoom::default);
-        calls.describe(DiskRoom::default);
+    async fn call_in_flight_is_not_repeated() {
+        let (mut calls, mut inputs_rx, _release) = hung_calls();
+        assert_eq!(calls.count(), CallStatus::Started);
+        assert_eq!(calls.count(), CallStatus::AlreadyRunning);
+        calls.describe(DiskCapacity::default);
+        calls.describe(DiskCapacity::default);
         let mut ends = [inputs_rx.recv().await.unwrap(), inputs_rx.recv().await.unwrap()];
-        ends.sort_by_key(|end| matches!(end, Input::About(_)));
-        assert!(matches!(ends, [Input::Counters(_), Input::About(_)]));
+        ends.sort_by_key(|end| matches!(end, LoopInput::HostInfo(_)));
+        assert!(matches!(ends, [LoopInput::Counters(_), LoopInput::HostInfo(_)]));
         calls.handle_counted();
-        assert_eq!(calls.count(), Question::Asked);
-        assert!(matches!(inputs_rx.recv().await, Some(Input::Counters(_))));
+        assert_eq!(calls.count(), CallStatus::Started);
+        assert!(matches!(inputs_rx.recv().await, Some(LoopInput::Counters(_))));
         assert!(inputs_rx.try_recv().is_err(), "a second description");
     }
 }

@@ -1,86 +1,86 @@
-//! Copies of disks between hosts, as the event loop sees them: what is to be done follows from the desired set, and
-//! what came of it is told to the leader.
+//! Connects replication to the event loop: derives jobs from the desired set and collects replica
+//! status for the leader.
 
-use novacron_agent_core::Host;
-use novacron_agent_core::vm::transition::State;
+use novacron_agent_core::HostReconciler;
+use novacron_agent_core::vm::transition::VmPhase;
 use novacron_protocol::Generation;
-use novacron_protocol::replica::{DesiredReplica, ObservedReplica, ReplicaPart};
-use novacron_protocol::vm::{DiskOrigin, Target};
+use novacron_protocol::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
 use tokio::sync::watch;
 
-use crate::replicas::{Job, Jobs, Kept, Shelf, Troubles, observed};
+use crate::replicas::{ReplicationJob, ReplicationJobs, ReplicaTimes, ReplicaStore, ReplicationErrors, observed};
 
-/// What the event loop has of them.
-pub(super) struct Copies {
-    shelf: Shelf,
-    jobs_tx: watch::Sender<Jobs>,
-    kept_rx: watch::Receiver<Kept>,
-    troubles_rx: watch::Receiver<Troubles>,
-    /// What the core was like when it was last looked at.
+/// The event loop's handle to the replicator and the replica store.
+pub(super) struct ReplicationTracker {
+    replica_store: ReplicaStore,
+    jobs_tx: watch::Sender<ReplicationJobs>,
+    replicas_rx: watch::Receiver<ReplicaTimes>,
+    errors_rx: watch::Receiver<ReplicationErrors>,
+    /// The reconciler's report version at the last sync.
     version: Option<u64>,
     generation: Option<Generation>,
     observed: Vec<ObservedReplica>,
 }
 
-impl Copies {
+impl ReplicationTracker {
     pub(super) fn new(
-        shelf: Shelf,
-        jobs_tx: watch::Sender<Jobs>,
-        troubles_rx: watch::Receiver<Troubles>,
+        replica_store: ReplicaStore,
+        jobs_tx: watch::Sender<ReplicationJobs>,
+        errors_rx: watch::Receiver<ReplicationErrors>,
     ) -> Self {
-        let kept_rx = shelf.watch();
+        let replicas_rx = replica_store.watch();
         let (version, generation) = (None, None);
-        Self { shelf, jobs_tx, kept_rx, troubles_rx, version, generation, observed: Vec::new() }
+        Self { replica_store, jobs_tx, replicas_rx, errors_rx, version, generation, observed: Vec::new() }
     }
 
-    /// Hands on what has changed, and gives what the leader should know.
-    pub(super) fn look(&mut self, core: &Host) -> &[ObservedReplica] {
+    /// Propagates changes of the desired set and returns the replica status to report.
+    pub(super) fn sync(&mut self, core: &HostReconciler) -> &[ObservedReplica] {
         let desired = core.desired();
         let is_new = self.generation != Some(desired.generation);
         if is_new {
             self.generation = Some(desired.generation);
-            self.shelf.handle_desired(desired);
+            self.replica_store.handle_desired(desired);
         }
         if self.version != Some(core.report_version()) {
             self.version = Some(core.report_version());
             let jobs = desired.replicas.iter().filter_map(|replica| job(core, replica));
-            let jobs: Jobs = jobs.map(|job| (job.vm.id, job)).collect();
+            let jobs: ReplicationJobs = jobs.map(|job| (job.vm.id, job)).collect();
             self.jobs_tx.send_if_modified(|before| {
-                let is_news = *before != jobs;
+                let differs = *before != jobs;
                 *before = jobs;
-                is_news
+                differs
             });
         }
         let has_changed = |changed: Result<bool, _>| changed.unwrap_or(false);
         if is_new
-            || has_changed(self.kept_rx.has_changed())
-            || has_changed(self.troubles_rx.has_changed())
+            || has_changed(self.replicas_rx.has_changed())
+            || has_changed(self.errors_rx.has_changed())
         {
-            let (kept, troubles) =
-                (self.kept_rx.borrow_and_update(), self.troubles_rx.borrow_and_update());
-            self.observed = observed(&desired.replicas, &kept, &troubles);
+            let (stored, last_errors) =
+                (self.replicas_rx.borrow_and_update(), self.errors_rx.borrow_and_update());
+            self.observed = observed(&desired.replicas, &stored, &last_errors);
         }
         &self.observed
     }
 
-    /// Comes back when there is something new to tell.
+    /// Completes when the replica status changes.
     pub(super) async fn changed(&self) {
-        let (mut kept_rx, mut troubles_rx) = (self.kept_rx.clone(), self.troubles_rx.clone());
+        let (mut replicas_rx, mut errors_rx) = (self.replicas_rx.clone(), self.errors_rx.clone());
         tokio::select! {
-            Ok(()) = kept_rx.changed() => {}
-            Ok(()) = troubles_rx.changed() => {}
+            Ok(()) = replicas_rx.changed() => {}
+            Ok(()) = errors_rx.changed() => {}
             else => std::future::pending().await,
         }
     }
 }
 
-/// A VM that is to be copied and has disks that are its own.
-fn job(core: &Host, replica: &DesiredReplica) -> Option<Job> {
-    let ReplicaPart::Sent { to, address } = replica.part else { return None };
+/// Returns the replication job for `replica` if its VM is on this host and its disks are ready.
+fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
+    let ReplicationSide::Sender { to, address } = replica.side else { return None };
     let (vm, state) = core.vm(replica.vm)?;
     let has_disks =
-        !matches!(state, State::Absent | State::Preparing | State::Prepared | State::Removed);
-    let is_its_own = vm.origin == DiskOrigin::Image && vm.motion.is_home();
-    let is_wanted = has_disks && is_its_own && vm.target != Target::Absent;
-    is_wanted.then(|| Job { vm: vm.clone(), to, address })
+        !matches!(state, VmPhase::Absent | VmPhase::Preparing | VmPhase::Prepared | VmPhase::Removed);
+    let owns_disks = vm.origin == DiskOrigin::Image && vm.migration_role.is_resident();
+    let is_wanted = has_disks && owns_disks && vm.target != TargetState::Absent;
+    is_wanted.then(|| ReplicationJob { vm: vm.clone(), to, address })
 }

@@ -1,35 +1,36 @@
-//! Finds out what somebody else has changed of a VM's domain: each time that the agent has defined or changed it,
-//! it notes what it is defined from, and later on compares with that.
+//! Detects domain changes made outside NovaCron. The agent records a digest whenever it changes a
+//! domain, and compares against it later.
 
 use std::collections::BTreeSet;
 
 use novacron_protocol::VmId;
 
-use crate::hypervisor::{Definition, Hypervisor, HypervisorError};
+use crate::hypervisor::{DefinitionDigest, Hypervisor, HypervisorError};
 use crate::vm_files::VmFiles;
 
-/// Whose domains are to be compared next.
+/// VMs waiting for a drift check.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct DriftCheckQueue {
     wanted: BTreeSet<VmId>,
-    /// The last one whose turn it was.
+    /// The last VM selected by the round robin.
     last: Option<VmId>,
 }
 
-/// A few VMs are all compared at each look at the hypervisor, and a thousand in the course of an hour.
-const PER_LOOK: usize = 4;
+/// Drift checks per domain poll, which covers a thousand VMs in about an hour.
+const CHECKS_PER_POLL: usize = 4;
 
-impl Turns {
-    /// The hypervisor says that this one was changed.
-    pub(super) fn want(&mut self, vm: VmId) {
+impl DriftCheckQueue {
+    /// Queues a VM for which the hypervisor reported a change.
+    pub(super) fn push(&mut self, vm: VmId) {
         self.wanted.insert(vm);
     }
 
-    /// It is the turn of the next few of `vms`, which are sorted: the hypervisor does not tell of every change.
-    pub(super) fn handle_look(&mut self, vms: &[VmId]) {
+    /// Queues the next few of the sorted `vms` in round-robin order, because libvirt does not
+    /// report every change.
+    pub(super) fn handle_poll(&mut self, vms: &[VmId]) {
         let next = vms.partition_point(|vm| Some(*vm) <= self.last);
-        let turn = vms[next..].iter().chain(&vms[..next]).take(PER_LOOK);
-        for vm in turn {
+        let batch = vms[next..].iter().chain(&vms[..next]).take(CHECKS_PER_POLL);
+        for vm in batch {
             self.wanted.insert(*vm);
             self.last = Some(*vm);
         }
@@ -40,49 +41,50 @@ impl Turns {
     }
 }
 
-/// How a guest stands to what the agent has asked of it.
+/// Whether a guest has applied the agent's changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Guest {
-    /// It has all of that, or will when it starts.
+pub(super) enum LiveState {
+    /// All changes are applied, or will be at the next start.
     Settled,
-    /// It may let go of a disk or a CPU at any time, which is nobody's doing.
+    /// The guest may still release a disk or vCPU, which must not count as drift.
     Lagging,
 }
 
-/// Notes that the domain is as the agent made it. If that fails, its own changes count as somebody else's.
-pub(super) fn note(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: Guest) {
-    let noted = hypervisor.definition(vm).and_then(|defined| {
+/// Records the domain's current definition as the baseline. If that fails, the agent's own changes
+/// are later reported as drift.
+pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: LiveState) {
+    let recorded = hypervisor.definition(vm).and_then(|defined| {
         let definition = match guest {
-            Guest::Settled => {
+            LiveState::Settled => {
                 let live = hypervisor.live_definition(vm)?;
                 digest(&defined, Some(live.as_ref().unwrap_or(&defined)))?
             }
-            Guest::Lagging => digest(&defined, None)?,
+            LiveState::Lagging => digest(&defined, None)?,
         };
-        vms.note_definition(vm, &definition).map_err(|error| refused(&error))
+        vms.record_definition(vm, &definition).map_err(|error| refused(&error))
     });
-    if let Err(error) = noted {
-        tracing::warn!(%vm, %error, "cannot note what its domain is defined from");
+    if let Err(error) = recorded {
+        tracing::warn!(%vm, %error, "cannot record domain definition");
     }
 }
 
-/// The parts that are not as noted, by their tags. A domain of which nothing is noted has come from another host, and
-/// is as it should be.
+/// Returns the tags of the parts that differ from the baseline. A domain without a baseline, as
+/// after a migration, gets its current definition as one.
 pub(super) fn changes(
     vms: &VmFiles,
     hypervisor: &dyn Hypervisor,
     vm: VmId,
 ) -> Result<Vec<String>, HypervisorError> {
     let now = digest(&hypervisor.definition(vm)?, hypervisor.live_definition(vm)?.as_deref())?;
-    let Some(noted) = vms.noted_definition(vm).map_err(|error| refused(&error))? else {
-        vms.note_definition(vm, &now).map_err(|error| refused(&error))?;
+    let Some(recorded) = vms.recorded_definition(vm).map_err(|error| refused(&error))? else {
+        vms.record_definition(vm, &now).map_err(|error| refused(&error))?;
         return Ok(Vec::new());
     };
-    Ok(now.changes_since(&noted).into_iter().map(str::to_owned).collect())
+    Ok(now.changes_since(&recorded).into_iter().map(str::to_owned).collect())
 }
 
-fn digest(defined: &str, guest: Option<&str>) -> Result<Definition, HypervisorError> {
-    let definition = Definition::of(defined).and_then(|definition| match guest {
+fn digest(defined: &str, guest: Option<&str>) -> Result<DefinitionDigest, HypervisorError> {
+    let definition = DefinitionDigest::of(defined).and_then(|definition| match guest {
         Some(xml) => definition.with_guest(xml),
         None => Ok(definition),
     });
@@ -99,17 +101,17 @@ mod tests {
     use crate::testing::vm_id;
 
     #[test]
-    fn every_vm_has_its_turn_and_one_that_was_changed_has_it_now() {
-        let mut turns = Turns::default();
-        turns.handle_look(&[]);
-        assert_eq!(turns.take(), BTreeSet::new());
-        let mut look = |vms: u64, also: Option<u64>| {
-            turns.handle_look(&(1..=vms).map(vm_id).collect::<Vec<_>>());
-            also.into_iter().for_each(|vm| turns.want(vm_id(vm)));
-            turns.take().into_iter().collect::<Vec<_>>()
+    fn vms_are_checked_round_robin_and_on_change() {
+        let mut queue = DriftCheckQueue::default();
+        queue.handle_poll(&[]);
+        assert_eq!(queue.take(), BTreeSet::new());
+        let mut poll = |vms: u64, also: Option<u64>| {
+            queue.handle_poll(&(1..=vms).map(vm_id).collect::<Vec<_>>());
+            also.into_iter().for_each(|vm| queue.push(vm_id(vm)));
+            queue.take().into_iter().collect::<Vec<_>>()
         };
-        assert_eq!(look(6, None), [1, 2, 3, 4].map(vm_id));
-        assert_eq!(look(6, Some(3)), [1, 2, 3, 5, 6].map(vm_id));
-        assert_eq!(look(2, None), [1, 2].map(vm_id), "those that came last have gone");
+        assert_eq!(poll(6, None), [1, 2, 3, 4].map(vm_id));
+        assert_eq!(poll(6, Some(3)), [1, 2, 3, 5, 6].map(vm_id));
+        assert_eq!(poll(2, None), [1, 2].map(vm_id), "the round robin wraps after VMs are removed");
     }
 }

@@ -1,83 +1,83 @@
-//! The host's lease: told to the guard first, and only then to the core.
+//! Tracks the host's lease. The lease file is updated before the reconciler acts on a renewal.
 
 use std::io;
 use std::time::Duration;
 
-use novacron_agent_core::Host;
+use novacron_agent_core::HostReconciler;
 use novacron_protocol::Millis;
 
 use crate::config::Config;
-use crate::guard::Guard;
-use crate::lease_file::{GuardedVm, LeaseFile};
+use crate::guard::FencerHandle;
+use crate::lease_file::{ProtectedVm, LeaseFile};
 
-/// Keeps the guard informed.
+/// Keeps the fencer's lease file up to date.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
     file: LeaseFile,
-    /// `None` where guests have no processes that could outlive the agent.
-    guard: Option<Guard>,
-    /// What the file says.
-    answered: Option<Duration>,
-    guarded: Vec<GuardedVm>,
-    /// Whether the last answer could be taken.
-    is_well: bool,
+    /// `None` for simulated guests, which have no processes to fence.
+    fencer: Option<FencerHandle>,
+    /// Send time of the latest acknowledged heartbeat.
+    renewed_at: Option<Duration>,
+    protected: Vec<ProtectedVm>,
+    /// Whether the last renewal succeeded.
+    is_renewed: bool,
 }
 
 impl LeaseHolder {
-    /// `has_guests`: whether the hypervisor runs real ones.
+    /// Loads the lease file. `has_guests` is true if the hypervisor runs real guest processes.
     pub(super) fn open(config: &Config, has_guests: bool) -> io::Result<Self> {
         let file = LeaseFile::open(&config.data_dir)?;
-        let held = file.read()?;
-        let guard = || Guard::new(&config.data_dir, config.guard_program.clone());
+        let record = file.read()?;
+        let fencer = || FencerHandle::new(&config.data_dir, config.fencer_program.clone());
         Ok(Self {
-            answered: held.answered(),
-            guarded: held.guarded,
-            guard: has_guests.then(guard),
+            renewed_at: record.renewed_at(),
+            protected: record.protected,
+            fencer: has_guests.then(fencer),
             file,
-            is_well: true,
+            is_renewed: true,
         })
     }
 
-    /// When the newest heartbeat was sent that a leader answered, as far as known since the boot.
-    pub(super) fn answered(&self) -> Option<Duration> {
-        self.answered
+    /// Returns the send time of the latest heartbeat acknowledged since boot.
+    pub(super) fn renewed_at(&self) -> Option<Duration> {
+        self.renewed_at
     }
 
-    /// Has the guard know which VMs need a lease.
-    pub(super) fn guard(&mut self, core: &Host) -> io::Result<()> {
-        let guarded = core.guarded().map(|(vm, since)| GuardedVm {
+    /// Writes the list of VMs that need a lease, if it changed.
+    pub(super) fn sync_protected(&mut self, core: &HostReconciler) -> io::Result<()> {
+        let protected = core.protected().map(|(vm, since)| ProtectedVm {
             id: vm.id,
             name: vm.name.clone(),
             since: since.map(Millis::from),
         });
-        let guarded: Vec<GuardedVm> = guarded.collect();
-        if guarded != self.guarded {
-            self.file.write(self.answered, guarded.clone())?;
-            self.guarded = guarded;
+        let protected: Vec<ProtectedVm> = protected.collect();
+        if protected != self.protected {
+            self.file.write(self.renewed_at, protected.clone())?;
+            self.protected = protected;
         }
         Ok(())
     }
 
-    /// Takes the answer to the heartbeat that was sent at `sent`; tells whether it is a lease. Without
-    /// a guard it is none: nobody would end the VMs if this agent hung.
+    /// Renews the lease from the heartbeat sent at `sent`, and returns whether that succeeded.
+    /// Renewal requires a running fencer, which stops the VMs if the agent hangs.
     pub(super) fn renew(&mut self, sent: Duration) -> bool {
-        let renewed = self.guard.as_mut().map_or(Ok(true), Guard::is_there).and_then(|is_there| {
-            if is_there {
-                self.answered = self.answered.max(Some(sent));
-                if !self.guarded.is_empty() {
-                    self.file.write(self.answered, self.guarded.clone())?;
+        let renewed = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running).and_then(|is_running| {
+            if is_running {
+                self.renewed_at = self.renewed_at.max(Some(sent));
+                if !self.protected.is_empty() {
+                    self.file.write(self.renewed_at, self.protected.clone())?;
                 }
             }
-            Ok(is_there)
+            Ok(is_running)
         });
-        let was_well = std::mem::replace(&mut self.is_well, matches!(renewed, Ok(true)));
+        let was_renewed = std::mem::replace(&mut self.is_renewed, matches!(renewed, Ok(true)));
         match renewed {
-            Err(error) if was_well => tracing::error!(%error, "cannot take a lease"),
-            Ok(false) if was_well => {
-                tracing::warn!("no guard runs: VMs that need a lease wait for one");
+            Err(error) if was_renewed => tracing::error!(%error, "cannot renew lease"),
+            Ok(false) if was_renewed => {
+                tracing::warn!("the fencer is not running; VMs that need a lease will not start");
             }
             _ => {}
         }
-        self.is_well
+        self.is_renewed
     }
 }

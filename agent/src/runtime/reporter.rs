@@ -1,97 +1,95 @@
-//! What the leader was told, and what it must be told next.
+//! Reports this host's inventory, VM states and replicas to the leader.
 //!
-//! A leader that is new, or whose session is, gets inventory and report whole; after that only what
-//! changed. What does not fit the session's queue stays due and is tried again each turn. A report has all
-//! VMs, so the more there are, the longer it rests after one: a host that boots a thousand would else tell
-//! each of three thousand changes with the state of all.
+//! A new leader or session receives all three; afterwards each is sent only when it changes. A
+//! message that does not fit the send queue is retried on the next iteration. A report lists every
+//! VM, so reports are rate-limited in proportion to the number of VMs.
 
 use std::future::pending;
 use std::time::Duration;
 
-use novacron_agent_core::Host;
+use novacron_agent_core::HostReconciler;
 use novacron_agent_core::leadership::Leadership;
 use novacron_protocol::host::HostInventory;
 use novacron_protocol::replica::ObservedReplica;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::agent::{FromAgent, Heartbeat, Report};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport};
 use novacron_protocol::{MemberId, Term};
 use novacron_transport::{Session, SessionError};
 use tokio::time::{Instant, sleep_until};
 
 use crate::uplink::Uplink;
 
-/// Talks to the leader.
+/// Sends reports and heartbeats to the current leader.
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
     leadership: Leadership,
-    told: Option<Told>,
+    reported: Option<ReportedState>,
 }
 
-/// What one leader, in one term and on one session, has heard.
+/// The state last sent to the leader in one term and session.
 #[derive(Debug)]
-struct Told {
+struct ReportedState {
     term: Term,
     session_id: u64,
     inventory: Option<HostInventory>,
-    report: Option<Report>,
+    report: Option<HostReport>,
     replicas: Option<Vec<ObservedReplica>>,
-    /// The core's report version that was looked at last.
+    /// The reconciler's report version when it was last checked.
     version: Option<u64>,
-    /// Before this no further report goes out.
-    rests_until: Instant,
-    /// Whether there may be news for it then.
+    /// Earliest time for the next report.
+    next_report_at: Instant,
+    /// Whether a change is waiting for that time.
     is_due: bool,
 }
 
-/// A host with ten VMs tells everything within a millisecond, one with a thousand within a tenth of a
-/// second.
-const REST_PER_VM: Duration = Duration::from_micros(100);
+/// Minimum report interval per VM: 1 ms for ten VMs, 100 ms for a thousand.
+const DELAY_PER_VM: Duration = Duration::from_micros(100);
 
 impl Reporter {
-    /// Takes a member's word on who leads; tells whether that is news.
+    /// Records a member's leadership announcement and returns whether the leader or term changed.
     pub(super) fn handle_leadership(&mut self, term: Term, leader: Option<MemberId>) -> bool {
-        self.leadership.handle_word(term, leader)
+        self.leadership.handle_announcement(term, leader)
     }
 
     pub(super) fn leader(&self) -> Option<MemberId> {
         self.leadership.leader()
     }
 
-    /// Tells the leader what it has not heard.
-    pub(super) fn tell(
+    /// Sends the leader any state that changed since the last call.
+    pub(super) fn send_changes(
         &mut self,
         uplink: &Uplink,
-        core: &Host,
+        core: &HostReconciler,
         inventory: Option<&HostInventory>,
         replicas: &[ObservedReplica],
-    ) -> Hearing {
+    ) -> LeaderSession {
         let Some(session) = self.session(uplink) else {
-            self.told = None;
-            return Hearing::Nobody;
+            self.reported = None;
+            return LeaderSession::Disconnected;
         };
         let (term, session_id) = (self.leadership.term(), session.stable_id());
-        let same = |told: &Told| told.term == term && told.session_id == session_id;
-        let (told, hearing) = match self.told.take().filter(same) {
-            Some(told) => (self.told.insert(told), Hearing::Same),
-            None => (self.told.insert(Told::nothing(term, session_id)), Hearing::New),
+        let same = |reported: &ReportedState| reported.term == term && reported.session_id == session_id;
+        let (reported, status) = match self.reported.take().filter(same) {
+            Some(reported) => (self.reported.insert(reported), LeaderSession::Same),
+            None => (self.reported.insert(ReportedState::new(term, session_id)), LeaderSession::New),
         };
-        told.tell_inventory(&session, inventory);
-        told.tell_report(&session, core);
-        told.tell_replicas(&session, replicas);
-        hearing
+        reported.send_inventory(&session, inventory);
+        reported.send_report(&session, core);
+        reported.send_replicas(&session, replicas);
+        status
     }
 
-    /// Tells the leader that the host is there.
-    pub(super) fn beat(&mut self, uplink: &Uplink, heartbeat: Heartbeat) {
+    /// Sends a heartbeat to the leader, if connected.
+    pub(super) fn send_heartbeat(&mut self, uplink: &Uplink, heartbeat: Heartbeat) {
         if let Some(session) = self.session(uplink) {
-            sent(&session, Class::Lease, &FromAgent::Heartbeat(heartbeat));
+            sent(&session, TrafficClass::Lease, &FromAgent::Heartbeat(heartbeat));
         }
     }
 
-    /// Comes back when a report that had to wait can be told.
-    pub(super) async fn rested(&self) {
-        match self.told.as_ref().filter(|told| told.is_due) {
-            Some(told) => sleep_until(told.rests_until).await,
+    /// Completes when a rate-limited report may be sent.
+    pub(super) async fn report_due(&self) {
+        match self.reported.as_ref().filter(|reported| reported.is_due) {
+            Some(reported) => sleep_until(reported.next_report_at).await,
             None => pending().await,
         }
     }
@@ -101,54 +99,54 @@ impl Reporter {
     }
 }
 
-/// Who heard the reporter.
+/// State of the session to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hearing {
-    Nobody,
-    /// A leader that had heard nothing yet.
+pub(super) enum LeaderSession {
+    Disconnected,
+    /// The leader, term or session has changed.
     New,
     Same,
 }
 
-impl Told {
-    fn nothing(term: Term, session_id: u64) -> Self {
-        let rests_until = Instant::now();
+impl ReportedState {
+    fn new(term: Term, session_id: u64) -> Self {
+        let next_report_at = Instant::now();
         let (inventory, report, version, replicas) = (None, None, None, None);
-        Self { term, session_id, inventory, report, replicas, version, rests_until, is_due: false }
+        Self { term, session_id, inventory, report, replicas, version, next_report_at, is_due: false }
     }
 
-    fn tell_inventory(&mut self, session: &Session, inventory: Option<&HostInventory>) {
+    fn send_inventory(&mut self, session: &Session, inventory: Option<&HostInventory>) {
         if let Some(inventory) =
             inventory.filter(|inventory| self.inventory.as_ref() != Some(inventory))
-            && sent(session, Class::Command, &FromAgent::Inventory(inventory.clone()))
+            && sent(session, TrafficClass::Command, &FromAgent::Inventory(inventory.clone()))
         {
             self.inventory = Some(inventory.clone());
         }
     }
 
-    fn tell_replicas(&mut self, session: &Session, replicas: &[ObservedReplica]) {
+    fn send_replicas(&mut self, session: &Session, replicas: &[ObservedReplica]) {
         if self.replicas.as_deref() != Some(replicas)
-            && sent(session, Class::Command, &FromAgent::Replicas(replicas.to_vec()))
+            && sent(session, TrafficClass::Command, &FromAgent::Replicas(replicas.to_vec()))
         {
             self.replicas = Some(replicas.to_vec());
         }
     }
 
-    fn tell_report(&mut self, session: &Session, core: &Host) {
+    fn send_report(&mut self, session: &Session, core: &HostReconciler) {
         let now = Instant::now();
-        let is_news = self.version != Some(core.report_version());
-        self.is_due = is_news && now < self.rests_until;
-        if !is_news || self.is_due {
+        let has_changed = self.version != Some(core.report_version());
+        self.is_due = has_changed && now < self.next_report_at;
+        if !has_changed || self.is_due {
             return;
         }
-        let news = core.report().filter(|report| self.report.as_ref() != Some(report));
-        if let Some(message) = news.map(FromAgent::Report) {
-            if !sent(session, Class::Command, &message) {
+        let changed = core.report().filter(|report| self.report.as_ref() != Some(report));
+        if let Some(message) = changed.map(FromAgent::Report) {
+            if !sent(session, TrafficClass::Command, &message) {
                 return;
             }
             if let FromAgent::Report(report) = message {
                 let vms = u32::try_from(report.vms.len()).unwrap_or(u32::MAX);
-                self.rests_until = now + REST_PER_VM.saturating_mul(vms);
+                self.next_report_at = now + DELAY_PER_VM.saturating_mul(vms);
                 self.report = Some(report);
             }
         }
@@ -156,15 +154,15 @@ impl Told {
     }
 }
 
-fn sent(session: &Session, class: Class, message: &FromAgent) -> bool {
+fn sent(session: &Session, class: TrafficClass, message: &FromAgent) -> bool {
     match session.try_send(class, message) {
         Ok(()) => true,
         Err(SessionError::TooLong(detail)) => {
-            tracing::error!(detail, "a message to the leader does not fit");
+            tracing::error!(detail, "message to the leader exceeds the size limit");
             true
         }
         Err(error) => {
-            tracing::debug!(%error, %class, "the leader was not told");
+            tracing::debug!(%error, %class, "cannot send message to the leader");
             false
         }
     }

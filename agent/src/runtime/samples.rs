@@ -1,43 +1,42 @@
-//! The way of samples to the member that takes them.
+//! Sends metrics samples to a control-plane member.
 
 use std::time::{Duration, Instant};
 
 use novacron_hde::telemetry::BatchEncoder;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::FromAgent;
-use novacron_protocol::wire::telemetry::Batch;
+use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_transport::{Session, sample_due};
 
-/// Sends batches as differences to those that went over the same session before.
+/// Delta-encodes each batch against earlier ones on the same session.
 #[derive(Debug, Default)]
 pub(super) struct SampleSender {
-    /// The session that the encoder is in step with, by its id.
+    /// The encoder and the id of the session that it belongs to.
     encoder: Option<(u64, BatchEncoder)>,
 }
 
 impl SampleSender {
-    /// Sends a batch that the next one replaces after `interval`, or drops it when the session has no
-    /// room: a member that is told late has more use for the next one.
-    pub(super) fn send(&mut self, session: &Session, interval: Duration, batch: Batch) {
+    /// Sends a batch, or drops it if the queue is full, since a newer one follows after `interval`.
+    pub(super) fn send(&mut self, session: &Session, interval: Duration, batch: SampleBatch) {
         let message = self.message(session, batch);
         let due = Instant::now() + sample_due(interval, session.stats().rtt);
-        if let Err(error) = session.try_send_by(Class::Telemetry, &message, Some(due)) {
+        if let Err(error) = session.try_send_by(TrafficClass::Telemetry, &message, Some(due)) {
             tracing::debug!(%error, "a telemetry batch was dropped");
             if let Some((_, encoder)) = &mut self.encoder {
-                encoder.renew();
+                encoder.force_keyframe();
             }
         }
     }
 
-    fn message(&mut self, session: &Session, batch: Batch) -> FromAgent {
+    fn message(&mut self, session: &Session, batch: SampleBatch) -> FromAgent {
         let same = |(id, _): &(u64, BatchEncoder)| *id == session.stable_id();
-        let kept = self.encoder.take().filter(same);
+        let current = self.encoder.take().filter(same);
         let fresh = || (session.stable_id(), BatchEncoder::default());
-        let (_, encoder) = self.encoder.insert(kept.unwrap_or_else(fresh));
+        let (_, encoder) = self.encoder.insert(current.unwrap_or_else(fresh));
         match encoder.encode(&batch) {
-            Ok(message) => FromAgent::CodedTelemetry(message),
+            Ok(message) => FromAgent::CompressedTelemetry(message),
             Err(error) => {
-                tracing::error!(%error, "a batch of samples has no coded form");
+                tracing::error!(%error, "cannot encode telemetry batch");
                 FromAgent::Telemetry(batch)
             }
         }

@@ -1,10 +1,10 @@
-//! A CD of a few small files, all in its root directory.
+//! Writes a minimal ISO 9660 image with a few files in its root directory.
 //!
-//! ISO 9660 (ECMA-119) with Joliet names beside the short ones: Linux, BSD and Windows show the
-//! names as they were given. Section numbers are those of ECMA-119.
+//! Joliet names accompany the short ones, so Linux, BSD and Windows show the original file names.
+//! Section numbers refer to ECMA-119.
 
 const SECTOR: usize = 2048;
-/// 16 sectors are left to the system; then come the two descriptors and their end.
+/// The volume descriptors start after the 16-sector system area.
 const PRIMARY: usize = 16;
 const JOLIET: usize = 17;
 const END: usize = 18;
@@ -14,12 +14,12 @@ const JOLIET_PATHS: usize = 21;
 const PRIMARY_ROOT: usize = 23;
 const JOLIET_ROOT: usize = 24;
 const FILES: usize = 25;
-/// Bytes of a table with the root alone.
+/// Size of a path table that lists only the root directory.
 const PATH_TABLE_LEN: u32 = 10;
 
-/// How names are written.
+/// Encoding of file and volume names.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Names {
+enum NameEncoding {
     /// Eight capital letters, digits and `_`, a dot, and a version.
     Short,
     /// UCS-2, big-endian.
@@ -39,16 +39,16 @@ pub(super) fn image(volume: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut put = |sector: usize, bytes: &[u8]| {
         image[sector * SECTOR..][..bytes.len()].copy_from_slice(bytes);
     };
-    put(PRIMARY, &descriptor(volume, Names::Short, end));
-    put(JOLIET, &descriptor(volume, Names::Joliet, end));
+    put(PRIMARY, &descriptor(volume, NameEncoding::Short, end));
+    put(JOLIET, &descriptor(volume, NameEncoding::Joliet, end));
     put(END, b"\xffCD001\x01");
     for (paths, root) in [(PRIMARY_PATHS, PRIMARY_ROOT), (JOLIET_PATHS, JOLIET_ROOT)] {
         let root = root as u32;
         put(paths, &[&[1, 0][..], &root.to_le_bytes(), &[1, 0, 0, 0]].concat());
         put(paths + 1, &[&[1, 0][..], &root.to_be_bytes(), &[0, 1, 0, 0]].concat());
     }
-    put(PRIMARY_ROOT, &directory(PRIMARY_ROOT, Names::Short, &extents));
-    put(JOLIET_ROOT, &directory(JOLIET_ROOT, Names::Joliet, &extents));
+    put(PRIMARY_ROOT, &directory(PRIMARY_ROOT, NameEncoding::Short, &extents));
+    put(JOLIET_ROOT, &directory(JOLIET_ROOT, NameEncoding::Joliet, &extents));
     for ((_, at, _), (_, content)) in extents.iter().zip(files) {
         put(*at, content);
     }
@@ -56,10 +56,10 @@ pub(super) fn image(volume: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 /// A volume descriptor (8.4, and 8.5 with Joliet's escape sequence).
-fn descriptor(volume: &str, names: Names, sectors: usize) -> Vec<u8> {
+fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
     let (kind, paths, root) = match names {
-        Names::Short => (1, PRIMARY_PATHS, PRIMARY_ROOT),
-        Names::Joliet => (2, JOLIET_PATHS, JOLIET_ROOT),
+        NameEncoding::Short => (1, PRIMARY_PATHS, PRIMARY_ROOT),
+        NameEncoding::Joliet => (2, JOLIET_PATHS, JOLIET_ROOT),
     };
     let mut bytes = vec![kind];
     bytes.extend(b"CD001\x01\0");
@@ -68,7 +68,7 @@ fn descriptor(volume: &str, names: Names, sectors: usize) -> Vec<u8> {
     bytes.extend([0; 8]);
     bytes.extend(both_u32(sectors));
     let mut escapes = [0; 32];
-    if names == Names::Joliet {
+    if names == NameEncoding::Joliet {
         escapes[..3].copy_from_slice(b"%/E");
     }
     bytes.extend(escapes);
@@ -80,9 +80,9 @@ fn descriptor(volume: &str, names: Names, sectors: usize) -> Vec<u8> {
     bytes.extend((paths as u32 + 1).to_be_bytes());
     bytes.extend([0; 4]);
     bytes.extend(record(&[0], root, SECTOR, Flags::Directory));
-    // Set, publisher, preparer and application; then three names of files that are not there.
+    // Blank volume set, publisher, preparer and application ids, and three unused file ids.
     bytes.extend(padded("", names, 4 * 128 + 3 * 37));
-    // Four dates that nobody set (8.4.26.1).
+    // Four unspecified dates (8.4.26.1).
     for _ in 0..4 {
         bytes.extend(b"0000000000000000\0");
     }
@@ -90,8 +90,8 @@ fn descriptor(volume: &str, names: Names, sectors: usize) -> Vec<u8> {
     bytes
 }
 
-/// The root directory: itself, its parent, which is itself again, and the files.
-fn directory(at: usize, names: Names, files: &[(&str, usize, usize)]) -> Vec<u8> {
+/// Returns the root directory's records: `.`, `..` and the files.
+fn directory(at: usize, names: NameEncoding, files: &[(&str, usize, usize)]) -> Vec<u8> {
     let mut bytes = record(&[0], at, SECTOR, Flags::Directory);
     bytes.extend(record(&[1], at, SECTOR, Flags::Directory));
     for (name, extent, len) in files {
@@ -111,7 +111,7 @@ fn record(identifier: &[u8], extent: usize, len: usize, flags: Flags) -> Vec<u8>
     let mut bytes = vec![0, 0];
     bytes.extend(both_u32(extent));
     bytes.extend(both_u32(len));
-    // A date that nobody set.
+    // An unspecified recording date.
     bytes.extend([0; 7]);
     bytes.extend([flags as u8, 0, 0]);
     bytes.extend(both_u16(1));
@@ -124,10 +124,10 @@ fn record(identifier: &[u8], extent: usize, len: usize, flags: Flags) -> Vec<u8>
     bytes
 }
 
-fn identifier(name: &str, names: Names) -> Vec<u8> {
+fn identifier(name: &str, names: NameEncoding) -> Vec<u8> {
     match names {
-        Names::Joliet => name.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-        Names::Short => {
+        NameEncoding::Joliet => name.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        NameEncoding::Short => {
             let plain =
                 |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
             let short: String = name.chars().take(8).map(plain).collect();
@@ -137,15 +137,15 @@ fn identifier(name: &str, names: Names) -> Vec<u8> {
 }
 
 /// Text in a field of `len` bytes, filled with spaces.
-fn padded(text: &str, names: Names, len: usize) -> Vec<u8> {
+fn padded(text: &str, names: NameEncoding, len: usize) -> Vec<u8> {
     let mut bytes = match names {
-        Names::Short => text.as_bytes().to_vec(),
-        Names::Joliet => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        NameEncoding::Short => text.as_bytes().to_vec(),
+        NameEncoding::Joliet => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
     };
     while bytes.len() < len {
         match names {
-            Names::Short => bytes.push(b' '),
-            Names::Joliet => bytes.extend([0, b' ']),
+            NameEncoding::Short => bytes.push(b' '),
+            NameEncoding::Joliet => bytes.extend([0, b' ']),
         }
     }
     bytes.truncate(len);
@@ -170,7 +170,7 @@ mod tests {
         u32::from_le_bytes(bytes[..4].try_into().unwrap()) as usize
     }
 
-    /// Names and contents, read as a system does that finds its way by the descriptor in `sector`.
+    /// Reads file names and contents through the volume descriptor in `sector`.
     fn read(image: &[u8], sector: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
         let descriptor = &image[sector * SECTOR..][..SECTOR];
         assert_eq!(&descriptor[1..6], b"CD001");

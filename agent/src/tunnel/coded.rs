@@ -1,21 +1,17 @@
-//! Guests on their way: their memory and their disks shrink to a third or less, and most links are slower
-//! than a processor that compresses.
+//! Compressed tunnels for migration memory and disk streams.
 //!
-//! One direction is coded by HDE, which weighs link and processor against each other; what comes back is
-//! only a few answers. Of a guest that was on the other host before, pages that are still there are named first:
-//!
-//! ```text
-//! hypervisor ──> Intake: Scribe, Abridger ──> Sender ──> link ──> Receiver ──> Outlet: Restorer ──> hypervisor
-//! ```
+//! Guest data typically shrinks to a third or less, and most links are slower than compression. HDE
+//! compresses the outbound direction at a level adapted to the link and CPU; the few replies are
+//! sent as they are. Pages in the destination's migration cache are first replaced by references.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-use novacron_hde::delta::{Abridger, Index};
-use novacron_hde::{Checks, Coded, Job, Link, Options, Piece, Receiver, Sender};
-use novacron_protocol::wire::Class;
+use novacron_hde::delta::{Deduplicator, ChunkIndex};
+use novacron_hde::{IntegrityMode, EncodedBlock, EncodeJob, LinkEstimate, EncoderOptions, DecodedPiece, StreamDecoder, StreamEncoder};
+use novacron_protocol::wire::TrafficClass;
 use novacron_transport::{Channel, ChannelReader, ChannelWriter, Session};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
@@ -23,121 +19,121 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::outlet::Outlet;
-use super::{PIECE_BYTES, carry_in, carry_out};
-use crate::migration::{Keepsake, Scribe};
+use super::outlet::SocketSink;
+use super::{PIECE_BYTES, forward_in, forward_out};
+use crate::migration::{CacheEntry, CacheWriter};
 
-/// What a compressor may take: zstd 9 at most, for the guests that stay want the processor too.
+/// Compressor memory limit. It allows at most zstd level 9, leaving CPU time for other guests.
 const COMPRESSOR_BYTES: usize = 16 << 20;
-/// Reads in a row before something is coded.
+/// Maximum consecutive reads before a block is compressed.
 const READS_MAX: usize = 8;
-/// Room for many reads, which bring little each when the hypervisor is no faster than this.
-const ROOM_BYTES: usize = 1 << 20;
-/// Before the link is looked at again, which has enough to do; sooner when half of that is done.
+/// Read buffer size, shared by many small reads.
+const READ_BUFFER_BYTES: usize = 1 << 20;
+/// Maximum wait before checking a busy link again.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Compressing less takes no longer than having another thread do it.
+/// Blocks up to this size are processed inline, which is faster than a thread handoff.
 const QUICK_BYTES: usize = 16 << 10;
-/// How much of a stream may be on its way before the hypervisor there has taken in what came before, beside what it takes
-/// in during a round trip.
+/// Base flow-control window: bytes sent but not yet consumed by the destination's QEMU. One round
+/// trip at [`AHEAD_BYTES_PER_S`] is added.
 const AHEAD_BYTES: u64 = 4 << 20;
 const AHEAD_BYTES_PER_S: f64 = 256e6;
-/// How much of a guest's memory may wait here for the link, in its time. The hypervisor takes that for sent when it decides
-/// to halt the guest, which then stands still for it. Less would let the link run dry while processors are busy.
+/// Limit on memory data queued here, in link time. QEMU counts queued data as sent, so it adds to
+/// downtime. A lower limit would starve the link while CPUs are busy.
 const BACKLOG: Duration = Duration::from_millis(300);
-/// Shorter blocks would hardly shrink.
+/// Minimum backlog, because smaller blocks compress poorly.
 const BACKLOG_BYTES_MIN: usize = 256 << 10;
-/// How much faster the link is taken for with each look that finds it idle, up to 10 Gbyte/s.
+/// Factor by which the link speed estimate grows each time the link is found idle.
 const GROWTH: f64 = 1.25;
 const BYTES_PER_S_MAX: f64 = 1e10;
 
-/// What is known of a guest beyond its stream.
+/// Deduplication and flow-control state of one outgoing stream.
 #[derive(Debug, Default)]
-pub(crate) struct Past {
-    /// Its pages that the other host has from before. The other end needs them to [`receive`].
-    pub(crate) known: Option<Arc<Index>>,
-    /// Takes down the stream, for when the guest comes back.
-    pub(crate) scribe: Option<Scribe>,
-    /// How many bytes of the stream the hypervisor there has taken in, where that bounds what is sent ahead.
-    pub(crate) taken: Option<watch::Receiver<u64>>,
+pub(crate) struct StreamContext {
+    /// Index of the pages in the destination's migration cache.
+    pub(crate) known: Option<Arc<ChunkIndex>>,
+    /// Records the stream in this host's migration cache.
+    pub(crate) cache_writer: Option<CacheWriter>,
+    /// Bytes consumed by the destination's QEMU, if the stream is flow-controlled.
+    pub(crate) consumed: Option<watch::Receiver<u64>>,
 }
 
-/// Carries bytes both ways, until both have ended or one has broken, those to the other machine coded: it
-/// has to [`receive`] them. It may have yet to agree, and to say so by `from_there`.
+/// Forwards both directions, compressing the outbound one for [`receive`]. Sending starts
+/// immediately; `from_remote` resolves once the peer accepts the channel.
 pub(crate) async fn send(
     local: UnixStream,
-    to_there: ChannelWriter,
-    from_there: impl Future<Output = io::Result<ChannelReader>>,
+    to_remote: ChannelWriter,
+    from_remote: impl Future<Output = io::Result<ChannelReader>>,
     session: &Session,
-    past: Past,
+    context: StreamContext,
 ) -> io::Result<()> {
-    let (from_here, to_here) = local.into_split();
-    let intake = Intake::new(from_here, past, session.clone());
-    let inwards = async { carry_in(from_there.await?, to_here).await };
-    tokio::try_join!(code(intake, to_there, session), inwards).map(drop)
+    let (from_local, to_local) = local.into_split();
+    let reader = StreamReader::new(from_local, context, session.clone());
+    let inwards = async { forward_in(from_remote.await?, to_local).await };
+    tokio::try_join!(compress(reader, to_remote, session), inwards).map(drop)
 }
 
-/// The other end of [`send`]. Fails with [`io::ErrorKind::InvalidData`] when what the sender refers to is not
-/// what `keepsake` has. Counts in `taken` what went into `local`.
+/// The destination end of [`send`]. Counts the bytes written to `local` in `consumed`. Fails with
+/// [`io::ErrorKind::InvalidData`] if a page reference does not match `cache_entry`.
 pub(crate) async fn receive(
     local: UnixStream,
     remote: Channel,
-    keepsake: Option<Keepsake>,
-    taken: watch::Sender<u64>,
+    cache_entry: Option<CacheEntry>,
+    consumed: watch::Sender<u64>,
 ) -> io::Result<()> {
-    let (from_here, to_here) = local.into_split();
-    let (from_there, to_there) = remote.split();
-    let outlet = Outlet::new(to_here, keepsake, taken);
-    tokio::try_join!(carry_out(from_here, to_there), expand(from_there, outlet)).map(drop)
+    let (from_local, to_local) = local.into_split();
+    let (from_remote, to_remote) = remote.split();
+    let sink = SocketSink::new(to_local, cache_entry, consumed);
+    tokio::try_join!(forward_out(from_local, to_remote), decompress(from_remote, sink)).map(drop)
 }
 
-async fn code(mut intake: Intake, mut there: ChannelWriter, session: &Session) -> io::Result<()> {
-    let options = Options { compressor_bytes_max: COMPRESSOR_BYTES, ..Options::default() };
-    let mut sender = Sender::new(Checks::PerBlock, options);
-    let mut pace = Pace::default();
-    there.write(sender.preamble()).await.map_err(io::Error::other)?;
+async fn compress(mut reader: StreamReader, mut remote: ChannelWriter, session: &Session) -> io::Result<()> {
+    let options = EncoderOptions { compressor_bytes_max: COMPRESSOR_BYTES, ..EncoderOptions::default() };
+    let mut sender = StreamEncoder::new(IntegrityMode::PerBlock, options);
+    let mut rate = RateEstimate::default();
+    remote.write(sender.preamble()).await.map_err(io::Error::other)?;
     while !sender.is_ended() {
-        let room_bytes = pace.backlog_bytes_max().saturating_sub(there.queued_bytes());
-        intake.fill(&mut sender, room_bytes).await?;
-        let link = pace.link(session, &there);
+        let backlog_bytes = rate.backlog_bytes_max().saturating_sub(remote.queued_bytes());
+        reader.fill(&mut sender, backlog_bytes).await?;
+        let link = rate.link(session, &remote);
         let Some(job) = sender.poll_job(link) else {
-            let _ = timeout(PAUSE, there.drained(link.queued_bytes / 2)).await;
+            let _ = timeout(PAUSE, remote.drained(link.queued_bytes / 2)).await;
             continue;
         };
         let (coded, took) = run(job).await?;
-        for part in sender.handle_coded(coded, took) {
-            there.write(part).await.map_err(io::Error::other)?;
+        for part in sender.handle_encoded(coded, took) {
+            remote.write(part).await.map_err(io::Error::other)?;
         }
     }
-    session.count_compressed(intake.content_bytes, sender.stats().wire_bytes);
-    there.finish();
+    session.count_compressed(reader.content_bytes, sender.stats().wire_bytes);
+    remote.finish();
     Ok(())
 }
 
-/// What comes from the hypervisor here, as it is to be coded.
-struct Intake {
-    here: OwnedReadHalf,
-    /// Where the next content goes.
-    room: BytesMut,
-    abridger: Option<Abridger>,
-    scribe: Option<Scribe>,
-    taken: Option<watch::Receiver<u64>>,
+/// Reads a stream from the local QEMU and prepares it for compression.
+struct StreamReader {
+    local: OwnedReadHalf,
+    /// Buffer for the next read.
+    buffer: BytesMut,
+    deduplicator: Option<Deduplicator>,
+    cache_writer: Option<CacheWriter>,
+    consumed: Option<watch::Receiver<u64>>,
     session: Session,
     content_bytes: u64,
 }
 
-impl Intake {
-    fn new(here: OwnedReadHalf, past: Past, session: Session) -> Self {
-        let abridger = past.known.map(Abridger::new);
-        let Past { scribe, taken, .. } = past;
-        let room = BytesMut::new();
-        Self { here, room, abridger, scribe, taken, session, content_bytes: 0 }
+impl StreamReader {
+    fn new(local: OwnedReadHalf, context: StreamContext, session: Session) -> Self {
+        let deduplicator = context.known.map(Deduplicator::new);
+        let StreamContext { cache_writer, consumed, .. } = context;
+        let buffer = BytesMut::new();
+        Self { local, buffer, deduplicator, cache_writer, consumed, session, content_bytes: 0 }
     }
 
-    /// Whether the hypervisor there has yet to take in more than it should: the guest stands still for the last of it,
-    /// and pages that are only named are so short that the link alone would hold all of them.
+    /// Whether the flow-control window is exhausted. Page references are so small that the link
+    /// alone would not limit the destination's backlog, which adds to downtime.
     fn is_ahead(&self) -> bool {
-        let Some(taken) = &self.taken else { return false };
-        let ahead = self.content_bytes.saturating_sub(*taken.borrow());
+        let Some(consumed) = &self.consumed else { return false };
+        let ahead = self.content_bytes.saturating_sub(*consumed.borrow());
         ahead > AHEAD_BYTES && ahead > self.ahead_max()
     }
 
@@ -145,48 +141,50 @@ impl Intake {
         AHEAD_BYTES + (self.session.stats().rtt.as_secs_f64() * AHEAD_BYTES_PER_S) as u64
     }
 
-    async fn await_taken(&mut self) {
+    async fn await_consumed(&mut self) {
         let (content_bytes, ahead_max) = (self.content_bytes, self.ahead_max());
-        if let Some(taken) = &mut self.taken {
-            // When nobody tells any more, the stream itself ends soon.
-            let _ = taken.wait_for(|taken| content_bytes.saturating_sub(*taken) <= ahead_max).await;
+        if let Some(consumed) = &mut self.consumed {
+            // If the reports stop, the stream itself is about to end.
+            let _ = consumed.wait_for(|consumed| content_bytes.saturating_sub(*consumed) <= ahead_max).await;
         }
     }
 
-    /// Takes what is there, of memory until `room_bytes` wait for coding; waits only when there is nothing to code.
-    async fn fill(&mut self, sender: &mut Sender, room_bytes: usize) -> io::Result<()> {
+    /// Reads available data into `sender`, up to `backlog_bytes` for memory streams. Waits only if
+    /// `sender` is empty.
+    async fn fill(&mut self, sender: &mut StreamEncoder, backlog_bytes: usize) -> io::Result<()> {
         for _ in 0..READS_MAX {
-            let is_backlog = self.taken.is_some() && sender.pending_bytes() >= room_bytes;
-            // What was kept back may come along with what is read.
-            if is_backlog || sender.wants() < 2 * PIECE_BYTES {
+            let is_backlog = self.consumed.is_some() && sender.pending_bytes() >= backlog_bytes;
+            // Leave space for data that the deduplicator withheld from an earlier read.
+            if is_backlog || sender.input_capacity() < 2 * PIECE_BYTES {
                 break;
             }
             if self.is_ahead() {
                 if !sender.is_empty() {
                     break;
                 }
-                self.await_taken().await;
+                self.await_consumed().await;
             }
-            if sender.is_empty() && self.wait().await? == Waited::InVain {
+            if sender.is_empty() && self.wait().await? == WaitResult::TimedOut {
                 return self.release(sender);
             }
-            // Whoever keeps a piece keeps all of what it was cut from.
-            if self.room.capacity() < PIECE_BYTES / 4 {
-                match &self.scribe {
-                    Some(scribe) => self.room = scribe.buffer(),
-                    None => self.room.reserve(ROOM_BYTES),
+            // Each retained slice keeps its whole buffer alive, so use a buffer up before replacing
+            // it.
+            if self.buffer.capacity() < PIECE_BYTES / 4 {
+                match &self.cache_writer {
+                    Some(cache_writer) => self.buffer = cache_writer.buffer(),
+                    None => self.buffer.reserve(READ_BUFFER_BYTES),
                 }
             }
-            // While this reads, the hypervisor may write more than its socket holds.
-            match self.here.try_read_buf(&mut (&mut self.room).limit(PIECE_BYTES)) {
+            // Limit the read, because QEMU can keep refilling the socket during the call.
+            match self.local.try_read_buf(&mut (&mut self.buffer).limit(PIECE_BYTES)) {
                 Ok(0) => {
                     self.release(sender)?;
                     sender.finish();
                     break;
                 }
                 Ok(_) => {
-                    let content = self.room.split().freeze();
-                    let content = self.pass(content).await?;
+                    let content = self.buffer.split().freeze();
+                    let content = self.deduplicate(content).await?;
                     sender.push(content).map_err(io::Error::other)?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -200,49 +198,50 @@ impl Intake {
         Ok(())
     }
 
-    /// Waits for content: not for long when some was kept back, for the other side may have to answer that.
-    async fn wait(&self) -> io::Result<Waited> {
-        let readable = self.here.readable();
-        let ready = match self.abridger.as_ref().is_some_and(Abridger::holds) {
+    /// Waits for data. Times out quickly if the deduplicator withholds bytes, because the peer may
+    /// need them to reply.
+    async fn wait(&self) -> io::Result<WaitResult> {
+        let readable = self.local.readable();
+        let ready = match self.deduplicator.as_ref().is_some_and(Deduplicator::has_buffered) {
             true => timeout(PAUSE, readable).await,
             false => Ok(readable.await),
         };
-        ready.map_or(Ok(Waited::InVain), |ready| ready.map(|()| Waited::ForContent))
+        ready.map_or(Ok(WaitResult::TimedOut), |ready| ready.map(|()| WaitResult::Readable))
     }
 
-    /// Has `content` taken down, and abridged.
-    async fn pass(&mut self, content: Bytes) -> io::Result<Bytes> {
+    /// Records `content` in the migration cache and deduplicates it.
+    async fn deduplicate(&mut self, content: Bytes) -> io::Result<Bytes> {
         self.content_bytes += content.len() as u64;
-        if let Some(scribe) = &mut self.scribe {
-            scribe.note(&content);
+        if let Some(cache_writer) = &mut self.cache_writer {
+            cache_writer.record(&content);
         }
-        let Some(mut abridger) = self.abridger.take() else { return Ok(content) };
+        let Some(mut deduplicator) = self.deduplicator.take() else { return Ok(content) };
         let is_quick = content.len() <= QUICK_BYTES;
-        let work = move || (abridger.push(&content), abridger);
-        let (abridged, abridger) = match is_quick {
+        let work = move || (deduplicator.push(&content), deduplicator);
+        let (deduplicated, deduplicator) = match is_quick {
             true => work(),
             false => spawn_blocking(work).await.map_err(io::Error::other)?,
         };
-        self.abridger = Some(abridger);
-        Ok(abridged)
+        self.deduplicator = Some(deduplicator);
+        Ok(deduplicated)
     }
 
-    /// Gives what was kept back.
-    fn release(&mut self, sender: &mut Sender) -> io::Result<()> {
-        let kept_back = self.abridger.as_mut().map(Abridger::release).unwrap_or_default();
-        sender.push(kept_back).map_err(io::Error::other)
+    /// Flushes the bytes that the deduplicator withheld.
+    fn release(&mut self, sender: &mut StreamEncoder) -> io::Result<()> {
+        let withheld = self.deduplicator.as_mut().map(Deduplicator::flush).unwrap_or_default();
+        sender.push(withheld).map_err(io::Error::other)
     }
 }
 
-/// What waiting for content came to.
+/// Result of waiting for stream data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Waited {
-    ForContent,
-    InVain,
+enum WaitResult {
+    Readable,
+    TimedOut,
 }
 
-/// Codes a block, in another thread if that takes long; says how long.
-async fn run(job: Job) -> io::Result<(Coded, Duration)> {
+/// Compresses a block, on a blocking thread if it is large, and returns the time taken.
+async fn run(job: EncodeJob) -> io::Result<(EncodedBlock, Duration)> {
     let is_quick = job.content_len() <= QUICK_BYTES || !job.compresses();
     let work = move || {
         let began = Instant::now();
@@ -255,62 +254,62 @@ async fn run(job: Job) -> io::Result<(Coded, Duration)> {
     spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// How fast the link is.
+/// Estimate of the link's speed.
 #[derive(Debug, Default)]
-struct Pace {
+struct RateEstimate {
     bytes_per_s: f64,
 }
 
-impl Pace {
+impl RateEstimate {
     fn backlog_bytes_max(&self) -> usize {
         BACKLOG_BYTES_MIN.max((self.bytes_per_s * BACKLOG.as_secs_f64()) as usize)
     }
 
-    /// While nothing waits for the link it is faster than it could show so far.
-    fn link(&mut self, session: &Session, there: &ChannelWriter) -> Link {
+    /// Updates the estimate. An idle link is assumed to be faster than measured.
+    fn link(&mut self, session: &Session, remote: &ChannelWriter) -> LinkEstimate {
         let stats = session.stats();
-        let shown = stats.path_bytes_per_s();
-        self.bytes_per_s = match stats.classes[Class::Migration as usize].queued_bytes {
-            0 => (self.bytes_per_s * GROWTH).clamp(shown, BYTES_PER_S_MAX.max(shown)),
-            _ => shown,
+        let measured = stats.path_bytes_per_s();
+        self.bytes_per_s = match stats.classes[TrafficClass::Migration as usize].queued_bytes {
+            0 => (self.bytes_per_s * GROWTH).clamp(measured, BYTES_PER_S_MAX.max(measured)),
+            _ => measured,
         };
-        // What others have waiting is no reason to hold this back: a disk begins with a short talk.
-        Link { bytes_per_s: self.bytes_per_s, queued_bytes: there.queued_bytes() }
+        // Count only this channel's queue, so that other streams do not delay an NBD handshake.
+        LinkEstimate { bytes_per_s: self.bytes_per_s, queued_bytes: remote.queued_bytes() }
     }
 }
 
-async fn expand(mut there: ChannelReader, mut outlet: Outlet) -> io::Result<()> {
-    let mut receiver = Receiver::new(u64::MAX);
-    while let Some(chunk) = outlet.next(&mut there).await? {
+async fn decompress(mut remote: ChannelReader, mut sink: SocketSink) -> io::Result<()> {
+    let mut receiver = StreamDecoder::new(u64::MAX);
+    while let Some(chunk) = sink.next(&mut remote).await? {
         receiver.push(chunk);
         while let Some(piece) = receiver.poll().map_err(io::Error::other)? {
             match piece {
-                Piece::Bytes(bytes) => outlet.put(bytes).await?,
-                Piece::Fill { len, byte } => outlet.fill(len, byte).await?,
-                Piece::Copy { .. } => unreachable!("there is no base, so none is referred to"),
+                DecodedPiece::Bytes(bytes) => sink.put(bytes).await?,
+                DecodedPiece::Fill { len, byte } => sink.fill(len, byte).await?,
+                DecodedPiece::Copy { .. } => unreachable!("a stream without a base has no copy instructions"),
             }
         }
     }
     receiver.finish().map_err(io::Error::other)?;
-    outlet.finish().await
+    sink.finish().await
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::ready;
 
-    use novacron_hde::delta::{PAGE_BYTES, Signature};
-    use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+    use novacron_hde::delta::{PAGE_BYTES, BaseSignature};
+    use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
     use novacron_protocol::{Bitrate, ByteCount, ClusterId, Digest, HostId};
     use novacron_transport::{
-        ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, Incoming, KeyRequest, Peer,
+        ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, KeyRequest, Peer,
     };
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::time::sleep;
     use uuid::Uuid;
 
     use super::*;
-    use crate::migration::{Keepsakes, supplement};
+    use crate::migration::{MigrationCache, supplement};
     use crate::testing::vm_id;
 
     fn host_id(number: u128) -> HostId {
@@ -319,15 +318,15 @@ mod tests {
 
     fn endpoint(authority: &ClusterAuthority, number: u128) -> Endpoint {
         let key = KeyRequest::generate().unwrap();
-        let life = Duration::from_secs(3600);
-        let signed = authority.sign_host(key.csr(), host_id(number), life).unwrap();
+        let validity = Duration::from_secs(3600);
+        let signed = authority.sign_host(key.csr(), host_id(number), validity).unwrap();
         let identity = key.into_identity(&signed, authority.certificate()).unwrap();
         let listen = ([127, 0, 0, 1], 0).into();
         let options = EndpointOptions::default();
         Endpoint::bind(listen, IdentityStore::new(identity), options).unwrap()
     }
 
-    /// As a guest's memory: holes, text, noise.
+    /// Returns data that resembles guest memory: zeros, text and random bytes.
     fn memory() -> Vec<u8> {
         let mut noise = vec![0; 3 << 20];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
@@ -335,7 +334,7 @@ mod tests {
         [vec![0; 9 << 20], text, noise, vec![0; 12_345]].concat()
     }
 
-    /// Two hosts: the first has dialled the second.
+    /// Two connected hosts.
     struct Hosts {
         near: Session,
         far: Session,
@@ -350,41 +349,42 @@ mod tests {
             let other = Some(Peer::Host(host_id(2)));
             let (dialled, accepted) =
                 tokio::join!(near.connect(far.local_addr(), other), far.accept());
-            let Some(Incoming::Session(accepted)) = accepted else { panic!("{accepted:?}") };
+            let Some(IncomingPeer::Session(accepted)) = accepted else { panic!("{accepted:?}") };
             Self { near: dialled.unwrap(), far: accepted, _endpoints: [near, far] }
         }
 
         async fn open_channel(&self) -> (Channel, Channel) {
-            let request = Request::Blob { digest: Digest([0; 32]) };
+            let request = CallRequest::Blob { digest: Digest([0; 32]) };
             let (opened, agreed) =
-                tokio::join!(self.near.open_channel(Class::Migration, &request), async {
+                tokio::join!(self.near.open_channel(TrafficClass::Migration, &request), async {
                     let call = self.far.accept_call().await.unwrap();
-                    call.open_channel(&Response::Done).await.unwrap()
+                    call.open_channel(&CallResponse::Done).await.unwrap()
                 });
             (opened.unwrap().1, agreed)
         }
 
-        /// Sends `stream`; gives what came, how many bytes that took, and how it ended.
+        /// Sends `stream` and returns the received data, the bytes on the wire and the receiver's
+        /// result.
         async fn carry(
             &self,
             stream: &[u8],
-            past: Past,
-            keepsake: Option<Keepsake>,
+            context: StreamContext,
+            cache_entry: Option<CacheEntry>,
         ) -> (Vec<u8>, u64, io::Result<()>) {
             let (opened, agreed) = self.open_channel().await;
-            let (from_there, to_there) = opened.split();
+            let (from_remote, to_remote) = opened.split();
             let ((mut guest, sent), (mut arrived, received)) =
                 (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
             let before = self.near.stats().sent_bytes;
             let mut found = Vec::new();
             let (_, _, received, _) = tokio::join!(
                 async {
-                    // Refused when the other end has given up.
+                    // The write fails if the receiver has aborted.
                     let _ = guest.write_all(stream).await;
                     let _ = guest.shutdown().await;
                 },
-                send(sent, to_there, ready(Ok(from_there)), &self.near, past),
-                receive(received, agreed, keepsake, watch::Sender::default()),
+                send(sent, to_remote, ready(Ok(from_remote)), &self.near, context),
+                receive(received, agreed, cache_entry, watch::Sender::default()),
                 async {
                     arrived.read_to_end(&mut found).await.unwrap();
                     let _ = arrived.shutdown().await;
@@ -395,27 +395,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_arrives_as_it_was_in_fewer_bytes_and_is_answered_at_once() {
+    async fn stream_is_compressed_intact_and_replies_are_not_delayed() {
         let hosts = Hosts::connect().await;
         let (opened, agreed) = hosts.open_channel().await;
         let ((mut guest, sent), (mut arrived, received)) =
             (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let (from_there, to_there) = opened.split();
+        let (from_remote, to_remote) = opened.split();
         let carried = async {
-            let (from_there, past) = (ready(Ok(from_there)), Past::default());
+            let (from_remote, context) = (ready(Ok(from_remote)), StreamContext::default());
             tokio::try_join!(
-                send(sent, to_there, from_there, &hosts.near, past),
+                send(sent, to_remote, from_remote, &hosts.near, context),
                 receive(received, agreed, None, watch::Sender::default())
             )
         };
         let talk = async {
-            // A few bytes, their answer, all of the guest, the end of both ways.
-            let mut said = [0; 5];
+            // Echo a short message, send the memory, then close both directions.
+            let mut echoed = [0; 5];
             guest.write_all(b"hello").await.unwrap();
-            arrived.read_exact(&mut said).await.unwrap();
-            arrived.write_all(&said).await.unwrap();
-            guest.read_exact(&mut said).await.unwrap();
-            assert_eq!(&said, b"hello");
+            arrived.read_exact(&mut echoed).await.unwrap();
+            arrived.write_all(&echoed).await.unwrap();
+            guest.read_exact(&mut echoed).await.unwrap();
+            assert_eq!(&echoed, b"hello");
             let (memory, mut found) = (memory(), Vec::new());
             let (written, read) = tokio::join!(
                 async {
@@ -436,39 +436,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hypervisor_hears_that_the_other_host_does_not_agree() {
+    async fn rejected_channel_closes_the_local_socket() {
         let hosts = Hosts::connect().await;
         let (mut guest, sent) = UnixStream::pair().unwrap();
         guest.write_all(b"hello").await.unwrap();
-        let request = Request::Blob { digest: Digest([0; 32]) };
-        let (to_there, answer) =
-            hosts.near.begin_channel(Class::Migration, &request).await.unwrap();
-        let from_there = async {
-            match answer.await {
-                Ok((Response::Done, reader)) => Ok(reader),
+        let request = CallRequest::Blob { digest: Digest([0; 32]) };
+        let (to_remote, response) =
+            hosts.near.begin_channel(TrafficClass::Migration, &request).await.unwrap();
+        let from_remote = async {
+            match response.await {
+                Ok((CallResponse::Done, reader)) => Ok(reader),
                 other => Err(io::Error::other(format!("{other:?}"))),
             }
         };
         let refused = async {
             let call = hosts.far.accept_call().await.unwrap();
-            call.respond(&Response::Refused(CallRefusal::Busy)).await.unwrap();
+            call.respond(&CallResponse::Rejected(CallRejection::Busy)).await.unwrap();
         };
-        let sending = send(sent, to_there, from_there, &hosts.near, Past::default());
+        let sending = send(sent, to_remote, from_remote, &hosts.near, StreamContext::default());
         let (sent, ()) = tokio::join!(sending, refused);
         assert!(sent.is_err());
         assert_eq!(guest.read(&mut [0; 9]).await.unwrap_or_default(), 0, "its socket is open");
     }
 
     #[tokio::test]
-    async fn little_of_a_guests_memory_waits_for_a_slow_link() {
+    async fn memory_backlog_is_bounded_on_a_slow_link() {
         let hosts = Hosts::connect().await;
         hosts.near.set_rate_max(Some(Bitrate(10_000_000)));
         let (opened, agreed) = hosts.open_channel().await;
         let ((mut guest, sent), (mut arrived, received)) =
             (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let ((from_there, to_there), (taken_tx, taken)) = (opened.split(), watch::channel(0));
-        let past = Past { taken: Some(taken), ..Past::default() };
-        let (mut written, mut come) = (0, vec![0; 3 << 20]);
+        let ((from_remote, to_remote), (consumed_tx, consumed)) = (opened.split(), watch::channel(0));
+        let context = StreamContext { consumed: Some(consumed), ..StreamContext::default() };
+        let (mut written, mut output) = (0, vec![0; 3 << 20]);
         let write = async {
             let (mut noise, mut page) = (blake3::Hasher::new().finalize_xof(), [0; PAGE_BYTES]);
             loop {
@@ -479,17 +479,18 @@ mod tests {
         };
         tokio::select! {
             () = write => unreachable!(),
-            end = send(sent, to_there, ready(Ok(from_there)), &hosts.near, past) => panic!("{end:?}"),
-            end = receive(received, agreed, None, taken_tx) => panic!("{end:?}"),
-            read = arrived.read_exact(&mut come) => read.map(drop).unwrap(),
+            end = send(sent, to_remote, ready(Ok(from_remote)), &hosts.near, context) => panic!("{end:?}"),
+            end = receive(received, agreed, None, consumed_tx) => panic!("{end:?}"),
+            read = arrived.read_exact(&mut output) => read.map(drop).unwrap(),
         }
-        let waiting = written - come.len();
-        assert!(waiting < 2 << 20, "the guest would stand still for {waiting} bytes");
+        let waiting = written - output.len();
+        assert!(waiting < 2 << 20, "{waiting} queued bytes would add to downtime");
     }
 
     const GUEST_PAGES: usize = 2000;
 
-    /// Pages of noise as QEMU sends them. Of each `changed`th the guest has written to one byte.
+    /// Returns random pages in QEMU's stream format, with one byte modified in every `changed`th
+    /// page.
     fn pages(changed: usize) -> Vec<u8> {
         let mut pages = vec![0; GUEST_PAGES * PAGE_BYTES];
         blake3::Hasher::new().finalize_xof().fill(&mut pages);
@@ -502,36 +503,36 @@ mod tests {
         stream
     }
 
-    /// What `keepsakes` has of a VM whose `stream` has left.
-    async fn leave(hosts: &Hosts, keepsakes: &Keepsakes, stream: &[u8]) -> (Keepsake, Arc<Index>) {
-        let draft = keepsakes.begin(vm_id(1), Vec::new()).unwrap();
-        let past = Past { scribe: Some(draft.scribe()), ..Past::default() };
-        let (arrived, sent, ended) = hosts.carry(stream, past, None).await;
+    /// Migrates `stream` away and returns the resulting cache entry and its index.
+    async fn leave(hosts: &Hosts, migration_cache: &MigrationCache, stream: &[u8]) -> (CacheEntry, Arc<ChunkIndex>) {
+        let pending = migration_cache.begin(vm_id(1), Vec::new()).unwrap();
+        let context = StreamContext { cache_writer: Some(pending.cache_writer()), ..StreamContext::default() };
+        let (arrived, sent, ended) = hosts.carry(stream, context, None).await;
         ended.unwrap();
         assert!(arrived == stream && sent > stream.len() as u64, "noise does not shrink");
-        draft.keep();
-        drop(draft);
+        pending.commit();
+        drop(pending);
         let deadline = Instant::now() + Duration::from_secs(60);
-        let keepsake = loop {
-            match keepsakes.find(vm_id(1)) {
+        let cache_entry = loop {
+            match migration_cache.find(vm_id(1)) {
                 Ok(found) => break found,
                 Err(error) => assert!(Instant::now() < deadline, "{error}"),
             }
             sleep(PAUSE).await;
         };
-        let signature = keepsake.signature().unwrap();
+        let signature = cache_entry.signature().unwrap();
         assert!(signature.len() < stream.len() / 400, "{} bytes of signature", signature.len());
-        (keepsake, Arc::new(Index::new(Signature::decode(&signature).unwrap())))
+        (cache_entry, Arc::new(ChunkIndex::new(BaseSignature::decode(&signature).unwrap())))
     }
 
     #[tokio::test]
-    async fn a_guest_that_comes_back_brings_only_what_has_changed() {
+    async fn migration_back_sends_only_changed_pages() {
         let (hosts, dir) = (Hosts::connect().await, tempfile::tempdir().unwrap());
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        let (keepsake, index) = leave(&hosts, &keepsakes, &pages(usize::MAX)).await;
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        let (cache_entry, index) = leave(&hosts, &migration_cache, &pages(usize::MAX)).await;
         let changed = pages(20);
-        let past = Past { known: Some(index), ..Past::default() };
-        let (arrived, sent, ended) = hosts.carry(&changed, past, Some(keepsake)).await;
+        let context = StreamContext { known: Some(index), ..StreamContext::default() };
+        let (arrived, sent, ended) = hosts.carry(&changed, context, Some(cache_entry)).await;
         ended.unwrap();
         assert!(arrived == changed, "{} of {} bytes", arrived.len(), changed.len());
         let share = sent as f64 / changed.len() as f64;
@@ -539,39 +540,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_it_has_brought_does_not_travel_again() {
+    async fn pages_in_the_cache_extension_are_not_resent() {
         let (hosts, dir) = (Hosts::connect().await, tempfile::tempdir().unwrap());
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
-        let (keepsake, index) = leave(&hosts, &keepsakes, &pages(usize::MAX)).await;
-        let (hashes, changed) = (keepsake.follow(), pages(2));
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        let (cache_entry, index) = leave(&hosts, &migration_cache, &pages(usize::MAX)).await;
+        let (hashes, changed) = (cache_entry.follow(), pages(2));
         let bring = async || {
-            let past = Past { known: Some(Arc::clone(&index)), ..Past::default() };
-            let (arrived, sent, ended) = hosts.carry(&changed, past, Some(keepsake.clone())).await;
+            let context = StreamContext { known: Some(Arc::clone(&index)), ..StreamContext::default() };
+            let (arrived, sent, ended) = hosts.carry(&changed, context, Some(cache_entry.clone())).await;
             assert!(ended.is_ok() && arrived == changed, "{ended:?}");
             sent as f64 / changed.len() as f64
         };
         assert!(bring().await > 0.5);
-        // Those so far, so that there is an end to wait for.
+        // Use a closed copy of the hashes, so that the stream ends.
         let (_, hashes) = watch::channel(hashes.borrow().clone());
         let (opened, agreed) = hosts.open_channel().await;
-        let ((heard, _), (_, told)) = (opened.split(), agreed.split());
-        tokio::join!(supplement::tell(hashes, told), supplement::hear(heard, &index)).0.unwrap();
+        let ((receiving, _), (_, sending)) = (opened.split(), agreed.split());
+        tokio::join!(supplement::send_hashes(hashes, sending), supplement::receive_hashes(receiving, &index)).0.unwrap();
         let share = bring().await;
         assert!(share < 0.1, "{share} was sent again");
     }
 
     #[tokio::test]
-    async fn a_keepsake_that_was_damaged_ends_the_migration_and_gives_the_guest_nothing_wrong() {
+    async fn corrupt_cache_entry_fails_without_corrupting_the_guest() {
         let (hosts, dir) = (Hosts::connect().await, tempfile::tempdir().unwrap());
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), ByteCount::gib(1));
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
         let stream = pages(usize::MAX);
-        let (keepsake, index) = leave(&hosts, &keepsakes, &stream).await;
+        let (cache_entry, index) = leave(&hosts, &migration_cache, &stream).await;
         let file = dir.path().join(vm_id(1).to_string());
         let mut damaged = std::fs::read(&file).unwrap();
         damaged[GUEST_PAGES / 2 * PAGE_BYTES] ^= 1;
         std::fs::write(&file, damaged).unwrap();
-        let past = Past { known: Some(index), ..Past::default() };
-        let (arrived, _, ended) = hosts.carry(&stream, past, Some(keepsake)).await;
+        let context = StreamContext { known: Some(index), ..StreamContext::default() };
+        let (arrived, _, ended) = hosts.carry(&stream, context, Some(cache_entry)).await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert!(arrived.len() < stream.len() && stream.starts_with(&arrived));
     }

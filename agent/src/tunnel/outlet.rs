@@ -1,11 +1,11 @@
-//! Bytes from another machine on their way into a local socket.
+//! Writes data received from the peer to a local socket.
 
 use std::io;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use novacron_hde::Rope;
-use novacron_hde::delta::Restorer;
+use novacron_hde::delta::DedupDecoder;
 use novacron_transport::ChannelReader;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
@@ -13,39 +13,39 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::PIECE_BYTES;
-use crate::migration::Keepsake;
+use crate::migration::CacheEntry;
 
-/// Packets are small, and a write for each would cost more than they do: they are gathered, and written when
-/// that is enough or when nothing more is there yet.
-pub(super) struct Outlet {
-    here: OwnedWriteHalf,
+/// Coalesces small received chunks into larger socket writes. Flushes when the buffer is full or no
+/// more data is ready.
+pub(super) struct SocketSink {
+    local: OwnedWriteHalf,
     gathered: Rope,
-    /// Puts back pages that the other host has only named.
-    restorer: Option<Restorer<Keepsake>>,
-    /// How many bytes went in so far.
-    taken: watch::Sender<u64>,
+    /// Replaces page references with pages from the migration cache.
+    restorer: Option<DedupDecoder<CacheEntry>>,
+    /// Bytes written to the socket so far.
+    consumed: watch::Sender<u64>,
 }
 
-impl Outlet {
+impl SocketSink {
     pub(super) fn new(
-        here: OwnedWriteHalf,
-        keepsake: Option<Keepsake>,
-        taken: watch::Sender<u64>,
+        local: OwnedWriteHalf,
+        cache_entry: Option<CacheEntry>,
+        consumed: watch::Sender<u64>,
     ) -> Self {
-        let restorer = keepsake.map(Restorer::new);
-        Self { here, gathered: Rope::default(), restorer, taken }
+        let restorer = cache_entry.map(DedupDecoder::new);
+        Self { local, gathered: Rope::default(), restorer, consumed }
     }
 
-    /// The next bytes from there.
-    pub(super) async fn next(&mut self, there: &mut ChannelReader) -> io::Result<Option<Bytes>> {
-        let at_hand = if self.is_full() { None } else { there.chunk().now_or_never() };
-        let chunk = match at_hand {
+    /// Returns the peer's next chunk, flushing first if it has to wait.
+    pub(super) async fn next(&mut self, remote: &mut ChannelReader) -> io::Result<Option<Bytes>> {
+        let ready = if self.is_full() { None } else { remote.chunk().now_or_never() };
+        let chunk = match ready {
             Some(Ok(Some(chunk))) => return Ok(Some(chunk)),
-            at_hand => {
+            ready => {
                 self.flush().await?;
-                match at_hand {
+                match ready {
                     Some(end) => end,
-                    None => there.chunk().await,
+                    None => remote.chunk().await,
                 }
             }
         };
@@ -57,7 +57,7 @@ impl Outlet {
         if self.is_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// `len` times the same byte.
+    /// Writes `len` copies of `byte`.
     pub(super) async fn fill(&mut self, mut len: usize, byte: u8) -> io::Result<()> {
         while len > 0 {
             let part = len.min(PIECE_BYTES);
@@ -67,13 +67,13 @@ impl Outlet {
         Ok(())
     }
 
-    /// Nothing more comes.
+    /// Flushes the buffer and shuts the socket down.
     pub(super) async fn finish(mut self) -> io::Result<()> {
         self.flush().await?;
         if let Some(restorer) = &self.restorer {
-            restorer.finish().map_err(not_as_sent)?;
+            restorer.finish().map_err(invalid_data)?;
         }
-        self.here.shutdown().await
+        self.local.shutdown().await
     }
 
     fn is_full(&self) -> bool {
@@ -86,8 +86,8 @@ impl Outlet {
         }
         let Some(mut restorer) = self.restorer.take() else {
             let len = self.gathered.len();
-            self.here.write_all_buf(&mut self.gathered).await?;
-            self.note_taken(len);
+            self.local.write_all_buf(&mut self.gathered).await?;
+            self.count_consumed(len);
             return Ok(());
         };
         while let Some(piece) = self.gathered.take_front() {
@@ -97,10 +97,10 @@ impl Outlet {
             let polled;
             let poll = move || (restorer.poll(), restorer);
             (polled, restorer) = spawn_blocking(poll).await.map_err(io::Error::other)?;
-            match polled.map_err(not_as_sent)? {
+            match polled.map_err(invalid_data)? {
                 Some(content) => {
-                    self.here.write_all(&content).await?;
-                    self.note_taken(content.len());
+                    self.local.write_all(&content).await?;
+                    self.count_consumed(content.len());
                 }
                 None => break,
             }
@@ -109,12 +109,12 @@ impl Outlet {
         Ok(())
     }
 
-    fn note_taken(&self, len: usize) {
-        self.taken.send_modify(|taken| *taken += len as u64);
+    fn count_consumed(&self, len: usize) {
+        self.consumed.send_modify(|consumed| *consumed += len as u64);
     }
 }
 
-/// [`io::ErrorKind::InvalidData`] says that the keepsake is of no use.
-fn not_as_sent(error: novacron_hde::delta::DeltaError) -> io::Error {
+/// Wraps `error` as [`io::ErrorKind::InvalidData`], which marks the cache entry as corrupt.
+fn invalid_data(error: novacron_hde::delta::DeltaError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

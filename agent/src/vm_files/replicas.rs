@@ -1,74 +1,73 @@
-//! Where copies of disks are that go to other hosts, and those that other hosts have sent: beside the VMs' own
-//! files, and in each pool, so that a disk becomes a copy or a copy a disk by a rename.
+//! The on-disk layout of replication files.
 //!
-//! ```text
-//! <dir>/outgoing/<vm>/    a copy on its way to another host
-//! <dir>/replicas/<vm>/    what is kept of another host's VM
-//! ```
+//! Each storage directory has `outgoing/<vm>/` for a copy being sent and `replicas/<vm>/` for a
+//! replica of another host's VM. They share a file system with the VM's disks, so promotion is a
+//! rename.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::replica::{ReplicaFile, ReplicaRole};
+use novacron_protocol::replica::{ReplicaFile, ReplicaFileRole};
 use novacron_protocol::vm::{DesiredVm, Firmware};
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, DiskCopy, NVRAM, VmFiles, data_disk_file, disk, make_dir, real};
+use super::{DISK, DiskCopy, NVRAM, VmFiles, data_disk_file, disk, make_dir, resolve_symlink};
 use crate::files;
-use crate::images::{ImageError, ImageStore};
+use crate::images::{StorageError, ImageStore};
 
 const OUTGOING: &str = "outgoing";
 const REPLICAS: &str = "replicas";
 
 impl VmFiles {
-    /// The files of `vm` that a copy of it has, each with its place here.
+    /// Lists the replicated files of `vm` with their local paths.
     pub(crate) fn copied_files(
         &self,
         vm: &DesiredVm,
-    ) -> Result<Vec<(ReplicaFile, PathBuf)>, ImageError> {
-        self.enter_dirs(vm)?;
+    ) -> Result<Vec<(ReplicaFile, PathBuf)>, StorageError> {
+        self.register_pools(vm)?;
         let mut files = Vec::new();
         if vm.boot.disk().is_some() {
             let pool = vm.spec.root.pool.clone();
             let path = self.dir_of(vm.id, pool.as_ref())?.join(DISK);
-            files.push((ReplicaFile { role: ReplicaRole::Root, pool }, path));
+            files.push((ReplicaFile { role: ReplicaFileRole::Root, pool }, path));
         }
         for data in &vm.spec.disks {
-            let path = real(self.data_disk(vm.id, data)?);
-            let role = ReplicaRole::Data(data.name.clone());
+            let path = resolve_symlink(self.data_disk(vm.id, data)?);
+            let role = ReplicaFileRole::Data(data.name.clone());
             files.push((ReplicaFile { role, pool: data.pool.clone() }, path));
         }
         if vm.spec.firmware == Firmware::Uefi {
-            let file = ReplicaFile { role: ReplicaRole::Nvram, pool: None };
+            let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
             files.push((file, self.of(vm.id).join(NVRAM)));
         }
         Ok(files)
     }
 
-    /// Copies of the disks of `vm` that are to be made for another host.
+    /// Lists the disk copies needed to replicate `vm`, and creates their directories.
     pub(crate) fn outgoing(
         &self,
         vm: &DesiredVm,
         images: &ImageStore,
-    ) -> Result<Vec<(ReplicaFile, DiskCopy)>, ImageError> {
-        // Also where all disks are in pools: one may be away when the next agent looks whose disks are still mirrored.
-        let own = self.beside(OUTGOING, None)?.join(vm.id.to_string());
+    ) -> Result<Vec<(ReplicaFile, DiskCopy)>, StorageError> {
+        // Create this directory even if all disks are in pools: a restarted agent must find stale
+        // mirror jobs while a pool is unmounted.
+        let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
         make_dir(&own).map_err(|error| disk(&error))?;
         let mut copies = Vec::new();
         for (file, from) in self.copied_files(vm)? {
             let base = match file.role {
-                ReplicaRole::Root => {
+                ReplicaFileRole::Root => {
                     vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)))
                 }
-                ReplicaRole::Data(_) => None,
-                ReplicaRole::Nvram => continue,
+                ReplicaFileRole::Data(_) => None,
+                ReplicaFileRole::Nvram => continue,
             };
             if !from.exists() {
                 let text = format!("the VM has no disk {} yet", from.display());
-                return Err(ImageError::Unavailable(text));
+                return Err(StorageError::Unavailable(text));
             }
-            let dir = self.beside(OUTGOING, file.pool.as_ref())?.join(vm.id.to_string());
+            let dir = self.subdir(OUTGOING, file.pool.as_ref())?.join(vm.id.to_string());
             make_dir(&dir).map_err(|error| disk(&error))?;
             let to = dir.join(file_name(&file.role));
             copies.push((file, DiskCopy { from, to, base }));
@@ -76,48 +75,48 @@ impl VmFiles {
         Ok(copies)
     }
 
-    /// Removes what is left of a copy for another host.
+    /// Removes the VM's outgoing replication files.
     pub(crate) fn remove_outgoing(&self, vm: VmId) -> io::Result<()> {
         self.dirs
-            .there()
+            .mounted()
             .try_for_each(|(_, dir)| files::remove_all(&dir.join(OUTGOING).join(vm.to_string())))
     }
 
-    /// VMs of which there is something left from a copy for another host.
+    /// Lists the VMs that have outgoing replication files.
     pub(crate) fn left_outgoing(&self) -> Vec<VmId> {
-        self.dirs.there().flat_map(|(_, dir)| vms_in(&dir.join(OUTGOING))).collect()
+        self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(OUTGOING))).collect()
     }
 
-    /// Where this host keeps what another has sent of `vm`, as far as it is in `pool`.
-    pub(crate) fn replica_dir(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, ImageError> {
-        Ok(self.beside(REPLICAS, pool)?.join(vm.to_string()))
+    /// Returns the directory of the VM's replica files in `pool`.
+    pub(crate) fn replica_dir(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+        Ok(self.subdir(REPLICAS, pool)?.join(vm.to_string()))
     }
 
-    /// The directories in which something of a copy of `vm` may be, as far as their file systems are there.
+    /// Returns the VM's replica directories in all mounted pools.
     pub(crate) fn replica_dirs(&self, vm: VmId) -> Vec<PathBuf> {
-        self.dirs.there().map(|(_, dir)| dir.join(REPLICAS).join(vm.to_string())).collect()
+        self.dirs.mounted().map(|(_, dir)| dir.join(REPLICAS).join(vm.to_string())).collect()
     }
 
-    /// VMs of other hosts of which there is something here.
+    /// Lists the VMs that have replica files on this host.
     pub(crate) fn replicated(&self) -> Vec<VmId> {
         let mut vms: Vec<VmId> =
-            self.dirs.there().flat_map(|(_, dir)| vms_in(&dir.join(REPLICAS))).collect();
+            self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(REPLICAS))).collect();
         vms.sort_unstable();
         vms.dedup();
         vms
     }
 
-    fn beside(&self, what: &str, pool: Option<&Name>) -> Result<PathBuf, ImageError> {
-        Ok(self.dirs.enter(pool)?.join(what))
+    fn subdir(&self, name: &str, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+        Ok(self.dirs.require_mounted(pool)?.join(name))
     }
 }
 
-/// What the file of a copy is called.
-pub(crate) fn file_name(role: &ReplicaRole) -> String {
+/// Returns the file name for a replica file with `role`.
+pub(crate) fn file_name(role: &ReplicaFileRole) -> String {
     match role {
-        ReplicaRole::Root => DISK.to_owned(),
-        ReplicaRole::Data(name) => data_disk_file(name),
-        ReplicaRole::Nvram => NVRAM.to_owned(),
+        ReplicaFileRole::Root => DISK.to_owned(),
+        ReplicaFileRole::Data(name) => data_disk_file(name),
+        ReplicaFileRole::Nvram => NVRAM.to_owned(),
     }
 }
 

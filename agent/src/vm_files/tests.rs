@@ -1,4 +1,4 @@
-//! What becomes of VMs' files, in real directories.
+//! Tests of the VM file layout, using real directories.
 
 use super::*;
 use crate::testing::{desired_vm, vm_files};
@@ -21,14 +21,14 @@ fn a_console_tail_is_the_newest_part_and_bounded() {
     assert!(all.ends_with(b"login:"));
 
     fs::write(vms.of(vm.id).join(CONSOLE), b"here").unwrap();
-    vms.keep_console(vm.id, b"there and ").unwrap();
+    vms.save_console_history(vm.id, b"there and ").unwrap();
     assert_eq!(vms.console_tail(vm.id, u32::MAX).unwrap(), b"there and here");
     assert_eq!(vms.console_tail(vm.id, 8).unwrap(), b"and here");
 }
 
 #[test]
 fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
-    // The usual place may be a tmpfs, which is nothing but cache.
+    // The default temporary directory may be a tmpfs, whose pages cannot be evicted.
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
     vms.add_bases(&vm).unwrap();
@@ -36,8 +36,8 @@ fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
     fs::write(&disk, &content).unwrap();
     vms.write_out_disks(vm.id).unwrap();
     let fincore = std::process::Command::new("fincore").args(["-nbo", "RES"]).arg(&disk).output();
-    let said = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
-    let cached_bytes: usize = said.trim().parse().unwrap();
+    let output = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
+    let cached_bytes: usize = output.trim().parse().unwrap();
     // The kernel leaves pages that it is busy with.
     assert!(cached_bytes < content.len() / 2, "{cached_bytes} bytes are cached");
     assert!(fs::read(&disk).unwrap() == content);
@@ -46,7 +46,7 @@ fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
 #[test]
 fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
-        eprintln!("qemu-img is not installed: nothing to prove");
+        eprintln!("skipped: qemu-img is not installed");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -76,35 +76,35 @@ fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
     vms.make_on(&two, None).unwrap();
     assert_eq!(names(), "");
     vms.make_on(&two, None).expect("it has its disks");
-    two.keeps = Keeps::Volumes;
-    vms.release_kept(&two).unwrap();
+    two.retention = DiskRetention::Volumes;
+    vms.release_retained(&two).unwrap();
     vms.remove(two.id).unwrap();
     assert_eq!(names(), "vm2-old", "its new disk went with it");
     let late = vms.make_on(&two, None).unwrap_err().to_string();
     assert_eq!(late, format!("there is no volume {id} on this host"));
-    two.motion = Motion::Arriving {
+    two.migration_role = MigrationRole::Destination {
         attempt: 1,
         from: novacron_protocol::HostId::from_uuid(two.id.as_uuid()),
     };
     vms.make_on(&two, None).expect("the disk comes from another host");
 
-    one.keeps = Keeps::Nothing;
-    vms.release_kept(&one).unwrap();
-    assert_eq!(names(), "vm2-old", "an old copy is no volume");
-    one.keeps = Keeps::All;
-    vms.release_kept(&one).unwrap();
+    one.retention = DiskRetention::DetachedOnly;
+    vms.release_retained(&one).unwrap();
+    assert_eq!(names(), "vm2-old", "the source's disk does not become a volume after a migration");
+    one.retention = DiskRetention::All;
+    vms.release_retained(&one).unwrap();
     assert_eq!(names(), "vm2-old vm1-logs");
 }
 
 #[test]
-fn a_disk_that_was_adopted_stays_where_it_was_whatever_becomes_of_its_vm() {
+fn adopted_disk_is_never_moved_or_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let pools = [("fast".parse().unwrap(), dir.path().join("fast"))].into();
     let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools).unwrap();
     let images = ImageStore::open(dir.path().join("images")).unwrap();
     let volumes = vms.volumes().watch();
     let file = dir.path().join("theirs.qcow2");
-    fs::write(&file, "what the guest wrote").unwrap();
+    fs::write(&file, "guest data").unwrap();
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let name: Name = "vda".parse().unwrap();
     let mut vm = desired_vm(1);
@@ -116,11 +116,11 @@ fn a_disk_that_was_adopted_stays_where_it_was_whatever_becomes_of_its_vm() {
     let link = vms.of(vm.id).join("data-vda.qcow2");
     let made = || fs::symlink_metadata(&link).unwrap().ino();
     let first = made();
-    // As long as it has another name, no new link gets its number.
+    // The hard link prevents reuse of the inode number.
     fs::hard_link(&link, dir.path().join("first")).unwrap();
     vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
-    assert_eq!(made(), first, "a link that is right was made anew");
-    vms.keep_definition(vm.id, "<domain/>").unwrap();
+    assert_eq!(made(), first, "a correct link must not be recreated");
+    vms.save_definition(vm.id, "<domain/>").unwrap();
     vm.spec.disks = vec![DataDisk {
         name,
         size: novacron_protocol::ByteCount::mib(1),
@@ -132,44 +132,44 @@ fn a_disk_that_was_adopted_stays_where_it_was_whatever_becomes_of_its_vm() {
     assert_eq!(vms.domain_disks(&vm, &images).unwrap(), {
         let disk = &vm.spec.disks[0];
         let (name, size) = (Some(disk.name.clone()), Some(disk.size));
-        [DomainDisk { name, size, ..DomainDisk::own(file.clone()) }]
+        [DomainDisk { name, size, ..DomainDisk::writable(file.clone()) }]
     });
     let other = DesiredVm { spec: desired_vm(1).spec, ..vm.clone() };
-    assert_eq!(vms.domain_spec(&other, &images).unwrap().leaving, std::slice::from_ref(&file));
+    assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, std::slice::from_ref(&file));
     let theirs = [("vm".to_owned(), "/there".to_owned())];
     let there = "/there/data-vda.qcow2".to_owned();
-    assert_eq!(vms.moves(&vm, &theirs).unwrap(), [(text(&file), there)]);
+    assert_eq!(vms.linked_disk_paths(&vm, &theirs).unwrap(), [(text(&file), there)]);
 
     let away = dir.path().join("away");
     fs::rename(&file, &away).unwrap();
     let missing = vms.make_new_disks(&vm).unwrap_err();
-    assert!(matches!(&missing, ImageError::Unavailable(_)), "{missing:?}");
+    assert!(matches!(&missing, StorageError::Unavailable(_)), "{missing:?}");
     assert!(!file.exists(), "an empty disk took its place");
     fs::rename(&away, &file).unwrap();
 
-    // The beginning of a qcow2 without anything in it, which cannot grow.
+    // A bare qcow2 header, which qemu-img cannot resize.
     let mut header = vec![0; 104];
     header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     fs::write(&file, &header).unwrap();
     let small = vms.make_data_disk(&vm, &vm.spec.disks[0]).unwrap_err().to_string();
-    assert!(small.contains("make it larger yourself: qemu-img resize /"), "{small}");
-    fs::write(&file, "what the guest wrote").unwrap();
+    assert!(small.contains("resize it manually: qemu-img resize /"), "{small}");
+    fs::write(&file, "guest data").unwrap();
 
-    vm.keeps = Keeps::Volumes;
-    vms.release_kept(&vm).unwrap();
+    vm.retention = DiskRetention::Volumes;
+    vms.release_retained(&vm).unwrap();
     vms.remove(vm.id).unwrap();
     let definition = dir.path().join("vms/adopted").join(format!("{}.xml", vm.id));
     assert_eq!(fs::read(definition).unwrap(), b"<domain/>");
     let id = volumes.borrow()[0].id;
     assert_eq!(volumes.borrow()[0].name.as_str(), "vm1-vda");
-    let delete = novacron_protocol::volume::VolumeOrder::Delete { id };
-    vms.volumes().obey(&delete).unwrap();
+    let delete = novacron_protocol::volume::VolumeRequest::Delete { id };
+    vms.volumes().apply_request(&delete).unwrap();
     assert!(volumes.borrow().is_empty());
-    assert_eq!(fs::read(&file).unwrap(), b"what the guest wrote");
+    assert_eq!(fs::read(&file).unwrap(), b"guest data");
 }
 
 #[test]
-fn disks_in_a_pool_are_found_without_a_note_and_a_pool_without_any_is_left() {
+fn pools_are_searched_without_a_record_and_forgotten_when_empty() {
     let dir = tempfile::tempdir().unwrap();
     let pools = ["fast", "slow"].map(|name| (name.parse().unwrap(), dir.path().join(name)));
     let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools.into()).unwrap();
@@ -178,7 +178,7 @@ fn disks_in_a_pool_are_found_without_a_note_and_a_pool_without_any_is_left() {
     for dir in [&vms.of(vm.id), &there] {
         make_dir(dir).unwrap();
     }
-    fs::write(there.join("data-logs.qcow2"), "what the guest wrote").unwrap();
+    fs::write(there.join("data-logs.qcow2"), "guest data").unwrap();
     assert_eq!(vms.pools_of(vm.id).unwrap().len(), 2);
     vms.release_detached(&vm).unwrap();
     assert_eq!(vms.volumes().watch().borrow()[0].name.as_str(), "vm1-logs");
@@ -204,12 +204,12 @@ fn only_disks_that_the_spec_names_are_removed_with_an_old_copy() {
         pool: None,
         volume: None,
     }];
-    vm.keeps = Keeps::Nothing;
-    vms.note_copying(vm.id, desired_vm(2).id).unwrap();
-    vms.release_kept(&vm).unwrap();
-    assert!(volumes.borrow().is_empty(), "half a copy is no volume");
-    vms.note_copied(vm.id).unwrap();
-    vms.release_kept(&vm).unwrap();
+    vm.retention = DiskRetention::DetachedOnly;
+    vms.mark_copying(vm.id, desired_vm(2).id).unwrap();
+    vms.release_retained(&vm).unwrap();
+    assert!(volumes.borrow().is_empty(), "a partial clone does not become a volume");
+    vms.mark_copied(vm.id).unwrap();
+    vms.release_retained(&vm).unwrap();
     vms.remove(vm.id).unwrap();
     let kept: Vec<_> = volumes.borrow().iter().map(|it| it.name.to_string()).collect();
     assert_eq!(kept, ["vm1-logs"]);
@@ -226,6 +226,6 @@ fn the_bases_of_all_vms_on_disk_are_known_also_of_those_that_left_the_set() {
     vms.add_bases(&vm).unwrap();
     assert_eq!(vms.bases().unwrap(), [old, Digest::of(b"newer kernel")]);
     vms.remove(vm.id).unwrap();
-    vms.remove(vm.id).expect("none is no error");
+    vms.remove(vm.id).expect("remove is idempotent");
     assert_eq!(vms.bases().unwrap(), []);
 }

@@ -1,15 +1,15 @@
-//! An agent in a thread of its own, as its program runs it.
+//! Runs an agent on its own thread for tests.
 
 use std::path::Path;
 use std::thread::JoinHandle;
 
 use novacron_agent::config::Config;
-use novacron_agent::join::{Entry, Joined, join};
+use novacron_agent::join::{JoinMode, JoinedHost, join};
 use novacron_agent::runtime::{self, RunError};
 use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::join_token::JoinToken;
-use novacron_protocol::migration::Motion;
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, Keeps, StopMode, Target, VmSpec};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount};
 use tokio::sync::oneshot;
 
@@ -49,10 +49,10 @@ pub(crate) fn config(dir: &Path, hypervisor: &str) -> Config {
     Config::load(&path, []).unwrap()
 }
 
-/// Enrols and says who it became.
-pub(crate) async fn enrol(config: &Config, member: &Member) -> Joined {
+/// Joins the test cluster and returns the host's identity.
+pub(crate) async fn enrol(config: &Config, member: &Member) -> JoinedHost {
     let token: JoinToken = member.token();
-    let (joined, ()) = tokio::join!(join(config, &token, Entry::First), member.let_in(HOST));
+    let (joined, ()) = tokio::join!(join(config, &token, JoinMode::First), member.accept_join(HOST));
     joined.unwrap()
 }
 
@@ -68,15 +68,15 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         id: format!("00000000-0000-4000-8000-{id:012x}").parse().unwrap(),
         name: format!("vm{id}").parse().unwrap(),
         revision: Generation(1),
-        target: Target::Running,
+        target: TargetState::Running,
         stop_mode: StopMode::Graceful,
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
         boot: ImageBoot { image, files: vec![file], cmdline: String::new() },
         iso: None,
-        motion: Motion::Here,
-        errand: None,
+        migration_role: MigrationRole::Resident,
+        action: None,
         origin: DiskOrigin::Image,
-        keeps: Keeps::Nothing,
+        retention: DiskRetention::DetachedOnly,
     }
 }

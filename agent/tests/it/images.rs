@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use novacron_agent::hypervisor::{Hypervisor, Simulated};
-use novacron_agent::images::{ImageError, ImageStore};
-use novacron_agent::inquiry::Inquiries;
-use novacron_agent::pool::Pool;
+use novacron_agent::images::{StorageError, ImageStore};
+use novacron_agent::inquiry::RpcHandler;
+use novacron_agent::pool::BlockingWorkers;
 use novacron_agent::uplink::Uplink;
 use novacron_agent::vm_files::VmFiles;
-use novacron_protocol::image::{Chunk, FileRole, ImageBoot, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::{ByteCount, Digest, MemberId};
 use novacron_transport::{Identity, IdentityStore, LinkEvent};
 
@@ -17,7 +17,7 @@ use crate::agent::{config, enrol};
 use crate::member::Member;
 
 #[tokio::test]
-async fn an_image_comes_from_a_member_and_without_one_it_is_waited_for() {
+async fn image_download_needs_a_member_and_sends_only_deltas() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let config = config(dir.path(), "sim://");
@@ -28,15 +28,15 @@ async fn an_image_comes_from_a_member_and_without_one_it_is_waited_for() {
     let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
     let members = novacron_agent::members::MembersFile::open(&config.data_dir).unwrap();
     let vms = VmFiles::open(&config.data_dir, config.vms_dir(), config.pools.clone()).unwrap();
-    let (asks_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
+    let (queries_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
     let hypervisor: Arc<dyn Hypervisor> =
         Arc::new(Simulated::open("sim://", dir.path(), Arc::new(|_| {})).unwrap());
-    let inquiries = Inquiries::new(vms, Arc::new(Pool::start(&hypervisor).unwrap()), asks_tx);
-    let (uplink, mut links_rx, _words_rx) =
-        Uplink::start(identity, 0, members.list(), inquiries).unwrap();
+    let rpc_handler = RpcHandler::new(vms, Arc::new(BlockingWorkers::start(&hypervisor).unwrap()), queries_tx);
+    let (uplink, mut links_rx, _messages_rx) =
+        Uplink::start(identity, 0, members.list(), rpc_handler).unwrap();
     let images = ImageStore::open(config.images_dir()).unwrap();
     let waiting = images.ensure(&boot, &uplink.blobs()).await;
-    assert!(matches!(waiting, Err(ImageError::Unavailable(_))), "{waiting:?}");
+    assert!(matches!(waiting, Err(StorageError::Unavailable(_))), "{waiting:?}");
 
     let _agent = member.accept(1).await;
     let up = links_rx.recv().await;
@@ -44,7 +44,7 @@ async fn an_image_comes_from_a_member_and_without_one_it_is_waited_for() {
     images.ensure(&boot, &uplink.blobs()).await.unwrap();
     assert_eq!(std::fs::read(images.path(boot.files[0].digest)).unwrap(), content);
 
-    // Of an image that differs in one place only that place comes.
+    // For a nearly identical image, only the changed block is transferred.
     let mut changed = content;
     changed[123_456] ^= 1;
     let boot = import(&member, &changed);
@@ -55,17 +55,17 @@ async fn an_image_comes_from_a_member_and_without_one_it_is_waited_for() {
     assert!(sent < 6_000, "a manifest, a block of 4 KiB and a few references: {sent} bytes");
 }
 
-/// Has the member hold an image of one file, a kernel.
+/// Stores an image with a single kernel file on the member.
 fn import(member: &Member, content: &[u8]) -> ImageBoot {
-    let chunk = Chunk { digest: Digest::of(content), len: content.len() as u32 };
+    let chunk = ImageChunk { digest: Digest::of(content), len: content.len() as u32 };
     let size = ByteCount(content.len() as u64);
     let role = FileRole::Kernel;
     let file = ImageFile { role, digest: chunk.digest, size, virtual_size: ByteCount(0) };
-    let manifest = Manifest {
+    let manifest = ImageManifest {
         files: vec![ManifestFile { file, chunks: vec![chunk] }],
         cmdline: "console=ttyS0".to_owned(),
     };
-    let (image, bytes) = manifest.seal().unwrap();
+    let (image, bytes) = manifest.to_blob().unwrap();
     for blob in [content, &bytes] {
         let stored = zstd::encode_all(blob, 3).unwrap();
         member.blobs.lock().unwrap().insert(Digest::of(blob), stored.into());

@@ -1,4 +1,4 @@
-//! What hosts and VMs go through, from a leader's point of view.
+//! Host and VM lifecycle tests, observed from the leader's side.
 
 use std::cell::Cell;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -6,13 +6,13 @@ use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
 use novacron_agent::config::Config;
-use novacron_agent::join::{EnrolError, Entry, join};
+use novacron_agent::join::{HostJoinError, JoinMode, join};
 use novacron_protocol::host::HypervisorHealth;
 use novacron_protocol::join_token::JoinToken;
-use novacron_protocol::vm::{Target, VmState};
-use novacron_protocol::wire::Class;
+use novacron_protocol::vm::{TargetState, VmState};
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::FromAgent;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{Bitrate, ClusterId, Generation, VcpuCount};
 use novacron_transport::{CloseReason, Identity};
 use uuid::Uuid;
@@ -20,21 +20,21 @@ use uuid::Uuid;
 use crate::agent::{Running, config, desired_vm, enrol};
 use crate::member::{Agent, HOST, Member};
 
-/// A test hypervisor with nothing on it.
+/// Returns the URI of an empty libvirt test hypervisor.
 fn libvirt(dir: &std::path::Path) -> String {
     let file = dir.join("node.xml");
     std::fs::write(&file, "<node/>").unwrap();
     format!("test://{}", file.display())
 }
 
-/// What a host that has joined lives with.
+/// The member, configuration and directory of a joined host.
 struct Site {
     member: Member,
     config: Config,
     _dir: tempfile::TempDir,
 }
 
-/// A host that has joined and speaks to its member.
+/// Joins a host, starts its agent and accepts its session.
 async fn connect() -> (Site, Running, Agent) {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
@@ -46,7 +46,7 @@ async fn connect() -> (Site, Running, Agent) {
 }
 
 #[tokio::test]
-async fn a_host_comes_back_as_itself_with_a_new_certificate_and_as_nobody_else() {
+async fn rejoin_keeps_host_identity_and_renews_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let config = config(dir.path(), "sim://");
@@ -55,24 +55,24 @@ async fn a_host_comes_back_as_itself_with_a_new_certificate_and_as_nobody_else()
     let first = serial();
 
     let token = member.token();
-    let (other, ()) = tokio::join!(join(&config, &token, Entry::Again), member.let_in(HOST + 1));
-    assert!(matches!(other, Err(EnrolError::OtherHost { .. })), "{other:?}");
-    assert_eq!(serial(), first, "it stays who it was");
+    let (other, ()) = tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST + 1));
+    assert!(matches!(other, Err(HostJoinError::OtherHost { .. })), "{other:?}");
+    assert_eq!(serial(), first, "the identity is unchanged");
 
-    let (back, ()) = tokio::join!(join(&config, &token, Entry::Again), member.let_in(HOST));
+    let (back, ()) = tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST));
     assert_eq!(back.unwrap(), joined);
     assert_ne!(serial(), first);
 
     let elsewhere = JoinToken { cluster: ClusterId::from_uuid(Uuid::nil()), ..member.token() };
-    let elsewhere = join(&config, &elsewhere, Entry::Again).await;
-    assert!(matches!(elsewhere, Err(EnrolError::OtherCluster)), "{elsewhere:?}");
+    let elsewhere = join(&config, &elsewhere, JoinMode::Rejoin).await;
+    assert!(matches!(elsewhere, Err(HostJoinError::OtherCluster)), "{elsewhere:?}");
 
     let _running = Running::start(config);
     member.accept(1).await;
 }
 
 #[tokio::test]
-async fn a_host_behind_a_capped_link_has_its_member_keep_to_the_cap_too() {
+async fn bandwidth_cap_is_announced_to_members() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let mut config = config(dir.path(), "sim://");
@@ -80,11 +80,11 @@ async fn a_host_behind_a_capped_link_has_its_member_keep_to_the_cap_too() {
     enrol(&config, &member).await;
     let running = Running::start(config.clone());
     let agent = member.accept(1).await;
-    let told = |message| match message {
+    let rate_limit = |message| match message {
         FromAgent::RateMax(rate) => Some(rate),
         _ => None,
     };
-    assert_eq!(agent.hear(told).await, Some(Bitrate::mbit(8)));
+    assert_eq!(agent.receive(rate_limit).await, Some(Bitrate::mbit(8)));
     running.stop();
 }
 
@@ -95,13 +95,13 @@ async fn a_host_joins_and_tells_its_leader_about_itself() {
     let config = config(dir.path(), "sim://?cpus=3&memory=8GiB");
     let joined = enrol(&config, &member).await;
     assert_eq!(joined.name.as_str(), "h1");
-    let again = join(&config, &member.token(), Entry::First).await;
-    assert!(matches!(again, Err(EnrolError::Already { .. })), "{again:?}");
+    let again = join(&config, &member.token(), JoinMode::First).await;
+    assert!(matches!(again, Err(HostJoinError::Already { .. })), "{again:?}");
 
     let running = Running::start(config);
     let agent = member.accept(1).await;
     let inventory = agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Inventory(inventory) => Some(inventory),
             _ => None,
         })
@@ -110,7 +110,7 @@ async fn a_host_joins_and_tells_its_leader_about_itself() {
     assert_eq!(inventory.capacity.cpus, VcpuCount(12));
     assert_eq!(inventory.labels.value("rack"), Some("r1"));
     let heartbeat = agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Heartbeat(heartbeat) => Some(heartbeat),
             _ => None,
         })
@@ -120,7 +120,7 @@ async fn a_host_joins_and_tells_its_leader_about_itself() {
 }
 
 #[tokio::test]
-async fn vms_live_and_die_on_libvirt_as_desired() {
+async fn vm_follows_desired_state_on_libvirt() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let config = config(dir.path(), &libvirt(dir.path()));
@@ -132,7 +132,7 @@ async fn vms_live_and_die_on_libvirt_as_desired() {
     agent.desire(1, &[vm.clone()]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
     let batch = agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Telemetry(batch) if !batch.vms.is_empty() => Some(batch),
             _ => None,
         })
@@ -141,9 +141,9 @@ async fn vms_live_and_die_on_libvirt_as_desired() {
     assert!(batch.host.memory_total_bytes > 0);
 
     for (generation, target, state) in [
-        (2, Target::Stopped, VmState::Stopped),
-        (3, Target::Running, VmState::Running),
-        (4, Target::Absent, VmState::Absent),
+        (2, TargetState::Stopped, VmState::Stopped),
+        (3, TargetState::Running, VmState::Running),
+        (4, TargetState::Absent, VmState::Absent),
     ] {
         vm.target = target;
         vm.revision = Generation(generation);
@@ -154,7 +154,7 @@ async fn vms_live_and_die_on_libvirt_as_desired() {
     agent.desire(3, &[desired_vm(1)]).await;
     agent.desire(5, &[]).await;
     let generation = agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Report(report) if report.vms.is_empty() => Some(report.generation),
             _ => None,
         })
@@ -164,7 +164,7 @@ async fn vms_live_and_die_on_libvirt_as_desired() {
 }
 
 #[tokio::test]
-async fn a_storm_of_changes_is_told_in_few_reports() {
+async fn burst_of_changes_is_coalesced_into_few_reports() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let config = config(dir.path(), "sim://?cpus=1000&memory=1TiB");
@@ -175,7 +175,7 @@ async fn a_storm_of_changes_is_told_in_few_reports() {
     agent.desire(1, &vms).await;
     let (began, reports) = (Instant::now(), Cell::new(0));
     agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Report(report) => {
                 reports.set(reports.get() + 1);
                 let all = report.vms.iter().all(|vm| vm.state == VmState::Running);
@@ -184,7 +184,7 @@ async fn a_storm_of_changes_is_told_in_few_reports() {
             _ => None,
         })
         .await;
-    // One for each 30 ms, and two that came before there were as many VMs.
+    // Allow one report per 30 ms, plus those sent before all VMs existed.
     let most = began.elapsed().as_millis() / 30 + 3;
     assert!(reports.get() <= most, "{} reports, not {most}", reports.get());
     running.stop();
@@ -193,18 +193,18 @@ async fn a_storm_of_changes_is_told_in_few_reports() {
 #[tokio::test]
 async fn a_host_without_replicas_says_so() {
     let (_site, running, agent) = connect().await;
-    let told = agent
-        .hear(|message| match message {
+    let reported = agent
+        .receive(|message| match message {
             FromAgent::Replicas(replicas) => Some(replicas),
             _ => None,
         })
         .await;
-    assert_eq!(told, []);
+    assert_eq!(reported, []);
     running.stop();
 }
 
 #[tokio::test]
-async fn an_agent_that_starts_anew_touches_no_vm_and_repeats_no_restart() {
+async fn agent_restart_touches_no_vm() {
     let (site, running, agent) = connect().await;
     let mut vm = desired_vm(1);
     agent.desire(1, &[vm.clone()]).await;
@@ -221,13 +221,13 @@ async fn an_agent_that_starts_anew_touches_no_vm_and_repeats_no_restart() {
     let agent = site.member.accept(1).await;
     let report = agent.report(2, |_| true).await;
     assert_eq!((report.vms[0].state, report.vms[0].restarts), (VmState::Running, 1));
-    agent.hear(|message| matches!(message, FromAgent::Telemetry(_)).then_some(())).await;
+    agent.receive(|message| matches!(message, FromAgent::Telemetry(_)).then_some(())).await;
     assert_eq!(std::fs::metadata(&domains).unwrap().modified().unwrap(), untouched);
     running.stop();
 }
 
 #[tokio::test]
-async fn a_leader_that_comes_back_hears_everything_again() {
+async fn reconnected_leader_receives_full_state() {
     let (site, running, agent) = connect().await;
     agent.desire(1, &[desired_vm(1)]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
@@ -236,7 +236,7 @@ async fn a_leader_that_comes_back_hears_everything_again() {
     let agent = site.member.accept(2).await;
     let report = agent.report(1, |_| true).await;
     assert_eq!(report.vms[0].state, VmState::Running);
-    agent.hear(|message| matches!(message, FromAgent::Inventory(_)).then_some(())).await;
+    agent.receive(|message| matches!(message, FromAgent::Inventory(_)).then_some(())).await;
     running.stop();
 }
 
@@ -244,25 +244,25 @@ async fn a_leader_that_comes_back_hears_everything_again() {
 async fn a_console_is_read_from_its_end() {
     let (site, running, agent) = connect().await;
     let vm = desired_vm(1).id;
-    let request = Request::ConsoleTail { vm, bytes_max: 6 };
-    let (none, _) = agent.session.call(Class::Console, &request).await.unwrap();
-    assert!(matches!(none, Response::Refused(CallRefusal::NotFound(_))), "{none:?}");
+    let request = CallRequest::ConsoleTail { vm, bytes_max: 6 };
+    let (none, _) = agent.session.call(TrafficClass::Console, &request).await.unwrap();
+    assert!(matches!(none, CallResponse::Rejected(CallRejection::NotFound(_))), "{none:?}");
     let vm_dir = site.config.vms_dir().join(vm.to_string());
     std::fs::create_dir_all(&vm_dir).unwrap();
     std::fs::write(vm_dir.join("console.log"), "booting\nlogin:").unwrap();
-    let (tail, _) = agent.session.call(Class::Console, &request).await.unwrap();
-    assert_eq!(tail, Response::Console(b"login:".to_vec()));
+    let (tail, _) = agent.session.call(TrafficClass::Console, &request).await.unwrap();
+    assert_eq!(tail, CallResponse::Console(b"login:".to_vec()));
     let (refused, _) = agent
         .session
-        .call(Class::Command, &Request::RenewCertificate { csr: Vec::new() })
+        .call(TrafficClass::Command, &CallRequest::RenewCertificate { csr: Vec::new() })
         .await
         .unwrap();
-    assert!(matches!(refused, Response::Refused(_)), "{refused:?}");
+    assert!(matches!(refused, CallResponse::Rejected(_)), "{refused:?}");
     running.stop();
 }
 
 #[tokio::test]
-async fn a_hypervisor_that_is_away_is_said_and_nothing_is_guessed() {
+async fn unreachable_hypervisor_is_reported_without_vm_states() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::start();
     let uri = format!("qemu+unix:///system?socket={}/none", dir.path().display());
@@ -272,12 +272,12 @@ async fn a_hypervisor_that_is_away_is_said_and_nothing_is_guessed() {
     let agent = member.accept(1).await;
     agent.desire(1, &[desired_vm(1)]).await;
     agent
-        .hear(|message| match message {
+        .receive(|message| match message {
             FromAgent::Heartbeat(heartbeat) => (heartbeat.hypervisor
                 == HypervisorHealth::Unreachable
                 && heartbeat.generation == Generation(1))
             .then_some(()),
-            FromAgent::Report(report) => panic!("reports what it cannot know: {report:?}"),
+            FromAgent::Report(report) => panic!("report sent without a hypervisor: {report:?}"),
             _ => None,
         })
         .await;
@@ -285,7 +285,7 @@ async fn a_hypervisor_that_is_away_is_said_and_nothing_is_guessed() {
 }
 
 #[tokio::test]
-async fn what_is_ordered_on_the_host_is_done_and_told_to_the_leader() {
+async fn local_overrides_are_applied_and_reported() {
     let (site, running, agent) = connect().await;
     agent.desire(1, &[desired_vm(1)]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
@@ -295,13 +295,13 @@ async fn what_is_ordered_on_the_host_is_done_and_told_to_the_leader() {
         tokio::task::spawn_blocking(move || {
             let mut stream = UnixStream::connect(socket).unwrap();
             writeln!(stream, "{request}").unwrap();
-            let mut answer = String::new();
-            BufReader::new(stream).read_line(&mut answer).unwrap();
-            answer
+            let mut response = String::new();
+            BufReader::new(stream).read_line(&mut response).unwrap();
+            response
         })
     };
     let refused = ask("drop everything").await.unwrap();
-    assert!(refused.contains("not a request"), "{refused}");
+    assert!(refused.contains("invalid request"), "{refused}");
     let refused = ask(r#"{"start":{"vm":"vm9"}}"#).await.unwrap();
     assert!(refused.contains("no VM"), "{refused}");
     let reset = ask(r#"{"reset":{"vm":"vm1"}}"#).await.unwrap();
@@ -315,10 +315,10 @@ async fn what_is_ordered_on_the_host_is_done_and_told_to_the_leader() {
     let accepted = ask(r#"{"stop":{"vm":"vm1","how":{"mode":"force"}}}"#).await.unwrap();
     assert!(accepted.contains(r#""ordered_here":true"#), "{accepted}");
     let report = agent.report(1, |vm| vm.state == VmState::Stopped).await;
-    let (vm, order) = report.orders[0];
+    let (vm, order) = report.overrides[0];
     assert_eq!(
         (vm, order.target, order.revision),
-        (desired_vm(1).id, Target::Stopped, Generation(1))
+        (desired_vm(1).id, TargetState::Stopped, Generation(1))
     );
     running.stop();
 }

@@ -1,5 +1,5 @@
-//! The agent against a control plane of one member that the test plays: real sockets, real
-//! certificates, real journal, libvirt's test hypervisor and the simulated one.
+//! Integration tests of the agent against a fake control-plane member, with real sockets,
+//! certificates and journal.
 
 #![allow(clippy::unwrap_used, reason = "a failed expectation is a failed test")]
 

@@ -1,4 +1,4 @@
-//! A control plane of one member, played by the test.
+//! A fake single-member control plane.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,27 +6,27 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_hde::delta::{Signature, encode_once};
+use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_hde::telemetry::BatchDecoder;
 use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::vm::{DesiredSet, DesiredVm, ObservedVm};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::agent::{FromAgent, Report, ToAgent};
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
-use novacron_protocol::wire::join::{HostWelcome, JoinAnswer, MemberAddress};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::join::{HostWelcome, JoinResponse, MemberAddress};
 use novacron_protocol::{ClusterId, Digest, Generation, HostId, MemberId, Term, TokenId, codec};
 use novacron_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, Incoming, KeyRequest, Session,
+    ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, KeyRequest, Session,
 };
 use tokio::time::timeout;
 use uuid::Uuid;
 
-/// Long enough for a loaded machine; a test that waits this long has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-const LIFE: Duration = Duration::from_secs(3600);
+/// Timeout for each expected message; generous enough for a loaded machine.
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(30);
+const CERTIFICATE_TTL: Duration = Duration::from_secs(3600);
 const ME: MemberId = MemberId(1);
-/// The host that agents become.
+/// The host id assigned to joining agents.
 pub(crate) const HOST: u128 = 9;
 
 pub(crate) struct Member {
@@ -34,7 +34,7 @@ pub(crate) struct Member {
     authority: Arc<ClusterAuthority>,
     cluster: ClusterId,
     pub(crate) blobs: Arc<Mutex<HashMap<Digest, Bytes>>>,
-    /// Of blobs, in whichever form.
+    /// Blob bytes sent, compressed or as deltas.
     pub(crate) sent_bytes: Arc<AtomicUsize>,
 }
 
@@ -43,7 +43,7 @@ impl Member {
         let cluster = ClusterId::from_uuid(Uuid::from_u128(7));
         let authority = Arc::new(ClusterAuthority::create(cluster).unwrap());
         let key = KeyRequest::generate().unwrap();
-        let certificate = authority.sign_member(key.csr(), ME, &[], LIFE).unwrap();
+        let certificate = authority.sign_member(key.csr(), ME, &[], CERTIFICATE_TTL).unwrap();
         let identity = key.into_identity(&certificate, authority.certificate()).unwrap();
         let store = IdentityStore::new(identity);
         let addr = "127.0.0.1:0".parse().unwrap();
@@ -62,13 +62,13 @@ impl Member {
         }
     }
 
-    /// Lets the next newcomer in as `host`.
-    pub(crate) async fn let_in(&self, host: u128) {
-        let incoming = timeout(PATIENCE, self.endpoint.accept()).await.unwrap();
-        let Some(Incoming::Join(exchange)) = incoming else { panic!("{incoming:?}") };
+    /// Accepts the next join request as `host`.
+    pub(crate) async fn accept_join(&self, host: u128) {
+        let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
+        let Some(IncomingPeer::Join(exchange)) = incoming else { panic!("{incoming:?}") };
         let host = HostId::from_uuid(Uuid::from_u128(host));
         let csr = &exchange.request().csr;
-        let certificate = self.authority.sign_host(csr, host, LIFE).unwrap();
+        let certificate = self.authority.sign_host(csr, host, CERTIFICATE_TTL).unwrap();
         let welcome = HostWelcome {
             cluster: self.cluster,
             host,
@@ -76,20 +76,21 @@ impl Member {
             ca: self.authority.certificate().to_vec(),
             members: self.addresses(),
         };
-        // A newcomer that has its answer hangs up, which may be heard first; it says how it went.
-        let _ = exchange.answer(&JoinAnswer::Host(welcome)).await;
+        // The joiner may disconnect as soon as it has the response, so the test checks the joiner's
+        // result instead.
+        let _ = exchange.respond(&JoinResponse::Host(welcome)).await;
     }
 
-    /// The next agent that connects, told that this member leads in `term`.
+    /// Accepts the next agent session and announces this member as the leader of `term`.
     pub(crate) async fn accept(&self, term: u64) -> Agent {
-        let incoming = timeout(PATIENCE, self.endpoint.accept()).await.unwrap();
-        let Some(Incoming::Session(session)) = incoming else { panic!("{incoming:?}") };
+        let incoming = timeout(WAIT_LIMIT, self.endpoint.accept()).await.unwrap();
+        let Some(IncomingPeer::Session(session)) = incoming else { panic!("{incoming:?}") };
         let (blobs, sent_bytes) = (Arc::clone(&self.blobs), Arc::clone(&self.sent_bytes));
-        tokio::spawn(answer(session.clone(), blobs, sent_bytes));
+        tokio::spawn(serve_blobs(session.clone(), blobs, sent_bytes));
         let authority = Arc::clone(&self.authority);
         let agent = Agent { session, authority, samples: Mutex::default() };
-        agent.say(ToAgent::Leadership { term: Term(term), leader: Some(ME) }).await;
-        agent.say(ToAgent::Members(self.addresses())).await;
+        agent.send(ToAgent::Leadership { term: Term(term), leader: Some(ME) }).await;
+        agent.send(ToAgent::Members(self.addresses())).await;
         agent
     }
 
@@ -106,29 +107,29 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    pub(crate) async fn say(&self, message: ToAgent) {
-        self.session.send(Class::Command, &message).await.unwrap();
+    pub(crate) async fn send(&self, message: ToAgent) {
+        self.session.send(TrafficClass::Command, &message).await.unwrap();
     }
 
     pub(crate) async fn desire(&self, generation: u64, vms: &[DesiredVm]) {
         let (generation, vms) = (Generation(generation), vms.to_vec());
         let set = DesiredSet { generation, vms, ..DesiredSet::default() };
-        let text = set.sealed_text(HostId::from_uuid(Uuid::from_u128(HOST))).unwrap();
-        let seal = self.authority.seal(&text).unwrap();
-        self.say(ToAgent::Desired { set, seal }).await;
+        let text = set.signing_input(HostId::from_uuid(Uuid::from_u128(HOST))).unwrap();
+        let signature = self.authority.sign_message(&text).unwrap();
+        self.send(ToAgent::Desired { set, signature }).await;
     }
 
-    /// The next message for which `wanted` gives something.
-    pub(crate) async fn hear<T>(&self, wanted: impl Fn(FromAgent) -> Option<T>) -> T {
-        let heard = async {
+    /// Receives messages until `wanted` returns `Some`.
+    pub(crate) async fn receive<T>(&self, wanted: impl Fn(FromAgent) -> Option<T>) -> T {
+        let received = async {
             loop {
                 let (_, bytes) = self.session.recv().await.unwrap();
                 let message = match codec::decode(&bytes, FRAME_BYTES_MAX).unwrap() {
-                    FromAgent::CodedTelemetry(coded) => {
+                    FromAgent::CompressedTelemetry(coded) => {
                         let batch = self.samples.lock().unwrap().decode(&coded).unwrap();
                         FromAgent::Telemetry(batch)
                     }
-                    FromAgent::Telemetry(_) => panic!("a member of this version takes less"),
+                    FromAgent::Telemetry(_) => panic!("telemetry must be delta-encoded"),
                     other => other,
                 };
                 if let Some(found) = wanted(message) {
@@ -136,7 +137,7 @@ impl Agent {
                 }
             }
         };
-        timeout(PATIENCE, heard).await.expect("the agent did not say it")
+        timeout(WAIT_LIMIT, received).await.expect("timed out waiting for a message from the agent")
     }
 
     /// The first report of `generation` in which the first VM is as `wanted`.
@@ -144,8 +145,8 @@ impl Agent {
         &self,
         generation: u64,
         wanted: impl Fn(&ObservedVm) -> bool,
-    ) -> Report {
-        self.hear(|message| match message {
+    ) -> HostReport {
+        self.receive(|message| match message {
             FromAgent::Report(report) => {
                 let fits = report.generation == Generation(generation);
                 (fits && report.vms.first().is_some_and(&wanted)).then_some(report)
@@ -156,39 +157,39 @@ impl Agent {
     }
 }
 
-async fn answer(
+async fn serve_blobs(
     session: Session,
     blobs: Arc<Mutex<HashMap<Digest, Bytes>>>,
     sent_bytes: Arc<AtomicUsize>,
 ) {
     while let Ok(call) = session.accept_call().await {
         let (digest, signature) = match call.request() {
-            Request::Blob { digest } => (digest, None),
-            Request::CodedBlob { digest, signature } => {
-                (digest, Some(Signature::decode(signature).unwrap()))
+            CallRequest::Blob { digest } => (digest, None),
+            CallRequest::DeltaBlob { digest, signature } => {
+                (digest, Some(BaseSignature::decode(signature).unwrap()))
             }
             other => panic!("{other:?}"),
         };
         let blob = blobs.lock().unwrap().get(digest).cloned();
-        let answered = match (blob, signature) {
+        let sent = match (blob, signature) {
             (Some(blob), Some(signature)) if !signature.is_empty() => {
                 let content = Bytes::from(zstd::decode_all(&blob[..]).unwrap());
                 let coded = encode_once(signature, &content, 1e7);
                 sent_bytes.fetch_add(coded.len(), Ordering::SeqCst);
-                let response = Response::CodedBlob { coded_len: coded.len() as u64 };
+                let response = CallResponse::DeltaBlob { delta_len: coded.len() as u64 };
                 call.respond_with_bytes(&response, coded).await
             }
             (Some(blob), _) => {
                 sent_bytes.fetch_add(blob.len(), Ordering::SeqCst);
-                let response = Response::Blob { stored_len: blob.len() as u64 };
+                let response = CallResponse::Blob { stored_len: blob.len() as u64 };
                 call.respond_with_bytes(&response, blob).await
             }
             (None, _) => {
-                let refusal = CallRefusal::NotFound("blob".to_owned());
-                call.respond(&Response::Refused(refusal)).await
+                let rejection = CallRejection::NotFound("blob".to_owned());
+                call.respond(&CallResponse::Rejected(rejection)).await
             }
         };
-        if answered.is_err() {
+        if sent.is_err() {
             return;
         }
     }

@@ -1,4 +1,4 @@
-//! Pools whose file systems do not answer, as one on a file server does that is away.
+//! Tests of storage pools whose file system hangs, like NFS with an unreachable server.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -6,7 +6,7 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use novacron_agent::images::{ImageError, ImageStore};
+use novacron_agent::images::{StorageError, ImageStore};
 use novacron_agent::vm_files::VmFiles;
 use novacron_protocol::Name;
 use novacron_protocol::vm::VmState;
@@ -16,14 +16,14 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use crate::agent::{Running, config, desired_vm, enrol};
 use crate::member::Member;
 
-/// A file system that nobody serves: whoever touches it waits until it is gone.
+/// A FUSE mount without a server; every access blocks until it is unmounted.
 struct Hung {
     dir: PathBuf,
     _server: File,
 }
 
 impl Hung {
-    /// `None` where we may not mount one, and there is nothing to prove.
+    /// Returns `None` without permission to mount.
     fn mount(dir: &Path) -> Option<Self> {
         std::fs::create_dir(dir).unwrap();
         let mounted = File::options().read(true).write(true).open("/dev/fuse").and_then(|server| {
@@ -33,7 +33,7 @@ impl Hung {
             Ok(server)
         });
         let server =
-            mounted.inspect_err(|error| eprintln!("no file system can hang here: {error}"));
+            mounted.inspect_err(|error| eprintln!("skipped: cannot mount FUSE: {error}"));
         Some(Self { dir: dir.to_owned(), _server: server.ok()? })
     }
 }
@@ -49,7 +49,7 @@ fn pool() -> Name {
 }
 
 #[tokio::test]
-async fn a_pool_that_hangs_keeps_no_host_from_its_work_and_is_used_once_it_is_back() {
+async fn hung_pool_is_withheld_until_it_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let nfs = dir.path().join("nfs");
     let Some(hung) = Hung::mount(&nfs) else { return };
@@ -63,11 +63,11 @@ async fn a_pool_that_hangs_keeps_no_host_from_its_work_and_is_used_once_it_is_ba
         FromAgent::Inventory(inventory) => Some(inventory.pools().contains_key(&pool())),
         _ => None,
     };
-    assert!(!agent.hear(has_pool).await, "no VM is to be placed there");
+    assert!(!agent.receive(has_pool).await, "no VM is to be placed there");
     agent.desire(1, &[desired_vm(1)]).await;
     agent.report(1, |vm| vm.state == VmState::Running).await;
     drop(hung);
-    agent.hear(|message| has_pool(message).filter(|has_pool| *has_pool)).await;
+    agent.receive(|message| has_pool(message).filter(|has_pool| *has_pool)).await;
     running.stop();
 }
 
@@ -80,26 +80,26 @@ async fn only_vms_with_disks_in_a_pool_that_hangs_wait_for_it() {
     let images = ImageStore::open(dir.path().join("images")).unwrap();
     let (local, mut remote) = (desired_vm(1), desired_vm(2));
     remote.spec.root.pool = Some(pool());
-    open().note_bases(&remote).await.unwrap();
+    open().record_bases(&remote).await.unwrap();
     let there = dir.path().join("away");
     std::fs::rename(&nfs, &there).unwrap();
     let Some(hung) = Hung::mount(&nfs) else { return };
 
     let vms = open();
-    vms.note_bases(&local).await.unwrap();
+    vms.record_bases(&local).await.unwrap();
     vms.domain_spec(&local, &images).unwrap();
     vms.remove(local.id).unwrap();
-    for refused in [vms.note_bases(&remote).await, vms.remove(remote.id)] {
-        let Err(ImageError::Unavailable(text)) = refused else { panic!("{refused:?}") };
-        assert!(text.contains("does not answer"), "{text}");
+    for refused in [vms.record_bases(&remote).await, vms.remove(remote.id)] {
+        let Err(StorageError::Unavailable(text)) = refused else { panic!("{refused:?}") };
+        assert!(text.contains("does not respond"), "{text}");
     }
 
     drop(hung);
     std::fs::remove_dir(&nfs).unwrap();
     std::fs::rename(there, nfs).unwrap();
-    while let Err(error) = vms.note_bases(&remote).await {
-        // Whoever waited for it has yet to hear that it is gone.
-        assert!(error.to_string().contains("does not answer"), "{error}");
+    while let Err(error) = vms.record_bases(&remote).await {
+        // The blocked probe thread may not have returned yet.
+        assert!(error.to_string().contains("does not respond"), "{error}");
     }
     vms.remove(remote.id).unwrap();
 }

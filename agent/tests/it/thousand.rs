@@ -1,4 +1,4 @@
-//! The agent's program with as many VMs as a host may have: nothing it does is done once for each.
+//! Resource usage of the agent binary with the maximum number of VMs.
 
 use std::fs;
 use std::path::Path;
@@ -12,14 +12,14 @@ use novacron_protocol::wire::agent::FromAgent;
 use crate::agent::{config, desired_vm, enrol};
 use crate::member::Member;
 
-/// How long it is watched while nothing happens: two samples of all VMs, and a look.
+/// Idle measurement period, covering two metrics samples and a domain poll.
 const WATCHED: Duration = Duration::from_secs(20);
-/// Of a build without optimisation, on a machine that has other things to do.
+/// CPU limit for an unoptimized build on a busy machine.
 const CPU_PERCENT_MAX: f64 = 5.0;
 const RESIDENT_MIB_MAX: u64 = 60;
 
 #[tokio::test]
-async fn a_thousand_vms_cost_little_memory_and_hardly_a_processor() {
+async fn thousand_idle_vms_use_little_memory_and_cpu() {
     for scheme in ["sim", "test"] {
         let dir = tempfile::tempdir().unwrap();
         let node = dir.path().join("node.xml");
@@ -41,7 +41,7 @@ async fn a_thousand_vms_cost_little_memory_and_hardly_a_processor() {
             }
             _ => None,
         };
-        agent.hear(all_run).await;
+        agent.receive(all_run).await;
         let before = cpu_seconds(&program);
         tokio::time::sleep(WATCHED).await;
         let percent = (cpu_seconds(&program) - before) / WATCHED.as_secs_f64() * 100.0;
@@ -54,7 +54,7 @@ async fn a_thousand_vms_cost_little_memory_and_hardly_a_processor() {
     }
 }
 
-/// The program with every interval as it is by default.
+/// Starts the agent binary with default intervals.
 fn run(dir: &Path, uri: &str) -> Child {
     let path = dir.join("agent.toml");
     let data = dir.join("data");
@@ -62,14 +62,14 @@ fn run(dir: &Path, uri: &str) -> Child {
     fs::write(&path, text).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
     command.args(["run", "--config"]).arg(path).env("NOVACRON_LOG", "warn");
-    // `make test` sets it for the laboratory, and an agent knows no such key.
+    // `make test` sets this variable, which the agent would reject as an unknown configuration key.
     command.env_remove("NOVACRON_BIN_DIR");
     command.stdin(Stdio::null()).spawn().unwrap()
 }
 
-/// What the program has had of all processors, from `/proc/<pid>/stat`.
+/// Returns the process's total CPU time from `/proc/<pid>/stat`.
 fn cpu_seconds(program: &Child) -> f64 {
-    /// Of `USER_HZ`, which Linux never changed.
+    /// Linux's fixed `USER_HZ`.
     const TICKS_PER_SECOND: f64 = 100.0;
     let stat = fs::read_to_string(format!("/proc/{}/stat", program.id())).unwrap();
     let after_name = stat.rsplit(')').next().unwrap();

@@ -1,4 +1,4 @@
-//! The Internet checksum (RFC 1071), whole and changed in place (RFC 1624).
+//! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
 use std::net::Ipv4Addr;
 
@@ -12,13 +12,13 @@ pub(crate) fn sum(bytes: &[u8]) -> u16 {
     fold(words.sum())
 }
 
-/// What TCP and UDP add to the sum of their own bytes.
+/// Sum of the IPv4 pseudo header used in TCP and UDP checksums.
 pub(crate) fn pseudo_header(source: Ipv4Addr, target: Ipv4Addr, protocol: u8, bytes: u16) -> u16 {
     let addresses = u32::from(sum(&source.octets())) + u32::from(sum(&target.octets()));
     fold(addresses + u32::from(protocol) + u32::from(bytes))
 }
 
-/// `sum` after a part of what it was made of changed from `old` to `new` (sums themselves).
+/// Updates `sum` after data whose sum was `old` is replaced by data whose sum is `new`.
 pub(crate) fn changed(sum: u16, old: u16, new: u16) -> u16 {
     fold(u32::from(sum) + u32::from(!old) + u32::from(new))
 }
@@ -35,13 +35,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_rfc_1071_comes_out() {
+    fn sum_matches_rfc_1071_example() {
         assert_eq!(sum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), 0xddf2);
         assert_eq!(sum(&[0x12, 0x34, 0x56]), 0x1234 + 0x5600);
     }
 
     #[test]
-    fn a_change_in_place_equals_a_new_sum() {
+    fn incremental_update_equals_full_sum() {
         let (old, new) = ([10, 78, 0, 1], [10, 78, 0, 9]);
         let before = [old.as_slice(), &[1, 2, 3, 4]].concat();
         let after = [new.as_slice(), &[1, 2, 3, 4]].concat();

@@ -1,14 +1,14 @@
-//! One direction of the emulated link: the model, its gate, and what is told about both.
+//! One direction of the emulated link: link model, middlebox and statistics.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_link::{Counters, Link, LinkConfig};
 
-use crate::frame::{Frame, Run};
-use crate::gate::{Gate, Refusal};
+use crate::frame::{Frame, PacketRun};
+use crate::gate::{Middlebox, DropReason};
 
-/// The way of a packet.
+/// Direction in which a packet crosses the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
     AToB,
@@ -26,62 +26,62 @@ impl Direction {
     }
 }
 
-/// What became of the packets of a direction, and how punctual the emulator itself was. A figure
-/// measured while `late_1ms` or `overrun` grew is one of this machine, not of the link.
+/// Packet counters and delivery timing for one direction. If `late_1ms` grows during a measurement,
+/// the result reflects machine load instead of the link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct TrafficStats {
     pub link: Counters,
-    /// UDP that the firewall took.
+    /// UDP packets dropped by the firewall.
     pub blocked: u64,
-    /// For an alias that A no longer has.
+    /// Packets addressed to an expired NAT mapping.
     pub unmapped: u64,
-    /// Not IPv4, so not for us.
-    pub foreign: u64,
-    /// Arrived, and not taken by the receiving device.
+    /// Frames dropped because they are not IPv4.
+    pub non_ipv4: u64,
+    /// Packets rejected by the receiving TUN device.
     pub refused: u64,
-    /// Given to the receiver within 100 us of their time.
+    /// Packets delivered within 100 us of their due time.
     pub punctual: u64,
-    /// Later than 100 us, and later than 1 ms.
+    /// Packets delivered between 100 us and 1 ms late.
     pub late_100us: u64,
     pub late_1ms: u64,
-    pub latest: Duration,
-    /// Sum over all packets; early ones count against late ones.
+    pub lateness_max: Duration,
+    /// Signed sum of delivery lateness over all packets; early delivery is negative.
     pub lateness_us: i64,
-    /// System calls that took packets in and out: `delivered / writes` came out together.
+    /// Read system calls on the TUN device. One call can carry many packets.
     pub reads: u64,
     pub writes: u64,
-    /// Time that the direction's thread has had on a CPU, the receiving end's stack included.
+    /// CPU time of this direction's thread, including the receiver's network stack.
     pub cpu: Duration,
 }
 
-/// The model with its gate, shared between the pump and whoever changes it.
+/// State of one direction, shared between the forwarding thread and the emulator handle.
 #[derive(Debug)]
-pub(crate) struct Path {
+pub(crate) struct DirectionState {
     pub(crate) link: Link<(Arc<Frame>, u16)>,
-    pub(crate) gate: Gate,
-    pub(crate) traffic: Traffic,
+    pub(crate) middlebox: Middlebox,
+    pub(crate) traffic: TrafficStats,
 }
 
-impl Path {
+impl DirectionState {
     pub(crate) fn new(config: LinkConfig, seed: u64) -> Self {
-        Self { link: Link::new(config, seed), gate: Gate::default(), traffic: Traffic::default() }
+        Self { link: Link::new(config, seed), middlebox: Middlebox::default(), traffic: TrafficStats::default() }
     }
 
-    /// Takes in what a device gave, virtio-net header included.
+    /// Enqueues a frame read from the TUN device, including its virtio-net header.
     pub(crate) fn accept(&mut self, now: Duration, received: &[u8]) {
         self.traffic.reads += 1;
         let Some(frame) = Frame::parse(received) else {
-            self.traffic.foreign += 1;
+            self.traffic.non_ipv4 += 1;
             return;
         };
         let packets = u64::from(frame.packets());
-        let frame = match self.gate.admit(frame) {
+        let frame = match self.middlebox.admit(frame) {
             Ok(frame) => Arc::new(frame),
-            Err(Refusal::Blocked) => {
+            Err(DropReason::Blocked) => {
                 self.traffic.blocked += packets;
                 return;
             }
-            Err(Refusal::Unmapped) => {
+            Err(DropReason::Unmapped) => {
                 self.traffic.unmapped += packets;
                 return;
             }
@@ -91,14 +91,14 @@ impl Path {
         }
     }
 
-    /// Moves what is due until `ahead` after `now` to `runs`, joined where it came together.
-    pub(crate) fn depart(&mut self, now: Duration, ahead: Duration, runs: &mut Vec<Run>) {
+    /// Moves packets due by `now + ahead` into `runs`, coalescing consecutive packets of a frame.
+    pub(crate) fn drain_due(&mut self, now: Duration, ahead: Duration, runs: &mut Vec<PacketRun>) {
         while runs.len() < RUNS_MAX
             && let Some((due, (frame, packet))) = self.link.poll_due(now, ahead)
         {
             self.note_punctuality(now, due);
             if !runs.last_mut().is_some_and(|last| last.extend(&frame, packet)) {
-                runs.push(Run { frame, first: packet, last: packet });
+                runs.push(PacketRun { frame, first: packet, last: packet });
             }
         }
     }
@@ -107,7 +107,7 @@ impl Path {
         let late = now.saturating_sub(due);
         let early = due.saturating_sub(now);
         let traffic = &mut self.traffic;
-        traffic.latest = traffic.latest.max(late);
+        traffic.lateness_max = traffic.lateness_max.max(late);
         traffic.lateness_us += late.as_micros() as i64 - early.as_micros() as i64;
         if late > Duration::from_millis(1) {
             traffic.late_1ms += 1;
@@ -118,10 +118,10 @@ impl Path {
         }
     }
 
-    pub(crate) fn traffic(&self) -> Traffic {
-        Traffic { link: self.link.counters(), ..self.traffic }
+    pub(crate) fn traffic(&self) -> TrafficStats {
+        TrafficStats { link: self.link.counters(), ..self.traffic }
     }
 }
 
-/// Given away in one turn, before new frames are looked at: about a millisecond's work.
+/// Maximum writes per loop iteration before new frames are read; about 1 ms of work.
 const RUNS_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! A link between two network namespaces, from its making to its end.
+//! Creates, reconfigures and tears down a link between two network namespaces.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -8,49 +8,52 @@ use anyhow::{Context, Result};
 use novacron_link::LinkConfig;
 use novacron_tests::lab::link_ends;
 
-use crate::direction::{Direction, Path, Traffic};
-use crate::end::End;
-use crate::gate::{Alias, Translation, Udp};
+use crate::direction::{Direction, DirectionState, TrafficStats};
+use crate::end::LinkEnd;
+use crate::gate::{NatMapping, Translation, Udp};
 use crate::pump::Pump;
-use crate::registry::Names;
+use crate::registry::NamespaceNames;
 
-/// What to build.
+/// Configuration of an emulated link.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Setup {
     pub a_to_b: LinkConfig,
     pub b_to_a: LinkConfig,
-    /// Of both directions, which draw from it independently.
+    /// Random seed. Each direction derives an independent stream from it.
     pub seed: u64,
-    /// Of the devices at both ends. More than the model's is an MTU black hole.
+    /// MTU of both TUN devices. A value above the link's MTU creates an MTU black hole.
     pub device_mtu_bytes: usize,
 }
 
 impl Setup {
-    /// The same link in both directions, between devices of its MTU.
+    /// Uses `config` for both directions and its MTU for the devices.
     pub fn symmetric(config: LinkConfig, seed: u64) -> Self {
         let device_mtu_bytes = config.mtu_bytes;
         Self { a_to_b: config.clone(), b_to_a: config, seed, device_mtu_bytes }
     }
 
-    /// Builds it. Needs root, and `/dev/net/tun`.
+    /// Creates the namespaces and starts forwarding.
+    ///
+    /// # Errors
+    /// Without root privileges or `/dev/net/tun`.
     pub fn create(self) -> Result<Emulator> {
         Emulator::create(self)
     }
 }
 
-/// Two namespaces and the link between them. All of it goes when this is dropped, and whatever runs
-/// in the namespaces is killed.
+/// Two network namespaces and the link between them. Dropping it removes the namespaces and kills
+/// their processes.
 #[derive(Debug)]
 pub struct Emulator {
     pumps: Option<[Pump; 2]>,
-    ends: [End; 2],
-    names: Names,
+    ends: [LinkEnd; 2],
+    names: NamespaceNames,
 }
 
 impl Emulator {
     fn create(setup: Setup) -> Result<Self> {
         link_ends::sweep()?;
-        let names = Names::claim();
+        let names = NamespaceNames::claim();
         let made = Self::build(setup, &names);
         match made {
             Ok((pumps, ends)) => Ok(Self { pumps: Some(pumps), ends, names }),
@@ -61,14 +64,14 @@ impl Emulator {
         }
     }
 
-    fn build(setup: Setup, names: &Names) -> Result<([Pump; 2], [End; 2])> {
-        let end = |name, address| End::create(name, address).context("make an end of the link");
+    fn build(setup: Setup, names: &NamespaceNames) -> Result<([Pump; 2], [LinkEnd; 2])> {
+        let end = |name, address| LinkEnd::create(name, address).context("make an end of the link");
         let ends = [end(names.a(), ADDRESS_A)?, end(names.b(), ADDRESS_B)?];
-        let [a, b] = [&ends[0], &ends[1]].map(|end| end.plug(setup.device_mtu_bytes));
+        let [a, b] = [&ends[0], &ends[1]].map(|end| end.create_device(setup.device_mtu_bytes));
         let (a, b) = (Arc::new(a?), Arc::new(b?));
         let start = Instant::now();
-        let there = Path::new(setup.a_to_b, setup.seed);
-        let back = Path::new(setup.b_to_a, !setup.seed);
+        let there = DirectionState::new(setup.a_to_b, setup.seed);
+        let back = DirectionState::new(setup.b_to_a, !setup.seed);
         let pumps = [
             Pump::start("link a to b", there, start, Arc::clone(&a), Arc::clone(&b))?,
             Pump::start("link b to a", back, start, b, a)?,
@@ -76,20 +79,20 @@ impl Emulator {
         Ok((pumps, ends))
     }
 
-    pub fn a(&self) -> &End {
+    pub fn a(&self) -> &LinkEnd {
         &self.ends[0]
     }
 
-    pub fn b(&self) -> &End {
+    pub fn b(&self) -> &LinkEnd {
         &self.ends[1]
     }
 
-    /// The link's own time, which its blackouts and traces are in.
+    /// Current time on the link's clock, which schedules blackouts and traces.
     pub fn now(&self) -> Duration {
         self.pump(Direction::AToB).now()
     }
 
-    /// Changes a direction from now on.
+    /// Reconfigures one direction with immediate effect.
     pub fn configure(&self, direction: Direction, change: impl FnOnce(&mut LinkConfig)) {
         self.pump(direction).with(|path, now| {
             let mut config = path.link.config().clone();
@@ -98,7 +101,7 @@ impl Emulator {
         });
     }
 
-    /// Nothing gets through either way for `length` from now on.
+    /// Drops all packets in both directions for the next `length`.
     pub fn black_out(&self, length: Duration) {
         for direction in Direction::BOTH {
             let now = self.now();
@@ -108,7 +111,7 @@ impl Emulator {
         }
     }
 
-    /// Packets above `bytes` vanish from now on, both ways; the ends do not learn of it.
+    /// Drops packets larger than `bytes` in both directions, without sending ICMP errors.
     pub fn shrink_mtu(&self, bytes: usize) {
         for direction in Direction::BOTH {
             self.configure(direction, |config| config.mtu_bytes = bytes);
@@ -118,35 +121,35 @@ impl Emulator {
     /// Blocks UDP both ways, or lets it through again.
     pub fn set_udp(&self, udp: Udp) {
         for direction in Direction::BOTH {
-            self.pump(direction).with(|path, _| path.gate.udp = udp);
+            self.pump(direction).with(|path, _| path.middlebox.udp = udp);
         }
     }
 
-    /// Shows A to B as `alias`, or as it is: a NAT rebinding.
-    pub fn set_alias(&self, alias: Option<Alias>) {
+    /// Sets or clears the NAT mapping for end A, simulating a NAT rebinding.
+    pub fn set_alias(&self, alias: Option<NatMapping>) {
         let address = self.a().address();
         let (source, target) = match alias {
             None => (Translation::None, Translation::None),
             Some(alias) => (Translation::Source(alias), Translation::Target { alias, address }),
         };
-        self.pump(Direction::AToB).with(|path, _| path.gate.translation = source);
-        self.pump(Direction::BToA).with(|path, _| path.gate.translation = target);
+        self.pump(Direction::AToB).with(|path, _| path.middlebox.translation = source);
+        self.pump(Direction::BToA).with(|path, _| path.middlebox.translation = target);
     }
 
-    /// What became of the packets so far.
-    pub fn traffic(&self, direction: Direction) -> Traffic {
+    /// Returns the packet counters of one direction.
+    pub fn traffic(&self, direction: Direction) -> TrafficStats {
         self.pump(direction).traffic()
     }
 
     fn pump(&self, direction: Direction) -> &Pump {
-        let pumps = self.pumps.as_ref().expect("they are there until it is dropped");
+        let pumps = self.pumps.as_ref().expect("pumps exist until the emulator is dropped");
         &pumps[direction.index()]
     }
 }
 
 impl Drop for Emulator {
     fn drop(&mut self) {
-        // Before their devices go with the namespaces.
+        // Stop the pumps before their devices are removed with the namespaces.
         self.pumps = None;
         for end in &self.ends {
             if let Err(error) = end.remove() {

@@ -12,16 +12,16 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::tun::Tun;
 
-/// One end of the link. What runs there sees a loopback and one device, `link0`.
+/// One end of the link: a namespace with a loopback device and `link0`.
 #[derive(Debug)]
-pub struct End {
+pub struct LinkEnd {
     namespace: NetNamespace,
     handle: File,
     address: Ipv4Addr,
 }
 
-impl End {
-    /// Makes the namespace; no device yet.
+impl LinkEnd {
+    /// Creates the namespace, without the TUN device.
     pub(crate) fn create(namespace: &str, address: Ipv4Addr) -> Result<Self> {
         let namespace = NetNamespace::create(namespace)?;
         let path = format!("/run/netns/{}", namespace.name());
@@ -29,11 +29,11 @@ impl End {
         Ok(Self { namespace, handle, address })
     }
 
-    /// Makes the link's device.
-    pub(crate) fn plug(&self, device_mtu_bytes: usize) -> Result<Tun> {
+    /// Creates and configures the TUN device.
+    pub(crate) fn create_device(&self, device_mtu_bytes: usize) -> Result<Tun> {
         let tun = self.enter(|| -> Result<Tun> {
             for (name, value) in SETTINGS {
-                // What this kernel does not have, it does not do either.
+                // Skip sysctls for features that this kernel lacks.
                 if fs::metadata(name).is_ok() {
                     fs::write(name, value).with_context(|| format!("set {name}"))?;
                 }
@@ -46,32 +46,41 @@ impl End {
         Ok(tun)
     }
 
-    /// The address that it was made with.
+    /// The initial IPv4 address of this end.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// Of its namespace, as `ip netns` knows it.
+    /// Namespace name, as listed by `ip netns`.
     pub fn name(&self) -> &str {
         self.namespace.name()
     }
 
-    /// `ip -n <this namespace> <args>`.
+    /// Runs `ip <args>` in this namespace and returns its output.
+    ///
+    /// # Errors
+    /// If `ip` fails.
     pub fn ip(&self, args: &[&str]) -> Result<String> {
         self.namespace.ip(args)
     }
 
-    /// Gives the device one more address, as a second interface would.
+    /// Adds an address to the device, simulating a second interface.
+    ///
+    /// # Errors
+    /// If `ip` fails.
     pub fn add_address(&self, address: Ipv4Addr) -> Result<()> {
         self.ip(&["addr", "add", &format!("{address}/24"), "dev", DEVICE]).map(drop)
     }
 
-    /// Takes an address away, as when an interface is left.
+    /// Removes an address, simulating the loss of an interface.
+    ///
+    /// # Errors
+    /// If `ip` fails.
     pub fn remove_address(&self, address: Ipv4Addr) -> Result<()> {
         self.ip(&["addr", "del", &format!("{address}/24"), "dev", DEVICE]).map(drop)
     }
 
-    /// A command that runs at this end. It is killed when the emulator goes.
+    /// Builds a command that runs in this namespace. Dropping the emulator kills the process.
     pub fn command(&self, program: &str) -> Command {
         let entry = self.namespace.entry();
         let mut command = Command::new(&entry[0]);
@@ -79,8 +88,11 @@ impl End {
         command
     }
 
-    /// Runs `work` on a thread at this end, and waits for it. Sockets made there stay there, whoever
-    /// uses them later.
+    /// Runs `work` on a thread in this namespace and waits for it. Sockets that it creates stay in
+    /// the namespace when other threads use them.
+    ///
+    /// # Errors
+    /// If `setns` fails.
     pub fn enter<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R> {
         thread::scope(|scope| {
             let inside = scope.spawn(|| self.join_thread().map(|()| work()));
@@ -91,8 +103,11 @@ impl End {
         })
     }
 
-    /// Moves the calling thread to this end for good, as for a runtime's own threads. Not the main
-    /// thread: the program's children would be there too, and killed with the namespace.
+    /// Moves the calling thread into this namespace permanently, for example a runtime worker.
+    ///
+    /// # Errors
+    /// If `setns` fails, or on the main thread, whose child processes would be killed with the
+    /// namespace.
     pub fn join_thread(&self) -> Result<()> {
         let is_main = rustix::thread::gettid() == rustix::process::getpid();
         ensure!(!is_main, "the main thread cannot move to an end of a link");
@@ -100,7 +115,11 @@ impl End {
             .context("enter a network namespace")
     }
 
-    /// Packets that the kernel dropped before the emulator saw them: any is a machine too slow.
+    /// Counts packets that the kernel dropped before the emulator read them. Nonzero means that the
+    /// machine is too slow.
+    ///
+    /// # Errors
+    /// If the device statistics cannot be read.
     pub fn overrun(&self) -> Result<u64> {
         let table = self.enter(|| fs::read_to_string("/proc/thread-self/net/dev"))??;
         overrun_in(&table).context("find the link in the table of devices")
@@ -111,24 +130,23 @@ impl End {
     }
 }
 
-/// The column of dropped packets on their way out, in `/proc/net/dev`.
+/// Parses the link device's transmit drop counter from `/proc/net/dev`.
 fn overrun_in(table: &str) -> Option<u64> {
     let fields = table.lines().find_map(|line| line.trim().strip_prefix(DEVICE)?.strip_prefix(':'));
     fields?.split_whitespace().nth(11)?.parse().ok()
 }
 
 const DEVICE: &str = "link0";
-/// The model's queue is to be the only one that drops: this one takes a second of a sender's
-/// bursts on a stalled machine.
+/// Device queue length. Absorbs a one-second stall, so that only the model's queue drops packets.
 const DEVICE_QUEUE_PACKETS: u32 = 20_000;
 const SETTINGS: [(&str, &str); 5] = [
-    // Taking the first address away leaves the others, as an interface's switch does.
+    // Keep secondary addresses when the primary address is removed.
     ("/proc/sys/net/ipv4/conf/all/promote_secondaries", "1"),
-    // Neighbour discovery would be traffic that nobody sent.
+    // Disable IPv6, because neighbour discovery would add unrelated traffic.
     ("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1"),
     ("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1"),
-    // 500 Mbit/s at 300 ms keep 19 MB under way, and TCP wants thrice that in its buffers; with the
-    // defaults its own limit would be measured instead of its congestion control.
+    // 500 Mbit/s at 300 ms RTT keeps 19 MB in flight, and TCP needs buffers three times that size.
+    // The default buffers would limit throughput before congestion control does.
     ("/proc/sys/net/ipv4/tcp_rmem", "4096 131072 134217728"),
     ("/proc/sys/net/ipv4/tcp_wmem", "4096 131072 134217728"),
 ];
@@ -138,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drops_on_the_way_out_are_found_in_the_table() {
+    fn parses_transmit_drops() {
         let table = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame \
                      compressed multicast|bytes packets errs drop fifo colls carrier compressed\n\
                      \x20   lo:  1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n\

@@ -1,8 +1,8 @@
-//! What a TUN device hands over: an IPv4 packet, or many that share their headers.
+//! Frames read from a TUN device: one IPv4 packet, or a GSO batch that shares its headers.
 //!
-//! The model sees each packet as it would be on the wire ([`Frame::packet_bytes`]); the bytes stay
-//! where they are. Packets of one frame that arrive together leave as one again ([`Run`]), as a
-//! network card with receive offload would hand them over.
+//! The link model sees each packet at its wire size ([`Frame::packet_bytes`]) without copying it.
+//! Packets of a frame that are due together are delivered as one [`PacketRun`], like receive
+//! offload on a NIC.
 
 use std::io::IoSlice;
 use std::net::Ipv4Addr;
@@ -10,22 +10,22 @@ use std::sync::Arc;
 
 use crate::checksum;
 
-/// One or many packets as the kernel handed them over.
+/// One packet or GSO batch read from the TUN device.
 #[derive(Debug)]
 pub(crate) struct Frame {
-    /// From the IPv4 header on.
+    /// Frame contents, starting at the IPv4 header.
     bytes: Box<[u8]>,
-    /// IPv4 and transport header, which each packet has a copy of. All of it for a lone packet.
+    /// Length of the IPv4 and transport headers, or of the whole packet if it is not segmented.
     header_bytes: usize,
-    /// Payload of each packet, the last one aside. 0 for a lone packet.
+    /// Payload length of every segment but the last, or 0 if the frame is not segmented.
     segment_bytes: usize,
-    /// The virtio-net header that it came with.
-    offload: Offload,
+    /// The frame's virtio-net header.
+    offload: VirtioNetHeader,
 }
 
 /// Packets `first..=last` of a frame.
 #[derive(Debug, Clone)]
-pub(crate) struct Run {
+pub(crate) struct PacketRun {
     pub(crate) frame: Arc<Frame>,
     pub(crate) first: u16,
     pub(crate) last: u16,
@@ -33,7 +33,7 @@ pub(crate) struct Run {
 
 /// `struct virtio_net_hdr`, in the machine's byte order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Offload {
+struct VirtioNetHeader {
     flags: u8,
     kind: u8,
     segment_bytes: u16,
@@ -41,7 +41,7 @@ struct Offload {
     checksum_offset: u16,
 }
 
-impl Offload {
+impl VirtioNetHeader {
     fn parse(bytes: &[u8; OFFLOAD_BYTES]) -> Self {
         let word = |at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);
         Self {
@@ -64,10 +64,10 @@ impl Offload {
 }
 
 impl Frame {
-    /// Reads what came from a device. `None` for what is not a whole IPv4 packet.
+    /// Parses a frame read from the device. Returns `None` unless it is a complete IPv4 packet.
     pub(crate) fn parse(received: &[u8]) -> Option<Self> {
         let (offload, packet) = received.split_first_chunk::<OFFLOAD_BYTES>()?;
-        let offload = Offload::parse(offload);
+        let offload = VirtioNetHeader::parse(offload);
         let ip_bytes = usize::from(packet.first()? & 0x0f) * 4;
         let is_v4 = packet[0] >> 4 == 4 && ip_bytes >= IP_BYTES_MIN && packet.len() >= ip_bytes;
         if !is_v4 {
@@ -85,15 +85,15 @@ impl Frame {
             }
             _ => return None,
         };
-        let is_cut = offload.kind != KIND_NONE;
+        let is_segmented = offload.kind != KIND_NONE;
         let has_room = header_bytes <= HEADER_BYTES_MAX && packet.len() > header_bytes;
-        if is_cut && (segment_bytes == 0 || !has_room) {
+        if is_segmented && (segment_bytes == 0 || !has_room) {
             return None;
         }
         Some(Self { bytes: packet.into(), header_bytes, segment_bytes, offload })
     }
 
-    /// How many packets it is on the wire.
+    /// Number of wire packets in this frame.
     pub(crate) fn packets(&self) -> u16 {
         match self.payload_bytes().checked_div(self.segment_bytes) {
             None => 1,
@@ -133,12 +133,12 @@ impl Frame {
         octets.into()
     }
 
-    /// Makes it come from `address`, and from a port `shift` above.
+    /// Rewrites the source address and adds `shift` to the source port.
     pub(crate) fn translate_source(&mut self, address: Ipv4Addr, shift: u16) {
         self.translate(SOURCE, 0, address, shift);
     }
 
-    /// Makes it go to `address`, and to a port `shift` above.
+    /// Rewrites the destination address and adds `shift` to the destination port.
     pub(crate) fn translate_target(&mut self, address: Ipv4Addr, shift: u16) {
         self.translate(TARGET, 2, address, shift);
     }
@@ -167,7 +167,8 @@ impl Frame {
         };
         self.set_word(port_at, new_port);
         if self.offload.flags & NEEDS_CHECKSUM != 0 {
-            // The field has the sum of the pseudo header, which knows no ports.
+            // With checksum offload the field holds the pseudo-header sum, which excludes the
+            // ports.
             let sum = checksum::changed(self.word(checksum_at), old_sum, new_sum);
             self.set_word(checksum_at, sum);
         } else if self.protocol() == TCP || self.word(checksum_at) != 0 {
@@ -189,8 +190,8 @@ impl Frame {
     }
 }
 
-impl Run {
-    /// Whether `packet` of `frame` was added at its end.
+impl PacketRun {
+    /// Appends `packet` if it directly follows this run in the same frame. Returns whether it did.
     pub(crate) fn extend(&mut self, frame: &Arc<Frame>, packet: u16) -> bool {
         let is_next = Arc::ptr_eq(&self.frame, frame) && packet == self.last + 1;
         if is_next {
@@ -203,7 +204,7 @@ impl Run {
         self.last - self.first + 1
     }
 
-    /// Shows the parts to write: a virtio-net header, the packets' headers, their payload.
+    /// Calls `write` with the virtio-net header, the packet headers and the payload.
     pub(crate) fn write<R>(&self, write: impl FnOnce(&[IoSlice<'_>]) -> R) -> R {
         let frame = &*self.frame;
         if frame.segment_bytes == 0 {
@@ -219,10 +220,10 @@ impl Run {
         header.copy_from_slice(&frame.bytes[..frame.header_bytes]);
         self.rewrite(header, payload.len());
         let offload = match self.packets() {
-            1 => Offload { kind: KIND_NONE, segment_bytes: 0, ..frame.offload },
+            1 => VirtioNetHeader { kind: KIND_NONE, segment_bytes: 0, ..frame.offload },
             _ => frame.offload,
         };
-        let header_bytes = u16::try_from(header.len()).expect("it is below HEADER_BYTES_MAX");
+        let header_bytes = u16::try_from(header.len()).expect("header length is below HEADER_BYTES_MAX");
         let offload = offload.write(header_bytes);
         write(&[IoSlice::new(&offload), IoSlice::new(header), IoSlice::new(payload)])
     }
@@ -234,8 +235,8 @@ impl Run {
         };
         let frame = &*self.frame;
         let ip_bytes = frame.ip_bytes();
-        let total = u16::try_from(header.len() + payload_bytes).expect("it is part of a packet");
-        let transport_bytes = total - u16::try_from(ip_bytes).expect("it is at most 60");
+        let total = u16::try_from(header.len() + payload_bytes).expect("a run is no longer than its frame");
+        let transport_bytes = total - u16::try_from(ip_bytes).expect("an IPv4 header has at most 60 bytes");
         set(header, IP_LENGTH, total);
         set(header, IP_ID, frame.word(IP_ID).wrapping_add(self.first));
         set(header, IP_CHECKSUM, 0);
@@ -256,7 +257,8 @@ impl Run {
         let before = u32::from(self.first) * u32::from(frame.offload.segment_bytes);
         let sequence = u32::from_be_bytes(sequence).wrapping_add(before);
         header[sequence_at..sequence_at + 4].copy_from_slice(&sequence.to_be_bytes());
-        // As RFC 793's own sender would: the end is told by the last, the window's cut by the first.
+        // As in TCP segmentation, only the last segment has FIN and PSH, and only the first has
+        // CWR.
         let flags = &mut header[ip_bytes + TCP_FLAGS];
         if self.last + 1 < frame.packets() {
             *flags &= !(TCP_FIN | TCP_PSH);
@@ -272,7 +274,7 @@ pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 
 const OFFLOAD_BYTES: usize = 10;
-/// The transport checksum's field has the sum of the pseudo header; the rest is still to be added.
+/// Flag for a partial checksum: the checksum field holds only the pseudo-header sum.
 const NEEDS_CHECKSUM: u8 = 1;
 const KIND_NONE: u8 = 0;
 const KIND_TCP4: u8 = 1;
@@ -280,9 +282,9 @@ const KIND_UDP: u8 = 5;
 
 const IP_BYTES_MIN: usize = 20;
 const UDP_BYTES: usize = 8;
-/// IPv4 and TCP with all the options that they can have.
+/// Maximum size of the IPv4 and TCP headers, including options.
 const HEADER_BYTES_MAX: usize = 60 + 60;
-// Where things are in the headers of IPv4, TCP and UDP.
+// Field offsets in the IPv4, TCP and UDP headers.
 const IP_LENGTH: usize = 2;
 const IP_ID: usize = 4;
 const FRAGMENT: usize = 6;

@@ -1,58 +1,57 @@
-//! What stands at the entry of a direction: a firewall for UDP, and an address translator.
+//! Middlebox at the entry of each direction: a UDP firewall and a NAT.
 
 use std::net::Ipv4Addr;
 
 use crate::frame::{Frame, UDP};
 
-/// Whether UDP gets through.
+/// Firewall policy for UDP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Udp {
     #[default]
     Open,
-    /// It vanishes without a word, as at most firewalls.
+    /// UDP packets are dropped without an ICMP error, as by most firewalls.
     Blocked,
 }
 
-/// How a translator between the ends shows end A to end B. Giving A another alias, or the first
-/// one, is a NAT rebinding: A notices nothing, B sees the same flow come from elsewhere, and what B
-/// sends to where it came from before is gone.
+/// External address and ports under which end B sees end A. Changing the mapping simulates a NAT
+/// rebinding: A is unaware, and packets to the old mapping are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Alias {
+pub struct NatMapping {
     pub address: Ipv4Addr,
-    /// Added to each port of A; wraps around.
+    /// Offset added to each port of end A, wrapping on overflow.
     pub port_shift: u16,
 }
 
-/// What a translator does to one direction.
+/// NAT rule for one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Translation {
     #[default]
     None,
-    /// Packets of A.
-    Source(Alias),
-    /// Packets to A, which has this address.
-    Target { alias: Alias, address: Ipv4Addr },
+    /// Rewrites the source of packets from end A.
+    Source(NatMapping),
+    /// Rewrites the destination of packets to end A, whose real address is `address`.
+    Target { alias: NatMapping, address: Ipv4Addr },
 }
 
-/// The entry of a direction.
+/// Firewall and NAT applied to packets before they enter the link.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Gate {
+pub(crate) struct Middlebox {
     pub(crate) udp: Udp,
     pub(crate) translation: Translation,
 }
 
-/// Why a packet did not get in.
+/// Reason why the middlebox dropped a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum DropReason {
     Blocked,
-    /// It is for an address and port that no longer belong to anybody.
+    /// The destination matches no current NAT mapping.
     Unmapped,
 }
 
-impl Gate {
-    pub(crate) fn admit(&self, mut frame: Frame) -> Result<Frame, Refusal> {
+impl Middlebox {
+    pub(crate) fn admit(&self, mut frame: Frame) -> Result<Frame, DropReason> {
         if self.udp == Udp::Blocked && frame.protocol() == UDP {
-            return Err(Refusal::Blocked);
+            return Err(DropReason::Blocked);
         }
         match self.translation {
             Translation::None => {}
@@ -60,7 +59,7 @@ impl Gate {
             Translation::Target { alias, address } if frame.target() == alias.address => {
                 frame.translate_target(address, alias.port_shift.wrapping_neg());
             }
-            Translation::Target { .. } => return Err(Refusal::Unmapped),
+            Translation::Target { .. } => return Err(DropReason::Unmapped),
         }
         Ok(frame)
     }

@@ -2,19 +2,19 @@
 //!
 //! ```text
 //! namespace a                 this process                   namespace b
-//!  10.78.0.1  link0 ──> gate ──> model (novacron-link) ──> link0  10.78.0.2
-//!                   <── model (its own configuration) <── gate <──
+//!  10.78.0.1  link0 ──> NAT  ──> model (novacron-link) ──> link0  10.78.0.2
+//!                   <── model (its own configuration) <── NAT  <──
 //! ```
-//! Whatever speaks IPv4 runs at the ends, unchanged: kernel TCP and our QUIC see the same link. The
-//! gate blocks UDP and plays the NAT; the model does all the rest, packet by packet as they are on
-//! the wire, also where the kernel hands over many in one piece ([`Traffic`] says how many).
+//! Any IPv4 program runs unmodified at the ends: kernel TCP and our QUIC see the same link. The
+//! middlebox blocks UDP and performs NAT. The model applies rate, delay and loss to each packet on
+//! the wire, including the packets of a GSO batch.
 //!
-//! How good it is: `novacron-link calibrate` and `novacron-link ceiling` tell for the machine at hand.
-//! On two cores shared with both ends it carried within 2 % of what was asked: 500 Mbit/s of UDP with
-//! a system call for each datagram (the sender's own limit is near), 6 Gbit/s of UDP with
-//! segmentation offload, 1 Gbit/s of kernel TCP; idle round trips of 2 ms were within 40 us. What
-//! else runs on the machine hardly matters to the link (its threads are real-time ones), but does to
-//! the programs at its ends. [`Traffic`] says when the link itself was late.
+//! Run `novacron-link calibrate` and `novacron-link ceiling` to measure accuracy on a machine.
+//! On two cores shared with both ends the rate was accurate to 2 % at 500 Mbit/s of UDP with
+//! a system call for each datagram (close to the sender's limit), 6 Gbit/s of UDP with
+//! segmentation offload, 1 Gbit/s of kernel TCP; idle round trips of 2 ms were within 40 us. Other
+//! load barely affects the link, whose threads have real-time priority, but it does affect
+//! the programs at its ends. [`TrafficStats`] counts late deliveries.
 //!
 //! ```no_run
 //! # fn main() -> anyhow::Result<()> {
@@ -49,8 +49,8 @@ mod pump;
 mod registry;
 mod tun;
 
-pub use direction::{Direction, Traffic};
+pub use direction::{Direction, TrafficStats};
 pub use emulator::{Emulator, Setup};
-pub use end::End;
-pub use gate::{Alias, Udp};
+pub use end::LinkEnd;
+pub use gate::{NatMapping, Udp};
 pub use registry::{guard_against_interrupts, take_down};

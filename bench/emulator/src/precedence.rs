@@ -1,29 +1,28 @@
-//! Threads that go before all others.
+//! Real-time scheduling for link and probe threads.
 //!
-//! A link does not wait for those who use it. In the real-time class its threads are punctual however
-//! busy the machine is: with a load of 13 on two cores, 10 % of the packets were more than 1 ms late
-//! at the best nice value, and none in this class. What measures the link goes right behind it, or it
-//! would measure how busy the machine is.
+//! At a load of 13 on two cores, 10 % of packets were over 1 ms late at the best nice value, and
+//! none with `SCHED_FIFO`. Probes run just below the link's priority, so that machine load does not
+//! distort their results.
 
 use std::num::NonZeroU64;
 
 use novacron_tests::lab::process;
 
-/// Who goes before whom.
+/// Scheduling priority of an emulator thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Precedence {
+pub(crate) enum ThreadPriority {
     Link,
     Probe,
 }
 
-/// Puts the calling thread before ordinary ones, lets its sleeps end on time, and gives its id. Best
-/// effort: where the kernel forbids the real-time class, nice has to do.
-pub(crate) fn take(precedence: Precedence) -> i32 {
+/// Raises the calling thread's priority, minimizes its timer slack and returns its thread ID. Falls
+/// back to a nice value if real-time scheduling is not permitted.
+pub(crate) fn raise(class: ThreadPriority) -> i32 {
     let id = rustix::thread::gettid().as_raw_nonzero().get();
-    // In the middle: behind the kernel's own.
-    let (priority, nice) = match precedence {
-        Precedence::Link => ("50", -20),
-        Precedence::Probe => ("40", -15),
+    // Mid-range priorities leave room for the kernel's real-time threads.
+    let (priority, nice) = match class {
+        ThreadPriority::Link => ("50", -20),
+        ThreadPriority::Probe => ("40", -15),
     };
     let _ = rustix::process::setpriority_process(None, nice);
     let _ = process::run("chrt", &["--fifo", "--pid", priority, &id.to_string()]);

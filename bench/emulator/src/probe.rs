@@ -1,7 +1,7 @@
-//! What a link's ends see of it: the emulator measured from outside, with sockets of the kernel.
+//! Probes that measure the emulated link through ordinary kernel sockets.
 //!
-//! The senders here know no congestion control (or the kernel's own), so that nothing but the link
-//! is measured. Both ends are threads of one process and share its clock.
+//! Senders use no congestion control, or the kernel's, so only the link is measured. Both ends are
+//! threads of one process and share a clock.
 
 pub mod datagrams;
 pub mod round_trips;
@@ -10,10 +10,10 @@ pub mod tcp;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Bytes that IPv4 and UDP put before a datagram.
+/// Combined size of the IPv4 and UDP headers.
 pub const UDP_HEADER_BYTES: usize = 28;
 
-/// Sleeps to a time as exactly as the kernel can without spinning.
+/// Sleeps until `time` without busy-waiting.
 fn sleep_until(time: Instant) {
     let pause = time.saturating_duration_since(Instant::now());
     if !pause.is_zero() {
@@ -21,7 +21,7 @@ fn sleep_until(time: Instant) {
     }
 }
 
-/// The value below which `share` of the values are; they get sorted. Zero of none.
+/// Sorts `values` and returns the quantile `share` (0 to 1), or zero if there are no values.
 pub fn quantile(values: &mut [Duration], share: f64) -> Duration {
     values.sort_unstable();
     let at = (values.len() as f64 * share) as usize;

@@ -1,10 +1,9 @@
-//! The thread that moves packets of one direction from device to device, on time.
+//! Thread that forwards one direction's packets between the TUN devices.
 //!
-//! Each turn takes in what the sending device has, gives away what is due, and sleeps until the next
-//! packet is due or comes in. Punctuality without spinning, which two cores shared with both ends
-//! could not afford: the thread asks to be woken as much before the time as it was woken late of
-//! late, and a turn also gives away what is due a moment later, so errors cancel out instead of
-//! adding up, and packets close together cost one system call.
+//! Each iteration reads new frames, writes the packets that are due, and sleeps until the next
+//! packet is due or arrives. Busy-waiting would starve the endpoints on two cores. Instead, the
+//! thread shortens each sleep by its average wakeup latency and sends packets slightly early. The
+//! timing errors cancel out, and closely spaced packets share a system call.
 
 use std::fs;
 use std::io;
@@ -18,25 +17,25 @@ use anyhow::{Context, Result};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
 
-use crate::direction::{Path, Traffic};
-use crate::frame::Run;
-use crate::precedence::{self, Precedence};
+use crate::direction::{DirectionState, TrafficStats};
+use crate::frame::PacketRun;
+use crate::precedence::{self, ThreadPriority};
 use crate::tun::{PACKET_BYTES_MAX, Tun};
 
-/// A direction in motion. Stops when dropped.
+/// Handle to a forwarding thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(crate) struct Pump {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
-    /// As the kernel knows it.
+    /// Kernel thread ID, used to read CPU time.
     thread_id: i32,
 }
 
 #[derive(Debug)]
 struct Shared {
-    path: Mutex<Path>,
-    /// Readable when the path was changed from outside, or the pump is to stop.
-    bell: OwnedFd,
+    path: Mutex<DirectionState>,
+    /// Eventfd that wakes the thread after a reconfiguration or for shutdown.
+    wakeup: OwnedFd,
     is_stopping: AtomicBool,
     start: Instant,
 }
@@ -46,35 +45,35 @@ impl Shared {
         self.start.elapsed()
     }
 
-    fn path(&self) -> MutexGuard<'_, Path> {
+    fn path(&self) -> MutexGuard<'_, DirectionState> {
         self.path.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn ring(&self) {
-        // The bell holds a number that never gets near its limit, so this cannot block or fail.
-        let _ = rustix::io::write(&self.bell, &1_u64.to_ne_bytes());
+    fn wake(&self) {
+        // The eventfd counter never approaches its limit, so the write cannot block or fail.
+        let _ = rustix::io::write(&self.wakeup, &1_u64.to_ne_bytes());
     }
 }
 
 impl Pump {
-    /// Starts moving packets. The link's time begins at `start`.
+    /// Starts the forwarding thread. `start` is time zero on the link's clock.
     pub(crate) fn start(
         name: &str,
-        path: Path,
+        path: DirectionState,
         start: Instant,
         from: Arc<Tun>,
         to: Arc<Tun>,
     ) -> Result<Self> {
-        let bell = eventfd(0, EventfdFlags::NONBLOCK).context("make an eventfd")?;
+        let wakeup = eventfd(0, EventfdFlags::NONBLOCK).context("make an eventfd")?;
         let is_stopping = AtomicBool::new(false);
-        let shared = Arc::new(Shared { path: Mutex::new(path), bell, is_stopping, start });
-        let mover = Mover::new(Arc::clone(&shared), from, to);
+        let shared = Arc::new(Shared { path: Mutex::new(path), wakeup, is_stopping, start });
+        let forwarder = Forwarder::new(Arc::clone(&shared), from, to);
         let (ready_tx, ready_rx) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || {
-                let _ = ready_tx.send(precedence::take(Precedence::Link));
-                mover.run();
+                let _ = ready_tx.send(precedence::raise(ThreadPriority::Link));
+                forwarder.run();
             })
             .context("start a thread")?;
         let thread_id = ready_rx.recv().context("wait for a thread")?;
@@ -85,9 +84,9 @@ impl Pump {
         self.shared.now()
     }
 
-    /// What became of the packets, and what moving them has cost.
-    pub(crate) fn traffic(&self) -> Traffic {
-        Traffic { cpu: self.cpu(), ..self.with(|path, _| path.traffic()) }
+    /// Returns the packet counters and the thread's CPU time.
+    pub(crate) fn traffic(&self) -> TrafficStats {
+        TrafficStats { cpu: self.cpu(), ..self.with(|path, _| path.traffic()) }
     }
 
     fn cpu(&self) -> Duration {
@@ -97,13 +96,13 @@ impl Pump {
         Duration::from_nanos(nanos.unwrap_or_default())
     }
 
-    /// Looks at the path, or changes it; the pump takes note at once.
-    pub(crate) fn with<R>(&self, change: impl FnOnce(&mut Path, Duration) -> R) -> R {
+    /// Runs `change` on the locked state and wakes the forwarding thread.
+    pub(crate) fn with<R>(&self, change: impl FnOnce(&mut DirectionState, Duration) -> R) -> R {
         let result = {
             let mut path = self.shared.path();
             change(&mut path, self.shared.now())
         };
-        self.shared.ring();
+        self.shared.wake();
         result
     }
 }
@@ -111,39 +110,39 @@ impl Pump {
 impl Drop for Pump {
     fn drop(&mut self) {
         self.shared.is_stopping.store(true, Ordering::SeqCst);
-        self.shared.ring();
+        self.shared.wake();
         if let Some(thread) = self.thread.take() {
-            // A panic there was printed when it happened.
+            // The panic hook has already printed any panic of the thread.
             let _ = thread.join();
         }
     }
 }
 
-/// What the thread owns.
-struct Mover {
+/// State owned by the forwarding thread.
+struct Forwarder {
     shared: Arc<Shared>,
     from: Arc<Tun>,
     to: Arc<Tun>,
     buffer: Vec<u8>,
-    runs: Vec<Run>,
-    /// How much later than asked the kernel has woken us lately.
+    runs: Vec<PacketRun>,
+    /// Moving average of the timer wakeup latency.
     wake_delay: Duration,
-    /// When the packet that woke us came in, as far as can be told.
-    came_in: Option<Duration>,
+    /// Estimated arrival time of the packet that woke the thread.
+    arrival_time: Option<Duration>,
 }
 
-impl Mover {
+impl Forwarder {
     fn new(shared: Arc<Shared>, from: Arc<Tun>, to: Arc<Tun>) -> Self {
         let buffer = vec![0; PACKET_BYTES_MAX];
         let (runs, wake_delay) = (Vec::new(), Duration::ZERO);
-        Self { shared, from, to, buffer, runs, wake_delay, came_in: None }
+        Self { shared, from, to, buffer, runs, wake_delay, arrival_time: None }
     }
 
     fn run(mut self) {
         while !self.shared.is_stopping.load(Ordering::SeqCst) {
-            let next_due = match self.turn() {
+            let next_due = match self.forward() {
                 Ok(next_due) => next_due,
-                // The namespace was removed under us, as on Ctrl-C.
+                // The namespace was removed, for example by the Ctrl-C handler.
                 Err(error) if error.raw_os_error() == Some(Errno::BADFD.raw_os_error()) => return,
                 Err(error) => {
                     eprintln!("emulated link: failed to read a device: {error}");
@@ -154,21 +153,21 @@ impl Mover {
         }
     }
 
-    /// Takes in, gives away, and says when to do so again.
-    fn turn(&mut self) -> io::Result<Option<Duration>> {
+    /// Reads new frames, writes due packets and returns the next due time.
+    fn forward(&mut self) -> io::Result<Option<Duration>> {
         let next_due = {
             let mut path = self.shared.path();
-            for _ in 0..FRAMES_PER_TURN {
+            for _ in 0..READ_BATCH_FRAMES {
                 let Some(bytes) = self.from.receive(&mut self.buffer)? else { break };
-                let now = self.came_in.take().unwrap_or_else(|| self.shared.now());
+                let now = self.arrival_time.take().unwrap_or_else(|| self.shared.now());
                 path.accept(now, &self.buffer[..bytes]);
             }
-            path.depart(self.shared.now(), AHEAD, &mut self.runs);
+            path.drain_due(self.shared.now(), AHEAD, &mut self.runs);
             path.link.poll_timeout()
         };
         let (writes, mut refused) = (self.runs.len() as u64, 0);
         for run in self.runs.drain(..) {
-            // A device that is down takes nothing, like a cable that is not plugged in.
+            // Writes to a device that is down fail; count those packets as refused.
             if run.write(|parts| self.to.send(parts)).is_err() {
                 refused += u64::from(run.packets());
             }
@@ -181,7 +180,7 @@ impl Mover {
         Ok(next_due)
     }
 
-    /// Sleeps until the time, or until something comes in.
+    /// Sleeps until `next_due`, a packet arrives or the thread is woken.
     fn sleep(&mut self, next_due: Option<Duration>) {
         let now = self.shared.now();
         let pause = next_due.map(|due| due.saturating_sub(now + self.wake_delay));
@@ -191,18 +190,18 @@ impl Mover {
         });
         let mut fds = [
             PollFd::new(&*self.from, PollFlags::IN),
-            PollFd::new(&self.shared.bell, PollFlags::IN),
+            PollFd::new(&self.shared.wakeup, PollFlags::IN),
         ];
-        // Nobody interrupts a real-time thread: one with much to do has to let the others in.
+        // `SCHED_FIFO` threads have no time slice, so yield to the other direction's thread.
         rustix::thread::sched_yield();
-        // A signal is as good as a timeout: the next turn looks at everything.
+        // Treat EINTR as a timeout; the next iteration checks all sources.
         let ready = poll(&mut fds, timeout.as_ref()).unwrap_or(0);
         if !fds[1].revents().is_empty() {
-            let _ = rustix::io::read(&self.shared.bell, &mut [0; 8]);
+            let _ = rustix::io::read(&self.shared.wakeup, &mut [0; 8]);
         }
         let woken = self.shared.now();
-        // A packet wakes us as late as a timer does, but not before we slept.
-        self.came_in = (ready > 0).then(|| woken.saturating_sub(self.wake_delay).max(now));
+        // Assume that packets have the same wakeup latency as timers, limited to the time slept.
+        self.arrival_time = (ready > 0).then(|| woken.saturating_sub(self.wake_delay).max(now));
         if let Some(pause) = pause
             && ready == 0
             && !pause.is_zero()
@@ -213,9 +212,9 @@ impl Mover {
     }
 }
 
-/// Taken in before what is due is looked at again.
-const FRAMES_PER_TURN: usize = 64;
-/// What is due this much later may leave now.
+/// Maximum frames read before due packets are checked again.
+const READ_BATCH_FRAMES: usize = 64;
+/// Packets may be delivered this much before their due time.
 const AHEAD: Duration = Duration::from_micros(50);
-/// More than this is not the kernel's delay but a machine at its limit.
+/// Cap on a wakeup latency sample. Larger values indicate an overloaded machine.
 const WAKE_DELAY_MAX: Duration = Duration::from_micros(100);

@@ -1,5 +1,5 @@
-//! Which namespaces belong to which program, so that nothing outlives its maker.
-//! What a program that was killed leaves behind, [`link_ends::sweep`] removes.
+//! Tracks this process's network namespaces so that they are removed on exit. [`link_ends::sweep`]
+//! removes those of killed processes.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -17,9 +17,9 @@ static WATCHER: OnceLock<()> = OnceLock::new();
 
 /// The names of the namespaces of one link.
 #[derive(Debug)]
-pub(crate) struct Names([String; 2]);
+pub(crate) struct NamespaceNames([String; 2]);
 
-impl Names {
+impl NamespaceNames {
     pub(crate) fn claim() -> Self {
         let names = link_ends::names(COUNT.fetch_add(1, Ordering::Relaxed));
         live().extend(names.clone());
@@ -34,20 +34,23 @@ impl Names {
         &self.0[1]
     }
 
-    /// They are gone.
+    /// Unregisters the namespaces after they have been removed.
     pub(crate) fn release(&self) {
         live().retain(|name| !self.0.contains(name));
     }
 
-    /// Removes what there is of them.
+    /// Removes and unregisters the namespaces that exist.
     pub(crate) fn remove_all(&self) {
         remove(&self.0);
         self.release();
     }
 }
 
-/// Takes every link of this program down, and ends it, when it is interrupted or terminated. For
-/// programs that do not care for signals themselves; others call [`take_down`] on their way out.
+/// Installs a signal handler that removes all links of this process and exits. Programs with their
+/// own handler call [`take_down`] instead.
+///
+/// # Errors
+/// If the handler cannot be registered.
 pub fn guard_against_interrupts() -> Result<()> {
     if WATCHER.set(()).is_err() {
         return Ok(());

@@ -1,9 +1,8 @@
-//! TUN devices that carry large packets whole.
+//! TUN devices with segmentation offload.
 //!
-//! With a virtio-net header before each packet and the offloads on, the kernel hands over what a
-//! sender wrote in one go (up to 64 KiB of TCP, or of UDP datagrams of one size) with the size to
-//! cut it into, and takes such packets back. A packet costs a system call and a walk through the
-//! stack whatever its size, so this is what makes a fast link possible on a small machine.
+//! With virtio-net headers and offloads enabled, the kernel exchanges batches of up to 64 KiB of
+//! TCP or UDP along with their segment size. A batch costs one system call and one pass through the
+//! network stack, which allows high link rates on a small machine.
 
 #![allow(unsafe_code)]
 
@@ -14,15 +13,15 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::ioctl::{self, IntegerSetter, Setter};
 
-/// One end of the link, as the kernel sees it: a device in a network namespace.
+/// A TUN device in a network namespace.
 #[derive(Debug)]
 pub(crate) struct Tun {
     fd: OwnedFd,
 }
 
 impl Tun {
-    /// Makes the device `name` in the network namespace of the calling thread. It is gone when the
-    /// last descriptor is.
+    /// Creates the device `name` in the calling thread's network namespace. The kernel removes it
+    /// when its last descriptor is closed.
     pub(crate) fn create(name: &str) -> io::Result<Self> {
         let fd = OwnedFd::from(File::options().read(true).write(true).open(DEVICE)?);
         let request = Request::new(name)?;
@@ -34,7 +33,8 @@ impl Tun {
         Ok(Self { fd })
     }
 
-    /// A packet that the namespace sends, behind its virtio-net header; `None` if there is none.
+    /// Reads one frame with its virtio-net header and returns its length, or `None` if no frame is
+    /// queued.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         match rustix::io::read(&self.fd, buffer) {
             Ok(bytes) => Ok(Some(bytes)),
@@ -43,7 +43,7 @@ impl Tun {
         }
     }
 
-    /// Gives a packet behind its virtio-net header, in parts, to the namespace.
+    /// Writes one frame with its virtio-net header into the namespace.
     pub(crate) fn send(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         rustix::io::writev(&self.fd, parts)?;
         Ok(())
@@ -77,7 +77,7 @@ impl Request {
     }
 }
 
-/// Largest packet and its header; what a 16-bit length can say, and some for the header.
+/// Maximum IPv4 packet size plus room for the virtio-net header.
 pub(crate) const PACKET_BYTES_MAX: usize = 65_535 + 64;
 
 const DEVICE: &str = "/dev/net/tun";
@@ -86,5 +86,6 @@ const TUNSETIFF: ioctl::Opcode = 0x4004_54ca;
 const TUNSETOFFLOAD: ioctl::Opcode = 0x4004_54d0;
 /// `IFF_TUN | IFF_NO_PI | IFF_VNET_HDR`: IP packets, behind a virtio-net header only.
 const FLAGS: u16 = 0x0001 | 0x1000 | 0x4000;
-/// `TUN_F_CSUM | TUN_F_TSO4 | TUN_F_USO4 | TUN_F_USO6`; the kernel takes both of USO or none.
+/// `TUN_F_CSUM | TUN_F_TSO4 | TUN_F_USO4 | TUN_F_USO6`. The kernel requires both USO flags
+/// together.
 const OFFLOADS: usize = 0x01 | 0x02 | 0x20 | 0x40;

@@ -1,4 +1,4 @@
-//! What the emulated link does to real sockets of the kernel. Root and `/dev/net/tun`, or nothing.
+//! Tests of the emulated link with kernel sockets. Skipped without root and `/dev/net/tun`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -8,8 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use novacron_emulator::calibration::{Cell, Measured};
-use novacron_emulator::{Alias, Direction, Emulator, Setup, Udp};
+use novacron_emulator::calibration::{CalibrationCase, CalibrationResult};
+use novacron_emulator::{NatMapping, Direction, Emulator, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Rate, Reorder};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::wait;
@@ -41,9 +41,9 @@ fn link(config: LinkConfig) -> Emulator {
     Setup::symmetric(config, 1).create().expect("root can make a link")
 }
 
-/// A socket at each end that knows the other's address.
+/// Binds a UDP socket at each end and connects A's socket to B's.
 fn udp_pair(link: &Emulator) -> (UdpSocket, UdpSocket) {
-    let bind = |end: &novacron_emulator::End| {
+    let bind = |end: &novacron_emulator::LinkEnd| {
         let address = end.address();
         let socket = end.enter(|| UdpSocket::bind((address, 0))).expect("the end is there");
         let socket = socket.expect("the address is the end's");
@@ -118,6 +118,7 @@ fn a_round_trip_takes_the_delays_of_both_directions() {
             b.send_to(b"back", from).expect("the device takes it");
             a.recv(&mut [0; 9]).expect("it comes back");
             start.elapsed()
+        // placeholder
         })
         .collect();
     times.sort();
@@ -172,7 +173,7 @@ fn a_rebinding_shows_a_from_elsewhere_and_forgets_where_it_was() {
     let link = link(LinkConfig::default());
     let (a, b) = udp_pair(&link);
     let own = a.local_addr().expect("it is bound");
-    let seen = |link: &Emulator, alias: Option<Alias>| {
+    let seen = |link: &Emulator, alias: Option<NatMapping>| {
         link.set_alias(alias);
         a.send(b"where am I").expect("the device takes it");
         let (_, from) = b.recv_from(&mut [0; 16]).expect("it arrives");
@@ -181,10 +182,10 @@ fn a_rebinding_shows_a_from_elsewhere_and_forgets_where_it_was() {
         from
     };
     assert_eq!(seen(&link, None), own);
-    let first = Alias { address: Ipv4Addr::new(10, 78, 0, 50), port_shift: 1_000 };
+    let first = NatMapping { address: Ipv4Addr::new(10, 78, 0, 50), port_shift: 1_000 };
     let shifted = SocketAddr::from((first.address, own.port().wrapping_add(1_000)));
     assert_eq!(seen(&link, Some(first)), shifted);
-    let second = Alias { address: own_v4(own), port_shift: 1 };
+    let second = NatMapping { address: own_v4(own), port_shift: 1 };
     assert_eq!(seen(&link, Some(second)), SocketAddr::from((own.ip(), own.port().wrapping_add(1))));
     b.send_to(b"too late", shifted).expect("the device takes it");
     let unmapped = || Ok(link.traffic(Direction::BToA).unmapped == 1);
@@ -218,7 +219,7 @@ fn nothing_is_left_of_a_link() {
 #[test]
 fn what_a_killed_program_left_is_swept() {
     let Some(_turn) = turn("what_a_killed_program_left_is_swept") else { return };
-    // A pid that is no more, and stays so while its zombie is not reaped.
+    // The PID of an exited process.
     let mut dead = std::process::Command::new("true").spawn().expect("it starts");
     dead.wait().expect("it is ours");
     let orphan = format!("nclink-{}-0a", dead.id());
@@ -232,9 +233,9 @@ fn what_a_killed_program_left_is_swept() {
 fn rate_delay_and_loss_are_what_was_asked_for() {
     let Some(_turn) = turn("rate_delay_and_loss_are_what_was_asked_for") else { return };
     for (mbps, rtt, loss_percent) in [(20.0, 50, 1.0), (100.0, 150, 5.0), (200.0, 10, 0.0)] {
-        let cell = Cell { mbps, rtt: MS(rtt), loss_percent };
+        let cell = CalibrationCase { mbps, rtt: MS(rtt), loss_percent };
         // Whatever else runs on the machine disturbs one measurement, but not each.
-        let mut attempts: Vec<Measured> = Vec::new();
+        let mut attempts: Vec<CalibrationResult> = Vec::new();
         while attempts.len() < 12 && !attempts.last().is_some_and(|last| last.is_within(0.02)) {
             attempts.push(cell.measure(MS(1_000)).expect("it is measured"));
         }
@@ -275,9 +276,9 @@ fn ctrl_c_takes_the_link_down() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("it starts");
-    let mut said = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-    // The second line is the last thing that it says before it waits.
-    let line = said.nth(1).expect("it tells of both ends").expect("it is text");
+    let mut output = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+    // The program prints two lines and then waits for a signal.
+    let line = output.nth(1).expect("it tells of both ends").expect("it is text");
     let ours = format!("nclink-{}-", child.id());
     assert!(line.contains(&ours), "{line}");
     assert_eq!(namespaces().iter().filter(|name| name.starts_with(&ours)).count(), 2);

@@ -1,76 +1,76 @@
-//! CoDel, controlled delay: drops from the front while packets have waited too long for too long.
-//!
-//! RFC 8289, section 5 (its pseudo-code, with the control law of section 3.3).
+//! CoDel active queue management, following the pseudocode in RFC 8289, section 5, and the control
+//! law in section 3.3.
 
 use std::time::Duration;
 
-/// What becomes of the packet at the front.
+/// CoDel's decision for the packet at the head of the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum DequeueAction {
     Send,
     Drop,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CoDel {
-    /// When the wait will have been above target for an interval, if it is above now.
+    /// Time at which queueing delay will have exceeded the target for a full interval.
     first_above: Option<Duration>,
     drop_next: Duration,
     is_dropping: bool,
-    /// Drops since dropping began, and what it was when it began the last time.
+    /// Drops in the current dropping state. `last_count` is its initial value.
     count: u32,
     last_count: u32,
-    /// Whether the packet before, in the same call, was the one that began dropping.
-    has_just_begun: bool,
+    /// Whether the dropping state was entered during the current dequeue.
+    has_just_started: bool,
 }
 
 impl CoDel {
-    /// A packet is about to be taken.
+    /// Starts a dequeue operation.
     pub(crate) fn begin(&mut self) {
-        self.has_just_begun = false;
+        self.has_just_started = false;
     }
 
-    /// Judges a packet that has `waited` (`None`: the queue was empty) with `bytes` behind it.
-    pub(crate) fn judge(
+    /// Decides whether to send or drop a packet, given its sojourn time `waited` (`None` for an
+    /// empty queue) and the `bytes` queued behind it.
+    pub(crate) fn decide(
         &mut self,
         now: Duration,
         waited: Option<Duration>,
         bytes: usize,
         target: Duration,
         interval: Duration,
-    ) -> Verdict {
+    ) -> DequeueAction {
         let may_drop = self.may_drop(now, waited, bytes, target, interval);
-        if self.has_just_begun {
-            return Verdict::Send;
+        if self.has_just_started {
+            return DequeueAction::Send;
         }
         if self.is_dropping {
-            return self.go_on(now, may_drop, interval);
+            return self.continue_dropping(now, may_drop, interval);
         }
         if !may_drop {
-            return Verdict::Send;
+            return DequeueAction::Send;
         }
         self.is_dropping = true;
-        self.has_just_begun = true;
+        self.has_just_started = true;
         // If dropping ended not long ago, the rate of drops that worked then is a good start.
         let delta = self.count.saturating_sub(self.last_count);
         let is_recent = now.saturating_sub(self.drop_next) < 16 * interval;
         self.count = if delta > 1 && is_recent { delta } else { 1 };
         self.last_count = self.count;
         self.drop_next = self.control_law(now, interval);
-        Verdict::Drop
+        DequeueAction::Drop
     }
 
-    fn go_on(&mut self, now: Duration, may_drop: bool, interval: Duration) -> Verdict {
+    fn continue_dropping(&mut self, now: Duration, may_drop: bool, interval: Duration) -> DequeueAction {
         if !may_drop {
             self.is_dropping = false;
-            return Verdict::Send;
+            return DequeueAction::Send;
         }
         if now < self.drop_next {
-            return Verdict::Send;
+            return DequeueAction::Send;
         }
         self.count = self.count.saturating_add(1);
         self.drop_next = self.control_law(self.drop_next, interval);
-        Verdict::Drop
+        DequeueAction::Drop
     }
 
     fn may_drop(
@@ -100,7 +100,7 @@ impl CoDel {
     }
 }
 
-/// With less than a full packet behind it, a wait is not a standing queue.
+/// CoDel does not drop when at most one full packet is queued.
 const ONE_PACKET_BYTES: usize = 1500;
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     const TARGET: Duration = Duration::from_millis(5);
     const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Milliseconds at which a packet is dropped when each, one a ms, has waited `waited` ms.
+    /// Dequeues one packet per ms with the given sojourn times in ms, and returns the drop times.
     fn drops(waited: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut codel = CoDel::default();
         let mut dropped = Vec::new();
@@ -118,7 +118,7 @@ mod tests {
             let now = Duration::from_millis(at);
             codel.begin();
             let waited = Some(Duration::from_millis(waited(at)));
-            while codel.judge(now, waited, 100_000, TARGET, INTERVAL) == Verdict::Drop {
+            while codel.decide(now, waited, 100_000, TARGET, INTERVAL) == DequeueAction::Drop {
                 dropped.push(at);
             }
         }
@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_standing_queue_is_dropped_from_faster_and_faster() {
-        // 100 ms above target; then 100/sqrt(n) after each.
+        // The first drop comes after 100 ms above target, later ones at intervals of 100/sqrt(n)
+        // ms.
         assert_eq!(drops(|_| 20), [100, 200, 271, 329, 379, 424, 464, 502, 538, 571]);
     }
 

@@ -1,4 +1,4 @@
-//! What a link is like.
+//! Link configuration.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,28 +7,28 @@ use crate::loss::Loss;
 use crate::queue::Queue;
 use crate::rate::Rate;
 
-/// One direction of a link. The default has no limit of its rate, no delay and no loss.
+/// Configuration of one direction of a link. The default has unlimited rate, no delay and no loss.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LinkConfig {
     pub rate: Rate,
-    /// From the last bit sent to the delivery.
+    /// One-way propagation delay.
     pub delay: Duration,
-    /// Up to this much is added to `delay`, uniformly, drawn anew every 10 ms as if the medium were
-    /// shared. It keeps the order: packets that would overtake arrive together with those before.
+    /// Maximum extra delay, drawn uniformly every 10 ms to model a shared medium. Jitter does not
+    /// reorder packets.
     pub jitter: Duration,
     pub loss: Loss,
     pub reorder: Reorder,
     /// Probability that a packet is delivered twice, the second right behind the first.
     pub duplicate: f64,
     pub queue: Queue,
-    /// Times (of the link's own `now`) at which whatever has been sent is gone. The transmitter
-    /// goes on, as a radio does; for a link that waits instead use a rate of 0.
+    /// Periods on the link's clock in which all transmitted packets are lost. To queue packets
+    /// instead, use a rate of 0.
     pub blackouts: Vec<Range<Duration>>,
-    /// IP packets larger than this vanish without a word, as in an MTU black hole.
+    /// Larger IP packets are dropped silently, as in an MTU black hole.
     pub mtu_bytes: usize,
 }
 
-/// Packets that are held back, so that later ones overtake them.
+/// Reordering: each packet is delayed by an extra `by` with the given probability.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Reorder {
     pub probability: f64,
@@ -52,8 +52,8 @@ impl Default for LinkConfig {
 }
 
 impl LinkConfig {
-    /// One direction of a path whose other direction has the same delay: `rate`, half of `rtt`,
-    /// `loss`, and a drop-tail buffer of `buffer_bdp` bandwidth-delay products, 16 packets at least.
+    /// Configures one direction of a symmetric path, with half of `rtt` as delay and a drop-tail
+    /// queue of `buffer_bdp` bandwidth-delay products (at least 16 packets).
     pub fn path(rate: Rate, rtt: Duration, loss: Loss, buffer_bdp: f64) -> Self {
         let queue = match rate.mean() {
             Some(mean) => Queue::DropTail { bytes_max: buffer_bytes(mean, rtt, buffer_bdp) },
@@ -62,14 +62,14 @@ impl LinkConfig {
         Self { rate, delay: rtt / 2, loss, queue, ..Self::default() }
     }
 
-    /// The same with a blackout from `start` on.
+    /// Adds a blackout period.
     #[must_use]
     pub fn with_blackout(mut self, start: Duration, length: Duration) -> Self {
         self.blackouts.push(start..start.saturating_add(length));
         self
     }
 
-    /// Whether what is sent at `now` is gone.
+    /// Whether `now` falls in a blackout.
     pub fn is_blackout(&self, now: Duration) -> bool {
         self.blackouts.iter().any(|blackout| blackout.contains(&now))
     }
@@ -80,10 +80,10 @@ fn buffer_bytes(bits_per_second: u64, rtt: Duration, buffer_bdp: f64) -> usize {
     ((bdp * buffer_bdp) as usize).max(BUFFER_PACKETS_MIN * MTU_BYTES)
 }
 
-/// Ethernet's.
+/// Ethernet MTU.
 const MTU_BYTES: usize = 1500;
-/// A short path's product can be less than one packet, and no device has a buffer that small; 16
-/// take one burst of a sender with segmentation offload.
+/// Minimum queue size, enough for one GSO burst. The bandwidth-delay product of a short path can be
+/// below one packet, which is unrealistic for a buffer.
 const BUFFER_PACKETS_MIN: usize = 16;
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_buffers_the_products_that_were_asked_for() {
+    fn path_queue_is_sized_in_bdp() {
         let ms = Duration::from_millis;
         let path = LinkConfig::path(Rate::mbps(100.0), ms(40), Loss::None, 2.0);
         assert_eq!(path.delay, ms(20));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blackout_ends_before_its_end() {
+    fn blackout_range_excludes_its_end() {
         let ms = Duration::from_millis;
         let config = LinkConfig::default().with_blackout(ms(10), ms(5));
         let dark: Vec<u64> = (0..20).filter(|at| config.is_blackout(ms(*at))).collect();

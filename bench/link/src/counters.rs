@@ -1,33 +1,33 @@
-//! What became of the packets.
+//! Packet counters of a link.
 
 use std::time::Duration;
 
-/// Totals since the link began, and what it holds now. Every packet that entered or was duplicated
-/// is in exactly one of: delivered, the four ways to end, waiting, in flight.
+/// Cumulative counters and current occupancy of a link. Every packet that entered or was duplicated
+/// counts as exactly one of: delivered, lost, dropped, too big, blacked out, queued, in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counters {
     pub entered: u64,
     pub entered_bytes: u64,
     pub delivered: u64,
     pub delivered_bytes: u64,
-    /// Lost at random on the wire.
+    /// Packets lost by the loss model.
     pub lost: u64,
-    /// Dropped at the queue: it was full, or CoDel chose so.
+    /// Packets dropped by a full queue or by CoDel.
     pub dropped: u64,
-    /// Larger than the MTU.
+    /// Packets dropped for exceeding the MTU.
     pub too_big: u64,
-    /// Sent during a blackout.
+    /// Packets lost in a blackout.
     pub blacked_out: u64,
-    /// Copies made on the wire.
+    /// Duplicate packets created by the link.
     pub duplicated: u64,
-    /// Held back so that others may overtake.
+    /// Packets delayed to cause reordering.
     pub reordered: u64,
-    /// Time for which the transmitter has had something to send, at a rate of 0 too.
+    /// Time during which the transmitter held a packet, including at rate 0.
     pub busy: Duration,
-    /// Waiting to be sent, the packet that is being sent aside.
+    /// Packets in the queue, excluding the one being transmitted.
     pub queue_packets: u64,
     pub queue_bytes: u64,
     pub queue_bytes_peak: u64,
-    /// Being sent, or sent and not yet delivered.
+    /// Packets being transmitted or propagating.
     pub in_flight: u64,
 }

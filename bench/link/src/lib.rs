@@ -1,4 +1,4 @@
-//! One direction of a network link, as a pure value.
+//! Deterministic model of one direction of a network link, without I/O.
 //!
 //! ```text
 //! handle_packet ─> MTU ─> queue ─> transmitter (rate) ─> blackout, loss ─> delay, jitter,
@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The same seed, configuration and packets give the same deliveries, on every machine and however
-//! often the link is polled: what happens inside happens at its own exact time, not at the time of
-//! the call that learns of it. Loss comes after the queue, as on a radio, so a lost packet has used
+//! often the link is polled: internal events occur at their exact simulated time, not at the time of
+//! the next call. Loss comes after the queue, as on a radio, so a lost packet has used
 //! its share of the rate.
 //!
 //! To drive it: [`Link::handle_packet`] for each packet, [`Link::poll_delivery`] until it gives

@@ -1,4 +1,4 @@
-//! One direction of a link: the parts of this crate put in a row.
+//! The link model: queue, transmitter, loss and delay in sequence.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::random::{Random, fraction_at};
 use crate::rate;
 use crate::wire::Wire;
 
-/// One direction of a link that carries packets `T`, which it never looks into. See the crate's
-/// page for how to drive it.
+/// One direction of a link carrying opaque packets of type `T`. The crate documentation explains
+/// how to drive it.
 #[derive(Debug, Clone)]
 pub struct Link<T> {
     config: LinkConfig,
-    /// Up to when everything has happened.
+    /// Time up to which the model has been advanced.
     now: Duration,
     backlog: Backlog<T>,
     sending: Option<Sending<T>>,
     wire: Wire<T>,
-    /// When the last packet that keeps the order is due: none after it may be earlier.
+    /// Due time of the last in-order packet. Later packets are not delivered before it.
     last_due: Duration,
-    chances: Chances,
+    random: RandomSources,
     totals: Counters,
 }
 
@@ -30,16 +30,16 @@ pub struct Link<T> {
 #[derive(Debug, Clone)]
 struct Sending<T> {
     since: Duration,
-    /// Bits times 10^9 left at `since`.
+    /// Remaining bits at time `since`, scaled by 10^9.
     work: u128,
-    /// `None`: never, at the rate of now.
+    /// Time at which transmission finishes, or `None` if the rate is zero.
     done: Option<Duration>,
     bytes: usize,
     packet: T,
 }
 
 #[derive(Debug, Clone)]
-struct Chances {
+struct RandomSources {
     loss: LossState,
     reorder: Random,
     duplicate: Random,
@@ -47,9 +47,9 @@ struct Chances {
 }
 
 impl<T: Clone> Link<T> {
-    /// A link with nothing on it. `now` begins at zero.
+    /// Creates an empty link whose clock starts at zero.
     pub fn new(config: LinkConfig, seed: u64) -> Self {
-        let chances = Chances {
+        let random = RandomSources {
             loss: LossState::new(Random::new(seed, 1)),
             reorder: Random::new(seed, 2),
             duplicate: Random::new(seed, 3),
@@ -62,12 +62,12 @@ impl<T: Clone> Link<T> {
             sending: None,
             wire: Wire::new(),
             last_due: Duration::ZERO,
-            chances,
+            random,
             totals: Counters::default(),
         }
     }
 
-    /// A packet of `bytes` enters. What it meets on the way is seen in [`Link::counters`].
+    /// Enqueues a packet of size `bytes`. Drops and losses are recorded in [`Link::counters`].
     pub fn handle_packet(&mut self, now: Duration, bytes: usize, packet: T) {
         self.advance(now);
         self.totals.entered += 1;
@@ -84,13 +84,13 @@ impl<T: Clone> Link<T> {
         self.totals.queue_bytes_peak = self.totals.queue_bytes_peak.max(waiting);
     }
 
-    /// A packet that has arrived by `now`, in the order of their arrival.
+    /// Returns the next packet that has arrived by `now`.
     pub fn poll_delivery(&mut self, now: Duration) -> Option<T> {
         self.poll_due(now, Duration::ZERO).map(|(_, packet)| packet)
     }
 
-    /// A packet that is on the wire at `now` and due until `ahead` later, and when it is due: for
-    /// shells that act in turns, and rather a little early than late.
+    /// Returns the next propagating packet due by `now + ahead`, with its due time. Lets a
+    /// real-time driver batch deliveries by sending slightly early.
     pub fn poll_due(&mut self, now: Duration, ahead: Duration) -> Option<(Duration, T)> {
         self.advance(now);
         let arrived = self.wire.receive(self.now + ahead)?;
@@ -99,8 +99,8 @@ impl<T: Clone> Link<T> {
         Some((arrived.due, arrived.packet))
     }
 
-    /// Changes the link from `now` on. Packets under way keep the time they are due; the one that is
-    /// being sent goes on at the new rate.
+    /// Reconfigures the link at `now`. Propagating packets keep their due time; the packet being
+    /// transmitted continues at the new rate.
     pub fn set_config(&mut self, now: Duration, config: LinkConfig) {
         self.advance(now);
         if let Some(sending) = &mut self.sending {
@@ -114,14 +114,14 @@ impl<T: Clone> Link<T> {
         self.advance(now);
     }
 
-    /// Moves everything to where it is at `now`.
+    /// Advances the model to `now`.
     fn advance(&mut self, now: Duration) {
         while let Some(done) = self.sending.as_ref().and_then(|sending| sending.done)
             && done <= now
         {
             if let Some(sent) = self.sending.take() {
                 self.totals.busy += done - sent.since;
-                self.fly(done, sent.bytes, sent.packet);
+                self.propagate(done, sent.bytes, sent.packet);
             }
             let (next, dropped) = self.backlog.pop(&self.config.queue, done);
             self.totals.dropped += dropped;
@@ -139,12 +139,12 @@ impl<T: Clone> Link<T> {
         self.sending = Some(Sending { since, work, done, bytes, packet });
     }
 
-    /// What the wire does to a packet whose last bit was sent at `at`.
-    fn fly(&mut self, at: Duration, bytes: usize, packet: T) {
-        // Every die is cast for every packet: one that is in a blackout must not change the others'.
-        let is_lost = self.chances.loss.next(&self.config.loss);
-        let is_held = self.chances.reorder.chance(self.config.reorder.probability);
-        let is_doubled = self.chances.duplicate.chance(self.config.duplicate);
+    /// Applies loss, delay, reordering and duplication to a packet fully transmitted at `at`.
+    fn propagate(&mut self, at: Duration, bytes: usize, packet: T) {
+        // Draw all random values for every packet, so that a blackout does not shift later draws.
+        let is_lost = self.random.loss.next(&self.config.loss);
+        let is_held = self.random.reorder.chance(self.config.reorder.probability);
+        let is_duplicated = self.random.duplicate.chance(self.config.duplicate);
         if self.config.is_blackout(at) {
             self.totals.blacked_out += 1;
             return;
@@ -160,7 +160,7 @@ impl<T: Clone> Link<T> {
         } else {
             self.last_due = due;
         }
-        if is_doubled {
+        if is_duplicated {
             self.totals.duplicated += 1;
             self.wire.send(due, bytes, packet.clone());
         }
@@ -172,13 +172,13 @@ impl<T: Clone> Link<T> {
             return Duration::ZERO;
         }
         let slot = u64::try_from(at.as_nanos() / JITTER_SLOT.as_nanos()).unwrap_or(u64::MAX);
-        self.config.jitter.mul_f64(fraction_at(self.chances.jitter_seed, slot))
+        self.config.jitter.mul_f64(fraction_at(self.random.jitter_seed, slot))
     }
 }
 
 impl<T> Link<T> {
-    /// When to call [`Link::poll_delivery`] next; `None` with nothing under way. Nothing may have
-    /// arrived by then, if what was expected got lost.
+    /// Next time to call [`Link::poll_delivery`], or `None` if no delivery is pending. That call
+    /// may return no packet if the packet is lost.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let sent = self.sending.as_ref().and_then(|sending| sending.done);
         let arrives = sent.map(|done| done + self.config.delay);
@@ -189,7 +189,7 @@ impl<T> Link<T> {
         &self.config
     }
 
-    /// As of the last call that told the time.
+    /// Returns the counters as of the most recent `now`.
     pub fn counters(&self) -> Counters {
         let being_sent = u64::from(self.sending.is_some());
         Counters {
@@ -201,7 +201,7 @@ impl<T> Link<T> {
     }
 }
 
-/// As long as a scheduling turn of radio and cable networks; see [`LinkConfig::jitter`].
+/// Interval between jitter draws, typical of scheduling in radio and cable networks.
 const JITTER_SLOT: Duration = Duration::from_millis(10);
-/// Any number that the other chances' purposes are not.
+/// Arbitrary constant that separates the jitter stream from the other random streams.
 const JITTER_PURPOSE: u64 = 0x6a69_7474_6572;

@@ -1,4 +1,4 @@
-//! Which packets the wire loses.
+//! Packet loss models.
 
 use crate::random::Random;
 
@@ -7,10 +7,10 @@ use crate::random::Random;
 pub enum Loss {
     #[default]
     None,
-    /// Each packet by itself.
+    /// Each packet is lost independently.
     Random { probability: f64 },
-    /// Gilbert-Elliott: a good and a bad state, each with a loss of its own, and chances per packet
-    /// to go from one to the other. The wire begins in the good state.
+    /// Gilbert-Elliott model: a good and a bad state, each with its own loss rate, and per-packet
+    /// transition probabilities. Starts in the good state.
     Burst { good_to_bad: f64, bad_to_good: f64, loss_good: f64, loss_bad: f64 },
 }
 
@@ -20,8 +20,8 @@ impl Loss {
         if percent == 0.0 { Self::None } else { Self::Random { probability: percent / 100.0 } }
     }
 
-    /// Bursts in which everything is lost, `burst_packets` (at least 1) long on average, and
-    /// nothing between them; `mean` of all packets are lost.
+    /// Loses the fraction `mean` of all packets, in bursts averaging `burst_packets` (at least 1)
+    /// packets, with no loss between bursts.
     pub fn burst(mean: f64, burst_packets: f64) -> Self {
         let bad_to_good = 1.0 / burst_packets.max(1.0);
         let good_to_bad = (bad_to_good * mean / (1.0 - mean)).min(1.0);
@@ -41,7 +41,7 @@ impl Loss {
     }
 }
 
-/// The dice of [`Loss`] and the state that bursts need.
+/// Random generator and Gilbert-Elliott state for a [`Loss`] model.
 #[derive(Debug, Clone)]
 pub(crate) struct LossState {
     random: Random,
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn bursts_lose_the_share_and_have_the_length_that_was_asked_for() {
+    fn bursts_match_configured_rate_and_length() {
         let loss = Loss::burst(0.02, 8.0);
         assert!((loss.mean() - 0.02).abs() < 1e-9);
         let lost = losses(&loss, 2_000_000);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_loss_loses_nothing_and_certain_loss_everything() {
+    fn zero_and_total_loss_are_exact() {
         assert_eq!(share(&losses(&Loss::percent(0.0), 1_000)), 0.0);
         assert_eq!(share(&losses(&Loss::percent(100.0), 1_000)), 1.0);
     }

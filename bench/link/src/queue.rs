@@ -3,19 +3,19 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::codel::{CoDel, Verdict};
+use crate::codel::{CoDel, DequeueAction};
 
-/// How the queue decides what to drop. The packet that is being sent does not count to its bytes.
+/// Queue discipline. The packet being transmitted does not count towards `bytes_max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
-    /// What does not fit is dropped.
+    /// Drops arriving packets when the queue is full.
     DropTail { bytes_max: usize },
-    /// RFC 8289, with its usual 5 ms and 100 ms for most paths; and what does not fit is dropped.
+    /// CoDel (RFC 8289), with tail drop when the queue is full.
     CoDel { target: Duration, interval: Duration, bytes_max: usize },
 }
 
 impl Default for Queue {
-    /// A thousand full packets, as many as Linux's devices queue.
+    /// 1,000 full packets, Linux's default transmit queue length.
     fn default() -> Self {
         Self::DropTail { bytes_max: 1_500_000 }
     }
@@ -35,9 +35,8 @@ impl Queue {
     }
 }
 
-/// A packet that waits.
 #[derive(Debug, Clone)]
-pub(crate) struct Waiting<T> {
+pub(crate) struct QueuedPacket<T> {
     pub(crate) bytes: usize,
     since: Duration,
     pub(crate) packet: T,
@@ -46,7 +45,7 @@ pub(crate) struct Waiting<T> {
 /// Packets that wait for the transmitter.
 #[derive(Debug, Clone)]
 pub(crate) struct Backlog<T> {
-    packets: VecDeque<Waiting<T>>,
+    packets: VecDeque<QueuedPacket<T>>,
     bytes: usize,
     codel: CoDel,
 }
@@ -64,33 +63,33 @@ impl<T> Backlog<T> {
         self.packets.len()
     }
 
-    /// Takes the packet in, or says that it was dropped.
+    /// Enqueues the packet. Returns `false` if the queue is full.
     #[must_use]
     pub(crate) fn push(&mut self, queue: &Queue, since: Duration, bytes: usize, packet: T) -> bool {
         if self.bytes + bytes > queue.bytes_max() {
             return false;
         }
         self.bytes += bytes;
-        self.packets.push_back(Waiting { bytes, since, packet });
+        self.packets.push_back(QueuedPacket { bytes, since, packet });
         true
     }
 
-    /// The next packet to send at `now`, and how many were dropped on the way to it.
-    pub(crate) fn pop(&mut self, queue: &Queue, now: Duration) -> (Option<Waiting<T>>, u64) {
+    /// Dequeues the next packet and also returns the number of packets that CoDel dropped.
+    pub(crate) fn pop(&mut self, queue: &Queue, now: Duration) -> (Option<QueuedPacket<T>>, u64) {
         let Queue::CoDel { target, interval, .. } = *queue else { return (self.take(), 0) };
         let mut dropped = 0;
         self.codel.begin();
         loop {
             let head = self.take();
             let waited = head.as_ref().map(|head| now.saturating_sub(head.since));
-            match self.codel.judge(now, waited, self.bytes, target, interval) {
-                Verdict::Send => return (head, dropped),
-                Verdict::Drop => dropped += 1,
+            match self.codel.decide(now, waited, self.bytes, target, interval) {
+                DequeueAction::Send => return (head, dropped),
+                DequeueAction::Drop => dropped += 1,
             }
         }
     }
 
-    fn take(&mut self) -> Option<Waiting<T>> {
+    fn take(&mut self) -> Option<QueuedPacket<T>> {
         let head = self.packets.pop_front()?;
         self.bytes -= head.bytes;
         Some(head)
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_drops_what_comes_and_keeps_what_it_has() {
+    fn full_queue_drops_new_packets() {
         let queue = Queue::DropTail { bytes_max: 3_000 };
         let mut backlog = Backlog::new();
         let taken: Vec<bool> =

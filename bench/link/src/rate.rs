@@ -1,4 +1,4 @@
-//! How fast the transmitter is: not limited, constant, or as a trace recorded it.
+//! Transmission rate of a link: unlimited, constant, or replayed from a trace.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use std::time::Duration;
 pub enum Rate {
     #[default]
     Unlimited,
-    /// Bits per second. 0 sends nothing and keeps the queue.
+    /// Bits per second. At 0, packets stay queued.
     Constant(u64),
-    /// `mbps[i]` (10^6 bit/s) holds from `i * step` on, and after the last one the first again.
+    /// Rate `mbps[i]` (10^6 bit/s) applies from `i * step`. The trace repeats.
     Trace { mbps: Vec<f64>, step: Duration },
 }
 
@@ -53,26 +53,27 @@ impl Rate {
     /// When `work` (bits times 10^9) that begins at `start` is done; `None` for never.
     pub(crate) fn finish(&self, start: Duration, work: u128) -> Option<Duration> {
         let (mut at, mut left) = (start.as_nanos(), work);
-        // A trace may be silent for long, but one that is silent throughout never ends.
+        // Limit the search to one pass over zero-rate steps, so that an all-zero trace terminates.
         let steps_max = match self {
             Self::Trace { mbps, .. } if self.mean() != Some(0) => mbps.len() + 1,
             _ => 1,
         };
-        let mut silent = 0;
-        while silent < steps_max {
+        let mut zero_steps = 0;
+        while zero_steps < steps_max {
             let Some((rate, until)) = self.at(at) else { return Some(start) };
             let possible = (until - at).saturating_mul(u128::from(rate));
             if possible >= left && rate > 0 {
                 return Some(from_nanos(at + left.div_ceil(u128::from(rate))));
             }
-            silent = if rate == 0 { silent + 1 } else { 0 };
+            zero_steps = if rate == 0 { zero_steps + 1 } else { 0 };
             left -= possible;
             at = until;
         }
         None
     }
 
-    /// The rate at a time and until when it holds, both in nanoseconds; `None` without a limit.
+    /// Returns the rate in bit/s at `at` and the time of its next change (times in ns), or `None`
+    /// if unlimited.
     fn at(&self, at: u128) -> Option<(u64, u128)> {
         match self {
             Self::Unlimited => None,
@@ -88,13 +89,13 @@ impl Rate {
     }
 }
 
-/// Work of sending `bytes`.
+/// Converts `bytes` to work units (bits times 10^9).
 pub(crate) fn work_of(bytes: usize) -> u128 {
     bytes as u128 * 8 * NANOS
 }
 
 fn bits_per_second(mbps: f64) -> u64 {
-    // Saturates: what is not a rate (negative, not a number) is 0.
+    // The cast saturates, so negative values and NaN become 0.
     (mbps * 1e6).round() as u64
 }
 
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_trace_offers_is_the_area_under_it() {
+    fn trace_capacity_is_its_integral() {
         let second = trace().bytes_between(MS(0), MS(300)).expect("it is limited");
         assert_eq!(second, 100_000 + 1_000_000);
         assert_eq!(trace().bytes_between(MS(50), MS(201)), Some(50_000 + 10_000));

@@ -1,25 +1,24 @@
-//! Recorded bandwidth, as text: lines `run,second,mbps` under a header of these names.
+//! Parser for bandwidth traces: CSV with the header `run,second,mbps`.
 //!
-//! A run is a stretch without gaps: its seconds count up by one. Everything else is refused, so a
-//! trace that is read is a trace that can be played.
+//! A run is a continuous recording, so its seconds must be consecutive.
 
 use std::time::Duration;
 
 use crate::rate::Rate;
 
-/// One run of a trace, a sample a second.
+/// One continuous recording from a trace file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Run {
     pub id: u32,
-    /// 10^6 bit/s.
+    /// One bandwidth sample per second, in 10^6 bit/s.
     pub mbps: Vec<f64>,
 }
 
-/// A line that does not belong into a trace.
+/// An invalid line in a trace file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not {expected}")]
 pub struct TraceError {
-    /// Counted from 1.
+    /// Line number, starting at 1.
     pub line: usize,
     pub expected: &'static str,
 }
@@ -31,7 +30,10 @@ impl Run {
     }
 }
 
-/// Reads the runs of a trace, in their order.
+/// Parses the runs of a trace in file order.
+///
+/// # Errors
+/// If the header or a sample is malformed, or a run has a gap.
 pub fn parse(text: &str) -> Result<Vec<Run>, TraceError> {
     let mut lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
     if lines.next().is_none_or(|(_, header)| header != HEADER) {
@@ -46,7 +48,7 @@ pub fn parse(text: &str) -> Result<Vec<Run>, TraceError> {
             None => runs.push(Run { id, mbps: vec![mbps] }),
             Some(run) if last == (id, second.wrapping_sub(1)) => runs[run].mbps.push(mbps),
             Some(_) => {
-                return Err(TraceError { line, expected: "the second after the one before" });
+                return Err(TraceError { line, expected: "the next consecutive second of its run" });
             }
         }
         last = (id, second);
@@ -63,7 +65,7 @@ fn sample(line: &str) -> Option<(u32, u32, f64)> {
 }
 
 const HEADER: &str = "run,second,mbps";
-/// A terabit a second: far above any link, and far from where numbers overflow.
+/// 1 Tbit/s: above any realistic link, and low enough to rule out overflow.
 const MBPS_MAX: f64 = 1e6;
 
 #[cfg(test)]
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_trace_is_refused_with_its_line() {
+    fn invalid_trace_reports_line_number() {
         let lines = |text: &str| parse(text).expect_err("it is no trace").line;
         for (text, line) in [
             ("", 1),

@@ -1,21 +1,20 @@
-//! The packets under way, in the order of their arrival.
+//! Propagating packets, ordered by arrival time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A packet under way.
 #[derive(Debug, Clone)]
-pub(crate) struct Flying<T> {
+pub(crate) struct InFlightPacket<T> {
     pub(crate) due: Duration,
     pub(crate) bytes: usize,
     pub(crate) packet: T,
 }
 
-/// Packets under way by the time they are due; equal ones in the order they were sent.
+/// Propagating packets sorted by due time, with ties in send order.
 #[derive(Debug, Clone)]
 pub(crate) struct Wire<T> {
-    /// Sorted. Nearly always appended to, so a heap would only cost.
-    packets: VecDeque<Flying<T>>,
+    /// Sorted by due time. Nearly all insertions are at the end, so this is cheaper than a heap.
+    packets: VecDeque<InFlightPacket<T>>,
 }
 
 impl<T> Wire<T> {
@@ -28,12 +27,12 @@ impl<T> Wire<T> {
     }
 
     pub(crate) fn send(&mut self, due: Duration, bytes: usize, packet: T) {
-        let flying = Flying { due, bytes, packet };
+        let in_flight = InFlightPacket { due, bytes, packet };
         if self.packets.back().is_none_or(|last| last.due <= due) {
-            self.packets.push_back(flying);
+            self.packets.push_back(in_flight);
         } else {
             let at = self.packets.partition_point(|other| other.due <= due);
-            self.packets.insert(at, flying);
+            self.packets.insert(at, in_flight);
         }
     }
 
@@ -42,7 +41,7 @@ impl<T> Wire<T> {
     }
 
     /// The first packet, if it is due.
-    pub(crate) fn receive(&mut self, now: Duration) -> Option<Flying<T>> {
+    pub(crate) fn receive(&mut self, now: Duration) -> Option<InFlightPacket<T>> {
         if self.next_due()? > now {
             return None;
         }

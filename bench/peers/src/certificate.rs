@@ -1,4 +1,4 @@
-//! One self-signed certificate per serving end; its senders trust that one and no other.
+//! Self-signed server certificate, which senders pin.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// Certificate and key of a serving end.
+/// Server certificate and private key.
 pub(crate) struct Secret {
     pub(crate) certificate: CertificateDer<'static>,
     key: PrivatePkcs8KeyDer<'static>,
@@ -15,10 +15,10 @@ pub(crate) struct Secret {
     pub(crate) key_pem: String,
 }
 
-/// The name that every serving end's certificate says.
+/// DNS name in every server certificate.
 pub(crate) const NAME: &str = "peer";
 const FILE: &str = "peer.pem";
-/// QUIC asks for the name of an application protocol.
+/// ALPN protocol name, which QUIC requires.
 pub(crate) const ALPN: &[u8] = b"novacron-workload";
 
 impl Secret {
@@ -27,7 +27,7 @@ impl Secret {
     }
 }
 
-/// Makes a certificate and leaves it, without its key, in `dir`.
+/// Generates a certificate and writes it, without its key, to `dir`.
 pub(crate) fn make(dir: &Path) -> Result<Secret> {
     let made = rcgen::generate_simple_self_signed([NAME.to_owned()]).context("make a key")?;
     let path = dir.join(FILE);
@@ -40,13 +40,13 @@ pub(crate) fn make(dir: &Path) -> Result<Secret> {
     })
 }
 
-/// What the serving end left in `dir`, as text.
+/// Reads the server's PEM certificate from `dir`.
 pub(crate) fn load_pem(dir: &Path) -> Result<String> {
     let path = dir.join(FILE);
     fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
 }
 
-/// A client that trusts the serving end that left its certificate in `dir`.
+/// Builds a TLS client configuration that trusts only the certificate in `dir`.
 pub(crate) fn client_config(dir: &Path) -> Result<rustls::ClientConfig> {
     use rustls::pki_types::pem::PemObject as _;
     let pem = load_pem(dir)?;

@@ -1,6 +1,6 @@
-//! gRPC by tonic: every stream is a two-way streaming call on one HTTP/2 connection.
+//! gRPC baseline using tonic. Each stream is a bidirectional call on one HTTP/2 connection.
 //!
-//! Messages are plain bytes, so that no encoding counts against it.
+//! Messages are raw bytes, so that encoding cost is not measured.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -15,27 +15,27 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, Server, ServerTlsConfig};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, HttpServer, ServerTlsConfig};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::Congestion;
+use crate::AcpController;
 use crate::certificate::{self, NAME, Secret};
 use crate::tcp;
 
 /// The only call: `Workload/Exchange`.
 const METHOD: &str = "/novacron.Workload/Exchange";
-/// Messages that wait for the connection; it has buffers of its own.
+/// Channel capacity in messages. Small, because the connection has its own buffers.
 const WAITING_MAX: usize = 1;
 
 pub(crate) async fn serve(
-    congestion: Congestion,
+    congestion: AcpController,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
     let listener = tcp::listen(congestion, arguments.listen)?;
     let meter = Meter::start();
     let identity = Identity::from_pem(&secret.certificate_pem, &secret.key_pem);
-    let mut server = Server::builder().tls_config(ServerTlsConfig::new().identity(identity))?;
+    let mut server = HttpServer::builder().tls_config(ServerTlsConfig::new().identity(identity))?;
     if let Some(window) = arguments.tuning.window_bytes {
         server = server.initial_stream_window_size(window).initial_connection_window_size(window);
     }
@@ -45,7 +45,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-pub(crate) async fn send(congestion: Congestion, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
     let to = arguments.to;
     let ca = Certificate::from_pem(certificate::load_pem(&arguments.dir)?);
     let tls = ClientTlsConfig::new().ca_certificate(ca).domain_name(NAME);
@@ -63,7 +63,7 @@ pub(crate) async fn send(congestion: Congestion, arguments: &SendArguments) -> R
     sender::run(OverStreams(GrpcStreams(channel)), arguments).await
 }
 
-/// The service, by hand: there is only one method.
+/// The gRPC service. It has one method, so it needs no code generation.
 #[derive(Clone)]
 struct Workload {
     meter: Meter,
@@ -116,7 +116,7 @@ struct GrpcWriter(mpsc::Sender<Bytes>);
 
 struct GrpcAnswers(mpsc::Sender<Result<Bytes, Status>>);
 
-/// The answer's head comes with its first message, so it is not waited for before.
+/// Response stream, opened lazily because the response headers arrive with the first message.
 enum GrpcReader {
     Opening(tokio::task::JoinHandle<Result<Streaming<Bytes>, Status>>),
     Open(Streaming<Bytes>),
@@ -162,7 +162,7 @@ impl Reader for GrpcReader {
     }
 }
 
-/// Messages as they are.
+/// Codec that passes bytes through unchanged.
 #[derive(Debug, Clone, Copy)]
 struct PlainBytes;
 

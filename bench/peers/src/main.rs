@@ -19,7 +19,7 @@ mod quic;
 mod s2n;
 mod tcp;
 
-/// Other transports, driven by the same workload as NovaCron's.
+/// Run the NovaCron benchmark workload over a baseline transport
 #[derive(Debug, Parser)]
 #[command(name = "novacron-peers", version)]
 struct Arguments {
@@ -31,9 +31,9 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum End {
-    /// Receive bulk and answer commands
+    /// Receive bulk data and respond to commands
     Serve(ServeArguments),
-    /// Carry out a plan
+    /// Send the configured workload
     Send(SendArguments),
 }
 
@@ -54,15 +54,15 @@ enum System {
     S2nBbr,
 }
 
-/// What all of them have under other names.
+/// Congestion control algorithm, independent of the transport library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Congestion {
+enum AcpController {
     Cubic,
     Bbr,
 }
 
-impl Congestion {
-    /// The kernel's name for it.
+impl AcpController {
+    /// Algorithm name for the `TCP_CONGESTION` socket option.
     fn as_str(self) -> &'static str {
         match self {
             Self::Cubic => "cubic",
@@ -92,26 +92,26 @@ async fn main() -> ExitCode {
 async fn serve(system: System, arguments: &ServeArguments) -> Result<()> {
     let secret = Arc::new(certificate::make(&arguments.dir)?);
     match system {
-        System::TcpCubic => tcp::serve(Congestion::Cubic, arguments, &secret).await,
-        System::TcpBbr => tcp::serve(Congestion::Bbr, arguments, &secret).await,
-        System::GrpcCubic => grpc::serve(Congestion::Cubic, arguments, &secret).await,
-        System::GrpcBbr => grpc::serve(Congestion::Bbr, arguments, &secret).await,
-        System::QuinnCubic => quic::serve(Congestion::Cubic, arguments, &secret).await,
-        System::QuinnBbr => quic::serve(Congestion::Bbr, arguments, &secret).await,
-        System::S2nCubic => s2n::serve(Congestion::Cubic, arguments, &secret).await,
-        System::S2nBbr => s2n::serve(Congestion::Bbr, arguments, &secret).await,
+        System::TcpCubic => tcp::serve(AcpController::Cubic, arguments, &secret).await,
+        System::TcpBbr => tcp::serve(AcpController::Bbr, arguments, &secret).await,
+        System::GrpcCubic => grpc::serve(AcpController::Cubic, arguments, &secret).await,
+        System::GrpcBbr => grpc::serve(AcpController::Bbr, arguments, &secret).await,
+        System::QuinnCubic => quic::serve(AcpController::Cubic, arguments, &secret).await,
+        System::QuinnBbr => quic::serve(AcpController::Bbr, arguments, &secret).await,
+        System::S2nCubic => s2n::serve(AcpController::Cubic, arguments, &secret).await,
+        System::S2nBbr => s2n::serve(AcpController::Bbr, arguments, &secret).await,
     }
 }
 
 async fn send(system: System, arguments: &SendArguments) -> Result<()> {
     match system {
-        System::TcpCubic => tcp::send(Congestion::Cubic, arguments).await,
-        System::TcpBbr => tcp::send(Congestion::Bbr, arguments).await,
-        System::GrpcCubic => grpc::send(Congestion::Cubic, arguments).await,
-        System::GrpcBbr => grpc::send(Congestion::Bbr, arguments).await,
-        System::QuinnCubic => quic::send(Congestion::Cubic, arguments).await,
-        System::QuinnBbr => quic::send(Congestion::Bbr, arguments).await,
-        System::S2nCubic => s2n::send(Congestion::Cubic, arguments).await,
-        System::S2nBbr => s2n::send(Congestion::Bbr, arguments).await,
+        System::TcpCubic => tcp::send(AcpController::Cubic, arguments).await,
+        System::TcpBbr => tcp::send(AcpController::Bbr, arguments).await,
+        System::GrpcCubic => grpc::send(AcpController::Cubic, arguments).await,
+        System::GrpcBbr => grpc::send(AcpController::Bbr, arguments).await,
+        System::QuinnCubic => quic::send(AcpController::Cubic, arguments).await,
+        System::QuinnBbr => quic::send(AcpController::Bbr, arguments).await,
+        System::S2nCubic => s2n::send(AcpController::Cubic, arguments).await,
+        System::S2nBbr => s2n::send(AcpController::Bbr, arguments).await,
     }
 }

@@ -1,4 +1,4 @@
-//! quinn 0.11: its CUBIC and its BBR.
+//! QUIC baseline using quinn 0.11 with CUBIC or BBR.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, Endpoint, EndpointConfig, TransportConfig, VarInt};
 use socket2::{Domain, Socket, Type};
 
-use crate::Congestion;
+use crate::AcpController;
 use crate::certificate::{self, NAME, Secret};
 
-/// What every QUIC system here gets from the kernel, or as much of it as the kernel gives.
+/// UDP socket buffer size requested for all QUIC baselines. The kernel may clamp it.
 pub(crate) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 pub(crate) fn socket(address: SocketAddr) -> Result<UdpSocket> {
@@ -28,11 +28,11 @@ pub(crate) fn socket(address: SocketAddr) -> Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// Where a sender binds.
+/// Wildcard address that senders bind to.
 pub(crate) const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 pub(crate) async fn serve(
-    congestion: Congestion,
+    congestion: AcpController,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
@@ -54,7 +54,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-pub(crate) async fn send(congestion: Congestion, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
     let crypto = QuicClientConfig::try_from(certificate::client_config(&arguments.dir)?)?;
     let mut config = quinn::ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport(congestion, arguments.tuning.window_bytes));
@@ -68,11 +68,11 @@ fn endpoint(server: Option<quinn::ServerConfig>, address: SocketAddr) -> Result<
     Ok(Endpoint::new(EndpointConfig::default(), server, socket(address)?, runtime)?)
 }
 
-fn transport(congestion: Congestion, window_bytes: Option<u32>) -> Arc<TransportConfig> {
+fn transport(congestion: AcpController, window_bytes: Option<u32>) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     let factory: Arc<dyn ControllerFactory + Send + Sync> = match congestion {
-        Congestion::Cubic => Arc::new(CubicConfig::default()),
-        Congestion::Bbr => Arc::new(BbrConfig::default()),
+        AcpController::Cubic => Arc::new(CubicConfig::default()),
+        AcpController::Bbr => Arc::new(BbrConfig::default()),
     };
     config.congestion_controller_factory(factory);
     if let Some(window) = window_bytes {

@@ -1,7 +1,7 @@
-//! Kernel TCP and TLS 1.3 by rustls: a connection for each stream, as TCP has no others.
+//! Baseline using kernel TCP and TLS 1.3 (rustls), with one connection per stream.
 //!
-//! So a command beside bulk has a connection of its own, which is the best that can be done with
-//! TCP. Buffers are the kernel's: it sizes them by itself, up to what the harness allowed.
+//! Commands get their own connection, which is the best case for TCP. The kernel autotunes socket
+//! buffers up to the limit set by the harness.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,11 +21,11 @@ use tokio::io::{
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::Congestion;
+use crate::AcpController;
 use crate::certificate::{self, NAME, Secret};
 
 /// A listener whose connections use `congestion`.
-pub(crate) fn listen(congestion: Congestion, address: SocketAddr) -> Result<TcpListener> {
+pub(crate) fn listen(congestion: AcpController, address: SocketAddr) -> Result<TcpListener> {
     let socket = socket(congestion, address)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into()).with_context(|| format!("listen on {address}"))?;
@@ -34,14 +34,14 @@ pub(crate) fn listen(congestion: Congestion, address: SocketAddr) -> Result<TcpL
 }
 
 /// A connection that uses `congestion`.
-pub(crate) async fn connect(congestion: Congestion, to: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect(congestion: AcpController, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::from_std_stream(socket(congestion, to)?.into());
     let stream = socket.connect(to).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
-fn socket(congestion: Congestion, address: SocketAddr) -> io::Result<Socket> {
+fn socket(congestion: AcpController, address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.set_tcp_congestion(congestion.as_str().as_bytes())?;
@@ -49,7 +49,7 @@ fn socket(congestion: Congestion, address: SocketAddr) -> io::Result<Socket> {
 }
 
 pub(crate) async fn serve(
-    congestion: Congestion,
+    congestion: AcpController,
     arguments: &ServeArguments,
     secret: &Secret,
 ) -> Result<()> {
@@ -75,7 +75,7 @@ async fn serve_one(stream: TcpStream, acceptor: TlsAcceptor, meter: Meter) -> Re
     streams::serve(TcpWriter(writer), TcpReader::new(reader), meter).await
 }
 
-pub(crate) async fn send(congestion: Congestion, arguments: &SendArguments) -> Result<()> {
+pub(crate) async fn send(congestion: AcpController, arguments: &SendArguments) -> Result<()> {
     let connections = Connections {
         congestion,
         to: arguments.to,
@@ -88,7 +88,7 @@ pub(crate) async fn send(congestion: Congestion, arguments: &SendArguments) -> R
 /// Dials a connection for each stream.
 #[derive(Clone)]
 struct Connections {
-    congestion: Congestion,
+    congestion: AcpController,
     to: SocketAddr,
     tls: TlsConnector,
     dir: PathBuf,
@@ -110,7 +110,7 @@ impl Streams for Connections {
         let stream = stream.with_context(|| format!("connect to {}", self.to))?;
         let name = ServerName::try_from(NAME)?;
         let tls = self.tls.connect(name, stream).await;
-        let tls = tls.with_context(|| format!("trust by {}", self.dir.display()))?;
+        let tls = tls.with_context(|| format!("TLS handshake with the certificate in {}", self.dir.display()))?;
         let (reader, writer) = tokio::io::split(tls);
         Ok((TcpWriter(writer), TcpReader::new(reader)))
     }

@@ -1,4 +1,4 @@
-//! One client: a connection, one request under way.
+//! Closed-loop benchmark client with one request in flight.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,26 +8,25 @@ use anyhow::{Result, bail};
 
 use super::grpc::Grpc;
 use super::http2::Http2;
-use super::https::{Admin, Https};
-use super::quic::{CLIENTS_PER_SESSION, Dialler, Quic};
-use crate::fleet::cluster::{Cluster, Site};
+use super::https::{AdminContext, Https};
+use super::quic::{CLIENTS_PER_SESSION, Dialer, Quic};
+use crate::fleet::cluster::{Cluster, MemberSite};
 use crate::fleet::failover::Quorum as _;
 use crate::fleet::peer::etcd::Etcd;
 
-/// Bytes of a value.
+/// Size of each written value.
 pub(super) const VALUE_BYTES: usize = 256;
 
-/// What is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum RequestKind {
     Write,
-    /// A linearizable one.
+    /// A linearizable read.
     Read,
 }
 
-/// How it is asked.
+/// Protocol that a client uses to send requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Door {
+pub(super) enum ClientProtocol {
     Quic,
     Http2,
     Http1,
@@ -35,7 +34,7 @@ pub(super) enum Door {
     GrpcShared,
 }
 
-impl Kind {
+impl RequestKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Write => "write",
@@ -44,7 +43,7 @@ impl Kind {
     }
 }
 
-impl Door {
+impl ClientProtocol {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Quic => "quic",
@@ -62,7 +61,7 @@ impl Door {
         }
     }
 
-    /// The door of etcd's whose clients are connected as those of this one.
+    /// Returns the etcd protocol with the same number of clients per connection.
     pub(super) fn peer(self) -> Self {
         if self.clients_per_connection() > 1 { Self::GrpcShared } else { Self::Grpc }
     }
@@ -75,49 +74,49 @@ impl Door {
     }
 }
 
-/// Where the requests go.
-pub(super) struct Target {
-    pub(super) kind: Kind,
-    pub(super) door: Door,
-    /// Of the leader for writes, of all members for reads.
+/// Cluster addresses and credentials for one benchmark case.
+pub(super) struct LoadTarget {
+    pub(super) kind: RequestKind,
+    pub(super) protocol: ClientProtocol,
+    /// The leader's address for writes, or all member addresses for reads.
     addresses: Vec<SocketAddr>,
-    admin: Option<Arc<Admin>>,
-    dialler: Option<Dialler>,
+    admin: Option<Arc<AdminContext>>,
+    dialer: Option<Dialer>,
 }
 
-impl Target {
-    pub(super) fn ours(cluster: &Cluster, kind: Kind, door: Door) -> Result<Self> {
-        let address = |site: &Site| if door == Door::Quic { site.quic } else { site.api };
+impl LoadTarget {
+    pub(super) fn ours(cluster: &Cluster, kind: RequestKind, protocol: ClientProtocol) -> Result<Self> {
+        let address = |site: &MemberSite| if protocol == ClientProtocol::Quic { site.quic } else { site.api };
         let all = cluster.sites.iter().map(address).collect();
         let first = &cluster.sites[0];
-        let admin = Arc::new(Admin::read(&first.data, first.api)?);
-        let dialler = (door == Door::Quic).then(|| Dialler::new(&first.data, admin.host));
-        let addresses = asked(kind, all, cluster.leader()?);
-        Ok(Self { kind, door, addresses, admin: Some(admin), dialler: dialler.transpose()? })
+        let admin = Arc::new(AdminContext::read(&first.data, first.api)?);
+        let dialer = (protocol == ClientProtocol::Quic).then(|| Dialer::new(&first.data, admin.host));
+        let addresses = target_members(kind, all, cluster.leader()?);
+        Ok(Self { kind, protocol, addresses, admin: Some(admin), dialer: dialer.transpose()? })
     }
 
-    pub(super) fn etcd(etcd: &Etcd, kind: Kind, door: Door) -> Result<Self> {
-        let addresses = asked(kind, etcd.clients().to_vec(), etcd.leader()?);
-        Ok(Self { kind, door, addresses, admin: None, dialler: None })
+    pub(super) fn etcd(etcd: &Etcd, kind: RequestKind, protocol: ClientProtocol) -> Result<Self> {
+        let addresses = target_members(kind, etcd.clients().to_vec(), etcd.leader()?);
+        Ok(Self { kind, protocol, addresses, admin: None, dialer: None })
     }
 
-    /// As many clients, each with its own connection or its share of one.
+    /// Connects `count` clients, sharing connections if the protocol allows it.
     pub(super) async fn connect(&self, count: usize) -> Result<Vec<Client>> {
         let members = self.addresses.len();
         let mut clients: Vec<Client> = Vec::new();
         for number in 0..count {
             let address = self.addresses[number % members];
-            let shares = !(number / members).is_multiple_of(self.door.clients_per_connection());
+            let shares = !(number / members).is_multiple_of(self.protocol.clients_per_connection());
             let neighbour = shares.then(|| &clients[number - members].link);
-            let link = match (neighbour, &self.admin, &self.dialler) {
-                (_, _, Some(dialler)) => Link::Quic(dialler.client(address, number).await?),
-                (Some(Link::Http2(shared)), ..) => Link::Http2(shared.clone()),
-                (Some(Link::Grpc(shared)), ..) => Link::Grpc(shared.share(number)),
-                (_, Some(admin), _) if self.door == Door::Http2 => {
-                    Link::Http2(Http2::connect(admin, address).await?)
+            let link = match (neighbour, &self.admin, &self.dialer) {
+                (_, _, Some(dialer)) => ClientConnection::Quic(dialer.client(address, number).await?),
+                (Some(ClientConnection::Http2(shared)), ..) => ClientConnection::Http2(shared.clone()),
+                (Some(ClientConnection::Grpc(shared)), ..) => ClientConnection::Grpc(shared.share(number)),
+                (_, Some(admin), _) if self.protocol == ClientProtocol::Http2 => {
+                    ClientConnection::Http2(Http2::connect(admin, address).await?)
                 }
-                (_, Some(admin), _) => Link::Http1(Box::new(Https::connect(admin, address).await?)),
-                (_, None, _) => Link::Grpc(Grpc::connect(address, number).await?),
+                (_, Some(admin), _) => ClientConnection::Http1(Box::new(Https::connect(admin, address).await?)),
+                (_, None, _) => ClientConnection::Grpc(Grpc::connect(address, number).await?),
             };
             clients.push(Client { kind: self.kind, link, number: number as u64 });
         }
@@ -125,15 +124,15 @@ impl Target {
     }
 }
 
-/// Those of `all` members that are asked.
-fn asked(kind: Kind, all: Vec<SocketAddr>, leader: usize) -> Vec<SocketAddr> {
+/// Selects the members that receive requests of this kind.
+fn target_members(kind: RequestKind, all: Vec<SocketAddr>, leader: usize) -> Vec<SocketAddr> {
     match kind {
-        Kind::Write => vec![all[leader]],
-        Kind::Read => all,
+        RequestKind::Write => vec![all[leader]],
+        RequestKind::Read => all,
     }
 }
 
-enum Link {
+enum ClientConnection {
     Quic(Quic),
     Http2(Http2),
     Http1(Box<Https>),
@@ -141,22 +140,22 @@ enum Link {
 }
 
 pub(super) struct Client {
-    kind: Kind,
-    link: Link,
+    kind: RequestKind,
+    link: ClientConnection,
     number: u64,
 }
 
-/// What a client got done.
+/// Latencies and failure count of one client.
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct ClientStats {
     pub(super) latencies: Vec<Duration>,
     pub(super) failed: u64,
 }
 
 impl Client {
-    /// One request after the other.
-    pub(super) async fn work(mut self, until: Instant) -> (Self, Done) {
-        let mut done = Done::default();
+    /// Sends requests sequentially until the deadline.
+    pub(super) async fn work(mut self, until: Instant) -> (Self, ClientStats) {
+        let mut done = ClientStats::default();
         let mut round = 0_u64;
         while Instant::now() < until {
             let began = Instant::now();
@@ -176,19 +175,19 @@ impl Client {
     async fn once(&mut self, round: u64) -> Result<()> {
         let value = || value(self.number, round);
         match (&mut self.link, self.kind) {
-            (Link::Quic(quic), Kind::Write) => quic.write(&value()).await,
-            (Link::Quic(_), Kind::Read) => bail!("members read nothing from each other"),
-            (Link::Http2(http), Kind::Write) => http.write(&value()).await,
-            (Link::Http2(http), Kind::Read) => http.read().await,
-            (Link::Http1(http), Kind::Write) => http.write(&value()).await,
-            (Link::Http1(http), Kind::Read) => http.read().await,
-            (Link::Grpc(grpc), Kind::Write) => grpc.put(value().as_bytes()).await,
-            (Link::Grpc(grpc), Kind::Read) => grpc.range().await,
+            (ClientConnection::Quic(quic), RequestKind::Write) => quic.write(&value()).await,
+            (ClientConnection::Quic(_), RequestKind::Read) => bail!("reads are not forwarded over QUIC"),
+            (ClientConnection::Http2(http), RequestKind::Write) => http.write(&value()).await,
+            (ClientConnection::Http2(http), RequestKind::Read) => http.read().await,
+            (ClientConnection::Http1(http), RequestKind::Write) => http.write(&value()).await,
+            (ClientConnection::Http1(http), RequestKind::Read) => http.read().await,
+            (ClientConnection::Grpc(grpc), RequestKind::Write) => grpc.put(value().as_bytes()).await,
+            (ClientConnection::Grpc(grpc), RequestKind::Read) => grpc.range().await,
         }
     }
 }
 
-/// 256 bytes that are not the same twice.
+/// Returns a unique 256-byte value.
 fn value(client: u64, round: u64) -> String {
     let mut value = format!("{client:08}-{round:012}-");
     value.push_str(&"x".repeat(VALUE_BYTES - value.len()));

@@ -1,5 +1,4 @@
-//! etcd's own protocol: gRPC over HTTP/2, with the two messages of `etcdserverpb.KV` that are needed,
-//! written by hand.
+//! Minimal gRPC client for the `Put` and `Range` methods of `etcdserverpb.KV`.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -13,7 +12,7 @@ use tokio::net::TcpStream;
 
 use super::http2;
 
-/// A client of an HTTP/2 connection.
+/// etcd client on a possibly shared HTTP/2 connection.
 #[derive(Clone)]
 pub(super) struct Grpc {
     sender: SendRequest<Bytes>,
@@ -28,7 +27,7 @@ impl Grpc {
         stream.set_nodelay(true)?;
         let uri = |call| format!("http://{address}/etcdserverpb.KV/{call}").parse();
         Ok(Self {
-            sender: http2::speak(stream).await?,
+            sender: http2::handshake(stream).await?,
             put: uri("Put")?,
             range: uri("Range")?,
             key: key(number),
@@ -65,19 +64,19 @@ impl Grpc {
             .body(())?;
         poll_fn(|context| self.sender.poll_ready(context)).await?;
         let (response, mut body) = self.sender.send_request(request, false)?;
-        // Not compressed, its length, itself.
+        // gRPC framing: compression flag, length, message.
         let mut frame = BytesMut::with_capacity(5 + message.len());
         frame.put_u8(0);
         frame.put_u32(u32::try_from(message.len())?);
         frame.put_slice(message);
         body.send_data(frame.freeze(), true)?;
         let response = response.await?;
-        ensure!(response.status() == 200, "etcd answers {}", response.status());
+        ensure!(response.status() == 200, "etcd returned HTTP {}", response.status());
         let mut body = response.into_body();
         http2::drain(&mut body).await?;
         let trailers = body.trailers().await?.context("etcd sent no status")?;
         let status = trailers.get("grpc-status").context("etcd sent no status")?;
-        ensure!(status == "0", "etcd refuses: {status:?} {:?}", trailers.get("grpc-message"));
+        ensure!(status == "0", "etcd rejected the request: {status:?} {:?}", trailers.get("grpc-message"));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The admin API by HTTP/2, with the library that etcd's clients have.
+//! HTTP/2 client for the admin API, using the same library as the etcd client.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,12 +14,12 @@ use novacron_controlplane::api::cork::corked;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 
-use super::https::Admin;
+use super::https::AdminContext;
 
-/// Room for the answers to all clients of a connection.
+/// Flow control window, large enough for the responses to all clients of a connection.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// A client; its clones share its connection.
+/// Admin API client. Clones share the HTTP/2 connection.
 #[derive(Clone)]
 pub(super) struct Http2 {
     sender: SendRequest<Bytes>,
@@ -29,8 +29,8 @@ pub(super) struct Http2 {
 }
 
 impl Http2 {
-    pub(super) async fn connect(admin: &Admin, address: SocketAddr) -> Result<Self> {
-        let sender = speak(admin.dial(address, b"h2").await?).await?;
+    pub(super) async fn connect(admin: &AdminContext, address: SocketAddr) -> Result<Self> {
+        let sender = handshake(admin.dial(address, b"h2").await?).await?;
         let host = format!("https://{address}/api/v1/hosts/{}", admin.host);
         Ok(Self {
             sender,
@@ -62,13 +62,13 @@ impl Http2 {
             stream.send_data(body, true)?;
         }
         let response = response.await?;
-        ensure!(response.status() == 200, "the member answers {}", response.status());
+        ensure!(response.status() == 200, "member returned HTTP {}", response.status());
         drain(&mut response.into_body()).await
     }
 }
 
-/// Begins HTTP/2 on `stream`. Requests that come at once leave together.
-pub(super) async fn speak(
+/// Performs the HTTP/2 handshake. The stream is corked, so concurrent requests share a write.
+pub(super) async fn handshake(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
 ) -> Result<SendRequest<Bytes>> {
     let (sender_tx, sender) = oneshot::channel();
@@ -79,10 +79,10 @@ pub(super) async fn speak(
         let _ = sender_tx.send(sender);
         connection.await.map_err(io::Error::other)
     }));
-    sender.await.context("speak HTTP/2")
+    sender.await.context("HTTP/2 handshake")
 }
 
-/// Reads `body` to its end, and gives its room back.
+/// Reads `body` to its end and releases its flow control capacity.
 pub(super) async fn drain(body: &mut RecvStream) -> Result<()> {
     while let Some(chunk) = body.data().await {
         body.flow_control().release_capacity(chunk?.len())?;

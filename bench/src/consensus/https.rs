@@ -1,4 +1,4 @@
-//! The admin API by HTTP/1.1, over a connection that is kept, with no more HTTP than it needs.
+//! Minimal keep-alive HTTP/1.1 client for the admin API.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,26 +19,26 @@ use tokio_rustls::client::TlsStream;
 use crate::fleet::cluster::host_name;
 use crate::http::Http;
 
-/// TLS would ask the kernel for 4 KiB at a time.
+/// Buffered below TLS, because rustls otherwise reads only 4 KiB per system call.
 type Connection = TlsStream<BufReader<TcpStream>>;
 const READ_BYTES: usize = 64 << 10;
 
-/// What an admin knows, and which host is written to.
-pub(crate) struct Admin {
+/// Admin credentials and the host that benchmark requests target.
+pub(crate) struct AdminContext {
     pub(super) token: String,
     tls: rustls::ClientConfig,
     pub(super) host: HostId,
 }
 
-/// The context file that `init` writes, its endpoints aside.
+/// Credentials from the CLI context file that `init` writes.
 #[derive(Deserialize)]
 struct ContextFile {
     token: String,
     ca_pem: String,
 }
 
-impl Admin {
-    /// Of the cluster whose first member keeps its things in `data`.
+impl AdminContext {
+    /// Loads the credentials from the first member's data directory and looks up the target host.
     pub(crate) fn read(data: &Path, api: SocketAddr) -> Result<Self> {
         let text =
             fs::read_to_string(data.join("admin.toml")).context("read the admin's context")?;
@@ -56,7 +56,7 @@ impl Admin {
         Ok(Self { token, tls, host: host.id })
     }
 
-    /// A connection to a member for the `protocol` of this ALPN name.
+    /// Opens a TLS connection to a member with the given ALPN `protocol`.
     pub(super) async fn dial(&self, address: SocketAddr, protocol: &[u8]) -> Result<Connection> {
         let tcp = TcpStream::connect(address).await.context("connect to a member")?;
         tcp.set_nodelay(true)?;
@@ -64,7 +64,7 @@ impl Admin {
         let mut tls = self.tls.clone();
         tls.alpn_protocols = vec![protocol.to_vec()];
         let name = ServerName::IpAddress(address.ip().into());
-        TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.context("speak TLS")
+        TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.context("TLS handshake")
     }
 }
 
@@ -73,13 +73,13 @@ pub(crate) struct Https {
     stream: Connection,
     head: String,
     path: String,
-    /// The request for the host.
+    /// Prebuilt `GET` request for the target host.
     show: Arc<str>,
     buffer: Vec<u8>,
 }
 
 impl Https {
-    pub(crate) async fn connect(admin: &Admin, address: SocketAddr) -> Result<Self> {
+    pub(crate) async fn connect(admin: &AdminContext, address: SocketAddr) -> Result<Self> {
         let stream = admin.dial(address, b"http/1.1").await?;
         let head = format!("host: {address}\r\nauthorization: Bearer {}\r\n", admin.token);
         let path = format!("/api/v1/hosts/{}", admin.host);
@@ -102,12 +102,12 @@ impl Https {
         self.exchange(&Arc::clone(&self.show)).await
     }
 
-    /// Reads whatever `path` names, to its end.
+    /// Sends `GET path` and reads the whole response.
     pub(crate) async fn get(&mut self, path: &str) -> Result<()> {
         self.exchange(&get(path, &self.head)).await
     }
 
-    /// What the last answer said.
+    /// Returns the body of the last response.
     pub(crate) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.buffer);
         text.split_once("\r\n\r\n").map_or_else(String::new, |(_, body)| body.to_owned())
@@ -125,7 +125,7 @@ impl Https {
             let httparse::Status::Complete(end) = head.parse(&self.buffer)? else { continue };
             let length =
                 head.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
-            let length = length.context("an answer without a length")?.value;
+            let length = length.context("response has no Content-Length")?.value;
             let length: usize = std::str::from_utf8(length)?.parse()?;
             if self.buffer.len() < end + length {
                 continue;

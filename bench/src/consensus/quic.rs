@@ -1,4 +1,5 @@
-//! The command as a member passes it on to the leader: a call over QUIC with mutual TLS.
+//! Client that proposes commands over QUIC with mutual TLS, as a follower forwards them to the
+//! leader.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -8,39 +9,39 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use novacron_controlplane::cluster::fresh_key;
 use novacron_controlplane::forward::Forwarder;
-use novacron_controlplane_core::outcome::{self, Applied};
+use novacron_controlplane_core::outcome::{self, ApplyResult};
 use novacron_controlplane_core::{Actor, Command, Envelope};
-use novacron_protocol::wire::call::Proposed;
+use novacron_protocol::wire::call::ProposalResult;
 use novacron_protocol::{HostId, MemberId, Timestamp};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, KeyRequest,
 };
 use tokio::sync::Mutex;
 
-/// Clients that share a session, as the users of one member do.
+/// Number of clients multiplexed on one connection.
 pub(super) const CLIENTS_PER_SESSION: usize = 64;
 /// An id that no member of the bench's cluster has.
 const OWN_ID: MemberId = MemberId(900);
-const CERTIFICATE_LIFE: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// Makes sessions, as a member of the cluster would.
-pub(crate) struct Dialler {
+/// Opens QUIC sessions under a member identity.
+pub(crate) struct Dialer {
     identity: Arc<IdentityStore>,
     host: HostId,
     sessions: Mutex<Vec<(Endpoint, Forwarder)>>,
 }
 
-impl Dialler {
-    /// With the authority of the member that keeps its things in `data`.
+impl Dialer {
+    /// Issues a member certificate from the cluster CA in the data directory `data`.
     pub(crate) fn new(data: &Path, host: HostId) -> Result<Self> {
         let authority = ClusterAuthority::load(data).context("load the cluster's authority")?;
         let request = KeyRequest::generate()?;
-        let certificate = authority.sign_member(request.csr(), OWN_ID, &[], CERTIFICATE_LIFE)?;
+        let certificate = authority.sign_member(request.csr(), OWN_ID, &[], CERTIFICATE_TTL)?;
         let identity: Identity = request.into_identity(&certificate, authority.certificate())?;
         Ok(Self { identity: IdentityStore::new(identity), host, sessions: Mutex::default() })
     }
 
-    /// Client `number`; every so many share a session.
+    /// Creates client `number`, opening a new session every `CLIENTS_PER_SESSION` clients.
     pub(crate) async fn client(&self, address: SocketAddr, number: usize) -> Result<Quic> {
         let mut sessions = self.sessions.lock().await;
         let at = number / CLIENTS_PER_SESSION;
@@ -64,7 +65,7 @@ impl Dialler {
 pub(crate) struct Quic {
     leader: Forwarder,
     host: HostId,
-    /// The session ends with it.
+    /// Held because dropping the endpoint closes the session.
     _endpoint: Endpoint,
 }
 
@@ -73,14 +74,14 @@ impl Quic {
         self.propose(Command::Cordon { host: self.host, reason: value.to_owned() }).await.map(drop)
     }
 
-    /// Has any command done, or refused, by the replicated state.
-    pub(crate) async fn propose(&self, command: Command) -> Result<Applied> {
+    /// Proposes `command` and returns the state machine's result.
+    pub(crate) async fn propose(&self, command: Command) -> Result<ApplyResult> {
         // The leader stamps the time itself.
         let envelope =
             Envelope::from_actor(Timestamp(0), Actor::Member(OWN_ID), command).once(fresh_key());
         match self.leader.propose(envelope.encode()?).await? {
-            Proposed::Applied { outcome, .. } => Ok(outcome::decode_applied(&outcome)?),
-            Proposed::Refused(refusal) => bail!("the leader refuses: {refusal}"),
+            ProposalResult::Applied { outcome, .. } => Ok(outcome::decode_applied(&outcome)?),
+            ProposalResult::Rejected(rejection) => bail!("leader rejected the proposal: {rejection}"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Writes and reads beside etcd's.
+//! Write and read throughput compared with etcd.
 //!
-//! Both clusters are up all the while, and take turns of a second at each point: a machine that is shared changes its
-//! speed within a minute, and each has to feel the same of that.
+//! Both clusters stay up and are loaded in alternating one-second turns, so that speed changes of a
+//! shared machine affect both equally.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,36 +11,36 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::client::{Client, Door, Kind, Target};
+use super::client::{Client, ClientProtocol, RequestKind, LoadTarget};
 use crate::ConsensusArguments;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::peer::etcd::Etcd;
-use crate::fleet::{Bench, say};
+use crate::fleet::{ClusterBench, progress};
 use crate::program::Program;
-use crate::report::Aim;
+use crate::report::Goal;
 use crate::samples::{Samples, ms};
 use crate::usage::written_bytes;
 
-/// What is asked of ours, and how; writes first, for there has to be something to read.
-const CASES: [(Kind, Door); 5] = [
-    (Kind::Write, Door::Quic),
-    (Kind::Write, Door::Http2),
-    (Kind::Write, Door::Http1),
-    (Kind::Read, Door::Http2),
-    (Kind::Read, Door::Http1),
+/// Benchmark cases. Writes come first to create the data for reads.
+const CASES: [(RequestKind, ClientProtocol); 5] = [
+    (RequestKind::Write, ClientProtocol::Quic),
+    (RequestKind::Write, ClientProtocol::Http2),
+    (RequestKind::Write, ClientProtocol::Http1),
+    (RequestKind::Read, ClientProtocol::Http2),
+    (RequestKind::Read, ClientProtocol::Http1),
 ];
-/// So many clients leave the processors some rest.
+/// Client count that does not saturate the CPUs.
 const SOME_CLIENTS: usize = 16;
-/// So many leave them none.
+/// Client count that saturates the CPUs.
 const MANY_CLIENTS: usize = 64;
 const TURN: Duration = Duration::from_secs(1);
-/// Before each turn: connections are warm, and the other cluster has done what its own turn left to do.
+/// Unmeasured load before each turn, which warms connections and lets the other cluster go idle.
 const WARM_UP: Duration = Duration::from_millis(200);
 
-/// Clients of one cluster, and what they got done.
-struct Load<'a> {
-    kind: Kind,
-    door: Door,
+/// Clients of one cluster and their accumulated measurements.
+struct ClientLoad<'a> {
+    kind: RequestKind,
+    protocol: ClientProtocol,
     clients: Vec<Client>,
     members: &'a [Program],
     latencies: Vec<Duration>,
@@ -50,10 +50,10 @@ struct Load<'a> {
     written_bytes: u64,
 }
 
-/// What a [`Load`] came to.
-struct Point {
-    kind: Kind,
-    door: Door,
+/// Summary of a [`ClientLoad`].
+struct LoadResult {
+    kind: RequestKind,
+    protocol: ClientProtocol,
     clients: usize,
     per_second: f64,
     latencies: Samples,
@@ -62,39 +62,39 @@ struct Point {
     written_per_request: f64,
 }
 
-pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &Path) -> Result<()> {
+pub(super) fn compare(bench: &mut ClusterBench, arguments: &ConsensusArguments, out: &Path) -> Result<()> {
     let turns = if arguments.quick { 3 } else { 10 };
-    // One thread: two would spend on waking each other what the members need. It takes tasks in their order, so requests
-    // that are due together leave together.
+    // A single client thread leaves more CPU to the members. It also runs tasks in order, so
+    // concurrent requests are batched.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start a runtime for clients")?;
-    say("consensus: starting 3 members");
+    progress("consensus: starting 3 members");
     let cluster = Cluster::start(bench, "consensus", 1)?;
     let etcd = Etcd::start(bench)?;
-    for (kind, door) in CASES {
+    for (kind, protocol) in CASES {
         for count in arguments.clients.iter().map(|count| count.get()) {
-            let target = Target::ours(&cluster, kind, door)?;
-            let mut loads = vec![Load::connect(&runtime, &target, &cluster.members, count)?];
+            let target = LoadTarget::ours(&cluster, kind, protocol)?;
+            let mut loads = vec![ClientLoad::connect(&runtime, &target, &cluster.members, count)?];
             if let Some(etcd) = &etcd {
-                let target = Target::etcd(etcd, kind, door.peer())?;
-                loads.push(Load::connect(&runtime, &target, etcd.members(), count)?);
+                let target = LoadTarget::etcd(etcd, kind, protocol.peer())?;
+                loads.push(ClientLoad::connect(&runtime, &target, etcd.members(), count)?);
             }
             for _ in 0..turns {
                 loads.iter_mut().try_for_each(|load| load.take_turn(&runtime))?;
             }
-            let points: Vec<Point> = loads.into_iter().map(Load::finish).collect();
-            points.iter().for_each(|point| point.report(bench, door));
+            let points: Vec<LoadResult> = loads.into_iter().map(ClientLoad::finish).collect();
+            points.iter().for_each(|point| point.report(bench, protocol));
             if let [ours, theirs] = &points[..] {
-                ours.relate(bench, theirs);
+                ours.report_ratios(bench, theirs);
             }
         }
         bench.write(out)?;
     }
-    without_one(bench, &runtime, &cluster, turns)?;
+    measure_stopped_follower(bench, &runtime, &cluster, turns)?;
     let mut section = bench.section("novacron", json!({ "name": "memory" }));
-    section.add_with_aim("rss_max_of_members", resident(&cluster.members)?, "MiB", 60.0);
+    section.add_with_goal("rss_max_of_members", resident(&cluster.members)?, "MiB", 60.0);
     if let Some(etcd) = &etcd {
         let case = json!({ "name": "memory", "version": etcd.version });
         bench.section("etcd", case).add("rss_max_of_members", resident(etcd.members())?, "MiB");
@@ -102,13 +102,13 @@ pub(super) fn compare(bench: &mut Bench, arguments: &ConsensusArguments, out: &P
     bench.write(out)
 }
 
-/// A follower stands still, with all its connections open: the others must not feel it.
-fn without_one(bench: &mut Bench, runtime: &Runtime, cluster: &Cluster, turns: u32) -> Result<()> {
+/// Measures write latency while a follower is stopped by SIGSTOP with its connections open.
+fn measure_stopped_follower(bench: &mut ClusterBench, runtime: &Runtime, cluster: &Cluster, turns: u32) -> Result<()> {
     let leader = cluster.leader()?;
-    let target = Target::ours(cluster, Kind::Write, Door::Quic)?;
+    let target = LoadTarget::ours(cluster, RequestKind::Write, ClientProtocol::Quic)?;
     let follower = &cluster.members[(leader + 1) % cluster.members.len()];
     let measure = || {
-        let mut load = Load::connect(runtime, &target, &cluster.members, SOME_CLIENTS)?;
+        let mut load = ClientLoad::connect(runtime, &target, &cluster.members, SOME_CLIENTS)?;
         (0..turns).try_for_each(|_| load.take_turn(runtime))?;
         anyhow::Ok(load.finish())
     };
@@ -122,20 +122,20 @@ fn without_one(bench: &mut Bench, runtime: &Runtime, cluster: &Cluster, turns: u
     let mut section = bench.section("novacron", case);
     section.add("per_second", point.per_second, "1/s");
     section.add_latency("latency", &point.latencies, None);
-    section.add_with_aim("p99_over_all_running", point.ms(99) / whole.ms(99), "x", 1.2);
+    section.add_with_goal("p99_over_all_running", point.ms(99) / whole.ms(99), "x", 1.2);
     Ok(())
 }
 
-impl<'a> Load<'a> {
+impl<'a> ClientLoad<'a> {
     fn connect(
         runtime: &Runtime,
-        target: &Target,
+        target: &LoadTarget,
         members: &'a [Program],
         count: usize,
     ) -> Result<Self> {
         Ok(Self {
             kind: target.kind,
-            door: target.door,
+            protocol: target.protocol,
             clients: runtime.block_on(target.connect(count))?,
             members,
             latencies: Vec::new(),
@@ -159,12 +159,12 @@ impl<'a> Load<'a> {
             !self.latencies.is_empty(),
             "no {} by {} succeeds",
             self.kind.name(),
-            self.door.name()
+            self.protocol.name()
         );
         Ok(())
     }
 
-    /// Gives how long each request took.
+    /// Runs all clients for the given duration and returns the request latencies.
     async fn work(&mut self, lasting: Duration) -> Result<Vec<Duration>> {
         let until = Instant::now() + lasting;
         let tasks: Vec<_> =
@@ -179,11 +179,11 @@ impl<'a> Load<'a> {
         Ok(latencies)
     }
 
-    fn finish(self) -> Point {
+    fn finish(self) -> LoadResult {
         let count = self.latencies.len().max(1) as f64;
-        Point {
+        LoadResult {
             kind: self.kind,
-            door: self.door,
+            protocol: self.protocol,
             clients: self.clients.len(),
             per_second: self.latencies.len() as f64 / self.took.as_secs_f64(),
             latencies: self.latencies.into_iter().collect(),
@@ -194,21 +194,22 @@ impl<'a> Load<'a> {
     }
 }
 
-impl Point {
+impl LoadResult {
     fn case(&self) -> Value {
-        json!({ "name": self.kind.name(), "via": self.door.name(), "clients": self.clients })
+        json!({ "name": self.kind.name(), "via": self.protocol.name(), "clients": self.clients })
     }
 
     fn ms(&self, percentile: usize) -> f64 {
         ms(self.latencies.percentile(percentile))
     }
 
-    /// `ours` is the door whose turns it shared: one of etcd's is measured beside several.
-    fn report(&self, bench: &mut Bench, ours: Door) {
-        say(&format!(
-            "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of processor",
+    /// Records the result. `ours` is the NovaCron protocol in this comparison, since each etcd
+    /// protocol appears in several.
+    fn report(&self, bench: &mut ClusterBench, ours: ClientProtocol) {
+        progress(&format!(
+            "consensus: {} by {} with {} clients: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of CPU",
             self.kind.name(),
-            self.door.name(),
+            self.protocol.name(),
             self.clients,
             self.per_second,
             self.ms(50),
@@ -216,10 +217,10 @@ impl Point {
             self.cpu_us_per_request
         ));
         let mut case = self.case();
-        if self.door != ours {
+        if self.protocol != ours {
             case["beside"] = json!(ours.name());
         }
-        let mut section = bench.section(self.door.system(), case);
+        let mut section = bench.section(self.protocol.system(), case);
         section.add("per_second", self.per_second, "1/s");
         section.add_latency("latency", &self.latencies, None);
         section.add("failed", self.failed as f64, "requests");
@@ -227,20 +228,20 @@ impl Point {
         section.add("written_per_request", self.written_per_request, "bytes");
     }
 
-    /// This over `etcd`, with what is aimed at.
-    fn relate(&self, bench: &mut Bench, etcd: &Self) {
+    /// Records the ratios of this result to `etcd`, with their targets.
+    fn report_ratios(&self, bench: &mut ClusterBench, etcd: &Self) {
         let mut case = self.case();
         case["name"] = json!(format!("{} over etcd", self.kind.name()));
         case["peer"] = json!("etcd");
-        let (writes, are_many) = (self.kind == Kind::Write, self.clients >= MANY_CLIENTS);
+        let (writes, are_many) = (self.kind == RequestKind::Write, self.clients >= MANY_CLIENTS);
         let mut section = bench.section("novacron", case);
         let rate = self.per_second / etcd.per_second.max(1.0);
-        let aim = are_many.then_some(Aim::AtLeast(5.0));
-        section.push("rate_ratio", rate, "x", aim);
-        let aim = (writes && self.clients == 1).then_some(Aim::AtMost(0.5));
-        section.push("p50_ratio", self.ms(50) / etcd.ms(50), "x", aim);
-        let aim = (writes && are_many).then_some(Aim::AtMost(0.25));
-        section.push("p99_ratio", self.ms(99) / etcd.ms(99), "x", aim);
+        let goal = are_many.then_some(Goal::AtLeast(5.0));
+        section.push("rate_ratio", rate, "x", goal);
+        let goal = (writes && self.clients == 1).then_some(Goal::AtMost(0.5));
+        section.push("p50_ratio", self.ms(50) / etcd.ms(50), "x", goal);
+        let goal = (writes && are_many).then_some(Goal::AtMost(0.25));
+        section.push("p99_ratio", self.ms(99) / etcd.ms(99), "x", goal);
     }
 }
 
@@ -252,7 +253,7 @@ fn written(members: &[Program]) -> Result<u64> {
     members.iter().map(|member| written_bytes(member.pid()?)).sum()
 }
 
-/// The largest member, in MiB.
+/// Returns the largest RSS among `members`, in MiB.
 fn resident(members: &[Program]) -> Result<f64> {
     let sizes: Result<Vec<u64>> =
         members.iter().map(|member| Ok(member.memory()?.rss_bytes)).collect();

@@ -1,46 +1,46 @@
-//! One bulk transfer over one path: the measurement of which several lines are made.
+//! Measures one bulk transfer over one path. Shared by several experiments.
 
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
 
-use super::Bench;
-use super::exchange::{Exchange, Plan};
-use super::link::{Network, Path};
+use super::TransportBench;
+use super::exchange::{WorkloadRun, SenderPlan};
+use super::link::{Network, NetworkPath};
 use super::ping::Ping;
 use super::system::System;
 use crate::samples::Samples;
 
-/// What came of it after the warm-up.
+/// Goodput and RTT of a transfer, excluding the warm-up.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(super) mbps: f64,
-    /// Round-trip times of datagrams beside the transfer.
+    /// RTTs of UDP pings sent during the transfer.
     pub(super) rtt: Samples,
 }
 
 /// Sends on one stream as fast as `system` can.
 pub(super) fn transfer(
-    bench: &Bench,
+    bench: &TransportBench,
     system: System,
-    path: Path,
+    path: NetworkPath,
     window: Duration,
     seed: u64,
 ) -> Result<Transfer> {
     let network = Network::create(path.config(), seed)?;
     let length = path.warm_up() + window;
     let windows = Some(path.window_bytes());
-    let mut exchange = Exchange::start(bench, system, network.places(), windows)?;
+    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), windows)?;
     let dir = bench.new_dir("ping")?;
-    let ping = Ping::start(&bench.programs, network.places(), &dir, length + SLACK)?;
-    let began_us = exchange.send(bench, &Plan::bulk(1, Duration::ZERO, length + SLACK))?;
-    let told = exchange.finish(length + SLACK)?;
+    let ping = Ping::start(&bench.programs, network.nodes(), &dir, length + SLACK)?;
+    let began_us = exchange.send(bench, &SenderPlan::bulk(1, Duration::ZERO, length + SLACK))?;
+    let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(path.warm_up());
     let to_us = from_us + micros(window);
     // The last datagrams of the window are on their way back.
     thread::sleep(path.rtt());
-    let mbps = told.mbps(0, from_us, to_us).min(path.goodput_max_mbps());
+    let mbps = reported.mbps(0, from_us, to_us).min(path.goodput_max_mbps());
     Ok(Transfer { mbps, rtt: ping.round_trips(from_us, to_us)? })
 }
 
@@ -48,5 +48,5 @@ pub(super) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The transfer outlasts the window, or its end would be in it.
+/// Extra transfer time that keeps the end of the transfer outside the measurement window.
 pub(super) const SLACK: Duration = Duration::from_millis(300);

@@ -1,7 +1,7 @@
-//! Line 2: how long a small command takes beside four saturating bulk streams of the same
-//! connection, and what that costs the bulk.
+//! Measures the latency of small commands that share a connection with four saturating bulk
+//! streams, and their effect on goodput.
 //!
-//! One sender does it all: commands on the idle connection, then bulk alone, then both.
+//! The sender runs three phases: commands only, bulk only, then both.
 
 use std::time::Duration;
 
@@ -9,77 +9,77 @@ use anyhow::Result;
 use novacron_workload::Span;
 use novacron_workload::arguments::Bulk;
 
-use super::Bench;
+use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{Commands, Exchange, Plan};
-use super::link::{Network, Path};
-use super::runs::{Cell, Figure};
+use super::exchange::{CommandLatencies, WorkloadRun, SenderPlan};
+use super::link::{Network, NetworkPath};
+use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 use crate::samples::{Samples, ms};
 
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
-    let path = |&(rate_mbps, rtt_ms, loss_percent, buffer_bdp): &(f64, u64, f64, f64)| Path {
+pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
+    let path = |&(rate_mbps, rtt_ms, loss_percent, buffer_bdp): &(f64, u64, f64, f64)| NetworkPath {
         rate_mbps,
         rtt_ms,
         loss_percent,
         buffer_bdp,
     };
     let cells = if bench.quick { &CELLS[..1] } else { &CELLS[..] };
-    for path in bench.wanted(cells.iter().map(path).collect()) {
+    for path in bench.select(cells.iter().map(path).collect()) {
         measure(bench, path)?;
     }
     Ok(())
 }
 
-fn measure(bench: &mut Bench, path: Path) -> Result<()> {
-    let cell = Cell {
+fn measure(bench: &mut TransportBench, path: NetworkPath) -> Result<()> {
+    let cell = ComparisonCase {
         case: path.case("command"),
         systems: &bench.systems(),
         rate_mbps: path.rate_mbps,
         failed: &[("bulk_beside", 0.0, "Mbit/s")],
     };
-    bench.measure(&cell, |bench, system, seed| Ok(once(bench, system, path, seed)?.figures()))
+    bench.measure(&cell, |bench, system, seed| Ok(once(bench, system, path, seed)?.measurements()))
 }
 
-/// What was seen of one system in one run.
-struct Seen {
-    idle: Commands,
-    beside: Commands,
+/// Measurements from one run of one system.
+struct CommandRun {
+    idle: CommandLatencies,
+    beside: CommandLatencies,
     bulk_alone_mbps: f64,
     bulk_beside_mbps: f64,
 }
 
-fn once(bench: &Bench, system: System, path: Path, seed: u64) -> Result<Seen> {
+fn once(bench: &TransportBench, system: System, path: NetworkPath, seed: u64) -> Result<CommandRun> {
     let network = Network::create(path.config(), seed)?;
     let window = if bench.quick { QUICK_BESIDE } else { BESIDE };
     let bulk_from = IDLE;
     let alone_from = bulk_from + path.warm_up();
     let beside_from = alone_from + ALONE;
     let end = beside_from + SETTLE + window;
-    let plan = Plan {
+    let plan = SenderPlan {
         bulk: Some(Bulk { streams: 4, span: Span::new(bulk_from, end + SLACK) }),
-        // Some time after the last command no new one is idle any more.
+        // Commands are sent in the idle phase and in the combined phase.
         commands: vec![Span::new(Duration::ZERO, IDLE), Span::new(beside_from, end)],
-        ..Plan::default()
+        ..SenderPlan::default()
     };
-    let mut exchange = Exchange::start(bench, system, network.places(), Some(path.window_bytes()))?;
+    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), Some(path.window_bytes()))?;
     let began_us = exchange.send(bench, &plan)?;
-    let told = exchange.finish(end + SLACK)?;
+    let reported = exchange.finish(end + SLACK)?;
     let at = |since: Duration| began_us + micros(since);
-    Ok(Seen {
-        idle: told.commands(at(SETTLE), at(IDLE - path.rtt())),
-        beside: told.commands(at(beside_from + SETTLE), at(end)),
-        bulk_alone_mbps: told.mbps(0, at(alone_from), at(beside_from)),
-        bulk_beside_mbps: told.mbps(0, at(beside_from + SETTLE), at(end)),
+    Ok(CommandRun {
+        idle: reported.commands(at(SETTLE), at(IDLE - path.rtt())),
+        beside: reported.commands(at(beside_from + SETTLE), at(end)),
+        bulk_alone_mbps: reported.mbps(0, at(alone_from), at(beside_from)),
+        bulk_beside_mbps: reported.mbps(0, at(beside_from + SETTLE), at(end)),
     })
 }
 
-impl Seen {
-    fn figures(&self) -> Vec<Figure> {
+impl CommandRun {
+    fn measurements(&self) -> Vec<Measurement> {
         let p99 = |samples: &Samples| ms(samples.percentile(99));
         let one_way =
             |(percent, metric)| (metric, ms(self.beside.one_way.percentile(percent)), "ms");
-        let mut figures = vec![
+        let mut measurements = vec![
             ("idle_one_way_p99", p99(&self.idle.one_way), "ms"),
             ("added_one_way_p99", p99(&self.beside.one_way) - p99(&self.idle.one_way), "ms"),
             ("round_trip_p99", p99(&self.beside.round_trip), "ms"),
@@ -87,12 +87,12 @@ impl Seen {
             ("bulk_alone", self.bulk_alone_mbps, "Mbit/s"),
             ("bulk_beside", self.bulk_beside_mbps, "Mbit/s"),
         ];
-        figures.extend(PERCENTILES.map(one_way));
-        figures
+        measurements.extend(PERCENTILES.map(one_way));
+        measurements
     }
 }
 
-/// Enough of the distribution to draw it.
+/// Percentiles recorded for the latency CDF plot.
 pub(super) const PERCENTILES: [(usize, &str); 8] = [
     (5, "one_way_p05"),
     (25, "one_way_p25"),
@@ -104,7 +104,7 @@ pub(super) const PERCENTILES: [(usize, &str); 8] = [
     (100, "one_way_max"),
 ];
 
-/// Rate, round trip, loss, buffer. The first says the most.
+/// Paths as (Mbit/s, RTT in ms, loss in %, queue in BDP). `--quick` uses only the first.
 const CELLS: [(f64, u64, f64, f64); 6] = [
     (100.0, 40, 0.0, 1.0),
     (100.0, 40, 1.0, 1.0),
@@ -115,8 +115,9 @@ const CELLS: [(f64, u64, f64, f64); 6] = [
 ];
 const IDLE: Duration = Duration::from_secs(3);
 const ALONE: Duration = Duration::from_secs(3);
-/// A thousand commands, so that a p99 stands on ten; in a hurry on three.
+/// Length of the combined phase: 1,000 commands, so ten samples lie above the p99 (three with
+/// `--quick`).
 const BESIDE: Duration = Duration::from_secs(20);
 const QUICK_BESIDE: Duration = Duration::from_secs(6);
-/// The first commands open streams, and in TCP's case connections.
+/// Initial period to ignore, because the first commands open streams or TCP connections.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! One measurement: a serving end, its senders, and what both told.
+//! Runs the server and sender processes of one measurement and collects their events.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,68 +7,68 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_workload::arguments::Bulk;
 use novacron_workload::{Event, Span};
 
-use super::Bench;
-use super::place::{Place, Places};
+use super::TransportBench;
+use super::place::{Node, NodePair};
 use super::system::System;
 use crate::program::Program;
 use crate::samples::Samples;
 use crate::usage::Cpu;
 
-/// What a sender does.
+/// Workload for one sender.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Plan {
-    /// Tells senders at one serving end apart.
+pub(crate) struct SenderPlan {
+    /// Flow ID that distinguishes the senders of one server.
     pub(super) flow: u8,
     pub(super) bulk: Option<Bulk>,
     pub(super) commands: Vec<Span>,
-    /// What bulk is sent as, for who knows classes.
-    pub(super) class: Option<Class>,
+    /// Traffic class for bulk data. Only NovaCron supports classes.
+    pub(super) class: Option<TrafficClass>,
 }
 
-impl Plan {
+impl SenderPlan {
     pub(super) fn bulk(streams: u8, from: Duration, to: Duration) -> Self {
         Self { bulk: Some(Bulk { streams, span: Span::new(from, to) }), ..Self::default() }
     }
 }
 
-/// A system's ends on a network.
+/// The server and sender processes of one system under test.
 #[derive(Debug)]
-pub(crate) struct Exchange {
+pub(crate) struct WorkloadRun {
     system: System,
-    places: Places,
+    nodes: NodePair,
     window_bytes: Option<u32>,
     address: SocketAddr,
     dir: PathBuf,
-    server: Teller,
-    senders: Vec<Teller>,
+    server: WorkloadProcess,
+    senders: Vec<WorkloadProcess>,
 }
 
-/// A program whose log is its events.
+/// A child process that logs workload events as JSON lines.
 #[derive(Debug)]
-pub(crate) struct Teller {
+pub(crate) struct WorkloadProcess {
     program: Program,
     log: PathBuf,
 }
 
-impl Exchange {
-    /// Starts the serving end.
+impl WorkloadRun {
+    /// Starts the server and waits until it listens.
     pub(super) fn start(
-        bench: &Bench,
+        bench: &TransportBench,
         system: System,
-        places: &Places,
+        nodes: &NodePair,
         window_bytes: Option<u32>,
     ) -> Result<Self> {
         let dir = bench.new_dir(system.as_str())?;
-        let listen = SocketAddr::new(places.far.address, 0);
+        let listen = SocketAddr::new(nodes.server.address, 0);
         let argv = system.serve(&bench.programs, listen, &dir);
-        let server = Teller::start(&places.far, argv, window_bytes, &dir.join("serve.log"))?;
+        let server = WorkloadProcess::start(&nodes.server, argv, window_bytes, &dir.join("serve.log"))?;
         let mut this = Self {
             system,
-            places: places.clone(),
+            nodes: nodes.clone(),
             window_bytes,
             address: listen,
             dir,
@@ -82,11 +82,11 @@ impl Exchange {
         Ok(this)
     }
 
-    /// Starts a sender; gives when its plan began, on the clock of the events.
-    pub(super) fn send(&mut self, bench: &Bench, plan: &Plan) -> Result<u64> {
+    /// Starts a sender and returns its start time in microseconds on the event clock.
+    pub(super) fn send(&mut self, bench: &TransportBench, plan: &SenderPlan) -> Result<u64> {
         let argv = self.system.send(&bench.programs, self.address, &self.dir, plan);
         let log = self.dir.join(format!("send-{}.log", plan.flow));
-        let sender = Teller::start(&self.places.near, argv, self.window_bytes, &log)?;
+        let sender = WorkloadProcess::start(&self.nodes.sender, argv, self.window_bytes, &log)?;
         self.senders.push(sender);
         let sender = self.senders.last_mut().expect("it was just added");
         sender.wait_for(CONNECT_LIMIT, |event| match event {
@@ -95,8 +95,9 @@ impl Exchange {
         })
     }
 
-    /// Waits until every sender's plan is over, `plan_length` after the last was started.
-    pub(super) fn finish(&mut self, plan_length: Duration) -> Result<Told> {
+    /// Waits for all senders to finish and collects the events. `plan_length` is their expected
+    /// duration.
+    pub(super) fn finish(&mut self, plan_length: Duration) -> Result<EventLog> {
         for sender in &mut self.senders {
             sender.wait_for(plan_length + END_LIMIT, |event| match event {
                 Event::Done { .. } => Some(()),
@@ -107,33 +108,33 @@ impl Exchange {
         for sender in &self.senders {
             events.extend(sender.events()?);
         }
-        Ok(Told { events })
+        Ok(EventLog { events })
     }
 
-    /// Processor time of all ends so far.
+    /// Returns the CPU time used so far by each sender and the server.
     pub(super) fn cpu(&self) -> Result<Vec<Cpu>> {
-        self.senders.iter().chain([&self.server]).map(|teller| teller.program.cpu()).collect()
+        self.senders.iter().chain([&self.server]).map(|process| process.program.cpu()).collect()
     }
 }
 
-impl Teller {
+impl WorkloadProcess {
     /// Starts `argv` at `place`.
     pub(super) fn start(
-        place: &Place,
+        node: &Node,
         argv: Vec<String>,
         window_bytes: Option<u32>,
         log: &Path,
     ) -> Result<Self> {
-        let mut all = place.entry.clone();
+        let mut all = node.entry.clone();
         all.extend(argv);
         if let Some(window) = window_bytes {
             all.extend(["--window-bytes".to_owned(), window.to_string()]);
         }
-        let program = Program::start("an end of a measurement", &all, &[], log)?;
+        let program = Program::start("workload process", &all, &[], log)?;
         Ok(Self { program, log: log.to_owned() })
     }
 
-    /// Waits for the first event that `wanted` takes.
+    /// Waits for the first event for which `wanted` returns `Some`.
     pub(super) fn wait_for<T>(
         &mut self,
         limit: Duration,
@@ -144,24 +145,24 @@ impl Teller {
             if let Some(found) = self.events()?.iter().find_map(&wanted) {
                 return Ok(found);
             }
-            // Its last words may have come since.
+            // The process may have logged the event just before it exited.
             if let Err(error) = self.program.expect_running() {
                 return self.events()?.iter().find_map(&wanted).ok_or(error);
             }
             if Instant::now() > deadline {
                 bail!(
-                    "nothing was heard within {limit:?}; see the end of the log:\n{}",
+                    "expected event not logged within {limit:?}; end of the log:\n{}",
                     self.tail()
                 );
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
     pub(super) fn events(&self) -> Result<Vec<Event>> {
         let text = fs::read_to_string(&self.log)
             .with_context(|| format!("read {}", self.log.display()))?;
-        // What is not an event is a complaint; a line that is being written is not one yet.
+        // Skip error messages and a partially written last line.
         Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
     }
 
@@ -170,19 +171,19 @@ impl Teller {
     }
 }
 
-/// What the ends of a measurement told.
+/// Events logged by the processes of one measurement.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct EventLog {
     pub(super) events: Vec<Event>,
 }
 
-impl Told {
-    /// Bytes that arrived of a sender within a window, and the seconds that they were counted for:
-    /// whole intervals of the serving end.
+impl EventLog {
+    /// Returns the bytes received from a flow within a window and the seconds they span. Counts
+    /// only whole reporting intervals.
     pub(super) fn received(&self, flow: u8, from_us: u64, to_us: u64) -> (u64, f64) {
         let marks: Vec<(u64, u64)> = self.arrivals(flow);
         let mut counted = marks.iter().filter(|(at, _)| (from_us..=to_us).contains(at));
-        // The first mark's bytes came before it.
+        // The bytes of the first sample arrived before its timestamp, so skip them.
         let Some((began, _)) = counted.next() else { return (0, 0.0) };
         let (mut bytes, mut end) = (0, *began);
         for (at, more) in counted {
@@ -192,13 +193,13 @@ impl Told {
         (bytes, (end - began) as f64 / 1e6)
     }
 
-    /// Megabits a second of a sender within a window; nothing at all when nothing came.
+    /// Returns a flow's goodput within a window in Mbit/s, or 0 if no data arrived.
     pub(super) fn mbps(&self, flow: u8, from_us: u64, to_us: u64) -> f64 {
         let (bytes, seconds) = self.received(flow, from_us, to_us);
         if seconds > 0.0 { bytes as f64 * 8.0 / 1e6 / seconds } else { 0.0 }
     }
 
-    /// When how many bytes had come of a sender since the time before.
+    /// Returns a flow's samples as (timestamp in us, bytes since the previous sample).
     pub(super) fn arrivals(&self, flow: u8) -> Vec<(u64, u64)> {
         let of_flow = |event: &Event| match event {
             Event::Bytes { at_us, flow: of, bytes } if *of == flow => Some((*at_us, *bytes)),
@@ -208,8 +209,8 @@ impl Told {
     }
 
     /// Latencies of the commands that were sent within a window.
-    pub(super) fn commands(&self, from_us: u64, to_us: u64) -> Commands {
-        let mut commands = Commands::default();
+    pub(super) fn commands(&self, from_us: u64, to_us: u64) -> CommandLatencies {
+        let mut commands = CommandLatencies::default();
         let (mut one_way, mut round_trip) = (Vec::new(), Vec::new());
         for event in &self.events {
             match event {
@@ -221,7 +222,7 @@ impl Told {
                 }
                 Event::Unanswered { sent_us } if (from_us..to_us).contains(sent_us) => {
                     commands.unanswered += 1;
-                    // They took at least this long.
+                    // Count the timeout as a lower bound on the latency.
                     one_way.push(UNANSWERED);
                     round_trip.push(UNANSWERED);
                 }
@@ -236,44 +237,44 @@ impl Told {
 
 /// Latencies of commands.
 #[derive(Debug, Default)]
-pub(crate) struct Commands {
+pub(crate) struct CommandLatencies {
     pub(super) one_way: Samples,
     pub(super) round_trip: Samples,
     pub(super) unanswered: usize,
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const START_LIMIT: Duration = Duration::from_secs(20);
 /// At 5 % loss and 300 ms a handshake may need several tries.
 const CONNECT_LIMIT: Duration = Duration::from_secs(40);
-/// From the end of a plan to the end of its sender, unanswered commands included.
+/// Time allowed for a sender to exit after its plan ends, including waiting for responses.
 const END_LIMIT: Duration = Duration::from_secs(20);
-/// How long a command counts for that was not answered: as long as was waited.
+/// Latency recorded for a command without a response; equals the sender's timeout.
 const UNANSWERED: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn told() -> Told {
+    fn reported() -> EventLog {
         let bytes = |tenth: u64, bytes| Event::Bytes { at_us: tenth * 100_000, flow: 1, bytes };
-        Told { events: vec![bytes(1, 9), bytes(2, 10), bytes(3, 20), bytes(4, 30), bytes(5, 99)] }
+        EventLog { events: vec![bytes(1, 9), bytes(2, 10), bytes(3, 20), bytes(4, 30), bytes(5, 99)] }
     }
 
     #[test]
     fn bytes_count_for_the_intervals_that_are_inside_the_window() {
-        let (bytes, seconds) = told().received(1, 150_000, 450_000);
+        let (bytes, seconds) = reported().received(1, 150_000, 450_000);
         assert_eq!(bytes, 50, "those that came from 0.2 to 0.4");
         assert!((seconds - 0.2).abs() < 1e-9);
-        assert_eq!(told().received(2, 0, 500_000).0, 0);
+        assert_eq!(reported().received(2, 0, 500_000).0, 0);
     }
 
     #[test]
-    fn a_command_without_an_answer_is_a_slow_one() {
+    fn unanswered_command_counts_as_timeout() {
         let answered = Event::Command { sent_us: 5, one_way_us: 10, round_trip_us: 20 };
-        let told = Told { events: vec![answered, Event::Unanswered { sent_us: 6 }] };
-        let commands = told.commands(0, 10);
+        let reported = EventLog { events: vec![answered, Event::Unanswered { sent_us: 6 }] };
+        let commands = reported.commands(0, 10);
         assert_eq!((commands.one_way.max(), commands.unanswered), (UNANSWERED, 1));
-        assert_eq!(told.commands(0, 6).one_way.max(), Duration::from_micros(10));
+        assert_eq!(reported.commands(0, 6).one_way.max(), Duration::from_micros(10));
     }
 }

@@ -1,4 +1,4 @@
-//! Line 4: who gets how much of a path that several want.
+//! Measures bandwidth fairness between flows that share a bottleneck.
 
 use std::thread;
 use std::time::Duration;
@@ -6,31 +6,31 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::Bench;
+use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{Exchange, Plan, Told};
-use super::link::{Network, Path};
-use super::runs::{Cell, Figure};
+use super::exchange::{WorkloadRun, SenderPlan, EventLog};
+use super::link::{Network, NetworkPath};
+use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 
-const PATH: Path = Path { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };
-const LATE_PATH: Path = Path { rtt_ms: 100, ..PATH };
+const PATH: NetworkPath = NetworkPath { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };
+const LATE_PATH: NetworkPath = NetworkPath { rtt_ms: 100, ..PATH };
 
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
-    if !bench.wanted(vec![PATH]).is_empty() {
+pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
+    if !bench.select(vec![PATH]).is_empty() {
         shares(bench)?;
     }
-    if !bench.wanted(vec![LATE_PATH]).is_empty() {
+    if !bench.select(vec![LATE_PATH]).is_empty() {
         measure(bench, LATE_PATH.case("late joiner"), late_joiner)?;
     }
     Ok(())
 }
 
-fn shares(bench: &mut Bench) -> Result<()> {
+fn shares(bench: &mut TransportBench) -> Result<()> {
     let case = with(PATH.case("fairness"), "against", json!("one tcp-cubic"));
     measure(bench, case, against_cubic)?;
-    let crowds: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
-    for &flows in crowds {
+    let flow_counts: &[u8] = if bench.quick { &[2] } else { &[2, 8] };
+    for &flows in flow_counts {
         let case = with(PATH.case("fairness"), "flows", json!(flows));
         measure(bench, case, |bench, system, seed| among_themselves(bench, system, flows, seed))?;
     }
@@ -43,25 +43,25 @@ fn with(mut case: Value, key: &str, value: Value) -> Value {
 }
 
 fn measure(
-    bench: &mut Bench,
+    bench: &mut TransportBench,
     case: Value,
-    once: impl Fn(&Bench, System, u64) -> Result<Vec<Figure>> + Sync,
+    once: impl Fn(&TransportBench, System, u64) -> Result<Vec<Measurement>> + Sync,
 ) -> Result<()> {
     let mut systems = bench.systems();
     if bench.quick {
         systems.retain(|system| QUICK.contains(system));
     }
-    bench.measure(&Cell { case, systems: &systems, rate_mbps: PATH.rate_mbps, failed: &[] }, once)
+    bench.measure(&ComparisonCase { case, systems: &systems, rate_mbps: PATH.rate_mbps, failed: &[] }, once)
 }
 
-/// One flow of `system` and one of the kernel's CUBIC, begun together.
-fn against_cubic(bench: &Bench, system: System, seed: u64) -> Result<Vec<Figure>> {
+/// Starts one flow of `system` and one kernel TCP CUBIC flow at the same time.
+fn against_cubic(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<Measurement>> {
     let length = if bench.quick { Duration::from_secs(15) } else { Duration::from_secs(60) };
     let network = Network::create(PATH.config(), seed)?;
     let windows = Some(PATH.window_bytes());
-    let mut cubic = Exchange::start(bench, System::TcpCubic, network.places(), windows)?;
-    let mut other = Exchange::start(bench, system, network.places(), windows)?;
-    let plan = Plan::bulk(1, Duration::ZERO, length + SLACK);
+    let mut cubic = WorkloadRun::start(bench, System::TcpCubic, network.nodes(), windows)?;
+    let mut other = WorkloadRun::start(bench, system, network.nodes(), windows)?;
+    let plan = SenderPlan::bulk(1, Duration::ZERO, length + SLACK);
     cubic.send(bench, &plan)?;
     let began_us = other.send(bench, &plan)?;
     let (cubic, other) = (cubic.finish(length + SLACK)?, other.finish(length + SLACK)?);
@@ -74,50 +74,50 @@ fn against_cubic(bench: &Bench, system: System, seed: u64) -> Result<Vec<Figure>
     ])
 }
 
-/// Flows of one system, begun one after the other; the second half counts.
-fn among_themselves(bench: &Bench, system: System, flows: u8, seed: u64) -> Result<Vec<Figure>> {
+/// Runs staggered flows of one system and measures the second half of the run.
+fn among_themselves(bench: &TransportBench, system: System, flows: u8, seed: u64) -> Result<Vec<Measurement>> {
     let length = if bench.quick { Duration::from_secs(12) } else { Duration::from_secs(40) };
     let network = Network::create(PATH.config(), seed)?;
     let windows = Some(PATH.window_bytes());
-    let mut exchange = Exchange::start(bench, system, network.places(), windows)?;
+    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), windows)?;
     let mut began_us = 0;
     for flow in 0..flows {
         let left = length.saturating_sub(STAGGER * u32::from(flow)) + SLACK;
-        began_us = exchange.send(bench, &Plan { flow, ..Plan::bulk(1, Duration::ZERO, left) })?;
+        began_us = exchange.send(bench, &SenderPlan { flow, ..SenderPlan::bulk(1, Duration::ZERO, left) })?;
         thread::sleep(STAGGER);
     }
-    let told = exchange.finish(length + SLACK)?;
+    let reported = exchange.finish(length + SLACK)?;
     let to_us = began_us + micros(length.saturating_sub(STAGGER * u32::from(flows)));
     let from_us = to_us.saturating_sub(micros(length / 2));
-    let shares: Vec<f64> = (0..flows).map(|flow| told.mbps(flow, from_us, to_us)).collect();
+    let shares: Vec<f64> = (0..flows).map(|flow| reported.mbps(flow, from_us, to_us)).collect();
     Ok(vec![("jain", jain(&shares), ""), ("goodput", shares.iter().sum(), "Mbit/s")])
 }
 
-/// A second flow joins a first that has the path to itself: when it has its share.
-fn late_joiner(bench: &Bench, system: System, seed: u64) -> Result<Vec<Figure>> {
+/// Measures how long a new flow takes to reach its fair share against an established flow.
+fn late_joiner(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<Measurement>> {
     let network = Network::create(LATE_PATH.config(), seed)?;
     let windows = Some(LATE_PATH.window_bytes());
-    let mut exchange = Exchange::start(bench, system, network.places(), windows)?;
+    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), windows)?;
     let head_start = LATE_PATH.warm_up() + Duration::from_secs(4);
-    let first = Plan::bulk(1, Duration::ZERO, head_start + LATE_FOR + SLACK);
+    let first = SenderPlan::bulk(1, Duration::ZERO, head_start + LATE_FOR + SLACK);
     exchange.send(bench, &first)?;
     thread::sleep(head_start);
     let joined_us =
-        exchange.send(bench, &Plan { flow: 1, ..Plan::bulk(1, Duration::ZERO, LATE_FOR) })?;
-    let told = exchange.finish(LATE_FOR + SLACK)?;
-    let after = time_to_share(&told, joined_us);
+        exchange.send(bench, &SenderPlan { flow: 1, ..SenderPlan::bulk(1, Duration::ZERO, LATE_FOR) })?;
+    let reported = exchange.finish(LATE_FOR + SLACK)?;
+    let after = time_to_share(&reported, joined_us);
     let end_us = joined_us + micros(LATE_FOR);
     let tail_us = end_us.saturating_sub(micros(LATE_FOR / 2));
-    let shares = [0, 1].map(|flow| told.mbps(flow, tail_us, end_us));
+    let shares = [0, 1].map(|flow| reported.mbps(flow, tail_us, end_us));
     Ok(vec![
         ("time_to_share", after.unwrap_or(LATE_FOR).as_secs_f64(), "s"),
         ("jain", jain(&shares), ""),
     ])
 }
 
-/// From joining until the joiner first has 80 % of half of what both get, over 300 ms.
-fn time_to_share(told: &Told, joined_us: u64) -> Option<Duration> {
-    let (first, late) = (told.arrivals(0), told.arrivals(1));
+/// Returns the time until the new flow reaches 80 % of its fair share, averaged over 300 ms.
+fn time_to_share(reported: &EventLog, joined_us: u64) -> Option<Duration> {
+    let (first, late) = (reported.arrivals(0), reported.arrivals(1));
     let since = late.iter().filter(|(at, _)| *at >= joined_us).map(|(at, _)| *at);
     let sum = |arrivals: &[(u64, u64)], until: u64| -> u64 {
         let span = until.saturating_sub(SHARE_OVER_US)..until;
@@ -131,13 +131,13 @@ fn time_to_share(told: &Told, joined_us: u64) -> Option<Duration> {
     Some(Duration::from_micros(reached - joined_us))
 }
 
-/// 1 when all have the same, 1/n when one has all.
+/// Jain's fairness index: 1 for equal shares, 1/n if one flow takes all bandwidth.
 fn jain(shares: &[f64]) -> f64 {
     let (sum, squares) = (shares.iter().sum::<f64>(), shares.iter().map(|x| x * x).sum::<f64>());
     if squares > 0.0 { sum * sum / (shares.len() as f64 * squares) } else { 0.0 }
 }
 
-/// In a hurry only those that fill a path.
+/// Systems measured with `--quick`: those that saturate the path.
 const QUICK: [System; 3] = [System::Novacron, System::TcpBbr, System::QuinnBbr];
 const STAGGER: Duration = Duration::from_millis(500);
 const LATE_FOR: Duration = Duration::from_secs(10);
@@ -165,8 +165,8 @@ mod tests {
             let of = |flow, bytes| Event::Bytes { at_us: tenth * 100_000, flow, bytes };
             events.extend([of(0, 100 - late), of(1, late)]);
         }
-        let told = Told { events };
-        assert_eq!(time_to_share(&told, 500_000), Some(Duration::from_millis(800)));
-        assert_eq!(time_to_share(&told, 3_000_000), None);
+        let reported = EventLog { events };
+        assert_eq!(time_to_share(&reported, 500_000), Some(Duration::from_millis(800)));
+        assert_eq!(time_to_share(&reported, 3_000_000), None);
     }
 }

@@ -1,6 +1,6 @@
-//! The figures that were written, as tables and plots for people.
+//! Renders saved results as Markdown tables and SVG plots.
 //!
-//! All of it is made of the JSON lines, so that it can be made again without measuring again.
+//! The only input is the results file, so the report can be regenerated without measuring again.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -17,22 +17,22 @@ use super::system::System;
 use super::verdicts;
 use crate::report::number;
 
-/// One line of the file.
+/// One line of the results file.
 #[derive(Debug, Clone, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ResultRecord {
     pub(super) case: Map<String, Value>,
     pub(super) system: String,
     pub(super) metric: String,
     pub(super) value: f64,
 }
 
-impl Record {
+impl ResultRecord {
     pub(super) fn is(&self, case: &str, metric: &str) -> bool {
         self.metric == metric && self.case.get("name").and_then(Value::as_str) == Some(case)
     }
 }
 
-/// A table: one metric of the cases of one name.
+/// Definition of a table that shows one metric of one experiment.
 struct Topic {
     title: &'static str,
     case: &'static str,
@@ -48,8 +48,8 @@ enum Better {
 
 const TOPICS: [Topic; 16] = [
     topic("Goodput, Mbit/s", "goodput", "goodput", Better::More),
-    topic("Goodput, % of what packets of 1500 bytes can carry", "goodput", "share", Better::More),
-    topic("Round trip beside the transfer, p95, ms", "goodput", "rtt_p95", Better::Less),
+    topic("Goodput, % of the maximum for 1500-byte packets", "goodput", "share", Better::More),
+    topic("RTT during the transfer, p95, ms", "goodput", "rtt_p95", Better::Less),
     topic("Goodput with long buffers, Mbit/s", "queueing", "goodput", Better::More),
     topic("Round trip with long buffers, p95, ms", "queueing", "rtt_p95", Better::Less),
     topic("Command, one way, idle, p99, ms", "command", "idle_one_way_p99", Better::Less),
@@ -59,13 +59,13 @@ const TOPICS: [Topic; 16] = [
         "one_way_p99",
         Better::Less,
     ),
-    topic("Command and answer beside bulk, p99, ms", "command", "round_trip_p99", Better::Less),
+    topic("Command round trip during bulk transfer, p99, ms", "command", "round_trip_p99", Better::Less),
     topic("Bulk alone, Mbit/s", "command", "bulk_alone", Better::More),
     topic("Bulk beside commands, Mbit/s", "command", "bulk_beside", Better::More),
     topic("Fairness, Jain's index", "fairness", "jain", Better::More),
     topic("Goodput of a flow, or of all, Mbit/s", "fairness", "goodput", Better::More),
-    topic("A late joiner has its share after, s", "late joiner", "time_to_share", Better::Less),
-    topic("Changing links, % of what they offered", "trace", "share", Better::More),
+    topic("Time for a new flow to reach its fair share, s", "late joiner", "time_to_share", Better::Less),
+    topic("Trace replay, % of available capacity", "trace", "share", Better::More),
     topic("Loopback at MTU 1500, Mbit/s", "loopback", "goodput", Better::More),
     topic("Loopback at MTU 1500, CPU seconds per GB, both ends", "loopback", "cpu", Better::Less),
 ];
@@ -79,13 +79,13 @@ const fn topic(
     Topic { title, case, metric, better }
 }
 
-/// Figures read back from where they were written.
+/// Results loaded from a JSON Lines file.
 #[derive(Debug)]
-pub(super) struct Figures {
-    records: Vec<Record>,
+pub(super) struct SavedResults {
+    records: Vec<ResultRecord>,
 }
 
-impl Figures {
+impl SavedResults {
     pub(super) fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path)
             .with_context(|| format!("read {}; measure first", path.display()))?;
@@ -97,7 +97,7 @@ impl Figures {
         Ok(Self { records: text.lines().map(record).collect::<Result<_>>()? })
     }
 
-    /// Writes every plot that there are figures for into `dir`; gives the files' names.
+    /// Writes all plots that have data to `dir` and returns their file names.
     pub(super) fn plot(&self, dir: &Path) -> Result<Vec<String>> {
         fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
         let mut names = Vec::new();
@@ -109,12 +109,12 @@ impl Figures {
         Ok(names)
     }
 
-    /// Which acceptances are met.
-    pub(super) fn verdicts(&self) -> String {
+    /// Renders the table of performance targets and whether each is met.
+    pub(super) fn targets(&self) -> String {
         verdicts::table(&self.records)
     }
 
-    /// The whole part of the page: plots, then tables.
+    /// Renders the Markdown report: plots, then tables.
     pub(super) fn page(&self, plots: &[String], plot_dir: &str) -> String {
         let mut page = String::new();
         if let Some(machine) = self.records.iter().find_map(|record| record.case.get("machine")) {
@@ -124,7 +124,7 @@ impl Figures {
             let title = plot.trim_end_matches(".svg").replace('-', " ");
             let _ = writeln!(page, "\n![{title}]({plot_dir}/{plot})");
         }
-        let _ = writeln!(page, "\n### What was asked\n\n{}", self.verdicts());
+        let _ = writeln!(page, "\n### Targets\n\n{}", self.targets());
         for topic in &TOPICS {
             if let Some(table) = self.table(topic) {
                 let _ = writeln!(page, "\n### {}\n\n{table}", topic.title);
@@ -174,7 +174,7 @@ impl Figures {
         for rate in self.rates("goodput") {
             let groups =
                 self.groups("goodput", "share", |case| case.get("rate_mbps") == Some(&rate));
-            let title = format!("Goodput at {} Mbit/s, % of what the link can carry", shown(&rate));
+            let title = format!("Goodput at {} Mbit/s, % of link capacity", shown(&rate));
             plots.push((
                 format!("goodput-{}.svg", shown(&rate)),
                 plot::bars(&title, "%", 100.0, &groups),
@@ -182,7 +182,7 @@ impl Figures {
         }
         let queueing = self.groups("queueing", "rtt_p95", |_| true);
         if !queueing.is_empty() {
-            let title = "Round trip under one's own bulk, p95";
+            let title = "RTT during a bulk transfer, p95";
             plots.push(("queueing.svg".to_owned(), plot::bars(title, "ms", 500.0, &queueing)));
         }
         for (number, case) in cases(&self.of("command", "one_way_p50")).iter().enumerate() {
@@ -239,7 +239,7 @@ impl Figures {
         let curve = |system: String| {
             let point = |&(percent, metric): &(usize, &str)| {
                 let records = self.of("command", metric);
-                let of_system = |r: &&&Record| label(&r.case) == case && r.system == system;
+                let of_system = |r: &&&ResultRecord| label(&r.case) == case && r.system == system;
                 records.iter().find(of_system).map(|record| (record.value, percent as f64))
             };
             let points = PERCENTILES.iter().filter_map(point).collect();
@@ -248,20 +248,20 @@ impl Figures {
         systems(&all).into_iter().map(curve).collect()
     }
 
-    fn of(&self, case: &str, metric: &str) -> Vec<&Record> {
+    fn of(&self, case: &str, metric: &str) -> Vec<&ResultRecord> {
         self.records.iter().filter(|record| record.is(case, metric)).collect()
     }
 }
 
-/// Systems of these records, ours first, the others in their usual order.
-fn systems(records: &[&Record]) -> Vec<String> {
+/// Lists the systems in `records` in display order, NovaCron first.
+fn systems(records: &[&ResultRecord]) -> Vec<String> {
     let found: BTreeSet<&str> = records.iter().map(|record| record.system.as_str()).collect();
     let known = System::ALL.iter().map(|system| system.as_str());
     known.filter(|system| found.contains(system)).map(str::to_owned).collect()
 }
 
-/// Cases of these records, each once.
-fn cases(records: &[&Record]) -> Vec<String> {
+/// Lists the distinct case labels in `records`.
+fn cases(records: &[&ResultRecord]) -> Vec<String> {
     let mut cases: Vec<String> = Vec::new();
     for record in records {
         let label = label(&record.case);
@@ -272,7 +272,7 @@ fn cases(records: &[&Record]) -> Vec<String> {
     cases
 }
 
-/// `100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP`.
+/// Formats a case as, for example, `100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP`.
 pub(super) fn label(case: &Map<String, Value>) -> String {
     let mut parts = Vec::new();
     let known = [
@@ -308,8 +308,8 @@ fn shown(value: &Value) -> String {
 const OURS: &str = "novacron";
 
 /// Puts `figures` between the marks of a page; a page that has none gets them at its end.
-pub(super) fn insert(page: &str, figures: &str) -> String {
-    let part = format!("{BEGIN}\n\n{}\n\n{END}", figures.trim());
+pub(super) fn insert(page: &str, measurements: &str) -> String {
+    let part = format!("{BEGIN}\n\n{}\n\n{END}", measurements.trim());
     match (page.find(BEGIN), page.find(END)) {
         (Some(begin), Some(end)) if begin < end => {
             format!("{}{part}{}", &page[..begin], &page[end + END.len()..])
@@ -321,7 +321,7 @@ pub(super) fn insert(page: &str, figures: &str) -> String {
 const BEGIN: &str = "<!-- figures: written by `novacron-bench dwcp --write-docs` -->";
 const END: &str = "<!-- end of figures -->";
 
-/// The parts of a label that not all have, a line each.
+/// Returns the parts of `label` that are not common to all labels, one per line.
 fn distinct_parts(label: &str, all: &[String]) -> String {
     let is_shared = |part: &&str| {
         all.len() > 1 && all.iter().all(|other| other.split(", ").any(|theirs| theirs == *part))
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn a_table_has_a_row_for_each_path_and_the_ratio() {
-        let page = Figures::parse(LINES).unwrap().page(&[], "dwcp");
+        let page = SavedResults::parse(LINES).unwrap().page(&[], "dwcp");
         let row = "| 100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP | 95 | **90** | 1.06 x |";
         assert!(page.contains(row), "{page}");
         assert!(!page.contains("Loopback"), "{page}");
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn there_is_a_plot_for_each_rate() {
-        let plots = Figures::parse(LINES).unwrap().plots();
+        let plots = SavedResults::parse(LINES).unwrap().plots();
         assert_eq!(
             plots.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(),
             ["goodput-100.svg"]
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_replace_the_old_ones_and_nothing_else() {
+    fn measurements_replace_the_old_ones_and_nothing_else() {
         let first = insert("# Page\n\nText.\n", "one");
         assert!(first.starts_with("# Page\n\nText.\n\n<!--") && first.contains("\none\n"));
         let second = insert(&format!("{first}\nAfter."), "two");

@@ -1,24 +1,24 @@
-//! Lines 1 and 3: how much of a path one bulk transfer fills, and what it does to the round trip.
+//! Measures the link utilization of one bulk transfer and the queueing delay that it causes.
 
 use std::time::Duration;
 
 use anyhow::Result;
 
-use super::Bench;
+use super::TransportBench;
 use super::bulk::{self, Transfer};
-use super::link::Path;
-use super::runs::Cell;
+use super::link::NetworkPath;
+use super::runs::ComparisonCase;
 use crate::samples::ms;
 
-/// Line 1: every rate, round trip and loss, with a buffer of one bandwidth-delay product.
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
-    let path = |&(rate_mbps, rtt_ms, loss_percent): &(f64, u64, f64)| Path {
+/// Measures goodput for each rate, RTT and loss, with a queue of one bandwidth-delay product.
+pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
+    let path = |&(rate_mbps, rtt_ms, loss_percent): &(f64, u64, f64)| NetworkPath {
         rate_mbps,
         rtt_ms,
         loss_percent,
         buffer_bdp: 1.0,
     };
-    let paths: Vec<Path> = if bench.quick {
+    let paths: Vec<NetworkPath> = if bench.quick {
         QUICK.iter().map(path).collect()
     } else {
         let cells = RATES_MBPS.iter().flat_map(|rate| {
@@ -27,14 +27,14 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
         cells.map(|cell| path(&cell)).collect()
     };
     let window = if bench.quick { QUICK_WINDOW } else { WINDOW };
-    for path in bench.wanted(paths) {
+    for path in bench.select(paths) {
         measure(bench, "goodput", path, window)?;
     }
     Ok(())
 }
 
-/// Line 3: long buffers, in which a greedy sender waits behind itself.
-pub(super) fn queueing(bench: &mut Bench) -> Result<()> {
+/// Measures self-inflicted queueing delay (bufferbloat) on paths with deep queues.
+pub(super) fn queueing(bench: &mut TransportBench) -> Result<()> {
     let mut paths = Vec::new();
     let (rtts, buffers, losses): (&[u64], &[f64], &[f64]) = if bench.quick {
         (&[40], &[10.0], &[0.0])
@@ -43,7 +43,7 @@ pub(super) fn queueing(bench: &mut Bench) -> Result<()> {
     };
     for &rtt_ms in rtts {
         for &buffer_bdp in buffers {
-            paths.extend(losses.iter().map(|&loss_percent| Path {
+            paths.extend(losses.iter().map(|&loss_percent| NetworkPath {
                 rate_mbps: 100.0,
                 rtt_ms,
                 loss_percent,
@@ -52,20 +52,21 @@ pub(super) fn queueing(bench: &mut Bench) -> Result<()> {
         }
     }
     let window = if bench.quick { QUICK_WINDOW } else { WINDOW };
-    for path in bench.wanted(paths) {
+    for path in bench.select(paths) {
         measure(bench, "queueing", path, window)?;
     }
     Ok(())
 }
 
-fn measure(bench: &mut Bench, name: &str, path: Path, window: Duration) -> Result<()> {
-    let cell = Cell {
+fn measure(bench: &mut TransportBench, name: &str, path: NetworkPath, window: Duration) -> Result<()> {
+    let cell = ComparisonCase {
         case: path.case(name),
         systems: &bench.systems(),
         rate_mbps: path.rate_mbps,
         failed: &[("goodput", 0.0, "Mbit/s"), ("share", 0.0, "%")],
     };
-    // A hole in the stream holds back a round trip's bytes, which the window's ends may cut.
+    // A loss delays one RTT of data, which can cross a window boundary. A long window limits that
+    // error.
     let window = window.max(path.rtt() * if bench.quick { 30 } else { 40 });
     bench.measure(&cell, |bench, system, seed| {
         let Transfer { mbps, rtt } = bulk::transfer(bench, system, path, window, seed)?;
@@ -81,7 +82,7 @@ fn measure(bench: &mut Bench, name: &str, path: Path, window: Duration) -> Resul
 const RATES_MBPS: [f64; 3] = [20.0, 100.0, 500.0];
 const RTTS_MS: [u64; 4] = [2, 50, 150, 300];
 const LOSSES_PERCENT: [f64; 4] = [0.0, 0.1, 1.0, 5.0];
-/// Where systems part: the clean path, the bad path that the product is for, and worse.
+/// Paths for `--quick`: a clean path, a typical lossy WAN path, and a path with heavy loss.
 const QUICK: [(f64, u64, f64); 3] = [(100.0, 50, 0.0), (100.0, 150, 1.0), (100.0, 50, 5.0)];
 const WINDOW: Duration = Duration::from_secs(8);
 const QUICK_WINDOW: Duration = Duration::from_secs(3);

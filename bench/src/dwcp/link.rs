@@ -1,17 +1,17 @@
-//! The links that are measured on, and what they can carry.
+//! Emulated network paths and their theoretical capacity.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_emulator::{Emulator, End, Setup};
+use novacron_emulator::{Emulator, LinkEnd, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
 use serde_json::{Value, json};
 
-use super::place::{self, Place, Places};
+use super::place::{self, Node, NodePair};
 
-/// A path: both directions have this rate, loss and buffer.
+/// Parameters of a symmetric network path.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Path {
+pub(crate) struct NetworkPath {
     pub(super) rate_mbps: f64,
     pub(super) rtt_ms: u64,
     pub(super) loss_percent: f64,
@@ -19,7 +19,7 @@ pub(crate) struct Path {
     pub(super) buffer_bdp: f64,
 }
 
-impl Path {
+impl NetworkPath {
     pub(super) fn config(self) -> LinkConfig {
         let loss = match self.loss_percent {
             percent if percent > 0.0 => Loss::percent(percent),
@@ -37,7 +37,7 @@ impl Path {
         Duration::from_millis(self.rtt_ms)
     }
 
-    /// What a figure's case says of the path.
+    /// Describes this path as the `case` object of a result record.
     pub(super) fn case(self, name: &str) -> Value {
         json!({
             "name": name,
@@ -48,30 +48,31 @@ impl Path {
         })
     }
 
-    /// Excluded from every figure, the same for all systems: two seconds and twenty round trips to
-    /// find the rate.
+    /// Warm-up excluded from all measurements: two seconds plus twenty RTTs for congestion control
+    /// to converge.
     pub(super) fn warm_up(self) -> Duration {
         Duration::from_secs(2) + self.rtt() * 20
     }
 
-    /// A window that limits nobody: thrice what path and buffer hold.
+    /// Flow control window that never limits throughput: three times the BDP plus queue size.
     pub(super) fn window_bytes(self) -> u32 {
         window_bytes(self.rate_mbps, self.rtt(), self.buffer_bdp)
     }
 
-    /// Share of what packets of 1500 bytes can carry at most when none is lost: 1448 bytes each, by
-    /// TCP with timestamps. QUIC's headers and tags are longer, so it stays below 0.99.
+    /// Converts goodput to a fraction of the lossless TCP maximum (1448 bytes per 1500-byte
+    /// packet). QUIC has more overhead and stays below 0.99.
     pub(super) fn share(self, mbps: f64) -> f64 {
         mbps / payload_mbps(self.rate_mbps)
     }
 
-    /// The most that can arrive. More is seen by who is handed what has waited behind a lost packet since before.
+    /// Upper bound on goodput. A measurement can exceed it if data blocked by an earlier loss is
+    /// released within the window.
     pub(super) fn goodput_max_mbps(self) -> f64 {
         payload_mbps(self.rate_mbps) * (1.0 - self.loss_percent / 100.0)
     }
 }
 
-/// Of a link's rate, what is left for applications.
+/// Link rate minus TCP/IP header overhead.
 pub(super) fn payload_mbps(rate_mbps: f64) -> f64 {
     rate_mbps * 1448.0 / 1500.0
 }
@@ -85,7 +86,7 @@ pub(super) fn window_bytes(rate_mbps: f64, rtt: Duration, buffer_bdp: f64) -> u3
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(super) emulator: Emulator,
-    places: Places,
+    nodes: NodePair,
 }
 
 impl Network {
@@ -93,26 +94,26 @@ impl Network {
     pub(super) fn create(config: LinkConfig, seed: u64) -> Result<Self> {
         place::require_tun()?;
         let emulator = Setup::symmetric(config, seed).create()?;
-        let places = Places { near: place_at(emulator.a()), far: place_at(emulator.b()) };
-        places.near.tune_tcp()?;
-        places.far.tune_tcp()?;
-        Ok(Self { emulator, places })
+        let nodes = NodePair { sender: node_at(emulator.a()), server: node_at(emulator.b()) };
+        nodes.sender.tune_tcp()?;
+        nodes.server.tune_tcp()?;
+        Ok(Self { emulator, nodes })
     }
 
-    pub(super) fn places(&self) -> &Places {
-        &self.places
+    pub(super) fn nodes(&self) -> &NodePair {
+        &self.nodes
     }
 }
 
-fn place_at(end: &End) -> Place {
+fn node_at(end: &LinkEnd) -> Node {
     let command = end.command("true");
     let mut entry = vec![command.get_program().to_string_lossy().into_owned()];
     entry.extend(command.get_args().map(|argument| argument.to_string_lossy().into_owned()));
     entry.pop();
-    Place { entry, address: end.address().into() }
+    Node { entry, address: end.address().into() }
 }
 
-/// Less than one burst of a sender with segmentation offload would measure the burst.
+/// Minimum queue size, so that a single GSO burst does not overflow the queue.
 const BUFFER_BYTES_MIN: usize = 64 << 10;
 const WINDOW_BYTES_MIN: u32 = 8 << 20;
 const WINDOW_BYTES_MAX: u32 = 512 << 20;
@@ -122,16 +123,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_path_has_a_buffer_of_a_burst_and_a_long_one_its_products() {
-        let path = Path { rate_mbps: 20.0, rtt_ms: 2, loss_percent: 0.0, buffer_bdp: 1.0 };
-        let bytes = |path: Path| match path.config().queue {
+    fn queue_is_sized_in_bdp_with_a_minimum() {
+        let path = NetworkPath { rate_mbps: 20.0, rtt_ms: 2, loss_percent: 0.0, buffer_bdp: 1.0 };
+        let bytes = |path: NetworkPath| match path.config().queue {
             novacron_link::Queue::DropTail { bytes_max } => bytes_max,
             other => panic!("{other:?}"),
         };
         assert_eq!(bytes(path), BUFFER_BYTES_MIN);
-        let long = Path { rtt_ms: 300, buffer_bdp: 2.0, ..path };
+        let long = NetworkPath { rtt_ms: 300, buffer_bdp: 2.0, ..path };
         assert_eq!(bytes(long), 1_500_000);
         assert_eq!(long.window_bytes(), WINDOW_BYTES_MIN);
-        assert_eq!(Path { rate_mbps: 500.0, ..long }.window_bytes(), 168_750_000);
+        assert_eq!(NetworkPath { rate_mbps: 500.0, ..long }.window_bytes(), 168_750_000);
     }
 }

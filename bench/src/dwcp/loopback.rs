@@ -1,23 +1,23 @@
-//! Line 7: what encryption and system calls leave of a loopback interface at Ethernet's MTU.
+//! Measures the goodput and CPU time per gigabyte of one encrypted session on loopback with MTU
+//! 1500.
 //!
-//! One session, both ends on this machine: goodput, and processor time for each gigabyte of it.
-//! Every system has its own default windows here: larger ones only leave the caches.
+//! Each system uses its default windows, because larger windows only cause CPU cache misses.
 
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_workload::clock::now_us;
 use serde_json::{Value, json};
 
-use super::Bench;
-use super::exchange::{Exchange, Plan};
+use super::TransportBench;
+use super::exchange::{WorkloadRun, SenderPlan};
 use super::place::Loopback;
-use super::runs::{Cell, Figure};
+use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
+pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let loopback = Loopback::create(&bench.new_dir("loopback")?)?;
     let streams: &[u8] = if bench.quick { &[1] } else { &[1, 4] };
     for &streams in streams {
@@ -28,7 +28,7 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
     if bench.quick {
         return Ok(());
     }
-    for class in Class::ALL.into_iter().filter(|class| *class != Class::Bulk) {
+    for class in TrafficClass::ALL.into_iter().filter(|class| *class != TrafficClass::Bulk) {
         let systems = bench.only_ours();
         let case = json!({
             "name": "loopback", "mtu_bytes": 1500, "streams": 1, "class": class.as_str(),
@@ -38,33 +38,33 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
     Ok(())
 }
 
-fn plan(streams: u8, class: Option<Class>) -> Plan {
-    Plan { class, ..Plan::bulk(streams, Duration::ZERO, WARM_UP + WINDOW + SLACK) }
+fn plan(streams: u8, class: Option<TrafficClass>) -> SenderPlan {
+    SenderPlan { class, ..SenderPlan::bulk(streams, Duration::ZERO, WARM_UP + WINDOW + SLACK) }
 }
 
 fn measure(
-    bench: &mut Bench,
+    bench: &mut TransportBench,
     loopback: &Loopback,
     case: Value,
     systems: &[System],
-    plan: &Plan,
+    plan: &SenderPlan,
 ) -> Result<()> {
     let failed = &[("goodput", 0.0, "Mbit/s")];
-    let cell = Cell { case, systems, rate_mbps: f64::INFINITY, failed };
+    let cell = ComparisonCase { case, systems, rate_mbps: f64::INFINITY, failed };
     bench.measure(&cell, |bench, system, _| once(bench, loopback, system, plan))
 }
 
-fn once(bench: &Bench, loopback: &Loopback, system: System, plan: &Plan) -> Result<Vec<Figure>> {
-    let mut exchange = Exchange::start(bench, system, &loopback.places(), None)?;
+fn once(bench: &TransportBench, loopback: &Loopback, system: System, plan: &SenderPlan) -> Result<Vec<Measurement>> {
+    let mut exchange = WorkloadRun::start(bench, system, &loopback.nodes(), None)?;
     exchange.send(bench, plan)?;
     thread::sleep(WARM_UP);
     let (from_us, before) = (now_us(), exchange.cpu()?);
     thread::sleep(WINDOW);
     let (to_us, after) = (now_us(), exchange.cpu()?);
-    let told = exchange.finish(WARM_UP + WINDOW + SLACK)?;
+    let reported = exchange.finish(WARM_UP + WINDOW + SLACK)?;
     let used: f64 =
         after.iter().zip(&before).map(|(after, before)| after.seconds_since(*before)).sum();
-    let mbps = told.mbps(0, from_us, to_us);
+    let mbps = reported.mbps(0, from_us, to_us);
     let gigabytes = mbps * (to_us - from_us) as f64 / 1e6 / 8e3;
     Ok(vec![
         ("goodput", mbps, "Mbit/s"),
@@ -74,5 +74,5 @@ fn once(bench: &Bench, loopback: &Loopback, system: System, plan: &Plan) -> Resu
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(3);
-/// The plan outlasts the window, or its end would be in it.
+/// Extra transfer time that keeps the end of the transfer outside the measurement window.
 const SLACK: Duration = Duration::from_millis(300);

@@ -1,10 +1,7 @@
-//! NovaCron's own ends of the workload: real sessions of hosts to a member, over what
-//! `novacron-transport` offers to everybody.
+//! Runs the benchmark workload over the public API of `novacron-transport`.
 //!
-//! Bulk travels as a moving guest does in the product, over a channel; commands are messages of their
-//! class.
-//! The serving end makes a cluster, is its member, and leaves the identities of hosts in a
-//! directory for its senders.
+//! Bulk data uses a channel, as live migration does, and commands use the command class. The server
+//! creates a cluster CA, acts as a member, and writes host identities for the senders.
 
 use std::time::Duration;
 
@@ -13,12 +10,12 @@ use bytes::Bytes;
 use clap::Subcommand;
 use novacron_protocol::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::{ClusterId, Digest, HostId, MemberId};
 use novacron_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, Incoming, IncomingCall,
-    KeyRequest, Peer, Session, Tcp,
+    ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, IncomingPeer, IncomingCall,
+    KeyRequest, Peer, Session, TcpListen,
 };
 use novacron_workload::{
     Carrier, Event, Feed, Meter, SendArguments, ServeArguments, command, sender,
@@ -26,36 +23,36 @@ use novacron_workload::{
 
 /// One end of a measured session.
 #[derive(Debug, Subcommand)]
-pub(crate) enum End {
-    /// Receive bulk and answer commands
+pub(crate) enum PeerRole {
+    /// Receive bulk data and respond to commands
     Serve(ServeArguments),
-    /// Carry out a plan
+    /// Send the configured workload
     Send {
         #[command(flatten)]
         arguments: SendArguments,
-        /// What bulk travels as
+        /// Traffic class for bulk data
         #[arg(long, default_value = "bulk", value_parser = class)]
-        class: Class,
+        class: TrafficClass,
     },
 }
 
-fn class(text: &str) -> Result<Class, String> {
-    let known = Class::ALL.into_iter().find(|class| class.as_str() == text);
-    known.ok_or_else(|| format!("no class is called `{text}`"))
+fn class(text: &str) -> Result<TrafficClass, String> {
+    let known = TrafficClass::ALL.into_iter().find(|class| class.as_str() == text);
+    known.ok_or_else(|| format!("unknown traffic class `{text}`"))
 }
 
-pub(crate) fn run(end: &End) -> Result<()> {
+pub(crate) fn run(end: &PeerRole) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("start tokio")?;
     runtime.block_on(async {
         match end {
-            End::Serve(arguments) => serve(arguments).await,
-            End::Send { arguments, class } => send(arguments, *class).await,
+            PeerRole::Serve(arguments) => serve(arguments).await,
+            PeerRole::Send { arguments, class } => send(arguments, *class).await,
         }
     })
 }
 
 async fn serve(arguments: &ServeArguments) -> Result<()> {
-    let cluster = Cluster::create()?;
+    let cluster = BenchAuthority::create()?;
     for flow in 0..HOSTS {
         let dir = arguments.dir.join(host_dir(flow));
         std::fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
@@ -64,24 +61,24 @@ async fn serve(arguments: &ServeArguments) -> Result<()> {
     let store = IdentityStore::new(cluster.member()?);
     let endpoint = Endpoint::bind(arguments.listen, store, options())?;
     let meter = Meter::start();
-    Event::Listening { address: endpoint.local_addr() }.tell();
+    Event::Listening { address: endpoint.local_addr() }.emit();
     while let Some(incoming) = endpoint.accept().await {
         match incoming {
-            Incoming::Session(session) => {
-                tokio::spawn(answer_commands(session.clone()));
+            IncomingPeer::Session(session) => {
+                tokio::spawn(serve_commands(session.clone()));
                 tokio::spawn(accept_calls(session, meter.clone()));
             }
-            other => bail!("somebody else came: {other:?}"),
+            other => bail!("unexpected connection: {other:?}"),
         }
     }
     Ok(())
 }
 
-async fn answer_commands(session: Session) -> Result<()> {
+async fn serve_commands(session: Session) -> Result<()> {
     loop {
-        let frame = session.recv_class(Class::Command).await?;
+        let frame = session.recv_class(TrafficClass::Command).await?;
         let message: Vec<u8> = codec::decode(&frame, FRAME_BYTES_MAX)?;
-        session.send(Class::Command, &command::answer(&message)?.to_vec()).await?;
+        session.send(TrafficClass::Command, &command::response(&message)?.to_vec()).await?;
     }
 }
 
@@ -97,7 +94,7 @@ async fn accept_calls(session: Session, meter: Meter) {
 }
 
 async fn take_bulk(call: IncomingCall, meter: Meter) -> Result<()> {
-    let (mut reader, writer) = call.open_channel(&Response::Done).await?.split();
+    let (mut reader, writer) = call.open_channel(&CallResponse::Done).await?.split();
     let mut counter = meter.counter();
     while let Some(chunk) = reader.chunk().await? {
         counter.take(&chunk);
@@ -106,46 +103,46 @@ async fn take_bulk(call: IncomingCall, meter: Meter) -> Result<()> {
     Ok(())
 }
 
-async fn send(arguments: &SendArguments, class: Class) -> Result<()> {
+async fn send(arguments: &SendArguments, class: TrafficClass) -> Result<()> {
     let identity = Identity::load(&arguments.dir.join(host_dir(arguments.flow)))?;
     let any = "0.0.0.0:0".parse().expect("an address");
     let endpoint = Endpoint::bind(any, IdentityStore::new(identity), options())?;
     let session = endpoint.connect_for_bulk(arguments.to, Some(Peer::Member(MEMBER))).await?;
-    sender::run(Host { session, class }, arguments).await
+    sender::run(HostSender { session, class }, arguments).await
 }
 
-/// Bad links are part of what is measured: nobody gives up early.
+/// Uses long timeouts, because lossy links are part of the benchmark.
 fn options() -> EndpointOptions {
     EndpointOptions {
         connect_timeout: Duration::from_secs(30),
         idle_timeout: Duration::from_secs(60),
-        tcp: Tcp::Served,
+        tcp: TcpListen::Enabled,
         ..EndpointOptions::default()
     }
 }
 
 /// The sending end of a session.
 #[derive(Debug, Clone)]
-struct Host {
+struct HostSender {
     session: Session,
-    class: Class,
+    class: TrafficClass,
 }
 
 #[derive(Debug)]
 struct Outgoing(Session);
 
 #[derive(Debug)]
-struct Answers(Session);
+struct Responses(Session);
 
-impl Carrier for Host {
+impl Carrier for HostSender {
     type Outgoing = Outgoing;
-    type Incoming = Answers;
+    type Incoming = Responses;
 
     async fn bulk(&self, feed: Feed) -> Result<()> {
-        // Any request will do.
-        let request = Request::Blob { digest: Digest([0; 32]) };
-        // As a migration does, it writes without waiting a round trip for the answer.
-        let (mut writer, answer) = self.session.begin_channel(self.class, &request).await?;
+        // The server ignores the request's contents.
+        let request = CallRequest::Blob { digest: Digest([0; 32]) };
+        // Like a migration, start writing without waiting for the response.
+        let (mut writer, response) = self.session.begin_channel(self.class, &request).await?;
         let write = async move {
             for chunk in feed {
                 writer.write(chunk).await?;
@@ -153,36 +150,36 @@ impl Carrier for Host {
             writer.finish();
             anyhow::Ok(())
         };
-        let ((), (_, mut reader)) = tokio::try_join!(write, async { Ok(answer.await?) })?;
-        // Ends when all has arrived.
+        let ((), (_, mut reader)) = tokio::try_join!(write, async { Ok(response.await?) })?;
+        // The server closes its side once it has received all data.
         while reader.chunk().await?.is_some() {}
         Ok(())
     }
 
-    async fn messages(&self) -> Result<(Outgoing, Answers)> {
-        Ok((Outgoing(self.session.clone()), Answers(self.session.clone())))
+    async fn messages(&self) -> Result<(Outgoing, Responses)> {
+        Ok((Outgoing(self.session.clone()), Responses(self.session.clone())))
     }
 }
 
 impl sender::Outgoing for Outgoing {
     async fn send(&mut self, message: Bytes) -> Result<()> {
-        Ok(self.0.send(Class::Command, &message.to_vec()).await?)
+        Ok(self.0.send(TrafficClass::Command, &message.to_vec()).await?)
     }
 }
 
-impl sender::Incoming for Answers {
+impl sender::Incoming for Responses {
     async fn recv(&mut self) -> Result<Bytes> {
-        let frame = self.0.recv_class(Class::Command).await?;
+        let frame = self.0.recv_class(TrafficClass::Command).await?;
         Ok(codec::decode::<Vec<u8>>(&frame, FRAME_BYTES_MAX)?.into())
     }
 }
 
-/// A cluster that lives as long as a measurement.
-struct Cluster {
+/// Temporary certificate authority for one measurement.
+struct BenchAuthority {
     authority: ClusterAuthority,
 }
 
-impl Cluster {
+impl BenchAuthority {
     fn create() -> Result<Self> {
         let id: ClusterId = "00000001-0000-7000-8000-000000000000".parse()?;
         Ok(Self { authority: ClusterAuthority::create(id)? })
@@ -207,6 +204,6 @@ fn host_dir(flow: u8) -> String {
 }
 
 const MEMBER: MemberId = MemberId(1);
-/// Identities that are made: most senders at once.
+/// Number of host identities to create, which limits the concurrent senders.
 const HOSTS: u8 = 16;
 const DAY: Duration = Duration::from_secs(86_400);

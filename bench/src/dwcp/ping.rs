@@ -1,5 +1,4 @@
-//! The round-trip time of a link beside whatever uses it, measured with small datagrams that
-//! belong to none of the systems under test.
+//! UDP ping that measures a link's RTT independently of the system under test.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,15 +12,15 @@ use clap::Subcommand;
 use novacron_workload::Event;
 use novacron_workload::clock::now_us;
 
-use super::exchange::{Teller, Told};
-use super::place::Places;
+use super::exchange::{WorkloadProcess, EventLog};
+use super::place::NodePair;
 use super::programs::Programs;
 use crate::samples::Samples;
 
 /// One end of a ping.
 #[derive(Debug, Subcommand)]
-pub(crate) enum End {
-    /// Send back what comes
+pub(crate) enum PingRole {
+    /// Echo received datagrams
     Serve {
         #[arg(long)]
         listen: SocketAddr,
@@ -35,16 +34,16 @@ pub(crate) enum End {
     },
 }
 
-pub(crate) fn run(end: &End) -> Result<()> {
+pub(crate) fn run(end: &PingRole) -> Result<()> {
     match end {
-        End::Serve { listen } => serve(*listen),
-        End::Send { to, seconds } => send(*to, Duration::try_from_secs_f64(*seconds)?),
+        PingRole::Serve { listen } => serve(*listen),
+        PingRole::Send { to, seconds } => send(*to, Duration::try_from_secs_f64(*seconds)?),
     }
 }
 
 fn serve(listen: SocketAddr) -> Result<()> {
     let socket = UdpSocket::bind(listen).with_context(|| format!("listen on {listen}"))?;
-    Event::Listening { address: socket.local_addr()? }.tell();
+    Event::Listening { address: socket.local_addr()? }.emit();
     let mut datagram = [0; DATAGRAM_BYTES];
     loop {
         let (len, from) = socket.recv_from(&mut datagram)?;
@@ -55,11 +54,11 @@ fn serve(listen: SocketAddr) -> Result<()> {
 fn send(to: SocketAddr, length: Duration) -> Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).context("bind a socket")?;
     socket.connect(to)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let open = Arc::new(Mutex::new(BTreeSet::new()));
     let (receiving, waiting) = (socket.try_clone()?, Arc::clone(&open));
     let receiver = thread::spawn(move || receive(&receiving, &waiting));
-    Event::Connected { at_us: now_us() }.tell();
+    Event::Connected { at_us: now_us() }.emit();
     let began = Instant::now();
     let mut due = began;
     while due < began + length {
@@ -71,11 +70,11 @@ fn send(to: SocketAddr, length: Duration) -> Result<()> {
         socket.send(&datagram)?;
         due += PING_EVERY;
     }
-    // It ends when nothing comes any more.
+    // The receiver exits on its read timeout.
     let _ = receiver.join();
     let lost = open.lock().unwrap_or_else(PoisonError::into_inner);
-    lost.iter().for_each(|sent_us| Event::Unanswered { sent_us: *sent_us }.tell());
-    Event::Done { at_us: now_us() }.tell();
+    lost.iter().for_each(|sent_us| Event::Unanswered { sent_us: *sent_us }.emit());
+    Event::Done { at_us: now_us() }.emit();
     Ok(())
 }
 
@@ -86,22 +85,22 @@ fn receive(socket: &UdpSocket, open: &Mutex<BTreeSet<u64>>) {
         let sent_us = u64::from_be_bytes(*stamp);
         if open.lock().unwrap_or_else(PoisonError::into_inner).remove(&sent_us) {
             let round_trip_us = now_us().saturating_sub(sent_us);
-            Event::Command { sent_us, one_way_us: round_trip_us / 2, round_trip_us }.tell();
+            Event::Command { sent_us, one_way_us: round_trip_us / 2, round_trip_us }.emit();
         }
     }
 }
 
-/// A ping that runs beside a measurement.
+/// Ping processes that run during a measurement.
 #[derive(Debug)]
 pub(crate) struct Ping {
-    _server: Teller,
-    sender: Teller,
+    _server: WorkloadProcess,
+    sender: WorkloadProcess,
 }
 
 impl Ping {
     pub(super) fn start(
         programs: &Programs,
-        places: &Places,
+        nodes: &NodePair,
         dir: &Path,
         length: Duration,
     ) -> Result<Self> {
@@ -111,24 +110,23 @@ impl Ping {
             argv.extend(rest);
             argv
         };
-        let listen = SocketAddr::new(places.far.address, 0).to_string();
+        let listen = SocketAddr::new(nodes.server.address, 0).to_string();
         let serve = argv("serve", ["--listen".to_owned(), listen]);
-        let mut server = Teller::start(&places.far, serve, None, &dir.join("pong.log"))?;
+        let mut server = WorkloadProcess::start(&nodes.server, serve, None, &dir.join("pong.log"))?;
         let address = server.wait_for(START_LIMIT, |event| match event {
             Event::Listening { address } => Some(*address),
             _ => None,
         })?;
         let mut send = argv("send", ["--to".to_owned(), address.to_string()]);
         send.extend(["--seconds".to_owned(), length.as_secs_f64().to_string()]);
-        let sender = Teller::start(&places.near, send, None, &dir.join("ping.log"))?;
+        let sender = WorkloadProcess::start(&nodes.sender, send, None, &dir.join("ping.log"))?;
         Ok(Self { _server: server, sender })
     }
 
-    /// Round-trip times of what was sent within the window and came back; what a link loses has
-    /// none.
+    /// Returns the RTTs of pings sent within the window, excluding lost pings.
     pub(super) fn round_trips(&self, from_us: u64, to_us: u64) -> Result<Samples> {
-        let told = Told { events: self.sender.events()? };
-        let answered = told.events.iter().filter_map(|event| match event {
+        let reported = EventLog { events: self.sender.events()? };
+        let answered = reported.events.iter().filter_map(|event| match event {
             Event::Command { sent_us, round_trip_us, .. } if (from_us..to_us).contains(sent_us) => {
                 Some(Duration::from_micros(*round_trip_us))
             }
@@ -140,6 +138,6 @@ impl Ping {
 
 const DATAGRAM_BYTES: usize = 64;
 const PING_EVERY: Duration = Duration::from_millis(20);
-/// No queue that is measured here is longer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Response timeout, longer than any queueing delay in the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(5);
 const START_LIMIT: Duration = Duration::from_secs(20);

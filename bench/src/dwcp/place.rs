@@ -1,4 +1,4 @@
-//! Where the ends run: network namespaces of this run's own.
+//! Network namespaces in which the benchmark's servers and senders run.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -11,25 +11,25 @@ use novacron_tests::lab::process::output;
 
 use crate::program::Program;
 
-/// One side of a network.
+/// A network namespace and its IP address.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
-    /// What a command line begins with to run here; the process keeps its pid.
+pub(crate) struct Node {
+    /// Command prefix that enters the namespace without changing the PID.
     pub(super) entry: Vec<String>,
     pub(super) address: IpAddr,
 }
 
-/// Both sides: senders are near, serving ends are far.
+/// The namespaces of the senders and of the server.
 #[derive(Debug, Clone)]
-pub(crate) struct Places {
-    pub(super) near: Place,
-    pub(super) far: Place,
+pub(crate) struct NodePair {
+    pub(super) sender: Node,
+    pub(super) server: Node,
 }
 
-/// A loopback interface of our own with Ethernet's MTU. Gone with its holder.
+/// Private loopback interface with MTU 1500. It exists as long as its holder process.
 #[derive(Debug)]
 pub(crate) struct Loopback {
-    place: Place,
+    node: Node,
     _holder: Program,
 }
 
@@ -51,19 +51,18 @@ impl Loopback {
         }
         let namespace = format!("--net=/proc/{}/ns/net", holder.pid()?);
         let entry = ["nsenter", &namespace, "--"].map(str::to_owned).to_vec();
-        let place = Place { entry, address: Ipv4Addr::LOCALHOST.into() };
-        place.tune_tcp()?;
-        Ok(Self { place, _holder: holder })
+        let node = Node { entry, address: Ipv4Addr::LOCALHOST.into() };
+        node.tune_tcp()?;
+        Ok(Self { node, _holder: holder })
     }
 
-    pub(super) fn places(&self) -> Places {
-        Places { near: self.place.clone(), far: self.place.clone() }
+    pub(super) fn nodes(&self) -> NodePair {
+        NodePair { sender: self.node.clone(), server: self.node.clone() }
     }
 }
 
-impl Place {
-    /// Lets the kernel size TCP's buffers beyond any window that is measured here, and forget what
-    /// it learnt from one connection before the next.
+impl Node {
+    /// Raises the TCP buffer limits above every measured window and disables the TCP metrics cache.
     pub(super) fn tune_tcp(&self) -> Result<()> {
         let mut script = String::new();
         for (name, value) in TCP_SETTINGS {
@@ -76,7 +75,7 @@ impl Place {
     }
 }
 
-/// Network namespaces need root; says so before anything is begun.
+/// Fails early without root, which network namespaces require.
 pub(super) fn require_root() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("this benchmark makes network namespaces: run it as root, or with sudo");
@@ -92,12 +91,12 @@ pub(super) fn require_tun() -> Result<()> {
 }
 
 fn quoted(path: &Path) -> Result<String> {
-    let text = path.to_str().context("a path is text")?;
-    ensure!(!text.contains('\''), "a path has no quotes: {text}");
+    let text = path.to_str().context("path is not valid UTF-8")?;
+    ensure!(!text.contains('\''), "path must not contain a quote: {text}");
     Ok(format!("'{text}'"))
 }
 
-/// 128 MiB hold three times what 500 Mbit/s and 300 ms have under way.
+/// 128 MiB is at least three times the data in flight at 500 Mbit/s and 300 ms RTT.
 const TCP_SETTINGS: [(&str, &str); 3] = [
     ("tcp_rmem", "4096 131072 134217728"),
     ("tcp_wmem", "4096 65536 134217728"),

@@ -1,4 +1,4 @@
-//! The programs that the benchmark starts: itself, and the peers.
+//! Locates the executables that the transport benchmark starts.
 
 use std::env;
 use std::path::PathBuf;
@@ -7,14 +7,14 @@ use anyhow::{Context, Result, ensure};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Programs {
-    /// This program, which has NovaCron's own ends.
+    /// This executable, which contains the NovaCron server and sender.
     pub(super) own: PathBuf,
-    /// All peers in one.
+    /// The `novacron-peers` executable, which contains all baseline transports.
     pub(super) peers: PathBuf,
 }
 
 impl Programs {
-    /// The peers are built into the directory of this program, see `make bench-dwcp`.
+    /// Expects `novacron-peers` next to this executable, where `make bench-dwcp` builds it.
     pub(super) fn obtain() -> Result<Self> {
         let own = env::current_exe().context("find this program")?;
         let peers = own.with_file_name("novacron-peers");

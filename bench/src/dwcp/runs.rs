@@ -1,4 +1,4 @@
-//! Several runs of the same measurement, of which the median is told.
+//! Schedules repeated runs of a measurement and computes their medians.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,18 +9,18 @@ use serde_json::Value;
 use super::system::System;
 use crate::samples::median;
 
-/// What a run came to: a metric, its value and its unit.
-pub(super) type Figure = (&'static str, f64, &'static str);
+/// One measured value: (metric name, value, unit).
+pub(super) type Measurement = (&'static str, f64, &'static str);
 
 /// One case that systems are compared in.
 #[derive(Debug)]
-pub(super) struct Cell<'a> {
+pub(super) struct ComparisonCase<'a> {
     pub(super) case: Value,
     pub(super) systems: &'a [System],
-    /// What its link carries; infinite where only the processors limit.
+    /// Link rate, or infinity if the case is CPU-bound.
     pub(super) rate_mbps: f64,
-    /// What a run counts as that came to nothing.
-    pub(super) failed: &'a [Figure],
+    /// Values recorded for a failed run.
+    pub(super) failed: &'a [Measurement],
 }
 
 /// How often systems run, and how many at once.
@@ -28,42 +28,42 @@ pub(super) struct Cell<'a> {
 pub(super) struct Schedule {
     pub(super) runs: usize,
     pub(super) peer_runs: usize,
-    /// The links that are in use at one time carry so much together, unless there is only one.
+    /// Maximum total rate of the links measured concurrently. A single link may exceed it.
     pub(super) side_by_side_mbps: f64,
-    /// A run is made up to so many times, until the machine has had its processors for all of it.
+    /// Maximum attempts for a run disturbed by CPU steal.
     pub(super) attempts: usize,
 }
 
 /// One attempt at a run.
 #[derive(Debug)]
 pub(super) struct Attempt {
-    /// None when it has failed.
-    pub(super) figures: Option<Vec<Figure>>,
-    /// Time that the machine's own host took from its processors meanwhile. The link stands still then, too.
+    /// `None` if the attempt failed.
+    pub(super) measurements: Option<Vec<Measurement>>,
+    /// CPU steal time during the attempt. Steal also stalls the emulated link.
     pub(super) steal_percent: f64,
 }
 
-/// A run with no more steal than this is not made again.
+/// Runs with more CPU steal than this are repeated.
 const STEAL_PERCENT_MAX: f64 = 1.0;
 
-/// A link slower than this costs the processors as much: each packet then wakes somebody.
+/// Slower links cost as much CPU as this rate, because each packet then causes a wakeup.
 const RATE_MBPS_MIN: f64 = 40.0;
 
 impl Schedule {
-    /// Makes every run of every system by `once`.
+    /// Calls `once` for every run of every system.
     pub(super) fn run(
         self,
-        cell: &Cell<'_>,
+        cell: &ComparisonCase<'_>,
         once: impl Fn(System, usize) -> Attempt + Sync,
     ) -> Medians {
         let (turns, taken) = (self.turns(cell.systems), AtomicUsize::new(0));
-        let figures = |system, run| {
-            let Attempt { figures, steal_percent } = self.least_disturbed(|| once(system, run));
-            [figures.as_deref().unwrap_or(cell.failed), &[("steal", steal_percent, "%")]].concat()
+        let measurements = |system, run| {
+            let Attempt { measurements, steal_percent } = self.least_disturbed(|| once(system, run));
+            [measurements.as_deref().unwrap_or(cell.failed), &[("steal", steal_percent, "%")]].concat()
         };
         let lane = || -> Vec<_> {
             let next = || turns.get(taken.fetch_add(1, Ordering::Relaxed));
-            std::iter::from_fn(next).map(|&(system, run)| (system, figures(system, run))).collect()
+            std::iter::from_fn(next).map(|&(system, run)| (system, measurements(system, run))).collect()
         };
         thread::scope(|scope| {
             let lanes: Vec<_> =
@@ -73,7 +73,7 @@ impl Schedule {
         })
     }
 
-    /// Steal alone decides which attempt counts, never what it came to.
+    /// Selects an attempt by CPU steal alone, so that retries do not bias the result.
     fn least_disturbed(self, attempt: impl Fn() -> Attempt) -> Attempt {
         let mut least = attempt();
         for _ in 1..self.attempts {
@@ -87,7 +87,7 @@ impl Schedule {
         least
     }
 
-    /// Every run of every system, counted from 1, each run beginning with another system.
+    /// Lists all (system, run number) pairs, rotating which system goes first. Runs start at 1.
     fn turns(self, systems: &[System]) -> Vec<(System, usize)> {
         let runs_of = |system| if system == System::Novacron { self.runs } else { self.peer_runs };
         let turn = |run: usize| {
@@ -102,7 +102,7 @@ impl Schedule {
     }
 }
 
-/// What was measured in each run, by system and metric.
+/// Values from all runs, by system and metric.
 #[derive(Debug)]
 pub(crate) struct Medians {
     samples: BTreeMap<(System, &'static str), Metric>,
@@ -124,11 +124,11 @@ pub(crate) struct Median {
     pub(crate) runs: usize,
 }
 
-impl FromIterator<(System, Vec<Figure>)> for Medians {
-    fn from_iter<I: IntoIterator<Item = (System, Vec<Figure>)>>(runs: I) -> Self {
+impl FromIterator<(System, Vec<Measurement>)> for Medians {
+    fn from_iter<I: IntoIterator<Item = (System, Vec<Measurement>)>>(runs: I) -> Self {
         let mut samples = BTreeMap::new();
-        for (system, figures) in runs {
-            for (metric, value, unit) in figures {
+        for (system, measurements) in runs {
+            for (metric, value, unit) in measurements {
                 let empty = || Metric { values: Vec::new(), unit };
                 samples.entry((system, metric)).or_insert_with(empty).values.push(value);
             }
@@ -158,12 +158,12 @@ mod tests {
         Schedule { runs: 3, peer_runs: 2, side_by_side_mbps: 500.0, attempts: 3 };
 
     #[test]
-    fn every_run_is_made_once_and_one_that_fails_counts_as_nothing() {
+    fn failed_run_counts_as_zero() {
         let systems = &[System::Novacron, System::TcpBbr];
         let failed = &[("goodput", 0.0, "Mbit/s")];
-        let cell = Cell { case: Value::Null, systems, rate_mbps: 100.0, failed };
+        let cell = ComparisonCase { case: Value::Null, systems, rate_mbps: 100.0, failed };
         let once = |_, run| Attempt {
-            figures: (run > 1).then(|| vec![("goodput", run as f64, "Mbit/s")]),
+            measurements: (run > 1).then(|| vec![("goodput", run as f64, "Mbit/s")]),
             steal_percent: 0.0,
         };
         let mut medians = SCHEDULE.run(&cell, once).all();
@@ -177,7 +177,7 @@ mod tests {
         let counted = |steals: [f64; 4]| {
             let made = AtomicUsize::new(0);
             let attempt = || Attempt {
-                figures: None,
+                measurements: None,
                 steal_percent: steals[made.fetch_add(1, Ordering::Relaxed)],
             };
             (SCHEDULE.least_disturbed(attempt).steal_percent, made.into_inner())

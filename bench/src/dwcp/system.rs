@@ -1,17 +1,17 @@
-//! What is compared, and how each is started.
+//! The transports under comparison and their command lines.
 
 use std::net::SocketAddr;
 use std::path::Path;
 
 use clap::ValueEnum;
 
-use super::exchange::Plan;
+use super::exchange::SenderPlan;
 use super::programs::Programs;
 
 /// A transport with its congestion control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum System {
-    /// Ours
+    /// NovaCron's transport (DWCP)
     Novacron,
     /// Kernel TCP and TLS 1.3, a connection per stream
     TcpCubic,
@@ -54,7 +54,7 @@ impl System {
         }
     }
 
-    /// The command line of the end that receives.
+    /// Builds the server's command line.
     pub(super) fn serve(self, programs: &Programs, listen: SocketAddr, dir: &Path) -> Vec<String> {
         let mut argv = self.end(programs, "serve");
         argv.extend(["--listen".to_owned(), listen.to_string()]);
@@ -62,13 +62,13 @@ impl System {
         argv
     }
 
-    /// The command line of the end that sends.
+    /// Builds a sender's command line.
     pub(super) fn send(
         self,
         programs: &Programs,
         to: SocketAddr,
         dir: &Path,
-        plan: &Plan,
+        plan: &SenderPlan,
     ) -> Vec<String> {
         let mut argv = self.end(programs, "send");
         argv.extend(["--to".to_owned(), to.to_string()]);

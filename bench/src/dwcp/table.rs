@@ -1,15 +1,15 @@
-//! A case's figures for people: a row for each system, ours beside the best peer.
+//! Formats one case as a terminal table that compares NovaCron with the best baseline.
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
 
 use super::commands::PERCENTILES;
-use super::runs::{Figure, Median};
+use super::runs::{Measurement, Median};
 use super::system::System;
 use crate::report::number;
 
-/// Metrics of which less is better; of all others more is.
+/// Units for which lower values are better.
 const LESS_IS_BETTER: [&str; 3] = ["ms", "CPU s/GB", "s"];
 
 /// The case as a heading, then a row for each system.
@@ -52,14 +52,14 @@ pub(super) fn case(case: &Value, medians: &[Median]) -> String {
     text
 }
 
-/// The figures of one run, in a line.
-pub(super) fn run(figures: &[Figure]) -> String {
-    let shown = figures.iter().filter(|(metric, ..)| is_shown(metric));
+/// Formats the measurements of one run on one line.
+pub(super) fn run(measurements: &[Measurement]) -> String {
+    let shown = measurements.iter().filter(|(metric, ..)| is_shown(metric));
     let shown = shown.map(|(metric, value, unit)| format!("{metric} {} {unit}", number(*value)));
     shown.collect::<Vec<_>>().join(", ")
 }
 
-/// The rest of a distribution is for its plot.
+/// Hides the percentiles that are recorded only for plots.
 fn is_shown(metric: &str) -> bool {
     let is_of_plot = PERCENTILES.iter().any(|(_, name)| *name == metric);
     !is_of_plot || ["one_way_p50", "one_way_p99"].contains(&metric)
@@ -75,7 +75,7 @@ fn best_peer(medians: &[Median], metric: &str, unit: &str) -> Option<f64> {
     }
 }
 
-/// `goodput rate_mbps=100 rtt_ms=50`.
+/// Formats a case as, for example, `goodput rate_mbps=100 rtt_ms=50`.
 pub(super) fn heading(case: &Value) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let mut heading = case.get("name").map(text).unwrap_or_default();

@@ -1,6 +1,6 @@
-//! Line 5: links whose rate changes every second, as cellular and satellite links do.
+//! Measures goodput on links that replay cellular and satellite bandwidth traces.
 //!
-//! The traces are public measurements and not part of the project: `run,second,mbps` by line.
+//! The traces are public CSV files (`run,second,mbps`) that are not included in the repository.
 
 use std::fs;
 use std::path::Path;
@@ -11,20 +11,20 @@ use novacron_link::trace::{self, Run};
 use novacron_link::{LinkConfig, Loss};
 use serde_json::json;
 
-use super::Bench;
+use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{Exchange, Plan};
+use super::exchange::{WorkloadRun, SenderPlan};
 use super::link::{Network, payload_mbps, window_bytes};
-use super::runs::{Cell, Figure};
+use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 
-/// Of each file, runs that are far apart: neighbours were taken on the same drive.
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
+/// Replays evenly spaced runs from each file, because adjacent runs were recorded on the same trip.
+pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let Some(dir) = bench.traces.clone() else {
         bail!(
-            "no traces: name a directory of CSV files (run,second,mbps) with --traces DIR, or \
-             `make bench-dwcp TRACES=DIR`. The figures of docs/dwcp.md are of the downlink traces \
-             of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23), from the public repository \
+            "no traces: pass a directory of CSV files (run,second,mbps) with --traces DIR. \
+             The published results use the downlink traces of \"LEO Satellite vs. Cellular \
+             Networks\" (CoNEXT '23), from the repository \
              Starlink-Project/Satellite-vs-Cellular"
         );
     };
@@ -58,12 +58,12 @@ fn spread(runs: &[Run], count: usize) -> Vec<&Run> {
     runs.iter().skip(step / 2).step_by(step).take(count).collect()
 }
 
-fn measure(bench: &mut Bench, file: &str, trace: &Run, window: Duration) -> Result<()> {
+fn measure(bench: &mut TransportBench, file: &str, trace: &Run, window: Duration) -> Result<()> {
     let case = json!({
         "name": "trace", "trace": file, "trace_run": trace.id, "rtt_ms": RTT.as_millis() as u64,
         "buffer_bdp": 1.0,
     });
-    let cell = Cell {
+    let cell = ComparisonCase {
         case,
         systems: &bench.systems(),
         rate_mbps: mean_mbps(trace),
@@ -76,25 +76,25 @@ fn mean_mbps(trace: &Run) -> f64 {
     trace.rate().mean().unwrap_or_default() as f64 / 1e6
 }
 
-/// Goodput, and its share of what the link offered in the same time.
+/// Measures goodput and its share of the trace's capacity over the same period.
 fn once(
-    bench: &Bench,
+    bench: &TransportBench,
     trace: &Run,
     window: Duration,
     system: System,
     seed: u64,
-) -> Result<Vec<Figure>> {
+) -> Result<Vec<Measurement>> {
     let rate = trace.rate();
     let network = Network::create(LinkConfig::path(rate.clone(), RTT, Loss::None, 1.0), seed)?;
     let windows = Some(window_bytes(mean_mbps(trace), RTT, 4.0));
-    let mut exchange = Exchange::start(bench, system, network.places(), windows)?;
+    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), windows)?;
     let length = WARM_UP + window;
-    let began_us = exchange.send(bench, &Plan::bulk(1, Duration::ZERO, length + SLACK))?;
+    let began_us = exchange.send(bench, &SenderPlan::bulk(1, Duration::ZERO, length + SLACK))?;
     let began = network.emulator.now();
-    let told = exchange.finish(length + SLACK)?;
+    let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(WARM_UP);
-    let (bytes, seconds) = told.received(0, from_us, from_us + micros(window));
-    // What arrives now was sent half a round trip ago.
+    let (bytes, seconds) = reported.received(0, from_us, from_us + micros(window));
+    // Shift the window by the one-way delay to get the send times.
     let from = (began + WARM_UP).saturating_sub(RTT / 2);
     let offered = rate.bytes_between(from, from + Duration::from_secs_f64(seconds));
     let offered = payload_mbps(offered.unwrap_or_default() as f64);
@@ -104,7 +104,7 @@ fn once(
 
 const RTT: Duration = Duration::from_millis(50);
 const WARM_UP: Duration = Duration::from_secs(3);
-/// Runs shorter than a measurement would begin again in it.
+/// Minimum run length, so that a trace does not repeat during a measurement.
 const TRACE_SECONDS_MIN: u64 = 60;
 
 #[cfg(test)]

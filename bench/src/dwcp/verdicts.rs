@@ -1,17 +1,18 @@
-//! Which acceptances the figures meet: of each the worst cell decides, and is named.
+//! Checks results against the transport's performance targets, using the worst case for each
+//! target.
 
 use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
-use super::figures::{Record, label};
+use super::figures::{ResultRecord, label};
 use super::system::System;
 use crate::report::number;
 
-/// A bound, and the cell that comes closest to it or breaks it most.
+/// A performance target and its worst measured case.
 #[derive(Debug, Clone, PartialEq)]
-struct Verdict {
-    what: &'static str,
+struct TargetCheck {
+    description: &'static str,
     measured: f64,
     bound: Bound,
     unit: &'static str,
@@ -25,7 +26,7 @@ enum Bound {
 }
 
 impl Bound {
-    /// How much of it is left; below 0 it is broken.
+    /// Margin to the bound; negative if the bound is violated.
     fn slack(self, measured: f64) -> f64 {
         match self {
             Self::AtLeast(bound) => measured - bound,
@@ -34,34 +35,34 @@ impl Bound {
     }
 }
 
-/// A table of every acceptance that there are figures of ours for.
-pub(super) fn table(records: &[Record]) -> String {
+/// Renders a Markdown table of all targets that have NovaCron results.
+pub(super) fn table(records: &[ResultRecord]) -> String {
     let mut table =
         "| line | what | worst cell | measured | asked | |\n|---|---|---|--:|--:|---|".to_owned();
-    for (line, verdict) in all(&Cells { records }) {
-        let (sign, bound) = match verdict.bound {
+    for (line, check) in all(&Cells { records }) {
+        let (sign, bound) = match check.bound {
             Bound::AtLeast(bound) => (">=", bound),
             Bound::AtMost(bound) => ("<=", bound),
         };
-        let met = if verdict.bound.slack(verdict.measured) >= 0.0 { "met" } else { "**missed**" };
-        let Verdict { what, cell, measured, unit, .. } = &verdict;
+        let met = if check.bound.slack(check.measured) >= 0.0 { "met" } else { "**missed**" };
+        let TargetCheck { description, cell, measured, unit, .. } = &check;
         let (measured, bound) = (number(*measured), number(bound));
         let _ = write!(
             table,
-            "\n| {line} | {what} | {cell} | {measured} {unit} | {sign} {bound} {unit} | {met} |"
+            "\n| {line} | {description} | {cell} | {measured} {unit} | {sign} {bound} {unit} | {met} |"
         );
     }
     table
 }
 
-fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
+fn all(cells: &Cells<'_>) -> Vec<(u8, TargetCheck)> {
     use Bound::{AtLeast, AtMost};
     let rtt = |case: &Map<String, Value>| get(case, "rtt_ms");
     let lossless = |case: &Map<String, Value>| get(case, "loss_percent") == 0.0;
     let queue_bound = |case: &Map<String, Value>| {
         AtMost(1.25 * rtt(case) + if rtt(case) < 20.0 { 5.0 } else { 0.0 })
     };
-    let verdicts = [
+    let checks = [
         (
             1,
             cells.worst("share of the link, loss up to 1 %", "%", "goodput", "share", |case| {
@@ -96,7 +97,7 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
         (
             2,
             cells.worst(
-                "added to a command by bulk, p99",
+                "command latency added by bulk traffic, p99",
                 "ms",
                 "command",
                 "added_one_way_p99",
@@ -105,7 +106,7 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
         ),
         (
             2,
-            cells.worst("command and answer, p99", "ms", "command", "round_trip_p99", |case| {
+            cells.worst("command round trip, p99", "ms", "command", "round_trip_p99", |case| {
                 (get(case, "loss_percent") == 1.0).then(|| AtMost(2.5 * rtt(case) + 10.0))
             }),
         ),
@@ -139,14 +140,14 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
         ),
         (
             4,
-            cells.worst("Jain's index among ourselves", "", "fairness", "jain", |case| {
+            cells.worst("Jain's index among NovaCron flows", "", "fairness", "jain", |case| {
                 case.contains_key("flows").then_some(AtLeast(0.95))
             }),
         ),
         (
             4,
             cells.worst(
-                "a late joiner has its share after",
+                "time for a new flow to reach its fair share",
                 "s",
                 "late joiner",
                 "time_to_share",
@@ -155,7 +156,7 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
         ),
         (
             5,
-            cells.worst("share of what a recorded link offered", "%", "trace", "share", |_| {
+            cells.worst("share of a trace's capacity", "%", "trace", "share", |_| {
                 Some(AtLeast(90.0))
             }),
         ),
@@ -172,15 +173,15 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, Verdict)> {
             }),
         ),
     ];
-    verdicts.into_iter().filter_map(|(line, verdict)| Some((line, verdict?))).collect()
+    checks.into_iter().filter_map(|(line, check)| Some((line, check?))).collect()
 }
 
 struct Cells<'a> {
-    records: &'a [Record],
+    records: &'a [ResultRecord],
 }
 
 impl Cells<'_> {
-    fn ours<'b>(&'b self, case: &'b str, metric: &'b str) -> impl Iterator<Item = &'b Record> {
+    fn ours<'b>(&'b self, case: &'b str, metric: &'b str) -> impl Iterator<Item = &'b ResultRecord> {
         self.of(System::Novacron.as_str(), case, metric)
     }
 
@@ -189,36 +190,36 @@ impl Cells<'_> {
         system: &'b str,
         case: &'b str,
         metric: &'b str,
-    ) -> impl Iterator<Item = &'b Record> {
+    ) -> impl Iterator<Item = &'b ResultRecord> {
         self.records.iter().filter(move |record| record.system == system && record.is(case, metric))
     }
 
-    /// The worst of our figures among those that `bound` has one for.
+    /// Finds NovaCron's worst result among the cases for which `bound` returns a target.
     fn worst(
         &self,
-        what: &'static str,
+        description: &'static str,
         unit: &'static str,
         case: &str,
         metric: &str,
         bound: impl Fn(&Map<String, Value>) -> Option<Bound>,
-    ) -> Option<Verdict> {
-        let judged = self.ours(case, metric).filter_map(|record| {
+    ) -> Option<TargetCheck> {
+        let checks = self.ours(case, metric).filter_map(|record| {
             let cell = label(&record.case);
-            Some(Verdict { what, measured: record.value, bound: bound(&record.case)?, unit, cell })
+            Some(TargetCheck { description, measured: record.value, bound: bound(&record.case)?, unit, cell })
         });
-        worst_of(judged)
+        worst_of(checks)
     }
 
-    /// The same for the ratio to the best of some peers in the same cell.
+    /// Finds the worst ratio of NovaCron to the best of `peers` in the same case.
     fn worst_ratio(
         &self,
-        what: &'static str,
+        description: &'static str,
         case: &str,
         metric: &str,
         peers: &[&str],
         bound: impl Fn(&Map<String, Value>) -> Option<Bound>,
-    ) -> Option<Verdict> {
-        let judged = self.ours(case, metric).filter_map(|record| {
+    ) -> Option<TargetCheck> {
+        let checks = self.ours(case, metric).filter_map(|record| {
             let (bound, cell) = (bound(&record.case)?, label(&record.case));
             let theirs = peers.iter().filter_map(|peer| {
                 let mut found = self.of(peer, case, metric);
@@ -229,38 +230,38 @@ impl Cells<'_> {
                 Bound::AtMost(_) => theirs.min_by(f64::total_cmp)?,
             };
             let measured = record.value / best.max(f64::MIN_POSITIVE);
-            Some(Verdict { what, measured, bound, unit: "x", cell })
+            Some(TargetCheck { description, measured, bound, unit: "x", cell })
         });
-        worst_of(judged)
+        worst_of(checks)
     }
 
-    /// The same for one of our own metrics over another.
+    /// Finds the worst ratio between two NovaCron metrics of the same case.
     fn worst_of_itself(
         &self,
-        what: &'static str,
+        description: &'static str,
         case: &str,
         metric: &str,
         of: &str,
         bound: f64,
-    ) -> Option<Verdict> {
-        let judged = self.ours(case, metric).filter_map(|record| {
+    ) -> Option<TargetCheck> {
+        let checks = self.ours(case, metric).filter_map(|record| {
             let cell = label(&record.case);
             let whole = self.ours(case, of).find(|other| label(&other.case) == cell)?;
             let measured = record.value / whole.value.max(f64::MIN_POSITIVE);
-            Some(Verdict { what, measured, bound: Bound::AtLeast(bound), unit: "x", cell })
+            Some(TargetCheck { description, measured, bound: Bound::AtLeast(bound), unit: "x", cell })
         });
-        worst_of(judged)
+        worst_of(checks)
     }
 }
 
-/// Bounds differ from cell to cell, so what is left is compared relative to them.
-fn worst_of(judged: impl Iterator<Item = Verdict>) -> Option<Verdict> {
-    let left = |verdict: &Verdict| match verdict.bound {
+/// Selects the smallest relative margin, because bounds differ between cases.
+fn worst_of(checks: impl Iterator<Item = TargetCheck>) -> Option<TargetCheck> {
+    let left = |check: &TargetCheck| match check.bound {
         Bound::AtLeast(bound) | Bound::AtMost(bound) => {
-            verdict.bound.slack(verdict.measured) / bound
+            check.bound.slack(check.measured) / bound
         }
     };
-    judged.min_by(|one, other| left(one).total_cmp(&left(other)))
+    checks.min_by(|one, other| left(one).total_cmp(&left(other)))
 }
 
 fn get(case: &Map<String, Value>, key: &str) -> f64 {
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn record(system: &str, rtt_ms: u64, metric: &str, value: f64) -> Record {
+    fn record(system: &str, rtt_ms: u64, metric: &str, value: f64) -> ResultRecord {
         let line = json!({
             "case": { "name": "goodput", "rate_mbps": 100.0, "rtt_ms": rtt_ms, "loss_percent": 1.0 },
             "system": system, "metric": metric, "value": value, "unit": "x",
@@ -314,7 +315,7 @@ mod tests {
             record("quinn-bbr", 50, "goodput", 1000.0),
         ];
         let found = all(&Cells { records: &records });
-        let ratios: Vec<f64> = found.iter().map(|(_, verdict)| verdict.measured).collect();
+        let ratios: Vec<f64> = found.iter().map(|(_, check)| check.measured).collect();
         assert_eq!(ratios, [2.0, 30.0]);
     }
 }

@@ -15,7 +15,7 @@ use novacron_tests::lab::process;
 use novacron_tests::wait;
 
 use super::switch::Switch;
-use super::{Bench, text};
+use super::{ClusterBench, text};
 use crate::api::Api;
 use crate::machine::free_address;
 use crate::program::Program;
@@ -24,38 +24,38 @@ use crate::program::Program;
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) api: Api,
-    /// What VMs are made from.
+    /// Image used for all benchmark VMs.
     pub(crate) image: ImageId,
     pub(crate) members: Vec<Program>,
     pub(crate) agents: Vec<Program>,
-    pub(crate) sites: Vec<Site>,
-    /// What members and agents talk through, when they do not talk directly.
+    pub(crate) sites: Vec<MemberSite>,
+    /// Optional UDP relay between the nodes, for injecting delay and partitions.
     pub(crate) switch: Option<Switch>,
     dir: PathBuf,
 }
 
-/// What there is beside the members.
+/// Hosts and network of a benchmark cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct ClusterOptions {
     pub(crate) hosts: u32,
     pub(crate) hypervisor: Hypervisor,
-    /// Between all of them.
+    /// Relay for all traffic to members.
     pub(crate) switch: Option<Switch>,
 }
 
-/// What hosts have, which runs no guest.
+/// Hypervisor driver for benchmark hosts. Neither driver runs real guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum Hypervisor {
-    /// The agent's own.
+    /// The agent's simulated driver.
     #[default]
     Simulated,
-    /// The one inside libvirt's client library: calls are real.
+    /// libvirt's `test://` driver, which exercises real libvirt calls.
     LibvirtTest,
 }
 
-/// Where a member is and listens.
+/// Paths and listen addresses of a member.
 #[derive(Debug)]
-pub(crate) struct Site {
+pub(crate) struct MemberSite {
     config: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) quic: SocketAddr,
@@ -63,23 +63,23 @@ pub(crate) struct Site {
 }
 
 impl Cluster {
-    /// Starts three members and as many hosts, and waits until all of them are there.
-    pub(crate) fn start(bench: &Bench, name: &str, hosts: u32) -> Result<Self> {
-        Self::start_among(bench, name, Surroundings { hosts, ..Surroundings::default() })
+    /// Starts three members and `hosts` agents, and waits until all have joined.
+    pub(crate) fn start(bench: &ClusterBench, name: &str, hosts: u32) -> Result<Self> {
+        Self::start_with(bench, name, ClusterOptions { hosts, ..ClusterOptions::default() })
     }
 
-    pub(crate) fn start_among(
-        bench: &Bench,
+    pub(crate) fn start_with(
+        bench: &ClusterBench,
         name: &str,
-        surroundings: Surroundings,
+        options: ClusterOptions,
     ) -> Result<Self> {
-        let Surroundings { hosts, hypervisor, switch } = surroundings;
+        let ClusterOptions { hosts, hypervisor, switch } = options;
         let dir = bench.dir(name)?;
-        let sites: Result<Vec<Site>> =
-            (1..=MEMBERS).map(|number| Site::prepare(&dir, number, switch.as_ref())).collect();
+        let sites: Result<Vec<MemberSite>> =
+            (1..=MEMBERS).map(|number| MemberSite::prepare(&dir, number, switch.as_ref())).collect();
         let sites = sites?;
         let member = |at: usize| start_member(bench, &dir, at, &sites[at]);
-        once(&bench.binaries.member, &["init", "--config", &text(&sites[0].config)])?;
+        run_to_completion(&bench.binaries.member, &["init", "--config", &text(&sites[0].config)])?;
         let mut members = vec![member(0)?];
         let addresses = sites.iter().map(|site| site.api.to_string());
         let api = Api::new(&sites[0].data.join("admin.toml"), addresses)?;
@@ -89,7 +89,7 @@ impl Cluster {
         })?;
         for (at, site) in sites.iter().enumerate().skip(1) {
             let token = api.token(JoinRole::Member, 1)?;
-            once(&bench.binaries.member, &["join", "--config", &text(&site.config), &token])?;
+            run_to_completion(&bench.binaries.member, &["join", "--config", &text(&site.config), &token])?;
             members.push(member(at)?);
             wait::for_true("a member to vote", LIMIT, || Ok(api.voters()? == at + 1))?;
         }
@@ -100,7 +100,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Place of the leader in the list of members.
+    /// Returns the leader's index in `members`.
     pub(crate) fn leader(&self) -> Result<usize> {
         let names: Vec<String> = (0..MEMBERS).map(member_name).collect();
         let leads = |at: usize| {
@@ -110,14 +110,14 @@ impl Cluster {
                 .position(|name| *name == leader.name.as_str())
                 .filter(|leader| *leader == at)
         };
-        (0..MEMBERS).find_map(leads).context("no member leads")
+        (0..MEMBERS).find_map(leads).context("cluster has no leader")
     }
 
-    /// Waits until every member knows a leader and has applied all that any has committed by now.
-    pub(crate) fn wait_even(&self) -> Result<()> {
+    /// Waits until every member has a leader and has applied all entries committed so far.
+    pub(crate) fn wait_caught_up(&self) -> Result<()> {
         let committed = |at| self.api.cluster(at).map_or(0, |view| view.committed.0);
         let newest = (0..MEMBERS).map(committed).max().unwrap_or(0);
-        wait::for_true("the members to be even", LIMIT, || {
+        wait::for_true("all members to catch up", LIMIT, || {
             let even = |at| {
                 let view = self.api.cluster(at)?;
                 Ok(view.leader.is_some() && view.applied.0 >= newest)
@@ -130,7 +130,7 @@ impl Cluster {
         self.members.iter().chain(&self.agents).filter_map(|program| program.pid().ok()).collect()
     }
 
-    fn start_agents(&mut self, bench: &Bench, hosts: u32, hypervisor: Hypervisor) -> Result<()> {
+    fn start_agents(&mut self, bench: &ClusterBench, hosts: u32, hypervisor: Hypervisor) -> Result<()> {
         if hosts == 0 {
             return Ok(());
         }
@@ -151,7 +151,7 @@ impl Cluster {
     }
 }
 
-impl Site {
+impl MemberSite {
     fn prepare(dir: &Path, number: usize, switch: Option<&Switch>) -> Result<Self> {
         let name = member_name(number - 1);
         let (data, config) = (dir.join(&name), dir.join(format!("{name}.toml")));
@@ -167,21 +167,21 @@ impl Site {
     }
 }
 
-fn start_member(bench: &Bench, dir: &Path, at: usize, site: &Site) -> Result<Program> {
+fn start_member(bench: &ClusterBench, dir: &Path, at: usize, site: &MemberSite) -> Result<Program> {
     let name = member_name(at);
     let argv = [text(&bench.binaries.member), "run".into(), "--config".into(), text(&site.config)];
     Program::start(&name, &argv, &bench.variables, &dir.join(format!("{name}.log")))
 }
 
-/// Simulated VMs boot from nothing, but there is no VM without an image.
-fn import_image(bench: &Bench, dir: &Path, api: &Api) -> Result<ImageId> {
+/// Imports a placeholder image, because even simulated VMs require one.
+fn import_image(bench: &ClusterBench, dir: &Path, api: &Api) -> Result<ImageId> {
     let (kernel, initrd) = (dir.join("kernel"), dir.join("initrd"));
-    fs::write(&kernel, "a kernel that nobody boots")?;
-    fs::write(&initrd, "an initrd that nobody unpacks")?;
+    fs::write(&kernel, "placeholder kernel")?;
+    fs::write(&initrd, "placeholder initrd")?;
     let context = text(dir.join(member_name(0)).join("admin.toml"));
     let files = ["--kernel", &text(&kernel), "--initrd", &text(&initrd)];
     let import = ["--config", &context, "image", "import", IMAGE];
-    once(&bench.binaries.cli, &[&import[..], &files].concat())?;
+    run_to_completion(&bench.binaries.cli, &[&import[..], &files].concat())?;
     api.image(IMAGE)
 }
 
@@ -209,7 +209,7 @@ fn enrol(agent: &Path, configs: &[PathBuf], token: &str) -> Result<()> {
     let next = || left.lock().expect("no enroller panics with the lock").next();
     let enrol_some = || {
         while let Some(config) = next() {
-            once(agent, &["join", "--config", &text(config), token])?;
+            run_to_completion(agent, &["join", "--config", &text(config), token])?;
         }
         Ok(())
     };
@@ -221,8 +221,8 @@ fn enrol(agent: &Path, configs: &[PathBuf], token: &str) -> Result<()> {
     })
 }
 
-/// Runs a program that ends by itself.
-fn once(program: &Path, arguments: &[&str]) -> Result<()> {
+/// Runs a program to completion, with a timeout.
+fn run_to_completion(program: &Path, arguments: &[&str]) -> Result<()> {
     let mut command = Command::new("timeout");
     process::without_our_variables(&mut command);
     command.arg(LIMIT.as_secs().to_string()).arg(program).args(arguments);
@@ -238,11 +238,11 @@ pub(crate) fn host_name(number: u32) -> String {
 }
 
 pub(crate) const MEMBERS: usize = 3;
-/// A host of libvirt's test driver: 1,024 processors and 1 TiB, in KiB.
+/// Host definition for libvirt's test driver: 1,024 CPUs and 1 TiB of memory (given in KiB).
 const NODE: &str = "<node><cpu><mhz>2000</mhz><model>x86_64</model><active>1024</active>\
     <nodes>4</nodes><sockets>4</sockets><cores>64</cores><threads>1</threads></cpu>\
     <memory>1073741824</memory></node>";
 const IMAGE: &str = "bench";
 const ENROLLERS: usize = 4;
-/// For every step of a start: seconds on a quiet machine, and more on a busy one.
+/// Timeout for each startup step, with headroom for a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -1,11 +1,10 @@
-//! From the loss of the leader to the next acknowledged write. It is killed with `kill -9`; stopped with
-//! `SIGSTOP`, which leaves its connections open and its peers without a word; or cut off, while it lives
-//! and believes that it leads. And a lead that changes hands because somebody asks for it.
+//! Measures the time from leader loss (SIGKILL, SIGSTOP or network partition) to the next
+//! acknowledged write, and the pause caused by a leadership transfer.
 //!
-//! From the moment of the loss a write is tried every [`PROBE_EVERY`] at the surviving members in
-//! turn, each on its own: the first acknowledgement ends the round. So neither how long a client
-//! waits before it tries again, nor a request that was lost with the leader, is part of the figure,
-//! for either system. The lost member is back and even before the next round.
+//! After the fault, an independent write starts every [`PROBE_EVERY`], alternating between the
+//! survivors. The first acknowledgement ends the round, so client backoff and requests lost with
+//! the leader do not affect the result. The failed member recovers and catches up before the next
+//! round.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,26 +17,26 @@ use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::cluster::{Cluster, MEMBERS, Surroundings, host_name};
+use super::cluster::{Cluster, MEMBERS, ClusterOptions, host_name};
 use super::peer::etcd::Etcd;
 use super::switch::Switch;
-use super::{Bench, say};
+use super::{ClusterBench, progress};
 use crate::program::Program;
 use crate::samples::{Samples, ms};
-use crate::usage::Disturbance;
+use crate::usage::BackgroundLoad;
 
-/// Three members of which one leads.
+/// A three-member Raft cluster under test: NovaCron or etcd.
 pub(crate) trait Quorum {
     fn leader(&self) -> Result<usize>;
     fn program(&mut self, at: usize) -> &mut Program;
-    /// Returns once all members are even.
-    fn wait_even(&self) -> Result<()>;
-    /// What makes a write at member `at` and returns once it is acknowledged.
+    /// Waits until all members have caught up with the leader.
+    fn wait_caught_up(&self) -> Result<()>;
+    /// Returns a function that writes through member `at` and waits for the acknowledgement.
     fn writer(&self, at: usize) -> Box<dyn Fn(u64) -> Result<()> + Send>;
     fn pids(&self) -> Vec<u32>;
-    /// Lets no packet through between member `at` and the others; `None` lets all through.
+    /// Partitions member `at` from the others. `None` heals the partition.
     fn cut_off(&self, _at: Option<usize>) -> Result<()> {
-        bail!("there is no switch between them")
+        bail!("cannot partition a cluster that has no switch")
     }
 }
 
@@ -50,8 +49,8 @@ impl Quorum for Cluster {
         &mut self.members[at]
     }
 
-    fn wait_even(&self) -> Result<()> {
-        Self::wait_even(self)
+    fn wait_caught_up(&self) -> Result<()> {
+        Self::wait_caught_up(self)
     }
 
     fn writer(&self, at: usize) -> Box<dyn Fn(u64) -> Result<()> + Send> {
@@ -64,42 +63,42 @@ impl Quorum for Cluster {
     }
 
     fn cut_off(&self, at: Option<usize>) -> Result<()> {
-        let switch = self.switch.as_ref().context("there is no switch between them")?;
-        switch.unplug(at.map(|at| self.sites[at].quic));
+        let switch = self.switch.as_ref().context("cannot partition a cluster that has no switch")?;
+        switch.isolate(at.map(|at| self.sites[at].quic));
         Ok(())
     }
 }
 
 /// How a leader is lost.
 #[derive(Debug, Clone, Copy)]
-enum Loss {
+enum LeaderFault {
     Killed,
     Stopped,
     CutOff,
 }
 
-/// One kind of loss, measured again and again.
+/// Parameters of a repeated failover measurement.
 #[derive(Debug, Clone, Copy)]
 struct Trial {
-    loss: Loss,
+    loss: LeaderFault,
     rounds: usize,
-    /// A round trip between members.
-    apart: Duration,
-    aim_ms: f64,
+    /// RTT between members.
+    rtt: Duration,
+    goal_ms: f64,
 }
 
-/// `fleet`: beside etcd.
-pub(super) fn run(bench: &mut Bench) -> Result<()> {
-    say("failover: starting 3 members");
+/// Compares failover time with etcd, for the `fleet` benchmark.
+pub(super) fn run(bench: &mut ClusterBench) -> Result<()> {
+    progress("failover: starting 3 members");
     let rounds = bench.scale.failover_rounds;
-    let trial = |loss| Trial { loss, rounds, apart: Duration::ZERO, aim_ms: AIM_MS };
+    let trial = |loss| Trial { loss, rounds, rtt: Duration::ZERO, goal_ms: GOAL_MS };
     let mut cluster = Cluster::start(bench, "failover", 1)?;
-    let ours = measure(bench, &mut cluster, "novacron", None, trial(Loss::Killed))?;
-    measure(bench, &mut cluster, "novacron", None, trial(Loss::Stopped))?;
+    let ours = measure(bench, &mut cluster, "novacron", None, trial(LeaderFault::Killed))?;
+    measure(bench, &mut cluster, "novacron", None, trial(LeaderFault::Stopped))?;
     drop(cluster);
     let Some(mut etcd) = Etcd::start(bench)? else { return Ok(()) };
     let version = etcd.version.clone();
-    let theirs = measure(bench, &mut etcd, "etcd", Some(&version), trial(Loss::Killed))?;
+    let theirs = measure(bench, &mut etcd, "etcd", Some(&version), trial(LeaderFault::Killed))?;
     let case = bench.case(json!({ "name": "failover", "rounds": ours.len(), "peer": "etcd" }));
     let mut section = bench.report.section("novacron", case);
     let ratio = |percent| ms(ours.percentile(percent)) / ms(theirs.percentile(percent));
@@ -108,31 +107,31 @@ pub(super) fn run(bench: &mut Bench) -> Result<()> {
     Ok(())
 }
 
-/// `consensus`: every way to lose a leader, near and far, and a lead that is handed over.
-pub(crate) fn accept(bench: &mut Bench, rounds: usize, out: &Path) -> Result<()> {
-    say("failover: starting 3 members behind a switch");
+/// Measures all leader faults, WAN failover and leadership transfer, for the `consensus` benchmark.
+pub(crate) fn run_all_faults(bench: &mut ClusterBench, rounds: usize, out: &Path) -> Result<()> {
+    progress("failover: starting 3 members behind a switch");
     let switch = Some(Switch::default());
-    let surroundings = Surroundings { hosts: 1, switch, ..Surroundings::default() };
-    let mut cluster = Cluster::start_among(bench, "failover", surroundings)?;
-    let near = |loss| Trial { loss, rounds, apart: Duration::ZERO, aim_ms: AIM_MS };
-    for loss in [Loss::Killed, Loss::Stopped, Loss::CutOff] {
+    let options = ClusterOptions { hosts: 1, switch, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start_with(bench, "failover", options)?;
+    let near = |loss| Trial { loss, rounds, rtt: Duration::ZERO, goal_ms: GOAL_MS };
+    for loss in [LeaderFault::Killed, LeaderFault::Stopped, LeaderFault::CutOff] {
         measure(bench, &mut cluster, "novacron", None, near(loss))?;
         bench.write(out)?;
     }
     measure_transfer(bench, &cluster, rounds)?;
     bench.write(out)?;
     if let Some(switch) = &cluster.switch {
-        switch.set_delay(DISTANCE / 2);
+        switch.set_delay(WAN_RTT / 2);
     }
-    // Members look at the distance now and then, and wait longer for a leader from then on.
-    thread::sleep(NOTICE_DISTANCE);
-    cluster.wait_even()?;
-    let far = Trial { apart: DISTANCE, aim_ms: AIM_FAR_MS, ..near(Loss::Killed) };
+    // Wait for the members to measure the new RTT and raise their election timeout.
+    thread::sleep(RTT_ADAPTATION_TIME);
+    cluster.wait_caught_up()?;
+    let far = Trial { rtt: WAN_RTT, goal_ms: GOAL_FAR_MS, ..near(LeaderFault::Killed) };
     measure(bench, &mut cluster, "novacron", None, far)?;
     bench.write(out)
 }
 
-impl Loss {
+impl LeaderFault {
     fn name(self) -> &'static str {
         match self {
             Self::Killed => "killed",
@@ -159,42 +158,42 @@ impl Loss {
 }
 
 fn measure(
-    bench: &mut Bench,
+    bench: &mut ClusterBench,
     quorum: &mut impl Quorum,
     system: &str,
     version: Option<&str>,
     trial: Trial,
 ) -> Result<Samples> {
-    let Trial { loss, rounds, apart, aim_ms } = trial;
+    let Trial { loss, rounds, rtt, goal_ms } = trial;
     let mut outages = Vec::new();
-    let disturbance = Disturbance::begin(&quorum.pids())?;
+    let disturbance = BackgroundLoad::begin(&quorum.pids())?;
     for round in 1..=rounds {
-        // Members that came back connect to all others within this; both systems get it.
+        // Give restarted members of either system time to reconnect.
         thread::sleep(SETTLE);
         let outage = one_round(quorum, round as u64, loss)?;
         let how = loss.name();
-        say(&format!("failover: {system} {how}, round {round} of {rounds}: {:.0} ms", ms(outage)));
+        progress(&format!("failover: {system} {how}, round {round} of {rounds}: {:.0} ms", ms(outage)));
         outages.push(outage);
     }
-    let foreign = disturbance.percent(&quorum.pids())?;
+    let background_cpu = disturbance.percent(&quorum.pids())?;
     let outages: Samples = outages.into_iter().collect();
     let mut case = json!({
         "name": "failover", "via": loss.name(), "rounds": rounds, "members": MEMBERS,
-        "rtt_ms": ms(apart),
+        "rtt_ms": ms(rtt),
     });
     if let Some(version) = version {
         case["version"] = json!(version);
     }
-    if !apart.is_zero() {
+    if !rtt.is_zero() {
         case["state"] = json!("far");
     }
     let mut section = bench.section(system, case);
-    section.add_latency("loss_to_write", &outages, (system == "novacron").then_some(aim_ms));
-    section.add("other_work", foreign, "% of machine");
+    section.add_latency("loss_to_write", &outages, (system == "novacron").then_some(goal_ms));
+    section.add("other_work", background_cpu, "% of machine");
     Ok(outages)
 }
 
-fn one_round(quorum: &mut impl Quorum, round: u64, loss: Loss) -> Result<Duration> {
+fn one_round(quorum: &mut impl Quorum, round: u64, loss: LeaderFault) -> Result<Duration> {
     let leader = quorum.leader()?;
     let survivors: Vec<usize> = (0..MEMBERS).filter(|at| *at != leader).collect();
     for at in &survivors {
@@ -204,11 +203,11 @@ fn one_round(quorum: &mut impl Quorum, round: u64, loss: Loss) -> Result<Duratio
     loss.inflict(quorum, leader)?;
     let outage = probe(quorum, &survivors, lost, round);
     loss.undo(quorum, leader)?;
-    quorum.wait_even()?;
+    quorum.wait_caught_up()?;
     outage
 }
 
-/// Tries writes until one is acknowledged; how long after `lost` that was.
+/// Starts writes until one is acknowledged, and returns the time since `lost`.
 fn probe(quorum: &impl Quorum, survivors: &[usize], lost: Instant, round: u64) -> Result<Duration> {
     let (acknowledged_tx, acknowledged) = channel();
     let mut probes: Vec<JoinHandle<()>> = Vec::new();
@@ -249,22 +248,22 @@ fn first_by(acknowledged: &Receiver<Instant>, deadline: Instant) -> Option<Insta
     acknowledged.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
 }
 
-/// Asks for another leader while a client at each member writes without a pause. What counts is the
-/// longest time without an acknowledgement around it, and that no request fails.
-fn measure_transfer(bench: &mut Bench, cluster: &Cluster, rounds: usize) -> Result<()> {
-    let (mut answers, mut gaps, mut failed) = (Vec::new(), Vec::new(), 0);
+/// Transfers leadership during continuous writes. Records the longest gap between acknowledgements
+/// and the number of failed requests.
+fn measure_transfer(bench: &mut ClusterBench, cluster: &Cluster, rounds: usize) -> Result<()> {
+    let (mut responses, mut gaps, mut failed) = (Vec::new(), Vec::new(), 0);
     for round in 1..=rounds {
-        let writing = Writing::start(cluster, round as u64);
+        let writing = BackgroundWriters::start(cluster, round as u64);
         thread::sleep(AROUND_TRANSFER);
-        let asked = Instant::now();
-        let done = cluster.api.transfer_lead(round % MEMBERS);
-        answers.push(asked.elapsed());
+        let requested_at = Instant::now();
+        let done = cluster.api.transfer_leadership(round % MEMBERS);
+        responses.push(requested_at.elapsed());
         thread::sleep(AROUND_TRANSFER);
         let (acknowledged, lost) = writing.stop();
         let done = done?;
-        let pairs = acknowledged.windows(2).filter(|pair| pair[1] > asked);
-        let gap = pairs.map(|pair| pair[1] - pair[0]).max().context("nothing was written")?;
-        say(&format!(
+        let pairs = acknowledged.windows(2).filter(|pair| pair[1] > requested_at);
+        let gap = pairs.map(|pair| pair[1] - pair[0]).max().context("no write was acknowledged")?;
+        progress(&format!(
             "failover: {} handed over to {}, round {round} of {rounds}: {:.0} ms without a write",
             done.from.name,
             done.to.name,
@@ -272,26 +271,26 @@ fn measure_transfer(bench: &mut Bench, cluster: &Cluster, rounds: usize) -> Resu
         ));
         gaps.push(gap);
         failed += lost;
-        cluster.wait_even()?;
+        cluster.wait_caught_up()?;
     }
-    let (answers, gaps): (Samples, Samples) =
-        (answers.into_iter().collect(), gaps.into_iter().collect());
+    let (responses, gaps): (Samples, Samples) =
+        (responses.into_iter().collect(), gaps.into_iter().collect());
     let case =
         json!({ "name": "failover", "via": "transfer", "rounds": rounds, "members": MEMBERS });
     let mut section = bench.section("novacron", case);
-    section.add_latency("longest_pause", &gaps, Some(AIM_TRANSFER_MS));
-    section.add_latency("answer", &answers, None);
-    section.add_with_aim("failed", failed as f64, "requests", 0.0);
+    section.add_latency("longest_pause", &gaps, Some(GOAL_TRANSFER_MS));
+    section.add_latency("answer", &responses, None);
+    section.add_with_goal("failed", failed as f64, "requests", 0.0);
     Ok(())
 }
 
-/// A client at each member that writes one after the other.
-struct Writing {
+/// One closed-loop write client per member.
+struct BackgroundWriters {
     is_on: Arc<AtomicBool>,
     clients: Vec<JoinHandle<(Vec<Instant>, u64)>>,
 }
 
-impl Writing {
+impl BackgroundWriters {
     fn start(cluster: &Cluster, round: u64) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let is_on = Arc::new(AtomicBool::new(true));
@@ -303,7 +302,7 @@ impl Writing {
                     match writer(NEXT.fetch_add(1, Ordering::Relaxed)) {
                         Ok(()) => acknowledged.push(Instant::now()),
                         Err(error) => {
-                            say(&format!("failover: round {round}: {error:#}"));
+                            progress(&format!("failover: round {round}: {error:#}"));
                             failed += 1;
                         }
                     }
@@ -314,7 +313,7 @@ impl Writing {
         Self { clients: (0..MEMBERS).map(client).collect(), is_on }
     }
 
-    /// When writes were acknowledged, in order, and how many failed.
+    /// Stops the clients and returns the sorted acknowledgement times and the failure count.
     fn stop(self) -> (Vec<Instant>, u64) {
         self.is_on.store(false, Ordering::Relaxed);
         let done = self.clients.into_iter().filter_map(|client| client.join().ok());
@@ -326,14 +325,14 @@ impl Writing {
 }
 
 const PROBE_EVERY: Duration = Duration::from_millis(20);
-/// 15 s of them: several elections of either system.
+/// 15 s of probes, enough for several elections in either system.
 const PROBES_MAX: u32 = 750;
 const SETTLE: Duration = Duration::from_secs(2);
-/// A round trip between members that are far apart.
-const DISTANCE: Duration = Duration::from_millis(100);
-const NOTICE_DISTANCE: Duration = Duration::from_secs(5);
+/// RTT between members in the WAN case.
+const WAN_RTT: Duration = Duration::from_millis(100);
+const RTT_ADAPTATION_TIME: Duration = Duration::from_secs(5);
 const AROUND_TRANSFER: Duration = Duration::from_millis(500);
-/// What is asked of p99, near and far, and of a lead that is handed over.
-const AIM_MS: f64 = 500.0;
-const AIM_FAR_MS: f64 = 5_000.0;
-const AIM_TRANSFER_MS: f64 = 100.0;
+/// Target p99 outages for LAN failover, WAN failover and leadership transfer.
+const GOAL_MS: f64 = 500.0;
+const GOAL_FAR_MS: f64 = 5_000.0;
+const GOAL_TRANSFER_MS: f64 = 100.0;

@@ -1,4 +1,4 @@
-//! Memory and processor time at rest.
+//! Measures the memory and CPU usage of idle agents and members.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -8,34 +8,34 @@ use anyhow::{Context, Result};
 use novacron_tests::wait;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, Hypervisor, Surroundings};
+use super::cluster::{Cluster, Hypervisor, ClusterOptions};
 use super::peer::node_exporter::NodeExporter;
-use super::{Bench, say};
-use crate::load::Load;
+use super::{ClusterBench, progress};
+use crate::load::OpenLoop;
 use crate::program::Program;
 use crate::report::Section;
-use crate::usage::{Cpu, Disturbance, Memory};
+use crate::usage::{Cpu, BackgroundLoad, Memory};
 
-/// One agent, idle and with up to 1,000 VMs, beside node_exporter.
-pub(super) fn agent(bench: &mut Bench) -> Result<()> {
-    say("agent: starting 3 members and a host");
+/// Measures one agent with 0 to 1,000 VMs, and node_exporter for comparison.
+pub(super) fn agent(bench: &mut ClusterBench) -> Result<()> {
+    progress("agent: starting 3 members and a host");
     let cluster = Cluster::start(bench, "agent", 1)?;
     let exporter = NodeExporter::start(bench)?;
     thread::sleep(SETTLE);
     let programs: Vec<&Program> = cluster.agents.iter().chain(&cluster.members).collect();
     let idle_for = bench.scale.idle_for;
-    say(&format!("agent: idle for {idle_for:?}"));
-    let watch = Watch::begin(&programs)?;
+    progress(&format!("agent: idle for {idle_for:?}"));
+    let watch = CpuMeter::begin(&programs)?;
     thread::sleep(idle_for);
     let per_minute = watch.seconds_per_minute(&programs)?;
-    let foreign = watch.foreign(&programs)?;
+    let background_cpu = watch.background_cpu(&programs)?;
     let [agent, members @ ..] = &per_minute[..] else { unreachable!("one agent was started") };
 
     let mut section = section(bench, "agent", "idle", json!({ "hosts": 1, "vms": 0 }));
     add_memory(&mut section, "agent", cluster.agents[0].memory()?, Some(15.0));
     section.add("agent_cpu", *agent, "s/min");
     section.add("member_cpu_max", largest(members), "s/min");
-    section.add("other_work", foreign, "% of machine");
+    section.add("other_work", background_cpu, "% of machine");
     if let Some(exporter) = &exporter {
         let memory = exporter.program.memory()?;
         let case = json!({ "name": "agent", "state": "idle", "version": exporter.version });
@@ -47,48 +47,48 @@ pub(super) fn agent(bench: &mut Bench) -> Result<()> {
     }
     drop(exporter);
 
-    for (had, vms, rss_aim_mib) in [(0, 100, 25.0), (100, VMS, 60.0)] {
+    for (had, vms, rss_goal_mib) in [(0, 100, 25.0), (100, VMS, 60.0)] {
         create(&cluster, had..vms)?;
-        full(bench, &cluster, "simulated", vms, rss_aim_mib)?;
+        measure_agent(bench, &cluster, "simulated", vms, rss_goal_mib)?;
     }
     drop(cluster);
     let hypervisor = Hypervisor::LibvirtTest;
-    let surroundings = Surroundings { hosts: 1, hypervisor, ..Surroundings::default() };
-    let cluster = Cluster::start_among(bench, "agent-libvirt", surroundings)?;
+    let options = ClusterOptions { hosts: 1, hypervisor, ..ClusterOptions::default() };
+    let cluster = Cluster::start_with(bench, "agent-libvirt", options)?;
     let began = Instant::now();
     create(&cluster, 0..VMS)?;
-    say(&format!("agent: {VMS} VMs ran after {:.1?}", began.elapsed()));
-    full(bench, &cluster, "test:///", VMS, 60.0)
+    progress(&format!("agent: {VMS} VMs ran after {:.1?}", began.elapsed()));
+    measure_agent(bench, &cluster, "test:///", VMS, 60.0)
 }
 
-/// An agent at rest that has `vms` VMs.
-fn full(
-    bench: &mut Bench,
+/// Measures an idle agent that manages `vms` VMs.
+fn measure_agent(
+    bench: &mut ClusterBench,
     cluster: &Cluster,
     hypervisor: &str,
     vms: u32,
-    rss_aim_mib: f64,
+    rss_goal_mib: f64,
 ) -> Result<()> {
-    say(&format!("agent: {vms} VMs, {hypervisor}"));
+    progress(&format!("agent: {vms} VMs, {hypervisor}"));
     thread::sleep(SETTLE);
     let agents: Vec<&Program> = cluster.agents.iter().collect();
-    let watch = Watch::begin(&agents)?;
+    let watch = CpuMeter::begin(&agents)?;
     thread::sleep(bench.scale.idle_for);
     let per_minute = watch.seconds_per_minute(&agents)?;
     let memory = cluster.agents[0].memory()?;
     let size = json!({ "hosts": 1, "vms": vms, "hypervisor": hypervisor });
     let mut section = section(bench, "agent", &format!("{vms} VMs, {hypervisor}"), size);
-    add_memory(&mut section, "agent", memory, Some(rss_aim_mib));
-    section.add_with_aim("agent_cpu", largest(&per_minute), "s/min", AGENT_CPU_MAX);
+    add_memory(&mut section, "agent", memory, Some(rss_goal_mib));
+    section.add_with_goal("agent_cpu", largest(&per_minute), "s/min", AGENT_CPU_MAX);
     Ok(())
 }
 
 /// Three members with 100 hosts and 1,000 VMs.
-pub(super) fn members(bench: &mut Bench) -> Result<()> {
-    say(&format!("members: starting 3 members and {HOSTS} hosts"));
+pub(super) fn members(bench: &mut ClusterBench) -> Result<()> {
+    progress(&format!("members: starting 3 members and {HOSTS} hosts"));
     let cluster = Cluster::start(bench, "members", HOSTS)?;
     let leader = cluster.leader()?;
-    say(&format!("members: creating {VMS} VMs"));
+    progress(&format!("members: creating {VMS} VMs"));
     let began = Instant::now();
     create(&cluster, 0..VMS)?;
     let created_in = began.elapsed();
@@ -100,11 +100,11 @@ pub(super) fn members(bench: &mut Bench) -> Result<()> {
 
     let programs: Vec<&Program> = cluster.members.iter().chain(&cluster.agents).collect();
     let telemetry_for = bench.scale.telemetry_for;
-    say(&format!("members: {telemetry_for:?} of telemetry"));
-    let watch = Watch::begin(&programs)?;
+    progress(&format!("members: {telemetry_for:?} of telemetry"));
+    let watch = CpuMeter::begin(&programs)?;
     thread::sleep(telemetry_for);
     let per_minute = watch.seconds_per_minute(&programs)?;
-    let foreign = watch.foreign(&programs)?;
+    let background_cpu = watch.background_cpu(&programs)?;
     let (members, agents) = per_minute.split_at(cluster.members.len());
     let mut later = section(bench, "members", "telemetry", {
         let mut case = size;
@@ -118,27 +118,27 @@ pub(super) fn members(bench: &mut Bench) -> Result<()> {
     let agent_rss: Result<Vec<f64>> =
         cluster.agents.iter().map(|agent| Ok(mib(agent.memory()?.rss_bytes))).collect();
     later.add("agent_10_vms_rss_max", largest(&agent_rss?), "MiB");
-    later.add("other_work", foreign, "% of machine");
+    later.add("other_work", background_cpu, "% of machine");
     Ok(())
 }
 
-/// Creates VMs with these numbers through all members, and waits until they run as those before them.
+/// Creates the VMs numbered `vms` through all members and waits until all VMs are running.
 fn create(cluster: &Cluster, vms: Range<u32>) -> Result<()> {
-    let load = Load { per_second: CREATES_PER_SECOND, count: vms.len() };
+    let load = OpenLoop { per_second: CREATES_PER_SECOND, count: vms.len() };
     let creates = load.run(|number| {
         let at = number % cluster.api.count();
         let number = vms.start as usize + number;
         cluster.api.create_vm(at, &format!("vm-{number}"), cluster.image)
     });
     for create in creates {
-        create.answer.context("create a VM")?;
+        create.response.context("create a VM")?;
     }
     wait::for_true("the VMs to run", RUN_WITHIN, || {
         Ok(cluster.api.cluster(0)?.counts.vms_running == vms.end)
     })
 }
 
-fn section<'a>(bench: &'a mut Bench, name: &str, state: &str, size: Value) -> Section<'a> {
+fn section<'a>(bench: &'a mut ClusterBench, name: &str, state: &str, size: Value) -> Section<'a> {
     let mut case = size;
     case["name"] = json!(name);
     case["state"] = json!(state);
@@ -155,29 +155,29 @@ fn add_members(section: &mut Section<'_>, cluster: &Cluster, leader: usize) -> R
     Ok(())
 }
 
-fn add_memory(section: &mut Section<'_>, who: &str, memory: Memory, rss_aim_mib: Option<f64>) {
+fn add_memory(section: &mut Section<'_>, prefix: &str, memory: Memory, rss_goal_mib: Option<f64>) {
     let rss = mib(memory.rss_bytes);
-    match rss_aim_mib {
-        Some(aim) => section.add_with_aim(&format!("{who}_rss"), rss, "MiB", aim),
-        None => section.add(&format!("{who}_rss"), rss, "MiB"),
+    match rss_goal_mib {
+        Some(goal) => section.add_with_goal(&format!("{prefix}_rss"), rss, "MiB", goal),
+        None => section.add(&format!("{prefix}_rss"), rss, "MiB"),
     }
-    section.add(&format!("{who}_pss"), mib(memory.pss_bytes), "MiB");
-    section.add(&format!("{who}_anonymous"), mib(memory.anonymous_bytes), "MiB");
+    section.add(&format!("{prefix}_pss"), mib(memory.pss_bytes), "MiB");
+    section.add(&format!("{prefix}_anonymous"), mib(memory.anonymous_bytes), "MiB");
 }
 
-/// Processor time of some programs from a moment on.
-struct Watch {
+/// Measures the CPU time that a set of processes uses after a starting point.
+struct CpuMeter {
     began: Instant,
     counters: Vec<Cpu>,
-    disturbance: Disturbance,
+    disturbance: BackgroundLoad,
 }
 
-impl Watch {
+impl CpuMeter {
     fn begin(programs: &[&Program]) -> Result<Self> {
         Ok(Self {
             began: Instant::now(),
             counters: programs.iter().map(|program| program.cpu()).collect::<Result<_>>()?,
-            disturbance: Disturbance::begin(&pids(programs))?,
+            disturbance: BackgroundLoad::begin(&pids(programs))?,
         })
     }
 
@@ -188,7 +188,7 @@ impl Watch {
         iter::zip(programs, &self.counters).map(used).collect()
     }
 
-    fn foreign(&self, programs: &[&Program]) -> Result<f64> {
+    fn background_cpu(&self, programs: &[&Program]) -> Result<f64> {
         self.disturbance.percent(&pids(programs))
     }
 }
@@ -207,9 +207,9 @@ fn mib(bytes: u64) -> f64 {
 
 const HOSTS: u32 = 100;
 const VMS: u32 = 1_000;
-/// A hundredth of a processor.
+/// CPU target in seconds per minute, equal to 1 % of one CPU.
 const AGENT_CPU_MAX: f64 = 0.6;
 const CREATES_PER_SECOND: u32 = 50;
-/// For connections and first telemetry to be over.
+/// Time for connection setup and the first telemetry batch to complete.
 const SETTLE: Duration = Duration::from_secs(15);
 const RUN_WITHIN: Duration = Duration::from_secs(120);

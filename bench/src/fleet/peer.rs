@@ -1,7 +1,7 @@
-//! Other projects' programs, from Debian, to be measured beside ours.
+//! Obtains third-party programs from Debian packages as baselines.
 //!
-//! Taken from the search path when installed, else unpacked from the package without installing it:
-//! an installed package would start a service of its own.
+//! A program on `PATH` is used directly. Otherwise its package is unpacked without installing it,
+//! because installation would start a service.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,17 +10,17 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use novacron_tests::lab::process;
 
-use super::say;
+use super::progress;
 
 pub(crate) mod etcd;
 pub(super) mod node_exporter;
 
-/// A peer's program and what it calls its version; `None`, said aloud, where it cannot be had.
+/// Returns a baseline program's path and version, or prints a warning and returns `None`.
 fn obtain(target: &Path, package: &str, program: &str) -> Option<(PathBuf, String)> {
     let found = installed(program).or_else(|| match unpacked(target, package, program) {
         Ok(path) => Some(path),
         Err(error) => {
-            say(&format!("no {program} to compare with: {error:#}"));
+            progress(&format!("no {program} to compare with: {error:#}"));
             None
         }
     })?;
@@ -42,11 +42,12 @@ fn unpacked(target: &Path, package: &str, program: &str) -> Result<PathBuf> {
         return Ok(path);
     }
     fs::create_dir_all(&dir)?;
-    say(&format!("fetching {package}"));
+    progress(&format!("fetching {package}"));
     let apt = |arguments: &[&str]| {
         process::output(Command::new("apt-get").arg("-q").args(arguments).current_dir(&dir))
     };
-    // The lists may be absent or stale; without leave to refresh them the first failure stands.
+    // The package lists may be missing or stale. If updating them fails too, report the original
+    // error.
     if let Err(error) = apt(&["download", package]) {
         apt(&["update"]).and_then(|_| apt(&["download", package])).map_err(|_| error)?;
     }

@@ -1,12 +1,8 @@
-//! The network between members on loopback, with a plug for each of them.
+//! UDP relay on loopback that injects delay and partitions between members.
 //!
-//! ```text
-//! member 1 ──> port of member 2 (what it advertises) ──> hold for a while ──> member 2
-//!          <── ...................................... <──
-//! ```
-//! Packets are held as long as they would travel, or dropped when the plug of either side is out. A
-//! member dials from the socket on which it listens, so its address tells who sends. Only what members
-//! and agents say to each other passes here; clients use the API's own addresses.
+//! Each member advertises a relay port instead of its own. A member sends from its listening
+//! socket, so the source address identifies it. Only member and agent traffic is relayed; API
+//! clients connect directly.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -20,75 +16,74 @@ use anyhow::{Context, Result};
 
 use crate::machine::free_address;
 
-/// Ports for members; all end when it is dropped.
+/// Relay with one port per member. Its threads exit after it is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Switch {
-    wiring: Arc<Wiring>,
+    relay: Arc<Relay>,
 }
 
 #[derive(Debug, Default)]
-struct Wiring {
-    state: Mutex<State>,
-    is_gone: AtomicBool,
+struct Relay {
+    state: Mutex<RelayFaults>,
+    is_closed: AtomicBool,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct State {
-    /// One way, each packet.
+struct RelayFaults {
+    /// One-way delay added to each packet.
     delay: Duration,
-    /// Where the member listens whose plug is out.
-    unplugged: Option<SocketAddr>,
+    /// Listen address of the partitioned member.
+    isolated: Option<SocketAddr>,
 }
 
-/// A packet on its way.
-struct Parcel {
+struct DelayedPacket {
     due: Instant,
     content: Vec<u8>,
     from: Arc<UdpSocket>,
     to: SocketAddr,
 }
 
-/// Largest datagram that there is.
+/// Maximum UDP datagram size.
 const DATAGRAM_MAX: usize = 64 << 10;
-/// How often a quiet socket looks whether the switch is gone.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Socket read timeout, after which a relay thread checks for shutdown.
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Switch {
-    /// The address under which others reach the member that listens at `member`.
+    /// Opens a relay port for the member listening at `member` and returns its address.
     pub(crate) fn connect(&self, member: SocketAddr) -> Result<SocketAddr> {
         let address = free_address()?;
         let port = open(address)?;
         let (sent_tx, sent) = channel();
-        thread::spawn(move || carry(&sent));
-        let wiring = Arc::clone(&self.wiring);
-        thread::spawn(move || wiring.serve(&port, member, &sent_tx));
+        thread::spawn(move || deliver(&sent));
+        let relay = Arc::clone(&self.relay);
+        thread::spawn(move || relay.serve(&port, member, &sent_tx));
         Ok(address)
     }
 
-    /// How long each packet travels from now on.
+    /// Sets the one-way delay.
     pub(crate) fn set_delay(&self, delay: Duration) {
-        self.wiring.state().delay = delay;
+        self.relay.state().delay = delay;
     }
 
-    /// Pulls the plug of the member that listens there; `None` puts it in again.
-    pub(crate) fn unplug(&self, member: Option<SocketAddr>) {
-        self.wiring.state().unplugged = member;
+    /// Drops all traffic to and from `member`. `None` heals the partition.
+    pub(crate) fn isolate(&self, member: Option<SocketAddr>) {
+        self.relay.state().isolated = member;
     }
 }
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        self.wiring.is_gone.store(true, Ordering::Relaxed);
+        self.relay.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
-impl Wiring {
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+impl Relay {
+    fn state(&self) -> std::sync::MutexGuard<'_, RelayFaults> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes on what comes to the port of `member`, and its answers.
-    fn serve(self: Arc<Self>, port: &Arc<UdpSocket>, member: SocketAddr, sent_tx: &Sender<Parcel>) {
+    /// Relays packets from `port` to `member`, and responses back to their senders.
+    fn serve(self: Arc<Self>, port: &Arc<UdpSocket>, member: SocketAddr, sent_tx: &Sender<DelayedPacket>) {
         let mut flows: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
         self.receive(port, |content, sender| {
             let flow = match flows.get(&sender) {
@@ -96,11 +91,11 @@ impl Wiring {
                 None => {
                     let Ok(flow) = open(SocketAddr::new(member.ip(), 0)) else { return };
                     flows.insert(sender, Arc::clone(&flow));
-                    let (wiring, port) = (Arc::clone(&self), Arc::clone(port));
-                    let (answers, sent_tx) = (Arc::clone(&flow), sent_tx.clone());
+                    let (relay, port) = (Arc::clone(&self), Arc::clone(port));
+                    let (responses, sent_tx) = (Arc::clone(&flow), sent_tx.clone());
                     thread::spawn(move || {
-                        wiring.receive(&answers, |content, _| {
-                            wiring.send(&sent_tx, content, &port, (member, sender), sender);
+                        relay.receive(&responses, |content, _| {
+                            relay.send(&sent_tx, content, &port, (member, sender), sender);
                         });
                     });
                     flow
@@ -113,8 +108,8 @@ impl Wiring {
     /// Calls `take` with every packet and its sender until the switch is gone.
     fn receive(&self, socket: &UdpSocket, mut take: impl FnMut(Vec<u8>, SocketAddr)) {
         let mut buffer = vec![0; DATAGRAM_MAX];
-        while !self.is_gone.load(Ordering::Relaxed) {
-            // An error is a timeout, or word that nobody listens there now.
+        while !self.is_closed.load(Ordering::Relaxed) {
+            // Ignore read timeouts and ICMP port-unreachable errors.
             if let Ok((len, sender)) = socket.recv_from(&mut buffer) {
                 take(buffer[..len].to_vec(), sender);
             }
@@ -123,32 +118,32 @@ impl Wiring {
 
     fn send(
         &self,
-        sent_tx: &Sender<Parcel>,
+        sent_tx: &Sender<DelayedPacket>,
         content: Vec<u8>,
         from: &Arc<UdpSocket>,
         ends: (SocketAddr, SocketAddr),
         to: SocketAddr,
     ) {
-        let State { delay, unplugged } = *self.state();
-        if unplugged.is_some_and(|member| member == ends.0 || member == ends.1) {
+        let RelayFaults { delay, isolated } = *self.state();
+        if isolated.is_some_and(|member| member == ends.0 || member == ends.1) {
             return;
         }
-        let parcel = Parcel { due: Instant::now() + delay, content, from: Arc::clone(from), to };
-        let _ = sent_tx.send(parcel);
+        let packet = DelayedPacket { due: Instant::now() + delay, content, from: Arc::clone(from), to };
+        let _ = sent_tx.send(packet);
     }
 }
 
 fn open(address: SocketAddr) -> Result<Arc<UdpSocket>> {
     let socket = UdpSocket::bind(address).with_context(|| format!("listen on {address}"))?;
-    socket.set_read_timeout(Some(LOOK_EVERY)).context("set a timeout")?;
+    socket.set_read_timeout(Some(SHUTDOWN_POLL_INTERVAL)).context("set a timeout")?;
     Ok(Arc::new(socket))
 }
 
-/// Delivers parcels when they are due, in the order in which they were sent.
-fn carry(sent: &Receiver<Parcel>) {
-    for parcel in sent {
-        thread::sleep(parcel.due.saturating_duration_since(Instant::now()));
-        let _ = parcel.from.send_to(&parcel.content, parcel.to);
+/// Sends queued packets in order, each at its due time.
+fn deliver(sent: &Receiver<DelayedPacket>) {
+    for packet in sent {
+        thread::sleep(packet.due.saturating_duration_since(Instant::now()));
+        let _ = packet.from.send_to(&packet.content, packet.to);
     }
 }
 
@@ -157,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_travel_as_long_as_they_should_and_not_at_all_without_a_plug() {
+    fn relay_delays_and_partitions_traffic() {
         let open = || open("127.0.0.1:0".parse().unwrap()).unwrap();
         let (one, two) = (open(), open());
         let (first, second) = (one.local_addr().unwrap(), two.local_addr().unwrap());
@@ -174,11 +169,11 @@ mod tests {
         assert_eq!((&buffer[..len], sender), (&b"pong"[..], port));
         assert!(sent.elapsed() >= Duration::from_millis(60));
         for member in [first, second] {
-            switch.unplug(Some(member));
+            switch.isolate(Some(member));
             one.send_to(b"ping", port).unwrap();
-            assert!(two.recv_from(&mut buffer).is_err(), "{member} has no plug");
+            assert!(two.recv_from(&mut buffer).is_err(), "{member} is partitioned");
         }
-        switch.unplug(None);
+        switch.isolate(None);
         one.send_to(b"ping", port).unwrap();
         assert!(two.recv_from(&mut buffer).is_ok());
     }

@@ -1,4 +1,4 @@
-//! What is sent: made on the spot, of real things.
+//! Builds compression corpora from real guest memory, disk images, telemetry and XML.
 
 use std::collections::HashSet;
 use std::fs;
@@ -9,24 +9,24 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use novacron_protocol::codec;
-use novacron_protocol::wire::telemetry::Batch;
+use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;
 
 use super::qemu::Qemu;
 use super::samples;
-use crate::fleet::say;
+use crate::fleet::progress;
 
-/// Content to send, by name.
+/// A named input for the compression benchmark.
 #[derive(Debug)]
 pub(crate) struct Corpus {
     pub(crate) name: &'static str,
     pub(crate) content: Bytes,
 }
 
-/// Real files that a guest has in memory and a disk image holds.
+/// Total size of the host files copied into guest memory and the disk image.
 const FILES_BYTES: u64 = 120 << 20;
-/// Batches of samples: those of three hours, taken faster.
+/// Number of telemetry batches: three hours' worth, sampled at a higher rate.
 const SAMPLED: usize = 1_080;
 const SAMPLED_EVERY: Duration = Duration::from_millis(20);
 const PAGE_BYTES: usize = 4096;
@@ -35,12 +35,12 @@ const PAGE_BYTES: usize = 4096;
 pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> {
     let tree = dir.join("files");
     copy_files(&tree).context("collect real files")?;
-    say("boots a guest and takes its memory");
+    progress("booting a guest and dumping its memory");
     let guest = Guest::obtain(cache)?;
     let memory = guest_memory(&guest, dir, &tree)?;
-    say("makes a disk image");
+    progress("creating a disk image");
     let disk = disk_image(dir, &tree)?;
-    say("samples two guests, and this machine's processes");
+    progress("sampling two guests and this machine's processes");
     let of_guests = guest_samples(&guest, dir)?;
     let of_processes = samples::of_this_machine(SAMPLED, SAMPLED_EVERY)?;
     let of_full_host =
@@ -51,23 +51,24 @@ pub(crate) fn make(cache: &Path, dir: &Path, max: usize) -> Result<Vec<Corpus>> 
     let corpora = vec![
         Corpus { name: "guest memory", content: memory },
         Corpus { name: "qcow2 image", content: disk },
-        // As if it had all waited for a link. By itself it has a coder of its own, see `samples`.
+        // Models a telemetry backlog. Live telemetry has its own encoder; see `samples`.
         Corpus { name: "telemetry", content: of_full_host(&of_guests)? },
         Corpus { name: "libvirt xml", content: domains(max)? },
         Corpus { name: "compressed", content: compressed.into() },
-        // Over before much can be learnt of them. Most processes are the kernel's, whose samples are all zeros.
+        // These transfers end before HDE can adapt. Most processes are kernel threads with all-zero
+        // samples.
         Corpus { name: "idle telemetry", content: of_full_host(&of_processes)? },
         Corpus { name: "short telemetry", content: encode(&of_processes)? },
         Corpus { name: "short xml", content: xml()? },
     ];
     for corpus in &corpora {
-        say(&format!("{}: {} bytes", corpus.name, corpus.content.len()));
+        progress(&format!("{}: {} bytes", corpus.name, corpus.content.len()));
         ensure!(!corpus.content.is_empty(), "{} is empty", corpus.name);
     }
     Ok(corpora)
 }
 
-fn encode(batches: &[Batch]) -> Result<Bytes> {
+fn encode(batches: &[SampleBatch]) -> Result<Bytes> {
     let encoded: Result<Vec<Vec<u8>>, _> = batches.iter().map(codec::encode).collect();
     Ok(encoded?.concat().into())
 }
@@ -78,7 +79,7 @@ fn middle(content: &Bytes, max: usize) -> Bytes {
     content.slice(start..content.len().min(start + max))
 }
 
-/// Copies programs, libraries and texts of this machine, until there are enough.
+/// Copies up to about `FILES_BYTES` of this machine's programs, libraries and documents.
 fn copy_files(tree: &Path) -> Result<()> {
     fs::create_dir_all(tree)?;
     let mut left = FILES_BYTES;
@@ -104,19 +105,19 @@ fn copy_files(tree: &Path) -> Result<()> {
 fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     let initrd = dir.join("initrd");
     fs::copy(&guest.initrd, &initrd)?;
-    // A kernel unpacks archives one after the other.
+    // The kernel unpacks concatenated cpio archives in sequence.
     let append = format!("find . -type f | cpio --quiet -o -H newc >> {}", initrd.display());
     process::output(Command::new("sh").args(["-c", &append]).current_dir(tree))?;
     let qemu = Qemu::boot(&Guest { initrd, ..guest.clone() }, "", &dir.join("full"))?;
     let memory = qemu.into_memory(&dir.join("memory"))?;
-    // Much of it was freed, and says so in each page.
+    // Deduplicate pages, because freed pages all contain the same pattern.
     let mut seen = HashSet::new();
     let distinct = memory.chunks_exact(PAGE_BYTES).filter(|page| seen.insert(*page));
     Ok(distinct.flatten().copied().collect())
 }
 
 /// Samples of a guest that idles and of one that works on its memory and its disk.
-fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<Batch>> {
+fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<SampleBatch>> {
     let idle = Qemu::boot(guest, "", &dir.join("idle"))?;
     let at_work = Qemu::boot(guest, guest::AT_WORK, &dir.join("at-work"))?;
     let pids = [idle.pid()?, at_work.pid()?];
@@ -137,7 +138,7 @@ fn disk_image(dir: &Path, tree: &Path) -> Result<Bytes> {
     Ok(fs::read(&qcow2).context("read the disk image")?.into())
 }
 
-/// What libvirt says of a test host, and the documents that it ships.
+/// Concatenates XML from libvirt's test driver with its schemas and CPU maps.
 fn xml() -> Result<Bytes> {
     let mut text = String::new();
     for words in [&["capabilities"][..], &["dumpxml", "test"], &["net-dumpxml", "default"]] {
@@ -155,8 +156,8 @@ fn xml() -> Result<Bytes> {
     Ok(text.into_bytes().into())
 }
 
-/// The domains of a fleet, `len` bytes of them: that of libvirt's test host, each with a name, an id, a disk and an address of
-/// its own.
+/// Generates `len` bytes of domain XML from libvirt's test domain, varying name, UUID, disk and
+/// MAC.
 fn domains(len: usize) -> Result<Bytes> {
     let [domain, uuid] = ["dumpxml", "domuuid"].map(|verb| ask_test_driver(&[verb, "test"]));
     let (domain, uuid) = (domain?, uuid?);

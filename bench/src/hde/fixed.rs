@@ -1,32 +1,32 @@
-//! The peers: one choice for all of a content, in one zstd stream and in blocks of our own.
+//! Baselines that use one fixed codec, either in HDE blocks or as a single zstd stream.
 
 use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_hde::{Checks, Choice, Link, Options, Piece, Receiver, Sender};
+use novacron_hde::{IntegrityMode, Codec, LinkEstimate, EncoderOptions, DecodedPiece, StreamDecoder, StreamEncoder};
 use zstd::stream::raw::{Decoder, Encoder, InBuffer, Operation as _, OutBuffer};
 
-use super::pipeline::{Block, processor_seconds};
+use super::pipeline::{BlockCost, cpu_seconds};
 
-/// One fixed choice.
+/// A non-adaptive compression setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fixed {
-    /// In blocks, as ours are.
-    Blocks(Choice),
+pub(crate) enum FixedCodec {
+    /// HDE block framing with a fixed codec.
+    Blocks(Codec),
     /// One zstd frame, flushed every [`FLUSH_BYTES`], with that level's own window.
     Stream(i32),
 }
 
-/// As much as a sender of streams gives its link at once.
+/// Input bytes between flushes of the zstd stream.
 const FLUSH_BYTES: usize = 128 << 10;
 
-impl Fixed {
-    /// Every choice; the levels of `levels` only.
+impl FixedCodec {
+    /// Lists raw, LZ4, and zstd at each of `levels` in both framings.
     pub(crate) fn all(levels: &[i32]) -> Vec<Self> {
-        let zstd = |level: &i32| i8::try_from(*level).map(Choice::Zstd);
+        let zstd = |level: &i32| i8::try_from(*level).map(Codec::Zstd);
         let blocks = levels.iter().filter_map(|level| zstd(level).ok()).map(Self::Blocks);
-        [Self::Blocks(Choice::Raw), Self::Blocks(Choice::Lz4)]
+        [Self::Blocks(Codec::Raw), Self::Blocks(Codec::Lz4)]
             .into_iter()
             .chain(blocks)
             .chain(levels.iter().copied().map(Self::Stream))
@@ -40,8 +40,8 @@ impl Fixed {
         }
     }
 
-    /// Codes and expands all of `content`, and says what each block took.
-    pub(crate) fn measure(self, content: &Bytes) -> Result<Vec<Block>> {
+    /// Compresses and decompresses `content`, returning the size and CPU time of each block.
+    pub(crate) fn measure(self, content: &Bytes) -> Result<Vec<BlockCost>> {
         match self {
             Self::Blocks(choice) => blocks(content, choice),
             Self::Stream(level) => stream(content, level),
@@ -49,63 +49,63 @@ impl Fixed {
     }
 }
 
-fn blocks(content: &Bytes, choice: Choice) -> Result<Vec<Block>> {
-    let options = Options { fixed: Some(choice), ..Options::default() };
-    let mut sender = Sender::new(Checks::ByDigest, options);
-    let mut receiver = Receiver::new(content.len() as u64);
+fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
+    let options = EncoderOptions { fixed: Some(choice), ..EncoderOptions::default() };
+    let mut sender = StreamEncoder::new(IntegrityMode::ByDigest, options);
+    let mut receiver = StreamDecoder::new(content.len() as u64);
     receiver.push(sender.preamble());
     let (mut rest, mut measured) = (content.clone(), Vec::new());
-    let link = Link { bytes_per_s: 1e9, queued_bytes: 0 };
+    let link = LinkEstimate { bytes_per_s: 1e9, queued_bytes: 0 };
     while !sender.is_ended() {
-        let take = rest.len().min(sender.wants());
-        sender.push(rest.split_to(take)).context("push what it wants")?;
+        let take = rest.len().min(sender.input_capacity());
+        sender.push(rest.split_to(take)).context("push input to the sender")?;
         if rest.is_empty() {
             sender.finish();
         }
-        let before = processor_seconds();
+        let before = cpu_seconds();
         let Some(job) = sender.poll_job(link) else { continue };
         let coded = job.run();
-        let coding_seconds = processor_seconds() - before;
-        let parts = sender.handle_coded(coded, Duration::ZERO);
+        let compress_seconds = cpu_seconds() - before;
+        let parts = sender.handle_encoded(coded, Duration::ZERO);
         let wire_bytes = parts.iter().map(Bytes::len).sum();
         parts.into_iter().for_each(|part| receiver.push(part));
-        let before = processor_seconds();
+        let before = cpu_seconds();
         while let Some(piece) = receiver.poll()? {
-            ensure!(matches!(piece, Piece::Bytes(_)), "a fixed choice codes everything");
+            ensure!(matches!(piece, DecodedPiece::Bytes(_)), "fixed codec produced a non-literal piece");
         }
-        let expanding_seconds = processor_seconds() - before;
-        measured.push(Block { wire_bytes, coding_seconds, expanding_seconds });
+        let decompress_seconds = cpu_seconds() - before;
+        measured.push(BlockCost { wire_bytes, compress_seconds, decompress_seconds });
     }
     ensure!(receiver.finish()? == content.len() as u64, "the content did not arrive");
     Ok(measured)
 }
 
-fn stream(content: &Bytes, level: i32) -> Result<Vec<Block>> {
+fn stream(content: &Bytes, level: i32) -> Result<Vec<BlockCost>> {
     let mut encoder = Encoder::new(level)?;
     let mut decoder = Decoder::new()?;
     let mut coded = vec![0; 2 * FLUSH_BYTES];
     let mut expanded = vec![0; 2 * FLUSH_BYTES];
     let mut measured = Vec::new();
     for part in content.chunks(FLUSH_BYTES) {
-        let before = processor_seconds();
+        let before = cpu_seconds();
         let mut out = OutBuffer::around(&mut coded[..]);
         let mut input = InBuffer::around(part);
         while input.pos() < part.len() {
             encoder.run(&mut input, &mut out)?;
         }
-        ensure!(encoder.flush(&mut out)? == 0, "the buffer holds a flush");
-        let coding_seconds = processor_seconds() - before;
+        ensure!(encoder.flush(&mut out)? == 0, "zstd output buffer is too small");
+        let compress_seconds = cpu_seconds() - before;
         let wire_bytes = out.pos();
-        let before = processor_seconds();
+        let before = cpu_seconds();
         let mut back = OutBuffer::around(&mut expanded[..]);
         let mut input = InBuffer::around(&coded[..wire_bytes]);
         while input.pos() < wire_bytes {
             decoder.run(&mut input, &mut back)?;
         }
-        ensure!(back.pos() == part.len(), "what was flushed can be expanded");
-        let expanding_seconds = processor_seconds() - before;
+        ensure!(back.pos() == part.len(), "flushed block was not fully decompressed");
+        let decompress_seconds = cpu_seconds() - before;
         ensure!(expanded[..part.len()] == *part, "the content did not arrive");
-        measured.push(Block { wire_bytes, coding_seconds, expanding_seconds });
+        measured.push(BlockCost { wire_bytes, compress_seconds, decompress_seconds });
     }
     Ok(measured)
 }

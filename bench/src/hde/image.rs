@@ -1,9 +1,9 @@
-//! An image of which the receiver has an older version; and what noise costs.
+//! Measures delta transfer of a modified image, and the overhead on incompressible data.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use novacron_hde::delta::{Cut, DeltaReceiver, DeltaSender, SignatureBuilder};
-use novacron_hde::{Checks, Link, Options, Sender};
+use novacron_hde::delta::{Chunking, DeltaReceiver, DeltaSender, SignatureBuilder};
+use novacron_hde::{IntegrityMode, LinkEstimate, EncoderOptions, StreamEncoder};
 use novacron_protocol::Digest;
 use serde_json::json;
 use std::io::Write as _;
@@ -11,11 +11,11 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use super::pipeline::processor_seconds;
+use super::pipeline::cpu_seconds;
 use crate::report::Report;
 
 const BLOCK: usize = 4096;
-const LINK: Link = Link { bytes_per_s: 62.5e6, queued_bytes: 0 };
+const LINK: LinkEstimate = LinkEstimate { bytes_per_s: 62.5e6, queued_bytes: 0 };
 
 /// Content that does not compress, from a seed.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
@@ -24,13 +24,13 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// An image of noise, the hardest case, with a hundredth of its blocks of 4 KiB changed all over it.
+/// Sends a delta of a random (incompressible) image in which 1 % of the 4 KiB blocks changed.
 pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let base = Bytes::from(noise(1, len));
     let mut changed = base.to_vec();
     let blocks = len / BLOCK;
     let picks = noise(2, 8 * blocks);
-    // A block is picked with odds of 1 in 100, so changes cluster as chance has it.
+    // Change each block independently with probability 1/100.
     let picked = picks.chunks_exact(8).enumerate().filter(|(_, pick)| {
         u64::from_le_bytes((*pick).try_into().expect("chunks of eight")) % 100 == 0
     });
@@ -42,55 +42,55 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
     let changed = Bytes::from(changed);
     let digest = Digest::of(&changed);
 
-    let mut seconds = (processor_seconds(), 0.0, 0.0);
-    let mut builder = SignatureBuilder::new(Cut::disk(len as u64), 99);
+    let mut seconds = (cpu_seconds(), 0.0, 0.0);
+    let mut builder = SignatureBuilder::new(Chunking::disk(len as u64), 99);
     for start in (0..len).step_by(1 << 20) {
         builder.push(base.slice(start..len.min(start + (1 << 20))));
     }
     let up = builder.finish().encode();
-    seconds.0 = processor_seconds() - seconds.0;
+    seconds.0 = cpu_seconds() - seconds.0;
 
-    let began = processor_seconds();
-    let signature = novacron_hde::delta::Signature::decode(&up)?;
-    let mut sender = DeltaSender::new(signature, Checks::ByDigest, Options::default());
+    let began = cpu_seconds();
+    let signature = novacron_hde::delta::BaseSignature::decode(&up)?;
+    let mut sender = DeltaSender::new(signature, IntegrityMode::ByDigest, EncoderOptions::default());
     let mut down = vec![sender.preamble()];
     let mut rest = changed.clone();
     while !sender.is_ended() {
-        let take = rest.len().min(sender.wants()).min(1 << 20);
-        sender.push(rest.split_to(take)).context("push what it wants")?;
+        let take = rest.len().min(sender.input_capacity()).min(1 << 20);
+        sender.push(rest.split_to(take)).context("push input to the sender")?;
         if rest.is_empty() {
             sender.finish();
         }
         while let Some(job) = sender.poll_job(LINK) {
-            down.extend(sender.handle_coded(job.run(), Duration::from_micros(1)));
+            down.extend(sender.handle_encoded(job.run(), Duration::from_micros(1)));
         }
     }
-    seconds.1 = processor_seconds() - began;
+    seconds.1 = cpu_seconds() - began;
 
     let down_bytes: usize = down.iter().map(Bytes::len).sum();
-    let began = processor_seconds();
+    let began = cpu_seconds();
     let mut receiver = DeltaReceiver::new(base, digest, len as u64);
     for bytes in down {
         receiver.push(bytes);
         while receiver.poll()?.is_some() {}
     }
     ensure!(receiver.finish()? == len as u64, "the image did not arrive");
-    seconds.2 = processor_seconds() - began;
+    seconds.2 = cpu_seconds() - began;
 
     let case = json!({ "name": format!("delta {} MiB", len >> 20), "changed_blocks": count, "blocks": blocks });
     let mut section = report.section("novacron", case);
     let share = (up.len() + down_bytes) as f64 / len as f64 * 100.0;
     section.add("changed", count as f64 / blocks as f64 * 100.0, "%");
-    section.add_with_aim("wire_both_ways", share, "%", 2.0);
+    section.add_with_goal("wire_both_ways", share, "%", 2.0);
     section.add("hashes_up", up.len() as f64, "bytes");
     section.add("stream_down", down_bytes as f64, "bytes");
-    section.add("processor_signature", seconds.0, "s");
-    section.add("processor_sender", seconds.1, "s");
-    section.add("processor_receiver", seconds.2, "s");
+    section.add("cpu_signature", seconds.0, "s");
+    section.add("cpu_sender", seconds.1, "s");
+    section.add("cpu_receiver", seconds.2, "s");
     Ok(())
 }
 
-/// Noise, beside handing the same slices to a socket.
+/// Measures HDE's overhead on incompressible data, relative to plain socket writes.
 pub(crate) fn pass_through(report: &mut Report, len: usize) -> Result<()> {
     let content = Bytes::from(noise(4, len));
     let plain = (0..3).map(|_| plain_send(&content)).collect::<Result<Vec<f64>>>()?;
@@ -103,41 +103,41 @@ pub(crate) fn pass_through(report: &mut Report, len: usize) -> Result<()> {
     }
     let mut section =
         report.section("novacron", json!({ "name": format!("noise {} MiB", len >> 20) }));
-    section.add("processor_plain_tcp_send", plain * 1e3, "ms");
-    section.add("processor_added", added * 1e3, "ms");
-    section.add_with_aim("processor_more", added / plain * 100.0, "%", 1.0);
-    section.add_with_aim("bytes_more", (wire - len) as f64 / len as f64 * 100.0, "%", 0.1);
+    section.add("cpu_plain_tcp_send", plain * 1e3, "ms");
+    section.add("cpu_added", added * 1e3, "ms");
+    section.add_with_goal("cpu_overhead", added / plain * 100.0, "%", 1.0);
+    section.add_with_goal("bytes_overhead", (wire - len) as f64 / len as f64 * 100.0, "%", 0.1);
     Ok(())
 }
 
 fn code_only(content: &Bytes) -> Result<(f64, usize)> {
-    let mut sender = Sender::new(Checks::ByDigest, Options::default());
+    let mut sender = StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions::default());
     let (mut rest, mut wire) = (content.clone(), 2);
-    let began = processor_seconds();
+    let began = cpu_seconds();
     while !sender.is_ended() {
-        let take = rest.len().min(sender.wants());
-        sender.push(rest.split_to(take)).context("push what it wants")?;
+        let take = rest.len().min(sender.input_capacity());
+        sender.push(rest.split_to(take)).context("push input to the sender")?;
         if rest.is_empty() {
             sender.finish();
         }
         let Some(job) = sender.poll_job(LINK) else { continue };
-        let parts = sender.handle_coded(job.run(), Duration::from_micros(1));
+        let parts = sender.handle_encoded(job.run(), Duration::from_micros(1));
         wire += parts.iter().map(Bytes::len).sum::<usize>();
     }
-    Ok((processor_seconds() - began, wire))
+    Ok((cpu_seconds() - began, wire))
 }
 
-/// Processor time of writing the content to a loopback connection in slices of our blocks' length.
+/// Returns the CPU seconds needed to write `content` to a loopback socket in block-sized slices.
 fn plain_send(content: &Bytes) -> Result<f64> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut out = TcpStream::connect(listener.local_addr()?)?;
     let (mut input, _) = listener.accept()?;
     let reader = thread::spawn(move || std::io::copy(&mut input, &mut std::io::sink()));
-    let began = processor_seconds();
+    let began = cpu_seconds();
     for slice in content.chunks(256 << 10) {
         out.write_all(slice)?;
     }
-    let seconds = processor_seconds() - began;
+    let seconds = cpu_seconds() - began;
     drop(out);
     let read = reader.join().map_err(|_| anyhow::anyhow!("the reader panicked"))??;
     ensure!(read == content.len() as u64, "the content did not arrive");

@@ -1,4 +1,4 @@
-//! Real time: coding, a TCP connection over loopback, and expanding, each on a thread.
+//! Wall-clock transfer over loopback TCP, with threads for compression, sending and decompression.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::{Bytes, BytesMut};
-use novacron_hde::{Checks, Link, Options, Receiver, Sender};
+use novacron_hde::{IntegrityMode, LinkEstimate, EncoderOptions, StreamDecoder, StreamEncoder};
 
-use super::pipeline::{Outcome, processor_seconds};
+use super::pipeline::{TransferCost, cpu_seconds};
 
-/// Coded blocks between coder and socket.
+/// Maximum compressed blocks queued for the socket.
 const BLOCKS_MAX: usize = 32;
-/// Before the coder looks at the link again, which has enough to do.
+/// Time the compressor sleeps while the send queue is full.
 const PAUSE: Duration = Duration::from_micros(20);
 const READ_BYTES: usize = 256 << 10;
 
-/// Brings `content` over once. The sender is told that loopback carries `bytes_per_s`, as it would know of a session.
-pub(crate) fn run(content: &Bytes, options: Options, bytes_per_s: f64) -> Result<Outcome> {
+/// Transfers `content` once. `bytes_per_s` stands in for a session's bandwidth estimate.
+pub(crate) fn run(content: &Bytes, options: EncoderOptions, bytes_per_s: f64) -> Result<TransferCost> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let out = TcpStream::connect(listener.local_addr()?)?;
     out.set_nodelay(true)?;
@@ -37,38 +37,38 @@ pub(crate) fn run(content: &Bytes, options: Options, bytes_per_s: f64) -> Result
         let (wire_bytes, coding) = coder.join().map_err(|_| anyhow!("the coder panicked"))??;
         let writing = writer.join().map_err(|_| anyhow!("the writer panicked"))??;
         let (seconds, reading) = reader.join().map_err(|_| anyhow!("the reader panicked"))??;
-        Ok(Outcome { seconds, wire_bytes, processor_seconds: coding + writing + reading })
+        Ok(TransferCost { seconds, wire_bytes, cpu_seconds: coding + writing + reading })
     })
 }
 
 fn code(
     content: &Bytes,
-    options: Options,
+    options: EncoderOptions,
     blocks_tx: mpsc::SyncSender<[Bytes; 2]>,
     bytes_per_s: f64,
     queued_bytes: &AtomicUsize,
 ) -> Result<(u64, f64)> {
-    let mut sender = Sender::new(Checks::ByDigest, options);
+    let mut sender = StreamEncoder::new(IntegrityMode::ByDigest, options);
     let mut rest = content.clone();
     while !sender.is_ended() {
-        let take = rest.len().min(sender.wants());
-        sender.push(rest.split_to(take)).context("push what it wants")?;
+        let take = rest.len().min(sender.input_capacity());
+        sender.push(rest.split_to(take)).context("push input to the sender")?;
         if rest.is_empty() {
             sender.finish();
         }
-        let link = Link { bytes_per_s, queued_bytes: queued_bytes.load(Ordering::Relaxed) };
+        let link = LinkEstimate { bytes_per_s, queued_bytes: queued_bytes.load(Ordering::Relaxed) };
         let Some(job) = sender.poll_job(link) else {
             thread::sleep(PAUSE);
             continue;
         };
-        let before = processor_seconds();
+        let before = cpu_seconds();
         let coded = job.run();
-        let took = Duration::from_secs_f64(processor_seconds() - before);
-        let block = sender.handle_coded(coded, took);
+        let took = Duration::from_secs_f64(cpu_seconds() - before);
+        let block = sender.handle_encoded(coded, took);
         queued_bytes.fetch_add(wire_len(&block), Ordering::Relaxed);
         blocks_tx.send(block).context("the writer is gone")?;
     }
-    Ok((sender.stats().wire_bytes, processor_seconds()))
+    Ok((sender.stats().wire_bytes, cpu_seconds()))
 }
 
 fn write(
@@ -76,14 +76,14 @@ fn write(
     blocks_rx: &mpsc::Receiver<[Bytes; 2]>,
     queued_bytes: &AtomicUsize,
 ) -> Result<f64> {
-    out.write_all(&Sender::new(Checks::ByDigest, Options::default()).preamble())?;
+    out.write_all(&StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions::default()).preamble())?;
     for block in blocks_rx {
         for part in &block {
             out.write_all(part)?;
         }
         queued_bytes.fetch_sub(wire_len(&block), Ordering::Relaxed);
     }
-    Ok(processor_seconds())
+    Ok(cpu_seconds())
 }
 
 fn wire_len(block: &[Bytes; 2]) -> usize {
@@ -91,7 +91,7 @@ fn wire_len(block: &[Bytes; 2]) -> usize {
 }
 
 fn read(mut input: TcpStream, len: u64, began: Instant) -> Result<(f64, f64)> {
-    let mut receiver = Receiver::new(len);
+    let mut receiver = StreamDecoder::new(len);
     let mut buffer = BytesMut::new();
     while !receiver.is_finished() {
         buffer.resize(READ_BYTES, 0);
@@ -101,5 +101,5 @@ fn read(mut input: TcpStream, len: u64, began: Instant) -> Result<(f64, f64)> {
         while receiver.poll()?.is_some() {}
     }
     ensure!(receiver.finish()? == len, "the content did not arrive");
-    Ok((began.elapsed().as_secs_f64(), processor_seconds()))
+    Ok((began.elapsed().as_secs_f64(), cpu_seconds()))
 }

@@ -1,4 +1,4 @@
-//! The tiny guest under a QEMU of its own, without libvirt.
+//! Runs the test guest directly in QEMU, without libvirt.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -20,11 +20,11 @@ pub(super) struct Qemu {
 }
 
 /// How long a guest may take to boot under emulation on a busy machine.
-const BOOT_PATIENCE: Duration = Duration::from_secs(180);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
 const MEMORY_MIB: usize = 384;
 
 impl Qemu {
-    /// Boots `guest` with these `words` on its kernel's command line, and with its files in `dir`, which is made.
+    /// Boots `guest` with `words` appended to its kernel command line. Creates `dir` for its files.
     pub(super) fn boot(guest: &Guest, words: &str, dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir)?;
         let [serial, disk, monitor] = ["serial", "disk", "monitor"].map(|name| dir.join(name));
@@ -43,10 +43,10 @@ impl Qemu {
         let mut argv = vec!["qemu-system-x86_64".to_owned()];
         argv.extend(options.into_iter().flat_map(|(name, value)| [name.to_owned(), value]));
         let mut program = Program::start("QEMU", &argv, &[], &dir.join("log"))?;
-        let deadline = Instant::now() + BOOT_PATIENCE;
+        let deadline = Instant::now() + BOOT_TIMEOUT;
         while !fs::read_to_string(&serial).is_ok_and(|console| console.contains(guest::READY)) {
             program.expect_running()?;
-            ensure!(Instant::now() < deadline, "the guest did not boot within {BOOT_PATIENCE:?}");
+            ensure!(Instant::now() < deadline, "the guest did not boot within {BOOT_TIMEOUT:?}");
             thread::sleep(Duration::from_millis(100));
         }
         Ok(Self { program, monitor })
@@ -56,12 +56,13 @@ impl Qemu {
         self.program.pid()
     }
 
-    /// Ends the guest and gives all of its memory, by way of the file `dump`.
+    /// Dumps guest memory to the file `dump`, stops QEMU and returns the contents.
     pub(super) fn into_memory(self, dump: &Path) -> Result<Vec<u8>> {
         let mut monitor = UnixStream::connect(&self.monitor).context("reach QEMU's monitor")?;
         let bytes = MEMORY_MIB << 20;
         writeln!(monitor, "pmemsave 0 {bytes} \"{}\"\nquit", dump.display())?;
-        // It hangs up when it has done both; the length of the dump says how that went.
+        // QEMU closes the monitor after both commands. The dump's length shows whether it
+        // succeeded.
         let _ = io::copy(&mut monitor, &mut io::sink());
         let memory = fs::read(dump).context("read the guest's memory")?;
         ensure!(memory.len() == bytes, "the dump has {} bytes", memory.len());

@@ -1,6 +1,6 @@
-//! Telemetry: batches as the agent makes them, and what the ways to send them cost.
+//! Generates realistic telemetry batches and compares their encodings.
 //!
-//! A process stands for a VM, be it a QEMU or any other: its counters are the kernel's, the rates the agent's.
+//! Host processes stand in for VMs: counters come from `/proc` and rates from the agent's code.
 
 use std::fs;
 use std::thread;
@@ -11,32 +11,32 @@ use novacron_agent_core::telemetry::{VmCounters, VmRates};
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::wire::agent::FromAgent;
-use novacron_protocol::wire::telemetry::{Batch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
 use novacron_protocol::{Timestamp, VmId, codec};
 use serde_json::json;
 
-use super::pipeline::processor_seconds;
+use super::pipeline::cpu_seconds;
 use crate::report::Report;
 
-/// Batches that are coded one by one: 20 minutes of an agent's, taken faster.
+/// Number of batches to encode: 20 minutes' worth, sampled at a higher rate.
 pub(crate) const COUNT: usize = 120;
 const EVERY: Duration = Duration::from_millis(100);
-/// Where the batches' clock begins, and its step: an agent's interval is 10 s.
+/// First batch timestamp. Later batches follow at the agent's 10 s interval.
 const BEGIN_MS: u64 = 1_760_000_000_000;
 const STEP_MS: u64 = 10_000;
 const PAGE_BYTES: u64 = 4096;
 
 /// Samples this machine and all its processes `count` times.
-pub(crate) fn of_this_machine(count: usize, every: Duration) -> Result<Vec<Batch>> {
+pub(crate) fn of_this_machine(count: usize, every: Duration) -> Result<Vec<SampleBatch>> {
     of_processes(all_processes, count, every)
 }
 
-/// The same with only those that `pids` names at each time.
+/// Samples this machine and the processes returned by `pids`, `count` times.
 pub(super) fn of_processes(
     pids: impl Fn() -> Vec<u32>,
     count: usize,
     every: Duration,
-) -> Result<Vec<Batch>> {
+) -> Result<Vec<SampleBatch>> {
     let (mut rates, mut batches) = (VmRates::default(), Vec::new());
     let (began, mut last) = (Instant::now(), Traffic::default());
     for at in 0..count {
@@ -51,31 +51,32 @@ pub(super) fn of_processes(
             ..host()
         };
         last = traffic;
-        // A real clock is late by some ms.
+        // Add a few ms of jitter, as a real timer would.
         let late = u64::from(now.subsec_micros() / 100 % 5);
-        batches.push(Batch { at: Timestamp(BEGIN_MS + STEP_MS * at as u64 + late), host, vms });
+        batches.push(SampleBatch { at: Timestamp(BEGIN_MS + STEP_MS * at as u64 + late), host, vms });
         thread::sleep(every.saturating_sub(began.elapsed().saturating_sub(now)));
     }
     Ok(batches)
 }
 
-/// As many batches of a host with all the VMs it can have. Each does what one of `batches` did, from another moment on.
-pub(super) fn of_full_host(batches: &[Batch]) -> Vec<Batch> {
+/// Scales `batches` to the maximum VM count per host. Each VM replays a recorded one with a time
+/// offset.
+pub(super) fn of_full_host(batches: &[SampleBatch]) -> Vec<SampleBatch> {
     let Some(models) = batches.last().map(|last| &last.vms) else { return Vec::new() };
     let mut vms: Vec<_> =
         (0..).map(vm_id).zip(models.iter().cycle()).take(VMS_PER_HOST_MAX).collect();
     vms.sort_by_key(|(vm, _)| *vm);
-    let batch = |(at, batch): (usize, &Batch)| {
+    let batch = |(at, batch): (usize, &SampleBatch)| {
         let sample = |(later, &(vm, model)): (usize, &(VmId, &VmSample))| {
             let then = &batches[(at + later) % batches.len()].vms;
             VmSample { vm, ..*then.iter().find(|then| then.vm == model.vm).unwrap_or(model) }
         };
-        Batch { vms: vms.iter().enumerate().map(sample).collect(), ..*batch }
+        SampleBatch { vms: vms.iter().enumerate().map(sample).collect(), ..*batch }
     };
     batches.iter().enumerate().map(batch).collect()
 }
 
-/// Bytes of a batch: as it is, with zstd, and coded.
+/// Compares batch size and CPU time for bincode, zstd and the telemetry encoder.
 pub(crate) fn run(report: &mut Report, count: usize) -> Result<()> {
     for vms in [10, usize::MAX] {
         let mut batches = of_this_machine(count, EVERY)?;
@@ -88,15 +89,15 @@ pub(crate) fn run(report: &mut Report, count: usize) -> Result<()> {
         let mut add = |system: &str, bytes: usize, seconds: f64| {
             let mut section = report.section(system, case.clone());
             section.add("bytes_per_sample", bytes as f64 / samples as f64, "bytes");
-            section.add("processor_per_batch", seconds * 1e6 / count as f64, "us");
+            section.add("cpu_per_batch", seconds * 1e6 / count as f64, "us");
         };
-        let began = processor_seconds();
+        let began = cpu_seconds();
         let plain: Result<Vec<Vec<u8>>, _> = batches
             .iter()
             .map(|batch| codec::encode(&FromAgent::Telemetry(batch.clone())))
             .collect();
         let plain = plain?;
-        add("bincode", plain.iter().map(Vec::len).sum(), processor_seconds() - began);
+        add("bincode", plain.iter().map(Vec::len).sum(), cpu_seconds() - began);
         let (bytes, seconds) = each_alone(&plain)?;
         add("zstd3 each", bytes, seconds);
         let (bytes, seconds) = one_stream(&plain)?;
@@ -107,46 +108,46 @@ pub(crate) fn run(report: &mut Report, count: usize) -> Result<()> {
     Ok(())
 }
 
-fn busiest(batch: &mut Batch, vms: usize) {
+fn busiest(batch: &mut SampleBatch, vms: usize) {
     batch.vms.sort_by_key(|vm| vm.vm);
     batch.vms.truncate(vms);
 }
 
 fn each_alone(plain: &[Vec<u8>]) -> Result<(usize, f64)> {
     let mut zstd = zstd::bulk::Compressor::new(3)?;
-    let began = processor_seconds();
+    let began = cpu_seconds();
     let mut bytes = 0;
     for message in plain {
         bytes += zstd.compress(message)?.len();
     }
-    Ok((bytes, processor_seconds() - began))
+    Ok((bytes, cpu_seconds() - began))
 }
 
 fn one_stream(plain: &[Vec<u8>]) -> Result<(usize, f64)> {
     use std::io::Write as _;
-    let began = processor_seconds();
+    let began = cpu_seconds();
     let mut stream = zstd::Encoder::new(Vec::new(), 3)?;
     for message in plain {
         stream.write_all(message)?;
         stream.flush()?;
     }
     let bytes = stream.get_ref().len();
-    Ok((bytes, processor_seconds() - began))
+    Ok((bytes, cpu_seconds() - began))
 }
 
-fn coded(batches: &[Batch]) -> Result<(usize, f64)> {
+fn coded(batches: &[SampleBatch]) -> Result<(usize, f64)> {
     let (mut encoder, mut decoder) = (BatchEncoder::default(), BatchDecoder::default());
     let (mut bytes, mut seconds) = (0, 0.0);
     for batch in batches {
-        let began = processor_seconds();
+        let began = cpu_seconds();
         let message = encoder.encode(batch)?;
-        let message = codec::encode(&FromAgent::CodedTelemetry(message))?;
-        seconds += processor_seconds() - began;
+        let message = codec::encode(&FromAgent::CompressedTelemetry(message))?;
+        seconds += cpu_seconds() - began;
         bytes += message.len();
-        let Ok(FromAgent::CodedTelemetry(message)) = FromAgent::open(&message) else {
-            anyhow::bail!("the message is not what it was")
+        let Ok(FromAgent::CompressedTelemetry(message)) = FromAgent::from_frame(&message) else {
+            anyhow::bail!("decoded message has the wrong type")
         };
-        ensure!(decoder.decode(&message)? == *batch, "a batch did not come back");
+        ensure!(decoder.decode(&message)? == *batch, "decoded batch differs from the original");
     }
     Ok((bytes, seconds))
 }
@@ -156,7 +157,7 @@ fn all_processes() -> Vec<u32> {
     numbers.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).take(500).collect()
 }
 
-/// As random as an id made by a member, and the same for the same number.
+/// Derives a deterministic, random-looking VM ID from `number`.
 pub(super) fn vm_id(number: u32) -> VmId {
     let digest = novacron_protocol::Digest::of(&number.to_le_bytes());
     let bytes = digest.0.first_chunk().expect("a digest has 32 bytes");
@@ -173,7 +174,7 @@ fn process(pid: u32) -> Option<VmCounters> {
         line.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
     };
     Some(VmCounters {
-        cpu_time_ns: processor_ns(pid),
+        cpu_time_ns: cpu_ns(pid),
         memory_bytes: fields.get(21)? * PAGE_BYTES,
         disk_read_bytes: of("read_bytes:"),
         disk_write_bytes: of("write_bytes:"),
@@ -182,8 +183,9 @@ fn process(pid: u32) -> Option<VmCounters> {
     })
 }
 
-/// Of all its threads, as finely as libvirt tells it: `stat` counts in ticks of 10 ms.
-fn processor_ns(pid: u32) -> u64 {
+/// Sums the CPU time of all threads. Uses `schedstat` to match libvirt's precision, because `stat`
+/// has 10 ms ticks.
+fn cpu_ns(pid: u32) -> u64 {
     let of_thread = |thread: fs::DirEntry| {
         let schedstat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
         schedstat.split(' ').next()?.parse::<u64>().ok()

@@ -1,17 +1,17 @@
-//! What the guests do while they are sent.
+//! Guest workloads for the migration benchmark.
 
 use novacron_tests::lab::guest;
 
-/// See the module. Either guest has 256 MiB of memory.
+/// Workload of the migrating guest, which has 256 MiB of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Load {
-    /// 96 MiB of noise in its memory and 32 MiB on its disk, which stay as they are.
+pub(super) enum GuestWorkload {
+    /// Idle, with 96 MiB of random data in memory and 32 MiB on disk
     Resting,
-    /// Writes noise to its memory and all over a disk of 256 MiB as fast as it can, and reads it back.
+    /// Continuously writes and verifies random data in memory and on a 256 MiB disk
     Working,
 }
 
-impl Load {
+impl GuestWorkload {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Resting => "resting",
@@ -19,7 +19,7 @@ impl Load {
         }
     }
 
-    /// For the guest's kernel.
+    /// Kernel command line that starts this workload.
     pub(super) fn cmdline(self) -> String {
         let job = match self {
             Self::Resting => "fill=96",
@@ -35,12 +35,12 @@ impl Load {
         }
     }
 
-    /// How much of its disk is new after so many rounds of work, each of which writes the next MiB.
+    /// Disk bytes changed by `rounds` of work, at 1 MiB per round.
     pub(super) fn written_bytes(self, rounds: u64) -> u64 {
         rounds.min(self.disk_mib()) << 20
     }
 
-    /// Whether the guest of this console has written all of its disk.
+    /// Whether the console output shows that the guest has filled its disk.
     pub(super) fn is_full(self, console: &str) -> bool {
         console.contains(guest::FILLED) || guest::worked(console) >= self.disk_mib()
     }

@@ -1,4 +1,4 @@
-//! The ways in which libvirt sends a guest by itself.
+//! Transports of libvirt's native migration, used as baselines.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -7,18 +7,18 @@ use std::path::Path;
 use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-/// See the module.
+/// TCP configuration for `virsh migrate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Peer {
-    /// Plain TCP with CUBIC: what a host has unless somebody changed it.
+pub(super) enum LibvirtTransport {
+    /// Plain TCP with CUBIC, the Linux default
     Cubic,
     /// Plain TCP with BBR.
     Bbr,
-    /// With CUBIC, and encrypted as NovaCron's guests always are: `virsh migrate --tls`.
+    /// TLS over TCP with CUBIC (`virsh migrate --tls`); NovaCron always encrypts
     Tls,
 }
 
-impl Peer {
+impl LibvirtTransport {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Cubic => "libvirt-cubic",
@@ -27,7 +27,7 @@ impl Peer {
         }
     }
 
-    /// How its connections are paced, by the kernel's name.
+    /// Kernel name of the congestion control algorithm.
     pub(super) fn congestion(self) -> &'static str {
         match self {
             Self::Cubic | Self::Tls => "cubic",
@@ -36,7 +36,7 @@ impl Peer {
     }
 }
 
-/// Writes to each of `dirs` what QEMU needs to speak TLS with the hosts at `addresses`, as client and as server.
+/// Writes QEMU's CA, client and server certificates for `addresses` into each of `dirs`.
 pub(super) fn write_certificates(dirs: &[impl AsRef<Path>], addresses: &[Ipv4Addr]) -> Result<()> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

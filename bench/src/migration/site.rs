@@ -1,4 +1,4 @@
-//! Two hosts with a libvirtd each, a member beside the first, and the link between them.
+//! Migration testbed: two libvirt hosts, one control-plane member, and the link between the hosts.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use novacron_emulator::{Emulator, End, Setup};
+use novacron_emulator::{Emulator, LinkEnd, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
 use novacron_tests::lab::agent::{self, BOOT_DISK, Host};
 use novacron_tests::lab::binaries::Binaries;
@@ -24,34 +24,34 @@ use novacron_tests::lab::{process, teardown};
 use novacron_tests::wait;
 use serde_json::{Value, json};
 
-use super::load::Load;
-use super::peer::{self, Peer};
+use super::load::GuestWorkload;
+use super::peer::{self, LibvirtTransport};
 use crate::plain;
 
-/// What is between the hosts.
+/// Network link between the two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Wire {
-    /// A cable in the kernel, as fast as the machine.
+pub(super) enum LinkProfile {
+    /// Unshaped virtual Ethernet, limited only by the CPU
     Clean,
-    /// Between two sites.
+    /// Emulated WAN: 100 Mbit/s, 50 ms RTT, 1 % loss
     Slow,
 }
 
-/// What a migration came to.
+/// Measurements of one migration.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct MigrationResult {
     pub(super) took: Duration,
-    /// As the hypervisor and whoever lets the guest run on there say; `None` when nobody does.
+    /// Downtime from the source agent's log, or `None` if it was not reported.
     pub(super) downtime: Option<Duration>,
-    /// On the wire both ways, headers and repetitions included.
+    /// Bytes on the wire in both directions, including headers and retransmissions.
     pub(super) bytes: u64,
-    /// Of a guest that comes back: noise that it wrote to its disk while it was away, which no coding spares.
+    /// For a return migration, the incompressible disk data written since the outbound migration.
     pub(super) new_bytes: Option<u64>,
-    /// Not given up before its end.
-    pub(super) is_whole: bool,
+    /// Whether the migration completed before its timeout.
+    pub(super) is_complete: bool,
 }
 
-impl fmt::Display for Sent {
+impl fmt::Display for MigrationResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.2} s, {:.1} MB", self.took.as_secs_f64(), self.bytes as f64 / 1e6)?;
         if let Some(new_bytes) = self.new_bytes {
@@ -64,28 +64,28 @@ impl fmt::Display for Sent {
     }
 }
 
-/// See the module.
+/// A running testbed with one NovaCron VM and one unmanaged libvirt domain.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct Testbed {
     guest: Guest,
-    load: Load,
+    load: GuestWorkload,
     dir: PathBuf,
     hosts: Vec<Host>,
     member: Member,
     fleet: Fleet,
-    /// The domain of libvirt's guest as it is on the second host.
+    /// Domain XML of the baseline guest, with paths for the second host.
     domain: String,
-    /// Rounds of work that our guest had done when it arrived last.
+    /// Workload rounds that the NovaCron guest had completed after its last migration.
     worked: u64,
-    /// Which host has libvirt's guest.
+    /// Index of the host that runs the baseline guest.
     plain_at: usize,
-    /// Of both hosts.
+    /// IP addresses of the two hosts.
     addresses: [Ipv4Addr; 2],
-    link: Link,
+    link: HostLink,
 }
 
 #[derive(Debug)]
-enum Link {
+enum HostLink {
     Cable { _network: Network },
     Emulated { _emulator: Emulator },
 }
@@ -94,21 +94,23 @@ const LAB: &str = "benchmig";
 const RATE_MBPS: f64 = 100.0;
 const RTT_MS: u64 = 50;
 const LOSS_PERCENT: f64 = 1.0;
-/// A network of two emulated ends begins with the same packets lost for everybody.
+/// Fixed seed for a reproducible loss pattern.
 const SEED: u64 = 1;
 const VM: &str = "bench";
 const SEED_IMAGE: &str = "seed.iso";
-/// How a guest of libvirt's comes back to begin again.
-const QUICKEST: Peer = Peer::Bbr;
+/// Transport used to return the baseline guest to the first host between measurements.
+const QUICKEST: LibvirtTransport = LibvirtTransport::Bbr;
 const REST: Duration = Duration::from_secs(1);
-/// Before a migration whose time is compared. A machine that is virtual itself gives memory back to its host 2 s after it was
-/// freed, and to touch that again takes twenty times as long: without this, whoever is done first is spared what others pay.
-const COOLING: Duration = Duration::from_secs(2);
+/// Delay before a timed migration. A virtual benchmark machine returns freed memory to its
+/// hypervisor after 2 s, and reusing it is then twenty times slower. Waiting makes all systems pay
+/// that cost.
+const FREE_PAGE_DELAY: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(300);
-/// A migration that is given up first sends what it has in its buffers, by CUBIC for minutes: not longer.
+/// Seconds before an interrupted `virsh` is killed. Draining its buffers can take minutes with
+/// CUBIC.
 const GRACE_S: &str = "5";
 
-impl Wire {
+impl LinkProfile {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Clean => "clean link",
@@ -120,20 +122,20 @@ impl Wire {
         (self == Self::Slow).then_some(RATE_MBPS)
     }
 
-    /// Encryption shows only where processors are the limit.
-    pub(super) fn peers(self) -> &'static [Peer] {
+    /// Lists the baselines for this link. TLS matters only when the link is CPU-bound.
+    pub(super) fn peers(self) -> &'static [LibvirtTransport] {
         match self {
-            Self::Clean => &[Peer::Cubic, Peer::Bbr, Peer::Tls],
-            Self::Slow => &[Peer::Cubic, Peer::Bbr],
+            Self::Clean => &[LibvirtTransport::Cubic, LibvirtTransport::Bbr, LibvirtTransport::Tls],
+            Self::Slow => &[LibvirtTransport::Cubic, LibvirtTransport::Bbr],
         }
     }
 
-    /// The most that NovaCron may take of the time that `peer` takes.
-    pub(super) fn ratio_max(self, peer: Peer) -> f64 {
+    /// Target upper bound on NovaCron's migration time relative to `peer`.
+    pub(super) fn ratio_max(self, peer: LibvirtTransport) -> f64 {
         match (self, peer) {
             (Self::Clean, _) => 1.2,
-            (Self::Slow, Peer::Cubic | Peer::Tls) => 0.2,
-            (Self::Slow, Peer::Bbr) => 1.0,
+            (Self::Slow, LibvirtTransport::Cubic | LibvirtTransport::Tls) => 0.2,
+            (Self::Slow, LibvirtTransport::Bbr) => 1.0,
         }
     }
 
@@ -152,20 +154,20 @@ impl Wire {
     fn addresses(self) -> [Ipv4Addr; 2] {
         let first = match self {
             Self::Clean => network::host_address(1),
-            // Where the member is, too.
+            // The first host shares the member's namespace and address.
             Self::Slow => network::member_address(1),
         };
         [first, network::host_address(2)]
     }
 
-    /// The namespaces of the member and of both hosts.
-    fn lay(self) -> Result<(Link, [NetNamespace; 3])> {
+    /// Creates the link and returns the namespaces of the member and both hosts.
+    fn create_network(self) -> Result<(HostLink, [NetNamespace; 3])> {
         if self == Self::Clean {
             let network = Network::create(LAB, 1)?;
             let hosts = [network.attach_host(LAB, 1)?, network.attach_host(LAB, 2)?];
             let [first, second] = hosts;
             let member = network.net.clone();
-            return Ok((Link::Cable { _network: network }, [member, first, second]));
+            return Ok((HostLink::Cable { _network: network }, [member, first, second]));
         }
         let loss = Loss::percent(LOSS_PERCENT);
         let rtt = Duration::from_millis(RTT_MS);
@@ -174,19 +176,19 @@ impl Wire {
         emulator.a().add_address(network::member_address(1))?;
         emulator.b().add_address(network::host_address(2))?;
         let (near, far) = (namespace(emulator.a())?, namespace(emulator.b())?);
-        Ok((Link::Emulated { _emulator: emulator }, [near.clone(), near, far]))
+        Ok((HostLink::Emulated { _emulator: emulator }, [near.clone(), near, far]))
     }
 }
 
-impl Site {
+impl Testbed {
     /// Builds everything and starts the guests.
-    pub(super) fn create(wire: Wire, load: Load, binaries: &Binaries) -> Result<Self> {
+    pub(super) fn create(wire: LinkProfile, load: GuestWorkload, binaries: &Binaries) -> Result<Self> {
         teardown::down(LAB)?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
         let acceleration = Acceleration::probe(&guest, &binaries.guest_cache())?;
         let dir = teardown::state_dir(LAB);
         fs::create_dir_all(&dir)?;
-        let (link, [net, first, second]) = wire.lay()?;
+        let (link, [net, first, second]) = wire.create_network()?;
         let mut member = Member::prepare(1, &dir, &net, binaries)?;
         member.init()?;
         member.daemon.start()?;
@@ -227,111 +229,111 @@ impl Site {
         Ok(site)
     }
 
-    /// `novacron vm migrate` to the second host, which has nothing of the guest.
-    pub(super) fn send(&mut self) -> Result<Sent> {
-        let _ = fs::remove_file(self.kept_by(1)?);
+    /// Migrates the NovaCron VM to the second host, with an empty migration cache.
+    pub(super) fn send(&mut self) -> Result<MigrationResult> {
+        let _ = fs::remove_file(self.cache_path(1)?);
         self.fleet.cli.run(&["vm", "resume", VM])?;
-        level(&vm_dir(&self.fleet, &self.hosts[0])?)?;
+        warm_page_cache(&vm_dir(&self.fleet, &self.hosts[0])?)?;
         self.migrate(0)
     }
 
-    /// The same back to the first host, which it has left.
-    pub(super) fn send_back(&mut self) -> Result<Sent> {
+    /// Migrates the VM back to the first host, which has it in its migration cache.
+    pub(super) fn send_back(&mut self) -> Result<MigrationResult> {
         let left_at = self.worked;
         let sent = self.migrate(1)?;
-        ensure!(!self.fleet.console(VM)?.contains(guest::DAMAGED), "the guest has arrived damaged");
+        ensure!(!self.fleet.console(VM)?.contains(guest::DAMAGED), "guest detected data corruption after migration");
         self.fleet.cli.run(&["vm", "pause", VM])?;
-        Ok(Sent { new_bytes: Some(self.load.written_bytes(self.worked - left_at)), ..sent })
+        Ok(MigrationResult { new_bytes: Some(self.load.written_bytes(self.worked - left_at)), ..sent })
     }
 
-    /// `novacron vm migrate`, from its start to its end, and then waits until the host that it leaves is done with it.
-    fn migrate(&mut self, from: usize) -> Result<Sent> {
+    /// Times `novacron vm migrate`, then waits for cleanup on the source.
+    fn migrate(&mut self, from: usize) -> Result<MigrationResult> {
         let host = &self.hosts[from];
-        let before = self.rest()?;
+        let before = self.settle()?;
         let began = Instant::now();
         self.fleet.cli.run(&["vm", "migrate", VM])?;
         let took = began.elapsed();
         let bytes = self.sent_bytes()? - before;
         self.worked = wait::until("the guest's console to follow it", LIMIT, || {
             let worked = guest::worked(&self.fleet.console(VM)?);
-            Ok((worked > self.worked || self.load == Load::Resting).then_some(worked))
+            Ok((worked > self.worked || self.load == GuestWorkload::Resting).then_some(worked))
         })?;
-        let kept = self.kept_by(from)?;
-        wait::for_true("the old host to be done with the guest", LIMIT, || {
-            Ok(kept.exists() && self.fleet.vm(VM)?.migration.is_none())
+        let cache = self.cache_path(from)?;
+        wait::for_true("migration cleanup on the source", LIMIT, || {
+            Ok(cache.exists() && self.fleet.vm(VM)?.migration.is_none())
         })?;
         let log = fs::read_to_string(self.dir.join(host.name()).join("agent.log"))?;
         let newest = log.split_whitespace().rev().find_map(|it| it.strip_prefix("downtime_ms="));
         let downtime = newest.and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
-        Ok(Sent { took, downtime, bytes, new_bytes: None, is_whole: true })
+        Ok(MigrationResult { took, downtime, bytes, new_bytes: None, is_complete: true })
     }
 
-    /// What a host keeps of our guest once that has left.
-    fn kept_by(&self, host: usize) -> Result<PathBuf> {
+    /// Path of the VM's migration cache entry on `host`.
+    fn cache_path(&self, host: usize) -> Result<PathBuf> {
         let vm = self.fleet.vm(VM)?.id.to_string();
-        Ok(self.hosts[host].data().join("keepsakes").join(vm))
+        Ok(self.hosts[host].data().join("migration-cache").join(vm))
     }
 
-    /// `virsh migrate` to the second host over TCP, given up after `limit`.
-    pub(super) fn send_by_libvirt(&mut self, peer: Peer, limit: Duration) -> Result<Sent> {
+    /// Migrates the baseline guest to the second host with `virsh`, aborting after `limit`.
+    pub(super) fn send_by_libvirt(&mut self, peer: LibvirtTransport, limit: Duration) -> Result<MigrationResult> {
         virsh(&self.hosts[self.plain_at].space, &["resume", plain::NAME])?;
         if self.plain_at == 1 {
             self.move_plain(QUICKEST, LIMIT)?;
         }
-        level(&self.plain_dir(&self.hosts[0]))?;
+        warm_page_cache(&self.plain_dir(&self.hosts[0]))?;
         let sent = self.move_plain(peer, limit)?;
         virsh(&self.hosts[self.plain_at].space, &["suspend", plain::NAME])?;
         Ok(sent)
     }
 
-    /// The same to whichever host it is not on.
-    fn move_plain(&mut self, peer: Peer, limit: Duration) -> Result<Sent> {
+    /// Migrates the baseline guest to the other host.
+    fn move_plain(&mut self, peer: LibvirtTransport, limit: Duration) -> Result<MigrationResult> {
         let congestion = peer.congestion();
         for host in &self.hosts {
             let set = format!("echo {congestion} > /proc/sys/net/ipv4/tcp_congestion_control");
             host.space.shell(&set)?;
         }
-        let there_at = 1 - self.plain_at;
-        let (here, there) = (&self.hosts[self.plain_at], &self.hosts[there_at]);
-        let domain = text(&self.make_plain(there)?);
-        let address = self.addresses[there_at];
+        let destination_at = 1 - self.plain_at;
+        let (source, destination) = (&self.hosts[self.plain_at], &self.hosts[destination_at]);
+        let domain = text(&self.make_plain(destination)?);
+        let address = self.addresses[destination_at];
         let desturi = format!("qemu+tcp://{address}/system");
         let (memory, disks) = (format!("tcp://{address}:49200"), format!("tcp://{address}:49300"));
-        let before = self.rest()?;
+        let before = self.settle()?;
         let began = Instant::now();
         let limit_s = limit.as_secs().to_string();
-        let mut command = here.space.command("timeout", &["-s", "INT", "-k", GRACE_S, &limit_s])?;
+        let mut command = source.space.command("timeout", &["-s", "INT", "-k", GRACE_S, &limit_s])?;
         command.args(["virsh", "-q", "-c", "qemu:///system", "migrate", plain::NAME]);
         command.args(["--live", "--p2p", "--copy-storage-inc", "--desturi", &desturi]);
         command.args(["--migrateuri", &memory, "--disks-uri", &disks, "--xml", &domain]);
-        if peer == Peer::Tls {
+        if peer == LibvirtTransport::Tls {
             command.arg("--tls");
         }
-        if self.load == Load::Working && matches!(self.link, Link::Emulated { .. }) {
-            // Without these, one that writes faster than the link carries never arrives.
+        if self.load == GuestWorkload::Working && matches!(self.link, HostLink::Emulated { .. }) {
+            // Without these flags, a guest that writes faster than the link never converges.
             command.args(["--auto-converge", "--copy-storage-synchronous-writes"]);
         }
         let output = command.output().context("start virsh")?;
         let (took, bytes) = (began.elapsed(), self.sent_bytes()? - before);
-        let is_whole = output.status.success();
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(is_whole || took >= limit, "virsh migrate: {}", said.trim());
-        let left = if is_whole { here } else { there };
-        if !is_whole {
-            let _ = virsh(&here.space, &["domjobabort", plain::NAME]);
-            let _ = virsh(&there.space, &["destroy", plain::NAME]);
+        let is_complete = output.status.success();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(is_complete || took >= limit, "virsh migrate: {}", stderr.trim());
+        let left = if is_complete { source } else { destination };
+        if !is_complete {
+            let _ = virsh(&source.space, &["domjobabort", plain::NAME]);
+            let _ = virsh(&destination.space, &["destroy", plain::NAME]);
             wait::for_true("libvirt to have given up", LIMIT, || {
-                Ok(virsh(&here.space, &["domjobinfo", plain::NAME])?.contains("None"))
+                Ok(virsh(&source.space, &["domjobinfo", plain::NAME])?.contains("None"))
             })?;
         }
         fs::remove_dir_all(self.plain_dir(left))?;
-        if is_whole {
-            self.plain_at = there_at;
+        if is_complete {
+            self.plain_at = destination_at;
         }
-        Ok(Sent { took, downtime: None, bytes, new_bytes: None, is_whole })
+        Ok(MigrationResult { took, downtime: None, bytes, new_bytes: None, is_complete })
     }
 
-    /// Files of libvirt's guest on `host`, its disk still blank. Gives that of its domain.
+    /// Creates the baseline guest's blank disk and domain XML on `host`, and returns the XML path.
     fn make_plain(&self, host: &Host) -> Result<PathBuf> {
         let dir = self.plain_dir(host);
         fs::create_dir_all(&dir)?;
@@ -345,13 +347,13 @@ impl Site {
         Ok(domain)
     }
 
-    /// Starts both guests on the first host, and waits until their memory and disks are full. From then on each runs
-    /// only when it has its turn.
+    /// Starts both guests on the first host, waits until they have filled memory and disk, and
+    /// pauses them until they are measured.
     fn start_guests(&self) -> Result<()> {
         self.fleet.cli.run(&["host", "cordon", "h2"])?;
         create(&self.fleet, self.load, &[])?;
         self.fleet.cli.run(&["host", "uncordon", "h2"])?;
-        // Ours has brought the image along.
+        // Creating the NovaCron VM has already fetched the image to this host.
         let first = &self.hosts[0];
         virsh(&first.space, &["create", &text(&self.make_plain(first)?)])?;
         let console = self.plain_dir(first).join("console.log");
@@ -369,9 +371,9 @@ impl Site {
         teardown::down(LAB)
     }
 
-    /// What one migration leaves to be done is not the next one's. Without a sync it would be: where the file system
-    /// discards blocks, the first to write pays 0.1 s for a guest's files that were removed.
-    fn rest(&self) -> Result<u64> {
+    /// Flushes I/O left by the previous migration and returns the bytes sent so far. Otherwise,
+    /// discarding deleted files could add 0.1 s to the next migration.
+    fn settle(&self) -> Result<u64> {
         rustix::fs::sync();
         thread::sleep(REST);
         self.sent_bytes()
@@ -384,7 +386,7 @@ impl Site {
             let devices = self.on(host, "cat", &["/proc/net/dev"])?;
             let sent = devices.lines().filter_map(|line| {
                 let (name, counters) = line.split_once(':')?;
-                // The ninth counter is what was sent.
+                // The ninth column is transmitted bytes.
                 let sent = counters.split_whitespace().nth(8)?.parse::<u64>().ok()?;
                 (name.trim() != "lo").then_some(sent)
             });
@@ -397,7 +399,7 @@ impl Site {
         self.dir.join(host.name()).join(plain::NAME)
     }
 
-    /// Libvirt's guest on `host`.
+    /// Returns the baseline guest's domain XML with paths for `host`.
     fn domain(&self, host: &Host) -> String {
         let dir_of = |host: &Host| text(&self.dir.join(host.name()));
         self.domain.replace(&dir_of(&self.hosts[1]), &dir_of(host))
@@ -408,9 +410,9 @@ impl Site {
     }
 }
 
-/// Has the image on both hosts, as the files of libvirt's guest are. Gives the domain of that guest, by a VM of
-/// ours on the second host: both send the same.
-fn import(fleet: &Fleet, second: &Host, guest: &Guest, load: Load, dir: &Path) -> Result<String> {
+/// Imports the image and prefetches it to the second host. Returns baseline domain XML derived from
+/// a NovaCron VM, so that both guests are identical.
+fn import(fleet: &Fleet, second: &Host, guest: &Guest, load: GuestWorkload, dir: &Path) -> Result<String> {
     let files = [&guest.kernel, &guest.initrd, &guest.blank].map(|it| text(it));
     let cmdline = load.cmdline();
     let args = ["image", "import", VM, "--kernel", &files[0], "--initrd", &files[1]];
@@ -426,28 +428,28 @@ fn import(fleet: &Fleet, second: &Host, guest: &Guest, load: Load, dir: &Path) -
     Ok(domain.replace(&text(&vm_dir), &text(&plain_dir)))
 }
 
-fn create(fleet: &Fleet, load: Load, more: &[&str]) -> Result<()> {
+fn create(fleet: &Fleet, load: GuestWorkload, more: &[&str]) -> Result<()> {
     let disk = format!("{}MiB", load.disk_mib());
     let create = ["vm", "create", VM, "--image", VM, "--memory", "256MiB", "--disk", &disk];
     fleet.cli.run(&[&create, more].concat()).map(drop)
 }
 
-/// Where `host` has the files of our guest.
+/// Directory of the NovaCron VM on `host`.
 fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
     Ok(host.vm_dir(&fleet.vm(VM)?.id.to_string()))
 }
 
-/// Reads the disk in `dir` into the page cache and waits for [`COOLING`], so that both guests set out alike.
-/// A kernel may drop pages that lie idle: ours has been paused for a while, whereas libvirt's has only just come back.
-fn level(dir: &Path) -> Result<()> {
+/// Reads the disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This equalizes
+/// the guests, since the kernel may have evicted the pages of the one paused longer.
+fn warm_page_cache(dir: &Path) -> Result<()> {
     let disk = dir.join(BOOT_DISK);
     let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));
     read.with_context(|| format!("read {}", disk.display()))?;
-    thread::sleep(COOLING);
+    thread::sleep(FREE_PAGE_DELAY);
     Ok(())
 }
 
-fn namespace(end: &End) -> Result<NetNamespace> {
+fn namespace(end: &LinkEnd) -> Result<NetNamespace> {
     let found = NetNamespace::existing(|name| name == end.name())?;
     found.into_iter().next().context("find the link's namespace")
 }

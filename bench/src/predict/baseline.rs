@@ -16,7 +16,7 @@ pub(super) enum Family {
 /// A predictor with its parameters.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Baseline {
-    /// The last sample goes on.
+    /// Predicts the most recent sample.
     Last,
     /// Exponentially weighted moving average.
     Ewma { gain: f64 },
@@ -53,7 +53,8 @@ impl Family {
         best.map_or(Baseline::Last, |(_, baseline)| baseline)
     }
 
-    /// A trend or season of 0 is in it: Holt-Winters is never tuned to be worse than EWMA.
+    /// Parameter grid to search. It includes zero trend and season, so Holt-Winters is never worse
+    /// than EWMA.
     fn grid(self) -> Vec<Baseline> {
         let gains = || (1..=20).map(|step| f64::from(step) / 20.0);
         match self {
@@ -72,7 +73,7 @@ impl Family {
 }
 
 impl Baseline {
-    /// After each sample of `run`, what it says for `ahead` samples later.
+    /// Returns, for each sample of `run`, the forecast for `ahead` samples later.
     pub(super) fn forecasts(&self, run: &[f64], ahead: usize) -> Vec<f64> {
         match *self {
             Self::Last => run.to_vec(),
@@ -99,7 +100,7 @@ fn harmonic(run: &[f64], window: usize) -> Vec<f64> {
     (0..run.len())
         .map(|at| {
             let seen = &run[(at + 1).saturating_sub(window)..=at];
-            // One second of silence makes the harmonic mean 0.
+            // A single zero sample makes the harmonic mean 0.
             seen.len() as f64 / seen.iter().map(|rate| 1.0 / rate).sum::<f64>()
         })
         .collect()
@@ -149,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_predictor_says_what_its_name_promises() {
+    fn predictors_match_their_formulas() {
         let run = [10.0, 20.0, 40.0];
         assert_eq!(Baseline::Last.forecasts(&run, 1), run);
         assert_eq!(Baseline::Ewma { gain: 0.5 }.forecasts(&run, 1), [10.0, 15.0, 27.5]);
@@ -162,17 +163,17 @@ mod tests {
     fn holt_winters_follows_a_ramp_and_a_season() {
         let ramp: Vec<f64> = (0..100).map(|at| f64::from(at) * 2.0).collect();
         let holt = Baseline::HoltWinters { level: 0.5, trend: 0.4, season: 0.0 };
-        let said = holt.forecasts(&ramp, 5);
-        assert!((said[90] - ramp[95]).abs() < 0.1, "{}", said[90]);
+        let predicted = holt.forecasts(&ramp, 5);
+        assert!((predicted[90] - ramp[95]).abs() < 0.1, "{}", predicted[90]);
         let waves: Vec<f64> = (0..600).map(|at| if at % 15 == 0 { 10.0 } else { 100.0 }).collect();
         let winters = Baseline::HoltWinters { level: 0.05, trend: 0.0, season: 0.4 };
-        let said = winters.forecasts(&waves, 1);
-        assert!((said[14 + 15 * 38] - 10.0).abs() < 10.0, "{}", said[14 + 15 * 38]);
+        let predicted = winters.forecasts(&waves, 1);
+        assert!((predicted[14 + 15 * 38] - 10.0).abs() < 10.0, "{}", predicted[14 + 15 * 38]);
     }
 
     #[test]
     fn tuning_finds_the_gain_that_fits() {
-        // Around a level that never moves, a long memory is best.
+        // For noise around a constant level, a small gain is best.
         let noisy: Vec<f64> = (0..400_u32)
             .map(|at| 100.0 + f64::from(at.wrapping_mul(2_654_435_761) >> 27))
             .collect();

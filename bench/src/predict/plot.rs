@@ -62,12 +62,12 @@ impl Plot {
     /// A stretch of the first run that is long enough.
     pub(super) fn add_stretch(&mut self, trace: &Trace) {
         let long = |run: &&Vec<f64>| run.len() >= FROM + SECONDS;
-        let Some(run) = trace.reported().iter().find(long) else { return };
+        let Some(run) = trace.test_runs().iter().find(long) else { return };
         if self.stretches.len() == STRETCHES_MAX {
             return;
         }
-        let said = predictions(run, AHEAD);
-        let points = (FROM..FROM + SECONDS).map(|at| (run[at], said[at - AHEAD])).collect();
+        let output = predictions(run, AHEAD);
+        let points = (FROM..FROM + SECONDS).map(|at| (run[at], output[at - AHEAD])).collect();
         self.stretches.push(Stretch { name: trace.name.clone(), points });
     }
 
@@ -147,12 +147,12 @@ impl Stretch {
             let points = self.points.iter().enumerate();
             points.map(|(at, point)| format!("{:.1},{:.1}", x(at), y(value(point)))).collect()
         };
-        let mut band = line(&|(_, said)| mbps(said.high));
-        band.extend(line(&|(_, said)| mbps(said.low)).into_iter().rev());
+        let mut band = line(&|(_, output)| mbps(output.high));
+        band.extend(line(&|(_, output)| mbps(output.low)).into_iter().rev());
         let _ = writeln!(svg, r##"<polygon points="{}" fill="#fdd0c8"/>"##, band.join(" "));
         for (value, stroke) in [
             (line(&|(rate, _)| *rate), "#222"),
-            (line(&|(_, said)| mbps(said.bandwidth)), "#d62728"),
+            (line(&|(_, output)| mbps(output.bandwidth)), "#d62728"),
         ] {
             let points = value.join(" ");
             let _ = writeln!(svg, r#"<polyline points="{points}" fill="none" stroke="{stroke}"/>"#);
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figure_shows_each_stretch_and_each_error_and_is_closed() {
+    fn the_measurement_shows_each_stretch_and_each_error_and_is_closed() {
         let trace = Trace::parse("a<b", include_str!("../../traces/made-up.csv")).unwrap();
         let mut plot = Plot::default();
         plot.add_stretch(&trace);

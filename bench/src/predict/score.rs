@@ -1,9 +1,9 @@
-//! Errors of predictions, by run and over all.
+//! Prediction error statistics, per run and overall.
 
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Bitrate;
-use novacron_transport_core::pba::{Limit, Pba, Prediction};
+use novacron_transport_core::pba::{LimitedBy, Pba, Prediction};
 
 /// How one predictor did on the runs of a trace.
 #[derive(Debug)]
@@ -21,15 +21,15 @@ struct Band {
 }
 
 impl Score {
-    /// `forecast` gives, after each sample of a run, what it expects `ahead` samples later.
+    /// Scores `forecast`, which returns for each sample its prediction for `ahead` samples later.
     pub(super) fn of(
         runs: &[Vec<f64>],
         ahead: usize,
         forecast: impl Fn(&[f64]) -> Vec<f64>,
     ) -> Self {
         let errors = |run: &Vec<f64>| {
-            let said = forecast(run);
-            run.iter().skip(ahead).zip(said).map(|(rate, said)| (rate - said).abs()).collect()
+            let predicted = forecast(run);
+            run.iter().skip(ahead).zip(predicted).map(|(rate, predicted)| (rate - predicted).abs()).collect()
         };
         Self {
             runs: runs.iter().map(errors).collect(),
@@ -38,16 +38,16 @@ impl Score {
         }
     }
 
-    /// A path of its own for each run: nothing is carried over.
+    /// Scores PBA, using a fresh predictor for each run.
     pub(super) fn of_novacron(runs: &[Vec<f64>], ahead: usize) -> Self {
         let started_at = Instant::now();
-        let said: Vec<Vec<Prediction>> = runs.iter().map(|run| predictions(run, ahead)).collect();
+        let predicted: Vec<Vec<Prediction>> = runs.iter().map(|run| predictions(run, ahead)).collect();
         let spent = started_at.elapsed();
         let mut band = Band::default();
         let mut errors = Vec::new();
-        for (run, said) in runs.iter().zip(said) {
-            let outcomes = run.iter().skip(ahead).zip(said);
-            errors.push(outcomes.map(|(rate, said)| band.error(*rate, &said)).collect());
+        for (run, predicted) in runs.iter().zip(predicted) {
+            let outcomes = run.iter().skip(ahead).zip(predicted);
+            errors.push(outcomes.map(|(rate, predicted)| band.error(*rate, &predicted)).collect());
         }
         Self { runs: errors, band, spent }
     }
@@ -64,7 +64,7 @@ impl Score {
         self.runs.iter().flatten().sum::<f64>() / self.count() as f64
     }
 
-    /// Runs in which the median error is below the other's; equal ones count half.
+    /// Percentage of runs with a lower median error than `other`. Ties count as half.
     pub(super) fn wins_percent(&self, other: &Self) -> f64 {
         let won = |(ours, theirs): (&Vec<f64>, &Vec<f64>)| match median(ours.clone())
             .total_cmp(&median(theirs.clone()))
@@ -92,10 +92,10 @@ impl Score {
 }
 
 impl Band {
-    fn error(&mut self, rate: f64, said: &Prediction) -> f64 {
+    fn error(&mut self, rate: f64, predicted: &Prediction) -> f64 {
         let [low, mbps, high] =
-            [said.low, said.bandwidth, said.high].map(|rate| rate.0 as f64 / 1e6);
-        // Rates are whole bits a second on our side.
+            [predicted.low, predicted.bandwidth, predicted.high].map(|rate| rate.0 as f64 / 1e6);
+        // PBA rounds rates to whole bits per second.
         let tolerance = 1e-6;
         self.inside += usize::from((low - tolerance..=high + tolerance).contains(&rate));
         self.width_sum += high - low;
@@ -103,7 +103,7 @@ impl Band {
     }
 }
 
-/// What a path says after each sample of `run`, one sample a second.
+/// Returns PBA's prediction after each one-second sample of `run`.
 pub(super) fn predictions(run: &[f64], ahead: usize) -> Vec<Prediction> {
     let mut path = Pba::new();
     let ahead = Duration::from_secs(ahead as u64);
@@ -111,22 +111,22 @@ pub(super) fn predictions(run: &[f64], ahead: usize) -> Vec<Prediction> {
         .map(Duration::from_secs)
         .zip(run)
         .map(|(now, mbps)| {
-            path.handle_sample(now, Bitrate((mbps * 1e6).round() as u64), Limit::Network);
+            path.handle_sample(now, Bitrate((mbps * 1e6).round() as u64), LimitedBy::Network);
             path.predict(now, ahead)
         })
         .collect()
 }
 
-/// The path after all of `run`.
-pub(super) fn after(run: &[f64]) -> Pba {
+/// Returns a predictor that has seen all of `run`.
+pub(super) fn trained_on(run: &[f64]) -> Pba {
     let mut path = Pba::new();
     for (now, mbps) in (0..).map(Duration::from_secs).zip(run) {
-        path.handle_sample(now, Bitrate((mbps * 1e6).round() as u64), Limit::Network);
+        path.handle_sample(now, Bitrate((mbps * 1e6).round() as u64), LimitedBy::Network);
     }
     path
 }
 
-/// The middle value; the mean of both of an even number, and NaN of none.
+/// Returns the median, or NaN if `values` is empty.
 fn median(mut values: Vec<f64>) -> f64 {
     let middle = values.len() / 2;
     if values.is_empty() {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_taken_between_a_forecast_and_what_came_that_much_later() {
+    fn error_compares_forecast_with_later_sample() {
         let run = vec![1.0, 2.0, 4.0, 8.0];
         let score = Score::of(&[run], 2, <[f64]>::to_vec);
         assert_eq!(score.runs, [vec![3.0, 6.0]]);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn who_errs_less_in_a_run_has_won_it() {
+    fn lower_error_wins_a_run() {
         let runs = [vec![10.0; 9], vec![20.0; 9]];
         let good = Score::of(&runs, 1, <[f64]>::to_vec);
         let bad =

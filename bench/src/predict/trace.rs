@@ -1,4 +1,4 @@
-//! Recorded links: files of runs, halved into those that peers are tuned on and those that count.
+//! Loads bandwidth traces and splits their runs into training and test sets.
 
 use std::fs;
 use std::path::Path;
@@ -6,27 +6,26 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use novacron_link::trace;
 
-/// Where there are traces, for whoever has none.
-pub(super) const WHERE_FROM: &str = "traces that tell something are public: the UDP downlink \
-    measurements (3-Thrpt-Comp/UDP/Downlink) of \"LEO Satellite vs. Cellular Networks\" (CoNEXT \
-    '23), repository Starlink-Project/Satellite-vs-Cellular. Name their directory with \
-    `make bench-predict TRACES=DIR`";
+/// Hint on where to download real traces.
+pub(super) const DOWNLOAD_HINT: &str = "for meaningful results, download the UDP downlink measurements (3-Thrpt-Comp/UDP/Downlink) \
+ of \"LEO Satellite vs. Cellular Networks\" (CoNEXT '23) from the repository \
+ Starlink-Project/Satellite-vs-Cellular and run `make bench-predict TRACES=DIR`";
 
-/// Shorter runs tell more of a beginning than of a link.
+/// Shorter runs are ignored, because warm-up would dominate them.
 const RUN_SECONDS_MIN: usize = 60;
 
-/// One file: rates in Mbit/s, a second each, in runs without gaps.
+/// One trace file: continuous runs with one sample per second, in Mbit/s.
 #[derive(Debug)]
 pub(super) struct Trace {
     pub(super) name: String,
-    tuned: Vec<Vec<f64>>,
-    reported: Vec<Vec<f64>>,
+    training_runs: Vec<Vec<f64>>,
+    test_runs: Vec<Vec<f64>>,
 }
 
 /// All `.csv` files of a directory, by name.
 pub(super) fn read(dir: &Path) -> Result<Vec<Trace>> {
     let entries =
-        fs::read_dir(dir).with_context(|| format!("list {}; {WHERE_FROM}", dir.display()))?;
+        fs::read_dir(dir).with_context(|| format!("list {}; {DOWNLOAD_HINT}", dir.display()))?;
     let mut paths: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "csv"));
     paths.sort();
@@ -45,32 +44,32 @@ impl Trace {
     /// Odd runs are for tuning, even ones for reporting.
     pub(super) fn parse(name: &str, text: &str) -> Result<Self> {
         let runs: Vec<(u32, Vec<f64>)> = match text.lines().next() {
-            Some(header) if header.starts_with("time,throughput") => timed(text)?,
+            Some(header) if header.starts_with("time,throughput") => parse_timestamped(text)?,
             _ => trace::parse(text)?.into_iter().map(|run| (run.id, run.mbps)).collect(),
         };
-        let (mut tuned, mut reported) = (Vec::new(), Vec::new());
+        let (mut training_runs, mut test_runs) = (Vec::new(), Vec::new());
         for (id, mbps) in runs.into_iter().filter(|(_, mbps)| mbps.len() >= RUN_SECONDS_MIN) {
-            if id % 2 == 1 { tuned.push(mbps) } else { reported.push(mbps) }
+            if id % 2 == 1 { training_runs.push(mbps) } else { test_runs.push(mbps) }
         }
         anyhow::ensure!(
-            !tuned.is_empty() && !reported.is_empty(),
-            "it takes two runs of {RUN_SECONDS_MIN} s, of an odd and of an even number"
+            !training_runs.is_empty() && !test_runs.is_empty(),
+            "trace needs an odd and an even run of at least {RUN_SECONDS_MIN} s"
         );
-        Ok(Self { name: name.to_owned(), tuned, reported })
+        Ok(Self { name: name.to_owned(), training_runs, test_runs })
     }
 
-    pub(super) fn tuned(&self) -> &[Vec<f64>] {
-        &self.tuned
+    pub(super) fn training_runs(&self) -> &[Vec<f64>] {
+        &self.training_runs
     }
 
-    pub(super) fn reported(&self) -> &[Vec<f64>] {
-        &self.reported
+    pub(super) fn test_runs(&self) -> &[Vec<f64>] {
+        &self.test_runs
     }
 }
 
-/// The public dataset's own format: `2023-04-04 10:07:13 CDT,81.4,..`. A run ends where the clock
-/// does not go on by a second; rows without a number are gaps. Runs are numbered by the long ones.
-fn timed(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
+/// Parses the public dataset's format (`2023-04-04 10:07:13 CDT,81.4,..`). A gap in the timestamps
+/// or a missing rate ends a run. Short runs are discarded before numbering.
+fn parse_timestamped(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
     let mut runs: Vec<Vec<f64>> = Vec::new();
     let mut last = None;
     for (line, row) in text.lines().enumerate().skip(1) {
@@ -88,7 +87,7 @@ fn timed(text: &str) -> Result<Vec<(u32, Vec<f64>)>> {
     Ok((0..).zip(runs).collect())
 }
 
-/// A number that grows by one from second to second within a day.
+/// Maps a timestamp to a second count that is consecutive within a day.
 fn second_of(time: &str) -> Option<u64> {
     let numbers: Option<Vec<u64>> =
         time.get(..19)?.split(['-', ' ', ':']).map(|part| part.parse().ok()).collect();
@@ -109,15 +108,15 @@ mod tests {
             }
         }
         let trace = Trace::parse("drive", &text).unwrap();
-        assert_eq!(trace.reported()[0].len(), 120);
-        assert_eq!(trace.tuned(), [vec![12.0; 60]]);
+        assert_eq!(trace.test_runs()[0].len(), 120);
+        assert_eq!(trace.training_runs(), [vec![12.0; 60]]);
     }
 
     #[test]
     fn the_projects_own_trace_has_both_halves() {
         let text = include_str!("../../traces/made-up.csv");
         let trace = Trace::parse("made-up", text).unwrap();
-        assert_eq!((trace.tuned().len(), trace.reported().len()), (2, 2));
+        assert_eq!((trace.training_runs().len(), trace.test_runs().len()), (2, 2));
     }
 
     #[test]

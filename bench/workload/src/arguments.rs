@@ -5,57 +5,57 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The end that receives bulk and answers commands.
+/// Options of the server, which receives bulk data and responds to commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ServeArguments {
-    /// Where to listen; port 0 picks one
+    /// Listen address; port 0 selects a free port
     #[arg(long)]
     pub listen: SocketAddr,
-    /// Where senders find the certificates that this end makes
+    /// Directory in which to write certificates for the senders
     #[arg(long)]
     pub dir: PathBuf,
     #[command(flatten)]
     pub tuning: Tuning,
 }
 
-/// The end that sends.
+/// Options of the sender.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SendArguments {
-    /// The serving end
+    /// Server address
     #[arg(long)]
     pub to: SocketAddr,
-    /// Where the serving end left certificates
+    /// Directory containing the server's certificates
     #[arg(long)]
     pub dir: PathBuf,
     #[command(flatten)]
     pub tuning: Tuning,
-    /// Number of this sender, to tell it from others at the same serving end
+    /// Flow ID that distinguishes this sender at the server
     #[arg(long, default_value_t = 0)]
     pub flow: u8,
-    /// Bulk streams, and from when to when they send: `4@2-12`
+    /// Bulk stream count and active period in seconds, such as `4@2-12`
     #[arg(long)]
     pub bulk: Option<Bulk>,
-    /// From when to when commands are sent, in seconds: `0-2,6-12`
+    /// Periods in seconds during which commands are sent, such as `0-2,6-12`
     #[arg(long, value_delimiter = ',')]
     pub commands: Vec<Span>,
 }
 
-/// What a system may be told of its task.
+/// Transport tuning options.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Tuning {
-    /// Flow-control windows and send buffers; the system's own defaults when it is not given
+    /// Size of flow control windows and send buffers [default: the transport's own]
     #[arg(long)]
     pub window_bytes: Option<u32>,
 }
 
-/// Bulk streams during a span.
+/// Number of bulk streams and their active period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bulk {
     pub streams: u8,
     pub span: Span,
 }
 
-/// Part of a plan, counted from when the sender is connected.
+/// A period measured from the time the sender connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub from: Duration,
@@ -109,7 +109,7 @@ impl std::fmt::Display for Bulk {
     }
 }
 
-/// A day: no measurement takes longer.
+/// Upper bound on a period's end: one day.
 const SECONDS_MAX: f64 = 86_400.0;
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_read_back_what_they_print() {
+    fn plans_round_trip_through_text() {
         for text in ["4@0-12.5", "1@2-3"] {
             assert_eq!(text.parse::<Bulk>().unwrap().to_string(), text);
         }

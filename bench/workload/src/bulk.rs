@@ -1,9 +1,9 @@
-//! Bulk: bytes without end, of which the first say whose they are.
+//! Bulk streams: a header identifying the sender, followed by random data.
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
-/// What one bulk stream sends: chunks until its time is over.
+/// Iterator that yields a bulk stream's header and then data chunks until a deadline.
 #[derive(Debug, Clone)]
 pub struct Feed {
     header: Option<[u8; HEADER_BYTES]>,
@@ -16,14 +16,13 @@ pub const BULK: u8 = 0xb1;
 /// First byte of a stream of commands.
 pub const COMMANDS: u8 = 0xc0;
 pub const HEADER_BYTES: usize = 2;
-/// As much as is handed to a transport at once: large enough that calls do not count, small enough
-/// to stay in a processor's cache.
+/// Bytes per write: large enough to amortize call overhead, small enough for the CPU cache.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 impl Feed {
-    /// Bytes of sender `flow` until then.
+    /// Creates the data source for sender `flow`, ending at `until`.
     pub fn new(flow: u8, until: Instant) -> Self {
-        // Not zeros: nobody shall compress this.
+        // Use random data so that transports cannot compress it.
         let mut state = 0x9e37_79b9_u32 | u32::from(flow);
         let chunk: Vec<u8> = (0..CHUNK_BYTES).map(|_| next_byte(&mut state)).collect();
         Self { header: Some([BULK, flow]), chunk: chunk.into(), until }

@@ -1,4 +1,4 @@
-//! The clock of every stamp: both ends of a measurement are on one machine and share it.
+//! Timestamp clock shared by sender and server, which run on the same machine.
 
 use rustix::time::{ClockId, clock_gettime};
 

@@ -1,4 +1,4 @@
-//! Commands: messages of 200 bytes that carry their stamp, and are answered with a second one.
+//! Commands: timestamped 200-byte messages, which the server echoes with the receive time.
 
 use std::time::Duration;
 
@@ -8,25 +8,31 @@ use bytes::{Bytes, BytesMut};
 use crate::Event;
 use crate::clock::now_us;
 
-/// Length of a command, and of its answer.
+/// Length of a command and of its response.
 pub const COMMAND_BYTES: usize = 200;
 /// 50 commands a second.
 pub const COMMAND_EVERY: Duration = Duration::from_millis(20);
 
-/// A command that is due now.
+/// Builds a command with the given send time.
 pub fn command(sent_us: u64) -> Bytes {
     stamped(sent_us, 0)
 }
 
-/// What the serving end says to `command`: the same, with the time at which it came.
-pub fn answer(command: &[u8]) -> Result<Bytes> {
+/// Builds the response to `command`, stamped with the current time.
+///
+/// # Errors
+/// If `command` is too short.
+pub fn response(command: &[u8]) -> Result<Bytes> {
     let (sent_us, _) = stamps(command)?;
     Ok(stamped(sent_us, now_us()))
 }
 
-/// What an answer that came now tells.
-pub fn answered(answer: &[u8]) -> Result<Event> {
-    let (sent_us, received_us) = stamps(answer)?;
+/// Computes the latency event for a response that has just arrived.
+///
+/// # Errors
+/// If the response is too short.
+pub fn latency_event(response: &[u8]) -> Result<Event> {
+    let (sent_us, received_us) = stamps(response)?;
     Ok(Event::Command {
         sent_us,
         one_way_us: received_us.saturating_sub(sent_us),
@@ -42,8 +48,8 @@ fn stamped(sent_us: u64, received_us: u64) -> Bytes {
 }
 
 fn stamps(message: &[u8]) -> Result<(u64, u64)> {
-    let (sent, rest) = message.split_first_chunk().context("a command has two stamps")?;
-    let received = rest.first_chunk().context("a command has two stamps")?;
+    let (sent, rest) = message.split_first_chunk().context("message is too short for two timestamps")?;
+    let received = rest.first_chunk().context("message is too short for two timestamps")?;
     Ok((u64::from_be_bytes(*sent), u64::from_be_bytes(*received)))
 }
 
@@ -83,15 +89,15 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_tells_both_ways() {
+    fn response_yields_one_way_and_round_trip_latency() {
         let sent_us = now_us() - 5_000;
-        let event = answered(&answer(&command(sent_us)).unwrap()).unwrap();
+        let event = latency_event(&response(&command(sent_us)).unwrap()).unwrap();
         let Event::Command { one_way_us, round_trip_us, .. } = event else { panic!("{event:?}") };
         assert!(one_way_us >= 5_000 && round_trip_us >= one_way_us, "{one_way_us} {round_trip_us}");
     }
 
     #[test]
     fn a_short_command_is_refused() {
-        assert!(answer(&[0; 15]).is_err());
+        assert!(response(&[0; 15]).is_err());
     }
 }

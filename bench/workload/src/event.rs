@@ -1,31 +1,32 @@
-//! What the ends of a measurement tell: one JSON line each.
+//! Events that senders and servers print as JSON lines.
 
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Something that happened. Times are microseconds of [`crate::clock`].
+/// A workload event. Times are in microseconds on [`crate::clock`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// The serving end is ready.
+    /// The server is accepting connections.
     Listening { address: SocketAddr },
-    /// The sending end is connected; its plan begins now.
+    /// The sender has connected and starts its workload.
     Connected { at_us: u64 },
-    /// Bytes of bulk that the serving end's application took since the event before.
+    /// Bulk bytes that the server read from `flow` since the previous event.
     Bytes { at_us: u64, flow: u8, bytes: u64 },
     /// A command was answered.
     Command { sent_us: u64, one_way_us: u64, round_trip_us: u64 },
     /// A command was not answered in time.
     Unanswered { sent_us: u64 },
-    /// The sending end's plan is over.
+    /// The sender has finished its workload.
     Done { at_us: u64 },
 }
 
 impl Event {
-    /// Prints the line. Whoever reads it may be gone, which ends the measurement anyway.
-    pub fn tell(&self) {
+    /// Prints the event to stdout. Write errors are ignored, since they mean that the harness has
+    /// exited.
+    pub fn emit(&self) {
         if let Ok(mut line) = serde_json::to_string(self) {
             line.push('\n');
             let mut out = io::stdout().lock();

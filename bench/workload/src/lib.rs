@@ -1,13 +1,9 @@
-//! What transports are measured with: the same work for all, told in the same words.
+//! Benchmark workload shared by all transports under test.
 //!
-//! ```text
-//!   plan ──> sender ── bulk: streams as fast as they go ─────> meter ──> bytes per 100 ms
-//!                   ── commands: 200 bytes, 50 a second ─────> answer
-//!                   <───────────────── answers, with stamps ──        ──> one-way, round trip
-//! ```
-//! Both ends run on one machine, so the stamps are of one clock ([`clock`]). Each end tells what
-//! happens as [`Event`]s, one JSON line each on standard output; the harness reads them. A system
-//! under test is a [`Carrier`], or just [`streams::Streams`]. Nothing here knows what it measures.
+//! A sender writes saturating bulk streams and 200-byte commands at 50 per second. The server
+//! reports received bytes every 100 ms and timestamps its responses. Both use the same [`clock`]
+//! and print [`Event`]s as JSON lines for the harness. A transport implements [`Carrier`] or the
+//! simpler [`streams::Streams`].
 
 pub mod arguments;
 pub mod bulk;

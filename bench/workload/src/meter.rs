@@ -1,4 +1,4 @@
-//! Counts what the serving end's application has received, and tells it every 100 ms.
+//! Counts the bulk bytes that the server receives and reports them every 100 ms.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use crate::bulk::HEADER_BYTES;
 use crate::clock::now_us;
 use crate::event::Event;
 
-/// Bytes by sender. Clones count together.
+/// Per-flow byte counters, shared between clones.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     flows: Arc<[Flow; FLOWS_MAX]>,
@@ -21,28 +21,28 @@ struct Flow {
     was_seen: AtomicBool,
 }
 
-/// Counts one bulk stream, whose first bytes say to whom it belongs.
+/// Counts the bytes of one bulk stream for the flow named in its header.
 #[derive(Debug)]
 pub struct Counter {
     meter: Meter,
     header: Vec<u8>,
 }
 
-/// Most senders at one serving end; the number of one above is taken modulo this.
+/// Maximum flows per server. Higher flow IDs wrap around.
 const FLOWS_MAX: usize = 16;
-/// How often is told how much came.
-pub const TELL_EVERY: Duration = Duration::from_millis(100);
+/// Interval between byte count events.
+pub const EMIT_EVERY: Duration = Duration::from_millis(100);
 
 impl Meter {
-    /// A meter that tells by itself for as long as the process lives.
+    /// Creates a meter with a background thread that prints its events.
     pub fn start() -> Self {
         let meter = Self::default();
-        let telling = meter.clone();
-        thread::spawn(move || telling.tell_forever());
+        let reporter = meter.clone();
+        thread::spawn(move || reporter.emit_forever());
         meter
     }
 
-    /// For a stream that begins with a header.
+    /// Creates the counter for a new bulk stream.
     pub fn counter(&self) -> Counter {
         Counter { meter: self.clone(), header: Vec::with_capacity(HEADER_BYTES) }
     }
@@ -53,16 +53,16 @@ impl Meter {
         flow.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn tell_forever(&self) {
+    fn emit_forever(&self) {
         let mut next = Instant::now();
         loop {
-            next += TELL_EVERY;
+            next += EMIT_EVERY;
             thread::sleep(next.saturating_duration_since(Instant::now()));
-            self.events(now_us()).iter().for_each(Event::tell);
+            self.events(now_us()).iter().for_each(Event::emit);
         }
     }
 
-    /// What came since the last time, of every sender seen so far, be it nothing.
+    /// Resets the counters and returns one event per known flow, including idle flows.
     fn events(&self, at_us: u64) -> Vec<Event> {
         let seen =
             self.flows.iter().zip(0..).filter(|(flow, _)| flow.was_seen.load(Ordering::Relaxed));
@@ -90,7 +90,7 @@ mod tests {
     use crate::bulk::BULK;
 
     #[test]
-    fn payload_counts_for_its_sender_and_headers_for_nobody() {
+    fn counts_payload_per_flow_without_headers() {
         let meter = Meter::default();
         let mut counter = meter.counter();
         counter.take(&[BULK]);

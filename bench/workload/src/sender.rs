@@ -1,4 +1,4 @@
-//! The sending end: carries out a plan over whatever carries bytes.
+//! Runs the sender's workload over any transport.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::clock::now_us;
 use crate::command::{self, COMMAND_EVERY};
 use crate::event::Event;
 
-/// A connection under test, as its sending end sees it. Clones are the same connection.
+/// The sender's side of a connection under test. Clones share the connection.
 pub trait Carrier: Clone + Send + Sync + 'static {
     type Outgoing: Outgoing;
     type Incoming: Incoming;
@@ -23,26 +23,29 @@ pub trait Carrier: Clone + Send + Sync + 'static {
     /// Sends all of `feed` on a stream of its own.
     fn bulk(&self, feed: Feed) -> impl Future<Output = Result<()>> + Send;
 
-    /// Where commands go and answers come from, on the same connection.
+    /// Opens the command and response channel on this connection.
     fn messages(&self) -> impl Future<Output = Result<(Self::Outgoing, Self::Incoming)>> + Send;
 }
 
-/// Where messages go.
+/// Sending half of the command channel.
 pub trait Outgoing: Send + 'static {
-    /// Hands over a message; may wait while the connection takes no more.
+    /// Sends a message, waiting if the connection applies backpressure.
     fn send(&mut self, message: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Where messages come from.
+/// Receiving half of the command channel.
 pub trait Incoming: Send + 'static {
-    /// The next message. May be cancelled without a loss.
+    /// Receives the next message. Cancel-safe.
     fn recv(&mut self) -> impl Future<Output = Result<Bytes>> + Send;
 }
 
-/// Carries out the plan, which begins now.
+/// Runs the workload described by `arguments`, starting now.
+///
+/// # Errors
+/// If the connection fails or a response is malformed.
 pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()> {
     let began = Instant::now();
-    Event::Connected { at_us: now_us() }.tell();
+    Event::Connected { at_us: now_us() }.emit();
     let mut tasks = JoinSet::new();
     if let Some(bulk) = arguments.bulk {
         for _ in 0..bulk.streams {
@@ -54,26 +57,27 @@ pub async fn run(carrier: impl Carrier, arguments: &SendArguments) -> Result<()>
         let (outgoing, incoming) = carrier.messages().await?;
         let (due_tx, due_rx) = mpsc::unbounded_channel();
         let (made_tx, made_rx) = mpsc::unbounded_channel();
-        // Who waits for an answer learns of a command before it can have one.
+        // Notify the response task first, so that it knows each command before the response
+        // arrives.
         tasks.spawn(make_commands(began, arguments.commands.clone(), [made_tx, due_tx]));
         tasks.spawn(send_commands(outgoing, due_rx));
-        tasks.spawn(tell_answers(incoming, made_rx));
+        tasks.spawn(emit_responses(incoming, made_rx));
     }
     while let Some(ended) = tasks.join_next().await {
         ended??;
     }
-    Event::Done { at_us: now_us() }.tell();
+    Event::Done { at_us: now_us() }.emit();
     Ok(())
 }
 
-/// What is still under way when the span ends is not waited for.
+/// Sends bulk data during `span`, without waiting for data still in flight at its end.
 async fn send_bulk(carrier: impl Carrier, began: Instant, span: Span, feed: Feed) -> Result<()> {
     sleep_until(began + span.from).await;
     timeout_at(began + span.to, carrier.bulk(feed)).await.unwrap_or(Ok(()))
 }
 
-/// Makes commands when they are due. They are stamped here, so that one which then waits for a
-/// busy connection is seen to wait.
+/// Generates commands on schedule. Timestamping them here includes send backpressure in their
+/// latency.
 async fn make_commands(
     began: Instant,
     spans: Vec<Span>,
@@ -85,7 +89,7 @@ async fn make_commands(
             sleep_until(due).await;
             let sent_us = now_us();
             for stamps_tx in &stamps_txs {
-                // Closed when an end has failed, which that end tells.
+                // A closed channel means that its task failed, and that task reports the error.
                 let _ = stamps_tx.send(sent_us);
             }
             due += COMMAND_EVERY;
@@ -104,34 +108,34 @@ async fn send_commands(
     Ok(())
 }
 
-/// Tells of answers until all that was made is answered, or [`PATIENCE`] after the last was made.
-async fn tell_answers(
+/// Emits an event per response, until none is outstanding or [`TIMEOUT`] after the last command.
+async fn emit_responses(
     mut incoming: impl Incoming,
     mut made_rx: UnboundedReceiver<u64>,
 ) -> Result<()> {
     let mut open = BTreeSet::new();
     let mut last_made = None;
     while last_made.is_none() || !open.is_empty() {
-        let deadline = last_made.unwrap_or_else(Instant::now) + PATIENCE;
+        let deadline = last_made.unwrap_or_else(Instant::now) + TIMEOUT;
         tokio::select! {
             biased;
             made = made_rx.recv(), if last_made.is_none() => match made {
                 Some(sent_us) => _ = open.insert(sent_us),
                 None => last_made = Some(Instant::now()),
             },
-            answer = incoming.recv() => {
-                let event = command::answered(&answer?)?;
+            response = incoming.recv() => {
+                let event = command::latency_event(&response?)?;
                 if let Event::Command { sent_us, .. } = event {
                     open.remove(&sent_us);
                 }
-                event.tell();
+                event.emit();
             }
             () = sleep_until(deadline), if last_made.is_some() => break,
         }
     }
-    open.into_iter().for_each(|sent_us| Event::Unanswered { sent_us }.tell());
+    open.into_iter().for_each(|sent_us| Event::Unanswered { sent_us }.emit());
     Ok(())
 }
 
-/// How long answers are waited for after the last command.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time to wait for responses after the last command.
+const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,10 +1,10 @@
-//! The workload over plain two-way streams of bytes: all that most systems offer.
+//! Adapts the workload to transports that offer bidirectional byte streams.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 
 use crate::bulk::{BULK, COMMANDS, Feed, HEADER_BYTES};
-use crate::command::{Splitter, answer};
+use crate::command::{Splitter, response};
 use crate::meter::Meter;
 use crate::sender::{Carrier, Incoming, Outgoing};
 
@@ -18,13 +18,13 @@ pub trait Streams: Clone + Send + Sync + 'static {
 
 /// The sending half of a stream.
 pub trait Writer: Send + 'static {
-    /// Hands over all of `bytes`; waits while the stream takes no more.
+    /// Writes all of `bytes`, waiting if the stream applies backpressure.
     fn write(&mut self, bytes: Bytes) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// The receiving half of a stream.
 pub trait Reader: Send + 'static {
-    /// The next bytes; `None` at the end. May be cancelled without a loss.
+    /// Reads the next chunk, or `None` at the end of the stream. Cancel-safe.
     fn read(&mut self) -> impl Future<Output = Result<Option<Bytes>>> + Send;
 }
 
@@ -70,13 +70,16 @@ impl<R: Reader> Incoming for MessageReader<R> {
             if let Some(message) = self.splitter.pop() {
                 return Ok(message);
             }
-            let bytes = self.reader.read().await?.context("the answers ended")?;
+            let bytes = self.reader.read().await?.context("response stream ended")?;
             self.splitter.push(&bytes);
         }
     }
 }
 
-/// The serving end of one stream, to its end.
+/// Serves one bulk or command stream until it ends.
+///
+/// # Errors
+/// If the stream fails or has an unknown type.
 pub async fn serve(mut writer: impl Writer, mut reader: impl Reader, meter: Meter) -> Result<()> {
     let mut first = Vec::new();
     while first.len() < HEADER_BYTES {
@@ -97,12 +100,12 @@ pub async fn serve(mut writer: impl Writer, mut reader: impl Reader, meter: Mete
             splitter.push(&first[HEADER_BYTES..]);
             loop {
                 while let Some(command) = splitter.pop() {
-                    writer.write(answer(&command)?).await?;
+                    writer.write(response(&command)?).await?;
                 }
                 let Some(bytes) = reader.read().await? else { return Ok(()) };
                 splitter.push(&bytes);
             }
         }
-        other => anyhow::bail!("a stream begins with {other:#04x}"),
+        other => anyhow::bail!("unknown stream type {other:#04x}"),
     }
 }

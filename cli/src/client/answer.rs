@@ -1,4 +1,4 @@
-//! What a member answered.
+//! Buffered API responses.
 
 use std::time::Duration;
 
@@ -8,66 +8,66 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http;
 
-use super::{ClientError, Fault};
+use super::{ClientError, EndpointError};
 use crate::context::Endpoint;
 use crate::output::age;
 
-/// A JSON answer: as the member sent it, and as this release understands it.
+/// A JSON response, both raw (`value`, which keeps unknown fields) and parsed (`view`).
 #[derive(Debug, Clone)]
-pub(crate) struct Answer<T> {
+pub(crate) struct JsonResponse<T> {
     pub(crate) value: Value,
     pub(crate) view: T,
 }
 
-/// A whole answer in memory.
+/// A fully buffered HTTP response.
 #[derive(Debug)]
-pub(crate) struct Reply {
+pub(crate) struct RawResponse {
     pub(crate) status: u16,
     pub(crate) endpoint: Endpoint,
-    /// The member's wall clock, when it told.
+    /// The member's wall clock, from the `Date` header.
     pub(crate) date: Option<Timestamp>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Reply {
+impl RawResponse {
     pub(super) fn read(
         mut response: http::Response<ureq::Body>,
         endpoint: &Endpoint,
         bytes_max: u64,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, EndpointError> {
         let date = header(&response, "date").and_then(age::parse_http_date);
         let body = response.body_mut().with_config().limit(bytes_max).read_to_vec();
-        let body = body.map_err(|error| Fault::of(endpoint, &error))?;
+        let body = body.map_err(|error| EndpointError::of(endpoint, &error))?;
         Ok(Self { status: response.status().as_u16(), endpoint: endpoint.clone(), date, body })
     }
 
-    pub(crate) fn json<T: DeserializeOwned>(self) -> Result<Answer<T>, ClientError> {
-        let garbled = |error: serde_json::Error| ClientError::Garbled {
+    pub(crate) fn json<T: DeserializeOwned>(self) -> Result<JsonResponse<T>, ClientError> {
+        let malformed = |error: serde_json::Error| ClientError::Malformed {
             endpoint: self.endpoint.clone(),
-            what: error.to_string(),
+            detail: error.to_string(),
         };
-        let value: Value = serde_json::from_slice(&self.body).map_err(garbled)?;
-        let view = T::deserialize(&value).map_err(garbled)?;
-        Ok(Answer { value, view })
+        let value: Value = serde_json::from_slice(&self.body).map_err(malformed)?;
+        let view = T::deserialize(&value).map_err(malformed)?;
+        Ok(JsonResponse { value, view })
     }
 
-    /// The problem in an answer that is no success.
+    /// Converts an error response into a [`ClientError`].
     pub(super) fn into_error(self) -> ClientError {
         match serde_json::from_slice::<Problem>(&self.body) {
-            Ok(problem) => ClientError::Refused(Box::new(problem)),
+            Ok(problem) => ClientError::Rejected(Box::new(problem)),
             Err(_) if self.status == ProblemCode::Unavailable.status() => {
                 let problem = Problem::new(ProblemCode::Unavailable, "the member is not ready");
-                ClientError::Refused(Box::new(problem))
+                ClientError::Rejected(Box::new(problem))
             }
-            Err(_) => ClientError::Garbled {
+            Err(_) => ClientError::Malformed {
                 endpoint: self.endpoint,
-                what: format!("status {} without a problem document", self.status),
+                detail: format!("status {} without a problem document", self.status),
             },
         }
     }
 }
 
-/// The pause a member asks for. Only the form in seconds: ours sends no date here.
+/// Parses `Retry-After` in seconds. Members never send the date form.
 pub(super) fn retry_after(response: &http::Response<ureq::Body>) -> Option<Duration> {
     header(response, "retry-after")?.trim().parse().ok().map(Duration::from_secs)
 }

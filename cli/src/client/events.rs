@@ -1,8 +1,8 @@
-//! Following the events: a stream of server-sent events that outlives connections and members.
+//! Follows the server-sent event stream across reconnects and member failover.
 //!
-//! The stream is resumed after the last log index seen whole: a member sends the `id` only with
-//! the last event of an index. Events of an index that was cut off in its middle come again then,
-//! and those seen before are passed over. So there is no gap and no repeat.
+//! A member sends the SSE `id` only with the last event of a log index, so the stream resumes after
+//! the last complete index. Events of a partly received index are sent again and deduplicated here.
+//! Each event is therefore delivered exactly once.
 
 use std::io::{BufRead, BufReader, Read};
 use std::thread;
@@ -13,8 +13,8 @@ use novacron_protocol::api::event::EventView;
 use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::Value;
 
-use super::{Call, Client, ClientError, Fault};
-use crate::failure::Failure;
+use super::{ApiRequest, Client, ClientError, EndpointError};
+use crate::failure::CliError;
 use crate::output;
 
 /// Longest line of a stream; an event is under 4 KiB.
@@ -22,52 +22,52 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 /// Pause before a stream that ended without an event is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_millis(500);
 
-/// Where a reader of events is.
+/// Position in the event stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Cursor {
+pub(crate) struct EventCursor {
     /// Every event up to this index was seen.
     after: LogIndex,
     /// The last event seen.
     last: (LogIndex, u32),
 }
 
-impl Cursor {
+impl EventCursor {
     pub(crate) fn after(index: LogIndex) -> Self {
         Self { after: index, last: (index, u32::MAX) }
     }
 
-    /// Takes note of an event; whether it is news.
-    fn pass(&mut self, event: &EventView) -> bool {
+    /// Advances past `event`. Returns false if it is a duplicate.
+    fn advance(&mut self, event: &EventView) -> bool {
         let key = (event.index, event.ordinal);
-        let is_news = key > self.last;
+        let is_new = key > self.last;
         self.last = self.last.max(key);
-        is_news
+        is_new
     }
 }
 
-/// Hands each event after `cursor` to `each`, for as long as the cluster can be reached. `filter` is put
-/// behind the query: `&audit=true`, or nothing.
+/// Calls `each` for every event after `cursor`, until the cluster becomes unreachable. `filter` is
+/// appended to the query string, for example `&audit=true`.
 pub(crate) fn follow(
     client: &Client,
     filter: &str,
-    mut cursor: Cursor,
-    mut each: impl FnMut(&Value, &EventView) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut cursor: EventCursor,
+    mut each: impl FnMut(&Value, &EventView) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     loop {
         let before = cursor;
         let path = format!("/events?after={}{filter}", cursor.after);
-        let call = Call::get(&path).accept("text/event-stream");
+        let call = ApiRequest::get(&path).accept("text/event-stream");
         match client.open(&call) {
             Ok(stream) => {
                 let endpoint = stream.endpoint.clone();
                 let end = read_stream(stream.reader, &mut cursor, &mut each)?;
-                let fault = Fault::of_io(&endpoint, &end);
+                let fault = EndpointError::of_io(&endpoint, &end);
                 output::note(&format!(
                     "the stream ended ({fault}); resuming after {}",
                     cursor.after
                 ));
             }
-            Err(ClientError::Refused(problem)) if problem.is(ProblemCode::EventsForgotten) => {
+            Err(ClientError::Rejected(problem)) if problem.is(ProblemCode::EventsExpired) => {
                 cursor = skip(&problem, cursor)?;
             }
             Err(error) => return Err(error.into()),
@@ -78,25 +78,25 @@ pub(crate) fn follow(
     }
 }
 
-/// Goes on behind a gap that cannot be filled, and says so.
-fn skip(problem: &Problem, cursor: Cursor) -> Result<Cursor, Failure> {
-    let refusal = || Failure::from(ClientError::Refused(Box::new(problem.clone())));
-    let index = problem.resume_after.filter(|index| *index > cursor.after).ok_or_else(refusal)?;
+/// Skips events that the cluster no longer retains, and notifies the user.
+fn skip(problem: &Problem, cursor: EventCursor) -> Result<EventCursor, CliError> {
+    let rejection = || CliError::from(ClientError::Rejected(Box::new(problem.clone())));
+    let index = problem.resume_after.filter(|index| *index > cursor.after).ok_or_else(rejection)?;
     output::note(&format!(
-        "events {} to {index} are no longer kept; going on after them",
+        "events {} to {index} are no longer retained; skipping them",
         cursor.after.next()
     ));
-    Ok(Cursor::after(index))
+    Ok(EventCursor::after(index))
 }
 
-/// Reads one stream to its end and gives the reason why it ended.
+/// Reads one stream to its end and returns the error that ended it.
 fn read_stream(
     reader: impl Read,
-    cursor: &mut Cursor,
-    each: &mut impl FnMut(&Value, &EventView) -> Result<(), Failure>,
-) -> Result<std::io::Error, Failure> {
-    let mut lines = Lines { reader: BufReader::new(reader) };
-    let mut block = Block::default();
+    cursor: &mut EventCursor,
+    each: &mut impl FnMut(&Value, &EventView) -> Result<(), CliError>,
+) -> Result<std::io::Error, CliError> {
+    let mut lines = LineReader { reader: BufReader::new(reader) };
+    let mut block = SseEvent::default();
     loop {
         let line = match lines.next_line() {
             Ok(line) => line,
@@ -106,12 +106,12 @@ fn read_stream(
             block.field(&line);
             continue;
         }
-        let Block { id, data } = std::mem::take(&mut block);
+        let SseEvent { id, data } = std::mem::take(&mut block);
         if let Some(data) = data {
-            let garbled = |error| Failure::new(format!("cannot read an event: {error}"));
-            let value: Value = serde_json::from_str(&data).map_err(garbled)?;
-            let view: EventView = serde::Deserialize::deserialize(&value).map_err(garbled)?;
-            if cursor.pass(&view) {
+            let malformed = |error| CliError::new(format!("cannot read an event: {error}"));
+            let value: Value = serde_json::from_str(&data).map_err(malformed)?;
+            let view: EventView = serde::Deserialize::deserialize(&value).map_err(malformed)?;
+            if cursor.advance(&view) {
                 each(&value, &view)?;
             }
         }
@@ -122,12 +122,12 @@ fn read_stream(
 }
 
 /// Lines of a stream, of bounded length.
-struct Lines<R> {
+struct LineReader<R> {
     reader: BufReader<R>,
 }
 
-impl<R: Read> Lines<R> {
-    /// The next line without its end. A line that the end of the stream cut off is dropped.
+impl<R: Read> LineReader<R> {
+    /// Reads a line without its terminator. Discards an incomplete last line.
     fn next_line(&mut self) -> std::io::Result<String> {
         let mut line = Vec::new();
         (&mut self.reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
@@ -143,12 +143,12 @@ impl<R: Read> Lines<R> {
 
 /// The fields of one server-sent event (WHATWG HTML section 9.2.6).
 #[derive(Default)]
-struct Block {
+struct SseEvent {
     id: Option<LogIndex>,
     data: Option<String>,
 }
 
-impl Block {
+impl SseEvent {
     fn field(&mut self, line: &str) {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
@@ -161,7 +161,7 @@ impl Block {
                 }
                 None => self.data = Some(value.to_owned()),
             },
-            // The kind is in the data as well; a line that begins with a colon is a sign of life.
+            // The `event` field repeats the kind in `data`, and comment lines are keep-alives.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! An HTTPS member made of a script, for tests: real TLS on loopback, canned answers.
+//! Scripted HTTPS server for tests: real TLS on loopback, canned responses.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -15,45 +15,45 @@ use serde_json::Value;
 
 use crate::context::{Context, Endpoint};
 
-/// A CA, which fake members get their certificates from.
+/// A test CA that issues certificates for fake members.
 pub(crate) struct FakeAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// A member that answers as its script says. It stops with the test's process.
+/// A member with scripted responses. Runs until the test process exits.
 #[derive(Debug)]
 pub(crate) struct FakeMember {
     pub(crate) endpoint: Endpoint,
-    /// What it was asked so far.
-    pub(crate) requests: Arc<Mutex<Vec<Request>>>,
+    /// Requests received so far.
+    pub(crate) requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct RecordedRequest {
     pub(crate) method: String,
     pub(crate) target: String,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
 
-/// What a script does with a request.
+/// Scripted reaction to a request.
 #[derive(Debug, Clone)]
-pub(crate) enum Reaction {
-    Answer {
+pub(crate) enum FakeResponse {
+    Complete {
         status: u16,
         headers: Vec<(&'static str, String)>,
         body: Vec<u8>,
     },
-    /// Reads the request and closes the connection without an answer.
+    /// Closes the connection without responding.
     HangUp,
-    /// Sends this as a stream of events and closes the connection in its middle.
+    /// Sends the text as an event stream, then drops the connection.
     Stream(String),
 }
 
-impl Reaction {
+impl FakeResponse {
     pub(crate) fn json(status: u16, value: &Value) -> Self {
-        Self::Answer { status, headers: Vec::new(), body: value.to_string().into_bytes() }
+        Self::Complete { status, headers: Vec::new(), body: value.to_string().into_bytes() }
     }
 
     pub(crate) fn problem(problem: &novacron_protocol::api::Problem) -> Self {
@@ -63,16 +63,16 @@ impl Reaction {
 
     pub(crate) fn with(self, name: &'static str, value: &str) -> Self {
         match self {
-            Self::Answer { status, mut headers, body } => {
+            Self::Complete { status, mut headers, body } => {
                 headers.push((name, value.to_owned()));
-                Self::Answer { status, headers, body }
+                Self::Complete { status, headers, body }
             }
             other => other,
         }
     }
 }
 
-impl Request {
+impl RecordedRequest {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
@@ -91,7 +91,7 @@ impl FakeAuthority {
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes a context file into `dir` and gives its path.
+    /// Writes a context file into `dir` and returns its path.
     pub(crate) fn write_context(&self, dir: &Path) -> String {
         let file = format!(
             "endpoints = [\"https://x\"]\ntoken = \"nc_test\"\nca_pem = \"\"\"\n{}\"\"\"\n",
@@ -112,16 +112,16 @@ impl FakeAuthority {
         Context::load(Path::new(&path), &endpoints).unwrap()
     }
 
-    /// An endpoint at which nothing listens.
-    pub(crate) fn nobody() -> Endpoint {
+    /// Returns an endpoint that refuses connections.
+    pub(crate) fn closed_endpoint() -> Endpoint {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         format!("https://{address}").parse().unwrap()
     }
 
-    /// Starts a member whose `script` gets each request with its number, from 0.
+    /// Starts a member. `script` receives each request and its zero-based sequence number.
     pub(crate) fn member(
         &self,
-        script: impl Fn(usize, &Request) -> Reaction + Send + Sync + 'static,
+        script: impl Fn(usize, &RecordedRequest) -> FakeResponse + Send + Sync + 'static,
     ) -> FakeMember {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -138,7 +138,7 @@ impl FakeAuthority {
                 .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("https://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let requests: Arc<Mutex<Vec<Request>>> = Arc::default();
+        let requests: Arc<Mutex<Vec<RecordedRequest>>> = Arc::default();
         let (config, script, seen) = (Arc::new(config), Arc::new(script), requests.clone());
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -151,17 +151,17 @@ impl FakeAuthority {
 }
 
 impl FakeMember {
-    pub(crate) fn requests(&self) -> Vec<Request> {
+    pub(crate) fn requests(&self) -> Vec<RecordedRequest> {
         self.requests.lock().unwrap().clone()
     }
 }
 
-/// Serves the requests of one connection until somebody closes it.
+/// Serves requests until either side closes the connection.
 fn serve(
     stream: TcpStream,
     config: Arc<ServerConfig>,
-    script: &dyn Fn(usize, &Request) -> Reaction,
-    seen: &Mutex<Vec<Request>>,
+    script: &dyn Fn(usize, &RecordedRequest) -> FakeResponse,
+    seen: &Mutex<Vec<RecordedRequest>>,
 ) {
     let connection = ServerConnection::new(config).unwrap();
     let mut stream = BufReader::new(StreamOwned::new(connection, stream));
@@ -172,8 +172,8 @@ fn serve(
             seen.len() - 1
         };
         let wire = match script(number, &request) {
-            Reaction::HangUp => return,
-            Reaction::Stream(text) => {
+            FakeResponse::HangUp => return,
+            FakeResponse::Stream(text) => {
                 let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\
                             transfer-encoding: chunked\r\n\r\n";
                 let chunk = format!("{:x}\r\n{text}\r\n", text.len());
@@ -181,7 +181,7 @@ fn serve(
                 let _ = stream.get_mut().flush();
                 return;
             }
-            Reaction::Answer { status, headers, body } => {
+            FakeResponse::Complete { status, headers, body } => {
                 let mut head = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n", body.len());
                 for (name, value) in headers {
                     head.push_str(&format!("{name}: {value}\r\n"));
@@ -195,7 +195,7 @@ fn serve(
     }
 }
 
-fn read_request(stream: &mut impl BufRead) -> Option<Request> {
+fn read_request(stream: &mut impl BufRead) -> Option<RecordedRequest> {
     let mut line = || {
         let mut line = String::new();
         stream.read_line(&mut line).ok().filter(|len| *len > 0)?;
@@ -216,5 +216,5 @@ fn read_request(stream: &mut impl BufRead) -> Option<Request> {
     let length = headers.get("content-length").map_or(0, |text| text.parse().unwrap());
     let mut body = vec![0; length];
     stream.read_exact(&mut body).ok()?;
-    Some(Request { method, target, headers, body })
+    Some(RecordedRequest { method, target, headers, body })
 }

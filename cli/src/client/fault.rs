@@ -1,4 +1,4 @@
-//! Why a call failed, in words that say where to look.
+//! API client errors and their troubleshooting hints.
 
 use std::error::Error as _;
 use std::io;
@@ -7,45 +7,45 @@ use novacron_protocol::api::{Problem, ProblemCode};
 use rustls::CertificateError;
 
 use crate::context::Endpoint;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// A call that gave no usable answer.
+/// Failure of an API request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ClientError {
-    /// None of the endpoints could be talked to; one fault each.
-    #[error("no member answers ({})", list(faults))]
-    Unreachable { faults: Vec<Fault> },
-    /// A member understood the request and will not do it.
+    /// All endpoints are unreachable. Holds one error per endpoint.
+    #[error("cannot reach any member ({})", list(faults))]
+    Unreachable { faults: Vec<EndpointError> },
+    /// A member rejected the request.
     #[error("{}", detail(.0))]
-    Refused(Box<Problem>),
-    /// An answer that this release cannot read.
-    #[error("cannot read the answer of {endpoint}: {what}")]
-    Garbled { endpoint: Endpoint, what: String },
+    Rejected(Box<Problem>),
+    /// The response cannot be parsed.
+    #[error("cannot parse the response from {endpoint}: {what}")]
+    Malformed { endpoint: Endpoint, detail: String },
 }
 
-/// Why one endpoint could not be talked to.
+/// Connection failure of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{endpoint}: {reason}")]
-pub(crate) struct Fault {
+pub(crate) struct EndpointError {
     pub(crate) endpoint: Endpoint,
-    pub(crate) reason: Reason,
+    pub(crate) reason: ConnectionError,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Reason {
+pub(crate) enum ConnectionError {
     #[error("connection refused")]
     ConnectionRefused,
-    #[error("no answer in time")]
+    #[error("timed out")]
     TimedOut,
-    #[error("the connection was cut")]
-    Cut,
+    #[error("connection closed unexpectedly")]
+    Closed,
     #[error("no such host")]
     NoSuchHost,
-    #[error("its certificate is not from this context's cluster CA")]
-    ForeignCertificate,
-    #[error("its certificate is not for this address")]
+    #[error("the certificate is not from this context's cluster CA")]
+    UntrustedCertificate,
+    #[error("the certificate is not valid for this address")]
     WrongAddress,
-    #[error("its certificate is not valid at this machine's time")]
+    #[error("the certificate is expired or not yet valid")]
     CertificateTime,
     #[error("TLS: {0}")]
     Tls(String),
@@ -55,27 +55,27 @@ pub(crate) enum Reason {
 
 impl ClientError {
     pub(crate) fn is(&self, code: ProblemCode) -> bool {
-        matches!(self, Self::Refused(problem) if problem.is(code))
+        matches!(self, Self::Rejected(problem) if problem.is(code))
     }
 
     fn hint(&self) -> Option<String> {
         match self {
             Self::Unreachable { faults } => Some(unreachable_hint(faults).to_owned()),
-            Self::Refused(problem) => {
+            Self::Rejected(problem) => {
                 problem_hint(problem).map(str::to_owned).or_else(|| problem.hint.clone())
             }
-            Self::Garbled { .. } => {
-                Some("the member may be of another release; `novacron doctor` compares".to_owned())
+            Self::Malformed { .. } => {
+                Some("the member may run a different release; check with `novacron doctor`".to_owned())
             }
         }
     }
 }
 
-impl From<ClientError> for Failure {
+impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let failure = match &error {
-            ClientError::Refused(problem) => refused(problem),
-            ClientError::Unreachable { .. } | ClientError::Garbled { .. } => {
+            ClientError::Rejected(problem) => from_problem(problem),
+            ClientError::Unreachable { .. } | ClientError::Malformed { .. } => {
                 Self::new(error.to_string())
             }
         };
@@ -86,28 +86,29 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// A problem with its fields, by their path in the request: `spec.memory`. One field that the
-/// detail tells already is not told again.
-fn refused(problem: &Problem) -> Failure {
+/// Converts a problem document, naming invalid fields by dotted path (`spec.memory`). A single
+/// field error that the detail already contains is not repeated.
+fn from_problem(problem: &Problem) -> CliError {
     let field = |pointer: &str| pointer.trim_start_matches('/').replace('/', ".");
     let cause = detail(problem);
     match &problem.errors[..] {
         [only] if cause.contains(&only.message) => {
-            Failure::new(cause.replace(&only.pointer, &field(&only.pointer)))
+            CliError::new(cause.replace(&only.pointer, &field(&only.pointer)))
         }
         errors => {
             let fields = errors.iter().map(|error| (field(&error.pointer), error.message.clone()));
-            Failure::new(cause).fields(fields.collect())
+            CliError::new(cause).fields(fields.collect())
         }
     }
 }
 
-fn list(faults: &[Fault]) -> String {
+fn list(faults: &[EndpointError]) -> String {
     let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
     texts.join("; ")
 }
 
-/// The detail of a problem; a fault of the member's own names the request, to be found in its log.
+/// Returns a problem's detail. Internal errors include the request ID, for searching the member's
+/// log.
 fn detail(problem: &Problem) -> String {
     let detail = if problem.detail.is_empty() { &problem.title } else { &problem.detail };
     if problem.is(ProblemCode::Internal) && !problem.request_id.is_empty() {
@@ -116,23 +117,23 @@ fn detail(problem: &Problem) -> String {
     detail.clone()
 }
 
-impl Reason {
-    /// Where to look when this is why an endpoint cannot be talked to.
+impl ConnectionError {
+    /// Returns a troubleshooting hint for this connection error.
     pub(crate) fn hint(&self) -> &'static str {
         match self {
-            Self::ForeignCertificate => {
-                "this context file may be of another cluster, or of one that was made anew: take \
-                 its present admin.toml"
+            Self::UntrustedCertificate => {
+                "this context file may belong to another or a recreated cluster; use the \
+                 cluster's current admin.toml"
             }
             Self::CertificateTime => "compare the clocks of this machine and the members",
-            Self::WrongAddress => "name the member by the address in `novacron member list`",
-            _ => "is novacron-controlplane running there, and its API port open to this machine?",
+            Self::WrongAddress => "use the API address shown by `novacron member list`",
+            _ => "check that novacron-controlplane is running and that its API port is reachable",
         }
     }
 }
 
-/// One hint for all endpoints: that of their common reason.
-fn unreachable_hint(faults: &[Fault]) -> &'static str {
+/// Returns the specific hint if all endpoints failed the same way, else a generic one.
+fn unreachable_hint(faults: &[EndpointError]) -> &'static str {
     match faults {
         [first, rest @ ..] if rest.iter().all(|fault| fault.reason == first.reason) => {
             first.reason.hint()
@@ -141,26 +142,26 @@ fn unreachable_hint(faults: &[Fault]) -> &'static str {
     }
 }
 
-/// Hints where the member's own speaks of HTTP to programs, or is not there.
+/// CLI-specific hints, which override the API's hints for HTTP clients.
 fn problem_hint(problem: &Problem) -> Option<&'static str> {
     const HINTS: [(ProblemCode, &str); 5] = [
         (
             ProblemCode::Unauthenticated,
-            "the token of this context is not valid here; an admin makes one with \
-             `novacron user create`",
+            "the token in the context file is invalid; an admin can issue one with `novacron \
+             user create`",
         ),
         (
             ProblemCode::Unavailable,
-            "`novacron doctor` shows what is wrong, and `--stale` what a member has",
+            "run `novacron doctor` to diagnose, or use `--stale` to read without a leader",
         ),
-        (ProblemCode::NotLeader, "`novacron doctor` shows what is wrong"),
+        (ProblemCode::NotLeader, "run `novacron doctor` to diagnose"),
         (ProblemCode::NotConnected, "`novacron host list` shows which hosts are connected"),
-        (ProblemCode::NoSuchRoute, "the member may be of an older release than this command"),
+        (ProblemCode::NoSuchRoute, "the member may run an older release than this CLI"),
     ];
     HINTS.iter().find(|(code, _)| problem.is(*code)).map(|(_, hint)| *hint)
 }
 
-impl Fault {
+impl EndpointError {
     pub(super) fn of(endpoint: &Endpoint, error: &ureq::Error) -> Self {
         Self { endpoint: endpoint.clone(), reason: reason(error) }
     }
@@ -170,19 +171,19 @@ impl Fault {
     }
 }
 
-fn reason(error: &ureq::Error) -> Reason {
+fn reason(error: &ureq::Error) -> ConnectionError {
     match error {
         ureq::Error::Io(error) => io_reason(error),
         ureq::Error::Rustls(error) => tls_reason(error),
-        ureq::Error::Timeout(_) => Reason::TimedOut,
-        ureq::Error::HostNotFound => Reason::NoSuchHost,
-        ureq::Error::ConnectionFailed => Reason::Other("cannot connect".to_owned()),
-        ureq::Error::Protocol(error) => Reason::Other(format!("not HTTP: {error}")),
-        other => Reason::Other(other.to_string()),
+        ureq::Error::Timeout(_) => ConnectionError::TimedOut,
+        ureq::Error::HostNotFound => ConnectionError::NoSuchHost,
+        ureq::Error::ConnectionFailed => ConnectionError::Other("cannot connect".to_owned()),
+        ureq::Error::Protocol(error) => ConnectionError::Other(format!("not HTTP: {error}")),
+        other => ConnectionError::Other(other.to_string()),
     }
 }
 
-fn io_reason(error: &io::Error) -> Reason {
+fn io_reason(error: &io::Error) -> ConnectionError {
     let inner = error.get_ref();
     if let Some(error) = inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         return tls_reason(error);
@@ -191,32 +192,32 @@ fn io_reason(error: &io::Error) -> Reason {
         return reason(error);
     }
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => Reason::ConnectionRefused,
-        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => Reason::TimedOut,
+        io::ErrorKind::ConnectionRefused => ConnectionError::ConnectionRefused,
+        io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => ConnectionError::TimedOut,
         io::ErrorKind::ConnectionReset
         | io::ErrorKind::ConnectionAborted
         | io::ErrorKind::BrokenPipe
-        | io::ErrorKind::UnexpectedEof => Reason::Cut,
-        _ => Reason::Other(error.source().map_or_else(|| error.to_string(), ToString::to_string)),
+        | io::ErrorKind::UnexpectedEof => ConnectionError::Closed,
+        _ => ConnectionError::Other(error.source().map_or_else(|| error.to_string(), ToString::to_string)),
     }
 }
 
-fn tls_reason(error: &rustls::Error) -> Reason {
+fn tls_reason(error: &rustls::Error) -> ConnectionError {
     match error {
         rustls::Error::InvalidCertificate(error) => match error {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                Reason::ForeignCertificate
+                ConnectionError::UntrustedCertificate
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                Reason::WrongAddress
+                ConnectionError::WrongAddress
             }
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
             | CertificateError::NotValidYet
-            | CertificateError::NotValidYetContext { .. } => Reason::CertificateTime,
-            other => Reason::Tls(other.to_string()),
+            | CertificateError::NotValidYetContext { .. } => ConnectionError::CertificateTime,
+            other => ConnectionError::Tls(other.to_string()),
         },
-        other => Reason::Tls(other.to_string()),
+        other => ConnectionError::Tls(other.to_string()),
     }
 }
 
@@ -225,12 +226,12 @@ mod tests {
     use super::*;
 
     fn render(problem: Problem) -> String {
-        let failure = Failure::from(ClientError::Refused(Box::new(problem)));
+        let failure = CliError::from(ClientError::Rejected(Box::new(problem)));
         failure.render(str::to_owned).unwrap()
     }
 
     #[test]
-    fn a_problem_tells_its_detail_fields_and_hint() {
+    fn problem_renders_detail_and_fields() {
         let problem = Problem::new(ProblemCode::InvalidRequest, "the request has 2 invalid fields")
             .on("/spec/memory", "must be 16 MiB to 16 TiB, not 1 B")
             .on("/name", "a name needs at least one character");
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn one_field_is_told_once() {
+    fn single_field_error_is_not_repeated() {
         let message = "must be 16 MiB to 16 TiB, not 1 B";
         let detail = format!("/spec/memory: {message}");
         let problem = Problem::new(ProblemCode::InvalidRequest, detail).on("/spec/memory", message);
@@ -250,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_of_the_member_names_the_request_in_its_log() {
+    fn internal_error_includes_request_id() {
         let problem = Problem {
             request_id: "r-17".to_owned(),
-            ..Problem::new(ProblemCode::Internal, "a fault of this member")
+            ..Problem::new(ProblemCode::Internal, "internal error")
         }
         .hint("report it with the request id");
         insta::assert_snapshot!(render(problem), @r"
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_for_programs_gives_way_to_one_for_people() {
+    fn cli_hint_overrides_api_hint() {
         let problem = Problem::new(ProblemCode::Unavailable, "no leader").hint("same key");
         insta::assert_snapshot!(render(problem), @r"
         error: no leader
@@ -277,13 +278,13 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_cannot_be_talked_to_are_told_one_by_one() {
-        let fault = |endpoint: &str, reason| Fault { endpoint: endpoint.parse().unwrap(), reason };
+    fn unreachable_error_lists_each_endpoint() {
+        let fault = |endpoint: &str, reason| EndpointError { endpoint: endpoint.parse().unwrap(), reason };
         let faults = vec![
-            fault("https://10.0.0.1:7411", Reason::ConnectionRefused),
-            fault("https://10.0.0.2:7411", Reason::TimedOut),
+            fault("https://10.0.0.1:7411", ConnectionError::ConnectionRefused),
+            fault("https://10.0.0.2:7411", ConnectionError::TimedOut),
         ];
-        let failure = Failure::from(ClientError::Unreachable { faults });
+        let failure = CliError::from(ClientError::Unreachable { faults });
         insta::assert_snapshot!(failure.render(str::to_owned).unwrap(), @r"
         error: no member answers (https://10.0.0.1:7411: connection refused; https://10.0.0.2:7411: no answer in time)
         hint: `novacron doctor` checks each endpoint

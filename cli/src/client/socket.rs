@@ -1,4 +1,4 @@
-//! A WebSocket to a member, for what goes both ways at once.
+//! WebSocket client for interactive consoles.
 
 use std::io::{self, ErrorKind};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -14,57 +14,57 @@ use tungstenite::handshake::HandshakeError;
 use tungstenite::{Error, Message, WebSocket};
 use ureq::http::{HeaderValue, Uri, header};
 
-use super::answer::Reply;
-use super::fault::Fault;
-use super::{ANSWER_WITHIN, CONNECT_WITHIN, Client, ClientError};
+use super::answer::RawResponse;
+use super::fault::EndpointError;
+use super::{RESPONSE_TIMEOUT, CONNECT_TIMEOUT, Client, ClientError};
 use crate::context::Endpoint;
 
-/// An open connection. Nothing in here waits but [`Socket::send`], while the member is slow.
+/// A non-blocking WebSocket. Only [`ConsoleSocket::send`] blocks, under backpressure.
 #[derive(Debug)]
-pub(crate) struct Socket {
+pub(crate) struct ConsoleSocket {
     endpoint: Endpoint,
     socket: WebSocket<StreamOwned<ClientConnection, TcpStream>>,
 }
 
-/// What came from the member.
+/// A message received from the member.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum SocketMessage {
     Bytes(Vec<u8>),
-    /// Nothing more will, for this reason.
-    End(String),
+    /// The socket was closed, with this reason.
+    Closed(String),
 }
 
 impl Client {
-    /// Opens a WebSocket at the first member that has what it takes.
-    pub(crate) fn connect(&self, target: &str) -> Result<Socket, ClientError> {
+    /// Opens a WebSocket to the first member that is connected to the VM's host.
+    pub(crate) fn connect(&self, target: &str) -> Result<ConsoleSocket, ClientError> {
         let mut faults = Vec::new();
-        let mut elsewhere = None;
+        let mut not_connected = None;
         for endpoint in self.endpoints() {
             match self.connect_to(&endpoint, target) {
                 Err(ClientError::Unreachable { faults: more }) => faults.extend(more),
-                // Another member may hear the VM's host.
-                Err(error) if error.is(ProblemCode::NotConnected) => elsewhere = Some(error),
+                // Another member may have a session with the VM's host.
+                Err(error) if error.is(ProblemCode::NotConnected) => not_connected = Some(error),
                 other => return other,
             }
         }
-        Err(elsewhere.unwrap_or(ClientError::Unreachable { faults }))
+        Err(not_connected.unwrap_or(ClientError::Unreachable { faults }))
     }
 
-    fn connect_to(&self, endpoint: &Endpoint, target: &str) -> Result<Socket, ClientError> {
+    fn connect_to(&self, endpoint: &Endpoint, target: &str) -> Result<ConsoleSocket, ClientError> {
         let fault = |error: &io::Error| ClientError::Unreachable {
-            faults: vec![Fault::of_io(endpoint, error)],
+            faults: vec![EndpointError::of_io(endpoint, error)],
         };
-        let garbled = |what: String| ClientError::Garbled { endpoint: endpoint.clone(), what };
+        let malformed = |detail: String| ClientError::Malformed { endpoint: endpoint.clone(), detail };
         let stream = self.dial(endpoint).map_err(|error| fault(&error))?;
         let url = format!("{endpoint}{}{target}", api::PREFIX).replacen("https", "wss", 1);
-        let mut request = url.into_client_request().map_err(|error| garbled(error.to_string()))?;
+        let mut request = url.into_client_request().map_err(|error| malformed(error.to_string()))?;
         let token = HeaderValue::from_str(&self.authorization).expect("a token is plain text");
         request.headers_mut().insert(header::AUTHORIZATION, token);
         match tungstenite::client(request, stream) {
             Ok((socket, _)) => {
                 let tcp = &socket.get_ref().sock;
                 tcp.set_nonblocking(true).map_err(|error| fault(&error))?;
-                Ok(Socket { endpoint: endpoint.clone(), socket })
+                Ok(ConsoleSocket { endpoint: endpoint.clone(), socket })
             }
             Err(HandshakeError::Interrupted(_)) => Err(fault(&ErrorKind::TimedOut.into())),
             Err(HandshakeError::Failure(Error::Io(error))) => Err(fault(&error)),
@@ -72,9 +72,9 @@ impl Client {
                 let status = response.status().as_u16();
                 let body = response.into_body().unwrap_or_default();
                 let endpoint = endpoint.clone();
-                Err(Reply { status, endpoint, date: None, body }.into_error())
+                Err(RawResponse { status, endpoint, date: None, body }.into_error())
             }
-            Err(error) => Err(garbled(error.to_string())),
+            Err(error) => Err(malformed(error.to_string())),
         }
     }
 
@@ -83,9 +83,9 @@ impl Client {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let mut addresses = (host.as_str(), uri.port_u16().unwrap_or(443)).to_socket_addrs()?;
         let address = addresses.next().ok_or(ErrorKind::NotFound)?;
-        let tcp = TcpStream::connect_timeout(&address, CONNECT_WITHIN)?;
+        let tcp = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
         tcp.set_nodelay(true)?;
-        tcp.set_read_timeout(Some(ANSWER_WITHIN))?;
+        tcp.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from(self.ca.der())).map_err(io::Error::other)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -100,54 +100,54 @@ impl Client {
     }
 }
 
-impl Socket {
+impl ConsoleSocket {
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
         let mut sent = self.socket.send(Message::binary(bytes.to_vec()));
         while let Err(Error::Io(error)) = &sent
             && error.kind() == ErrorKind::WouldBlock
         {
             let mut fds = [PollFd::new(&self.socket.get_ref().sock, PollFlags::OUT)];
-            // Interrupted or not, the next try tells.
+            // Ignore poll errors such as EINTR: the next flush reports real failures.
             let _ = poll(&mut fds, None);
             sent = self.socket.flush();
         }
-        sent.map_err(|error| self.explain(&error))
+        sent.map_err(|error| self.to_client_error(&error))
     }
 
-    /// What has come and was not heard yet; `None` when there is nothing more now.
-    pub(crate) fn try_hear(&mut self) -> Result<Option<Heard>, ClientError> {
+    /// Returns the next received message, or `None` if reading would block.
+    pub(crate) fn try_recv(&mut self) -> Result<Option<SocketMessage>, ClientError> {
         loop {
             return match self.socket.read() {
-                Ok(Message::Binary(bytes)) => Ok(Some(Heard::Bytes(bytes.to_vec()))),
-                Ok(Message::Text(text)) => Ok(Some(Heard::Bytes(text.as_bytes().to_vec()))),
+                Ok(Message::Binary(bytes)) => Ok(Some(SocketMessage::Bytes(bytes.to_vec()))),
+                Ok(Message::Text(text)) => Ok(Some(SocketMessage::Bytes(text.as_bytes().to_vec()))),
                 Ok(Message::Close(frame)) => {
                     let reason = frame.map(|frame| frame.reason.to_string()).unwrap_or_default();
-                    Ok(Some(Heard::End(reason)))
+                    Ok(Some(SocketMessage::Closed(reason)))
                 }
                 Err(Error::ConnectionClosed | Error::AlreadyClosed) => {
-                    Ok(Some(Heard::End(String::new())))
+                    Ok(Some(SocketMessage::Closed(String::new())))
                 }
                 // Pings are answered by the library.
                 Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_)) => continue,
                 Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => Ok(None),
-                Err(error) => Err(self.explain(&error)),
+                Err(error) => Err(self.to_client_error(&error)),
             };
         }
     }
 
-    fn explain(&self, error: &Error) -> ClientError {
+    fn to_client_error(&self, error: &Error) -> ClientError {
         match error {
             Error::Io(error) => {
-                ClientError::Unreachable { faults: vec![Fault::of_io(&self.endpoint, error)] }
+                ClientError::Unreachable { faults: vec![EndpointError::of_io(&self.endpoint, error)] }
             }
             other => {
-                ClientError::Garbled { endpoint: self.endpoint.clone(), what: other.to_string() }
+                ClientError::Malformed { endpoint: self.endpoint.clone(), detail: other.to_string() }
             }
         }
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for ConsoleSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.get_ref().sock.as_fd()
     }

@@ -1,4 +1,4 @@
-//! Fail-over, retries and streams against members on loopback.
+//! Tests of failover, retries and event streams against fake members.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -7,32 +7,32 @@ use novacron_protocol::LogIndex;
 use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::json;
 
-use super::events::{Cursor, follow};
-use super::fake::{FakeAuthority, FakeMember, Reaction};
+use super::events::{EventCursor, follow};
+use super::fake::{FakeAuthority, FakeMember, FakeResponse};
 use super::*;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 fn client(authority: &FakeAuthority, endpoints: &[&Endpoint]) -> Client {
-    Client::new(&authority.context(endpoints)).with_patience(Duration::from_secs(10))
+    Client::new(&authority.context(endpoints)).with_retry_timeout(Duration::from_secs(10))
 }
 
-fn busy() -> Reaction {
-    Reaction::problem(&Problem::new(ProblemCode::Unavailable, "no leader")).with("retry-after", "0")
+fn busy() -> FakeResponse {
+    FakeResponse::problem(&Problem::new(ProblemCode::Unavailable, "no leader")).with("retry-after", "0")
 }
 
-fn well(authority: &FakeAuthority) -> FakeMember {
-    authority.member(|_, _| Reaction::json(200, &json!({ "well": true })))
+fn healthy(authority: &FakeAuthority) -> FakeMember {
+    authority.member(|_, _| FakeResponse::json(200, &json!({ "well": true })))
 }
 
 #[test]
-fn a_call_goes_to_the_next_endpoint_and_stays_there() {
+fn request_fails_over_and_sticks_to_the_working_endpoint() {
     let authority = FakeAuthority::new();
-    let nobody = FakeAuthority::nobody();
-    let (cut, good) = (authority.member(|_, _| Reaction::HangUp), well(&authority));
-    let client = client(&authority, &[&nobody, &cut.endpoint, &good.endpoint]);
+    let closed = FakeAuthority::closed_endpoint();
+    let (cut, good) = (authority.member(|_, _| FakeResponse::HangUp), healthy(&authority));
+    let client = client(&authority, &[&closed, &cut.endpoint, &good.endpoint]);
     for _ in 0..3 {
-        let answer: Answer<Value> = client.get("/cluster").unwrap();
-        assert_eq!(answer.value, json!({ "well": true }));
+        let response: JsonResponse<Value> = client.get("/cluster").unwrap();
+        assert_eq!(response.value, json!({ "well": true }));
     }
     assert_eq!(cut.requests().len(), 1);
     assert_eq!(good.requests().len(), 3);
@@ -43,9 +43,9 @@ fn a_call_goes_to_the_next_endpoint_and_stays_there() {
 }
 
 #[test]
-fn what_one_member_has_is_asked_for_in_each_read_and_in_no_change() {
+fn stale_flag_applies_only_to_reads() {
     let authority = FakeAuthority::new();
-    let member = well(&authority);
+    let member = healthy(&authority);
     let client = client(&authority, &[&member.endpoint]).with_stale_reads(true);
     for target in ["/vms", "/vms?limit=2", "/cluster?consistency=leader"] {
         client.get::<Value>(target).unwrap();
@@ -62,59 +62,59 @@ fn what_one_member_has_is_asked_for_in_each_read_and_in_no_change() {
 }
 
 #[test]
-fn every_try_of_a_change_has_the_same_key_and_another_change_another() {
+fn retries_reuse_the_idempotency_key() {
     let authority = FakeAuthority::new();
-    let cut = authority.member(|_, _| Reaction::HangUp);
+    let cut = authority.member(|_, _| FakeResponse::HangUp);
     let slow = authority.member(|number, _| match number {
         0 | 1 => busy(),
-        _ => Reaction::json(202, &json!({})),
+        _ => FakeResponse::json(202, &json!({})),
     });
     let client = client(&authority, &[&cut.endpoint, &slow.endpoint]);
     let body = json!({ "name": "web1" });
-    let _: Answer<Value> = client.post("/vms", &body).unwrap();
+    let _: JsonResponse<Value> = client.post("/vms", &body).unwrap();
     let tries = [cut.requests(), slow.requests()].concat();
     let keys: BTreeSet<_> =
         tries.iter().map(|request| request.header("idempotency-key").unwrap().to_owned()).collect();
     assert_eq!((tries.len(), keys.len()), (6, 1), "three rounds over two members: {keys:?}");
     assert!(tries.iter().all(|request| request.json() == body));
-    let _: Answer<Value> = client.post_empty("/vms/x/start").unwrap();
+    let _: JsonResponse<Value> = client.post_empty("/vms/x/start").unwrap();
     let last = slow.requests().pop().unwrap();
     assert!(!keys.contains(last.header("idempotency-key").unwrap()));
 }
 
 #[test]
-fn a_refusal_is_final_and_told_whole() {
+fn rejected_request_is_not_retried() {
     let authority = FakeAuthority::new();
     let refusing = authority.member(|_, _| {
         let problem = Problem::new(ProblemCode::InvalidRequest, "1 invalid field");
-        Reaction::problem(&problem.on("/name", "too long"))
+        FakeResponse::problem(&problem.on("/name", "too long"))
     });
-    let other = well(&authority);
+    let other = healthy(&authority);
     let client = client(&authority, &[&refusing.endpoint, &other.endpoint]);
     let error = client.post::<Value>("/vms", &json!({})).unwrap_err();
     assert!(error.is(ProblemCode::InvalidRequest));
-    assert_eq!(Failure::from(error).to_string(), "1 invalid field");
+    assert_eq!(CliError::from(error).to_string(), "1 invalid field");
     assert_eq!((refusing.requests().len(), other.requests().len()), (1, 0));
 }
 
 #[test]
-fn a_busy_cluster_is_given_up_on_when_patience_ends() {
+fn retry_after_beyond_the_timeout_fails_immediately() {
     let authority = FakeAuthority::new();
     let later = Problem::new(ProblemCode::Unavailable, "no leader");
     let member =
-        authority.member(move |_, _| Reaction::problem(&later).with("retry-after", "3600"));
+        authority.member(move |_, _| FakeResponse::problem(&later).with("retry-after", "3600"));
     let client = client(&authority, &[&member.endpoint]);
     let error = client.get::<Value>("/cluster").unwrap_err();
     assert!(error.is(ProblemCode::Unavailable));
-    assert_eq!(member.requests().len(), 1, "an hour is not worth beginning to wait for");
+    assert_eq!(member.requests().len(), 1, "Retry-After exceeds the retry timeout");
 }
 
 #[test]
-fn a_member_that_lacks_a_session_sends_us_to_one_that_has_it() {
+fn not_connected_fails_over_to_another_member() {
     let authority = FakeAuthority::new();
     let lacking = authority
-        .member(|_, _| Reaction::problem(&Problem::new(ProblemCode::NotConnected, "no session")));
-    let having = well(&authority);
+        .member(|_, _| FakeResponse::problem(&Problem::new(ProblemCode::NotConnected, "no session")));
+    let having = healthy(&authority);
     let asked =
         |endpoints: &[&Endpoint]| client(&authority, endpoints).get::<Value>("/vms/x/console");
     assert!(asked(&[&lacking.endpoint, &having.endpoint]).is_ok());
@@ -122,13 +122,13 @@ fn a_member_that_lacks_a_session_sends_us_to_one_that_has_it() {
 }
 
 #[test]
-fn a_cluster_that_never_answered_fails_at_once_and_names_each_endpoint() {
+fn unreachable_cluster_fails_immediately_and_names_each_endpoint() {
     let authority = FakeAuthority::new();
-    let endpoints = [FakeAuthority::nobody(), FakeAuthority::nobody()];
+    let endpoints = [FakeAuthority::closed_endpoint(), FakeAuthority::closed_endpoint()];
     let client = client(&authority, &[&endpoints[0], &endpoints[1]]);
-    let begun = Instant::now();
+    let started = Instant::now();
     let text = client.get::<Value>("/cluster").unwrap_err().to_string();
-    assert!(begun.elapsed() < ROUND_PAUSE, "it waited");
+    assert!(started.elapsed() < RETRY_DELAY, "it waited");
     for endpoint in &endpoints {
         assert!(text.contains(&format!("{endpoint}: connection refused")), "{text}");
     }
@@ -136,12 +136,12 @@ fn a_cluster_that_never_answered_fails_at_once_and_names_each_endpoint() {
 
 #[test]
 fn a_member_of_another_cluster_is_not_trusted_with_the_token() {
-    let stranger = well(&FakeAuthority::new());
+    let stranger = healthy(&FakeAuthority::new());
     let client = client(&FakeAuthority::new(), &[&stranger.endpoint]);
-    let failure = Failure::from(client.get::<Value>("/cluster").unwrap_err());
+    let failure = CliError::from(client.get::<Value>("/cluster").unwrap_err());
     let text = failure.render(str::to_owned).unwrap();
     assert!(text.contains("not from this context's cluster CA"), "{text}");
-    assert!(text.contains("hint: this context file may be of another cluster"), "{text}");
+    assert!(text.contains("hint: this context file may belong to another"), "{text}");
     assert!(stranger.requests().is_empty());
 }
 
@@ -149,11 +149,11 @@ fn a_member_of_another_cluster_is_not_trusted_with_the_token() {
 fn all_pages_of_a_list_are_read() {
     let authority = FakeAuthority::new();
     let member = authority.member(|number, _| match number {
-        0 => Reaction::json(200, &json!({ "items": [1, 2], "next_page_token": "a&b" })),
-        _ => Reaction::json(200, &json!({ "items": [3] })),
+        0 => FakeResponse::json(200, &json!({ "items": [1, 2], "next_page_token": "a&b" })),
+        _ => FakeResponse::json(200, &json!({ "items": [3] })),
     });
     let client = client(&authority, &[&member.endpoint]);
-    let list: Answer<Vec<u32>> = client.list("/vms?state=running").unwrap();
+    let list: JsonResponse<Vec<u32>> = client.list("/vms?state=running").unwrap();
     assert_eq!((list.view, list.value), (vec![1, 2, 3], json!([1, 2, 3])));
     let targets: Vec<String> = member.requests().into_iter().map(|r| r.target).collect();
     assert_eq!(
@@ -166,19 +166,19 @@ fn all_pages_of_a_list_are_read() {
 }
 
 #[test]
-fn an_answer_that_is_no_json_is_told_as_such() {
+fn non_json_response_is_reported_as_malformed() {
     let authority = FakeAuthority::new();
-    let member = authority.member(|_, _| Reaction::Answer {
+    let member = authority.member(|_, _| FakeResponse::Complete {
         status: 200,
         headers: Vec::new(),
         body: b"<html>".to_vec(),
     });
     let client = client(&authority, &[&member.endpoint]);
     let error = client.get::<Value>("/cluster").unwrap_err();
-    assert!(matches!(error, ClientError::Garbled { .. }), "{error}");
+    assert!(matches!(error, ClientError::Malformed { .. }), "{error}");
 }
 
-/// A server-sent event as a member writes it: all of an index but the last come without an id.
+/// Formats a server-sent event. Only the last event of a log index carries an `id`.
 fn sse(index: u64, ordinal: u32, id: &str) -> String {
     let data = json!({
         "index": index, "ordinal": ordinal, "at": "2026-11-21T08:40:01.000Z", "kind": "vm.created",
@@ -187,28 +187,28 @@ fn sse(index: u64, ordinal: u32, id: &str) -> String {
     format!(": alive\n\n{id}event: vm.created\ndata: {data}\n\n")
 }
 
-/// Follows until `count` events came, and gives their keys.
+/// Follows `count` events and returns their (index, ordinal) pairs.
 fn followed(client: &Client, after: u64, count: usize) -> Vec<(u64, u32)> {
     let seen = Mutex::new(Vec::new());
-    let outcome = follow(client, "", Cursor::after(LogIndex(after)), |_, event| {
+    let outcome = follow(client, "", EventCursor::after(LogIndex(after)), |_, event| {
         let mut seen = seen.lock().unwrap();
         seen.push((event.index.0, event.ordinal));
-        if seen.len() == count { Err(Failure::silent()) } else { Ok(()) }
+        if seen.len() == count { Err(CliError::silent()) } else { Ok(()) }
     });
-    assert_eq!(outcome, Err(Failure::silent()));
+    assert_eq!(outcome, Err(CliError::silent()));
     seen.into_inner().unwrap()
 }
 
 #[test]
-fn a_stream_goes_on_at_another_member_without_a_gap_or_a_repeat() {
+fn event_stream_fails_over_without_gaps_or_duplicates() {
     let authority = FakeAuthority::new();
     let first = authority.member(|_, _| {
         // Index 12 has three events; the connection breaks after the second.
         let whole = [sse(11, 0, "id: 11\n"), sse(12, 0, ""), sse(12, 1, "")].concat();
-        Reaction::Stream(format!("{whole}data: {{\"index\": 12, \"ordin"))
+        FakeResponse::Stream(format!("{whole}data: {{\"index\": 12, \"ordin"))
     });
     let second = authority.member(|_, _| {
-        Reaction::Stream(
+        FakeResponse::Stream(
             [sse(12, 0, ""), sse(12, 1, ""), sse(12, 2, "id: 12\n"), sse(13, 0, "id: 13\n")]
                 .concat(),
         )
@@ -216,18 +216,18 @@ fn a_stream_goes_on_at_another_member_without_a_gap_or_a_repeat() {
     let client = client(&authority, &[&first.endpoint, &second.endpoint]);
     client.preferred.store(0, Ordering::Relaxed);
     let seen = {
-        // The first member is asked once; then it is gone.
+        // Switch to the second member after the first request.
         let calls = first.requests.clone();
         let turn = &client;
         let seen = Mutex::new(Vec::new());
-        let outcome = follow(turn, "", Cursor::after(LogIndex(10)), |_, event| {
+        let outcome = follow(turn, "", EventCursor::after(LogIndex(10)), |_, event| {
             if calls.lock().unwrap().len() == 1 {
                 turn.preferred.store(1, Ordering::Relaxed);
             }
             seen.lock().unwrap().push((event.index.0, event.ordinal));
-            if event.index == LogIndex(13) { Err(Failure::silent()) } else { Ok(()) }
+            if event.index == LogIndex(13) { Err(CliError::silent()) } else { Ok(()) }
         });
-        assert_eq!(outcome, Err(Failure::silent()));
+        assert_eq!(outcome, Err(CliError::silent()));
         seen.into_inner().unwrap()
     };
     assert_eq!(seen, [(11, 0), (12, 0), (12, 1), (12, 2), (13, 0)]);
@@ -237,28 +237,28 @@ fn a_stream_goes_on_at_another_member_without_a_gap_or_a_repeat() {
 }
 
 #[test]
-fn a_stream_outlives_members_that_hang_up_and_elect() {
+fn event_stream_survives_disconnects_and_elections() {
     let authority = FakeAuthority::new();
     let member = authority.member(|number, _| match number {
-        0 => Reaction::Stream(sse(1, 0, "id: 1\n")),
-        1 => Reaction::HangUp,
+        0 => FakeResponse::Stream(sse(1, 0, "id: 1\n")),
+        1 => FakeResponse::HangUp,
         2 => busy(),
-        3 => Reaction::Stream(String::new() + ": alive\n\n"),
-        _ => Reaction::Stream(sse(2, 0, "id: 2\n")),
+        3 => FakeResponse::Stream(String::new() + ": alive\n\n"),
+        _ => FakeResponse::Stream(sse(2, 0, "id: 2\n")),
     });
     let client = client(&authority, &[&member.endpoint]);
     assert_eq!(followed(&client, 0, 2), [(1, 0), (2, 0)]);
 }
 
 #[test]
-fn a_gap_that_cannot_be_filled_is_passed_over_once() {
+fn expired_events_are_skipped() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, request| match request.target.ends_with("after=5") {
-        true => Reaction::problem(&Problem {
+        true => FakeResponse::problem(&Problem {
             resume_after: Some(LogIndex(40)),
-            ..Problem::new(ProblemCode::EventsForgotten, "gone")
+            ..Problem::new(ProblemCode::EventsExpired, "gone")
         }),
-        false => Reaction::Stream(sse(41, 0, "id: 41\n")),
+        false => FakeResponse::Stream(sse(41, 0, "id: 41\n")),
     });
     let client = client(&authority, &[&member.endpoint]);
     assert_eq!(followed(&client, 5, 1), [(41, 0)]);

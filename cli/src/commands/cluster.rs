@@ -1,76 +1,76 @@
-//! `novacron cluster`: the first thing to look at.
+//! `novacron cluster`: status, endpoints and backups.
 
 mod backup;
 
 use std::time::Duration;
 
 use clap::Subcommand;
-use novacron_backup::Images;
+use novacron_backup::ImageInclusion;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::cluster::{ClusterCounts, ClusterView};
 use novacron_protocol::api::member::{MemberRole, MemberView};
 use serde_json::json;
 
-use crate::client::{Answer, Client, ClientError};
+use crate::client::{JsonResponse, Client, ClientError};
 use crate::context::{self, Endpoint};
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Tone};
 use crate::output::{self, age};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Show how the cluster is, on one screen
+pub(crate) enum ClusterCommand {
+    /// Show a summary of the cluster's health
     Status,
-    /// List the members' API endpoints, one a line
-    #[command(after_help = "The context file that `init` writes names the first member only.
-With --save the command finds another member when that one is lost.")]
+    /// List the members' API endpoints
+    #[command(after_help = "The context file written by `init` lists only the first member.\nUse --save to add the \
+     others, so that the CLI can fail over to them.")]
     Endpoints {
-        /// Add those that are missing to the context file
+        /// Add missing endpoints to the context file
         #[arg(long)]
         save: bool,
     },
-    /// Write all that a lost control plane comes back from into an encrypted file
+    /// Back up the control plane to an encrypted file
     ///
-    /// It holds desired state, users, the key of the cluster's CA, and the images; not the disks of
-    /// VMs. `novacron-controlplane restore` makes a new first member of it.
+    /// The backup contains the desired state, users, the cluster CA key and images, but no VM
+    /// disks. Restore it with `novacron-controlplane restore`.
     #[command(after_help = "Examples:
   novacron cluster backup lab.backup
   novacron cluster backup --key-file /root/backup.key --without-images /srv/backups/lab.backup
   novacron cluster backup --key-file backup.key - | ssh vault 'cat > lab.backup'")]
     Backup {
         #[command(flatten)]
-        place: backup::Place,
-        /// Leave the content of images out: small, but they have to be imported again
+        args: backup::BackupArgs,
+        /// Exclude image data; images must be imported again after a restore
         #[arg(long)]
         without_images: bool,
-        /// Replace the file if there is one
+        /// Overwrite an existing file
         #[arg(long)]
         force: bool,
     },
-    /// Read all of a backup and say what it holds; needs no cluster
+    /// Verify a backup file offline and summarize its contents
     Verify {
         #[command(flatten)]
-        place: backup::Place,
+        args: backup::BackupArgs,
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Status => run_status(invocation),
-        Verb::Endpoints { save } => run_endpoints(invocation, save),
-        Verb::Backup { place, without_images, force } => {
+pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> Result<(), CliError> {
+    match command {
+        ClusterCommand::Status => run_status(invocation),
+        ClusterCommand::Endpoints { save } => run_endpoints(invocation, save),
+        ClusterCommand::Backup { args, without_images, force } => {
             if !force {
-                place.refuse_existing()?;
+                args.refuse_existing()?;
             }
-            let images = if without_images { Images::LeftOut } else { Images::Included };
-            backup::take(invocation, &place, images)
+            let images = if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
+            backup::take(invocation, &args, images)
         }
-        Verb::Verify { place } => backup::verify(invocation, &place),
+        ClusterCommand::Verify { args } => backup::verify(invocation, &args),
     }
 }
 
-fn run_endpoints(invocation: &Invocation, save: bool) -> Result<(), Failure> {
+fn run_endpoints(invocation: &Invocation, save: bool) -> Result<(), CliError> {
     let members = invocation.client()?.list::<MemberView>("/members")?;
     let endpoints = endpoints(&members.view);
     let list: String = endpoints.iter().map(|endpoint| format!("{endpoint}\n")).collect();
@@ -83,7 +83,7 @@ fn run_endpoints(invocation: &Invocation, save: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where clients reach the members; not one that is on its way in or out.
+/// Returns the API endpoints of voters and learners, skipping members that are joining or leaving.
 pub(crate) fn endpoints(members: &[MemberView]) -> Vec<Endpoint> {
     let settled = members
         .iter()
@@ -91,15 +91,15 @@ pub(crate) fn endpoints(members: &[MemberView]) -> Vec<Endpoint> {
     settled.map(|member| Endpoint::of(member.api_address)).collect()
 }
 
-fn run_status(invocation: &Invocation) -> Result<(), Failure> {
-    let client = invocation.client()?.with_patience(Duration::ZERO);
+fn run_status(invocation: &Invocation) -> Result<(), CliError> {
+    let client = invocation.client()?.with_retry_timeout(Duration::ZERO);
     let (cluster, members) = match view(&client, "") {
-        // The first screen must come up above all when there is no leader.
+        // Fall back to a stale read, because status matters most when there is no leader.
         Err(error) if error.is(ProblemCode::Unavailable) => {
-            output::note(&format!("{error}; this is what one member knows"));
+            output::note(&format!("{error}; showing one member's possibly stale state"));
             view(&client, "?consistency=stale")?
         }
-        answer => answer?,
+        response => response?,
     };
     let value = {
         let mut value = cluster.value;
@@ -112,7 +112,7 @@ fn run_status(invocation: &Invocation) -> Result<(), Failure> {
 fn view(
     client: &Client,
     query: &str,
-) -> Result<(Answer<ClusterView>, Answer<Vec<MemberView>>), ClientError> {
+) -> Result<(JsonResponse<ClusterView>, JsonResponse<Vec<MemberView>>), ClientError> {
     let cluster = client.get(&format!("/cluster{query}"))?;
     Ok((cluster, client.list(&format!("/members{query}"))?))
 }
@@ -121,7 +121,7 @@ fn status(invocation: &Invocation, cluster: &ClusterView, members: &[MemberView]
     let mut fields = Fields::default();
     let leader = match &cluster.leader {
         Some(leader) => Cell::toned(format!("{} (term {})", leader.name, cluster.term), Tone::Good),
-        None => Cell::toned("none: nothing can be changed now", Tone::Bad),
+        None => Cell::toned("none (the cluster is read-only)", Tone::Bad),
     };
     let counts = cluster.counts;
     let created = age::since(cluster.created_at, invocation.now);
@@ -142,13 +142,14 @@ fn status(invocation: &Invocation, cluster: &ClusterView, members: &[MemberView]
     invocation.output.fields(&fields)
 }
 
-/// The release, and whether an upgrade to it still waits for somebody.
+/// Formats the release, with a warning if a rolling upgrade is incomplete.
 fn release_cell(cluster: &ClusterView) -> Cell {
     let ClusterView { version: release, member, .. } = cluster;
     match cluster.protocol {
         Some(protocol) if protocol.cluster < protocol.member => {
             let text = format!(
-                "{release} on {}; the cluster speaks protocol v{}, and v{} once all members are upgraded and heard",
+                "{release} on {}; the cluster uses protocol v{}, and v{} once all members are \
+                 upgraded and reachable",
                 member.name, protocol.cluster, protocol.member
             );
             Cell::toned(text, Tone::Warn)
@@ -157,7 +158,7 @@ fn release_cell(cluster: &ClusterView) -> Cell {
     }
 }
 
-/// `2 of 3 voters (m1, m2; m3 is learner), survives the loss of 0`.
+/// Formats the voter count, member names and failure tolerance.
 fn member_cell(counts: &ClusterCounts, members: &[MemberView]) -> Cell {
     let name = |member: &MemberView| match member.role {
         MemberRole::Voter => member.name.to_string(),
@@ -166,7 +167,7 @@ fn member_cell(counts: &ClusterCounts, members: &[MemberView]) -> Cell {
     let names: Vec<String> = members.iter().map(name).collect();
     let spare = counts.voters.saturating_sub(1) / 2;
     let text = format!(
-        "{} of {} vote ({}); the loss of {spare} is survived",
+        "{} of {} voting ({}); failure tolerance {spare}",
         counts.voters,
         counts.members,
         names.join(", ")
@@ -174,11 +175,11 @@ fn member_cell(counts: &ClusterCounts, members: &[MemberView]) -> Cell {
     Cell::toned(text, if counts.voters == counts.members { Tone::Good } else { Tone::Warn })
 }
 
-fn out_of(count: u32, all: u32, what: &str) -> Cell {
+fn out_of(count: u32, all: u32, label: &str) -> Cell {
     let tone = if count == all { Tone::Good } else { Tone::Warn };
     match all {
         0 => Cell::dim("none"),
-        _ => Cell::toned(format!("{count} of {all} {what}"), tone),
+        _ => Cell::toned(format!("{count} of {all} {label}"), tone),
     }
 }
 
@@ -188,7 +189,7 @@ mod tests {
     use crate::commands::fixture::invocation;
 
     #[test]
-    fn the_first_screen_tells_leader_members_hosts_and_vms() {
+    fn status_shows_leader_members_hosts_and_vms() {
         let cluster: ClusterView = serde_json::from_value(json!({
             "id": "0192ab00-0000-7000-8000-000000000001", "name": "lab",
             "created_at": "2026-11-20T08:40:01.000Z",
@@ -224,11 +225,11 @@ mod tests {
                 .iter()
                 .map(ToString::to_string)
                 .collect();
-        assert_eq!(urls, ["https://10.0.0.1:7411"; 2], "one on its way out is not dialled");
+        assert_eq!(urls, ["https://10.0.0.1:7411"; 2], "leaving members are skipped");
         let protocol = serde_json::from_value(json!({ "cluster": 7, "member": 8 })).unwrap();
         let upgrading =
             status(&invocation(), &ClusterView { protocol, ..cluster.clone() }, &members);
-        assert!(upgrading.contains("0.1.0 on m1; the cluster speaks protocol v7, and v8 once all"));
+        assert!(upgrading.contains("0.1.0 on m1; the cluster uses protocol v7, and v8 once all"));
         let lost = ClusterView { leader: None, ..cluster };
         assert!(status(&invocation(), &lost, &members).contains("leader:      none"));
     }

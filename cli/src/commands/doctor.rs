@@ -1,7 +1,6 @@
-//! `novacron doctor`: everything between this machine and a healthy cluster, in plain words.
+//! `novacron doctor`: read-only diagnosis of the configuration, connectivity and cluster health.
 //!
-//! Looks at one thing after the other and goes on after a failure, so that one run tells all there
-//! is to tell. Reads only: nothing in the cluster changes, and no refusal is provoked.
+//! Checks continue after a failure where possible, so that one run reports all problems.
 
 mod verdict;
 
@@ -18,46 +17,45 @@ use novacron_protocol::api::user::UserView;
 use novacron_protocol::api::vm::VmView;
 use serde_json::Value;
 
-use crate::client::{Call, Client, ClientError};
+use crate::client::{ApiRequest, Client, ClientError};
 use crate::clock;
 use crate::context::{self, Context, Endpoint, Privacy};
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
-use verdict::{Report, Verdict};
+use verdict::{DoctorReport, Finding};
 
-pub(super) const AFTER_HELP: &str = "\
-Checks the context file, each endpoint with its TLS, clock and release, your token and role, the
-leader, the members, the hosts, the VMs and the images. Ends with 1 when a check fails.";
+pub(super) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
+ the\nleader, members, hosts, VMs and images. Exits with status 1 if a check fails.";
 
-/// How long one question is tried again: a doctor that waits tells nothing.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// Short retry timeout, so that diagnosing an unhealthy cluster stays fast.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How an endpoint took our call.
+/// Result of probing one endpoint.
 #[derive(Debug)]
-enum Contact {
-    /// It told what it sees.
-    Seen(Box<ClusterView>),
-    /// It is there, and refused.
-    Refused,
-    Silent,
+enum ProbeResult {
+    /// The member returned its view of the cluster.
+    Healthy(Box<ClusterView>),
+    /// The member is reachable but rejected the request.
+    Rejected,
+    Unreachable,
 }
 
-pub(crate) fn run(invocation: &Invocation) -> Result<(), Failure> {
-    let mut report = Report::default();
+pub(crate) fn run(invocation: &Invocation) -> Result<(), CliError> {
+    let mut report = DoctorReport::default();
     examine(invocation, &mut report);
     invocation.output.show(&report.to_value(), || Ok(report.render(invocation.output.colour)))?;
-    if report.has_failed() { Err(Failure::silent()) } else { Ok(()) }
+    if report.has_failed() { Err(CliError::silent()) } else { Ok(()) }
 }
 
-fn examine(invocation: &Invocation, report: &mut Report) {
+fn examine(invocation: &Invocation, report: &mut DoctorReport) {
     let Some(context) = examine_context(invocation, report) else { return };
-    let client = Client::new(&context).with_patience(PATIENCE);
+    let client = Client::new(&context).with_retry_timeout(RETRY_TIMEOUT);
     let mut seen = Vec::new();
     let mut is_reached = false;
     for endpoint in &context.endpoints {
         let contact = examine_endpoint(&client, endpoint, report);
-        is_reached |= !matches!(contact, Contact::Silent);
-        if let Contact::Seen(cluster) = contact {
+        is_reached |= !matches!(contact, ProbeResult::Unreachable);
+        if let ProbeResult::Healthy(cluster) = contact {
             seen.push(*cluster);
         }
     }
@@ -66,44 +64,44 @@ fn examine(invocation: &Invocation, report: &mut Report) {
     }
     let seen: Vec<&ClusterView> = seen.iter().collect();
     report.push(verdict::leader(&seen));
-    let members = ask::<MemberView>(&client, "members", report);
+    let members = list_stale::<MemberView>(&client, "members", report);
     if let Some(members) = &members {
         report.extend(verdict::members(members));
         report.push(verdict::coverage(members, &context.endpoints));
     }
-    let hosts = ask::<HostView>(&client, "hosts", report);
+    let hosts = list_stale::<HostView>(&client, "hosts", report);
     if let Some(hosts) = &hosts {
         report.extend(verdict::hosts(hosts));
     }
-    if let Some(vms) = ask::<VmView>(&client, "vms", report) {
+    if let Some(vms) = list_stale::<VmView>(&client, "vms", report) {
         report.push(verdict::vms(&vms));
     }
     if let Ok(ha) = client.get::<HaView>("/ha?consistency=stale") {
         report.push(verdict::ha(&ha.view));
     }
-    if let Some(images) = ask::<ImageView>(&client, "images", report) {
+    if let Some(images) = list_stale::<ImageView>(&client, "images", report) {
         report.push(verdict::images(&images));
     }
     report.push(verdict::releases(&seen, hosts.as_deref().unwrap_or_default()));
 }
 
-/// A whole list as far as a member knows it; works without a leader too.
-fn ask<T: serde::de::DeserializeOwned>(
+/// Lists a collection with a stale read, which works without a leader.
+fn list_stale<T: serde::de::DeserializeOwned>(
     client: &Client,
-    what: &'static str,
-    report: &mut Report,
+    collection: &'static str,
+    report: &mut DoctorReport,
 ) -> Option<Vec<T>> {
-    match client.list::<T>(&format!("/{what}?consistency=stale")) {
-        Ok(answer) => Some(answer.view),
+    match client.list::<T>(&format!("/{collection}?consistency=stale")) {
+        Ok(response) => Some(response.view),
         Err(error) => {
-            report.push(Verdict::fail(what, format!("cannot list the {what}: {error}"), None));
+            report.push(Finding::fail(collection, format!("cannot list the {collection}: {error}"), None));
             None
         }
     }
 }
 
-fn examine_context(invocation: &Invocation, report: &mut Report) -> Option<Context> {
-    let failed = |failure: Failure| Verdict::failure("context", failure);
+fn examine_context(invocation: &Invocation, report: &mut DoctorReport) -> Option<Context> {
+    let failed = |failure: CliError| Finding::failure("context", failure);
     let path = match invocation.context_path() {
         Ok(path) => path,
         Err(failure) => {
@@ -122,45 +120,45 @@ fn examine_context(invocation: &Invocation, report: &mut Report) -> Option<Conte
     report.push(match context::permissions(&path) {
         Ok((_, Privacy::OwnerOnly)) => {
             let count = context.endpoints.len();
-            Verdict::ok("context", format!("{shown} is private and lists {count} endpoint(s)"))
+            Finding::ok("context", format!("{shown} is private and lists {count} endpoint(s)"))
         }
-        Ok((mode, Privacy::Shared)) => Verdict::warn(
+        Ok((mode, Privacy::Shared)) => Finding::warn(
             "context",
             format!("{shown} has mode {mode:04o}: others can read the token"),
             format!("chmod 600 {shown}"),
         ),
-        Err(error) => Verdict::fail("context", format!("cannot look at {shown}: {error}"), None),
+        Err(error) => Finding::fail("context", format!("cannot stat {shown}: {error}"), None),
     });
     Some(context)
 }
 
-fn examine_endpoint(client: &Client, endpoint: &Endpoint, report: &mut Report) -> Contact {
-    let call = Call::get("/cluster?consistency=stale");
-    let answer = client.only(endpoint).call(&call).and_then(|reply| {
+fn examine_endpoint(client: &Client, endpoint: &Endpoint, report: &mut DoctorReport) -> ProbeResult {
+    let call = ApiRequest::get("/cluster?consistency=stale");
+    let response = client.only(endpoint).execute(&call).and_then(|reply| {
         let date = reply.date;
         Ok((date, reply.json::<ClusterView>()?.view))
     });
-    match answer {
+    match response {
         Ok((date, cluster)) => {
             let ahead_ms = date.map_or(0, |date| difference_ms(date, clock::wall()));
             report.push(verdict::endpoint(endpoint, &cluster, ahead_ms));
-            Contact::Seen(Box::new(cluster))
+            ProbeResult::Healthy(Box::new(cluster))
         }
-        // It is there and speaks TLS; what it thinks of the token is another check's question.
+        // The endpoint works; the token is checked separately.
         Err(error) if error.is(ProblemCode::Unauthenticated) => {
-            report.push(Verdict::ok("endpoint", format!("{endpoint} answers")));
-            Contact::Refused
+            report.push(Finding::ok("endpoint", format!("{endpoint} is reachable")));
+            ProbeResult::Rejected
         }
         Err(ClientError::Unreachable { faults }) => {
             for fault in faults {
                 let hint = Some(fault.reason.hint());
-                report.push(Verdict::fail("endpoint", fault.to_string(), hint));
+                report.push(Finding::fail("endpoint", fault.to_string(), hint));
             }
-            Contact::Silent
+            ProbeResult::Unreachable
         }
         Err(error) => {
-            report.push(Verdict::failure("endpoint", error.into()));
-            Contact::Refused
+            report.push(Finding::failure("endpoint", error.into()));
+            ProbeResult::Rejected
         }
     }
 }
@@ -171,20 +169,20 @@ fn difference_ms(a: Timestamp, b: Timestamp) -> i64 {
     signed(a) - signed(b)
 }
 
-/// Whether the token is let in.
-fn examine_token(client: &Client, context: &Context, report: &mut Report) -> bool {
+/// Checks the token and returns whether the cluster accepts it.
+fn examine_token(client: &Client, context: &Context, report: &mut DoctorReport) -> bool {
     if let Err(error) = client.get::<Value>("/hosts?limit=1&consistency=stale") {
-        report.push(Verdict::failure("token", error.into()));
+        report.push(Finding::failure("token", error.into()));
         return false;
     }
     let users = client.list::<UserView>("/users?consistency=stale");
     let own = |users: &[UserView]| {
         let id = context.token.user()?;
         let user = users.iter().find(|user| user.id == id)?;
-        Some(format!("the token is that of {}, {}", user.name, user.role))
+        Some(format!("authenticated as {}, {}", user.name, user.role))
     };
     let known = users.ok().and_then(|users| own(&users.view));
-    let text = known.unwrap_or_else(|| "the token is let in, with a role below admin".to_owned());
-    report.push(Verdict::ok("token", text));
+    let text = known.unwrap_or_else(|| "the token is valid (not an admin)".to_owned());
+    report.push(Finding::ok("token", text));
     true
 }

@@ -4,42 +4,42 @@ use clap::Subcommand;
 use novacron_protocol::api::dwcp::{DwcpSession, DwcpStatus};
 use novacron_protocol::{Bitrate, ByteCount};
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Show the sessions of the member that answers
+pub(crate) enum DwcpCommand {
+    /// Show a member's transport sessions
     ///
-    /// Rates and counts are of the member's direction: what it sends. With a peer's name or id, its
-    /// classes are shown too, and why each sends or waits.
+    /// Rates and counters describe traffic sent by the member that serves the request. Given a
+    /// peer, also shows each traffic class and its scheduling state.
     Status {
         /// Name or id of a host or member
         peer: Option<String>,
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
-    let Verb::Status { peer } = verb;
-    let answer = invocation.client()?.get::<DwcpStatus>("/dwcp/status")?;
+pub(crate) fn run(invocation: &Invocation, command: DwcpCommand) -> Result<(), CliError> {
+    let DwcpCommand::Status { peer } = command;
+    let response = invocation.client()?.get::<DwcpStatus>("/dwcp/status")?;
     match peer {
-        None => invocation.output.show(&answer.value, || Ok(sessions(invocation, &answer.view))),
+        None => invocation.output.show(&response.value, || Ok(sessions(invocation, &response.view))),
         Some(peer) => {
-            let position = answer.view.sessions.iter().position(|session| is(session, &peer));
+            let position = response.view.sessions.iter().position(|session| matches_peer(session, &peer));
             let position = position.ok_or_else(|| {
-                Failure::new(format!("the member that answered has no session with {peer}")).hint(
-                    "`novacron dwcp status` lists its sessions; hosts have one with each member",
+                CliError::new(format!("this member has no session with {peer}")).hint(
+                    "list the sessions with `novacron dwcp status`",
                 )
             })?;
-            let session = &answer.view.sessions[position];
-            let value = &answer.value["sessions"][position];
+            let session = &response.view.sessions[position];
+            let value = &response.value["sessions"][position];
             invocation.output.show(value, || Ok(classes(invocation, session)))
         }
     }
 }
 
-fn is(session: &DwcpSession, peer: &str) -> bool {
+fn matches_peer(session: &DwcpSession, peer: &str) -> bool {
     session.peer_name.as_deref() == Some(peer) || session.peer_id == peer
 }
 
@@ -47,7 +47,7 @@ fn sessions(invocation: &Invocation, status: &DwcpStatus) -> String {
     let mut table = Table::new(&[
         "PEER",
         "KIND",
-        "WAY",
+        "TRANSPORT",
         ">RTT",
         ">LOSS",
         ">BANDWIDTH",
@@ -58,11 +58,11 @@ fn sessions(invocation: &Invocation, status: &DwcpStatus) -> String {
         "CONGESTION",
     ]);
     for session in &status.sessions {
-        let way = if session.way == "udp" { Tone::Plain } else { Tone::Warn };
+        let tone = if session.transport == "udp" { Tone::Plain } else { Tone::Warn };
         table.row(vec![
             Cell::new(session.peer_name.as_deref().unwrap_or(&session.peer_id)),
             Cell::new(&session.peer_kind),
-            Cell::toned(&session.way, way),
+            Cell::toned(&session.transport, tone),
             Cell::new(milliseconds(session.rtt_us)),
             Cell::new(format!("{:.2} %", session.loss_ppm as f64 / 1e4)),
             Cell::or_dash((session.bandwidth_bps > 0).then_some(Bitrate(session.bandwidth_bps))),
@@ -77,7 +77,7 @@ fn sessions(invocation: &Invocation, status: &DwcpStatus) -> String {
 }
 
 fn classes(invocation: &Invocation, session: &DwcpSession) -> String {
-    let mut table = Table::new(&["CLASS", ">SENT", ">QUEUED", "SENT BECAUSE", "NOW"]);
+    let mut table = Table::new(&["CLASS", ">SENT", ">QUEUED", "SEND REASON", "STATE"]);
     for class in &session.classes {
         table.row(vec![
             Cell::new(&class.class),
@@ -93,15 +93,16 @@ fn classes(invocation: &Invocation, session: &DwcpSession) -> String {
     for prediction in &session.predictions {
         let band = match prediction.high_bps {
             Some(high) => format!("{} to {}", Bitrate(prediction.low_bps), Bitrate(high)),
-            None => format!("{} and more", Bitrate(prediction.low_bps)),
+            None => format!("at least {}", Bitrate(prediction.low_bps)),
         };
         let (rate, reason) = (Bitrate(prediction.bandwidth_bps), &prediction.reason);
-        ahead += &format!("in {} s {rate} ({band}): {reason}\n", prediction.ahead_s);
+        ahead += &format!("predicted in {} s: {rate} ({band}), {reason}\n", prediction.ahead_s);
     }
     format!(
-        "{peer} at {} over {}, round trip {}, {} without queues\n{}; window {}, packets of {} bytes{}\n{ahead}\n{}",
+        "{peer} at {} over {}, RTT {}, minimum RTT {}\n{}; congestion window {}, MTU {} \
+         bytes{}\n{ahead}\n{}",
         session.remote_address,
-        session.way,
+        session.transport,
         milliseconds(session.rtt_us),
         milliseconds(session.rtt_min_us),
         session.congestion_reason,
@@ -139,7 +140,7 @@ mod tests {
             peer_id: "01a1fd89-eb5f-7000-8000-000000000001".to_owned(),
             peer_name: Some("h1".to_owned()),
             remote_address: ([10, 0, 0, 7], 4_433).into(),
-            way: "tcp".to_owned(),
+            transport: "tcp".to_owned(),
             version: 1,
             rtt_us: 151_200,
             rtt_min_us: 150_000,
@@ -160,14 +161,14 @@ mod tests {
                 bandwidth_bps: 95_000_000,
                 low_bps: 88_000_000,
                 high_bps: Some(99_000_000),
-                reason: "the last second goes on".to_owned(),
+                reason: "based on the last second".to_owned(),
             }],
             congestion: "steady".to_owned(),
             congestion_reason: "steady: 96 Mbit/s, queue 1.2 ms".to_owned(),
             streams: 3,
             classes: vec![
-                class("lease", 4_096, Some("it is urgent and goes first"), "nothing to send"),
-                class("bulk", 3 << 30, Some("no other class can use the link"), "it waits"),
+                class("lease", 4_096, Some("urgent"), "idle"),
+                class("bulk", 3 << 30, Some("link is free"), "waiting"),
             ],
         }
     }

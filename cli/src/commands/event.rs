@@ -1,4 +1,4 @@
-//! `novacron event`: what happened, oldest first.
+//! `novacron event`: lists and follows cluster events.
 
 use std::time::Duration;
 
@@ -8,50 +8,50 @@ use novacron_protocol::api::event::{EventPage, EventView};
 use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::Value;
 
-use crate::client::events::{Cursor, follow};
-use crate::client::{Answer, Client, PATIENCE};
-use crate::failure::Failure;
+use crate::client::events::{EventCursor, follow};
+use crate::client::{JsonResponse, Client, RETRY_TIMEOUT};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::sanitize::one_line;
 use crate::output::{age, table::Cell, table::Table};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Print events, the newest unless told where to begin
+pub(crate) enum EventCommand {
+    /// List recent events, oldest first
     #[command(after_help = "Examples:
   novacron event list
   novacron event list --follow
   novacron event list --audit --limit 1000
   novacron event list --after 1042 -o json
 
-What people did is kept apart from what the fleet does: --audit reaches further back.
-With --follow, -o json prints one event a line. Following goes on over the loss of a member, without
-a gap and without a repeat.")]
+User actions are retained separately from system events, so --audit reaches further back.
+With --follow, -o json prints one event per line. If a member fails, the stream resumes on another
+member without gaps or duplicates.")]
     List {
-        /// Stay, and print events as they happen
+        /// Keep printing new events as they happen
         #[arg(short, long)]
         follow: bool,
-        /// Only what people did: who created, changed, stopped or removed what
+        /// Show only user actions (the audit log)
         #[arg(long)]
         audit: bool,
-        /// Begin after this log index, and print all since
+        /// Show all events after this log index
         #[arg(long, value_name = "INDEX")]
         after: Option<LogIndex>,
-        /// How many of the newest to begin with
+        /// Show this many recent events
         #[arg(long, value_name = "COUNT", default_value_t = PAGE_LIMIT_DEFAULT, conflicts_with = "after",
               value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE_LIMIT_MAX)))]
         limit: u32,
     },
 }
 
-/// How long following tries to reach a lost cluster again: time enough to restart all its members.
-const FOLLOW_PATIENCE: Duration = Duration::from_secs(300);
+/// Retry timeout for `--follow`, long enough to restart all members.
+const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
-    let Verb::List { follow: stay, audit, after, limit } = verb;
+pub(crate) fn run(invocation: &Invocation, command: EventCommand) -> Result<(), CliError> {
+    let EventCommand::List { follow: stay, audit, after, limit } = command;
     let filter = if audit { "&audit=true" } else { "" };
-    let patience = if stay { FOLLOW_PATIENCE } else { PATIENCE };
-    let client = invocation.client()?.with_patience(patience);
+    let retry_timeout = if stay { FOLLOW_RETRY_TIMEOUT } else { RETRY_TIMEOUT };
+    let client = invocation.client()?.with_retry_timeout(retry_timeout);
     let first = match after {
         Some(index) => all_after(&client, filter, index)?,
         None => newest(&client, filter, limit)?,
@@ -63,12 +63,12 @@ pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
     for (value, view) in items(&first) {
         invocation.output.item(value, || line(view))?;
     }
-    let cursor = Cursor::after(first.view.resume_after);
+    let cursor = EventCursor::after(first.view.resume_after);
     follow(&client, filter, cursor, |value, view| invocation.output.item(value, || line(view)))
 }
 
-/// The newest `count` events. The member gives all of a log entry's.
-fn newest(client: &Client, filter: &str, count: u32) -> Result<Answer<EventPage>, Failure> {
+/// Fetches the newest `count` events. The API returns whole log entries, so the surplus is trimmed.
+fn newest(client: &Client, filter: &str, count: u32) -> Result<JsonResponse<EventPage>, CliError> {
     let mut page = client.get::<EventPage>(&format!("/events?limit={count}{filter}"))?;
     let more = page.view.items.len().saturating_sub(count as usize);
     page.view.items.drain(..more);
@@ -78,8 +78,8 @@ fn newest(client: &Client, filter: &str, count: u32) -> Result<Answer<EventPage>
     Ok(page)
 }
 
-/// Every event after `index`, page by page; the cluster keeps a bounded number.
-fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<Answer<EventPage>, Failure> {
+/// Fetches all retained events after `index`.
+fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<JsonResponse<EventPage>, CliError> {
     let page = |after: LogIndex| {
         let path = format!("/events?after={after}&limit={PAGE_LIMIT_MAX}{filter}");
         client.get::<EventPage>(&path)
@@ -88,7 +88,7 @@ fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<Answer<Ev
     while all.view.more {
         let mut next = page(all.view.resume_after)?;
         if next.view.resume_after <= all.view.resume_after {
-            return Err(Failure::new("the member repeats its events"));
+            return Err(CliError::new("cannot list events: the member's page cursor did not advance"));
         }
         if let (Value::Array(items), Value::Array(more)) =
             (&mut all.value["items"], next.value["items"].take())
@@ -101,11 +101,11 @@ fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<Answer<Ev
     Ok(all)
 }
 
-fn items(page: &Answer<EventPage>) -> impl Iterator<Item = (&Value, &EventView)> {
+fn items(page: &JsonResponse<EventPage>) -> impl Iterator<Item = (&Value, &EventView)> {
     page.value["items"].as_array().into_iter().flatten().zip(&page.view.items)
 }
 
-/// What an event is about: `vm 0192ab00`. The message has its name.
+/// Formats an event's subject, such as `vm 0192ab00`.
 fn object(event: &EventView) -> String {
     match &event.object.id {
         Some(id) => format!("{} {}", event.object.kind, id.chars().take(18).collect::<String>()),
@@ -127,7 +127,7 @@ fn table(invocation: &Invocation, events: &[EventView]) -> String {
     invocation.output.table_or(&table, "no events")
 }
 
-/// One event on a line of its own, for a stream whose widths are not known beforehand.
+/// Formats a streamed event as one line with fixed column widths.
 fn line(event: &EventView) -> String {
     let message = match event.message.as_str() {
         "" => object(event),
@@ -149,7 +149,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_streamed_event_is_one_harmless_line() {
+    fn streamed_event_is_one_sanitized_line() {
         let event: EventView = serde_json::from_value(json!({
             "index": 42, "ordinal": 0, "at": "2026-11-21T08:40:01.000Z", "kind": "vm.observed",
             "object": { "kind": "vm", "id": "0192ab00-0000-7000-8000-000000000001" },

@@ -1,21 +1,21 @@
-//! What the tests of the commands share.
+//! Shared fixtures for command tests.
 
 use clap::Parser as _;
 use novacron_protocol::api::UtcTime;
 
 use super::CommandLine;
 use crate::client::fake::{FakeAuthority, FakeMember};
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::Sink;
 use crate::output::table::Colour;
 
-/// A run without colours at 2026-11-21T08:40:01Z.
+/// Returns an invocation without colours whose clock is fixed at 2026-11-21T08:40:01Z.
 pub(crate) fn invocation() -> Invocation {
     invoke(CommandLine::parse_from(["novacron", "doctor"]).options)
 }
 
-fn invoke(options: crate::invocation::Options) -> Invocation {
+fn invoke(options: crate::invocation::GlobalOptions) -> Invocation {
     let mut invocation = Invocation::new(options);
     let now: UtcTime = "2026-11-21T08:40:01Z".parse().unwrap();
     invocation.now = now.0;
@@ -24,12 +24,12 @@ fn invoke(options: crate::invocation::Options) -> Invocation {
     invocation
 }
 
-/// Runs a command line against members, the first of them first. Gives what went to stdout.
+/// Runs a command line against fake members. Returns its stdout and result.
 pub(crate) fn run(
     authority: &FakeAuthority,
     members: &[&FakeMember],
     line: &str,
-) -> (String, Result<(), Failure>) {
+) -> (String, Result<(), CliError>) {
     let dir = tempfile::tempdir().unwrap();
     let config = authority.write_context(dir.path());
     let mut words = vec!["novacron".to_owned(), "--config".to_owned(), config];
@@ -39,7 +39,7 @@ pub(crate) fn run(
     words.extend(line.split_whitespace().map(str::to_owned));
     let line = CommandLine::parse_from(words);
     let invocation = invoke(line.options);
-    let outcome = line.noun.run(&invocation);
+    let outcome = line.command.run(&invocation);
     let Sink::Memory(memory) = invocation.output.sink else { unreachable!("set above") };
     (String::from_utf8(memory.into_inner()).unwrap(), outcome)
 }

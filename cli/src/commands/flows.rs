@@ -1,4 +1,4 @@
-//! Whole commands against fake members: what they ask for, in which order, and what they print.
+//! Tests of whole commands against fake members, checking requests and output.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,11 +6,11 @@ use std::sync::Mutex;
 
 use novacron_protocol::Digest;
 use novacron_protocol::api::{Problem, ProblemCode};
-use novacron_protocol::image::Manifest;
+use novacron_protocol::image::ImageManifest;
 use serde_json::{Value, json};
 
 use super::fixture::run;
-use crate::client::fake::{FakeAuthority, FakeMember, Reaction, Request};
+use crate::client::fake::{FakeAuthority, FakeMember, FakeResponse, RecordedRequest};
 
 const VM: &str = "0192ab00-0000-7000-8000-000000000001";
 const HOST: &str = "0192ab00-0000-7000-8000-000000000009";
@@ -44,29 +44,29 @@ fn image(id: &str, name: &str) -> Value {
     })
 }
 
-fn not_found() -> Reaction {
-    Reaction::problem(&Problem::new(ProblemCode::NotFound, "there is no such thing"))
+fn not_found() -> FakeResponse {
+    FakeResponse::problem(&Problem::new(ProblemCode::NotFound, "not found"))
 }
 
 /// `METHOD target` of each request.
-fn asked(member: &FakeMember) -> Vec<String> {
-    let line = |request: &Request| format!("{} {}", request.method, &request.target[7..]);
+fn request_lines(member: &FakeMember) -> Vec<String> {
+    let line = |request: &RecordedRequest| format!("{} {}", request.method, &request.target[7..]);
     member.requests().iter().map(line).collect()
 }
 
-/// A member where creating web1 from the image `tiny` ends as `ending`.
+/// Starts a member on which creating VM web1 finishes with the operation status `ending`.
 fn creating(authority: &FakeAuthority, ending: &'static str) -> FakeMember {
     authority.member(move |number, request| match (request.method.as_str(), &request.target[7..]) {
-        ("GET", "/images/tiny") => Reaction::json(200, &image(&"ab".repeat(32), "tiny")),
+        ("GET", "/images/tiny") => FakeResponse::json(200, &image(&"ab".repeat(32), "tiny")),
         ("POST", "/vms") => {
             let operation = operation("create-vm", "vm", "running");
-            Reaction::json(202, &json!({ "operation": operation, "vm": vm("pending") }))
+            FakeResponse::json(202, &json!({ "operation": operation, "vm": vm("pending") }))
         }
         ("GET", target) if target.starts_with("/operations/") => {
             let status = if number < 4 { "running" } else { ending };
-            Reaction::json(200, &operation("create-vm", "vm", status))
+            FakeResponse::json(200, &operation("create-vm", "vm", status))
         }
-        ("GET", _) => Reaction::json(200, &vm("running")),
+        ("GET", _) => FakeResponse::json(200, &vm("running")),
         _ => not_found(),
     })
 }
@@ -80,7 +80,7 @@ fn creating_a_vm_resolves_the_image_and_waits_for_the_operation() {
     assert_eq!(outcome, Ok(()));
     assert!(text.starts_with("web1 is running on h1 ("), "{text}");
     assert_eq!(
-        asked(&member),
+        request_lines(&member),
         [
             "GET /images/tiny".to_owned(),
             "POST /vms".to_owned(),
@@ -117,60 +117,60 @@ fn a_failed_operation_fails_the_command_and_json_still_has_the_operation() {
 }
 
 #[test]
-fn detached_the_id_of_the_operation_is_all_that_is_printed() {
+fn detach_prints_only_the_operation_id() {
     let authority = FakeAuthority::new();
     let member = creating(&authority, "done");
     let (text, outcome) = run(&authority, &[&member], "vm create web1 --image tiny --detach");
     assert_eq!((text, outcome), (format!("{OPERATION}\n"), Ok(())));
-    assert_eq!(asked(&member).len(), 2);
+    assert_eq!(request_lines(&member).len(), 2);
 }
 
 #[test]
-fn a_vm_is_found_by_the_beginning_of_its_id() {
+fn vm_is_found_by_id_prefix() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, request| match &request.target[7..] {
-        "/vms?limit=1000" => Reaction::json(200, &json!({ "items": [vm("running")] })),
+        "/vms?limit=1000" => FakeResponse::json(200, &json!({ "items": [vm("running")] })),
         _ => not_found(),
     });
     let (text, outcome) = run(&authority, &[&member], "vm show 0192ab -o yaml");
     assert_eq!(outcome, Ok(()));
     assert!(text.contains("\nname: web1\n") && text.contains(&format!("\nid: {VM}\n")), "{text}");
-    // A guest that runs may say something of itself; this one does not.
+    // `vm show` also queries the guest agent of a running VM.
     let guest = format!("GET /vms/{VM}/guest");
-    assert_eq!(asked(&member), ["GET /vms/0192ab", "GET /vms?limit=1000", &guest]);
+    assert_eq!(request_lines(&member), ["GET /vms/0192ab", "GET /vms?limit=1000", &guest]);
 }
 
 #[test]
-fn a_name_that_nothing_has_is_not_looked_for_in_the_whole_fleet() {
+fn unknown_name_does_not_list_all_vms() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, _| not_found());
     let (_, outcome) = run(&authority, &[&member], "vm show typo");
-    assert_eq!(outcome.unwrap_err().to_string(), "there is no vm `typo`");
-    assert_eq!(asked(&member), ["GET /vms/typo"]);
+    assert_eq!(outcome.unwrap_err().to_string(), "vm `typo` not found");
+    assert_eq!(request_lines(&member), ["GET /vms/typo"]);
 }
 
 #[test]
-fn a_vm_is_not_edited_by_the_file_of_another() {
+fn edit_rejects_the_spec_file_of_another_vm() {
     let authority = FakeAuthority::new();
-    let member = authority.member(|_, _| Reaction::json(200, &vm("running")));
+    let member = authority.member(|_, _| FakeResponse::json(200, &vm("running")));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("db1.toml");
     fs::write(&file, "name = 'db1'\nimage = 'tiny'\n").unwrap();
     let line = format!("vm edit web1 -f {}", file.display());
     let (_, outcome) = run(&authority, &[&member], &line);
-    assert_eq!(outcome.unwrap_err().to_string(), "the file is about db1, and not about web1");
-    assert_eq!(asked(&member), ["GET /vms/web1"]);
+    assert_eq!(outcome.unwrap_err().to_string(), "the file describes VM db1, not web1");
+    assert_eq!(request_lines(&member), ["GET /vms/web1"]);
 }
 
-/// Runs itself once more with an editor that presses Ctrl-C, which reaches the command, too.
+/// Re-executes the test binary with an editor that sends SIGINT to its parent.
 #[test]
-fn ctrl_c_in_an_editor_does_not_end_the_command_and_nothing_is_left_of_the_draft() {
+fn ctrl_c_in_editor_is_ignored_and_temp_file_is_removed() {
     const DRAFTS: &str = "NOVACRON_TEST_DRAFTS";
-    let name = "ctrl_c_in_an_editor_does_not_end_the_command_and_nothing_is_left_of_the_draft";
+    let name = "ctrl_c_in_editor_is_ignored_and_temp_file_is_removed";
     if std::env::var_os(DRAFTS).is_none() {
         let drafts = tempfile::tempdir().unwrap();
         let ended = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", &format!("commands::flows::{name}")])
+            .args(["--exact", &format!("commands::tests::flows::{name}")])
             .env(DRAFTS, "1")
             .env("TMPDIR", drafts.path())
             .env("EDITOR", "kill -INT $PPID; cat")
@@ -178,38 +178,38 @@ fn ctrl_c_in_an_editor_does_not_end_the_command_and_nothing_is_left_of_the_draft
             .output()
             .unwrap();
         assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stdout));
-        let said = String::from_utf8_lossy(&ended.stdout).into_owned();
-        assert!(said.contains("1 passed"), "{said}");
+        let output = String::from_utf8_lossy(&ended.stdout).into_owned();
+        assert!(output.contains("1 passed"), "{output}");
         let left: Vec<_> = fs::read_dir(drafts.path()).unwrap().collect();
         assert!(left.is_empty(), "{left:?}");
         return;
     }
     let authority = FakeAuthority::new();
-    let member = authority.member(|_, _| Reaction::json(200, &vm("running")));
+    let member = authority.member(|_, _| FakeResponse::json(200, &vm("running")));
     let (text, outcome) = run(&authority, &[&member], "vm edit web1");
-    assert_eq!((text.as_str(), outcome), ("web1 stays as it is\n", Ok(())));
+    assert_eq!((text.as_str(), outcome), ("web1 is unchanged\n", Ok(())));
 }
 
 #[test]
-fn a_clone_is_asked_for_by_its_name_and_seen_through() {
+fn clone_sends_the_new_name_and_waits() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, request| match request.method.as_str() {
         "POST" => {
             let operation = operation("clone-vm", "vm", "done");
-            Reaction::json(202, &json!({ "operation": operation, "vm": vm("placed") }))
+            FakeResponse::json(202, &json!({ "operation": operation, "vm": vm("placed") }))
         }
-        _ => Reaction::json(200, &vm("stopped")),
+        _ => FakeResponse::json(200, &vm("stopped")),
     });
     let (text, outcome) = run(&authority, &[&member], "vm clone web1 web2 --stopped");
     assert_eq!(outcome, Ok(()));
     assert!(text.starts_with("web1 is stopped on h1 ("), "{text}");
-    assert_eq!(asked(&member)[1], format!("POST /vms/{VM}/clone"));
+    assert_eq!(request_lines(&member)[1], format!("POST /vms/{VM}/clone"));
     let body = member.requests()[1].json();
     assert_eq!(body, json!({ "name": "web2", "start": "leave-stopped" }));
 }
 
 #[test]
-fn a_disk_is_taken_from_a_vm_by_its_name_and_no_other_is_touched() {
+fn disk_detach_removes_only_the_named_disk() {
     let authority = FakeAuthority::new();
     let disk = |name: &str| json!({ "name": name, "size": 1_u64 << 30 });
     let disks = [disk("data"), disk("logs")];
@@ -221,16 +221,16 @@ fn a_disk_is_taken_from_a_vm_by_its_name_and_no_other_is_touched() {
     let member = authority.member(move |_, request| match request.method.as_str() {
         "PUT" if request.target.ends_with("dry_run=true") => {
             let change = json!({ "field": "disks/0", "from": "x", "to": null, "effect": "live" });
-            Reaction::json(200, &json!({ "changes": [change] }))
+            FakeResponse::json(200, &json!({ "changes": [change] }))
         }
         "PUT" => {
             let operation = operation("edit-vm", "vm", "done");
-            Reaction::json(202, &json!({ "operation": operation, "vm": vm() }))
+            FakeResponse::json(202, &json!({ "operation": operation, "vm": vm() }))
         }
-        _ => Reaction::json(200, &vm()),
+        _ => FakeResponse::json(200, &vm()),
     });
-    let (_, outcome) = run(&authority, &[&member], "vm disk detach web1 nothing");
-    assert_eq!(outcome.unwrap_err().to_string(), "web1 has no disk `nothing`");
+    let (_, outcome) = run(&authority, &[&member], "vm disk detach web1 missing");
+    assert_eq!(outcome.unwrap_err().to_string(), "web1 has no disk `missing`");
     let (text, outcome) = run(&authority, &[&member], "vm disk detach web1 data");
     assert_eq!(outcome, Ok(()));
     assert!(text.starts_with("web1 is running on h1 ("), "{text}");
@@ -250,13 +250,13 @@ fn an_edit_is_sent_again_when_only_the_state_of_its_vm_has_changed() {
     let authority = FakeAuthority::new();
     let member = authority.member(|nth, request| match request.method.as_str() {
         "PUT" if nth < 4 => {
-            Reaction::problem(&Problem::new(ProblemCode::PreconditionFailed, "it has changed"))
+            FakeResponse::problem(&Problem::new(ProblemCode::PreconditionFailed, "it has changed"))
         }
-        "PUT" => Reaction::json(200, &json!({ "changes": [] })),
-        _ => Reaction::json(200, &vm("failed")),
+        "PUT" => FakeResponse::json(200, &json!({ "changes": [] })),
+        _ => FakeResponse::json(200, &vm("failed")),
     });
     assert_eq!(run(&authority, &[&member], "vm resize web1 --cpus 2").1, Ok(()));
-    assert_eq!(asked(&member).iter().filter(|line| line.starts_with("PUT")).count(), 2);
+    assert_eq!(request_lines(&member).iter().filter(|line| line.starts_with("PUT")).count(), 2);
 }
 
 #[test]
@@ -268,8 +268,8 @@ fn a_volume_that_shares_its_name_is_named_by_its_id() {
     };
     let all = json!({ "items": [volume(VM, "h1"), volume(OPERATION, "h2")] });
     let member = authority.member(move |_, request| match request.method.as_str() {
-        "GET" => Reaction::json(200, &all),
-        _ => Reaction::Answer { status: 204, headers: Vec::new(), body: Vec::new() },
+        "GET" => FakeResponse::json(200, &all),
+        _ => FakeResponse::Complete { status: 204, headers: Vec::new(), body: Vec::new() },
     });
     let (_, outcome) = run(&authority, &[&member], "volume delete web1-data");
     insta::assert_snapshot!(outcome.unwrap_err().render(str::to_owned).unwrap(), @r"
@@ -281,18 +281,18 @@ fn a_volume_that_shares_its_name_is_named_by_its_id() {
     let (text, outcome) = run(&authority, &[&member], &format!("volume delete {OPERATION}"));
     assert_eq!(outcome, Ok(()));
     assert_eq!(text, "volume web1-data of 1 GiB on host h2 is deleted\n");
-    assert_eq!(asked(&member).last(), Some(&format!("DELETE /volumes/{OPERATION}")));
+    assert_eq!(request_lines(&member).last(), Some(&format!("DELETE /volumes/{OPERATION}")));
 }
 
 #[test]
-fn a_deleted_vm_is_told_as_deleted() {
+fn vm_delete_reports_deletion() {
     let authority = FakeAuthority::new();
     let member = authority.member(|number, request| match request.method.as_str() {
         "DELETE" => {
             let operation = operation("delete-vm", "vm", "done");
-            Reaction::json(202, &json!({ "operation": operation, "vm": vm("deleting") }))
+            FakeResponse::json(202, &json!({ "operation": operation, "vm": vm("deleting") }))
         }
-        _ if number == 0 => Reaction::json(200, &vm("running")),
+        _ if number == 0 => FakeResponse::json(200, &vm("running")),
         _ => not_found(),
     });
     let (text, outcome) = run(&authority, &[&member], "vm delete web1");
@@ -301,15 +301,15 @@ fn a_deleted_vm_is_told_as_deleted() {
 }
 
 #[test]
-fn the_bytes_of_a_console_pass_as_they_are_where_no_terminal_obeys_them() {
+fn raw_console_output_is_not_sanitized() {
     let authority = FakeAuthority::new();
     let member = authority.member(|number, _| match number {
-        0 => Reaction::json(200, &vm("running")),
-        _ => Reaction::Answer { status: 200, headers: Vec::new(), body: b"\x1b[1mok\r\n".into() },
+        0 => FakeResponse::json(200, &vm("running")),
+        _ => FakeResponse::Complete { status: 200, headers: Vec::new(), body: b"\x1b[1mok\r\n".into() },
     });
     let (text, outcome) = run(&authority, &[&member], "vm console web1 --tail 4KiB --raw");
     assert_eq!((text.as_str(), outcome), ("\x1b[1mok\r\n", Ok(())));
-    assert_eq!(asked(&member)[1], format!("GET /vms/{VM}/console?tail_bytes=4096"));
+    assert_eq!(request_lines(&member)[1], format!("GET /vms/{VM}/console?tail_bytes=4096"));
 }
 
 fn event(index: u64, ordinal: u32) -> Value {
@@ -320,10 +320,10 @@ fn event(index: u64, ordinal: u32) -> Value {
 }
 
 #[test]
-fn a_listing_has_as_many_events_as_were_asked_for_although_the_member_gives_whole_entries() {
+fn event_list_is_trimmed_to_the_limit() {
     let authority = FakeAuthority::new();
     let page = json!({ "items": [event(8, 1), event(8, 2)], "resume_after": 8, "more": false });
-    let member = authority.member(move |_, _| Reaction::json(200, &page));
+    let member = authority.member(move |_, _| FakeResponse::json(200, &page));
     let (text, outcome) = run(&authority, &[&member], "event list --limit 1");
     assert_eq!((text.lines().count(), text.contains("web2"), outcome), (2, true, Ok(())));
 }
@@ -334,7 +334,7 @@ fn a_listing_of_events_reads_every_page_after_an_index() {
     let member = authority.member(move |number, _| {
         let page = json!({ "items": [event(8 + number as u64, 1)], "resume_after": 8 + number,
                            "more": number == 0 });
-        Reaction::json(200, &page)
+        FakeResponse::json(200, &page)
     });
     let (text, outcome) = run(&authority, &[&member], "event list --audit --after 7");
     assert_eq!(outcome, Ok(()));
@@ -344,7 +344,7 @@ fn a_listing_of_events_reads_every_page_after_an_index() {
         9   1m  vm.created  user ann  web1
     ");
     assert_eq!(
-        asked(&member),
+        request_lines(&member),
         ["GET /events?after=7&limit=1000&audit=true", "GET /events?after=8&limit=1000&audit=true"]
     );
 }
@@ -357,7 +357,7 @@ fn a_token_is_printed_alone() {
             "id": VM, "role": "host", "created_at": "2026-11-21T08:40:00.000Z", "created_by": null,
             "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 3, "valid": true,
         });
-        Reaction::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
+        FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
     });
     let (text, outcome) = run(&authority, &[&member], "token create --role host --ttl 2h --uses 3");
     assert_eq!((text.as_str(), outcome), ("novacron1.abc\n", Ok(())));
@@ -366,7 +366,7 @@ fn a_token_is_printed_alone() {
 }
 
 #[test]
-fn a_token_for_a_host_to_come_back_names_that_host() {
+fn rejoin_token_names_the_host() {
     let authority = FakeAuthority::new();
     let host = json!({
         "id": HOST, "name": "h7", "connectivity": "disconnected",
@@ -377,14 +377,14 @@ fn a_token_for_a_host_to_come_back_names_that_host() {
         "joined_at": "2026-10-01T08:40:00.000Z", "etag": 7,
     });
     let member = authority.member(move |_, request| match request.method.as_str() {
-        "GET" => Reaction::json(200, &host),
+        "GET" => FakeResponse::json(200, &host),
         _ => {
             let token = json!({
                 "id": VM, "role": "host", "created_at": "2026-11-21T08:40:00.000Z",
                 "created_by": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
                 "host": HOST, "valid": true,
             });
-            Reaction::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
+            FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
         }
     });
     let (text, outcome) = run(&authority, &[&member], "token create --role host --host h7");
@@ -394,7 +394,7 @@ fn a_token_for_a_host_to_come_back_names_that_host() {
 }
 
 #[test]
-fn a_new_member_comes_with_what_to_run_on_its_machine_and_whom_it_replaces() {
+fn member_add_prints_join_instructions() {
     let authority = FakeAuthority::new();
     let old = json!({
         "id": 2, "name": "m2", "role": "voter", "leader": false,
@@ -402,16 +402,16 @@ fn a_new_member_comes_with_what_to_run_on_its_machine_and_whom_it_replaces() {
         "joined_at": "2026-10-01T08:40:00.000Z", "silent_since": "2026-11-21T06:40:00.000Z",
     });
     let member = authority.member(move |_, request| match &request.target[7..] {
-        "/members/m2" => Reaction::json(200, &old),
+        "/members/m2" => FakeResponse::json(200, &old),
         "/tokens" => {
             let token = json!({
                 "id": VM, "role": "member", "created_at": "2026-11-21T08:40:00.000Z",
                 "created_by": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
                 "replaces": 2, "valid": true,
             });
-            Reaction::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
+            FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
         }
-        _ => Reaction::json(200, &json!({ "items": [old] })),
+        _ => FakeResponse::json(200, &json!({ "items": [old] })),
     });
     let (text, outcome) = run(&authority, &[&member], "member add --replace m2");
     assert_eq!(outcome, Ok(()));
@@ -434,7 +434,8 @@ fn a_new_member_comes_with_what_to_run_on_its_machine_and_whom_it_replaces() {
     ");
 }
 
-/// A member that keeps blobs and checks them, and fails on the upload number `fails_at`.
+/// Starts a member that verifies and stores blobs, and disconnects from upload number `fails_at`
+/// on.
 fn storing(
     authority: &FakeAuthority,
     known: BTreeSet<Digest>,
@@ -452,28 +453,28 @@ fn storing(
                 let blobs = store.lock().unwrap();
                 let missing: Vec<_> =
                     asked.iter().filter(|digest| !blobs.contains(digest)).collect();
-                Reaction::json(200, &json!({ "missing": missing }))
+                FakeResponse::json(200, &json!({ "missing": missing }))
             }
             ("PUT", target) => {
                 let mut uploads = uploads.lock().unwrap();
                 *uploads += 1;
                 if fails_at.is_some_and(|at| *uploads >= at) {
-                    return Reaction::HangUp;
+                    return FakeResponse::HangUp;
                 }
                 let content = zstd::decode_all(&request.body[..]).unwrap();
                 let digest: Digest = target.strip_prefix("/blobs/").unwrap().parse().unwrap();
                 assert_eq!(Digest::of(&content), digest);
                 assert_eq!(request.header("content-type"), Some("application/zstd"));
-                assert!(store.lock().unwrap().insert(digest), "sent though it was there");
-                Reaction::json(201, &json!({ "digest": digest, "size": content.len() }))
+                assert!(store.lock().unwrap().insert(digest), "duplicate upload");
+                FakeResponse::json(201, &json!({ "digest": digest, "size": content.len() }))
             }
             ("POST", "/images") => {
                 let body = request.json();
                 let manifest: Digest = serde_json::from_value(body["manifest"].clone()).unwrap();
-                assert!(store.lock().unwrap().contains(&manifest), "named before it was sent");
+                assert!(store.lock().unwrap().contains(&manifest), "image created before its manifest was uploaded");
                 let operation = operation("import-image", "image", "done");
                 let image = image(&manifest.to_string(), "tiny");
-                Reaction::json(202, &json!({ "operation": operation, "image": image }))
+                FakeResponse::json(202, &json!({ "operation": operation, "image": image }))
             }
             _ => not_found(),
         }
@@ -481,7 +482,7 @@ fn storing(
     (member, blobs)
 }
 
-/// A file of three whole chunks, two of them alike, and an odd rest.
+/// Writes a disk of three full chunks, two of them identical, and a partial chunk.
 fn disk(dir: &std::path::Path) -> (String, Vec<u8>) {
     let mut content = vec![7; 2 << 20];
     content.extend((0..(1 << 20) + 77).map(|at: u32| (at % 251) as u8));
@@ -491,14 +492,14 @@ fn disk(dir: &std::path::Path) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn an_import_sends_each_different_blob_once_and_then_names_the_image() {
+fn import_uploads_each_distinct_blob_once() {
     let authority = FakeAuthority::new();
     let dir = tempfile::tempdir().unwrap();
     let (path, content) = disk(dir.path());
     let (member, blobs) = storing(&authority, BTreeSet::new(), None);
     let (text, outcome) = run(&authority, &[&member], &format!("image import tiny --disk {path}"));
     assert_eq!(outcome, Ok(()));
-    assert!(text.starts_with("image tiny has 3.0 MiB ("), "{text}");
+    assert!(text.starts_with("imported image tiny, 3.0 MiB ("), "{text}");
     assert_eq!(blobs.lock().unwrap().len(), 4, "three different chunks and the manifest");
     let last = member.requests().pop().unwrap().json();
     let manifest: Digest = serde_json::from_value(last["manifest"].clone()).unwrap();
@@ -506,28 +507,28 @@ fn an_import_sends_each_different_blob_once_and_then_names_the_image() {
         .requests()
         .into_iter()
         .find(|request| request.target == format!("/api/v1/blobs/{manifest}"));
-    let manifest = Manifest::open(&zstd::decode_all(&put.unwrap().body[..]).unwrap()).unwrap();
+    let manifest = ImageManifest::from_blob(&zstd::decode_all(&put.unwrap().body[..]).unwrap()).unwrap();
     assert_eq!(manifest.files[0].file.digest, Digest::of(&content));
 }
 
 #[test]
-fn an_import_repeated_sends_only_what_is_missing() {
+fn repeated_import_uploads_only_missing_blobs() {
     let authority = FakeAuthority::new();
     let dir = tempfile::tempdir().unwrap();
     let (path, content) = disk(dir.path());
     let line = format!("image import tiny --disk {path}");
-    // The store of the fake panics on a blob that it has, so this member must be sent two.
+    // The fake member panics on a duplicate upload.
     let there = BTreeSet::from([Digest::of(&content[..1 << 20])]);
     let (member, blobs) = storing(&authority, there, None);
     assert_eq!(run(&authority, &[&member], &line).1, Ok(()));
     assert_eq!(blobs.lock().unwrap().len(), 4);
     assert_eq!(run(&authority, &[&member], &line).1, Ok(()));
     let puts = member.requests().iter().filter(|request| request.method == "PUT").count();
-    assert_eq!(puts, 3, "two chunks and the manifest, and nothing the second time");
+    assert_eq!(puts, 3, "two chunks and the manifest, all in the first import");
 }
 
 #[test]
-fn when_the_member_fails_an_import_begins_anew_at_the_next() {
+fn import_fails_over_to_the_next_member() {
     let authority = FakeAuthority::new();
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = disk(dir.path());
@@ -539,7 +540,7 @@ fn when_the_member_fails_an_import_begins_anew_at_the_next() {
 }
 
 #[test]
-fn an_image_that_is_there_already_is_no_failure() {
+fn importing_the_same_image_is_idempotent() {
     let authority = FakeAuthority::new();
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = disk(dir.path());
@@ -549,33 +550,33 @@ fn an_image_that_is_there_already_is_no_failure() {
     let manifest = first.requests().pop().unwrap().json()["manifest"].clone();
     let id = manifest.as_str().unwrap().to_owned();
     let member = authority.member(move |number, _| match number {
-        0 => Reaction::json(200, &image(&id, "tiny")),
-        _ => Reaction::json(200, &json!({ "items": [] })),
+        0 => FakeResponse::json(200, &image(&id, "tiny")),
+        _ => FakeResponse::json(200, &json!({ "items": [] })),
     });
     let (text, outcome) = run(&authority, &[&member], &line);
-    assert_eq!((text.as_str(), outcome), ("image tiny was imported before\n", Ok(())));
+    assert_eq!((text.as_str(), outcome), ("image tiny is already imported\n", Ok(())));
 }
 
 #[test]
-fn a_name_that_is_taken_is_told_before_anything_is_sent() {
+fn name_conflict_is_reported_before_uploading() {
     let authority = FakeAuthority::new();
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = disk(dir.path());
-    let member = authority.member(|_, _| Reaction::json(200, &image(&"cd".repeat(32), "tiny")));
+    let member = authority.member(|_, _| FakeResponse::json(200, &image(&"cd".repeat(32), "tiny")));
     let line = format!("image import tiny --disk {path}");
     let failure = run(&authority, &[&member], &line).1.unwrap_err();
-    assert_eq!(failure.to_string(), "the name tiny is taken by an image of other content");
-    assert_eq!(asked(&member), ["GET /images/tiny"]);
+    assert_eq!(failure.to_string(), "image tiny already exists with different content");
+    assert_eq!(request_lines(&member), ["GET /images/tiny"]);
 }
 
 #[test]
-fn the_doctor_goes_on_after_an_endpoint_that_is_not_there() {
+fn doctor_continues_after_an_unreachable_endpoint() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, request| {
         let target = &request.target[7..];
-        let list = |items: Value| Reaction::json(200, &json!({ "items": items }));
+        let list = |items: Value| FakeResponse::json(200, &json!({ "items": items }));
         match target.split('?').next().unwrap_or_default() {
-            "/cluster" => Reaction::json(
+            "/cluster" => FakeResponse::json(
                 200,
                 &json!({
                     "id": VM, "name": "lab", "created_at": "2026-11-21T08:40:00.000Z",
@@ -586,16 +587,16 @@ fn the_doctor_goes_on_after_an_endpoint_that_is_not_there() {
                     "version": env!("CARGO_PKG_VERSION"),
                 }),
             ),
-            "/users" => Reaction::problem(&Problem::new(ProblemCode::Forbidden, "no")),
+            "/users" => FakeResponse::problem(&Problem::new(ProblemCode::Forbidden, "no")),
             _ => list(json!([])),
         }
     });
-    let gone = FakeMember { endpoint: FakeAuthority::nobody(), requests: Default::default() };
+    let gone = FakeMember { endpoint: FakeAuthority::closed_endpoint(), requests: Default::default() };
     let (text, outcome) = run(&authority, &[&gone, &member], "doctor");
     let text = text.replace(&gone.endpoint.to_string(), "[gone]");
     let grades: Vec<&str> = text.lines().filter_map(|line| line.split("  ").next()).collect();
     assert!(text.contains("fail  endpoint  [gone]: connection refused"), "{text}");
-    assert!(text.contains("ok    leader    m1 leads"), "{text}");
+    assert!(text.contains("ok    leader    leader is m1"), "{text}");
     assert!(text.contains("warn  hosts     no host has joined"), "{text}");
     assert!(grades.contains(&"ok") && outcome.unwrap_err().exit_code() == 1);
     let (json, _) = run(&authority, &[&member], "doctor -o json");

@@ -1,40 +1,40 @@
-//! `novacron ha`: whether the fleet looks after lost hosts by itself.
+//! `novacron ha`: arms and disarms automatic VM failover.
 
 use clap::Subcommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
-use crate::client::Answer;
-use crate::failure::Failure;
+use crate::client::JsonResponse;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Show whether VMs of lost hosts are started elsewhere
+pub(crate) enum HaCommand {
+    /// Show whether automatic failover is armed
     Status,
-    /// Leave silent hosts and their VMs alone, for work on the network
+    /// Suspend automatic failover and fencing, for network maintenance
     ///
-    /// Hosts have to hear of it: disarm before you pull a cable.
+    /// Hosts must receive this change, so disarm before disconnecting them.
     Disarm {
-        /// Why, for whoever wonders
+        /// Record why failover is disarmed
         #[arg(long, default_value = "disarmed by an operator")]
         reason: String,
     },
-    /// Look after lost hosts again
+    /// Resume automatic failover
     Arm,
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: HaCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    let ha: Answer<HaView> = match verb {
-        Verb::Status => client.get("/ha")?,
-        Verb::Disarm { reason } => client.post("/ha/disarm", &DisarmHa { reason })?,
-        Verb::Arm => client.post_empty("/ha/arm")?,
+    let ha: JsonResponse<HaView> = match command {
+        HaCommand::Status => client.get("/ha")?,
+        HaCommand::Disarm { reason } => client.post("/ha/disarm", &DisarmHa { reason })?,
+        HaCommand::Arm => client.post_empty("/ha/arm")?,
     };
-    invocation.output.show(&ha.value, || Ok(sentence(invocation, &ha.view)))
+    invocation.output.show(&ha.value, || Ok(summary(invocation, &ha.view)))
 }
 
-fn sentence(invocation: &Invocation, ha: &HaView) -> String {
+fn summary(invocation: &Invocation, ha: &HaView) -> String {
     match (&ha.reason, ha.since) {
         (Some(reason), Some(since)) => {
             let for_how_long = age::since(since, invocation.now);
@@ -51,13 +51,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_fleet_that_is_disarmed_says_why_and_for_how_long() {
+    fn disarmed_status_shows_reason_and_duration() {
         let ha = json!({
             "armed": false, "reason": "new switch", "since": "2026-11-21T08:37:00.000Z",
         });
         let ha: HaView = serde_json::from_value(ha).unwrap();
-        assert_eq!(sentence(&invocation(), &ha), "disarmed for 3m: new switch\n");
+        assert_eq!(summary(&invocation(), &ha), "disarmed for 3m: new switch\n");
         let armed = HaView { armed: true, reason: None, since: None };
-        assert!(sentence(&invocation(), &armed).starts_with("armed: "));
+        assert!(summary(&invocation(), &armed).starts_with("armed: "));
     }
 }

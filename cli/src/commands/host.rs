@@ -1,23 +1,23 @@
-//! `novacron host`: the machines that VMs run on.
+//! `novacron host`: manages hypervisor hosts.
 
 mod drain;
 
 use clap::Subcommand;
 use novacron_protocol::api::host::{
-    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, Resources,
+    ConfirmDown, CordonHost, DomainView, HostView, LostVms, PoolView, ResourceAmounts,
 };
 use novacron_protocol::host::Connectivity;
 
 use super::metrics;
-use crate::client::Answer;
-use crate::failure::Failure;
+use crate::client::JsonResponse;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum HostCommand {
     /// List hosts
     List,
     /// Show one host
@@ -25,141 +25,141 @@ pub(crate) enum Verb {
         /// Name or id of the host
         host: String,
     },
-    /// Place no new VMs on a host; those on it stay
+    /// Stop placing new VMs on a host; existing VMs keep running
     Cordon {
         /// Name or id of the host
         host: String,
-        /// Why, for whoever wonders
+        /// Record why the host is cordoned
         #[arg(long, default_value = "cordoned by an operator")]
         reason: String,
     },
-    /// Place new VMs on a host again
+    /// Allow new VMs on a cordoned host
     Uncordon {
         /// Name or id of the host
         host: String,
     },
-    /// Vouch that a silent host is off: its protected VMs start elsewhere at once
+    /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
     ///
-    /// Only somebody who has seen that it is off can know. If it runs after all, its VMs run twice
-    /// until it hears a member.
+    /// Verify the power state first. If the host is still running, its VMs run twice until it
+    /// reconnects to a member.
     ConfirmDown {
         /// Name or id of the host
         host: String,
-        /// Start its other VMs elsewhere too, anew from their images: their disks are given up
+        /// Also recreate non-HA VMs on other hosts from their images, losing their disks
         #[arg(long)]
         all: bool,
     },
-    /// Send all VMs of a host to others, and place none there any more
+    /// Cordon a host and migrate all its VMs to other hosts
     ///
-    /// Guests run on while they move. First it is said what becomes of each VM; nothing begins when one
-    /// of them cannot leave. Whatever ends a drain, the same command goes on from there.
+    /// Running VMs are migrated live. The plan is printed first, and the drain does not start if
+    /// any VM cannot be migrated. Repeat the command to resume an interrupted drain.
     #[command(after_help = "Examples:
   novacron host drain h1 --dry-run
   novacron host drain h1 --reason 'new disks'
-  novacron operation cancel ID         # VMs on their way arrive, and no more are sent")]
+  novacron operation cancel ID         # finish active migrations, start no new ones")]
     Drain {
         /// Name or id of the host
         host: String,
-        /// Why, for whoever wonders
+        /// Record why the host is drained
         #[arg(long, default_value = "drained by an operator")]
         reason: String,
-        /// Say what would become of each VM, and change nothing
+        /// Show the plan for each VM without migrating
         #[arg(long, conflicts_with = "detach")]
         dry_run: bool,
         #[command(flatten)]
-        how: drain::How,
+        options: drain::DrainOptions,
     },
-    /// Have a host empty while somebody works on it, and back
+    /// Start or end maintenance on a host
     #[command(after_help = "Examples:
-  novacron host maintenance h1         # as `host drain`; the host can be switched off after it
-  novacron host maintenance h1 --end   # as `host uncordon`")]
+  novacron host maintenance h1         # drain the host, so that it can be powered off
+  novacron host maintenance h1 --end   # uncordon the host")]
     Maintenance {
         /// Name or id of the host
         host: String,
-        /// The work is done: place VMs there again
-        #[arg(long, conflicts_with_all = ["detach", "parallel", "partly"])]
+        /// End maintenance and allow new VMs on the host
+        #[arg(long, conflicts_with_all = ["detach", "parallel", "partial"])]
         end: bool,
         #[command(flatten)]
-        how: drain::How,
+        options: drain::DrainOptions,
     },
-    /// Forget a host that has no VMs; its agent is refused from then on
+    /// Remove an empty host and revoke its agent's certificate
     Remove {
         /// Name or id of the host
         host: String,
-        /// It will never come back, and what was on it is lost. Protected VMs start elsewhere; the
-        /// others are kept, stopped and without their disks
+        /// Remove a permanently lost host that still has VMs. HA VMs restart elsewhere; other VMs
+        /// are kept stopped, without their disks
         #[arg(long)]
         lost: bool,
     },
-    /// List what runs on a host beside the VMs of this cluster
+    /// List a host's unmanaged libvirt domains
     Domains {
         /// Name or id of the host
         host: String,
     },
-    /// Show what a host uses now, and the shape of the last hour
+    /// Show a host's current and last-hour resource usage
     Metrics {
         /// Name or id of the host
         host: String,
     },
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::List => {
+    match command {
+        HostCommand::List => {
             let hosts = client.list::<HostView>("/hosts")?;
             invocation.output.show(&hosts.value, || Ok(list(invocation, &hosts.view)))
         }
-        Verb::Show { host } => {
+        HostCommand::Show { host } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             invocation.output.show(&host.value, || Ok(show(invocation, &host.view)))
         }
-        Verb::Cordon { host, reason } => {
+        HostCommand::Cordon { host, reason } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             let target = format!("/hosts/{}/cordon", host.view.id);
-            let host: Answer<HostView> = client.post(&target, &CordonHost { reason })?;
-            let people = || Ok(format!("{} takes no new VMs\n", host.view.name));
-            invocation.output.show(&host.value, people)
+            let host: JsonResponse<HostView> = client.post(&target, &CordonHost { reason })?;
+            let render = || Ok(format!("{} is cordoned\n", host.view.name));
+            invocation.output.show(&host.value, render)
         }
-        Verb::Uncordon { host } | Verb::Maintenance { host, end: true, .. } => {
+        HostCommand::Uncordon { host } | HostCommand::Maintenance { host, end: true, .. } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             let target = format!("/hosts/{}/uncordon", host.view.id);
-            let host: Answer<HostView> = client.post_empty(&target)?;
+            let host: JsonResponse<HostView> = client.post_empty(&target)?;
             invocation
                 .output
-                .show(&host.value, || Ok(format!("{} takes VMs again\n", host.view.name)))
+                .show(&host.value, || Ok(format!("{} is uncordoned\n", host.view.name)))
         }
-        Verb::Drain { host, dry_run: true, .. } => drain::plan(invocation, &client, &host),
-        Verb::Drain { host, reason, how, .. } => {
-            drain::drain(invocation, &client, &host, reason, &how)
+        HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &client, &host),
+        HostCommand::Drain { host, reason, options, .. } => {
+            drain::drain(invocation, &client, &host, reason, &options)
         }
-        Verb::Maintenance { host, how, .. } => {
-            drain::drain(invocation, &client, &host, "maintenance".to_owned(), &how)
+        HostCommand::Maintenance { host, options, .. } => {
+            drain::drain(invocation, &client, &host, "maintenance".to_owned(), &options)
         }
-        Verb::ConfirmDown { host, all } => {
+        HostCommand::ConfirmDown { host, all } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             let target = format!("/hosts/{}/confirm-down", host.view.id);
             let vms = if all { LostVms::All } else { LostVms::Protected };
-            let host: Answer<HostView> = client.post(&target, &ConfirmDown { vms })?;
+            let host: JsonResponse<HostView> = client.post(&target, &ConfirmDown { vms })?;
             let which = if all { "all its VMs" } else { "its protected VMs" };
             let name = &host.view.name;
-            let people = || Ok(format!("{name} is down; {which} start elsewhere\n"));
-            invocation.output.show(&host.value, people)
+            let render = || Ok(format!("{name} is down; {which} start elsewhere\n"));
+            invocation.output.show(&host.value, render)
         }
-        Verb::Remove { host, lost } => {
+        HostCommand::Remove { host, lost } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             let query = if lost { "?lost=true" } else { "" };
             client.delete(&format!("/hosts/{}{query}", host.view.id))?;
             invocation.output.show(&host.value, || Ok(format!("{} is removed\n", host.view.name)))
         }
-        Verb::Domains { host } => {
+        HostCommand::Domains { host } => {
             let host = resolve::find::<HostView>(&client, &host)?.view;
-            let domains: Answer<Vec<DomainView>> =
+            let domains: JsonResponse<Vec<DomainView>> =
                 client.get(&format!("/hosts/{}/domains", host.id))?;
-            let people = || Ok(self::domains(invocation, &domains.view));
-            invocation.output.show(&domains.value, people)
+            let render = || Ok(self::domains(invocation, &domains.view));
+            invocation.output.show(&domains.value, render)
         }
-        Verb::Metrics { host } => metrics::host(invocation, &client, &host),
+        HostCommand::Metrics { host } => metrics::host(invocation, &client, &host),
     }
 }
 
@@ -172,8 +172,8 @@ pub(crate) fn tone(connectivity: Connectivity) -> Tone {
     }
 }
 
-/// `3/16`, of what may be handed out.
-fn share(capacity: Option<&Resources>, used: String, of: impl Fn(&Resources) -> String) -> Cell {
+/// Formats usage against capacity, such as `3/16`.
+fn share(capacity: Option<&ResourceAmounts>, used: String, of: impl Fn(&ResourceAmounts) -> String) -> Cell {
     Cell::new(capacity.map_or(used.clone(), |capacity| format!("{used}/{}", of(capacity))))
 }
 
@@ -201,11 +201,11 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             Cell::dim(id),
         ]);
     }
-    invocation.output.table_or(&table, "no hosts; `novacron token create --role host` begins one")
+    invocation.output.table_or(&table, "no hosts; to add one, run `novacron token create --role host`")
 }
 
 fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
-    let mut table = Table::new(&["NAME", "STATE", ">CPUS", ">MEMORY", "DISKS", "OBSTACLES", "ID"]);
+    let mut table = Table::new(&["NAME", "STATE", ">CPUS", ">MEMORY", "DISKS", "BLOCKERS", "ID"]);
     for domain in domains {
         let disks: Vec<&str> = domain.disks.iter().map(|disk| disk.file.as_str()).collect();
         table.row(vec![
@@ -214,21 +214,21 @@ fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
             Cell::new(domain.cpus),
             Cell::new(domain.memory),
             Cell::or_dash(Some(disks.join(", ")).filter(|disks| !disks.is_empty())),
-            match domain.obstacles.is_empty() {
+            match domain.blockers.is_empty() {
                 true => Cell::toned("none", Tone::Good),
-                false => Cell::toned(domain.obstacles.join("; "), Tone::Warn),
+                false => Cell::toned(domain.blockers.join("; "), Tone::Warn),
             },
             Cell::dim(domain.id),
         ]);
     }
-    invocation.output.table_or(&table, "every domain there is a VM of this cluster")
+    invocation.output.table_or(&table, "no unmanaged domains")
 }
 
 fn show(invocation: &Invocation, host: &HostView) -> String {
     let now = invocation.now;
     let mut fields = Fields::default();
     let state = format!("{} for {}", host.connectivity, age::since(host.connectivity_since, now));
-    let amounts = |of: &Resources| format!("{} CPUs, {}, {} disk", of.cpus, of.memory, of.disk);
+    let amounts = |of: &ResourceAmounts| format!("{} CPUs, {}, {} disk", of.cpus, of.memory, of.disk);
     let pool = |pool: &PoolView| format!("{}: {} of {} free", pool.name, pool.free, pool.capacity);
     let pools: Vec<String> = host.pools.iter().map(pool).collect();
     fields
@@ -283,11 +283,11 @@ mod tests {
     }
 
     #[test]
-    fn what_others_run_on_a_host_is_listed_with_what_keeps_it_from_being_a_vm() {
-        let domain = |name: &str, obstacles: &[&str]| {
+    fn unmanaged_domains_are_listed_with_their_blockers() {
+        let domain = |name: &str, blockers: &[&str]| {
             serde_json::from_value(json!({
                 "id": "0192ab00-0000-7000-8000-000000000001", "name": name, "state": "running",
-                "cpus": 2, "memory": 1_u64 << 30, "obstacles": obstacles,
+                "cpus": 2, "memory": 1_u64 << 30, "blockers": blockers,
                 "disks": [{ "device": "vda", "file": "/srv/mail.qcow2" }],
             }))
             .unwrap()
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_tells_disconnected_from_down_and_used_from_offered() {
+    fn host_list_shows_connectivity_and_allocation() {
         let hosts =
             [host("h1", 1, "connected"), host("h2", 2, "disconnected"), host("h3", 3, "joining")];
         insta::assert_snapshot!(list(&invocation(), &hosts), @r"

@@ -1,4 +1,4 @@
-//! `novacron image`: what VMs boot from.
+//! `novacron image`: imports and manages VM boot images.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -11,10 +11,10 @@ use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 
-use crate::client::{Answer, Call, Client, ClientError};
-use crate::failure::Failure;
-use crate::import::{self, Part, Sealed, Source, UploadError};
-use crate::interrupt::Parting;
+use crate::client::{JsonResponse, ApiRequest, Client, ClientError};
+use crate::failure::CliError;
+use crate::import::{self, SourceRole, PreparedImage, SourceFile, UploadError};
+use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::output::{self, age};
@@ -23,14 +23,15 @@ use crate::resolve;
 use crate::wait::{self, Detach};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Import a disk, or a kernel with its initrd, as an image
+pub(crate) enum ImageCommand {
+    /// Import a disk, or a kernel and initrd, as an image
     ///
-    /// Sends only what the cluster lacks: repeated after an interruption it goes on where it was.
+    /// Uploads only the chunks that the cluster lacks. Repeat the command to resume an interrupted
+    /// import.
     #[command(after_help = "Examples:
   novacron image import debian --disk debian-12-genericcloud-amd64.qcow2
   novacron image import tiny --kernel vmlinuz --initrd initrd.gz --cmdline console=ttyS0")]
-    Import(Import),
+    Import(ImportArgs),
     /// List images
     List,
     /// Show one image and its files
@@ -47,19 +48,19 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 #[group(id = "content", required = true, multiple = true, args = ["disk", "kernel"])]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// Name of the image: lower-case letters, digits and inner hyphens
     name: Name,
-    /// A bootable disk, raw or qcow2 (found out by itself)
+    /// Import a bootable disk, raw or qcow2 (detected automatically)
     #[arg(long, value_name = "FILE")]
     disk: Option<PathBuf>,
-    /// A Linux kernel that is booted directly
+    /// Import a Linux kernel for direct boot
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
-    /// The initrd that goes with the kernel
+    /// Import an initrd for the kernel
     #[arg(long, value_name = "FILE", requires = "kernel")]
     initrd: Option<PathBuf>,
-    /// Command line of the kernel
+    /// Set the kernel command line
     #[arg(
         long,
         value_name = "TEXT",
@@ -72,19 +73,19 @@ pub(crate) struct Import {
     detach: Detach,
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::Import(import) => self::import(invocation, &client, import),
-        Verb::List => {
+    match command {
+        ImageCommand::Import(import) => self::import(invocation, &client, import),
+        ImageCommand::List => {
             let images = client.list::<ImageView>("/images")?;
             invocation.output.show(&images.value, || Ok(list(invocation, &images.view)))
         }
-        Verb::Show { image } => {
+        ImageCommand::Show { image } => {
             let image = resolve::find::<ImageView>(&client, &image)?;
             invocation.output.show(&image.value, || Ok(show(invocation, &image.view)))
         }
-        Verb::Delete { image } => {
+        ImageCommand::Delete { image } => {
             let image = resolve::find::<ImageView>(&client, &image)?;
             client.delete(&format!("/images/{}", image.view.id))?;
             invocation
@@ -94,13 +95,13 @@ pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-impl Import {
-    fn sources(&self) -> Vec<Source> {
-        let part = |path: &Option<PathBuf>, part| path.clone().map(|path| Source { path, part });
+impl ImportArgs {
+    fn sources(&self) -> Vec<SourceFile> {
+        let part = |path: &Option<PathBuf>, role| path.clone().map(|path| SourceFile { path, role });
         [
-            part(&self.disk, Part::Disk),
-            part(&self.kernel, Part::Kernel),
-            part(&self.initrd, Part::Initrd),
+            part(&self.disk, SourceRole::Disk),
+            part(&self.kernel, SourceRole::Kernel),
+            part(&self.initrd, SourceRole::Initrd),
         ]
         .into_iter()
         .flatten()
@@ -108,37 +109,37 @@ impl Import {
     }
 }
 
-fn import(invocation: &Invocation, client: &Client, import: Import) -> Result<(), Failure> {
-    let _parting = Parting::say("the same command goes on where this one was interrupted");
-    let sealed = {
+fn import(invocation: &Invocation, client: &Client, import: ImportArgs) -> Result<(), CliError> {
+    let _hint = InterruptHint::set("repeat the command to resume the import");
+    let prepared = {
         let progress = Progress::start();
         let mut read = ByteCount::ZERO;
-        import::seal(import.sources(), import.cmdline, |path, bytes| {
+        import::prepare(import.sources(), import.cmdline, |path, bytes| {
             read += bytes;
             progress.set(format!("reading {}", path.display()), read.to_string());
         })?
     };
-    let request = CreateImage { name: import.name, manifest: sealed.id.0 };
-    if let Some(image) = existing(client, &sealed, &request.name)? {
+    let request = CreateImage { name: import.name, manifest: prepared.id.0 };
+    if let Some(image) = existing(client, &prepared, &request.name)? {
         return resume(invocation, client, &image, import.detach);
     }
-    let (client, accepted) = send(client, &sealed, &request)?;
-    let operation = wait::part(&accepted.value, accepted.view.operation);
-    wait::conclude(invocation, &client, operation, import.detach, |_| {
+    let (client, accepted) = send(client, &prepared, &request)?;
+    let operation = wait::operation_of(&accepted.value, accepted.view.operation);
+    wait::wait_or_detach(invocation, &client, operation, import.detach, |_| {
         let took = invocation.took();
-        Ok(format!("image {} has {} ({took})\n", request.name, sealed.size()))
+        Ok(format!("imported image {}, {} ({took})\n", request.name, prepared.size()))
     })
 }
 
-/// All is sent already: waits for what is left of an import that was interrupted, if anything is.
+/// Handles an image that already exists, waiting for its replication if that is still running.
 fn resume(
     invocation: &Invocation,
     client: &Client,
-    image: &Answer<ImageView>,
+    image: &JsonResponse<ImageView>,
     detach: Detach,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let name = &image.view.name;
-    let said = format!("image {name} was imported before\n");
+    let message = format!("image {name} is already imported\n");
     let running = client.list::<OperationView>("/operations?status=running")?;
     let id = image.view.id.to_string();
     let at = running.view.iter().position(|operation| operation.subject.id == id);
@@ -146,27 +147,26 @@ fn resume(
         if !image.view.safe {
             let holders = image.view.holders.len();
             output::note(&format!(
-                "only {holders} member(s) hold it; if the others do not copy it, delete it with \
-                 `novacron image delete {name}` and import it again"
+                "the image is stored on only {holders} member(s); if it does not replicate, \
+                 run `novacron image delete {name}` and import it again"
             ));
         }
-        return invocation.output.show(&image.value, || Ok(said));
+        return invocation.output.show(&image.value, || Ok(message));
     };
-    let operation = Answer { value: running.value[at].clone(), view: running.view[at].clone() };
-    wait::conclude(invocation, client, operation, detach, |_| Ok(said))
+    let operation = JsonResponse { value: running.value[at].clone(), view: running.view[at].clone() };
+    wait::wait_or_detach(invocation, client, operation, detach, |_| Ok(message))
 }
 
-/// The image of that name, if it is this one. Another of that name is told before anything is
-/// sent.
+/// Returns the image called `name` if it has the same content. Fails if its content differs.
 fn existing(
     client: &Client,
-    sealed: &Sealed,
+    prepared: &PreparedImage,
     name: &Name,
-) -> Result<Option<Answer<ImageView>>, Failure> {
+) -> Result<Option<JsonResponse<ImageView>>, CliError> {
     match client.get::<ImageView>(&format!("/images/{name}")) {
-        Ok(image) if image.view.id == sealed.id => Ok(Some(image)),
+        Ok(image) if image.view.id == prepared.id => Ok(Some(image)),
         Ok(_) => {
-            Err(Failure::new(format!("the name {name} is taken by an image of other content"))
+            Err(CliError::new(format!("image {name} already exists with different content"))
                 .hint("choose another name, or delete that image first"))
         }
         Err(error) if error.is(ProblemCode::NotFound) => Ok(None),
@@ -174,29 +174,29 @@ fn existing(
     }
 }
 
-/// How long an import tries a member that went silent, when there is another. Short: what is sent
-/// anew there is sent at the speed of the network, an outage lasts as long as it lasts.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(3);
+/// Retry timeout before an upload fails over. Short, because uploading again is usually faster than
+/// waiting out an outage.
+const MEMBER_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Uploads to one member and names the image there. When that member fails, the next one gets
-/// the rest: blobs are asked for and sent anew, because members do not share them before.
+/// Uploads the blobs to one member and creates the image there. On failover the upload restarts,
+/// because members replicate blobs only after the image is created.
 fn send(
     client: &Client,
-    sealed: &Sealed,
+    prepared: &PreparedImage,
     request: &CreateImage,
-) -> Result<(Client, Answer<ImageAccepted>), Failure> {
-    let create = Call::change("/images", request).waiting(checking(sealed.size()));
+) -> Result<(Client, JsonResponse<ImageAccepted>), CliError> {
+    let create = ApiRequest::post_json("/images", request).extend_timeout(verification_timeout(prepared.size()));
     let endpoints = client.endpoints();
     let mut last = None;
     for (at, endpoint) in endpoints.iter().enumerate() {
         let is_last = at + 1 == endpoints.len();
         let member = client.only(endpoint);
-        let member = if is_last { member } else { member.with_patience(MEMBER_PATIENCE) };
-        match send_to(&member, sealed, &create) {
+        let member = if is_last { member } else { member.with_retry_timeout(MEMBER_RETRY_TIMEOUT) };
+        match send_to(&member, prepared, &create) {
             Ok(accepted) => return Ok((client.preferring(endpoint), accepted)),
-            Err(UploadError::Member(error)) if is_of_member(&error) => {
+            Err(UploadError::Member(error)) if should_fail_over(&error) => {
                 if let Some(next) = endpoints.get(at + 1) {
-                    output::note(&format!("{error}; going on with {next}"));
+                    output::note(&format!("{error}; failing over to {next}"));
                 }
                 last = Some(error);
             }
@@ -207,14 +207,13 @@ fn send(
     Err(last.expect("a context has at least one endpoint").into())
 }
 
-/// How long a member may take to check all content of an image before it answers: it expands and
-/// hashes each byte twice, and a slow disk reads 20 MB/s.
-fn checking(size: ByteCount) -> Duration {
+/// Time allowed for the member to decompress and hash the image, assuming a slow disk (20 MB/s).
+fn verification_timeout(size: ByteCount) -> Duration {
     Duration::from_secs(size.0 / 20_000_000)
 }
 
-/// Whether another member might do what this one did not.
-fn is_of_member(error: &ClientError) -> bool {
+/// Whether the error is specific to one member, so that failover may help.
+fn should_fail_over(error: &ClientError) -> bool {
     let codes = [
         ProblemCode::Unavailable,
         ProblemCode::NotReady,
@@ -227,13 +226,13 @@ fn is_of_member(error: &ClientError) -> bool {
 
 fn send_to(
     member: &Client,
-    sealed: &Sealed,
-    create: &Call,
-) -> Result<Answer<ImageAccepted>, UploadError> {
+    prepared: &PreparedImage,
+    create: &ApiRequest,
+) -> Result<JsonResponse<ImageAccepted>, UploadError> {
     let progress = Progress::start();
-    // Two threads report; the mutex keeps the count from going back.
+    // Several threads report progress; keep the maximum so that the count never decreases.
     let most = Mutex::new(0);
-    import::upload(member, sealed, |uploaded, there| {
+    import::upload(member, prepared, |uploaded, there| {
         let mut most = most.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         *most = there.max(*most);
         let known = match uploaded.known {
@@ -242,15 +241,15 @@ fn send_to(
         };
         progress.set("uploading", format!("{most} of {} blobs{known}", uploaded.blobs));
     })?;
-    progress.set("the member checks the image", String::new());
-    Ok(member.call(create)?.json()?)
+    progress.set("verifying the image", String::new());
+    Ok(member.execute(create)?.json()?)
 }
 
 fn safety(image: &ImageView) -> Cell {
     let holders = image.holders.len();
     match image.safe {
         true => Cell::toned(format!("on {holders} members"), Tone::Good),
-        false => Cell::toned(format!("unsafe, on {holders} members"), Tone::Warn),
+        false => Cell::toned(format!("under-replicated, on {holders} members"), Tone::Warn),
     }
 }
 
@@ -277,7 +276,7 @@ fn list(invocation: &Invocation, images: &[ImageView]) -> String {
             Cell::dim(id),
         ]);
     }
-    invocation.output.table_or(&table, "no images; `novacron image import` brings one in")
+    invocation.output.table_or(&table, "no images; add one with `novacron image import`")
 }
 
 fn show(invocation: &Invocation, image: &ImageView) -> String {
@@ -289,7 +288,7 @@ fn show(invocation: &Invocation, image: &ImageView) -> String {
         .push("stored", safety(image))
         .push("cmdline", Cell::or_dash(Some(&image.cmdline)))
         .push("created", Cell::new(image.created_at));
-    let mut table = Table::new(&["FILE", ">SIZE", ">GUEST SEES", "DIGEST"]);
+    let mut table = Table::new(&["FILE", ">SIZE", ">VIRTUAL SIZE", "DIGEST"]);
     for file in &image.files {
         let seen = Some(file.virtual_size).filter(|size| *size != ByteCount::ZERO);
         table.row(vec![

@@ -1,6 +1,4 @@
-//! `novacron member`: the servers of the control plane.
-//!
-//! Every answer ends with what to do next, if anything is: it may be read at three in the morning.
+//! `novacron member`: manages control-plane members.
 
 mod add;
 mod advice;
@@ -11,77 +9,77 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::member::{LeadTransferred, MemberRole, MemberView, TransferLead};
+use novacron_protocol::api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
 
-use crate::client::{Answer, Client, ClientError};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client, ClientError};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::{self, age, table::Cell, table::Table, table::Tone};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// List members, and say what should be done about them
+pub(crate) enum MemberCommand {
+    /// List members, with recommended actions
     List,
-    /// Ask each member itself how it is, and how far its log is behind
+    /// Query each member for its health and replication lag
     ///
-    /// Ends with 1 when one is silent, knows no leader, or is far behind.
+    /// Exits with status 1 if a member is unreachable, has no leader or lags far behind.
     Health,
-    /// Let a new member in: print its join token and the commands to run on its machine
+    /// Create a join token for a new member and print the setup commands
     #[command(after_help = "Examples:
   novacron member add
-  novacron member add --replace m2        # m2 is out once the new one has caught up
+  novacron member add --replace m2        # removes m2 once the new member has caught up
   novacron member add --replace m2 --wait")]
-    Add(add::Options),
-    /// Take a member out of the control plane
+    Add(add::AddMemberArgs),
+    /// Remove a member from the control plane
     ///
-    /// The others go on without it, and it is not let in again with its present identity. Refused when
-    /// they could not go on.
+    /// Its identity is revoked permanently. The request is rejected if the cluster would lose
+    /// quorum.
     Remove {
         /// Number or name of the member
         member: String,
     },
-    /// Have another member lead, before work on the machine of this one; no request fails
+    /// Transfer Raft leadership to another member without failing requests
     Transfer {
-        /// Number or name of the member that is to lead [default: whoever can take over fastest]
+        /// Number or name of the new leader [default: the member that can take over fastest]
         member: Option<String>,
     },
-    /// Show, allow or forbid that dead members are taken out by themselves; off at first
+    /// Show or configure automatic removal of dead members (off by default)
     #[command(after_help = "Examples:
   novacron member autopilot
   novacron member autopilot --remove-dead-after 1d
   novacron member autopilot --off")]
-    Autopilot(autopilot::Options),
+    Autopilot(autopilot::AutopilotArgs),
 }
 
-/// How long a removal is watched: it takes some round trips, unless others are missing.
-const LEAVING_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How long to wait for a removal, which takes a few round trips in a healthy cluster.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::List => {
+    match command {
+        MemberCommand::List => {
             let members = client.list::<MemberView>("/members")?;
             invocation.output.show(&members.value, || Ok(list(invocation, &members.view)))
         }
-        Verb::Health => health::run(invocation, &client),
-        Verb::Add(options) => add::run(invocation, &client, &options),
-        Verb::Remove { member } => remove(invocation, &client, &member),
-        Verb::Transfer { member } => transfer(invocation, &client, member.as_deref()),
-        Verb::Autopilot(options) => autopilot::run(invocation, &client, &options),
+        MemberCommand::Health => health::run(invocation, &client),
+        MemberCommand::Add(options) => add::run(invocation, &client, &options),
+        MemberCommand::Remove { member } => remove(invocation, &client, &member),
+        MemberCommand::Transfer { member } => transfer(invocation, &client, member.as_deref()),
+        MemberCommand::Autopilot(options) => autopilot::run(invocation, &client, &options),
     }
 }
 
 fn list(invocation: &Invocation, members: &[MemberView]) -> String {
     let mut table =
-        Table::new(&[">ID", "NAME", "ROLE", "HEARD", "LEADER", "API", "CLUSTER ADDRESS", ">AGE"]);
+        Table::new(&[">ID", "NAME", "ROLE", "LAST SEEN", "LEADER", "API", "CLUSTER ADDRESS", ">AGE"]);
     for member in members {
         let role = match member.role {
             MemberRole::Voter => Tone::Good,
             MemberRole::Joining | MemberRole::Learner | MemberRole::Leaving => Tone::Warn,
         };
-        let heard = match member.silent_since {
+        let last_seen = match member.unreachable_since {
             Some(since) => {
                 let span = age::since(since, invocation.now);
                 Cell::toned(format!("{span} ago"), Tone::Bad)
@@ -92,7 +90,7 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
             Cell::new(member.id),
             Cell::new(&member.name),
             Cell::toned(member.role, role),
-            heard,
+            last_seen,
             Cell::or_dash(member.leader.then_some("leader")),
             Cell::new(member.api_address),
             Cell::new(member.cluster_address),
@@ -103,45 +101,45 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
     format!("{table}{}", advice::paragraph(&advice::on_members(members)))
 }
 
-fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), Failure> {
+fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), CliError> {
     let member = resolve::find::<MemberView>(client, member)?;
     let (id, name) = (member.view.id, &member.view.name);
     client.delete(&format!("/members/{id}"))?;
     let text = match has_left(client, &member.view)? {
-        true => format!("{name} is out and refused for good; its process ends by itself\n"),
+        true => format!("{name} is removed and its identity revoked; its process will exit\n"),
         false => format!(
-            "{name} is leaving: it is out as soon as the others can go on without it; `novacron \
-             member health` shows what they lack\n"
+            "{name} is leaving and will be removed once the other members have a quorum \
+             without it; see `novacron member health`\n"
         ),
     };
     invocation.output.show(&member.value, || Ok(text))
 }
 
-/// Watches a member on its way out.
-fn has_left(client: &Client, member: &MemberView) -> Result<bool, Failure> {
-    let began = Instant::now();
-    while began.elapsed() < LEAVING_WITHIN {
+/// Polls until the member is removed. Returns false on timeout.
+fn has_left(client: &Client, member: &MemberView) -> Result<bool, CliError> {
+    let started = Instant::now();
+    while started.elapsed() < REMOVAL_TIMEOUT {
         match client.get::<MemberView>(&format!("/members/{}", member.id)) {
             Err(error) if error.is(ProblemCode::NotFound) => return Ok(true),
-            // It may be the one that was asked, and gone.
-            Ok(_) | Err(ClientError::Unreachable { .. }) => std::thread::sleep(LOOK_EVERY),
+            // The removed member may be the endpoint that this client uses.
+            Ok(_) | Err(ClientError::Unreachable { .. }) => std::thread::sleep(POLL_INTERVAL),
             Err(error) => return Err(error.into()),
         }
     }
     Ok(false)
 }
 
-fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Result<(), Failure> {
+fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Result<(), CliError> {
     let to = to.map(|to| resolve::find::<MemberView>(client, to)).transpose()?;
-    let request = TransferLead { to: to.map(|to| to.view.id) };
-    let done: Answer<LeadTransferred> = client.post("/cluster/lead", &request)?;
-    let LeadTransferred { from, to, took_ms } = &done.view;
+    let request = TransferLeadership { to: to.map(|to| to.view.id) };
+    let done: JsonResponse<LeadershipTransferred> = client.post("/cluster/leadership", &request)?;
+    let LeadershipTransferred { from, to, took_ms } = &done.view;
     let text = match from == to {
-        true => format!("{} leads already\n", to.name),
-        false => format!("{} leads instead of {}, after {} ms\n", to.name, from.name, took_ms.0),
+        true => format!("{} is already the leader\n", to.name),
+        false => format!("leadership transferred to {} from {} in {} ms\n", to.name, from.name, took_ms.0),
     };
     if from.id != to.id {
-        output::note("the lead may come back: it goes to whoever is there when it gets lost");
+        output::note("the previous leader can be elected again in a later election");
     }
     invocation.output.show(&done.value, || Ok(text))
 }

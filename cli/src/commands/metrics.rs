@@ -1,4 +1,5 @@
-//! `novacron host metrics` and `novacron vm metrics`: the newest values, and the last hour's shape.
+//! `novacron host metrics` and `novacron vm metrics`: current values and sparklines for the last
+//! hour.
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::api::UtcTime;
@@ -6,21 +7,21 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView, VmPoint};
 use novacron_protocol::api::vm::VmView;
 
-use crate::client::{Answer, Client};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::sparkline::sparkline;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
 
-/// Bars of a sparkline: one for each two minutes of the hour.
+/// Number of bars in a sparkline: one per two minutes.
 const SPARKLINE_WIDTH: usize = 30;
 
-pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Result<(), Failure> {
+pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Result<(), CliError> {
     let host = resolve::find::<HostView>(client, host)?;
     let target = format!("/hosts/{}/metrics", host.view.id);
-    let metrics: Answer<HostMetricsView> = client.get(&target)?;
+    let metrics: JsonResponse<HostMetricsView> = client.get(&target)?;
     let name = host.view.name.as_str();
     invocation.output.show(&metrics.value, || {
         let samples = &metrics.view.samples;
@@ -29,10 +30,10 @@ pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Resu
     })
 }
 
-pub(super) fn vm(invocation: &Invocation, client: &Client, vm: &str) -> Result<(), Failure> {
+pub(super) fn vm(invocation: &Invocation, client: &Client, vm: &str) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
     let target = format!("/vms/{}/metrics", vm.view.id);
-    let metrics: Answer<VmMetricsView> = client.get(&target)?;
+    let metrics: JsonResponse<VmMetricsView> = client.get(&target)?;
     let name = vm.view.name.as_str();
     invocation.output.show(&metrics.value, || {
         let samples = &metrics.view.samples;
@@ -41,7 +42,7 @@ pub(super) fn vm(invocation: &Invocation, client: &Client, vm: &str) -> Result<(
     })
 }
 
-/// One quantity over time.
+/// Time series of one metric.
 struct Series {
     name: &'static str,
     values: Vec<f64>,
@@ -52,9 +53,9 @@ struct Series {
 
 #[derive(Debug, Clone, Copy)]
 enum Unit {
-    /// Thousandths of all processors.
+    /// Thousandths of all CPUs.
     Permille,
-    /// Thousandths of one processor.
+    /// Thousandths of one CPU.
     Milli,
     Bytes,
     BytesPerSecond,
@@ -109,21 +110,21 @@ fn vm_series(points: &[VmPoint]) -> Vec<Series> {
     ]
 }
 
-/// When the samples are from, and a row for each quantity.
+/// Renders the time range and one table row per metric.
 fn report<P>(
     invocation: &Invocation,
     name: &str,
     mut ats: impl DoubleEndedIterator<Item = UtcTime>,
     points: &[P],
     all: impl Fn(&[P]) -> Vec<Series>,
-) -> Result<String, Failure> {
+) -> Result<String, CliError> {
     let newest = ats.next_back();
     let oldest = ats.next().or(newest);
     let (Some(newest), Some(oldest)) = (newest, oldest) else {
-        return Err(Failure::new(format!("no member has samples of {name}"))
-            .hint("they come with the first interval after the agent connects"));
+        return Err(CliError::new(format!("no metrics are available for {name}"))
+            .hint("metrics appear one sampling interval after the agent connects"));
     };
-    let mut table = Table::new(&["", ">NOW", ">LEAST", ">MOST", "OVER TIME"]);
+    let mut table = Table::new(&["", ">NOW", ">MIN", ">MAX", "OVER TIME"]);
     for Series { name, values, unit, top } in all(points) {
         let least = values.iter().copied().fold(f64::INFINITY, f64::min);
         let most = values.iter().copied().fold(0.0, f64::max);
@@ -183,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn without_samples_it_says_so() {
+    fn missing_samples_are_an_error() {
         let failure =
             report(&invocation(), "h1", [].into_iter(), &[], vm_series).unwrap_err().to_string();
-        assert_eq!(failure, "no member has samples of h1");
+        assert_eq!(failure, "no metrics are available for h1");
     }
 }

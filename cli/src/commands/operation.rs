@@ -1,75 +1,75 @@
-//! `novacron operation`: long-running requests, each of which ends.
+//! `novacron operation`: tracks and cancels long-running operations.
 
 use clap::{Subcommand, ValueEnum};
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 
-use crate::client::Answer;
-use crate::failure::Failure;
+use crate::client::JsonResponse;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::{resolve, wait};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum OperationCommand {
     /// List operations, newest first
     List {
-        /// Only those in this state
+        /// Filter by status
         #[arg(long)]
-        status: Option<Status>,
+        status: Option<StatusFilter>,
     },
     /// Show one operation
     Show {
-        /// Id of the operation, or its beginning
+        /// ID or ID prefix of the operation
         operation: String,
     },
-    /// Wait until an operation has ended; fails when it failed
+    /// Wait for an operation to finish; exit with status 1 if it fails
     Wait {
-        /// Id of the operation, or its beginning
+        /// ID or ID prefix of the operation
         operation: String,
     },
-    /// Call an operation off; what it has done so far stays
+    /// Cancel an operation without undoing its completed steps
     Cancel {
-        /// Id of the operation, or its beginning
+        /// ID or ID prefix of the operation
         operation: String,
     },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Status {
+pub(crate) enum StatusFilter {
     Running,
     Done,
     Failed,
     Cancelled,
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::List { status } => {
+    match command {
+        OperationCommand::List { status } => {
             let query = match status {
                 None => "",
-                Some(Status::Running) => "?status=running",
-                Some(Status::Done) => "?status=done",
-                Some(Status::Failed) => "?status=failed",
-                Some(Status::Cancelled) => "?status=cancelled",
+                Some(StatusFilter::Running) => "?status=running",
+                Some(StatusFilter::Done) => "?status=done",
+                Some(StatusFilter::Failed) => "?status=failed",
+                Some(StatusFilter::Cancelled) => "?status=cancelled",
             };
             let operations = client.list::<OperationView>(&format!("/operations{query}"))?;
             invocation.output.show(&operations.value, || Ok(list(invocation, &operations.view)))
         }
-        Verb::Show { operation } => {
+        OperationCommand::Show { operation } => {
             let operation = resolve::find::<OperationView>(&client, &operation)?;
             invocation.output.show(&operation.value, || Ok(show(invocation, &operation.view)))
         }
-        Verb::Wait { operation } => {
+        OperationCommand::Wait { operation } => {
             let operation = resolve::find::<OperationView>(&client, &operation)?;
             let ended = wait::until_end(&client, operation)?;
             wait::finish(invocation, &ended, |view| Ok(show(invocation, view)))
         }
-        Verb::Cancel { operation } => {
+        OperationCommand::Cancel { operation } => {
             let operation = resolve::find::<OperationView>(&client, &operation)?;
             let target = format!("/operations/{}/cancel", operation.view.id);
-            let cancelled: Answer<OperationView> = client.post_empty(&target)?;
+            let cancelled: JsonResponse<OperationView> = client.post_empty(&target)?;
             invocation.output.show(&cancelled.value, || Ok(show(invocation, &cancelled.view)))
         }
     }
@@ -84,13 +84,13 @@ pub(crate) fn tone(status: OperationStatus) -> Tone {
     }
 }
 
-/// What an operation is about, by name while it has one.
+/// Returns the name of the operation's subject, or its ID if it was deleted.
 fn subject(operation: &OperationView) -> &str {
     operation.subject.name.as_deref().unwrap_or(&operation.subject.id)
 }
 
 fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
-    let mut table = Table::new(&["ID", "KIND", "OF", "STATUS", "BY", ">AGE", "REASON"]);
+    let mut table = Table::new(&["ID", "KIND", "SUBJECT", "STATUS", "BY", ">AGE", "REASON"]);
     let ids: Vec<String> = operations.iter().map(|operation| operation.id.to_string()).collect();
     for (operation, id) in operations.iter().zip(resolve::short_ids(&ids)) {
         table.row(vec![
@@ -111,14 +111,14 @@ fn show(invocation: &Invocation, operation: &OperationView) -> String {
     fields
         .push("id", Cell::new(operation.id))
         .push("kind", Cell::new(&operation.kind))
-        .push("of", Cell::new(format!("{} {}", operation.subject.kind, subject(operation))))
+        .push("subject", Cell::new(format!("{} {}", operation.subject.kind, subject(operation))))
         .push("status", Cell::toned(operation.status, tone(operation.status)))
         .push("reason", Cell::or_dash(operation.reason.as_ref()))
         .push("by", Cell::new(&operation.actor))
         .push("created", Cell::new(operation.created_at));
     match operation.finished_at {
         Some(at) => fields.push("finished", Cell::new(at)),
-        None => fields.push("ends at", Cell::new(format!("{} at the latest", operation.deadline))),
+        None => fields.push("deadline", Cell::new(operation.deadline)),
     };
     invocation.output.fields(&fields)
 }

@@ -1,4 +1,4 @@
-//! The command line as its users see it.
+//! Tests of argument parsing, help texts and shell completion.
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn collect(command: &mut clap::Command, text: &mut String) {
 }
 
 #[test]
-fn every_verb_of_the_contract_is_there() {
+fn documented_command_lines_parse() {
     for line in [
         "token create --role host --ttl 1h --uses 1",
         "token list",
@@ -51,7 +51,7 @@ fn every_verb_of_the_contract_is_there() {
         "host cordon h1",
         "host uncordon h1",
         "host drain h1 --dry-run",
-        "host drain h1 --reason disks --parallel 4 --partly --detach",
+        "host drain h1 --reason disks --parallel 4 --partial --detach",
         "host maintenance h1",
         "host maintenance h1 --end",
         "host remove h1",
@@ -125,7 +125,7 @@ fn every_verb_of_the_contract_is_there() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_a_usage_error() {
+fn invalid_arguments_are_usage_errors() {
     for line in [
         "vm create Web1 --image tiny",
         "vm create web1",
@@ -139,7 +139,7 @@ fn what_cannot_be_meant_is_a_usage_error() {
         "volume create data --size lots --host h1",
         "vm stop web1 --force --within 1m",
         "host drain h1 --parallel 0",
-        "host maintenance h1 --end --partly",
+        "host maintenance h1 --end --partial",
         "vm create web1 --image tiny --label novalue",
         "vm console web1 --tail 1GiB",
         "image import tiny",

@@ -1,66 +1,66 @@
-//! `novacron user`: who may call the API.
+//! `novacron user`: manages API users.
 
 use clap::{Subcommand, ValueEnum};
 use novacron_protocol::Name;
 use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserView};
 
-use crate::client::Answer;
-use crate::failure::Failure;
+use crate::client::JsonResponse;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table};
 use crate::resolve;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Add a user and print their token, this once
+pub(crate) enum UserCommand {
+    /// Create a user and print their API token; it cannot be shown again
     #[command(after_help = "Examples:
   novacron user create ann --role operator
 
-The token goes into a context file of its own, with the endpoints and ca_pem of yours.")]
+Put the token in a new context file, with the endpoints and ca_pem from your own.")]
     Create {
         /// Name of the user
         name: Name,
-        /// What they may do
+        /// Set the user's role
         #[arg(long)]
-        role: Role,
+        role: UserRoleArg,
     },
     /// List users
     List,
-    /// Remove a user; their token is refused from then on
+    /// Delete a user and revoke their token
     Delete {
         /// Name or id of the user
         user: String,
     },
 }
 
-/// Each role includes the one before.
+/// User roles. Each includes the permissions of the previous one.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum Role {
-    /// Reads everything but secrets
+pub(crate) enum UserRoleArg {
+    /// Read everything except secrets
     Viewer,
-    /// Runs VMs and images, cordons hosts
+    /// Also manage VMs and images, and cordon hosts
     Operator,
-    /// Users, tokens, members, removal of hosts
+    /// Also manage users, tokens and members, and remove hosts
     Admin,
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::Create { name, role } => {
+    match command {
+        UserCommand::Create { name, role } => {
             let role = match role {
-                Role::Viewer => UserRole::Viewer,
-                Role::Operator => UserRole::Operator,
-                Role::Admin => UserRole::Admin,
+                UserRoleArg::Viewer => UserRole::Viewer,
+                UserRoleArg::Operator => UserRole::Operator,
+                UserRoleArg::Admin => UserRole::Admin,
             };
-            let created: Answer<UserCreated> = client.post("/users", &CreateUser { name, role })?;
+            let created: JsonResponse<UserCreated> = client.post("/users", &CreateUser { name, role })?;
             invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.token)))
         }
-        Verb::List => {
+        UserCommand::List => {
             let users = client.list::<UserView>("/users")?;
             invocation.output.show(&users.value, || Ok(list(invocation, &users.view)))
         }
-        Verb::Delete { user } => {
+        UserCommand::Delete { user } => {
             let user = resolve::find::<UserView>(&client, &user)?;
             client.delete(&format!("/users/{}", user.view.id))?;
             invocation

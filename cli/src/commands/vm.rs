@@ -1,4 +1,4 @@
-//! `novacron vm`: the machines themselves.
+//! `novacron vm`: manages virtual machines.
 
 mod console;
 mod disk;
@@ -16,75 +16,76 @@ use novacron_protocol::api::host::{AdoptDomain, HostView};
 use novacron_protocol::api::local::LocalRequest;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::vm::{
-    CloneVm, Explanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus, VmView,
+    CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus, VmView,
 };
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
-use novacron_protocol::replica::Every;
+use novacron_protocol::replica::ReplicationInterval;
 use novacron_protocol::vm::{GuestIdentity, HaPolicy};
 use novacron_protocol::{ByteCount, Labels, Millis, Name};
 use serde_json::{Value, json};
 use spec_file::SpecFile;
 
 use super::metrics;
-use crate::client::{Answer, Client, encode};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client, encode};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::resolve;
 use crate::wait::{self, Detach};
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum VmCommand {
     /// Create a VM, place it and start it
     #[command(after_help = "Examples:
   novacron vm create web1 --image debian --ssh-key ~/.ssh/id_ed25519.pub
   novacron vm create db1 --image debian --cpus 4 --memory 8GiB --disk 40GiB --host-label disk=nvme
   novacron vm create web1 --image debian --dry-run
-  novacron vm create -f vm.toml          # `novacron vm edit` shows what such a file looks like")]
-    Create(Box<Create>),
-    /// Change what a VM should have, in your editor
+  novacron vm create -f vm.toml          # `novacron vm edit` shows the file format")]
+    Create(Box<CreateVmArgs>),
+    /// Edit a VM's spec in a text editor
     ///
-    /// A running guest goes on as it is where a change needs a restart; the answer says which do.
+    /// A running VM is not restarted. The output lists the changes that take effect at its next
+    /// start.
     #[command(after_help = "Examples:
   novacron vm edit web1
   novacron vm edit web1 -f vm.toml --dry-run")]
-    Edit(edit::Edit),
-    /// Say what a file would create or change, and change nothing
+    Edit(edit::EditArgs),
+    /// Show the changes that `vm apply` would make
     Plan {
-        /// The VM as a file; its `name` says which
+        /// Read the VM's name and spec from this file
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
     },
-    /// Create the VM of a file, or change it to be as the file says
+    /// Create or update a VM from a spec file
     #[command(after_help = "Examples:
   novacron vm plan -f vm.toml
   novacron vm apply -f vm.toml")]
     Apply {
-        /// The VM as a file; its `name` says which
+        /// Read the VM's name and spec from this file
         #[arg(short, long, value_name = "FILE")]
         file: PathBuf,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Give a VM more or less of something
+    /// Change a VM's CPU count, memory or root disk size
     #[command(after_help = "Examples:
   novacron vm resize web1 --cpus 4 --memory 8GiB")]
     Resize {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
-        sizes: edit::Sizes,
+        sizes: edit::ResizeArgs,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Make a VM like another one, which may run on meanwhile
+    /// Clone a running or stopped VM on the same host
     ///
-    /// The new VM begins with what the other's disks hold at one moment, and shares nothing with it from then
-    /// on. It has a name, network addresses and a cloud-init instance of its own, and is on the same host.
+    /// The clone gets an independent point-in-time copy of the disks, and its own name, MAC
+    /// addresses and cloud-init instance ID.
     #[command(after_help = "Examples:
   novacron vm clone web1 web2
   novacron vm clone db1 db1-test --stopped")]
     Clone {
-        /// Name or id of the VM that is copied
+        /// Name or id of the source VM
         vm: String,
         /// Name of the new VM: lower-case letters, digits and inner hyphens
         name: Name,
@@ -94,9 +95,10 @@ pub(crate) enum Verb {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Make a VM of a domain that somebody else has made, without touching it or its disks
+    /// Adopt an unmanaged libvirt domain as a VM
     ///
-    /// `novacron host domains` lists them. A guest that runs there runs on.
+    /// The domain keeps running and its disks are not modified. List candidates with `novacron host
+    /// domains`.
     #[command(after_help = "Examples:
   novacron vm adopt h1 mail
   novacron vm adopt h1 'Old Mail' --name mail")]
@@ -115,8 +117,8 @@ pub(crate) enum Verb {
     #[command(after_help = "Examples:
   novacron vm list --state failed
   novacron vm list --host rack1-a --label tier=web -o yaml")]
-    List(Filter),
-    /// Show one VM: what it should be, and what was last seen of it
+    List(VmFilter),
+    /// Show a VM's spec and observed state
     Show {
         /// Name or id of the VM
         vm: String,
@@ -128,70 +130,70 @@ pub(crate) enum Verb {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Stop a VM: press its power button, and pull the cord when that does not help in time
+    /// Shut down a VM gracefully, forcing it off after a timeout
     #[command(visible_alias = "shutdown")]
     Stop {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
-        stop: Halt,
+        stop: StopArgs,
     },
     /// Stop a VM and start it again
     Restart {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
-        stop: Halt,
+        stop: StopArgs,
     },
-    /// Send a VM to another host, without stopping it if it runs
+    /// Migrate a VM to another host, live if it is running
     ///
-    /// Called off, or failed, it stays where it was.
+    /// If the migration fails or is cancelled, the VM stays on the source host.
     #[command(after_help = "Examples:
   novacron vm migrate web1
   novacron vm migrate web1 --to rack2-b --dry-run
-  novacron vm migrate busy1 --slow-guest")]
+  novacron vm migrate busy1 --auto-converge")]
     Migrate {
         /// Name or id of the VM
         vm: String,
-        /// Name or id of the host [default: the one that suits it best]
+        /// Migrate to this host [default: chosen by the scheduler]
         #[arg(long, value_name = "HOST")]
         to: Option<String>,
-        /// Slow the guest down as much as it takes, when it writes faster than the link carries
+        /// Throttle the guest's CPUs if it dirties memory faster than the link can transfer it
         #[arg(long)]
-        slow_guest: bool,
-        /// Only measure for two seconds, and say how long it would take
+        auto_converge: bool,
+        /// Measure for two seconds and estimate the duration, without migrating
         #[arg(long, conflicts_with = "detach")]
         dry_run: bool,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Keep a VM in memory without executing
+    /// Pause a VM, keeping it in memory
     Pause {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Let a paused VM go on, whoever has paused it
+    /// Resume a paused VM, even if it was paused outside NovaCron
     Resume {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Press a VM's reset button: what it has not written to its disks is lost
+    /// Hard-reset a VM; data not yet written to disk is lost
     Reset {
         /// Name or id of the VM
         vm: String,
         #[command(flatten)]
         detach: Detach,
     },
-    /// What a VM was, and back to it
+    /// Manage VM snapshots
     #[command(subcommand)]
-    Snapshot(snapshot::Verb),
-    /// Disks of a VM, also of one that runs
+    Snapshot(snapshot::SnapshotCommand),
+    /// Attach, detach and resize VM disks
     #[command(subcommand)]
-    Disk(disk::Verb),
+    Disk(disk::DiskCommand),
     /// Delete a VM and its disks
     #[command(after_help = "Examples:
   novacron vm delete web1
@@ -199,98 +201,99 @@ pub(crate) enum Verb {
     Delete {
         /// Name or id of the VM
         vm: String,
-        /// Keep its disks as volumes on its host
+        /// Keep the VM's disks as volumes on its host
         #[arg(long)]
         keep_disks: bool,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Say why a VM is where it is, or why it waits: each host's reasons for and against
+    /// Explain a VM's placement, with each host's score or reasons for rejection
     Explain {
         /// Name or id of the VM
         vm: String,
     },
-    /// Show what a VM uses now, and the shape of the last hour
+    /// Show a VM's current and last-hour resource usage
     Metrics {
         /// Name or id of the VM
         vm: String,
     },
-    /// Talk to a VM over its serial console; Ctrl-] leaves
+    /// Connect to a VM's serial console; press Ctrl-] to disconnect
     ///
-    /// A console has one user: opening it takes it from whoever had it. Without a terminal, or with --tail,
-    /// what the guest wrote last is printed; on a terminal, control characters are shown then and not
-    /// obeyed, because the guest writes them.
+    /// Connecting disconnects any other user of the console. With --tail, or without a terminal,
+    /// prints the recent console output instead. On a terminal, control characters in that output
+    /// are escaped, because the guest is untrusted.
     #[command(after_help = "Examples:
   novacron vm console web1
   novacron vm console web1 --tail 4KiB
   novacron vm console web1 --tail 256KiB --raw > web1.log")]
-    Console(console::Console),
-    /// Let VNC viewers on this machine see a VM's screen
+    Console(console::ConsoleArgs),
+    /// Forward a local port to a VM's VNC display
     Vnc {
         /// Name or id of the VM
         vm: String,
-        /// Port on this machine [default: a free one]
+        /// Listen on this local port [default: any free port]
         #[arg(long, default_value = "0", hide_default_value = true)]
         port: u16,
     },
-    /// Keep a picture of a VM's screen
+    /// Save a screenshot of a VM's display
     #[command(after_help = "Examples:
   novacron vm screenshot web1
   novacron vm screenshot web1 - | display")]
     Screenshot {
         /// Name or id of the VM
         vm: String,
-        /// The picture, a PNG; `-` is standard output [default: VM.png]
+        /// Output PNG file, or `-` for standard output [default: VM.png]
         file: Option<PathBuf>,
     },
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct CreateVmArgs {
     /// Name of the VM: lower-case letters, digits and inner hyphens
     #[arg(required_unless_present = "file")]
     name: Option<Name>,
-    /// Name or id of the image it boots from
+    /// Boot from this image (name or id)
     #[arg(long, value_name = "IMAGE", required_unless_present = "file")]
     image: Option<String>,
-    /// Virtual CPUs [default: 1]
+    /// Set the number of virtual CPUs [default: 1]
     #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(i64::from(VCPUS_MIN)..=i64::from(VCPUS_MAX)))]
     cpus: Option<u32>,
-    /// Memory, such as 512MiB or 2GiB [default: 512MiB]
+    /// Set the memory size, such as 512MiB or 2GiB [default: 512MiB]
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteCount>,
-    /// Memory that it can grow to while it runs, kept free for it [default: --memory]
+    /// Reserve memory so that the running VM can grow to this size [default: --memory]
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
-    /// Size of the root disk, not below the image's [default: that of the image's disk]
+    /// Set the root disk size, at least that of the image [default: the image's size]
     #[arg(long, value_name = "SIZE")]
     disk: Option<ByteCount>,
-    /// Label of the VM; may be given again
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
+    /// Add a label to the VM (repeatable)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
-    /// Label that a host must have to run it; may be given again
-    #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = pair)]
+    /// Require a host with this label (repeatable)
+    #[arg(long = "host-label", value_name = "KEY=VALUE", value_parser = parse_label)]
     host_labels: Vec<String>,
-    /// File with a public key that may log in, as in `authorized_keys`; may be given again
+    /// Authorize the SSH public keys in this file (repeatable)
     #[arg(long = "ssh-key", value_name = "FILE")]
     ssh_keys: Vec<PathBuf>,
-    /// File that cloud-init gets as user-data
+    /// Pass this file to cloud-init as user-data
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
-    /// Start it on another host when its own is lost: anew from its image, or from a copy with --replicate
+    /// Restart the VM elsewhere if its host fails: from its replica with --replicate, else from its
+    /// image
     #[arg(long)]
     ha: bool,
-    /// How often its disks are copied to another host, such as 15m
+    /// Replicate the disks to another host at this interval, such as 15m
     #[arg(long, value_name = "SPAN")]
-    replicate: Option<Every>,
-    /// The VM as a file, for all there is; options go before it
+    replicate: Option<ReplicationInterval>,
+    /// Read the spec from a TOML or YAML file; other options override it
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Place it, and do not start it
+    /// Create the VM without starting it
     #[arg(long)]
     stopped: bool,
-    /// Say where it would go, and change nothing
+    /// Show where the VM would be placed, without creating it
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
     #[command(flatten)]
@@ -298,20 +301,20 @@ pub(crate) struct Create {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Filter {
-    /// Only those on this host
+pub(crate) struct VmFilter {
+    /// Filter by host
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
-    /// Only those in this state, such as running, failed or unknown
+    /// Filter by state
     #[arg(long)]
-    state: Option<State>,
-    /// Only those with this label; may be given again
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
+    state: Option<StateFilter>,
+    /// Filter by label (repeatable)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum State {
+pub(crate) enum StateFilter {
     Pending,
     Placed,
     Preparing,
@@ -325,56 +328,56 @@ pub(crate) enum State {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Halt {
-    /// Pull the cord at once
+pub(crate) struct StopArgs {
+    /// Force the VM off immediately
     #[arg(long, conflicts_with = "within")]
     force: bool,
-    /// How long the guest may take, up to 10m [default: 10s]
+    /// Wait this long for a graceful shutdown, up to 10m [default: 10s]
     #[arg(long, value_name = "SPAN")]
     within: Option<Millis>,
     #[command(flatten)]
     detach: Detach,
 }
 
-/// A label as it was typed; what a label may be is checked for all of them together.
-fn pair(text: &str) -> Result<String, String> {
+/// Validates one `KEY=VALUE` argument. Limits on the whole label set are checked later.
+fn parse_label(text: &str) -> Result<String, String> {
     Labels::from_pairs([text]).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
+pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
-    match verb {
-        Verb::Create(create) => self::create(invocation, &client, *create),
-        Verb::Edit(edit) => edit::edit(invocation, &client, &edit),
-        Verb::Plan { file } => edit::apply(invocation, &client, &file, true, Detach::default()),
-        Verb::Apply { file, detach } => edit::apply(invocation, &client, &file, false, detach),
-        Verb::Resize { vm, sizes, detach } => {
+    match command {
+        VmCommand::Create(create) => self::create(invocation, &client, *create),
+        VmCommand::Edit(edit) => edit::edit(invocation, &client, &edit),
+        VmCommand::Plan { file } => edit::apply(invocation, &client, &file, true, Detach::default()),
+        VmCommand::Apply { file, detach } => edit::apply(invocation, &client, &file, false, detach),
+        VmCommand::Resize { vm, sizes, detach } => {
             edit::resize(invocation, &client, &vm, &sizes, detach)
         }
-        Verb::Clone { vm, name, stopped, detach } => {
+        VmCommand::Clone { vm, name, stopped, detach } => {
             let vm = resolve::find::<VmView>(&client, &vm)?;
             let request = CloneVm { name: name.clone(), start: start_choice(stopped) };
             let accepted = client.post(&format!("/vms/{}/clone", vm.view.id), &request)?;
-            see_through(invocation, &client, &name, accepted, detach)
+            await_operation(invocation, &client, &name, accepted, detach)
         }
-        Verb::Adopt { host, domain, name, detach } => {
+        VmCommand::Adopt { host, domain, name, detach } => {
             let host = resolve::find::<HostView>(&client, &host)?.view.id;
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
-            let accepted: Answer<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
+            let accepted: JsonResponse<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
             let name = accepted.view.vm.as_ref().map(|vm| vm.name.clone());
-            let name = name.ok_or_else(|| Failure::new("the VM is gone already"))?;
-            see_through(invocation, &client, &name, accepted, detach)
+            let name = name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
+            await_operation(invocation, &client, &name, accepted, detach)
         }
-        Verb::List(filter) => {
+        VmCommand::List(filter) => {
             let vms = client.list::<VmView>(&filter.target())?;
             invocation.output.show(&vms.value, || Ok(view::list(invocation, &vms.view)))
         }
-        Verb::Show { vm } => {
+        VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(&client, &vm)?;
             let runs = vm.view.state == VmStatus::Running;
-            // Most guests say nothing, and a VM can be shown without it.
+            // Guest information is optional, because many guests run no guest agent.
             let guest = runs.then(|| client.get(&format!("/vms/{}/guest", vm.view.id)).ok());
-            let guest: Option<Answer<GuestIdentity>> = guest.flatten();
+            let guest: Option<JsonResponse<GuestIdentity>> = guest.flatten();
             if let Some(guest) = &guest {
                 vm.value["guest"] = guest.value.clone();
             }
@@ -382,75 +385,76 @@ pub(crate) fn run(invocation: &Invocation, verb: Verb) -> Result<(), Failure> {
             if vm.view.migration.is_some()
                 && let Ok(migration) = client.get(&format!("/vms/{}/migration", vm.view.id))
             {
-                let migration: Answer<MigrationView> = migration;
+                let migration: JsonResponse<MigrationView> = migration;
                 vm.value["migration"] = migration.value;
                 vm.view.migration = Some(migration.view);
             }
             invocation.output.show(&vm.value, || Ok(view::show(invocation, &vm.view, &guest)))
         }
-        Verb::Start { vm, detach } => {
+        VmCommand::Start { vm, detach } => {
             let change = |target: &str| client.post_empty(&format!("{target}/start"));
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Stop { vm, stop } => {
+        VmCommand::Stop { vm, stop } => {
             let change = |target: &str| client.post(&format!("{target}/stop"), &stop.request());
             self::change(invocation, &client, &vm, stop.detach, change)
         }
-        Verb::Restart { vm, stop } => {
+        VmCommand::Restart { vm, stop } => {
             let change = |target: &str| client.post(&format!("{target}/restart"), &stop.request());
             self::change(invocation, &client, &vm, stop.detach, change)
         }
-        Verb::Migrate { vm, to, slow_guest, dry_run: true, .. } => {
+        VmCommand::Migrate { vm, to, auto_converge, dry_run: true, .. } => {
             let vm = resolve::find::<VmView>(&client, &vm)?.view;
             let target = format!("/vms/{}/migrate?dry_run=true", vm.id);
-            let plan: Answer<MigrationPlan> =
-                client.post(&target, &MigrateVm { to, slow_guest })?;
-            let people = || Ok(view::migration_plan(&vm.name, &plan.view));
-            invocation.output.show(&plan.value, people)
+            let plan: JsonResponse<MigrationPlan> =
+                client.post(&target, &MigrateVm { to, auto_converge })?;
+            let render = || Ok(view::migration_plan(&vm.name, &plan.view));
+            invocation.output.show(&plan.value, render)
         }
-        Verb::Migrate { vm, to, slow_guest, detach, .. } => {
-            let request = MigrateVm { to, slow_guest };
+        VmCommand::Migrate { vm, to, auto_converge, detach, .. } => {
+            let request = MigrateVm { to, auto_converge };
             let change = |target: &str| client.post(&format!("{target}/migrate"), &request);
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Pause { vm, detach } => {
+        VmCommand::Pause { vm, detach } => {
             let change = |target: &str| client.post_empty(&format!("{target}/pause"));
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Resume { vm, detach } => {
+        VmCommand::Resume { vm, detach } => {
             let change = |target: &str| client.post_empty(&format!("{target}/resume"));
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Reset { vm, detach } => {
+        VmCommand::Reset { vm, detach } => {
             let change = |target: &str| client.post_empty(&format!("{target}/reset"));
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Snapshot(verb) => snapshot::run(invocation, &client, verb),
-        Verb::Disk(verb) => disk::run(invocation, &client, verb),
-        Verb::Delete { vm, keep_disks, detach } => {
+        VmCommand::Snapshot(command) => snapshot::run(invocation, &client, command),
+        VmCommand::Disk(command) => disk::run(invocation, &client, command),
+        VmCommand::Delete { vm, keep_disks, detach } => {
             let query = if keep_disks { "?keep_disks=true" } else { "" };
             let change = |target: &str| client.delete(&format!("{target}{query}"))?.json();
             self::change(invocation, &client, &vm, detach, change)
         }
-        Verb::Explain { vm } => {
+        VmCommand::Explain { vm } => {
             let vm = resolve::find::<VmView>(&client, &vm)?;
             let target = format!("/vms/{}/explain", vm.view.id);
-            let explanation: Answer<Explanation> = client.get(&target)?;
-            let people = || Ok(view::explain(invocation, &vm.view.name, &explanation.view));
-            invocation.output.show(&explanation.value, people)
+            let explanation: JsonResponse<PlacementExplanation> = client.get(&target)?;
+            let render = || Ok(view::explain(invocation, &vm.view.name, &explanation.view));
+            invocation.output.show(&explanation.value, render)
         }
-        Verb::Metrics { vm } => metrics::vm(invocation, &client, &vm),
-        Verb::Console(console) => console::console(invocation, &client, &console),
-        Verb::Vnc { vm, port } => console::vnc(invocation, &client, &vm, port),
-        Verb::Screenshot { vm, file } => screenshot::take(invocation, &client, &vm, file),
+        VmCommand::Metrics { vm } => metrics::vm(invocation, &client, &vm),
+        VmCommand::Console(console) => console::console(invocation, &client, &console),
+        VmCommand::Vnc { vm, port } => console::vnc(invocation, &client, &vm, port),
+        VmCommand::Screenshot { vm, file } => screenshot::take(invocation, &client, &vm, file),
     }
 }
 
-impl Verb {
-    /// The same for a host's agent, as far as that can do it, one after the other.
+impl VmCommand {
+    /// Translates the command into local agent requests, or `None` if `--local` does not support
+    /// it.
     pub(crate) fn local_requests(&self) -> Option<Vec<LocalRequest>> {
         let stop =
-            |vm: &String, how: &Halt| LocalRequest::Stop { vm: vm.clone(), how: how.request() };
+            |vm: &String, how: &StopArgs| LocalRequest::Stop { vm: vm.clone(), how: how.request() };
         Some(match self {
             Self::List(filter) if filter.is_empty() => vec![LocalRequest::List],
             Self::Start { vm, .. } => vec![LocalRequest::Start { vm: vm.clone() }],
@@ -467,13 +471,13 @@ impl Verb {
     }
 }
 
-impl Filter {
+impl VmFilter {
     fn is_empty(&self) -> bool {
         self.host.is_none() && self.state.is_none() && self.labels.is_empty()
     }
 
     fn target(&self) -> String {
-        let state = self.state.as_ref().and_then(State::to_possible_value);
+        let state = self.state.as_ref().and_then(StateFilter::to_possible_value);
         let labels = self.labels.iter().map(|label| ("label", label.clone()));
         let query: Vec<String> = labels
             .chain(self.host.iter().map(|host| ("host", host.clone())))
@@ -484,18 +488,18 @@ impl Filter {
     }
 }
 
-impl Halt {
+impl StopArgs {
     fn request(&self) -> StopVm {
         let mode = if self.force { StopChoice::Force } else { StopChoice::Graceful };
         StopVm { mode, within_ms: self.within }
     }
 }
 
-fn create(invocation: &Invocation, client: &Client, create: Create) -> Result<(), Failure> {
+fn create(invocation: &Invocation, client: &Client, create: CreateVmArgs) -> Result<(), CliError> {
     let mut file = create.file.as_deref().map_or(Ok(SpecFile::default()), SpecFile::read)?;
     create.add_to(&mut file)?;
     let Some(name) = create.name.or(file.name.take()) else {
-        return Err(Failure::new("the VM needs a name").hint("give it before -f, or in the file"));
+        return Err(CliError::new("the VM needs a name").hint("pass it as an argument, or set `name` in the file"));
     };
     file.complete(client)?;
     let start = start_choice(create.stopped);
@@ -503,7 +507,7 @@ fn create(invocation: &Invocation, client: &Client, create: Create) -> Result<()
     post(invocation, client, &name, &request, create.dry_run, create.detach)
 }
 
-/// Asks for a new VM.
+/// Sends the request to create a VM and prints the result.
 fn post(
     invocation: &Invocation,
     client: &Client,
@@ -511,23 +515,23 @@ fn post(
     request: &Value,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     if dry_run {
-        let run: Answer<VmDryRun> = client.post("/vms?dry_run=true", request)?;
-        let people = || Ok(view::dry_run(invocation, name, &run.view));
-        return invocation.output.show(&run.value, people);
+        let run: JsonResponse<VmDryRun> = client.post("/vms?dry_run=true", request)?;
+        let render = || Ok(view::dry_run(invocation, name, &run.view));
+        return invocation.output.show(&run.value, render);
     }
-    let accepted: Answer<VmAccepted> = client.post("/vms", request)?;
-    see_through(invocation, client, name, accepted, detach)
+    let accepted: JsonResponse<VmAccepted> = client.post("/vms", request)?;
+    await_operation(invocation, client, name, accepted, detach)
 }
 
 const fn start_choice(stopped: bool) -> StartChoice {
     if stopped { StartChoice::LeaveStopped } else { StartChoice::Start }
 }
 
-impl Create {
-    /// Puts what was given as options into `file`.
-    fn add_to(&self, file: &mut SpecFile) -> Result<(), Failure> {
+impl CreateVmArgs {
+    /// Overrides fields of `file` with the command-line options.
+    fn add_to(&self, file: &mut SpecFile) -> Result<(), CliError> {
         let spec = &mut file.spec;
         let mut set = |field: &str, value: Option<Value>| {
             spec.extend(value.map(|value| (field.to_owned(), value)));
@@ -544,16 +548,16 @@ impl Create {
         for (field, option, pairs) in pairs {
             if !pairs.is_empty() {
                 let labels = Labels::from_pairs(pairs.iter().map(String::as_str))
-                    .map_err(|error| Failure::new(format!("{option}: {error}")))?;
+                    .map_err(|error| CliError::new(format!("{option}: {error}")))?;
                 set(field, Some(json!(labels)));
             }
         }
         let cloud_init = spec.get("cloud_init").cloned().unwrap_or_else(|| json!({}));
         let Value::Object(mut cloud_init) = cloud_init else {
-            return Err(Failure::new("cloud_init must be a table"));
+            return Err(CliError::new("cloud_init must be a table"));
         };
         if !self.ssh_keys.is_empty() {
-            let keys: Result<Vec<String>, Failure> =
+            let keys: Result<Vec<String>, CliError> =
                 self.ssh_keys.iter().map(|path| read_text(path)).collect();
             let lines = keys?.concat();
             let lines = lines.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -575,36 +579,36 @@ impl Create {
     }
 }
 
-fn read_text(path: &Path) -> Result<String, Failure> {
+fn read_text(path: &Path) -> Result<String, CliError> {
     std::fs::read_to_string(path)
-        .map_err(|error| Failure::new(format!("cannot read {}: {error}", path.display())))
+        .map_err(|error| CliError::new(format!("cannot read {}: {error}", path.display())))
 }
 
-/// Resolves a VM, asks for a change of it, and sees that through.
+/// Resolves a VM, sends a request for it and waits for the resulting operation.
 fn change(
     invocation: &Invocation,
     client: &Client,
     vm: &str,
     detach: Detach,
-    ask: impl FnOnce(&str) -> Result<Answer<VmAccepted>, crate::client::ClientError>,
-) -> Result<(), Failure> {
+    send: impl FnOnce(&str) -> Result<JsonResponse<VmAccepted>, crate::client::ClientError>,
+) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
-    let accepted = ask(&format!("/vms/{}", vm.view.id))?;
-    see_through(invocation, client, &vm.view.name, accepted, detach)
+    let accepted = send(&format!("/vms/{}", vm.view.id))?;
+    await_operation(invocation, client, &vm.view.name, accepted, detach)
 }
 
-fn see_through(
+fn await_operation(
     invocation: &Invocation,
     client: &Client,
     name: &Name,
-    accepted: Answer<VmAccepted>,
+    accepted: JsonResponse<VmAccepted>,
     detach: Detach,
-) -> Result<(), Failure> {
-    let operation = wait::part(&accepted.value, accepted.view.operation);
-    wait::conclude(invocation, client, operation, detach, |operation| {
+) -> Result<(), CliError> {
+    let operation = wait::operation_of(&accepted.value, accepted.view.operation);
+    wait::wait_or_detach(invocation, client, operation, detach, |operation| {
         let took = invocation.took();
         match client.get::<VmView>(&format!("/vms/{}", encode(&operation.subject.id))) {
-            Ok(vm) => Ok(format!("{} ({took})\n", view::sentence(&vm.view))),
+            Ok(vm) => Ok(format!("{} ({took})\n", view::state_summary(&vm.view))),
             Err(error) if error.is(ProblemCode::NotFound) => {
                 Ok(format!("{name} is deleted ({took})\n"))
             }

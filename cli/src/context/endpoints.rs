@@ -1,4 +1,4 @@
-//! Adding members' endpoints to a context file, and changing nothing else in it.
+//! Adds endpoints to a context file, preserving its other content and comments.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -9,31 +9,30 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::{Endpoint, unreadable};
-use crate::failure::Failure;
+use crate::failure::CliError;
 
-/// The one value that is changed, and where in the text it is.
+/// The `endpoints` value and its position in the file.
 #[derive(Deserialize)]
-struct Listed {
+struct EndpointList {
     endpoints: Spanned<Vec<String>>,
 }
 
-/// Adds to the file at `path` those of `endpoints` that it does not list, at the end, because an
-/// operator may prefer the first; tells which.
-pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> Result<Vec<Endpoint>, Failure> {
+/// Appends missing `endpoints` to the file, keeping the user's order. Returns those added.
+pub(crate) fn add(path: &Path, endpoints: &[Endpoint]) -> Result<Vec<Endpoint>, CliError> {
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
     let (changed, added) = added_to(&text, endpoints)
-        .map_err(|why| Failure::new(format!("{} is not a context file: {why}", path.display())))?;
+        .map_err(|why| CliError::new(format!("{} is not a context file: {why}", path.display())))?;
     if !added.is_empty() {
         replace(path, &changed).map_err(|error| {
-            Failure::new(format!("cannot write the context file {}: {error}", path.display()))
+            CliError::new(format!("cannot write the context file {}: {error}", path.display()))
         })?;
     }
     Ok(added)
 }
 
-/// The text with its endpoints and the missing ones of `endpoints`, and these.
+/// Returns the updated text and the added endpoints.
 fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>), String> {
-    let listed: Listed = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+    let listed: EndpointList = toml::from_str(text).map_err(|error| error.message().to_owned())?;
     let known: Result<Vec<Endpoint>, String> =
         listed.endpoints.get_ref().iter().map(|text| text.parse()).collect();
     let mut all = known?;
@@ -46,9 +45,9 @@ fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>
     Ok((changed, added))
 }
 
-/// Puts `text` in the place of the file, with the same permissions, at once or not at all.
+/// Replaces the file atomically, preserving its permissions.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
-    // Behind a link the file itself is replaced.
+    // Follow symlinks, so that the target is replaced rather than the link.
     let path = fs::canonicalize(path)?;
     let mode = fs::metadata(&path)?.permissions().mode() & 0o777;
     let new = PathBuf::from(format!("{}.new", path.display()));
@@ -77,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_added_and_all_else_stays_as_it_was_written() {
+    fn missing_endpoints_are_appended_and_comments_preserved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.toml");
         fs::write(&path, TEXT).unwrap();
@@ -94,12 +93,12 @@ mod tests {
         );
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(add(&path, &all).unwrap(), []);
-        assert_eq!(fs::read_to_string(&path).unwrap(), text, "nothing to add, nothing written");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(fs::read_to_string(&path).unwrap(), text, "the file is unchanged");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
     }
 
     #[test]
-    fn a_file_that_is_none_of_ours_is_left_alone() {
+    fn invalid_file_is_not_modified() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.toml");
         for text in ["endpoints = 1", "token = \"t\"", "endpoints = [\"http://a:1\"]", "?"] {

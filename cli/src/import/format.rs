@@ -1,4 +1,4 @@
-//! What kind of file this is, from its first bytes, and whether a qcow2 disk can be an image.
+//! Detects a disk's format from its header and validates qcow2 files.
 
 use std::fs::File;
 use std::io::{Read, Seek as _};
@@ -6,16 +6,16 @@ use std::os::unix::fs::FileExt as _;
 
 use novacron_protocol::ByteCount;
 use novacron_protocol::image::FileRole;
-use novacron_qcow2::{self as qcow2, Unfit};
+use novacron_qcow2::{self as qcow2, InvalidDisk};
 
-use super::{Part, Source, unreadable};
-use crate::failure::Failure;
+use super::{SourceRole, SourceFile, unreadable};
+use crate::failure::CliError;
 
-/// Enough for the longest of the beginnings that are known.
+/// Header length that covers all known magic numbers.
 const HEAD_BYTES: usize = 32;
 
-/// Formats that would be taken for a raw disk, and then not boot.
-const FOREIGN: [(&[u8], &str, &str); 8] = [
+/// Magic number, description and hint for formats that would be mistaken for a raw disk.
+const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 8] = [
     (b"KDMV", "a VMDK disk", CONVERT),
     (b"# Disk DescriptorFile", "a VMDK descriptor", CONVERT),
     (b"vhdxfile", "a VHDX disk", CONVERT),
@@ -28,13 +28,12 @@ const FOREIGN: [(&[u8], &str, &str); 8] = [
 const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 FROM TO`";
 const UNPACK: &str = "unpack it first; the upload is compressed anyway";
 
-/// The role of a file, and its virtual size where the header has one. Leaves the file at its
-/// beginning.
-pub(super) fn inspect(source: &Source, file: &mut File) -> Result<(FileRole, ByteCount), Failure> {
-    match source.part {
-        Part::Kernel => return Ok((FileRole::Kernel, ByteCount::ZERO)),
-        Part::Initrd => return Ok((FileRole::Initrd, ByteCount::ZERO)),
-        Part::Disk => {}
+/// Returns the file's role and, for qcow2, its virtual size. Rewinds the file.
+pub(super) fn inspect(source: &SourceFile, file: &mut File) -> Result<(FileRole, ByteCount), CliError> {
+    match source.role {
+        SourceRole::Kernel => return Ok((FileRole::Kernel, ByteCount::ZERO)),
+        SourceRole::Initrd => return Ok((FileRole::Initrd, ByteCount::ZERO)),
+        SourceRole::Disk => {}
     }
     let path = source.path.display();
     let mut head = Vec::with_capacity(HEAD_BYTES);
@@ -43,8 +42,8 @@ pub(super) fn inspect(source: &Source, file: &mut File) -> Result<(FileRole, Byt
         file.rewind()
     };
     read().map_err(|error| unreadable(&source.path, &error))?;
-    if let Some((_, what, hint)) = FOREIGN.iter().find(|(magic, ..)| head.starts_with(magic)) {
-        return Err(Failure::new(format!("{path} is {what}, not a raw or qcow2 disk")).hint(*hint));
+    if let Some((_, description, hint)) = UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
+        return Err(CliError::new(format!("{path} is {description}, not a raw or qcow2 disk")).hint(*hint));
     }
     if !head.starts_with(qcow2::MAGIC) {
         return Ok((FileRole::RawDisk, ByteCount::ZERO));
@@ -52,20 +51,20 @@ pub(super) fn inspect(source: &Source, file: &mut File) -> Result<(FileRole, Byt
     let len = file.metadata().map_err(|error| unreadable(&source.path, &error))?.len();
     match qcow2::inspect(len, |at, buffer| file.read_exact_at(buffer, at)) {
         Ok(size) => Ok((FileRole::Qcow2Disk, size)),
-        Err(qcow2::Error::Read(error)) => Err(unreadable(&source.path, &error)),
-        Err(qcow2::Error::Unfit(why)) => Err(Failure::new(format!("{path} {why}")).hint(hint(why))),
+        Err(qcow2::InspectError::Read(error)) => Err(unreadable(&source.path, &error)),
+        Err(qcow2::InspectError::InvalidDisk(why)) => Err(CliError::new(format!("{path} {why}")).hint(hint(why))),
     }
 }
 
-fn hint(unfit: Unfit) -> &'static str {
+fn hint(unfit: InvalidDisk) -> &'static str {
     match unfit {
-        Unfit::Truncated { .. } => "download or copy it again, and compare its checksum",
-        Unfit::ShortHeader | Unfit::Empty | Unfit::Damaged => "check it with `qemu-img check`",
-        Unfit::NotQcow2
-        | Unfit::Version
-        | Unfit::BackingFile
-        | Unfit::ExternalData
-        | Unfit::Encrypted => CONVERT,
+        InvalidDisk::Truncated { .. } => "download or copy it again, and compare its checksum",
+        InvalidDisk::ShortHeader | InvalidDisk::Empty | InvalidDisk::Damaged => "check it with `qemu-img check`",
+        InvalidDisk::NotQcow2
+        | InvalidDisk::Version
+        | InvalidDisk::BackingFile
+        | InvalidDisk::ExternalData
+        | InvalidDisk::Encrypted => CONVERT,
     }
 }
 
@@ -83,12 +82,12 @@ mod tests {
         head
     }
 
-    fn inspected(head: &[u8]) -> Result<(FileRole, ByteCount), Failure> {
+    fn inspected(head: &[u8]) -> Result<(FileRole, ByteCount), CliError> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk.img");
         fs::write(&path, head).unwrap();
         let mut file = File::open(&path).unwrap();
-        let inspected = inspect(&Source { path, part: Part::Disk }, &mut file);
+        let inspected = inspect(&SourceFile { path, role: SourceRole::Disk }, &mut file);
         assert!(inspected.is_err() || file.stream_position().unwrap() == 0, "not rewound");
         inspected
     }
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_was_cut_off_is_refused_with_how_much_is_missing() {
+    fn truncated_qcow2_is_rejected() {
         let mut head = header(3);
         head[39] = 1; // One L1 entry, at 1 MiB.
         head[45] = 0x10;
@@ -113,9 +112,9 @@ mod tests {
 
     #[test]
     fn disks_of_other_formats_are_not_taken_for_raw_ones() {
-        for (magic, what, _) in FOREIGN {
+        for (magic, description, _) in UNSUPPORTED_FORMATS {
             let failure = inspected(&[magic, &[0; 100]].concat()).unwrap_err();
-            assert!(failure.to_string().contains(what), "{failure}");
+            assert!(failure.to_string().contains(description), "{failure}");
         }
         assert_eq!(inspected(b"\xeb\x3c\x90"), Ok((FileRole::RawDisk, ByteCount::ZERO)));
     }

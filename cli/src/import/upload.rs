@@ -1,4 +1,4 @@
-//! The second pass: sends the blobs that one member lacks.
+//! Second pass of an image import: uploads the blobs that a member lacks.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,80 +10,80 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use novacron_protocol::Digest;
-use novacron_protocol::api::blob::{BLOBS_ASKED_MAX, MissingBlobs, MissingBlobsAnswer};
+use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
 use novacron_protocol::limits::CHUNK_BYTES;
 
-use super::{Sealed, Source, open, unreadable};
-use crate::client::{Answer, Client, ClientError};
-use crate::failure::Failure;
+use super::{PreparedImage, SourceFile, open, unreadable};
+use crate::client::{JsonResponse, Client, ClientError};
+use crate::failure::CliError;
 
-/// Uploads at a time: one is compressed while the other is on its way.
+/// Concurrent uploads, so that compression overlaps with transfer.
 const UPLOADS_MAX: usize = 2;
-/// zstd level of chunks. Of 300 MB of a Debian system, in chunks, level 1 leaves 41 % at 240 MB/s
-/// and core, level 3 37 % at 175, level 6 35 % at 61, level 9 35 % at 38: beyond 3 there is little
-/// left to win, and the network waits for the compressor.
+/// zstd level for chunks. On 300 MB of Debian, levels 1, 3, 6 and 9 compress to 41, 37, 35 and 35 %
+/// at 240, 175, 61 and 38 MB/s per core. Above 3, compression becomes the bottleneck for little
+/// gain.
 const ZSTD_LEVEL: i32 = 3;
 
-/// What came of an upload.
+/// Blob counts of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Uploaded {
-    /// Different blobs of the image, its manifest among them.
+pub(crate) struct UploadStats {
+    /// Distinct blobs in the image, including the manifest.
     pub(crate) blobs: usize,
-    /// How many of them the member had before.
+    /// Blobs that the member already had.
     pub(crate) known: usize,
 }
 
-/// Why an upload did not come to its end.
+/// Failure of an upload.
 #[derive(Debug)]
 pub(crate) enum UploadError {
-    /// The member could not be talked to, or refused; another may do.
+    /// The member was unreachable or rejected a request.
     Member(ClientError),
-    /// Nothing that another member could change.
-    Local(Failure),
+    /// A local error, which failover cannot fix.
+    Local(CliError),
 }
 
-/// Where a chunk is read again.
+/// Position of a chunk in the source files.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct ChunkLocation {
     file: usize,
     offset: u64,
     len: u32,
 }
 
-/// Sends all blobs of `sealed` that the member behind `client` lacks, the manifest last. `client`
-/// must be of one endpoint; `advance` hears how many blobs of all are there.
+/// Uploads the missing blobs, the manifest last. `client` must have a single endpoint.
+/// `on_progress` receives the number of blobs that the member has so far.
 pub(crate) fn upload(
     client: &Client,
-    sealed: &Sealed,
-    advance: impl Fn(Uploaded, usize) + Sync,
-) -> Result<Uploaded, UploadError> {
-    let places = places(sealed);
-    let missing = missing(client, places.keys().copied())?;
-    let blobs = places.len() + 1;
-    let uploaded = Uploaded { blobs, known: places.len().saturating_sub(missing.len()) };
-    advance(uploaded, uploaded.known);
-    let place = |digest: &Digest| Some((*digest, *places.get(digest)?));
-    let work: Vec<(Digest, Place)> = missing.iter().filter_map(place).collect();
-    send_chunks(client, &sealed.sources, &work, |sent| advance(uploaded, uploaded.known + sent))?;
-    if missing_of(client, &[sealed.id.0])?.is_empty() {
-        return Ok(Uploaded { known: uploaded.known + 1, ..uploaded });
+    prepared: &PreparedImage,
+    on_progress: impl Fn(UploadStats, usize) + Sync,
+) -> Result<UploadStats, UploadError> {
+    let locations = locations(prepared);
+    let missing = missing(client, locations.keys().copied())?;
+    let blobs = locations.len() + 1;
+    let uploaded = UploadStats { blobs, known: locations.len().saturating_sub(missing.len()) };
+    on_progress(uploaded, uploaded.known);
+    let location = |digest: &Digest| Some((*digest, *locations.get(digest)?));
+    let work: Vec<(Digest, ChunkLocation)> = missing.iter().filter_map(location).collect();
+    send_chunks(client, &prepared.sources, &work, |sent| on_progress(uploaded, uploaded.known + sent))?;
+    if missing_of(client, &[prepared.id.0])?.is_empty() {
+        return Ok(UploadStats { known: uploaded.known + 1, ..uploaded });
     }
-    let frames = zstd::bulk::compress(&sealed.encoded, ZSTD_LEVEL).map_err(compressing)?;
-    client.put_blob(sealed.id.0, frames)?;
-    advance(uploaded, blobs);
+    let frames = zstd::bulk::compress(&prepared.encoded, ZSTD_LEVEL).map_err(compressing)?;
+    client.put_blob(prepared.id.0, frames)?;
+    on_progress(uploaded, blobs);
     Ok(uploaded)
 }
 
-/// Each different chunk, and one place where it stands.
-fn places(sealed: &Sealed) -> BTreeMap<Digest, Place> {
-    let mut places = BTreeMap::new();
-    for (file, content) in sealed.manifest.files.iter().enumerate() {
+/// Maps each distinct chunk to one of its locations.
+fn locations(prepared: &PreparedImage) -> BTreeMap<Digest, ChunkLocation> {
+    let mut locations = BTreeMap::new();
+    for (file, content) in prepared.manifest.files.iter().enumerate() {
         for (at, chunk) in content.chunks.iter().enumerate() {
             let offset = at as u64 * CHUNK_BYTES;
-            places.insert(chunk.digest, Place { file, offset, len: chunk.len });
+            locations.insert(chunk.digest, ChunkLocation { file, offset, len: chunk.len });
         }
     }
-    places
+    locations
 }
 
 fn missing(
@@ -92,7 +92,7 @@ fn missing(
 ) -> Result<Vec<Digest>, UploadError> {
     let digests: Vec<Digest> = digests.collect();
     let mut missing = Vec::new();
-    for batch in digests.chunks(BLOBS_ASKED_MAX) {
+    for batch in digests.chunks(BLOB_QUERY_DIGESTS_MAX) {
         missing.extend(missing_of(client, batch)?);
     }
     Ok(missing)
@@ -100,32 +100,32 @@ fn missing(
 
 /// Those of `digests` that the member lacks.
 fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, UploadError> {
-    let question = MissingBlobs { digests: digests.to_vec() };
-    let answer: Answer<MissingBlobsAnswer> = client.ask("/blobs/missing", &question)?;
-    Ok(answer.view.missing)
+    let request = MissingBlobs { digests: digests.to_vec() };
+    let response: JsonResponse<MissingBlobsResponse> = client.query("/blobs/missing", &request)?;
+    Ok(response.view.missing)
 }
 
 /// Sends `work` from [`UPLOADS_MAX`] threads, and stops at the first error.
 fn send_chunks(
     client: &Client,
-    sources: &[Source],
-    work: &[(Digest, Place)],
-    advance: impl Fn(usize) + Sync,
+    sources: &[SourceFile],
+    work: &[(Digest, ChunkLocation)],
+    on_progress: impl Fn(usize) + Sync,
 ) -> Result<(), UploadError> {
     let next = AtomicUsize::new(0);
     let sent = AtomicUsize::new(0);
     let first_error = Mutex::new(None);
     let sender = || {
         let outcome = open_all(sources).and_then(|files| {
-            while let Some((digest, place)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let path = &sources[place.file].path;
-                send_chunk(client, path, &files[place.file], *digest, *place)?;
-                advance(sent.fetch_add(1, Ordering::Relaxed) + 1);
+            while let Some((digest, location)) = work.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let path = &sources[location.file].path;
+                send_chunk(client, path, &files[location.file], *digest, *location)?;
+                on_progress(sent.fetch_add(1, Ordering::Relaxed) + 1);
             }
             Ok(())
         });
         if let Err(error) = outcome {
-            // Leaves nothing for the others to begin.
+            // Empty the queue, so that the other threads stop.
             next.store(work.len(), Ordering::Relaxed);
             let mut first = first_error.lock().unwrap_or_else(PoisonError::into_inner);
             first.get_or_insert(error);
@@ -142,7 +142,7 @@ fn send_chunks(
     }
 }
 
-fn open_all(sources: &[Source]) -> Result<Vec<File>, UploadError> {
+fn open_all(sources: &[SourceFile]) -> Result<Vec<File>, UploadError> {
     sources.iter().map(|source| Ok(open(&source.path)?)).collect()
 }
 
@@ -151,14 +151,14 @@ fn send_chunk(
     path: &Path,
     file: &File,
     digest: Digest,
-    place: Place,
+    location: ChunkLocation,
 ) -> Result<(), UploadError> {
-    let mut content = vec![0; place.len as usize];
+    let mut content = vec![0; location.len as usize];
     let changed = || {
-        Failure::new(format!("{} changed while it was imported", path.display()))
-            .hint("import it again when nothing writes to it any more")
+        CliError::new(format!("{} changed while it was imported", path.display()))
+            .hint("stop writing to the file and import it again")
     };
-    file.read_exact_at(&mut content, place.offset).map_err(|error| match error.kind() {
+    file.read_exact_at(&mut content, location.offset).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => changed(),
         _ => unreadable(path, &error),
     })?;
@@ -169,8 +169,8 @@ fn send_chunk(
     Ok(client.put_blob(digest, frames)?)
 }
 
-fn compressing(error: io::Error) -> Failure {
-    Failure::new(format!("cannot compress: {error}"))
+fn compressing(error: io::Error) -> CliError {
+    CliError::new(format!("cannot compress: {error}"))
 }
 
 impl From<ClientError> for UploadError {
@@ -179,8 +179,8 @@ impl From<ClientError> for UploadError {
     }
 }
 
-impl From<Failure> for UploadError {
-    fn from(failure: Failure) -> Self {
+impl From<CliError> for UploadError {
+    fn from(failure: CliError) -> Self {
         Self::Local(failure)
     }
 }

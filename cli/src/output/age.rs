@@ -1,9 +1,9 @@
-//! Times for people: ages in tables, and the dates that come from outside.
+//! Formatting of ages, durations and times of day.
 
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::{Millis, Timestamp};
 
-/// A span in its largest whole unit: `850ms` is `0s`, then `42s`, `3m`, `5h`, `12d`.
+/// Formats a duration in its largest whole unit: `0s`, `42s`, `3m`, `5h`, `12d`.
 pub(crate) fn span(span: Millis) -> String {
     let seconds = span.0 / 1000;
     match seconds {
@@ -14,7 +14,7 @@ pub(crate) fn span(span: Millis) -> String {
     }
 }
 
-/// How long ago `at` was. A member's clock may be ahead of ours: that reads as now.
+/// Formats the time since `at`. Future times, caused by clock skew, give `0s`.
 pub(crate) fn since(at: UtcTime, now: Timestamp) -> String {
     span(now - at.0)
 }
@@ -24,7 +24,7 @@ pub(crate) fn until(at: UtcTime, now: Timestamp) -> String {
     if at.0 <= now { "expired".to_owned() } else { span(at.0 - now) }
 }
 
-/// Time of day in UTC, for lines that scroll by: `08:40:01`.
+/// Formats the UTC time of day, such as `08:40:01`.
 pub(crate) fn time_of_day(at: UtcTime) -> String {
     at.to_string().chars().skip("2026-11-21T".len()).take("08:40:01".len()).collect()
 }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_day_is_cut_out_of_the_moment() {
+    fn time_of_day_is_in_utc() {
         assert_eq!(time_of_day(UtcTime(Timestamp(1_740_832_205_250))), "12:30:05");
     }
 }

@@ -1,8 +1,7 @@
-//! Text from outside, made harmless for a terminal.
+//! Escapes control characters in untrusted text before it reaches a terminal.
 //!
-//! Guests write their own serial consoles and drivers word their own errors. A terminal obeys
-//! escape sequences in both: it can be made to change its title, to rewrite what was printed
-//! before, or to type. So nothing from outside reaches one with its control characters alive.
+//! Console output and error messages can contain escape sequences that change the terminal's title,
+//! overwrite earlier output or inject input.
 
 use std::fmt::Write as _;
 
@@ -35,7 +34,7 @@ fn escape(text: &str, keep: impl Fn(char) -> bool) -> String {
     safe
 }
 
-/// Characters that reorder the text around them, so that it reads as something else.
+/// Whether `c` is a Unicode bidirectional control, which can disguise text by reordering it.
 fn is_bidi(c: char) -> bool {
     matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

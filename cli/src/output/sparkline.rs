@@ -1,4 +1,4 @@
-//! A row of bars: the shape of a series in one line of text.
+//! Sparklines: a time series drawn as one line of block characters.
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 

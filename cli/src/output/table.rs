@@ -24,7 +24,7 @@ enum Align {
     Right,
 }
 
-/// What a cell's text means for its reader.
+/// Semantic colour of a piece of text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tone {
     Plain,
@@ -100,7 +100,7 @@ impl Cell {
         Self { text: sanitize::one_line(&text.to_string()), tone }
     }
 
-    /// `-` for what is not there.
+    /// Shows `-` for a missing or empty value.
     pub(crate) fn or_dash(text: Option<impl ToString>) -> Self {
         match text.map(|text| text.to_string()).filter(|text| !text.is_empty()) {
             Some(text) => Self::new(text),

@@ -1,7 +1,7 @@
-//! What is in a backup, and in which order.
+//! Contents and entry order of the tar archive inside a backup.
 //!
-//! `about.json` comes first and says what must follow, so that whoever reads the rest knows when
-//! something is missing.
+//! The manifest, `about.json`, comes first and describes the remaining entries, so a reader can
+//! detect missing ones.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -17,64 +17,64 @@ use crate::tar::{self, BLOCK_BYTES, END_BYTES};
 
 /// Newest format that this release writes and reads.
 pub const FORMAT: u32 = 1;
-/// Longest `about.json` that is read; ours have 600 bytes.
+/// Size limit for `about.json`. A typical manifest has 600 bytes.
 const ABOUT_BYTES_MAX: u64 = 64 << 10;
 
-/// What a backup is of.
+/// Backup metadata, stored as `about.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
+pub struct BackupManifest {
     pub format: u32,
-    /// Of the member that made it.
+    /// Release of the member that took the backup.
     pub release: String,
     pub cluster: ClusterId,
     pub name: Name,
     pub taken_at: UtcTime,
-    /// The cluster can be restored as of each entry from this one ...
+    /// Earliest log index to which the cluster can be restored.
     pub first_index: LogIndex,
-    /// ... to this one, the newest when it was taken.
+    /// Latest log index to which the cluster can be restored: the newest when the backup was taken.
     pub last_index: LogIndex,
-    /// As of the last entry.
+    /// Resource counts at `last_index`.
     pub counts: ClusterCounts,
-    pub images: Images,
-    /// How many blobs of images follow, and what they take.
+    pub images: ImageInclusion,
+    /// Number of image blobs in the archive.
     pub blobs: u64,
     pub blob_bytes: ByteCount,
 }
 
-/// Whether the content of images is in a backup.
+/// Whether a backup includes image data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Images {
+pub enum ImageInclusion {
     Included,
     LeftOut,
 }
 
-/// One file of the archive, in their order.
+/// A file in the archive. Variants are declared in archive order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum ArchiveEntry {
     About,
     /// The cluster CA: certificate and key.
     Authority,
-    /// A sealed record of the state as of the first entry.
+    /// Checksummed record of the state at `first_index`.
     State,
-    /// A sealed record of the entries after it.
+    /// Checksummed record of the log entries after `first_index`.
     Log,
     /// A chunk or manifest of an image, as zstd frames, sorted by digest.
     Blob(Digest),
 }
 
-impl Part {
-    /// What comes before its content of `size` bytes.
+impl ArchiveEntry {
+    /// Returns the tar header for `size` bytes of content.
     pub fn begin(self, size: u64, at: UtcTime) -> [u8; BLOCK_BYTES] {
         tar::header(&self.to_string(), size, at.0.0 / 1000)
     }
 
-    /// What comes after a content of `size` bytes.
+    /// Returns the padding that follows `size` bytes of content.
     pub fn end(size: u64) -> &'static [u8] {
         &ZEROS[..tar::padding(size)]
     }
 
-    /// What comes after the last part.
+    /// Returns the end-of-archive marker.
     pub fn end_of_all() -> &'static [u8] {
         &ZEROS
     }
@@ -82,7 +82,7 @@ impl Part {
 
 static ZEROS: [u8; END_BYTES] = [0; END_BYTES];
 
-impl fmt::Display for Part {
+impl fmt::Display for ArchiveEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::About => f.write_str("about.json"),
@@ -94,11 +94,11 @@ impl fmt::Display for Part {
     }
 }
 
-impl FromStr for Part {
+impl FromStr for ArchiveEntry {
     type Err = BackupError;
 
     fn from_str(name: &str) -> Result<Self, BackupError> {
-        let unknown = || BackupError::Malformed(format!("nothing in a backup is called {name:?}"));
+        let unknown = || BackupError::Malformed(format!("unexpected archive entry {name:?}"));
         Ok(match name {
             "about.json" => Self::About,
             "authority.pem" => Self::Authority,
@@ -112,24 +112,27 @@ impl FromStr for Part {
     }
 }
 
-/// Reads an archive, part by part. Reading from it gives the content of the part it stands at.
+/// Streaming archive reader. Its `Read` implementation yields the content of the current entry.
 #[derive(Debug)]
 pub struct Archive<R> {
     input: R,
-    about: About,
-    /// The part it stands at, and what is unread of it and of what comes after it.
-    part: Part,
+    about: BackupManifest,
+    /// The current entry. `left` and `padding` count its unread bytes.
+    part: ArchiveEntry,
     left: u64,
     padding: usize,
     blobs: u64,
 }
 
 impl<R: Read> Archive<R> {
-    /// Reads what the archive is of.
+    /// Opens an archive and reads its manifest.
+    ///
+    /// # Errors
+    /// If the manifest is missing, malformed or has a newer format.
     pub fn open(mut input: R) -> Result<Self, BackupError> {
-        let (part, size) = read_header(&mut input)?.ok_or(BackupError::Foreign("it is empty"))?;
-        if part != Part::About || size > ABOUT_BYTES_MAX {
-            return Err(BackupError::Foreign("it does not say what it is of"));
+        let (part, size) = read_header(&mut input)?.ok_or(BackupError::NotABackup("the archive is empty"))?;
+        if part != ArchiveEntry::About || size > ABOUT_BYTES_MAX {
+            return Err(BackupError::NotABackup("the archive has no manifest"));
         }
         let mut text = Vec::new();
         (&mut input).take(size).read_to_end(&mut text)?;
@@ -138,49 +141,52 @@ impl<R: Read> Archive<R> {
         Ok(Self { input, about, part, left: 0, padding, blobs: 0 })
     }
 
-    pub fn about(&self) -> &About {
+    pub fn about(&self) -> &BackupManifest {
         &self.about
     }
 
-    /// Bytes that are unread of the part it stands at.
+    /// Returns the number of unread bytes in the current entry.
     pub fn left(&self) -> u64 {
         self.left
     }
 
-    /// Goes on to the next part. `None` says that nothing was missing, and that the end was the end.
-    pub fn next_part(&mut self) -> Result<Option<Part>, BackupError> {
+    /// Advances to the next entry. Returns `None` at the end of a complete archive.
+    ///
+    /// # Errors
+    /// If entries are missing, out of order or unreadable.
+    pub fn next_part(&mut self) -> Result<Option<ArchiveEntry>, BackupError> {
         io::copy(self, &mut io::sink())?;
-        self.input.read_exact(&mut [0; BLOCK_BYTES][..self.padding]).map_err(cut)?;
+        self.input.read_exact(&mut [0; BLOCK_BYTES][..self.padding]).map_err(map_eof)?;
         let Some((part, size)) = read_header(&mut self.input)? else {
             return self.finish().map(|()| None);
         };
         let follows = match (self.part, part) {
-            (Part::About, Part::Authority) => true,
-            (Part::Authority, Part::State) | (Part::State, Part::Log) => true,
-            (Part::Log, Part::Blob(_)) => true,
-            (Part::Blob(before), Part::Blob(next)) => before < next,
+            (ArchiveEntry::About, ArchiveEntry::Authority) => true,
+            (ArchiveEntry::Authority, ArchiveEntry::State) | (ArchiveEntry::State, ArchiveEntry::Log) => true,
+            (ArchiveEntry::Log, ArchiveEntry::Blob(_)) => true,
+            (ArchiveEntry::Blob(before), ArchiveEntry::Blob(next)) => before < next,
             _ => false,
         };
         if !follows {
             return Err(BackupError::Malformed(format!("{part} comes after {}", self.part)));
         }
-        self.blobs += u64::from(matches!(part, Part::Blob(_)));
+        self.blobs += u64::from(matches!(part, ArchiveEntry::Blob(_)));
         (self.part, self.left, self.padding) = (part, size, tar::padding(size));
         Ok(Some(part))
     }
 
     fn finish(&mut self) -> Result<(), BackupError> {
-        if self.part < Part::Log || self.blobs != self.about.blobs {
+        if self.part < ArchiveEntry::Log || self.blobs != self.about.blobs {
             let (found, expected) = (self.blobs, self.about.blobs);
-            let what = format!("it ends after {}, with {found} of {expected} blobs", self.part);
-            return Err(BackupError::Malformed(what));
+            let reason = format!("the archive ends after {}, with {found} of {expected} blobs", self.part);
+            return Err(BackupError::Malformed(reason));
         }
-        // To the very end: only there an encrypted file proves to be whole.
+        // Read to EOF, because age only detects truncation at the end of the file.
         let mut rest = Vec::new();
         (&mut self.input).take(END_BYTES as u64).read_to_end(&mut rest)?;
         match rest.len() == END_BYTES - BLOCK_BYTES && rest.iter().all(|byte| *byte == 0) {
             true => Ok(()),
-            false => Err(BackupError::Malformed("its end is not where it says".to_owned())),
+            false => Err(BackupError::Malformed("invalid end-of-archive marker".to_owned())),
         }
     }
 }
@@ -193,32 +199,32 @@ impl<R: Read> Read for Archive<R> {
         }
         let read = self.input.read(&mut out[..len])?;
         if read == 0 {
-            return Err(BackupError::Malformed(format!("it ends within {}", self.part)).into());
+            return Err(BackupError::Malformed(format!("the archive is truncated within {}", self.part)).into());
         }
         self.left -= read as u64;
         Ok(read)
     }
 }
 
-fn read_header(input: &mut impl Read) -> Result<Option<(Part, u64)>, BackupError> {
+fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, BackupError> {
     let mut block = [0; BLOCK_BYTES];
-    input.read_exact(&mut block).map_err(cut)?;
+    input.read_exact(&mut block).map_err(map_eof)?;
     match tar::parse(&block)? {
         Some((name, size)) => Ok(Some((name.parse()?, size))),
         None => Ok(None),
     }
 }
 
-/// An input that ends early without saying why.
-fn cut(error: io::Error) -> BackupError {
+/// Reports an unexpected EOF as a truncated archive.
+fn map_eof(error: io::Error) -> BackupError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Malformed("it ends early".to_owned()),
+        io::ErrorKind::UnexpectedEof => BackupError::Malformed("the archive is truncated".to_owned()),
         _ => error.into(),
     }
 }
 
-/// The format comes first, for all time: what is around it may change with it.
-fn parse_about(text: &[u8]) -> Result<About, BackupError> {
+/// Parses `format` on its own first, because a newer format may change all other fields.
+fn parse_about(text: &[u8]) -> Result<BackupManifest, BackupError> {
     #[derive(Deserialize)]
     struct Version {
         format: u32,

@@ -1,30 +1,33 @@
-//! Whether an archive is whole, and its images are what they are called.
+//! Verifies that a backup archive is complete and that its blobs match their digests.
 
 use std::io::{self, Read};
 
 use novacron_protocol::Digest;
 
-use crate::{About, Archive, BackupError, Part};
+use crate::{BackupManifest, Archive, BackupError, ArchiveEntry};
 
-/// Largest zstd window of a blob, as a power of two: what members take when they store one.
+/// Log2 of the largest zstd window that members accept for a blob.
 const WINDOW_LOG_MAX: u32 = 23;
 
-/// Reads all of an archive. `advance` hears of each part before it is read.
+/// Reads and verifies a whole archive, calling `on_entry` before each entry.
+///
+/// # Errors
+/// If the archive is incomplete or a blob does not match its digest.
 pub fn check(
     input: impl Read,
-    mut advance: impl FnMut(&About, Part),
-) -> Result<About, BackupError> {
+    mut on_entry: impl FnMut(&BackupManifest, ArchiveEntry),
+) -> Result<BackupManifest, BackupError> {
     let mut archive = Archive::open(input)?;
     while let Some(part) = archive.next_part()? {
-        advance(archive.about(), part);
-        if let Part::Blob(digest) = part {
+        on_entry(archive.about(), part);
+        if let ArchiveEntry::Blob(digest) = part {
             check_blob(&mut archive, digest)?;
         }
     }
     Ok(archive.about().clone())
 }
 
-/// Reads a blob whose content must have this digest.
+/// Verifies that the decompressed blob matches `digest`.
 fn check_blob(blob: &mut impl Read, digest: Digest) -> Result<(), BackupError> {
     let mut content = zstd::Decoder::new(blob)?;
     content.window_log_max(WINDOW_LOG_MAX)?;
@@ -33,5 +36,5 @@ fn check_blob(blob: &mut impl Read, digest: Digest) -> Result<(), BackupError> {
     if *hasher.finalize().as_bytes() == digest.0 {
         return Ok(());
     }
-    Err(BackupError::Malformed(format!("blob {digest} has another content than its name says")))
+    Err(BackupError::Malformed(format!("blob {digest} does not match its digest")))
 }

@@ -1,21 +1,21 @@
-//! What a backup is encrypted with, and where it comes from: a file, the environment, or a person.
+//! Backup encryption keys, read from a file, the environment or the terminal.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-/// The variable that holds the passphrase where nobody can type one.
+/// Environment variable that supplies the passphrase in non-interactive use.
 pub const VARIABLE: &str = "NOVACRON_BACKUP_PASSPHRASE";
 
 /// A passphrase, or the content of a key file. Never printed.
-pub struct Key {
+pub struct BackupKey {
     pub(crate) secret: Vec<u8>,
     /// The exponent of scrypt's cost.
     pub(crate) work: u8,
 }
 
-/// Why there is no key.
+/// Failure to obtain a backup key.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     #[error(
@@ -23,37 +23,41 @@ pub enum KeyError {
     )]
     Weak,
     #[error(
-        "a key file holds at least {KEY_FILE_BYTES_MIN} characters of pure chance, as from `openssl rand -base64 32`"
+        "a key file needs at least {KEY_FILE_BYTES_MIN} random characters; generate one with \
+         `openssl rand -base64 32`"
     )]
     WeakFile,
     #[error("the two passphrases differ")]
-    Differ,
-    #[error("nobody is here to type a passphrase; name a key file, or set {VARIABLE}")]
-    Nobody,
+    Mismatch,
+    #[error("cannot prompt for a passphrase: stdin is not a terminal; use a key file or set {VARIABLE}")]
+    NoTerminal,
     #[error("cannot read {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("cannot read a passphrase: {0}")]
     Terminal(io::Error),
 }
 
-/// What a key is wanted for.
+/// Whether a key will encrypt or decrypt a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum KeyPurpose {
     /// A new backup: the key must be strong, and is typed twice.
-    Make,
-    Open,
+    Encrypt,
+    Decrypt,
 }
 
-/// 256 MiB and about a second for each guess: what age itself takes.
+/// age's default scrypt cost: 256 MiB and about a second per guess.
 const WORK_PASSPHRASE: u8 = 18;
-/// Nobody guesses a random key; stretching it would only cost the member that uses it.
+/// Random keys need no stretching, so key files use a low scrypt cost.
 const WORK_FILE: u8 = 10;
 const PASSPHRASE_CHARS_MIN: usize = 12;
 const KEY_FILE_BYTES_MIN: usize = 32;
 
-impl Key {
-    /// From `file` if there is one, else from the environment, else from whoever sits there.
-    pub fn obtain(file: Option<&Path>, purpose: Purpose) -> Result<Self, KeyError> {
+impl BackupKey {
+    /// Reads the key from `file` if given, else from the environment, else from the terminal.
+    ///
+    /// # Errors
+    /// If the source is unreadable or the key is too short.
+    pub fn obtain(file: Option<&Path>, purpose: KeyPurpose) -> Result<Self, KeyError> {
         if let Some(path) = file {
             let content = std::fs::read(path)
                 .map_err(|source| KeyError::File { path: path.to_owned(), source })?;
@@ -64,8 +68,8 @@ impl Key {
             Err(_) => ask(purpose)?,
         };
         match purpose {
-            Purpose::Make => Self::from_passphrase(&text),
-            Purpose::Open => Ok(Self { secret: text.into_bytes(), work: WORK_PASSPHRASE }),
+            KeyPurpose::Encrypt => Self::from_passphrase(&text),
+            KeyPurpose::Decrypt => Ok(Self { secret: text.into_bytes(), work: WORK_PASSPHRASE }),
         }
     }
 
@@ -76,7 +80,10 @@ impl Key {
         Ok(Self { secret: text.as_bytes().to_vec(), work: WORK_PASSPHRASE })
     }
 
-    /// The line end that editors and `openssl` add is not part of a key.
+    /// Uses the content of a key file, without surrounding whitespace.
+    ///
+    /// # Errors
+    /// [`KeyError::WeakFile`] if the key is too short.
     pub fn from_file_content(content: &[u8]) -> Result<Self, KeyError> {
         let secret = content.trim_ascii();
         if secret.len() < KEY_FILE_BYTES_MIN {
@@ -86,21 +93,21 @@ impl Key {
     }
 }
 
-impl std::fmt::Debug for Key {
+impl std::fmt::Debug for BackupKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Key(..)")
     }
 }
 
-fn ask(purpose: Purpose) -> Result<String, KeyError> {
+fn ask(purpose: KeyPurpose) -> Result<String, KeyError> {
     if !io::stdin().is_terminal() {
-        return Err(KeyError::Nobody);
+        return Err(KeyError::NoTerminal);
     }
-    let text = type_in("Passphrase of the backup: ").map_err(KeyError::Terminal)?;
-    if purpose == Purpose::Make {
-        let again = type_in("The same again: ").map_err(KeyError::Terminal)?;
+    let text = type_in("Backup passphrase: ").map_err(KeyError::Terminal)?;
+    if purpose == KeyPurpose::Encrypt {
+        let again = type_in("Repeat passphrase: ").map_err(KeyError::Terminal)?;
         if again != text {
-            return Err(KeyError::Differ);
+            return Err(KeyError::Mismatch);
         }
     }
     Ok(text)

@@ -1,13 +1,9 @@
-//! Backups of a control plane as files.
+//! File format of control-plane backups.
 //!
-//! ```text
-//! age: encrypted and authenticated in chunks        sealed
-//! '-- zstd
-//!     '-- tar: about.json, authority.pem, state, log, blobs/<digest> ...   archive
-//! ```
-//! None of the three formats is ours, so a backup opens without NovaCron as well:
-//! `age -d FILE | zstd -d | tar t`. docs/backup.md says what each file holds. Everything here works on
-//! streams, with memory for a few chunks, whatever the size of a backup.
+//! A backup is a tar archive (`about.json`, `authority.pem`, `state`, `log`, `blobs/<digest>`),
+//! compressed with zstd and encrypted with age. Standard tools can open it: `age -d FILE | zstd -d
+//! | tar t`. Reading and writing are streamed, so memory use does not depend on the size of the
+//! backup.
 
 pub mod archive;
 pub mod check;
@@ -18,35 +14,36 @@ mod tar;
 
 use std::io::{self, Read, Write};
 
-pub use archive::{About, Archive, FORMAT, Images, Part};
+pub use archive::{BackupManifest, Archive, FORMAT, ImageInclusion, ArchiveEntry};
 pub use check::check;
-pub use draft::Draft;
-pub use key::Key;
+pub use draft::PartialFile;
+pub use key::BackupKey;
 
 /// zstd's own default: most of an archive is either small or compressed already.
 const ZSTD_LEVEL: i32 = 3;
 
-/// Why a backup cannot be read.
+/// Failure to read a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("this is no backup of a control plane: {0}")]
-    Foreign(&'static str),
-    #[error("it was made with another passphrase or key file, or its first lines are damaged")]
+    #[error("not a control-plane backup: {0}")]
+    NotABackup(&'static str),
+    #[error("wrong passphrase or key file, or the header is damaged")]
     WrongKey,
-    #[error("it is not as it was made: it was changed or damaged at about byte {at}")]
+    #[error("the backup was modified or damaged near byte {at}")]
     Damaged { at: u64 },
-    #[error("its end is missing, from about byte {at} on")]
+    #[error("the backup is truncated near byte {at}")]
     Truncated { at: u64 },
-    #[error("it has format {found}; this release reads up to {FORMAT}: install a newer release")]
+    #[error("the backup has format {found}, but this release reads up to {FORMAT}; install a newer \
+     release")]
     TooNew { found: u32 },
-    #[error("its content makes no sense: {0}")]
+    #[error("malformed backup: {0}")]
     Malformed(String),
     #[error(transparent)]
     Io(io::Error),
 }
 
 impl From<io::Error> for BackupError {
-    /// Finds the reason again that travelled through readers of others.
+    /// Unwraps a `BackupError` that passed through a `Read` adapter as an `io::Error`.
     fn from(error: io::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(inner) => inner,
@@ -64,18 +61,21 @@ impl From<BackupError> for io::Error {
     }
 }
 
-/// Takes an archive and writes it as a backup.
+/// Compresses and encrypts the archive that is written to it.
 pub struct BackupWriter<W: Write> {
     inner: zstd::Encoder<'static, sealed::Sealer<W>>,
 }
 
 impl<W: Write> BackupWriter<W> {
-    pub fn new(out: W, key: &Key) -> io::Result<Self> {
+    pub fn new(out: W, key: &BackupKey) -> io::Result<Self> {
         let sealer = sealed::Sealer::new(out, key)?;
         Ok(Self { inner: zstd::Encoder::new(sealer, ZSTD_LEVEL)? })
     }
 
-    /// Writes what makes the backup whole.
+    /// Writes the final chunk and returns the underlying writer.
+    ///
+    /// # Errors
+    /// If the write fails.
     pub fn finish(self) -> io::Result<W> {
         self.inner.finish()?.finish()
     }
@@ -97,8 +97,12 @@ impl<W: Write> std::fmt::Debug for BackupWriter<W> {
     }
 }
 
-/// The archive in a backup. What comes out of it is authentic; whether it is whole shows at its end.
-pub fn open<R: Read>(backup: R, key: &Key) -> Result<impl Read, BackupError> {
+/// Decrypts and decompresses a backup. All bytes read are authenticated; truncation is only
+/// detected at the end of the stream.
+///
+/// # Errors
+/// If the key is wrong or the file is not a backup.
+pub fn open<R: Read>(backup: R, key: &BackupKey) -> Result<impl Read, BackupError> {
     Ok(zstd::Decoder::new(sealed::Opener::new(backup, key)?)?)
 }
 

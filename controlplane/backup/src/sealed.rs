@@ -18,7 +18,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
 use self::header::FileKey;
-use crate::{BackupError, Key};
+use crate::{BackupError, BackupKey};
 
 /// Content of a chunk; the last may have less.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -77,7 +77,7 @@ pub(crate) struct Sealer<W> {
 }
 
 impl<W: Write> Sealer<W> {
-    pub(crate) fn new(mut out: W, key: &Key) -> io::Result<Self> {
+    pub(crate) fn new(mut out: W, key: &BackupKey) -> io::Result<Self> {
         let file_key = FileKey::generate();
         out.write_all(&header::write(&file_key, key))?;
         let nonce = random();
@@ -132,7 +132,7 @@ pub(crate) struct Opener<R> {
 }
 
 impl<R: Read> Opener<R> {
-    pub(crate) fn new(mut input: R, key: &Key) -> Result<Self, BackupError> {
+    pub(crate) fn new(mut input: R, key: &BackupKey) -> Result<Self, BackupError> {
         let (file_key, len) = header::read(&mut input, key)?;
         let mut nonce = [0; NONCE_BYTES];
         let at = len + NONCE_BYTES as u64;

@@ -1,4 +1,4 @@
-//! What is written is read again, and nothing else is.
+//! Round-trip and corruption tests for backup files.
 
 use std::io::{Cursor, Read as _, Write as _};
 
@@ -11,13 +11,13 @@ use super::*;
 
 const AT: UtcTime = UtcTime(Timestamp(1_763_713_201_000));
 
-/// Costs nothing: guessing is not what is tried here.
-fn key(secret: &str) -> Key {
-    Key { secret: secret.into(), work: 1 }
+/// Returns a key with minimal scrypt cost, to keep tests fast.
+fn key(secret: &str) -> BackupKey {
+    BackupKey { secret: secret.into(), work: 1 }
 }
 
-fn about(blobs: u64) -> About {
-    About {
+fn about(blobs: u64) -> BackupManifest {
+    BackupManifest {
         format: FORMAT,
         release: "0.1.0".to_owned(),
         cluster: "0192ab00-0000-7000-8000-000000000001".parse().unwrap(),
@@ -26,31 +26,31 @@ fn about(blobs: u64) -> About {
         first_index: LogIndex(7),
         last_index: LogIndex(9),
         counts: ClusterCounts { vms: 3, ..ClusterCounts::default() },
-        images: Images::Included,
+        images: ImageInclusion::Included,
         blobs,
         blob_bytes: ByteCount(0),
     }
 }
 
-fn push(archive: &mut Vec<u8>, part: Part, content: &[u8]) {
+fn push(archive: &mut Vec<u8>, part: ArchiveEntry, content: &[u8]) {
     let size = content.len() as u64;
     archive.extend(part.begin(size, AT));
     archive.extend(content);
-    archive.extend(Part::end(size));
+    archive.extend(ArchiveEntry::end(size));
 }
 
-fn archive_of(about: &About, blobs: &[(Digest, &[u8])]) -> Vec<u8> {
+fn archive_of(about: &BackupManifest, blobs: &[(Digest, &[u8])]) -> Vec<u8> {
     let mut archive = Vec::new();
-    push(&mut archive, Part::About, &serde_json::to_vec(about).unwrap());
-    push(&mut archive, Part::Authority, b"certificate and key");
-    push(&mut archive, Part::State, &[7; 512]);
-    push(&mut archive, Part::Log, b"");
+    push(&mut archive, ArchiveEntry::About, &serde_json::to_vec(about).unwrap());
+    push(&mut archive, ArchiveEntry::Authority, b"certificate and key");
+    push(&mut archive, ArchiveEntry::State, &[7; 512]);
+    push(&mut archive, ArchiveEntry::Log, b"");
     let mut blobs = blobs.to_vec();
     blobs.sort();
     for (digest, content) in blobs {
-        push(&mut archive, Part::Blob(digest), &zstd::encode_all(content, 1).unwrap());
+        push(&mut archive, ArchiveEntry::Blob(digest), &zstd::encode_all(content, 1).unwrap());
     }
-    archive.extend(Part::end_of_all());
+    archive.extend(ArchiveEntry::end_of_all());
     archive
 }
 
@@ -59,29 +59,29 @@ fn small_archive() -> Vec<u8> {
     archive_of(&about(2), &blobs.map(|content| (Digest::of(content), content)))
 }
 
-fn seal(archive: &[u8], key: &Key) -> Vec<u8> {
+fn encrypt(archive: &[u8], key: &BackupKey) -> Vec<u8> {
     let mut writer = BackupWriter::new(Vec::new(), key).unwrap();
     writer.write_all(archive).unwrap();
     writer.finish().unwrap()
 }
 
-fn verify(backup: &[u8], key: &Key) -> Result<About, BackupError> {
+fn verify(backup: &[u8], key: &BackupKey) -> Result<BackupManifest, BackupError> {
     check(open(backup, key)?, |_, _| {})
 }
 
 #[test]
-fn a_backup_says_what_it_is_of_and_opens_with_its_own_key_only() {
-    let backup = seal(&small_archive(), &key("right"));
+fn backup_opens_only_with_its_key() {
+    let backup = encrypt(&small_archive(), &key("right"));
     assert_eq!(verify(&backup, &key("right")).unwrap(), about(2));
     let wrong = verify(&backup, &key("wrong")).unwrap_err();
     assert!(matches!(wrong, BackupError::WrongKey), "{wrong}");
     let text = String::from_utf8_lossy(&backup);
-    assert!(!text.contains("certificate") && !text.contains("about"), "it can be read");
+    assert!(!text.contains("certificate") && !text.contains("about"), "the backup contains plaintext");
 }
 
 #[test]
 fn every_flipped_byte_is_found() {
-    let backup = seal(&small_archive(), &key("k"));
+    let backup = encrypt(&small_archive(), &key("k"));
     for at in 0..backup.len() {
         let mut flipped = backup.clone();
         flipped[at] ^= 1;
@@ -90,21 +90,21 @@ fn every_flipped_byte_is_found() {
 }
 
 #[test]
-fn every_truncation_and_every_byte_too_many_is_found() {
-    let backup = seal(&small_archive(), &key("k"));
+fn truncation_and_trailing_bytes_are_detected() {
+    let backup = encrypt(&small_archive(), &key("k"));
     for len in 0..backup.len() {
         assert!(verify(&backup[..len], &key("k")).is_err(), "{len} of {} bytes", backup.len());
     }
     assert!(verify(&[&backup[..], b"x"].concat(), &key("k")).is_err());
 }
 
-/// Of incompressible content, so that there are several chunks.
+/// Uses incompressible content, so that the backup has several chunks.
 #[test]
 fn chunks_that_are_missing_moved_or_repeated_are_found_and_named() {
     let mut noise = vec![0; 200 << 10];
     let mut hasher = blake3::Hasher::new();
     hasher.update(b"noise").finalize_xof().fill(&mut noise);
-    let backup = seal(&archive_of(&about(1), &[(Digest::of(&noise), &noise)]), &key("k"));
+    let backup = encrypt(&archive_of(&about(1), &[(Digest::of(&noise), &noise)]), &key("k"));
     assert!(verify(&backup, &key("k")).is_ok());
     const SEALED: usize = (64 << 10) + 16;
     let first =
@@ -127,16 +127,16 @@ fn chunks_that_are_missing_moved_or_repeated_are_found_and_named() {
 }
 
 #[test]
-fn an_archive_that_lacks_something_or_lies_is_refused() {
+fn incomplete_or_inconsistent_archive_is_rejected() {
     let content: &[u8] = b"kernel";
     let blob = (Digest::of(content), content);
-    let too_new = About { format: FORMAT + 1, ..about(0) };
+    let too_new = BackupManifest { format: FORMAT + 1, ..about(0) };
     let error = check(&archive_of(&too_new, &[])[..], |_, _| {}).unwrap_err();
     assert!(error.to_string().contains("newer release"), "{error}");
     for (archive, why) in [
         (archive_of(&about(2), &[blob]), "1 of 2 blobs"),
         (archive_of(&about(0), &[blob]), "1 of 0 blobs"),
-        (archive_of(&about(1), &[(Digest::of(b"other"), content)]), "another content"),
+        (archive_of(&about(1), &[(Digest::of(b"other"), content)]), "does not match"),
         (archive_of(&about(2), &[blob, blob]), "comes after"),
         (b"#!/bin/sh\n".repeat(100), "tar header"),
     ] {
@@ -149,33 +149,33 @@ fn an_archive_that_lacks_something_or_lies_is_refused() {
 #[test]
 fn a_file_of_the_age_tool_opens() {
     const FILE: &[u8] = include_bytes!("tests/hello.age");
-    let key = Key::from_passphrase("correct horse battery").unwrap();
+    let key = BackupKey::from_passphrase("correct horse battery").unwrap();
     let mut text = String::new();
     sealed::Opener::new(FILE, &key).unwrap().read_to_string(&mut text).unwrap();
     assert_eq!(text, "hello\n");
 }
 
 #[test]
-fn a_file_has_its_name_only_once_it_is_whole() {
+fn file_is_renamed_only_when_complete() {
     let dir = tempfile::tempdir().unwrap();
     let wanted = dir.path().join("lab.backup");
     let names = || std::fs::read_dir(dir.path()).unwrap().count();
-    let (draft, mut file) = Draft::create(&wanted).unwrap();
+    let (draft, mut file) = PartialFile::create(&wanted).unwrap();
     file.write_all(b"half").unwrap();
     assert!(!wanted.exists() && names() == 1);
     drop(draft);
-    assert_eq!(names(), 0, "nothing is left of one that was given up");
-    let (draft, file) = Draft::create(&wanted).unwrap();
-    draft.keep(&file).unwrap();
+    assert_eq!(names(), 0, "an abandoned file is removed");
+    let (draft, file) = PartialFile::create(&wanted).unwrap();
+    draft.persist(&file).unwrap();
     assert!(wanted.exists() && names() == 1);
 }
 
 #[test]
 fn a_weak_key_is_refused() {
-    assert!(Key::from_passphrase("password").is_err());
-    assert!(Key::from_file_content(b"short\n").is_err());
-    let key = Key::from_file_content(&[b"x".repeat(44), b"\n".to_vec()].concat()).unwrap();
-    assert_eq!(key.secret.len(), 44, "a line end is no part of it");
+    assert!(BackupKey::from_passphrase("password").is_err());
+    assert!(BackupKey::from_file_content(b"short\n").is_err());
+    let key = BackupKey::from_file_content(&[b"x".repeat(44), b"\n".to_vec()].concat()).unwrap();
+    assert_eq!(key.secret.len(), 44, "the trailing newline is trimmed");
 }
 
 proptest! {

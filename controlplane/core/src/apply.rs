@@ -1,7 +1,7 @@
-//! From one state to the next.
+//! Applies Raft log entries to the state.
 //!
-//! [`State::apply`] is total: every envelope is done or refused, the same on every member. One file
-//! per subject holds what its commands do; this one has the order of things and what they share.
+//! [`State::apply`] is total and deterministic: every member accepts or rejects a command in the
+//! same way. This file dispatches commands; the submodules implement them.
 
 mod adopt;
 mod clone;
@@ -23,44 +23,48 @@ mod restoration;
 mod vm;
 mod volume;
 
-use novacron_protocol::vm::Port;
+use novacron_protocol::vm::ConsoleKind;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, Millis, Timestamp, VmId};
 
 use crate::command::{Actor, Command, Envelope};
-use crate::event::{Event, EventKind, Object};
+use crate::event::{Event, EventKind, EventObject};
 use crate::operation::OperationKind;
-use crate::outcome::{Applied, Outcome, Refusal, RefusalCode};
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::state::State;
 
 pub(crate) use failover::merged;
-pub use membership::Configuration;
-pub use restoration::Beginning;
+pub use membership::RaftConfiguration;
+pub use restoration::RestoreParams;
 
-/// No certificate of a host or member lives longer.
-pub const CERTIFICATE_LIFE_MAX: Millis = Millis(366 * 24 * 3600 * 1000);
+/// Maximum validity of a host or member certificate.
+pub const CERTIFICATE_TTL_MAX: Millis = Millis(366 * 24 * 3600 * 1000);
 
-/// What the applied entry carries along while it is applied.
-pub(crate) struct Context {
+/// Data shared by all steps of applying one log entry.
+pub(crate) struct ApplyContext {
     actor: Actor,
-    /// Events this entry made so far.
+    /// Number of events that this entry has emitted so far.
     ordinal: u32,
 }
 
 impl State {
-    /// Applies the entry at `index`.
+    /// Applies the log entry at `index`. A repeated idempotency key returns the first result.
+    ///
+    /// # Errors
+    /// A [`Rejection`] if the current state does not allow the command. The entry still counts as
+    /// applied.
     ///
     /// # Panics
-    /// When entries come out of order: the driver's mistake, and going on would fork the state.
-    pub fn apply(&mut self, index: LogIndex, envelope: &Envelope) -> Applied {
+    /// If entries arrive out of order, because continuing would make the members diverge.
+    pub fn apply(&mut self, index: LogIndex, envelope: &Envelope) -> ApplyResult {
         self.advance(index);
-        if let Some(answer) = envelope.request.and_then(|key| self.requests.replay(&key)) {
-            return answer;
+        if let Some(response) = envelope.request.and_then(|key| self.requests.replay(&key)) {
+            return response;
         }
         self.clock = self.clock.max(envelope.at);
         // Only a cluster's first command can be newer than the cluster.
         self.version = self.version.max(envelope.version);
-        let mut context = Context { actor: envelope.actor.clone(), ordinal: 0 };
+        let mut context = ApplyContext { actor: envelope.actor.clone(), ordinal: 0 };
         let applied = self.execute(&mut context, &envelope.command);
         if let Some(key) = &envelope.request {
             self.requests.record(index, key, &applied);
@@ -68,20 +72,20 @@ impl State {
         applied
     }
 
-    /// Passes over an entry that carries no command, such as a new leader's empty one.
+    /// Skips a log entry that has no command, such as the empty entry of a new leader.
     ///
     /// # Panics
-    /// As [`State::apply`].
+    /// If entries arrive out of order.
     pub fn advance(&mut self, index: LogIndex) {
         assert!(index > self.applied, "entry {index} applied after {}", self.applied);
         self.applied = index;
     }
 
-    fn execute(&mut self, context: &mut Context, command: &Command) -> Applied {
+    fn execute(&mut self, context: &mut ApplyContext, command: &Command) -> ApplyResult {
         let initialising = matches!(command, Command::Initialise { .. });
         if initialising == self.cluster.is_some() {
             let message = if initialising { "initialised already" } else { "not initialised yet" };
-            return Err(Refusal::new(RefusalCode::WrongPhase, format!("the cluster is {message}")));
+            return Err(Rejection::new(RejectionCode::WrongPhase, format!("the cluster is {message}")));
         }
         match command {
             Command::Initialise { cluster, name, member, admin } => {
@@ -92,7 +96,7 @@ impl State {
             Command::CreateToken(token) => self.create_token(context, token),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::Redeem(redemption) => self.redeem(context, redemption),
-            Command::RecordRefusal { what, why } => self.record_refusal(context, what, why),
+            Command::RecordRejection { request, reason } => self.record_rejection(context, request, reason),
             Command::RemoveMember { member } => self.remove_member(context, *member),
             Command::SetInventory { host, inventory } => self.set_inventory(*host, inventory),
             Command::SetConnectivity { hosts } => self.set_connectivity(context, hosts),
@@ -100,7 +104,7 @@ impl State {
             Command::Uncordon { host } => self.uncordon(context, *host),
             Command::RemoveHost { host } => self.remove_host(context, *host),
             Command::CreateImage(image) => self.create_image(context, image),
-            Command::HoldImage { image, member } => self.hold_image(context, *image, *member),
+            Command::HoldImage { image, member } => self.add_image_holder(context, *image, *member),
             Command::DeleteImage { image } => self.delete_image(context, *image),
             Command::CreateVm(vm) => self.create_vm(context, vm),
             Command::SetTarget { vm, action, operation, expected } => {
@@ -116,11 +120,11 @@ impl State {
             Command::SetSpec { vm, spec, operation, expected } => {
                 self.set_spec(context, *vm, spec, *operation, *expected)
             }
-            Command::NoteSilence { members } => self.note_silence(context, members),
+            Command::SetReachability { members } => self.set_reachability(context, members),
             Command::SetAutopilot { remove_dead_after } => {
                 self.set_autopilot(context, *remove_dead_after)
             }
-            Command::TransferLead { to } => self.transfer_lead(context, *to),
+            Command::TransferLeadership { to } => self.transfer_leadership(context, *to),
             Command::Recover { survivor, last } => self.recover(context, *survivor, *last),
             Command::MigrateVm { vm, to, operation, expected } => self.migrate_vm(
                 context,
@@ -135,9 +139,9 @@ impl State {
             }
             Command::RecordBackup => Ok(self.record_backup(context)),
             Command::AdoptHost { host, inventory } => self.adopt_host(context, *host, inventory),
-            Command::Recall { host, held } => self.take_back(context, *host, held),
-            Command::EndRecall { host, generation, vms } => {
-                self.end_recall(context, *host, *generation, vms)
+            Command::ResyncVms { host, held } => self.resync_vms(context, *host, held),
+            Command::FinishResync { host, generation, vms } => {
+                self.finish_resync(context, *host, *generation, vms)
             }
             Command::FailOver { host, generation, moves } => {
                 self.fail_over(context, *host, *generation, moves)
@@ -146,7 +150,7 @@ impl State {
             Command::RemoveLostHost { host } => self.remove_lost_host(context, *host),
             Command::Disarm { reason } => self.disarm(context, reason),
             Command::Arm => self.arm(context),
-            Command::AdoptOrder { host, vm, order } => self.adopt_order(context, *host, *vm, order),
+            Command::AdoptOverride { host, vm, order } => self.adopt_override(context, *host, *vm, order),
             Command::DrainHost { host, reason, parallel, operation } => {
                 self.drain_host(context, *host, reason, *parallel, *operation)
             }
@@ -155,27 +159,27 @@ impl State {
             Command::CloneVm { source, new, expected } => {
                 self.clone_vm(context, *source, new, *expected)
             }
-            Command::RecordVolume { host, what, deleted } => {
-                self.record_volume(context, *host, what, *deleted)
+            Command::RecordVolume { host, description, deleted } => {
+                self.record_volume(context, *host, description, *deleted)
             }
             Command::AdoptVm { host, vm } => self.adopt_vm(context, *host, vm),
             Command::PlaceReplica { vm, host } => self.place_replica(context, *vm, *host),
-            Command::RecallReplicas { host, vms } => self.take_back_replicas(*host, vms),
+            Command::ResyncReplicas { host, vms } => self.resync_replicas(*host, vms),
             Command::ObserveReplicas { host, replicas } => self.observe_replicas(*host, replicas),
             Command::Upgrade { to } => Ok(self.upgrade(context, *to)),
         }
     }
 
-    /// Puts a fact on record.
+    /// Appends an event to the event log.
     fn emit(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         kind: EventKind,
-        object: Object,
+        object: EventObject,
         message: impl Into<String>,
     ) {
         let mut message: String = message.into();
-        // It is kept for long, and made with room for up to twice as much.
+        // Events are long-lived, and `format!` may allocate twice the needed capacity.
         message.shrink_to_fit();
         self.events.push(Event {
             index: self.applied,
@@ -189,43 +193,45 @@ impl State {
         context.ordinal += 1;
     }
 
-    /// Makes all certificates of `peer` worthless. Ids are never used again, so that a host is
-    /// remembered only as long as a certificate can live. A member signs new ones for itself.
+    /// Revokes all certificates of `peer`.
+    ///
+    /// A host stays on the revocation list until its certificates have expired. A member stays
+    /// forever, because it holds the CA key and can issue itself new ones.
     fn revoke(&mut self, peer: Peer) {
         let clock = self.clock;
         let is_needed = |(peer, at): &(&Peer, &Timestamp)| {
-            matches!(peer, Peer::Member(_)) || clock - **at < CERTIFICATE_LIFE_MAX
+            matches!(peer, Peer::Member(_)) || clock - **at < CERTIFICATE_TTL_MAX
         };
         let revoked = self.revoked.iter().filter(is_needed);
         self.revoked = revoked.map(|(peer, at)| (*peer, *at)).collect();
         self.revoked.insert(peer, clock);
     }
 
-    fn record_backup(&mut self, context: &mut Context) -> Outcome {
-        let message = "a backup was taken; it holds the key of the cluster's CA";
-        self.emit(context, EventKind::ClusterBackedUp, Object::Cluster, message);
+    fn record_backup(&mut self, context: &mut ApplyContext) -> Outcome {
+        let message = "backup taken; it contains the private key of the cluster CA";
+        self.emit(context, EventKind::ClusterBackedUp, EventObject::Cluster, message);
         Outcome::Done
     }
 
-    fn record_console(&mut self, context: &mut Context, id: VmId, port: Port) -> Applied {
-        let vm = self.vms.get(&id).ok_or_else(|| Refusal::not_found(format!("VM {id}")))?;
+    fn record_console(&mut self, context: &mut ApplyContext, id: VmId, port: ConsoleKind) -> ApplyResult {
+        let vm = self.vms.get(&id).ok_or_else(|| Rejection::not_found(format!("VM {id}")))?;
         let message = format!("the {port} of VM {} was opened", vm.name);
-        self.emit(context, EventKind::VmConsoleOpened, Object::Vm(id), message);
+        self.emit(context, EventKind::VmConsoleOpened, EventObject::Vm(id), message);
         Ok(Outcome::Done)
     }
 
-    fn record_refusal(&mut self, context: &mut Context, what: &str, why: &str) -> Applied {
-        let message = format!("{what} refused: {why}");
-        self.emit(context, EventKind::AccessRefused, Object::Cluster, message);
+    fn record_rejection(&mut self, context: &mut ApplyContext, request: &str, reason: &str) -> ApplyResult {
+        let message = format!("{request} refused: {reason}");
+        self.emit(context, EventKind::AccessRefused, EventObject::Cluster, message);
         Ok(Outcome::Done)
     }
 }
 
-/// Refuses to grow a collection past its bound.
-fn check_room(len: usize, max: usize, what: &str) -> Result<(), Refusal> {
+/// Rejects an insertion into a collection that already has `max` entries.
+fn check_limit(len: usize, max: usize, plural: &str) -> Result<(), Rejection> {
     if len < max {
         return Ok(());
     }
-    let message = format!("this cluster holds at most {max} {what}");
-    Err(Refusal::new(RefusalCode::LimitReached, message))
+    let message = format!("this cluster holds at most {max} {plural}");
+    Err(Rejection::new(RejectionCode::LimitReached, message))
 }

@@ -1,10 +1,8 @@
-//! Members that are not heard any more: told to everybody, and taken out where the operator allows it.
+//! Tracks unreachable members and, if the operator enables it, removes them.
 //!
-//! Silence goes into the state, with its beginning, so that it outlives the leader that noticed it. A
-//! new leader gives every member one timeout before it says anything of it, and ten minutes before it
-//! takes out one that it has never heard. Taking members out is off unless the cluster's policy says after
-//! which silence, and it never leaves fewer than three voters, or so many silent ones that the next loss
-//! would stop everything.
+//! The start of an outage is stored in the state, so it survives leader changes. A new leader waits
+//! one timeout before it marks a member unreachable, and ten minutes before it removes a member
+//! that it has never seen. Removal always leaves at least three voters and a reachable quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,48 +11,48 @@ use novacron_protocol::{MemberId, Millis, Timestamp};
 
 use crate::command::Command;
 use crate::member::{Member, MemberRole};
-use crate::membership::Progress;
+use crate::membership::MemberProgress;
 use crate::state::State;
 
-/// Fewest voters that are left without asking anybody: with fewer, no loss is survived.
+/// Minimum number of voters after an automatic removal. Fewer voters tolerate no failure.
 const VOTERS_MIN: usize = 3;
-/// How long a leader waits for a member that it has never heard, whatever is on record of it: after an
-/// outage of all, machines come up minutes apart.
-const ARRIVAL_MAX: Duration = Duration::from_secs(600);
+/// Grace period for a member that this leader has never seen. After a full outage, machines boot
+/// minutes apart.
+const STARTUP_GRACE: Duration = Duration::from_secs(600);
 
-/// Which members the leader hears. `now` is time since any fixed start, never going back.
+/// The leader's view of member reachability. `now` is monotonic time.
 #[derive(Debug, Clone)]
 pub struct Autopilot {
-    silence_max: Duration,
-    /// Leading since.
+    timeout: Duration,
+    /// Start of this member's leadership.
     since: Duration,
-    heard: BTreeMap<MemberId, Duration>,
+    last_seen: BTreeMap<MemberId, Duration>,
 }
 
 impl Autopilot {
-    /// `silence_max`: how long a member may say nothing before that is put on record.
-    pub fn new(now: Duration, silence_max: Duration) -> Self {
-        Self { silence_max, since: now, heard: BTreeMap::new() }
+    /// Creates the controller. A member counts as unreachable after `timeout` without a message.
+    pub fn new(now: Duration, timeout: Duration) -> Self {
+        Self { timeout, since: now, last_seen: BTreeMap::new() }
     }
 
-    /// Takes in how the leader sees its group now.
-    pub fn handle_group(&mut self, now: Duration, group: &[Progress]) {
+    /// Records which members Raft currently considers active.
+    pub fn handle_group(&mut self, now: Duration, group: &[MemberProgress]) {
         let active = group.iter().filter(|progress| progress.is_active);
-        self.heard.extend(active.map(|progress| (progress.member, now)));
+        self.last_seen.extend(active.map(|progress| (progress.member, now)));
     }
 
-    /// What should be proposed now. `at` is the wall clock.
+    /// Returns the command to propose, if any. `at` is wall-clock time.
     pub fn reconcile(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
         let members: Vec<_> =
-            state.members().filter_map(|member| self.news_of(now, at, member)).collect();
+            state.members().filter_map(|member| self.reachability_change(now, at, member)).collect();
         match members.is_empty() {
             true => self.removal(now, at, state),
-            false => Some(Command::NoteSilence { members }),
+            false => Some(Command::SetReachability { members }),
         }
     }
 
-    /// Since when `member` is silent, if that is not what the state says.
-    fn news_of(
+    /// The new `unreachable_since` of `member`, if it differs from the state.
+    fn reachability_change(
         &self,
         now: Duration,
         at: Timestamp,
@@ -63,42 +61,42 @@ impl Autopilot {
         if member.role == MemberRole::Joining {
             return None;
         }
-        let silence = self.silence(now, member.id);
-        let news = match member.silent_since {
-            None if silence >= self.silence_max => {
-                Some(Timestamp(at.0.saturating_sub(Millis::from(silence).0)))
+        let unseen_for = self.unseen_for(now, member.id);
+        let change = match member.unreachable_since {
+            None if unseen_for >= self.timeout => {
+                Some(Timestamp(at.0.saturating_sub(Millis::from(unseen_for).0)))
             }
-            Some(_) if self.has_heard(member.id) && silence < self.silence_max => None,
+            Some(_) if self.has_seen(member.id) && unseen_for < self.timeout => None,
             _ => return None,
         };
-        Some((member.id, news))
+        Some((member.id, change))
     }
 
-    fn has_heard(&self, member: MemberId) -> bool {
-        self.heard.contains_key(&member)
+    fn has_seen(&self, member: MemberId) -> bool {
+        self.last_seen.contains_key(&member)
     }
 
-    /// How long this leader has not heard a member: since it leads, at most.
-    fn silence(&self, now: Duration, member: MemberId) -> Duration {
-        now.saturating_sub(self.heard.get(&member).copied().unwrap_or(self.since))
+    /// Time since the last message from a member, or since the start of this leadership.
+    fn unseen_for(&self, now: Duration, member: MemberId) -> Duration {
+        now.saturating_sub(self.last_seen.get(&member).copied().unwrap_or(self.since))
     }
 
-    /// Takes out one member that is dead for long enough, if the policy allows it and all is safe.
+    /// Picks one member that has been unreachable for long enough and is safe to remove.
     fn removal(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
-        let patience = state.remove_dead_after()?;
+        let grace_period = state.remove_dead_after()?;
         if state.members().any(|member| member.role == MemberRole::Leaving) {
             return None;
         }
-        let is_missed = |member: &Member| match self.has_heard(member.id) {
-            true => self.silence(now, member.id) >= patience.into(),
-            false => self.silence(now, member.id) >= ARRIVAL_MAX,
+        let is_missed = |member: &Member| match self.has_seen(member.id) {
+            true => self.unseen_for(now, member.id) >= grace_period.into(),
+            false => self.unseen_for(now, member.id) >= STARTUP_GRACE,
         };
         let is_dead = |member: &&Member| {
-            is_missed(member) && member.silent_since.is_some_and(|since| at - since >= patience)
+            is_missed(member) && member.unreachable_since.is_some_and(|since| at - since >= grace_period)
         };
         let is_safe = |member: &&Member| {
-            let left = state.voters_without(member.id);
-            left.all >= VOTERS_MIN && left.can_go_on()
+            let remaining = state.voters_without(member.id);
+            remaining.all >= VOTERS_MIN && remaining.has_quorum()
         };
         let dead = state.members().filter(is_dead).find(is_safe)?;
         Some(Command::RemoveMember { member: dead.id })

@@ -12,7 +12,7 @@ use novacron_protocol::limits::COMMAND_BYTES_MAX;
 use novacron_protocol::replica::ObservedReplica;
 use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
 use novacron_protocol::vm::{
-    DesiredVm, LocalOrder, ObservedVm, OnDrift, Port, StopMode, VmSpec, VmState,
+    DesiredVm, LocalOverride, ObservedVm, OnDrift, ConsoleKind, StopMode, VmSpec, VmState,
 };
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::{
@@ -85,9 +85,9 @@ pub enum Command {
     /// Lets the bearer of a token in. With the key that was let in before: the same answer.
     Redeem(Redemption),
     /// Puts on record that somebody was refused.
-    RecordRefusal {
-        what: String,
-        why: String,
+    RecordRejection {
+        request: String,
+        reason: String,
     },
 
     /// Takes a member out; the leader's membership loop does the Raft part.
@@ -167,7 +167,7 @@ pub enum Command {
     },
 
     /// Members that the leader hears no more, with since when, and those that it hears again.
-    NoteSilence {
+    SetReachability {
         members: Vec<(MemberId, Option<Timestamp>)>,
     },
     /// After which silence the leader takes members out by itself; `None` forbids it.
@@ -176,7 +176,7 @@ pub enum Command {
     },
     /// Puts on record that somebody else is to lead, and refuses who could not. The leader's Raft does
     /// the rest.
-    TransferLead {
+    TransferLeadership {
         to: Option<MemberId>,
     },
     /// A majority of the members is lost for good, and `survivor` goes on alone. Applied to the data of
@@ -202,12 +202,12 @@ pub enum Command {
         inventory: HostInventory,
     },
     /// VMs that a host holds, each with what it does there; asked once after a restoration.
-    Recall {
+    ResyncVms {
         host: HostId,
         held: Vec<(DesiredVm, VmState)>,
     },
     /// The end of that: all that the host holds, and the generation of its set.
-    EndRecall {
+    FinishResync {
         host: HostId,
         generation: Generation,
         vms: Vec<VmId>,
@@ -223,7 +223,7 @@ pub enum Command {
     /// Somebody vouches that a silent host is off: its VMs need not wait for the end of its lease.
     ConfirmDown {
         host: HostId,
-        vms: GivenUp,
+        vms: FailoverScope,
     },
     /// Removes a host that will never come back, with whatever was on it.
     RemoveLostHost {
@@ -235,10 +235,10 @@ pub enum Command {
     },
     Arm,
     /// Takes over what somebody on a host asked of a VM there while no member could be asked.
-    AdoptOrder {
+    AdoptOverride {
         host: HostId,
         vm: VmId,
-        order: LocalOrder,
+        order: LocalOverride,
     },
     /// Places nothing more on a host, and sends what is there to others.
     DrainHost {
@@ -255,7 +255,7 @@ pub enum Command {
     /// Puts on record that somebody talks to a guest.
     RecordConsole {
         vm: VmId,
-        port: Port,
+        port: ConsoleKind,
     },
     /// Makes a VM like `source`, on the same host: its disks begin as copies of that one's.
     CloneVm {
@@ -267,7 +267,7 @@ pub enum Command {
     /// then on.
     RecordVolume {
         host: HostId,
-        what: String,
+        description: String,
         deleted: Option<VolumeId>,
     },
     /// Takes in a domain of a host that is no VM yet, as it is.
@@ -288,7 +288,7 @@ pub enum Command {
         host: HostId,
     },
     /// VMs that a host keeps copies of; asked once after a restoration.
-    RecallReplicas {
+    ResyncReplicas {
         host: HostId,
         vms: Vec<VmId>,
     },
@@ -320,7 +320,7 @@ impl Command {
 
 /// VMs of a host that is down that are started anew elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub enum GivenUp {
+pub enum FailoverScope {
     /// Those whose `ha` says so.
     Protected,
     /// Every one, though its disk stays behind.
@@ -482,7 +482,7 @@ impl std::fmt::Display for Actor {
             Self::Host(id) => write!(f, "host {id}"),
             Self::Member(id) => write!(f, "member {id}"),
             Self::Token(id) => write!(f, "token {id}"),
-            Self::Unknown { address } => write!(f, "somebody at {address}"),
+            Self::Unknown { address } => write!(f, "unauthenticated client at {address}"),
         }
     }
 }

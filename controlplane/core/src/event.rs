@@ -1,13 +1,13 @@
-//! Facts in the log, each with its log index: what happened, to what, and by whom.
+//! The event log, which is also the audit log.
 //!
-//! Events are the audit record too. What people did is kept apart from the rest, so that neither a busy
-//! fleet nor somebody who is refused every second pushes it out.
+//! User actions have their own ring buffer, so that system events and rejected requests cannot
+//! evict them.
 
 use std::cmp::Reverse;
 use std::fmt;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::limits::EVENTS_KEPT;
+use novacron_protocol::limits::EVENTS_RETAINED;
 use novacron_protocol::{
     HostId, ImageId, LogIndex, MemberId, OperationId, Timestamp, TokenId, UserId, VmId,
 };
@@ -15,23 +15,25 @@ use novacron_protocol::{
 use crate::command::Actor;
 use crate::queue::Queue;
 
+/// A change to the cluster, with its subject and its actor.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Event {
-    /// The log entry that caused it; a reader resumes after the last index it has seen whole.
+    /// Index of the log entry that caused the event. Readers resume after the last index that they
+    /// received completely.
     pub index: LogIndex,
-    /// Distinguishes events of one entry, from 0.
+    /// Position among the events of the same log entry, from 0.
     pub ordinal: u32,
     pub at: Timestamp,
     pub kind: EventKind,
-    pub object: Object,
+    pub object: EventObject,
     pub actor: Actor,
-    /// A sentence for people.
+    /// Human-readable description.
     pub message: String,
 }
 
-/// What an event is about.
+/// The object that an event concerns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Object {
+pub enum EventObject {
     Cluster,
     Member(MemberId),
     Host(HostId),
@@ -42,7 +44,7 @@ pub enum Object {
     Operation(OperationId),
 }
 
-/// Stable names of events: `object.what-happened`.
+/// Event types. Their names have the form `object.change` and are part of the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum EventKind {
     ClusterInitialised,
@@ -68,18 +70,18 @@ pub enum EventKind {
     UserCreated,
     UserDeleted,
     AccessRefused,
-    HostReturned,
-    MemberSilent,
-    MemberHeard,
-    LeadTransfer,
+    HostRejoined,
+    MemberUnreachable,
+    MemberReachable,
+    LeadershipTransfer,
     AutopilotChanged,
     ClusterRecovered,
     VmMigrating,
     VmMigrated,
     ClusterBackedUp,
     ClusterRestored,
-    HostRecalled,
-    VmRecalled,
+    HostResynced,
+    VmResynced,
     VmFailedOver,
     HostDown,
     HaDisarmed,
@@ -87,7 +89,7 @@ pub enum EventKind {
     HostDrained,
     HostDrainStopped,
     VmConsoleOpened,
-    VmOrdered,
+    VmOverridden,
     VolumeChanged,
     VmReplicaPlaced,
     ClusterUpgraded,
@@ -119,18 +121,18 @@ impl EventKind {
             Self::UserCreated => "user.created",
             Self::UserDeleted => "user.deleted",
             Self::AccessRefused => "access.refused",
-            Self::HostReturned => "host.returned",
-            Self::MemberSilent => "member.silent",
-            Self::MemberHeard => "member.heard",
-            Self::LeadTransfer => "cluster.lead-transfer",
+            Self::HostRejoined => "host.rejoined",
+            Self::MemberUnreachable => "member.unreachable",
+            Self::MemberReachable => "member.reachable",
+            Self::LeadershipTransfer => "cluster.leadership-transfer",
             Self::AutopilotChanged => "cluster.autopilot-changed",
             Self::ClusterRecovered => "cluster.recovered",
             Self::VmMigrating => "vm.migrating",
             Self::VmMigrated => "vm.migrated",
             Self::ClusterBackedUp => "cluster.backed-up",
             Self::ClusterRestored => "cluster.restored",
-            Self::HostRecalled => "host.recalled",
-            Self::VmRecalled => "vm.recalled",
+            Self::HostResynced => "host.resynced",
+            Self::VmResynced => "vm.resynced",
             Self::VmFailedOver => "vm.failed-over",
             Self::HostDown => "host.down",
             Self::HaDisarmed => "ha.disarmed",
@@ -138,7 +140,7 @@ impl EventKind {
             Self::HostDrained => "host.drained",
             Self::HostDrainStopped => "host.drain-stopped",
             Self::VmConsoleOpened => "vm.console-opened",
-            Self::VmOrdered => "vm.ordered",
+            Self::VmOverridden => "vm.overridden",
             Self::VolumeChanged => "host.volume-changed",
             Self::VmReplicaPlaced => "vm.replica-placed",
             Self::ClusterUpgraded => "cluster.upgraded",
@@ -152,68 +154,71 @@ impl fmt::Display for EventKind {
     }
 }
 
-/// Which events a reader wants.
+/// Selects all events or only the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
+pub enum EventScope {
     Everything,
-    /// What people did.
+    /// Only actions of users.
     Audit,
 }
 
-/// The newest [`EVENTS_KEPT`] events of what people did, and as many of the rest.
+/// The latest [`EVENTS_RETAINED`] user actions, and as many other events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventLog {
-    /// The rest, and what people did.
-    rings: [Ring; 2],
+    /// System events first, user actions second.
+    rings: [EventRing; 2],
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Ring {
+struct EventRing {
     events: Queue<Event>,
-    /// Every event up to and including this index may be gone.
-    forgotten: LogIndex,
+    /// Events up to and including this index may have been evicted.
+    evicted: LogIndex,
 }
 
 /// A reader asked for events that are no longer kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "events up to {forgotten} are no longer kept; read the present state and resume from there"
+    "events up to {evicted} are no longer kept; read the current state and resume from there"
 )]
-pub struct EventsForgotten {
-    pub forgotten: LogIndex,
+pub struct EventsEvicted {
+    pub evicted: LogIndex,
 }
 
 impl EventLog {
     /// From what [`Self::iter`] and [`Self::marks`] gave.
-    pub(crate) fn restore(events: Vec<Event>, marks: [LogIndex; 2]) -> Self {
-        let mut log = Self { rings: marks.map(|forgotten| Ring { forgotten, ..Ring::default() }) };
+    pub(crate) fn restore(events: Vec<Event>, evicted_up_to: [LogIndex; 2]) -> Self {
+        let mut log = Self { rings: evicted_up_to.map(|evicted| EventRing { evicted, ..EventRing::default() }) };
         events.into_iter().for_each(|event| log.push(event));
         log
     }
 
     pub(crate) fn push(&mut self, event: Event) {
-        let [rest, deeds] = &mut self.rings;
-        let ring = if event.is_deed() { deeds } else { rest };
+        let [rest, audit] = &mut self.rings;
+        let ring = if event.is_user_action() { audit } else { rest };
         ring.push(event);
     }
 
-    /// Events of entries after `index`, oldest first.
+    /// Events of log entries after `index`, oldest first.
+    ///
+    /// # Errors
+    /// [`EventsEvicted`] if some of them are no longer kept.
     pub fn after(
         &self,
-        scope: Scope,
+        scope: EventScope,
         index: LogIndex,
-    ) -> Result<impl Iterator<Item = &Event>, EventsForgotten> {
-        let forgotten = self.forgotten(scope);
-        if index < forgotten {
-            return Err(EventsForgotten { forgotten });
+    ) -> Result<impl Iterator<Item = &Event>, EventsEvicted> {
+        let evicted = self.evicted(scope);
+        if index < evicted {
+            return Err(EventsEvicted { evicted });
         }
         Ok(merged(self.rings(scope), index.next()))
     }
 
-    /// After which index the newest `count` events are, and what else their log entries brought; or all that are kept
-    /// without a gap.
-    pub fn before_newest(&self, scope: Scope, count: usize) -> LogIndex {
-        let indexes = |ring: &Ring| -> Vec<LogIndex> {
+    /// The index to pass to [`Self::after`] for the latest `count` events. It is rounded to whole
+    /// log entries and excludes evicted ranges.
+    pub fn before_newest(&self, scope: EventScope, count: usize) -> LogIndex {
+        let indexes = |ring: &EventRing| -> Vec<LogIndex> {
             ring.events.iter().rev().take(count).map(|event| event.index).collect()
         };
         let mut newest: Vec<LogIndex> = self.rings(scope).iter().flat_map(indexes).collect();
@@ -221,7 +226,7 @@ impl EventLog {
         let oldest = count.checked_sub(1).and_then(|last| newest.get(last));
         oldest
             .map_or(LogIndex(0), |oldest| LogIndex(oldest.0.saturating_sub(1)))
-            .max(self.forgotten(scope))
+            .max(self.evicted(scope))
     }
 
     /// All kept events, oldest first.
@@ -234,48 +239,48 @@ impl EventLog {
     }
 
     /// Up to where events of each ring may be gone.
-    pub(crate) fn marks(&self) -> [LogIndex; 2] {
-        self.rings.each_ref().map(|ring| ring.forgotten)
+    pub(crate) fn evicted_up_to(&self) -> [LogIndex; 2] {
+        self.rings.each_ref().map(|ring| ring.evicted)
     }
 
-    fn forgotten(&self, scope: Scope) -> LogIndex {
-        self.rings(scope).iter().map(|ring| ring.forgotten).max().unwrap_or_default()
+    fn evicted(&self, scope: EventScope) -> LogIndex {
+        self.rings(scope).iter().map(|ring| ring.evicted).max().unwrap_or_default()
     }
 
-    fn rings(&self, scope: Scope) -> &[Ring] {
+    fn rings(&self, scope: EventScope) -> &[EventRing] {
         match scope {
-            Scope::Everything => &self.rings,
-            Scope::Audit => &self.rings[1..],
+            EventScope::Everything => &self.rings,
+            EventScope::Audit => &self.rings[1..],
         }
     }
 }
 
-impl Ring {
+impl EventRing {
     fn from(&self, first: LogIndex) -> impl Iterator<Item = &Event> {
         self.events.skip(self.events.partition_point(|event| event.index < first))
     }
 
     fn push(&mut self, event: Event) {
         self.events.push(event);
-        if self.events.len() > EVENTS_KEPT {
-            self.forgotten = self.events.first().map_or(self.forgotten, |oldest| oldest.index);
+        if self.events.len() > EVENTS_RETAINED {
+            self.evicted = self.events.first().map_or(self.evicted, |oldest| oldest.index);
             self.events.pop();
         }
     }
 }
 
 impl Event {
-    /// Whether a person did it. What was refused was not done.
-    fn is_deed(&self) -> bool {
+    /// Whether the event belongs in the audit log. Rejected requests do not.
+    fn is_user_action(&self) -> bool {
         match self.kind {
             EventKind::AccessRefused => false,
-            // Done on a member or host itself, where nobody is asked for a name.
+            // An operator runs these locally on a member or host, without API credentials.
             EventKind::ClusterInitialised
             | EventKind::ClusterRecovered
             | EventKind::ClusterRestored
-            | EventKind::VmOrdered => true,
+            | EventKind::VmOverridden => true,
             _ => match self.actor {
-                // Newcomers bring a token that somebody gave them.
+                // A join uses a token that a user issued.
                 Actor::User { .. } | Actor::Token(_) | Actor::Unknown { .. } => true,
                 Actor::System | Actor::Host(_) | Actor::Member(_) => false,
             },
@@ -283,8 +288,8 @@ impl Event {
     }
 }
 
-/// Events of `rings` from the entry at `first` on, in their order.
-fn merged(rings: &[Ring], first: LogIndex) -> impl Iterator<Item = &Event> {
+/// Merges the events of `rings` in log order, starting at index `first`.
+fn merged(rings: &[EventRing], first: LogIndex) -> impl Iterator<Item = &Event> {
     let mut rings: Vec<_> = rings.iter().map(|ring| ring.from(first).peekable()).collect();
     std::iter::from_fn(move || {
         let next = rings
@@ -302,31 +307,31 @@ mod tests {
     use uuid::Uuid;
 
     fn event(index: u64, kind: EventKind, actor: Actor) -> Event {
-        let (index, at, object) = (LogIndex(index), Timestamp(index), Object::Cluster);
+        let (index, at, object) = (LogIndex(index), Timestamp(index), EventObject::Cluster);
         Event { index, ordinal: 0, at, kind, object, actor, message: String::new() }
     }
 
     #[test]
-    fn neither_a_busy_fleet_nor_refusals_push_out_what_people_did() {
+    fn system_events_and_rejections_do_not_evict_audit_events() {
         let ann = Actor::User { id: UserId::from_uuid(Uuid::nil()), name: "ann".parse().unwrap() };
         let mut log = EventLog::default();
         log.push(event(1, EventKind::VmDeleted, ann.clone()));
-        log.push(event(2, EventKind::VmOrdered, Actor::System));
-        let last = 3 * EVENTS_KEPT as u64;
+        log.push(event(2, EventKind::VmOverridden, Actor::System));
+        let last = 3 * EVENTS_RETAINED as u64;
         for index in (3..last).step_by(2) {
             log.push(event(index, EventKind::VmObserved, Actor::System));
             log.push(event(index + 1, EventKind::AccessRefused, ann.clone()));
         }
-        let audit = log.after(Scope::Audit, LogIndex(0)).unwrap().map(|event| event.index);
+        let audit = log.after(EventScope::Audit, LogIndex(0)).unwrap().map(|event| event.index);
         assert_eq!(audit.collect::<Vec<_>>(), [LogIndex(1), LogIndex(2)]);
-        assert_eq!(log.before_newest(Scope::Audit, 1), LogIndex(1));
+        assert_eq!(log.before_newest(EventScope::Audit, 1), LogIndex(1));
 
-        let forgotten = log.after(Scope::Everything, LogIndex(0)).err().unwrap().forgotten;
-        assert_eq!(log.before_newest(Scope::Everything, usize::MAX), forgotten);
-        let rest: Vec<_> = log.after(Scope::Everything, forgotten).unwrap().collect();
-        assert_eq!(rest.len(), EVENTS_KEPT);
-        assert!(rest.is_sorted_by_key(|event| event.index), "of both rings in their order");
+        let evicted = log.after(EventScope::Everything, LogIndex(0)).err().unwrap().evicted;
+        assert_eq!(log.before_newest(EventScope::Everything, usize::MAX), evicted);
+        let rest: Vec<_> = log.after(EventScope::Everything, evicted).unwrap().collect();
+        assert_eq!(rest.len(), EVENTS_RETAINED);
+        assert!(rest.is_sorted_by_key(|event| event.index), "both rings are merged in log order");
         let kept = log.iter().cloned().collect();
-        assert_eq!(EventLog::restore(kept, log.marks()), log);
+        assert_eq!(EventLog::restore(kept, log.evicted_up_to()), log);
     }
 }

@@ -1,8 +1,8 @@
-//! The leader's loops: from what agents say and what the state wants, to commands.
+//! The leader's controller for hosts and VMs: turns agent reports and desired state into commands.
 //!
-//! Level-triggered and idempotent: [`Fleet::reconcile`] looks at the whole difference each time,
-//! so a command that got lost is simply proposed again, and one too many changes nothing. The
-//! shell proposes what it returns, waits until that is applied or given up, and calls again.
+//! [`FleetController::reconcile`] is level-triggered and idempotent, so lost commands are proposed
+//! again and duplicates are harmless. The caller proposes the returned commands, waits until they
+//! are applied or fail, and calls again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,70 +11,72 @@ use std::time::Duration;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::lease;
 use novacron_protocol::replica::ObservedReplica;
-use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, Target};
-use novacron_protocol::wire::agent::{Heartbeat, Report};
+use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, TargetState};
+use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
 use crate::command::Command;
-use crate::drain::{self, Next};
+use crate::drain::{self, DrainStep};
 use crate::failover;
 use crate::host::Host;
-use crate::lease::Leases;
-use crate::liveness::Liveness;
+use crate::lease::LeaseIssuer;
+use crate::liveness::HostLiveness;
 use crate::placement;
-use crate::replica::Patience;
+use crate::replica::ReplicaPlacer;
 use crate::state::State;
 use crate::vm::Vm;
 
-/// VMs in one `Observe` command. A report may have three texts of 1,024 bytes for each: with them they
-/// take 200 kB, and stay below the command limit.
+/// VMs per `Observe` command. With three strings of 1,024 bytes per VM this is 200 kB, below the
+/// command size limit.
 const OBSERVATIONS_PER_COMMAND: usize = 64;
-/// The same for copies of disks: each may have a text of 512 bytes.
+/// Replicas per `ObserveReplicas` command. Each may carry an error of 512 bytes.
 const REPLICAS_PER_COMMAND: usize = 256;
-/// Placements proposed in one round; the rest wait for the next, so that a burst of creates does
-/// not hold up the reports of hosts.
+/// Maximum placements per round, so that a burst of new VMs does not delay host reports.
 const PLACEMENTS_PER_ROUND: usize = 256;
 /// Operations expired by one command.
 const EXPIRIES_PER_COMMAND: usize = 1_000;
 
-/// What the leader has heard since it leads.
+/// Agent messages received during the current leadership, and the controllers that use them.
 #[derive(Debug)]
-pub struct Fleet {
-    liveness: Liveness,
-    leases: Leases,
-    /// When any host was heard last, and since when that was never long ago.
-    heard: Duration,
-    heard_since: Duration,
+pub struct FleetController {
+    liveness: HostLiveness,
+    leases: LeaseIssuer,
+    /// Time of the last message from any host.
+    last_contact: Duration,
+    /// Start of the current period without a long gap in host messages.
+    contact_since: Duration,
     /// The last `now` of [`Self::reconcile`].
-    looked_at: Duration,
+    reconciled_at: Duration,
     inventories: BTreeMap<HostId, HostInventory>,
-    reports: BTreeMap<HostId, Report>,
-    /// Orders given on hosts that were put on record.
+    reports: BTreeMap<HostId, HostReport>,
+    /// Local overrides that have been proposed at least once.
     adopted: BTreeSet<(VmId, Generation)>,
-    /// Hosts whose report may say something that the state does not know.
+    /// Hosts whose latest report may differ from the state.
     unsettled: BTreeSet<HostId>,
-    /// What hosts said last of copies of disks, and hosts that have said it since it was looked at.
+    /// The latest replica report of each host.
     replicas: BTreeMap<HostId, Vec<ObservedReplica>>,
-    copiers: BTreeSet<HostId>,
-    patience: Patience,
+    /// Hosts that sent a replica report since the last round.
+    new_replica_reports: BTreeSet<HostId>,
+    replica_placer: ReplicaPlacer,
 }
 
-impl Fleet {
-    /// A new leader's fleet; nothing is heard yet.
-    pub fn new(now: Duration, silence_max: Duration) -> Self {
+impl FleetController {
+    /// Creates the controller for a new leader. A host counts as disconnected after `host_timeout`
+    /// without a message.
+    pub fn new(now: Duration, host_timeout: Duration) -> Self {
         Self {
-            liveness: Liveness::new(now, silence_max),
-            leases: Leases::default(),
-            heard: now,
-            heard_since: now,
-            looked_at: now,
+            liveness: HostLiveness::new(now, host_timeout),
+            leases: LeaseIssuer::default(),
+            last_contact: now,
+            contact_since: now,
+            reconciled_at: now,
             inventories: BTreeMap::new(),
             reports: BTreeMap::new(),
             adopted: BTreeSet::new(),
             unsettled: BTreeSet::new(),
             replicas: BTreeMap::new(),
-            copiers: BTreeSet::new(),
-            patience: Patience::default(),
+            new_replica_reports: BTreeSet::new(),
+            replica_placer: ReplicaPlacer::default(),
         }
     }
 
@@ -85,32 +87,32 @@ impl Fleet {
         session: u64,
         heartbeat: &Heartbeat,
     ) {
-        self.handle_heard(now, host);
+        self.handle_contact(now, host);
         self.leases.handle_heartbeat(host, session, heartbeat);
     }
 
-    fn handle_heard(&mut self, now: Duration, host: HostId) {
-        self.liveness.handle_heard(now, host);
-        if now.saturating_sub(self.heard) > lease::HEARTBEAT_INTERVAL_MAX * 2 {
-            self.heard_since = now;
+    fn handle_contact(&mut self, now: Duration, host: HostId) {
+        self.liveness.handle_contact(now, host);
+        if now.saturating_sub(self.last_contact) > lease::HEARTBEAT_INTERVAL_MAX * 2 {
+            self.contact_since = now;
         }
-        self.heard = now;
+        self.last_contact = now;
     }
 
-    /// The answers to heartbeats.
-    pub fn leases(&mut self) -> &mut Leases {
+    /// The heartbeats that are waiting for a lease.
+    pub fn leases(&mut self) -> &mut LeaseIssuer {
         &mut self.leases
     }
 
     pub fn handle_inventory(&mut self, now: Duration, host: HostId, inventory: HostInventory) {
-        self.handle_heard(now, host);
+        self.handle_contact(now, host);
         self.inventories.insert(host, inventory);
     }
 
-    pub fn handle_report(&mut self, now: Duration, host: HostId, report: Report) {
-        self.handle_heard(now, host);
+    pub fn handle_report(&mut self, now: Duration, host: HostId, report: HostReport) {
+        self.handle_contact(now, host);
         #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::LoseOperation)
+        if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::LoseOperation)
             && self.reports.get(&host).is_none_or(|before| before.vms == report.vms)
         {
             self.reports.insert(host, report);
@@ -120,16 +122,17 @@ impl Fleet {
         self.unsettled.insert(host);
     }
 
-    /// A host says what has become of all copies of disks that its set names.
+    /// Records a host's report on all replicas in its desired set.
     pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
-        self.handle_heard(now, host);
+        self.handle_contact(now, host);
         self.replicas.insert(host, replicas);
-        self.copiers.insert(host);
+        self.new_replica_reports.insert(host);
     }
 
-    /// Everything that should be proposed now. `at` is the wall clock, for deadlines of operations.
+    /// Returns the commands to propose. `now` is monotonic; `at` is wall-clock time, for operation
+    /// deadlines.
     pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
-        self.looked_at = now;
+        self.reconciled_at = now;
         self.forget_removed(state);
         let mut commands = self.new_inventories(state);
         let changes = self.liveness.poll_changes(now, state);
@@ -137,37 +140,39 @@ impl Fleet {
             commands.push(Command::SetConnectivity { hosts: changes });
         }
         commands.extend(self.new_observations(state));
-        commands.extend(self.new_orders(state));
+        commands.extend(self.new_overrides(state));
         commands.extend(self.new_replicas(now, state));
         let mut plan = state.clone();
         commands.extend(self.failovers(now, &mut plan));
         commands.extend(placements(state, &mut plan));
-        commands.extend(self.patience.placements(now, &mut plan));
+        commands.extend(self.replica_placer.placements(now, &mut plan));
         commands.extend(drains(state, at));
         commands.extend(expiries(state, at));
         commands
     }
 
-    /// When `reconcile` has something to do although nothing is heard and nothing changes.
+    /// The time at which `reconcile` must run even without new messages or state changes.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let silent = state.hosts().filter(|host| host.connectivity == Connectivity::Disconnected);
-        let lost = silent.map(|host| self.lost_at(host.id)).filter(|at| *at > self.looked_at).min();
+        let disconnected = state.hosts().filter(|host| host.connectivity == Connectivity::Disconnected);
+        let lost = disconnected.map(|host| self.lost_at(host.id)).filter(|at| *at > self.reconciled_at).min();
         [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
     }
 
-    /// When no lease can be left that the host was ever given. Silence of all hosts says nothing about
-    /// one: after it the first that is back must not get everybody's VMs.
+    /// The time by which all leases of `host` have expired.
+    ///
+    /// The wait restarts after an outage of all hosts. Otherwise the first host to reconnect would
+    /// receive the VMs of all others.
     fn lost_at(&self, host: HostId) -> Duration {
-        self.liveness.last_heard(host).max(self.heard_since) + lease::OVER_AFTER
+        self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
     }
 
-    /// Moves VMs away from hosts that cannot run them any more; each choice counts in `plan`.
+    /// Proposes failovers for lost hosts, and reserves the chosen capacity in `plan`.
     fn failovers(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
         self.leases.settle(plan);
         let is_armed = plan.disarmed().is_none();
         let is_lost = |host: &Host| match host.connectivity {
-            // After a restoration a host says first what it runs.
-            _ if host.is_unasked => false,
+            // After a restore, the host's VMs are unknown until it resyncs.
+            _ if host.needs_resync => false,
             Connectivity::Down => true,
             Connectivity::Disconnected => is_armed && now >= self.lost_at(host.id),
             Connectivity::Joining | Connectivity::Connected => false,
@@ -178,14 +183,14 @@ impl Fleet {
         let mut commands = Vec::new();
         for host in known.hosts() {
             let moves = moves.remove(&host.id).unwrap_or_default();
-            if !moves.is_empty() || self.leases.is_undecided(host.id) {
+            if !moves.is_empty() || self.leases.is_suspended(host.id) {
                 let generation = host.generation;
                 commands.push(Command::FailOver { host: host.id, generation, moves });
             }
         }
         for command in &commands {
             if let Command::FailOver { host, generation, .. } = command {
-                self.leases.give_up(*host, *generation);
+                self.leases.suspend(*host, *generation);
             }
         }
         commands
@@ -200,23 +205,23 @@ impl Fleet {
         self.replicas.retain(|id, _| known(id));
     }
 
-    /// What hosts say of copies of disks and the state does not know. It is compared anew now and then: a copy may have
-    /// been forgotten and be wanted again before its host heard of either.
+    /// Proposes replica reports that differ from the state. All reports are rechecked periodically,
+    /// because a replica may be dropped and placed again without its host noticing.
     fn new_replicas(&mut self, now: Duration, state: &State) -> Vec<Command> {
-        let mut hosts = std::mem::take(&mut self.copiers);
-        if self.patience.is_over(now) {
+        let mut hosts = std::mem::take(&mut self.new_replica_reports);
+        if self.replica_placer.is_scan_due(now) {
             hosts.extend(self.replicas.keys().copied());
         }
         let mut commands = Vec::new();
         for host in hosts {
-            let is_news = |replica: &&ObservedReplica| {
+            let is_update = |replica: &&ObservedReplica| {
                 let vm = state.vm(replica.vm);
-                vm.is_some_and(|vm| vm.is_replica_news(host, &replica.news))
+                vm.is_some_and(|vm| vm.is_replica_update(host, &replica.status))
             };
-            let said = self.replicas.get(&host).into_iter().flatten();
-            let news: Vec<ObservedReplica> = said.filter(is_news).cloned().collect();
+            let reported = self.replicas.get(&host).into_iter().flatten();
+            let updates: Vec<ObservedReplica> = reported.filter(is_update).cloned().collect();
             commands
-                .extend(news.chunks(REPLICAS_PER_COMMAND).map(|replicas| {
+                .extend(updates.chunks(REPLICAS_PER_COMMAND).map(|replicas| {
                     Command::ObserveReplicas { host, replicas: replicas.to_vec() }
                 }));
         }
@@ -237,16 +242,17 @@ impl Fleet {
             .collect()
     }
 
-    /// What was ordered on hosts while they were alone, each once.
-    fn new_orders(&mut self, state: &State) -> Vec<Command> {
+    /// Proposes the local overrides that agents have reported.
+    fn new_overrides(&mut self, state: &State) -> Vec<Command> {
         let mut commands = Vec::new();
         for (host, report) in &self.reports {
-            for (id, order) in &report.orders {
+            for (id, order) in &report.overrides {
                 let Some(vm) = state.vm(*id).filter(|vm| vm.host == Some(*host)) else { continue };
-                // Proposed again until it shows; what a newer order overrules is only put on record.
+                // A current override is proposed until applied; a superseded one only once, for the
+                // audit log.
                 let is_new = self.adopted.insert((*id, order.revision));
-                if is_new || (order.revision == vm.revision && vm.target != Target::Absent) {
-                    commands.push(Command::AdoptOrder { host: *host, vm: *id, order: *order });
+                if is_new || (order.revision == vm.revision && vm.target != TargetState::Absent) {
+                    commands.push(Command::AdoptOverride { host: *host, vm: *id, order: *order });
                 }
             }
         }
@@ -258,17 +264,17 @@ impl Fleet {
         let mut commands = Vec::new();
         let mut settled = Vec::new();
         for id in &self.unsettled {
-            // What a host reports of VMs that the state does not know yet would be news for ever.
-            let host = state.host(*id).filter(|host| !host.is_unasked);
+            // Skip hosts that await resync: reports on unknown VMs would be proposed forever.
+            let host = state.host(*id).filter(|host| !host.needs_resync);
             let (Some(report), Some(host)) = (self.reports.get(id), host) else { continue };
-            let news: Vec<ObservedVm> =
-                report.vms.iter().filter(|seen| is_news(state, *id, seen)).cloned().collect();
-            if news.is_empty() && report.generation.min(host.generation) <= host.accepted {
+            let updates: Vec<ObservedVm> =
+                report.vms.iter().filter(|seen| is_update(state, *id, seen)).cloned().collect();
+            if updates.is_empty() && report.generation.min(host.generation) <= host.accepted {
                 settled.push(*id);
                 continue;
             }
             let mut chunks: Vec<Vec<ObservedVm>> =
-                news.chunks(OBSERVATIONS_PER_COMMAND).map(<[ObservedVm]>::to_vec).collect();
+                updates.chunks(OBSERVATIONS_PER_COMMAND).map(<[ObservedVm]>::to_vec).collect();
             if chunks.is_empty() {
                 chunks.push(Vec::new());
             }
@@ -283,17 +289,16 @@ impl Fleet {
     }
 }
 
-/// Whether a report says something of a VM that the state does not know. A VM that is gone, or
-/// placed elsewhere, is no news; that what it left is removed, is.
-fn is_news(state: &State, host: HostId, report: &ObservedVm) -> bool {
+/// Whether applying `report` would change the state.
+fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
     if let Some(host) = state.host(host).filter(|host| host.has_leftover(report.id)) {
-        return host.is_rid_of(report);
+        return host.confirms_leftover_removed(report);
     }
     let Some(vm) = state.vm(report.id) else { return false };
-    if vm.news_of_migration(host, report).is_some() {
+    if vm.migration_event(host, report).is_some() {
         return true;
     }
-    // What would be passed over is no news either: it would be proposed for ever.
+    // `apply` ignores such a report, so it would be proposed forever.
     if vm.host != Some(host) || report.revision > vm.revision {
         return false;
     }
@@ -305,28 +310,28 @@ fn is_news(state: &State, host: HostId, report: &ObservedVm) -> bool {
                 || seen.revision != report.revision
                 || seen.restarts != report.restarts
                 || seen.reason != report.reason
-                || seen.errands != report.errands
-                || seen.errand_failure != report.errand_failure
+                || seen.actions != report.actions
+                || seen.action_failure != report.action_failure
                 || seen.defined != report.defined
                 || seen.has_snapshots != report.has_snapshots
         }
     }
 }
 
-/// A host for each VM that waits and can have one, those of the highest priority first, then the
-/// oldest. Each choice counts in `plan` for the next.
+/// Places unplaced VMs by priority, then by age, and reserves the chosen capacity in `plan`.
 fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
-    // Hosts only fill up meanwhile: what found no room says that for all that want no less.
-    let mut hopeless: Vec<&Vm> = Vec::new();
+    // Free capacity only shrinks within a round, so skip VMs at least as large as one that did not
+    // fit.
+    let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
-        // One whose copy is on a host finds some of its room there taken by itself.
-        let is_alone = vm.replicas.0.whole().is_none();
-        if is_alone && hopeless.iter().any(|known| wants_no_less(vm, known)) {
+        // A VM with a replica reuses the replica's disk space, so it may fit where others do not.
+        let has_no_replica = vm.replicas.0.complete().is_none();
+        if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
             return None;
         }
         let Some(host) = placement::choose(plan, vm) else {
-            if !waits_for_its_own(plan, vm) {
-                hopeless.push(vm);
+            if !has_specific_constraints(plan, vm) {
+                unplaceable.push(vm);
             }
             return None;
         };
@@ -339,35 +344,35 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
 }
 
 /// Whether a host that cannot take `known` cannot take `vm` either.
-fn wants_no_less(vm: &Vm, known: &Vm) -> bool {
-    fn plugs(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
-        vm.spec.networks.iter().map(|card| (&card.bridge, &card.network))
+fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
+    fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
+        vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
     }
     let (more, less) = (vm.usage(), known.usage());
     vm.spec.host_labels == known.spec.host_labels
         && more.pools == less.pools
-        && plugs(vm).eq(plugs(known))
+        && attachments(vm).eq(attachments(known))
         && (more.cpus >= less.cpus && more.memory >= less.memory)
-        && (more.disk >= less.disk && more.described >= less.described)
+        && (more.disk >= less.disk && more.desired_set_bytes >= less.desired_set_bytes)
 }
 
-/// Whether hosts have something against `vm` that they have against no other.
-fn waits_for_its_own(state: &State, vm: &Vm) -> bool {
+/// Whether `vm` has placement constraints that other VMs of the same size do not share.
+fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
     state.may_run_already(vm)
         || vm.origin == DiskOrigin::Replica
         || vm.volumes().next().is_some()
         || state.hosts().any(|host| host.has_leftover(vm.id))
 }
 
-/// The next migrations of each drain, or its end.
+/// Proposes the next migrations of each drain, or its end.
 fn drains(state: &State, at: Timestamp) -> Vec<Command> {
     let mut commands = Vec::new();
     for host in state.hosts() {
         let Some(drain) = &host.drain else { continue };
         match drain::next(state, host, drain) {
-            Next::Wait => {}
-            Next::Done | Next::Stuck(_) => commands.push(Command::EndDrain { host: host.id }),
-            Next::Send(vms) => commands.extend(vms.into_iter().filter_map(|(id, to)| {
+            DrainStep::Wait => {}
+            DrainStep::Done | DrainStep::Stuck(_) => commands.push(Command::EndDrain { host: host.id }),
+            DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(id, to)| {
                 let operation = drain::operation_id(host.id, state.vm(id)?, at);
                 Some(Command::MigrateVm { vm: id, to: Some(to), operation, expected: None })
             })),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, Room};
+use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory, PoolCapacity};
 use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
 use novacron_protocol::volume::Volume;
 use novacron_protocol::{
@@ -39,28 +39,28 @@ pub struct Host {
     pub changed: LogIndex,
     /// What the VMs placed here may use together. Kept by `apply`, never more than the capacity
     /// at the time of placement.
-    pub allocated: Usage,
+    pub allocated: ResourceUsage,
     /// Since the cluster was restored from a backup, the host has not said what it runs. Until it has,
     /// it is told nothing and given nothing.
-    pub is_unasked: bool,
+    pub needs_resync: bool,
     /// Its VMs are being sent to other hosts.
     pub drain: Option<Drain>,
     /// Volumes that somebody has deleted and that it still lists: no VM gets them any more.
     pub deleted: Vec<VolumeId>,
 }
 
-/// Resources that VMs take from a host.
+/// Host resources allocated to VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Usage {
+pub struct ResourceUsage {
     pub vms: u32,
     pub cpus: VcpuCount,
     pub memory: ByteCount,
-    /// Beside the VMs' other files.
+    /// Disk space outside of named storage pools.
     pub disk: ByteCount,
-    /// What VMs' disks take in pools, by the pool's name. Of a snapshot it is counted anew.
+    /// Disk space by storage pool.
     pub pools: Beside<BTreeMap<Name, ByteCount>>,
-    /// Of the host's desired set, which has to fit a frame.
-    pub described: ByteCount,
+    /// Encoded size in the host's desired set, which must fit in one frame.
+    pub desired_set_bytes: ByteCount,
 }
 
 impl Host {
@@ -68,18 +68,20 @@ impl Host {
         self.inventory.as_ref().map(|inventory| inventory.capacity).unwrap_or_default()
     }
 
-    /// The file system that `pool` is on, or the VMs' other files. `None` where there is no such pool.
-    pub fn room(&self, pool: Option<&Name>) -> Option<Room> {
-        self.inventory.as_ref().and_then(|inventory| inventory.room(pool))
+    /// Capacity of the file system of `pool`, or of the default disk directory. `None` if the host
+    /// has no such pool.
+    pub fn disk_capacity(&self, pool: Option<&Name>) -> Option<PoolCapacity> {
+        self.inventory.as_ref().and_then(|inventory| inventory.pool_capacity(pool))
     }
 
-    /// A disk that no VM has, if it is here.
+    /// Finds a detached volume on this host.
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
         self.inventory.as_ref().and_then(|inventory| inventory.volume(id))
     }
 
-    /// The disks that no VM has, in words: `2 volume(s): web-1-data, old`. `None` when it keeps none.
-    pub(crate) fn volumes_in_words(&self) -> Option<String> {
+    /// Lists the detached volumes for users, as in `2 volume(s): web-1-data, old`. `None` if there
+    /// are none.
+    pub(crate) fn describe_volumes(&self) -> Option<String> {
         const NAMED_MAX: usize = 5;
         let volumes = &self.inventory.as_ref()?.volumes;
         let named = volumes.iter().take(NAMED_MAX).map(|volume| volume.name.as_str());
@@ -88,28 +90,28 @@ impl Host {
         (!names.is_empty()).then(|| format!("{} volume(s): {}", volumes.len(), names.join(", ")))
     }
 
-    /// Room for more disks in `pool`, or beside the VMs' other files: what `used` leaves of the file system, and disks
-    /// that no VM has. Those that `vm` is to have are not counted. None in a pool that is not there.
-    pub fn free_disk(&self, pool: Option<&Name>, used: &Usage, vm: Option<&Vm>) -> ByteCount {
-        let Some(room) = self.room(pool) else { return ByteCount::ZERO };
+    /// Free space in `pool`, or in the default disk directory, after `used` and the detached
+    /// volumes. Volumes claimed by `vm` count as free. A missing pool has no space.
+    pub fn free_disk(&self, pool: Option<&Name>, used: &ResourceUsage, vm: Option<&Vm>) -> ByteCount {
+        let Some(disk_capacity) = self.disk_capacity(pool) else { return ByteCount::ZERO };
         let volumes = self.inventory.iter().flat_map(|inventory| &inventory.volumes);
         let is_other = |volume: &&Volume| {
             let is_its = |vm: &Vm| vm.volumes().any(|its| its == volume.id);
-            self.is_on(room.file_system, volume.pool.as_ref()) && !vm.is_some_and(is_its)
+            self.is_on(disk_capacity.file_system, volume.pool.as_ref()) && !vm.is_some_and(is_its)
         };
-        let kept: ByteCount = volumes.filter(is_other).map(|volume| volume.size).sum();
-        room.disk.saturating_sub(self.disk_on(room.file_system, used) + kept)
+        let volume_bytes: ByteCount = volumes.filter(is_other).map(|volume| volume.size).sum();
+        disk_capacity.disk.saturating_sub(self.disk_on(disk_capacity.file_system, used) + volume_bytes)
     }
 
-    /// What `usage` has on one file system.
-    pub(crate) fn disk_on(&self, file_system: u32, usage: &Usage) -> ByteCount {
+    /// The disk space that `usage` occupies on one file system.
+    pub(crate) fn disk_on(&self, file_system: u32, usage: &ResourceUsage) -> ByteCount {
         let shared = if file_system == 0 { usage.disk } else { ByteCount::ZERO };
         let pools = usage.pools.0.iter().filter(|(pool, _)| self.is_on(file_system, Some(pool)));
         shared + pools.map(|(_, disk)| *disk).sum()
     }
 
     fn is_on(&self, file_system: u32, pool: Option<&Name>) -> bool {
-        self.room(pool).is_some_and(|room| room.file_system == file_system)
+        self.disk_capacity(pool).is_some_and(|disk_capacity| disk_capacity.file_system == file_system)
     }
 
     /// Whether an old copy of `vm` is still to be removed here.
@@ -117,19 +119,18 @@ impl Host {
         self.leftover(vm).is_some()
     }
 
-    /// Whether `report` says that what was left of its VM is removed.
-    pub(crate) fn is_rid_of(&self, report: &ObservedVm) -> bool {
+    /// Whether `report` confirms the removal of a leftover.
+    pub(crate) fn confirms_leftover_removed(&self, report: &ObservedVm) -> bool {
         self.leftover(report.id)
             .is_some_and(|left| report.state == VmState::Absent && report.revision >= left.revision)
     }
 
-    /// What is to be removed of an old copy of `vm`.
     fn leftover(&self, vm: VmId) -> Option<&DesiredVm> {
         self.leftovers.iter().find(|left| left.id == vm)
     }
 }
 
-impl Usage {
+impl ResourceUsage {
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         let mut pools = self.pools.0.clone();
@@ -143,7 +144,7 @@ impl Usage {
             memory: self.memory + other.memory,
             disk: self.disk + other.disk,
             pools: Beside(pools),
-            described: self.described + other.described,
+            desired_set_bytes: self.desired_set_bytes + other.desired_set_bytes,
         }
     }
 
@@ -162,7 +163,7 @@ impl Usage {
             memory: self.memory.saturating_sub(other.memory),
             disk: self.disk.saturating_sub(other.disk),
             pools: Beside(pools),
-            described: self.described.saturating_sub(other.described),
+            desired_set_bytes: self.desired_set_bytes.saturating_sub(other.desired_set_bytes),
         }
     }
 }

@@ -1,16 +1,15 @@
-//! Leases as the leader gives them: no entry of the log, an answer to a heartbeat.
+//! Host leases. The leader grants them in response to heartbeats, without writing to the Raft log.
 //!
-//! A lease counts from the moment at which the agent sent its heartbeat, so whoever heard that knows
-//! when it is over, whatever became of the answer ([`novacron_protocol::lease`]). Three rules make
-//! that hold across leaders, moves and reboots:
+//! A lease starts when the agent sends its heartbeat, so the receiver knows its latest expiry even
+//! if the response is lost ([`novacron_protocol::lease`]). Three rules keep this true across leader
+//! changes, failovers and reboots:
 //!
-//! - A heartbeat is answered only once a majority has confirmed, *after it came in*, that this
-//!   member leads. Whoever leads next was therefore elected later than every heartbeat that was
-//!   ever answered, and waits one whole lease from then.
-//! - A host whose VMs are being moved away gets no lease until the log has decided, and from then on
-//!   only with a desired set that no longer names them.
-//! - The answer goes back on the session that brought the heartbeat, or nowhere. Another session may be of
-//!   another boot, whose clock would make a longer lease of it.
+//! - A heartbeat is answered only after a quorum confirms leadership *after its arrival*. Any later
+//!   leader is therefore elected after that heartbeat, and waits one lease period.
+//! - A host with a pending failover gets no lease until the failover is decided, and then only with
+//!   a desired set that excludes the moved VMs.
+//! - The response uses the heartbeat's own session. Another session may belong to another boot,
+//!   whose clock would extend the lease.
 
 use std::collections::BTreeMap;
 
@@ -23,42 +22,42 @@ use novacron_protocol::{Generation, HostId, Millis};
 use crate::host::Host;
 use crate::state::State;
 
-/// Heartbeats on their way to an answer. Its user asks for one confirmation of the lead after the
-/// other, for as long as [`Leases::poll_confirmation`] wants one.
+/// Heartbeats that await a lease. The caller confirms leadership whenever
+/// [`LeaseIssuer::poll_confirmation`] returns true.
 #[derive(Debug, Default)]
-pub struct Leases {
+pub struct LeaseIssuer {
     /// The newest heartbeat of each host that no confirmation covers yet.
-    waiting: BTreeMap<HostId, Beat>,
-    /// Those that the confirmation under way will cover.
-    confirming: Option<BTreeMap<HostId, Beat>>,
-    /// Hosts whose VMs are being moved away, with the generation that this was decided on.
-    given_up: BTreeMap<HostId, Generation>,
+    waiting: BTreeMap<HostId, PendingHeartbeat>,
+    /// Heartbeats covered by the leadership confirmation in progress.
+    confirming: Option<BTreeMap<HostId, PendingHeartbeat>>,
+    /// Hosts with a pending failover, and the generation at which it was proposed.
+    suspended: BTreeMap<HostId, Generation>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Beat {
+struct PendingHeartbeat {
     session: u64,
     sent: Millis,
     generation: Generation,
 }
 
-/// A lease to be sent to `host`, in answer to the heartbeat that it sent at `sent`.
+/// A lease for `host`, in response to its heartbeat with timestamp `sent`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Grant {
+pub struct LeaseGrant {
     pub host: HostId,
-    /// The only one that may carry it.
+    /// The only session on which the lease may be sent.
     pub session: u64,
     pub sent: Millis,
 }
 
-impl Leases {
-    /// `session` tells the sessions of `host` apart.
+impl LeaseIssuer {
+    /// Queues a heartbeat. `session` identifies the connection on which it arrived.
     pub fn handle_heartbeat(&mut self, host: HostId, session: u64, heartbeat: &Heartbeat) {
-        let beat = Beat { session, sent: heartbeat.sent, generation: heartbeat.generation };
+        let beat = PendingHeartbeat { session, sent: heartbeat.sent, generation: heartbeat.generation };
         self.waiting.insert(host, beat);
     }
 
-    /// Whether the lead is to be confirmed anew; counts it as begun. Answer with
+    /// Returns true if the caller must start a leadership confirmation. Report the result with
     /// [`Self::handle_confirmed`] or [`Self::handle_unconfirmed`].
     pub fn poll_confirmation(&mut self) -> bool {
         let wanted = self.confirming.is_none() && !self.waiting.is_empty();
@@ -68,43 +67,43 @@ impl Leases {
         wanted
     }
 
-    /// A majority follows this member still. `state` has everything that was committed when the
-    /// confirmation began.
-    pub fn handle_confirmed(&mut self, state: &State) -> Vec<Grant> {
+    /// Grants leases after a quorum has confirmed leadership. `state` must include all entries
+    /// committed before the confirmation started.
+    pub fn handle_confirmed(&mut self, state: &State) -> Vec<LeaseGrant> {
         self.settle(state);
         let beats = self.confirming.take().unwrap_or_default();
-        let may = |(id, beat): &(HostId, Beat)| {
-            // One that was silent is first on record as heard: until then its VMs may be given to others.
+        let is_eligible = |(id, beat): &(HostId, PendingHeartbeat)| {
+            // A host must be recorded as connected first, because until then its VMs may fail over.
             let is_known = |host: &Host| {
                 beat.generation >= host.fence && host.connectivity == Connectivity::Connected
             };
             let known = state.host(*id).is_some_and(is_known);
-            known && !self.given_up.contains_key(id)
+            known && !self.suspended.contains_key(id)
         };
         #[cfg(feature = "planted")]
-        let may = |beat: &(HostId, Beat)| may(beat) || planted::is(planted::Bug::GrantLeaseTwice);
-        let grant = |(host, Beat { session, sent, .. })| Grant { host, session, sent };
-        beats.into_iter().filter(may).map(grant).collect()
+        let is_eligible = |beat: &(HostId, PendingHeartbeat)| is_eligible(beat) || planted::is_injected(planted::InjectedBug::GrantLeaseTwice);
+        let grant = |(host, PendingHeartbeat { session, sent, .. })| LeaseGrant { host, session, sent };
+        beats.into_iter().filter(is_eligible).map(grant).collect()
     }
 
-    /// Nobody confirmed the lead: those who wait will beat again.
+    /// Drops the heartbeats of a failed confirmation. The agents will send new ones.
     pub fn handle_unconfirmed(&mut self) {
         self.confirming = None;
     }
 
-    /// From now on `host` gets no lease, until its set has grown beyond `generation`.
-    pub(crate) fn give_up(&mut self, host: HostId, generation: Generation) {
-        self.given_up.insert(host, generation);
+    /// Withholds leases from `host` until its desired set is newer than `generation`.
+    pub(crate) fn suspend(&mut self, host: HostId, generation: Generation) {
+        self.suspended.insert(host, generation);
     }
 
-    /// Whether it is not decided yet what becomes of the host's VMs.
-    pub(crate) fn is_undecided(&self, host: HostId) -> bool {
-        self.given_up.contains_key(&host)
+    /// Whether a failover of `host` is pending.
+    pub(crate) fn is_suspended(&self, host: HostId) -> bool {
+        self.suspended.contains_key(&host)
     }
 
-    /// Forgets what the log has decided.
+    /// Lifts the suspension of hosts whose failover has been decided.
     pub(crate) fn settle(&mut self, state: &State) {
-        self.given_up.retain(|id, generation| {
+        self.suspended.retain(|id, generation| {
             state.host(*id).is_some_and(|host| host.generation <= *generation)
         });
     }

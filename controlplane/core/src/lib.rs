@@ -43,5 +43,5 @@ pub mod verb;
 pub mod vm;
 
 pub use command::{Actor, Command, Envelope};
-pub use outcome::{Outcome, Refusal, RefusalCode};
+pub use outcome::{Outcome, Rejection, RejectionCode};
 pub use state::State;

@@ -1,7 +1,7 @@
-//! Which agents the leader hears.
+//! Host failure detection on the leader.
 //!
-//! Silence makes a host `Disconnected`, never `Down`: it says nothing about the VMs. A new leader
-//! gives every host one timeout to be heard before it says anything of it.
+//! A timeout marks a host `Disconnected`, never `Down`, because its VMs may still run. A new leader
+//! waits one timeout before it marks any host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,32 +11,32 @@ use novacron_protocol::host::Connectivity;
 
 use crate::state::State;
 
-/// Heartbeats as the leader hears them. `now` is time since any fixed start, never going back.
+/// Tracks the last message from each host. `now` is monotonic time.
 #[derive(Debug, Clone)]
-pub struct Liveness {
+pub struct HostLiveness {
     timeout: Duration,
-    /// Leading since.
+    /// Start of this member's leadership.
     since: Duration,
-    heard: BTreeMap<HostId, Duration>,
+    seen_at: BTreeMap<HostId, Duration>,
 }
 
-impl Liveness {
-    /// `timeout`: how long a host may be silent before it is called disconnected.
+impl HostLiveness {
+    /// Creates the detector. A host counts as disconnected after `timeout` without a message.
     pub fn new(now: Duration, timeout: Duration) -> Self {
-        Self { timeout, since: now, heard: BTreeMap::new() }
+        Self { timeout, since: now, seen_at: BTreeMap::new() }
     }
 
-    pub fn handle_heard(&mut self, now: Duration, host: HostId) {
-        self.heard.insert(host, now);
+    pub fn handle_contact(&mut self, now: Duration, host: HostId) {
+        self.seen_at.insert(host, now);
     }
 
-    /// Hosts whose connectivity in `state` is not what is heard, with what it should be.
+    /// Returns the hosts whose connectivity differs from `state`, with the new value.
     pub fn poll_changes(&self, now: Duration, state: &State) -> Vec<(HostId, Connectivity)> {
         let change =
-            |id: HostId, connectivity: Connectivity| match (connectivity, self.hears(now, id)) {
+            |id: HostId, connectivity: Connectivity| match (connectivity, self.is_reachable(now, id)) {
                 (Connectivity::Connected, false) => Some((id, Connectivity::Disconnected)),
                 (Connectivity::Joining | Connectivity::Disconnected | Connectivity::Down, true)
-                    if self.heard.contains_key(&id) =>
+                    if self.seen_at.contains_key(&id) =>
                 {
                     Some((id, Connectivity::Connected))
                 }
@@ -45,23 +45,23 @@ impl Liveness {
         state.hosts().filter_map(|host| change(host.id, host.connectivity)).collect()
     }
 
-    /// When the next host falls silent, unless it is heard before.
+    /// The earliest time at which a connected host can time out.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
         let connected = state.hosts().filter(|host| host.connectivity == Connectivity::Connected);
-        connected.map(|host| self.last_heard(host.id) + self.timeout).min()
+        connected.map(|host| self.last_seen(host.id) + self.timeout).min()
     }
 
     /// Forgets hosts that are no longer in the state.
     pub fn retain_known(&mut self, state: &State) {
-        self.heard.retain(|id, _| state.host(*id).is_some());
+        self.seen_at.retain(|id, _| state.host(*id).is_some());
     }
 
-    fn hears(&self, now: Duration, host: HostId) -> bool {
-        now < self.last_heard(host) + self.timeout
+    fn is_reachable(&self, now: Duration, host: HostId) -> bool {
+        now < self.last_seen(host) + self.timeout
     }
 
-    /// When the host was heard last; never before this leader leads.
-    pub fn last_heard(&self, host: HostId) -> Duration {
-        self.heard.get(&host).copied().unwrap_or(self.since).max(self.since)
+    /// Time of the last message from `host`, or the start of this leadership if that is later.
+    pub fn last_seen(&self, host: HostId) -> Duration {
+        self.seen_at.get(&host).copied().unwrap_or(self.since).max(self.since)
     }
 }

@@ -19,7 +19,7 @@ pub struct Member {
     /// Whose vote it takes over once it has caught up.
     pub replaces: Option<MemberId>,
     /// Since when the leader does not hear it; `None` while it does.
-    pub silent_since: Option<Timestamp>,
+    pub unreachable_since: Option<Timestamp>,
 }
 
 impl Member {
@@ -33,7 +33,7 @@ impl Member {
             key: new.key,
             joined_at,
             replaces: None,
-            silent_since: None,
+            unreachable_since: None,
         }
     }
 }

@@ -1,200 +1,199 @@
-//! A VM's way to another host, as the replicated state knows it.
+//! Migration state of a VM.
 //!
-//! A VM on its way is on two hosts: its own, which runs it, and one other. What the desired sets of
-//! both say follows from the phase alone:
+//! A migrating VM involves two hosts: its assigned host and a peer. The phase determines the role
+//! in both desired sets:
 //!
-//! | phase | its host | the other host |
+//! | phase | assigned host | peer |
 //! |---|---|---|
-//! | `Moving` | `Leaving` | `Arriving` |
-//! | `Recalled` | `Recalled` | `Arriving` |
-//! | `Landing` | `Landed` | `Given`: it keeps its old copy until the VM was seen here |
-//! | `Clearing` | `Here` | to be absent |
+//! | `Transferring` | source, sending | destination, receiving |
+//! | `Cancelling` | source, aborting | destination, receiving |
+//! | `Switchover` | destination | source, keeping its old copy |
+//! | `Cleanup` | runs the VM normally | removes its copy |
 //!
-//! The VM's host changes in one place only, between `Moving` or `Recalled` and `Landing`, and only by
-//! the word of the host that had the VM, or because the other one runs it, which it does on that
-//! word alone. Both hosts count the VM until the end. It changes back only when somebody removes the
-//! new host as lost during `Landing`.
+//! The assignment changes only on entering `Switchover`: when the source reports the handover, or
+//! when the destination runs the VM, which requires that handover. It is reverted only if the
+//! destination is removed as lost in that phase. Both hosts reserve resources until the end.
 //!
-//! Leases belong to hosts, so the one that a VM needs changes with its host: the old host ends what it
-//! has before it gives the VM away, and the new one lets it go on under its own lease or not at all. A
-//! host without a lease neither sends nor takes such a VM, and nobody else starts one that is between two
-//! hosts.
+//! Leases belong to hosts. The source stops its copy before the handover, and the destination
+//! resumes the VM only under its own lease. A host without a lease neither sends nor receives a VM
+//! that needs one, and a migrating VM never fails over.
 
 use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
 use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::migration::{Departure, Motion, Verdict};
-use novacron_protocol::vm::{DesiredVm, Keeps, ObservedVm, StopMode, Target, VmState};
+use novacron_protocol::migration::{MigrationTarget, MigrationRole, MigrationOutcome};
+use novacron_protocol::vm::{DesiredVm, DiskRetention, ObservedVm, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId};
 
-use crate::vm::{Observed, Vm};
+use crate::vm::{ObservedState, Vm};
 
+/// A migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Migration {
-    /// Counts the migrations of the VM.
+    /// Sequence number among the VM's migrations.
     pub attempt: u32,
-    /// The host beside the VM's own that has something of it.
-    pub other: HostId,
-    /// Generation of that host's set at which the VM's entry there last changed.
+    /// The destination before the switchover, and the source after it.
+    pub peer: HostId,
+    /// Generation of the peer's desired set at which the VM's entry last changed.
     pub revision: Generation,
-    /// Of the host that it goes to.
+    /// Address of the destination's agent.
     pub address: SocketAddr,
     pub phase: Phase,
 }
 
-/// How far a migration is, in order; a VM that stays goes from `Moving` or `Recalled` to `Clearing`.
+/// Migration phases, in order. An aborted migration skips `Switchover`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Phase {
-    /// It is being sent.
-    Moving,
-    /// It is to stay, if it has not left yet.
-    Recalled,
-    /// It has left, and was not seen on its new host yet.
-    Landing,
-    /// What the other host has of it is being removed.
-    Clearing,
+    /// Memory and disks are being sent.
+    Transferring,
+    /// An abort was requested. The migration may still complete first.
+    Cancelling,
+    /// The source has handed the VM over, and the destination has not reported it yet.
+    Switchover,
+    /// The peer is removing its copy of the VM.
+    Cleanup,
 }
 
-/// Whether a VM can be sent to another host.
+/// Whether a VM can migrate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Readiness {
-    /// Its guest runs, and runs on meanwhile.
+pub enum MigrationReadiness {
+    /// The VM is running and can migrate live.
     Running,
-    /// It is off; its disks are sent.
+    /// The VM is stopped, so only its disks are sent.
     Off,
-    /// Not yet, for this reason.
-    Soon(String),
-    /// Not before somebody does something about it.
-    Never(String),
+    /// A temporary condition prevents migration.
+    NotYet(String),
+    /// The VM cannot migrate until an operator intervenes.
+    Blocked(String),
 }
 
-/// What a report means for a migration.
+/// Migration progress derived from an agent's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum News {
-    Left,
-    Stayed {
+pub(crate) enum MigrationEvent {
+    Completed,
+    Aborted {
         reason: String,
     },
-    /// The other host has nothing of the VM any more.
-    Cleared,
+    /// The peer has removed its copy of the VM.
+    CleanedUp,
 }
 
-impl Readiness {
-    /// That of a VM that should be `target` and is seen in `status`, for this reason if it has failed.
-    pub(crate) fn of(target: Target, status: VmStatus, reason: &str) -> Self {
-        let soon = |reason: &str| Self::Soon(reason.to_owned());
+impl MigrationReadiness {
+    /// Derives readiness from a VM's target and status. `reason` is the error of a failed VM.
+    pub(crate) fn of(target: TargetState, status: VmStatus, reason: &str) -> Self {
+        let soon = |reason: &str| Self::NotYet(reason.to_owned());
         match (target, status) {
-            (_, VmStatus::Unknown) => soon("nobody knows what it does now"),
-            (Target::Absent, _) | (_, VmStatus::Deleting) => soon("it is being deleted"),
+            (_, VmStatus::Unknown) => soon("its host is unreachable"),
+            (TargetState::Absent, _) | (_, VmStatus::Deleting) => soon("it is being deleted"),
             (_, VmStatus::Pending) => soon("it has no host yet"),
-            (_, VmStatus::Placed) => soon("its host has not begun to make it"),
-            (Target::Running, VmStatus::Running) => Self::Running,
-            (Target::Stopped, VmStatus::Stopped) => Self::Off,
-            (_, VmStatus::Failed) => Self::Never(format!("it has failed: {reason}")),
-            (Target::Paused, _) | (_, VmStatus::Paused) => {
-                Self::Never("it is paused; resume it or stop it first".to_owned())
+            (_, VmStatus::Placed) => soon("its host has not created it yet"),
+            (TargetState::Running, VmStatus::Running) => Self::Running,
+            (TargetState::Stopped, VmStatus::Stopped) => Self::Off,
+            (_, VmStatus::Failed) => Self::Blocked(format!("it has failed: {reason}")),
+            (TargetState::Paused, _) | (_, VmStatus::Paused) => {
+                Self::Blocked("it is paused; resume it or stop it first".to_owned())
             }
-            (Target::Running, _) => Self::Soon(format!("it is {status} and should run")),
-            (Target::Stopped, _) => Self::Soon(format!("it is {status} and should be off")),
+            (TargetState::Running, _) => Self::NotYet(format!("it is {status} and waiting to start")),
+            (TargetState::Stopped, _) => Self::NotYet(format!("it is {status} and waiting to stop")),
         }
     }
 }
 
 impl Vm {
-    /// Its entry in the desired set of `host`, which is its own or that of its migration.
+    /// The VM's entry in the desired set of `host`, which is its assigned host or its migration
+    /// peer.
     pub fn desired_on(&self, host: HostId) -> DesiredVm {
         let (own, desired) = (self.host, self.desired());
         let Some(migration) = &self.migration else { return desired };
         let (attempt, address) = (migration.attempt, migration.address);
-        let departure = |to| Departure { attempt, to, address };
+        let route = |to| MigrationTarget { attempt, to, address };
         if own == Some(host) {
-            let motion = match migration.phase {
-                Phase::Moving => Motion::Leaving(departure(migration.other)),
-                Phase::Recalled => Motion::Recalled(departure(migration.other)),
-                Phase::Landing => Motion::Landed,
-                Phase::Clearing => Motion::Here,
+            let migration_role = match migration.phase {
+                Phase::Transferring => MigrationRole::Source(route(migration.peer)),
+                Phase::Cancelling => MigrationRole::Cancelling(route(migration.peer)),
+                Phase::Switchover => MigrationRole::Received,
+                Phase::Cleanup => MigrationRole::Resident,
             };
-            return DesiredVm { motion, ..desired };
+            return DesiredVm { migration_role, ..desired };
         }
-        // The disks that its spec names are on its own host.
-        let (revision, keeps) = (migration.revision, Keeps::Nothing);
-        let other = DesiredVm { revision, keeps, ..desired };
+        // The peer keeps no disks on removal, because the assigned host has them.
+        let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
+        let other = DesiredVm { revision, retention, ..desired };
         let own = own.unwrap_or(host);
         match migration.phase {
-            Phase::Moving | Phase::Recalled => {
-                DesiredVm { motion: Motion::Arriving { attempt, from: own }, ..other }
+            Phase::Transferring | Phase::Cancelling => {
+                DesiredVm { migration_role: MigrationRole::Destination { attempt, from: own }, ..other }
             }
-            Phase::Landing => DesiredVm { motion: Motion::Given(departure(own)), ..other },
-            Phase::Clearing => {
-                DesiredVm { target: Target::Absent, stop_mode: StopMode::Force, ..other }
+            Phase::Switchover => DesiredVm { migration_role: MigrationRole::HandedOver(route(own)), ..other },
+            Phase::Cleanup => {
+                DesiredVm { target: TargetState::Absent, stop_mode: StopMode::Force, ..other }
             }
         }
     }
 
-    /// Whether it could be sent elsewhere, by what it is and should be.
-    pub fn readiness(&self, observed: &Observed) -> Readiness {
+    /// Whether the VM can migrate, given its target and observed state.
+    pub fn readiness(&self, observed: &ObservedState) -> MigrationReadiness {
         let reason = match observed {
-            Observed::Known { reason, .. } => reason,
-            Observed::Absent | Observed::Unknown { .. } => "",
+            ObservedState::Known { reason, .. } => reason,
+            ObservedState::Absent | ObservedState::Unknown { .. } => "",
         };
         let has_snapshots = self.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
-        match Readiness::of(self.target, self.status(observed), reason) {
-            Readiness::Running | Readiness::Off if has_snapshots => Readiness::Never(
-                "it has snapshots, which cannot go along; delete them first".to_owned(),
+        match MigrationReadiness::of(self.target, self.status(observed), reason) {
+            MigrationReadiness::Running | MigrationReadiness::Off if has_snapshots => MigrationReadiness::Blocked(
+                "it has snapshots, which cannot be migrated; delete them first".to_owned(),
             ),
             readiness => readiness,
         }
     }
 
-    /// What a report of `host` says about the VM's migration.
-    pub(crate) fn news_of_migration(&self, host: HostId, report: &ObservedVm) -> Option<News> {
+    /// Extracts migration progress from a report of `host`.
+    pub(crate) fn migration_event(&self, host: HostId, report: &ObservedVm) -> Option<MigrationEvent> {
         let migration = self.migration.as_ref()?;
         let attempt = migration.attempt;
         let is_newest = report.revision == migration.revision;
         match migration.phase {
-            Phase::Moving | Phase::Recalled if self.host == Some(host) => match &report.verdict {
-                Some(Verdict::Left { attempt: of }) if *of == attempt => Some(News::Left),
-                Some(Verdict::Stayed { attempt: of, reason }) if *of == attempt => {
-                    Some(News::Stayed { reason: reason.clone() })
+            Phase::Transferring | Phase::Cancelling if self.host == Some(host) => match &report.migration_outcome {
+                Some(MigrationOutcome::Completed { attempt: of }) if *of == attempt => Some(MigrationEvent::Completed),
+                Some(MigrationOutcome::Aborted { attempt: of, reason }) if *of == attempt => {
+                    Some(MigrationEvent::Aborted { reason: reason.clone() })
                 }
                 _ => None,
             },
-            Phase::Moving | Phase::Recalled if migration.other == host => {
-                (is_newest && report.state == VmState::Running).then_some(News::Left)
+            Phase::Transferring | Phase::Cancelling if migration.peer == host => {
+                (is_newest && report.state == VmState::Running).then_some(MigrationEvent::Completed)
             }
-            Phase::Clearing if migration.other == host => {
-                (is_newest && report.state == VmState::Absent).then_some(News::Cleared)
+            Phase::Cleanup if migration.peer == host => {
+                (is_newest && report.state == VmState::Absent).then_some(MigrationEvent::CleanedUp)
             }
             _ => None,
         }
     }
 
-    /// The host that it will be on if all goes well.
+    /// The VM's host, assuming that any migration in progress succeeds.
     pub(crate) fn destination(&self) -> Option<HostId> {
-        let moving = self.migration.as_ref().filter(|_| self.is_moving());
-        moving.map(|migration| migration.other).or(self.host)
+        let moving = self.migration.as_ref().filter(|_| self.is_transferring());
+        moving.map(|migration| migration.peer).or(self.host)
     }
 
-    /// The host that it is being sent to, which may have all of it.
+    /// The migration destination before the switchover. It may already have a complete copy.
     pub(crate) fn receiver(&self) -> Option<HostId> {
-        let is_sent = |it: &&Migration| matches!(it.phase, Phase::Moving | Phase::Recalled);
-        self.migration.as_ref().filter(is_sent).map(|migration| migration.other)
+        let is_sent = |it: &&Migration| matches!(it.phase, Phase::Transferring | Phase::Cancelling);
+        self.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
     }
 
-    /// Whether `report` is of the moment between a guest's arrival and its going on there: nobody has
-    /// paused it.
-    pub(crate) fn is_about_to_run_on(&self, report: &ObservedVm) -> bool {
-        let lands = self.migration.as_ref().is_some_and(|it| it.phase == Phase::Landing);
-        lands
-            && self.target == Target::Running
+    /// Whether `report` shows the brief pause on the destination before a migrated guest resumes.
+    pub(crate) fn is_about_to_resume(&self, report: &ObservedVm) -> bool {
+        let is_switching_over = self.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
+        is_switching_over
+            && self.target == TargetState::Running
             && matches!(report.state, VmState::Preparing | VmState::Paused)
             && report.reason.is_empty()
     }
 
-    /// Whether an open migration has not come to its end yet. As long as it lasts, that the VM runs
-    /// is no sign of success.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Moving)
+    /// Whether a migration is transferring. A running VM then does not mean that the operation
+    /// succeeded.
+    pub(crate) fn is_transferring(&self) -> bool {
+        self.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Transferring)
     }
 }

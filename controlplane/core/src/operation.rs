@@ -1,31 +1,30 @@
-//! Operations: long-running requests, each of which ends.
+//! Operations: long-running requests with a deadline.
 
 use std::fmt;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::vm::Target;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, ImageId, LogIndex, Millis, OperationId, Timestamp, VmId};
 
 use crate::command::Actor;
 
-/// How long an operation may stay open before it is failed with the reason it is stuck for. The
-/// desired state it set stays; only the waiting ends. Long enough to fetch a 2 GiB image over
-/// 20 Mbit/s.
-pub const OPERATION_LIFE: Millis = Millis(15 * 60 * 1000);
+/// Time after which an open operation fails. The desired state that it set remains. Long enough to
+/// fetch a 2 GiB image at 20 Mbit/s.
+pub const OPERATION_TIMEOUT: Millis = Millis(15 * 60 * 1000);
 
-/// The same for a migration or a clone, which is called off then. Long enough for 1 TiB at 100 Mbit/s.
-pub const MIGRATION_LIFE: Millis = Millis(24 * 3600 * 1000);
+/// Time after which a migration or clone is aborted. Long enough for 1 TiB at 100 Mbit/s.
+pub const MIGRATION_TIMEOUT: Millis = Millis(24 * 3600 * 1000);
 
-/// The same for a drain, which is one migration after the other.
-pub const DRAIN_LIFE: Millis = Millis(7 * MIGRATION_LIFE.0);
+/// Time after which a drain, which is a series of migrations, fails.
+pub const DRAIN_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Operation {
     pub id: OperationId,
     pub kind: OperationKind,
-    pub subject: Subject,
-    /// What its VM should have been until then; `None` where it is about something new, or no VM.
-    pub before: Option<Target>,
+    pub subject: OperationSubject,
+    /// The VM's target before this operation. `None` for a new VM or another kind of subject.
+    pub previous_target: Option<TargetState>,
     pub actor: Actor,
     pub status: OperationStatus,
     pub created_at: Timestamp,
@@ -34,9 +33,9 @@ pub struct Operation {
     pub changed: LogIndex,
 }
 
-/// What an operation is about.
+/// The object that an operation acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Subject {
+pub enum OperationSubject {
     Vm(VmId),
     Image(ImageId),
     Host(HostId),
@@ -64,7 +63,7 @@ pub enum OperationKind {
     MigrateSlowedVm,
 }
 
-/// How an operation is doing, in lifecycle order.
+/// Status of an operation, in lifecycle order.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OperationStatus {
     Running,
@@ -80,12 +79,12 @@ impl Operation {
 }
 
 impl OperationKind {
-    /// How long one may stay open.
-    pub const fn life(self) -> Millis {
+    /// How long an operation of this kind may stay open.
+    pub const fn timeout(self) -> Millis {
         match self {
-            Self::MigrateVm | Self::MigrateSlowedVm | Self::CloneVm => MIGRATION_LIFE,
-            Self::DrainHost => DRAIN_LIFE,
-            _ => OPERATION_LIFE,
+            Self::MigrateVm | Self::MigrateSlowedVm | Self::CloneVm => MIGRATION_TIMEOUT,
+            Self::DrainHost => DRAIN_TIMEOUT,
+            _ => OPERATION_TIMEOUT,
         }
     }
 
@@ -133,7 +132,7 @@ impl OperationStatus {
         }
     }
 
-    /// Why it failed or was cancelled.
+    /// The reason why the operation failed or was cancelled.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Running | Self::Done => None,

@@ -1,11 +1,11 @@
-//! What `apply` answers: an outcome or a refusal, the same on every member.
+//! Results of applying a command. They are identical on every member.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::{HostId, ImageId, MemberId, OperationId, TokenId, UserId, VmId};
 
-/// What a command led to.
+/// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     Done,
@@ -13,7 +13,7 @@ pub enum Outcome {
     Token(TokenId),
     Host(HostId),
     Member(MemberId),
-    /// Long work has begun; the operation tells how it goes.
+    /// A long-running operation on a VM has started.
     Vm {
         vm: VmId,
         operation: OperationId,
@@ -28,31 +28,31 @@ pub enum Outcome {
     },
 }
 
-/// A command that was understood and not done. Nothing changed but, perhaps, the audit record.
+/// A rejected command. The state is unchanged, except possibly for an event.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 #[error("{message}")]
-pub struct Refusal {
-    pub code: RefusalCode,
+pub struct Rejection {
+    pub code: RejectionCode,
     pub message: String,
-    /// The field of the request that it is about, when it is about one.
+    /// The request field that caused the rejection, if any.
     pub field: Option<String>,
 }
 
-/// Stable reasons; the API shows them as problem codes.
+/// Stable rejection codes, which the API exposes as problem codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum RefusalCode {
+pub enum RejectionCode {
     NotFound,
     /// The name is taken.
     NameTaken,
-    /// The thing is in a state or use that does not allow it.
+    /// The object's current state or use does not allow the command.
     Conflict,
-    /// It changed since the caller last read it.
+    /// The object has changed since the caller read it.
     PreconditionFailed,
-    /// The same idempotency key came with another request.
+    /// The idempotency key was already used for a different request.
     KeyReused,
-    /// A bound of the system is reached.
+    /// A cluster-wide limit has been reached.
     LimitReached,
-    /// Placement cannot put it there.
+    /// The VM does not fit on the host.
     Infeasible,
     TokenUnknown,
     TokenExpired,
@@ -63,35 +63,42 @@ pub enum RefusalCode {
     Invalid,
 }
 
-/// What `apply` gives back.
-pub type Applied = Result<Outcome, Refusal>;
+/// The result of applying one command.
+pub type ApplyResult = Result<Outcome, Rejection>;
 
-impl Refusal {
-    pub fn new(code: RefusalCode, message: impl Into<String>) -> Self {
+impl Rejection {
+    pub fn new(code: RejectionCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), field: None }
     }
 
+    /// Names the request field that caused the rejection.
     #[must_use]
     pub fn on(mut self, field: &str) -> Self {
         self.field = Some(field.to_owned());
         self
     }
 
-    pub(crate) fn not_found(what: impl std::fmt::Display) -> Self {
-        Self::new(RefusalCode::NotFound, format!("there is no {what}"))
+    pub(crate) fn not_found(object: impl std::fmt::Display) -> Self {
+        Self::new(RejectionCode::NotFound, format!("there is no {object}"))
     }
 
     pub(crate) fn conflict(message: impl Into<String>) -> Self {
-        Self::new(RefusalCode::Conflict, message)
+        Self::new(RejectionCode::Conflict, message)
     }
 }
 
-/// Encodes an answer for the member that waits for it.
-pub fn encode_applied(applied: &Applied) -> Result<Vec<u8>, CodecError> {
+/// Encodes a result for the member that forwarded the command.
+///
+/// # Errors
+/// If the encoder fails.
+pub fn encode_applied(applied: &ApplyResult) -> Result<Vec<u8>, CodecError> {
     codec::encode(applied)
 }
 
-/// Decodes an answer from the leader.
-pub fn decode_applied(bytes: &[u8]) -> Result<Applied, CodecError> {
+/// Decodes a result sent by the leader.
+///
+/// # Errors
+/// If `bytes` is malformed or exceeds the frame size limit.
+pub fn decode_applied(bytes: &[u8]) -> Result<ApplyResult, CodecError> {
     codec::decode(bytes, FRAME_BYTES_MAX)
 }

@@ -1,26 +1,25 @@
-//! Which host a VM goes to, and why.
+//! The scheduler: chooses hosts for VMs and replicas, and explains its choices.
 //!
-//! First feasibility: every reason against a host is named, not only the first. Then a score of a
-//! few parts in thousandths, each of which reads like a sentence. All in integers, so that every
-//! member computes the same. `choose` and `explain` share all of it: an explanation can never
-//! differ from the decision.
+//! Filtering collects every reason that excludes a host. Scoring then ranks the remaining hosts, in
+//! integer permille so that all members agree. [`choose`] and [`explain`] share both steps, so an
+//! explanation always matches the decision.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use novacron_protocol::host::{Connectivity, NETWORKS_LABEL, Room, bridge_label, network_label};
+use novacron_protocol::host::{Connectivity, NETWORKS_LABEL, PoolCapacity, bridge_label, network_label};
 use novacron_protocol::limits::{DESIRED_BYTES_MAX, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
-use novacron_protocol::vm::{DiskOrigin, LocalName, NetworkCard};
+use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
 use novacron_protocol::{ByteCount, HostId, Labels, Name, VcpuCount, VolumeId};
 
-use crate::host::{Host, Usage};
+use crate::host::{Host, ResourceUsage};
 use crate::state::State;
 use crate::vm::Vm;
 
 /// A reason why a host cannot take a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Against {
+pub enum FilterReason {
     NotConnected(Connectivity),
     Cordoned(String),
     NoInventory,
@@ -37,57 +36,57 @@ pub enum Against {
         free: ByteCount,
     },
     Disk {
-        /// Of the disks that there is no room for; `None` beside the VM's other files.
+        /// The pool that lacks space, or `None` for the default disk directory.
         pool: Option<Name>,
         wanted: ByteCount,
         free: ByteCount,
     },
-    Full,
-    /// The descriptions of its VMs leave no room for this one's in the host's desired set.
-    Described {
+    VmLimit,
+    /// The VM's entry would make the host's desired set too large for one frame.
+    DesiredSetFull {
         wanted: ByteCount,
         free: ByteCount,
     },
     PoolMissing(Name),
-    /// A network card of the VM is on it.
+    /// The host lacks a bridge that one of the VM's NICs needs.
     BridgeMissing(LocalName),
     NetworkMissing(LocalName),
-    /// A disk of the VM is a volume that is not there.
+    /// The host lacks a volume that the VM attaches.
     VolumeMissing(VolumeId),
-    /// The VM is there.
-    Here,
-    /// Other hosts cannot reach its agent.
+    /// The VM is already on this host.
+    CurrentHost,
+    /// The host's agent has no address for connections from other hosts.
     NoAddress,
-    /// It has not said since a restoration what it runs.
-    Unasked,
-    /// The VM may run already, on a host that has not been asked.
+    /// The host has not resynced since a restore.
+    ResyncPending,
+    /// The VM may already run on a host that has not resynced.
     MayRunAlready,
-    /// An old copy of the VM is still there.
+    /// The host still has an old copy of the VM.
     Leftover,
-    /// The VM begins from a copy of its disks, which is on another host.
-    CopyElsewhere,
-    /// The VM was to begin from a copy of its disks, and nobody has one any more.
-    CopyLost,
-    /// It keeps as many copies of other hosts' VMs as a host may.
-    FullOfCopies,
+    /// The VM must start from its replica, which is on another host.
+    ReplicaElsewhere,
+    /// The VM must start from a replica, but no complete replica exists.
+    ReplicaLost,
+    /// The host stores the maximum number of replicas.
+    ReplicaLimit,
 }
 
-/// One reason for a host, worth `weight` x `permille`. Displayed, it is a clause for people.
+/// One term of a host's score, worth `weight` x `permille`. `Display` describes it for users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
-    pub aspect: Aspect,
+pub struct ScorePart {
+    pub aspect: ScoreAspect,
     pub permille: u32,
     pub weight: u32,
 }
 
-/// What a part of a score is about.
+/// The property that a score term measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Aspect {
-    /// So much of it stays free.
+pub enum ScoreAspect {
+    /// Share of the host's memory that stays free.
     Memory,
     Cpus,
     Disk,
-    /// The VM is apart from its siblings.
+    /// Anti-affinity between sibling VMs, whose names differ only in a trailing number.
     Spread {
         siblings: u32,
     },
@@ -95,61 +94,62 @@ pub enum Aspect {
 
 /// How well a host suits a VM; more is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Score {
+pub struct HostScore {
     /// Weighted mean of the parts, 0 to 1000.
     pub permille: u32,
-    pub parts: [Part; 4],
+    pub parts: [ScorePart; 4],
 }
 
-/// What is to be said of one host.
+/// The result of filtering and scoring one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    Feasible(Score),
-    Infeasible(Vec<Against>),
+pub enum HostEvaluation {
+    Feasible(HostScore),
+    Infeasible(Vec<FilterReason>),
 }
 
-/// What is to be said of all hosts for one VM, the best first.
+/// The evaluation of all hosts for one VM, best host first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Explanation {
-    /// Where the VM is; `None` while it waits.
+pub struct PlacementExplanation {
+    /// The VM's current host, or `None` if it is unplaced.
     pub placed_on: Option<HostId>,
-    pub hosts: Vec<(HostId, Verdict)>,
+    pub hosts: Vec<(HostId, HostEvaluation)>,
 }
 
-/// Hosts spoken of in a refusal; `vm explain` has them all.
+/// Maximum number of hosts listed in a rejection. `vm explain` lists all.
 const HOSTS_NAMED_MAX: usize = 5;
 
 const WEIGHT_MEMORY: u32 = 3;
 const WEIGHT_CPUS: u32 = 2;
 const WEIGHT_DISK: u32 = 1;
-/// Siblings apart counts most: losing one host should not lose a whole service.
+/// Spreading siblings has the highest weight, so that one host failure does not take down a whole
+/// service.
 const WEIGHT_SPREAD: u32 = 4;
 
 /// Every reason why `host` cannot take `vm` now.
-pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<Against> {
-    let mut against = reasons_to_begin(vm, host, &host.allocated);
+pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
+    let mut reasons_found = reasons_against_start(vm, host, &host.allocated);
     if state.may_run_already(vm) {
-        against.push(Against::MayRunAlready);
+        reasons_found.push(FilterReason::MayRunAlready);
     }
-    against
+    reasons_found
 }
 
-/// Every reason why `host`, where `vm` is, cannot keep it once it takes what it takes now instead of
-/// `before`. That the host is not heard, or takes nothing new, is none.
-pub fn reasons_to_leave(vm: &Vm, host: &Host, before: &Usage) -> Vec<Against> {
-    let mut against = reasons_with(vm, host, &host.allocated.minus(before));
+/// Every reason why `host` cannot keep `vm` after its usage changes from `before`. Connectivity and
+/// cordons are ignored.
+pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> Vec<FilterReason> {
+    let mut reasons_found = common_reasons(vm, host, &host.allocated.minus(before));
     let has_grown = |pool: &Option<Name>| {
-        let room = host.room(pool.as_ref());
-        let on = |usage| room.map(|room| host.disk_on(room.file_system, usage));
+        let capacity = host.disk_capacity(pool.as_ref());
+        let on = |usage| capacity.map(|capacity| host.disk_on(capacity.file_system, usage));
         on(&vm.usage()) > on(before)
     };
-    against.retain(|reason| match reason {
-        Against::NotConnected(_) | Against::Cordoned(_) => false,
-        // What it has already stays.
-        Against::Disk { pool, .. } => has_grown(pool),
+    reasons_found.retain(|reason| match reason {
+        FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
+        // A full file system matters only if the VM needs more of it.
+        FilterReason::Disk { pool, .. } => has_grown(pool),
         _ => true,
     });
-    against
+    reasons_found
 }
 
 /// The best host for `vm`, or `None` when no host can take it. Ties go to the lowest id.
@@ -157,55 +157,56 @@ pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
     if state.may_run_already(vm) {
         return None;
     }
-    best(state, vm, |host| reasons_to_begin(vm, host, &host.allocated))
+    best(state, vm, |host| reasons_against_start(vm, host, &host.allocated))
 }
 
 /// Whether some host can take `vm` now.
 pub fn is_possible(state: &State, vm: &Vm) -> bool {
-    let takes = |host: &Host| reasons_to_begin(vm, host, &host.allocated).is_empty();
+    let takes = |host: &Host| reasons_against_start(vm, host, &host.allocated).is_empty();
     !state.may_run_already(vm) && state.hosts().any(takes)
 }
 
 /// Every reason why `vm`, which runs on another host, cannot go to `host` now.
-pub fn reasons_against_move(vm: &Vm, host: &Host) -> Vec<Against> {
+pub fn reasons_against_move(vm: &Vm, host: &Host) -> Vec<FilterReason> {
     if vm.host == Some(host.id) {
-        return vec![Against::Here];
+        return vec![FilterReason::CurrentHost];
     }
-    let mut against = reasons_with(vm, host, &host.allocated);
+    let mut reasons_found = common_reasons(vm, host, &host.allocated);
     if host.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        against.push(Against::NoAddress);
+        reasons_found.push(FilterReason::NoAddress);
     }
-    against
+    reasons_found
 }
 
-/// As [`choose`], for a VM that leaves its host.
+/// The best migration destination for `vm`, or `None` if no host is feasible.
 pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
     best(state, vm, |host| reasons_against_move(vm, host))
 }
 
-/// Every reason why `host` cannot keep a copy of the disks of `vm`. Where the VM could never run, the copy would be of
-/// no use; that it is busy now is no reason.
-pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<Against> {
+/// Every reason why `host` cannot store a replica of `vm`. The host must be able to run the VM in
+/// principle, but its current CPU and memory load is ignored.
+pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
     let known = vm.replicas.0.on(host.id);
     let used = known.map(|known| host.allocated.minus(&known.usage()));
-    let is_busy = |reason: &Against| {
-        matches!(reason, Against::Cpus { .. } | Against::Memory { .. } | Against::Full)
+    let is_busy = |reason: &FilterReason| {
+        matches!(reason, FilterReason::Cpus { .. } | FilterReason::Memory { .. } | FilterReason::VmLimit)
     };
-    let mut against = reasons_with(vm, host, used.as_ref().unwrap_or(&host.allocated));
-    against.retain(|reason| !is_busy(reason));
+    let mut reasons_found = common_reasons(vm, host, used.as_ref().unwrap_or(&host.allocated));
+    reasons_found.retain(|reason| !is_busy(reason));
     if vm.hosts().any(|its| its == host.id) {
-        against.insert(0, Against::Here);
+        reasons_found.insert(0, FilterReason::CurrentHost);
     }
     if host.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        against.push(Against::NoAddress);
+        reasons_found.push(FilterReason::NoAddress);
     }
     if known.is_none() && state.replicas_on(host.id).count() >= REPLICAS_PER_HOST_MAX {
-        against.push(Against::FullOfCopies);
+        reasons_found.push(FilterReason::ReplicaLimit);
     }
-    against
+    reasons_found
 }
 
-/// Where copies of the disks of `vm` go: where they went before, if that can be, then where it could run at once.
+/// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
+/// VM now.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
     let current = vm.replicas.0.current().and_then(|replica| state.host(replica.host));
@@ -215,21 +216,21 @@ pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let siblings = state.siblings(vm);
     let scored = state.hosts().filter(is_feasible).map(|host| {
         let siblings = siblings.get(&host.id).copied().unwrap_or(0);
-        let could_run = reasons_with(vm, host, &host.allocated).is_empty();
+        let could_run = common_reasons(vm, host, &host.allocated).is_empty();
         (could_run, score(vm, host, &host.allocated, siblings).permille, Reverse(host.id))
     });
     scored.max().map(|(.., Reverse(id))| id)
 }
 
-/// What other hosts have against keeping a copy of the disks of `vm`; the first few of them.
+/// Explains why the first few hosts cannot store a replica of `vm`.
 pub fn why_no_replica(state: &State, vm: &Vm) -> String {
-    refusals(state, vm, |host| reasons_against_replica(state, vm, host))
+    rejections(state, vm, |host| reasons_against_replica(state, vm, host))
 }
 
-/// The best of the hosts that nothing speaks against.
-fn best(state: &State, vm: &Vm, against: impl Fn(&Host) -> Vec<Against>) -> Option<HostId> {
+/// The highest-scoring host that passes the filter.
+fn best(state: &State, vm: &Vm, reasons_found: impl Fn(&Host) -> Vec<FilterReason>) -> Option<HostId> {
     let siblings = state.siblings(vm);
-    let feasible = state.hosts().filter(|host| against(host).is_empty());
+    let feasible = state.hosts().filter(|host| reasons_found(host).is_empty());
     let scored = feasible.map(|host| {
         let siblings = siblings.get(&host.id).copied().unwrap_or(0);
         (score(vm, host, &host.allocated, siblings).permille, Reverse(host.id))
@@ -237,183 +238,185 @@ fn best(state: &State, vm: &Vm, against: impl Fn(&Host) -> Vec<Against>) -> Opti
     scored.max().map(|(_, Reverse(id))| id)
 }
 
-/// What other hosts have against taking `vm`, which is on one; the first few of them.
-pub fn why_nowhere(state: &State, vm: &Vm) -> String {
-    refusals(state, vm, |host| reasons_against_move(vm, host))
+/// Explains why `vm` cannot migrate to the first few other hosts.
+pub fn why_no_destination(state: &State, vm: &Vm) -> String {
+    rejections(state, vm, |host| reasons_against_move(vm, host))
 }
 
-/// What hosts have against taking `vm`, which is on none; the first few of them.
+/// Explains why the unplaced `vm` does not fit on the first few hosts.
 pub fn why_unplaced(state: &State, vm: &Vm) -> String {
     match state.hosts().next() {
-        Some(_) => refusals(state, vm, |host| reasons_against(state, vm, host)),
-        None => "there is none".to_owned(),
+        Some(_) => rejections(state, vm, |host| reasons_against(state, vm, host)),
+        None => "the cluster has no hosts".to_owned(),
     }
 }
 
-fn refusals(state: &State, vm: &Vm, against: impl Fn(&Host) -> Vec<Against>) -> String {
-    let refusal = |host: &Host| {
-        let reasons = against(host);
+fn rejections(state: &State, vm: &Vm, reasons_found: impl Fn(&Host) -> Vec<FilterReason>) -> String {
+    let rejection = |host: &Host| {
+        let reasons = reasons_found(host);
         let is_other = !reasons.is_empty() && vm.host != Some(host.id);
         let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
         is_other.then(|| format!("host {}: {}", host.name, reasons.join("; ")))
     };
-    let refusals: Vec<String> = state.hosts().filter_map(refusal).take(HOSTS_NAMED_MAX).collect();
-    if refusals.is_empty() { "there is no other".to_owned() } else { refusals.join(" / ") }
+    let rejections: Vec<String> = state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
+    if rejections.is_empty() { "there is no other host".to_owned() } else { rejections.join(" / ") }
 }
 
-/// Reasons for and against each host, as they are now. The VM's own share of its host is set
-/// aside, so that a placed VM is judged as if it were to be placed again.
-pub fn explain(state: &State, vm: &Vm) -> Explanation {
+/// Evaluates every host for `vm`. A placed VM's own allocation is ignored, as if it were being
+/// placed again.
+pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     let (may_run_already, siblings) = (state.may_run_already(vm), state.siblings(vm));
-    let verdict = |host: &Host| {
+    let evaluation = |host: &Host| {
         let is_there = vm.host == Some(host.id);
         let without = is_there.then(|| host.allocated.minus(&vm.usage()));
         let used = without.as_ref().unwrap_or(&host.allocated);
-        let mut against = match is_there {
-            true => reasons_with(vm, host, used),
-            false => reasons_to_begin(vm, host, used),
+        let mut reasons_found = match is_there {
+            true => common_reasons(vm, host, used),
+            false => reasons_against_start(vm, host, used),
         };
         if may_run_already {
-            against.push(Against::MayRunAlready);
+            reasons_found.push(FilterReason::MayRunAlready);
         }
-        match against.is_empty() {
+        match reasons_found.is_empty() {
             true => {
                 let siblings = siblings.get(&host.id).copied().unwrap_or(0);
-                Verdict::Feasible(score(vm, host, used, siblings))
+                HostEvaluation::Feasible(score(vm, host, used, siblings))
             }
-            false => Verdict::Infeasible(against),
+            false => HostEvaluation::Infeasible(reasons_found),
         }
     };
-    let mut hosts: Vec<_> = state.hosts().map(|host| (host.id, verdict(host))).collect();
-    hosts.sort_by_key(|(id, verdict)| {
-        let permille = match verdict {
-            Verdict::Feasible(score) => Some(score.permille),
-            Verdict::Infeasible(_) => None,
+    let mut hosts: Vec<_> = state.hosts().map(|host| (host.id, evaluation(host))).collect();
+    hosts.sort_by_key(|(id, evaluation)| {
+        let permille = match evaluation {
+            HostEvaluation::Feasible(score) => Some(score.permille),
+            HostEvaluation::Infeasible(_) => None,
         };
         (Reverse(permille), *id)
     });
-    Explanation { placed_on: vm.host, hosts }
+    PlacementExplanation { placed_on: vm.host, hosts }
 }
 
-/// As [`reasons_with`], for a VM that brings nothing along: a copy of its disks has to be there, or else its volumes.
-fn reasons_to_begin(vm: &Vm, host: &Host, used: &Usage) -> Vec<Against> {
+/// Filters a host for a VM that starts there without migrating, so its replica or its volumes must
+/// be present.
+fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
     let replicas = &vm.replicas.0;
-    // The copy becomes the VM's disks.
+    // The replica becomes the VM's disks, so its space is not counted twice.
     let without = replicas.on(host.id).map(|replica| used.minus(&replica.usage()));
-    let mut against = reasons_with(vm, host, without.as_ref().unwrap_or(used));
+    let mut reasons_found = common_reasons(vm, host, without.as_ref().unwrap_or(used));
     if without.is_some() {
-        // A copy is in the same pools already.
-        against.retain(|reason| !matches!(reason, Against::Disk { pool: Some(_), .. }));
+        // The replica already occupies the same pools.
+        reasons_found.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
     }
-    match replicas.whole() {
-        Some(whole) if whole.host == host.id => {}
-        Some(_) => against.push(Against::CopyElsewhere),
-        None if vm.origin == DiskOrigin::Replica => against.push(Against::CopyLost),
+    match replicas.complete() {
+        Some(complete) if complete.host == host.id => {}
+        Some(_) => reasons_found.push(FilterReason::ReplicaElsewhere),
+        None if vm.origin == DiskOrigin::Replica => reasons_found.push(FilterReason::ReplicaLost),
         None => {
             let missing = vm.volumes().filter(|id| host.volume(*id).is_none());
-            against.extend(missing.map(Against::VolumeMissing));
+            reasons_found.extend(missing.map(FilterReason::VolumeMissing));
         }
     }
-    against
+    reasons_found
 }
 
-fn reasons_with(vm: &Vm, host: &Host, used: &Usage) -> Vec<Against> {
-    let mut against = Vec::new();
+fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
+    let mut reasons_found = Vec::new();
     if host.connectivity != Connectivity::Connected {
-        against.push(Against::NotConnected(host.connectivity));
+        reasons_found.push(FilterReason::NotConnected(host.connectivity));
     }
     if let Some(reason) = &host.cordon {
-        against.push(Against::Cordoned(reason.clone()));
+        reasons_found.push(FilterReason::Cordoned(reason.clone()));
     }
-    if host.is_unasked {
-        against.push(Against::Unasked);
+    if host.needs_resync {
+        reasons_found.push(FilterReason::ResyncPending);
     }
     let Some(inventory) = &host.inventory else {
-        against.push(Against::NoInventory);
-        return against;
+        reasons_found.push(FilterReason::NoInventory);
+        return reasons_found;
     };
     if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&inventory.labels) {
-        against.push(Against::LabelMissing { key: key.to_owned(), value: value.to_owned() });
+        reasons_found.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
     }
-    let cards = vm.spec.networks.iter();
-    against.extend(cards.filter_map(|card| missing_for(card, &inventory.labels)));
+    let nics = vm.spec.networks.iter();
+    reasons_found.extend(nics.filter_map(|nic| missing_for(nic, &inventory.labels)));
     let (capacity, wanted) = (inventory.capacity, vm.usage());
     let free = VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0));
     if wanted.cpus > free {
-        against.push(Against::Cpus { wanted: wanted.cpus, free });
+        reasons_found.push(FilterReason::Cpus { wanted: wanted.cpus, free });
     }
     let free = capacity.memory.saturating_sub(used.memory);
     if wanted.memory > free {
-        against.push(Against::Memory { wanted: wanted.memory, free });
+        reasons_found.push(FilterReason::Memory { wanted: wanted.memory, free });
     }
-    against.extend(missing_room(vm, host, &wanted, used));
+    reasons_found.extend(disk_reasons(vm, host, &wanted, used));
     if used.vms as usize + host.leftovers.len() >= VMS_PER_HOST_MAX {
-        against.push(Against::Full);
+        reasons_found.push(FilterReason::VmLimit);
     }
-    let free = DESIRED_BYTES_MAX.saturating_sub(used.described);
-    if wanted.described > free {
-        against.push(Against::Described { wanted: wanted.described, free });
+    let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes);
+    if wanted.desired_set_bytes > free {
+        reasons_found.push(FilterReason::DesiredSetFull { wanted: wanted.desired_set_bytes, free });
     }
     if host.has_leftover(vm.id) {
-        against.push(Against::Leftover);
+        reasons_found.push(FilterReason::Leftover);
     }
-    against
+    reasons_found
 }
 
-/// Disks of `vm` that there is no room for on `host`, a reason for each file system.
-fn missing_room(vm: &Vm, host: &Host, wanted: &Usage, used: &Usage) -> Vec<Against> {
+/// Reports each missing pool, and each file system of `host` that lacks space for the disks of
+/// `vm`.
+fn disk_reasons(vm: &Vm, host: &Host, wanted: &ResourceUsage, used: &ResourceUsage) -> Vec<FilterReason> {
     let mut full = BTreeMap::new();
     let pools = wanted.pools.0.keys().map(Some).chain([None]);
-    let mut against = Vec::new();
+    let mut reasons_found = Vec::new();
     for pool in pools {
-        let Some(Room { file_system, .. }) = host.room(pool) else {
-            against.extend(pool.cloned().map(Against::PoolMissing));
+        let Some(PoolCapacity { file_system, .. }) = host.disk_capacity(pool) else {
+            reasons_found.extend(pool.cloned().map(FilterReason::PoolMissing));
             continue;
         };
         let (wanted, free) =
             (host.disk_on(file_system, wanted), host.free_disk(pool, used, Some(vm)));
         if wanted > free {
-            full.insert(file_system, Against::Disk { pool: pool.cloned(), wanted, free });
+            full.insert(file_system, FilterReason::Disk { pool: pool.cloned(), wanted, free });
         }
     }
-    against.extend(full.into_values());
-    against
+    reasons_found.extend(full.into_values());
+    reasons_found
 }
 
-/// What `card` is on, where a host with `labels` is known not to have it.
-fn missing_for(card: &NetworkCard, labels: &Labels) -> Option<Against> {
+/// Reports the bridge or libvirt network that a NIC needs and the host lacks.
+fn missing_for(nic: &Nic, labels: &Labels) -> Option<FilterReason> {
     labels.value(NETWORKS_LABEL)?;
     let lacks = |label: String| labels.value(&label).is_none();
-    match (&card.bridge, &card.network) {
+    match (&nic.bridge, &nic.network) {
         (Some(bridge), _) if lacks(bridge_label(bridge)) => {
-            Some(Against::BridgeMissing(bridge.clone()))
+            Some(FilterReason::BridgeMissing(bridge.clone()))
         }
         (_, Some(network)) if lacks(network_label(network)) => {
-            Some(Against::NetworkMissing(network.clone()))
+            Some(FilterReason::NetworkMissing(network.clone()))
         }
         _ => None,
     }
 }
 
-fn score(vm: &Vm, host: &Host, used: &Usage, siblings: u32) -> Score {
+fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore {
     let (capacity, after) = (host.capacity(), used.plus(&vm.usage()));
     let left = |after: u64, capacity: u64| {
         let left = u128::from(capacity.saturating_sub(after)) * 1000;
         u32::try_from(left.checked_div(u128::from(capacity)).unwrap_or(0)).unwrap_or(1000)
     };
-    let part = |aspect, weight, permille| Part { aspect, permille, weight };
+    let part = |aspect, weight, permille| ScorePart { aspect, permille, weight };
     let parts = [
-        part(Aspect::Memory, WEIGHT_MEMORY, left(after.memory.0, capacity.memory.0)),
-        part(Aspect::Cpus, WEIGHT_CPUS, left(after.cpus.0.into(), capacity.cpus.0.into())),
-        part(Aspect::Disk, WEIGHT_DISK, left(after.disk.0, capacity.disk.0)),
-        part(Aspect::Spread { siblings }, WEIGHT_SPREAD, 1000 / (1 + siblings)),
+        part(ScoreAspect::Memory, WEIGHT_MEMORY, left(after.memory.0, capacity.memory.0)),
+        part(ScoreAspect::Cpus, WEIGHT_CPUS, left(after.cpus.0.into(), capacity.cpus.0.into())),
+        part(ScoreAspect::Disk, WEIGHT_DISK, left(after.disk.0, capacity.disk.0)),
+        part(ScoreAspect::Spread { siblings }, WEIGHT_SPREAD, 1000 / (1 + siblings)),
     ];
     let weight: u32 = parts.iter().map(|part| part.weight).sum();
     let total: u32 = parts.iter().map(|part| part.weight * part.permille).sum();
-    Score { permille: total / weight, parts }
+    HostScore { permille: total / weight, parts }
 }
 
-impl Aspect {
+impl ScoreAspect {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -424,26 +427,26 @@ impl Aspect {
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for ScorePart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.aspect {
-            Aspect::Spread { siblings: 0 } => f.write_str("none of its siblings is here"),
-            Aspect::Spread { siblings: 1 } => f.write_str("1 of its siblings is here"),
-            Aspect::Spread { siblings } => write!(f, "{siblings} of its siblings are here"),
-            what => {
+            ScoreAspect::Spread { siblings: 0 } => f.write_str("none of its siblings is here"),
+            ScoreAspect::Spread { siblings: 1 } => f.write_str("1 of its siblings is here"),
+            ScoreAspect::Spread { siblings } => write!(f, "{siblings} of its siblings are here"),
+            aspect => {
                 let (percent, tenth) = (self.permille / 10, self.permille % 10);
-                write!(f, "{percent}.{tenth} % of its {} stays free", what.as_str())
+                write!(f, "{percent}.{tenth} % of its {} stays free", aspect.as_str())
             }
         }
     }
 }
 
-impl fmt::Display for Against {
+impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotConnected(connectivity) => write!(f, "its agent is {connectivity}"),
             Self::Cordoned(reason) => write!(f, "it is cordoned: {reason}"),
-            Self::NoInventory => f.write_str("its agent has not said what it has"),
+            Self::NoInventory => f.write_str("its agent has not reported an inventory"),
             Self::LabelMissing { key, value } => write!(f, "it lacks the label {key}={value}"),
             Self::Cpus { wanted, free } => write!(f, "{wanted} CPUs wanted, {free} free"),
             Self::Memory { wanted, free } => write!(f, "{wanted} memory wanted, {free} free"),
@@ -453,32 +456,32 @@ impl fmt::Display for Against {
             Self::Disk { pool: Some(pool), wanted, free } => {
                 write!(f, "{wanted} disk wanted in pool {pool}, {free} free")
             }
-            Self::Here => f.write_str("it is there already"),
+            Self::CurrentHost => f.write_str("the VM is already on this host"),
             Self::NoAddress => f.write_str("other hosts cannot reach its agent"),
-            Self::Unasked => {
-                f.write_str("it has not said yet what it runs, since the members came back")
+            Self::ResyncPending => {
+                f.write_str("it has not resynced since the cluster was restored")
             }
             Self::MayRunAlready => f.write_str(
-                "the VM may run already, on a host not heard since the members came back",
+                "the VM may already run on a host that has not resynced since the restore",
             ),
-            Self::Full => write!(f, "it has {VMS_PER_HOST_MAX} VMs, as many as a host may"),
-            Self::Described { wanted, free } => {
-                write!(f, "{wanted} wanted to describe it, {free} free")
+            Self::VmLimit => write!(f, "it has reached the limit of {VMS_PER_HOST_MAX} VMs"),
+            Self::DesiredSetFull { wanted, free } => {
+                write!(f, "the VM's spec needs {wanted} in the host's desired set, {free} free")
             }
             Self::PoolMissing(pool) => write!(f, "it has no pool {pool}"),
             Self::BridgeMissing(bridge) => write!(f, "it has no bridge {bridge}"),
             Self::NetworkMissing(network) => write!(f, "its libvirt has no network {network}"),
             Self::VolumeMissing(volume) => write!(f, "it does not have volume {volume}"),
             Self::Leftover => f.write_str("its agent has yet to remove the VM's old copy"),
-            Self::CopyElsewhere => {
-                f.write_str("the copy that the VM begins from is on another host")
+            Self::ReplicaElsewhere => {
+                f.write_str("the VM must start from its replica on another host")
             }
-            Self::CopyLost => f.write_str(
-                "the copy that the VM is to begin from is lost; without `replicate` in its spec it \
-                 begins anew",
+            Self::ReplicaLost => f.write_str(
+                "the VM's replica is lost; remove `replicate` from its spec to start it with \
+                 fresh disks",
             ),
-            Self::FullOfCopies => {
-                write!(f, "it keeps copies of {REPLICAS_PER_HOST_MAX} VMs, as many as a host may")
+            Self::ReplicaLimit => {
+                write!(f, "it has reached the limit of {REPLICAS_PER_HOST_MAX} replicas")
             }
         }
     }

@@ -1,25 +1,25 @@
-//! A persistent queue: the newest items of a history, in their order.
+//! A persistent FIFO queue with O(1) clones.
 //!
-//! Its clones share everything, also the place where the next item goes: whoever adds one copies nothing, and the
-//! others do not see it. Only where two clones each add something of their own is the last chunk copied.
+//! Clones share their chunks, including unused slots. A push fills a slot that other clones cannot
+//! see, so it copies no items. The last chunk is copied only when two clones both push.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-/// Items that are allocated, and given up, at once.
+/// Number of items allocated and freed together.
 const CHUNK: usize = 128;
 
 #[derive(Clone)]
 pub(crate) struct Queue<T> {
-    /// All full but the last.
+    /// All chunks except the last are full.
     chunks: Arc<VecDeque<Chunk<T>>>,
-    /// Items at the beginning of the first chunk that are taken out already.
-    gone: usize,
+    /// Number of popped items at the start of the first chunk.
+    popped: usize,
     len: usize,
 }
 
-/// Items of clones that went further lie behind one's own.
+/// Write-once slots. Slots past this queue's end may have been filled by a clone.
 type Chunk<T> = Arc<[OnceLock<T>]>;
 
 impl<T: Clone> Queue<T> {
@@ -28,31 +28,31 @@ impl<T: Clone> Queue<T> {
     }
 
     pub(crate) fn push(&mut self, item: T) {
-        let place = (self.gone + self.len) % CHUNK;
+        let slot = (self.popped + self.len) % CHUNK;
         let taken = match self.chunks.back() {
-            Some(chunk) if place > 0 => chunk[place].set(item).err(),
+            Some(chunk) if slot > 0 => chunk[slot].set(item).err(),
             _ => Some(item),
         };
         if let Some(item) = taken {
             let chunks = Arc::make_mut(&mut self.chunks);
-            let shared = if place > 0 { chunks.pop_back() } else { None };
-            let before = shared.iter().flat_map(|chunk| chunk[..place].iter().cloned());
+            let shared = if slot > 0 { chunks.pop_back() } else { None };
+            let before = shared.iter().flat_map(|chunk| chunk[..slot].iter().cloned());
             let after = std::iter::repeat_with(OnceLock::new);
             chunks.push_back(before.chain([item.into()]).chain(after).take(CHUNK).collect());
         }
         self.len += 1;
     }
 
-    /// Takes out the oldest item, if there is one. Its memory stays until its chunk is given up.
+    /// Removes the oldest item, if any. Its memory is freed with its chunk.
     pub(crate) fn pop(&mut self) {
         if self.len == 0 {
             return;
         }
-        self.gone += 1;
+        self.popped += 1;
         self.len -= 1;
-        if self.gone == CHUNK {
+        if self.popped == CHUNK {
             Arc::make_mut(&mut self.chunks).pop_front();
-            self.gone = 0;
+            self.popped = 0;
         }
     }
 
@@ -60,13 +60,13 @@ impl<T: Clone> Queue<T> {
         self.get(0)
     }
 
-    /// The item before which there are `at`.
+    /// The item at position `at`, counted from the oldest.
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
-        let place = self.gone + at;
-        if at < self.len { self.chunks[place / CHUNK][place % CHUNK].get() } else { None }
+        let slot = self.popped + at;
+        if at < self.len { self.chunks[slot / CHUNK][slot % CHUNK].get() } else { None }
     }
 
-    /// How many there are before the first that `is_before` does not hold for; none after that may hold.
+    /// Binary search with the contract of [`slice::partition_point`].
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let (mut low, mut high) = (0, self.len);
         while low < high {
@@ -91,7 +91,7 @@ impl<T: Clone> Queue<T> {
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self { chunks: Arc::default(), gone: 0, len: 0 }
+        Self { chunks: Arc::default(), popped: 0, len: 0 }
     }
 }
 
@@ -125,12 +125,12 @@ mod tests {
 
     use super::*;
 
-    /// What is done to one of two queues.
+    /// An operation on one of two queues.
     #[derive(Debug, Clone)]
     enum Step {
         Push(usize, usize),
         Pop(usize, usize),
-        /// That one becomes a clone of the other.
+        /// Replaces this queue with a clone of the other.
         Clone(usize),
     }
 
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn clones_that_go_on_by_themselves_are_what_two_queues_would_be(
+        fn clones_behave_like_independent_queues(
             steps in prop::collection::vec(step(), 0..40)
         ) {
             let mut queues = [Queue::default(), Queue::default()];
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_costs_nobody_a_copy() {
+    fn push_after_clone_copies_no_items() {
         let mut queue: Queue<Arc<()>> = Queue::default();
         let item = Arc::new(());
         for _ in 0..CHUNK / 2 {

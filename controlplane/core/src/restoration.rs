@@ -1,22 +1,22 @@
-//! What a state remembers of having come back: from a backup, or as the last one that was left.
+//! Record of a restore from backup or a recovery from quorum loss.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
-/// How a state came back. What was done since is forgotten here, and known to the hosts: each is asked
-/// once what it runs (see `apply/recall.rs`).
+/// The latest restore or recovery. Changes made after the restored state are re-imported from the
+/// agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub struct Restoration {
+pub struct RestoreInfo {
     pub at: Timestamp,
-    /// The last entry that was taken over.
+    /// Index of the last log entry that was restored.
     pub from: LogIndex,
-    /// Members with lower ids were lost before a backup came back, and are no longer let in.
+    /// Members with lower ids belong to the lost cluster and are rejected.
     pub first_member: MemberId,
 }
 
-impl Restoration {
-    /// Where the numbers of migrations and errands go on: seconds since 1970. Agents keep what became of
-    /// one under its number, so none is used again.
+impl RestoreInfo {
+    /// The value at which migration and one-shot action counters resume: seconds since 1970. Agents
+    /// store results by number, so numbers must not repeat.
     pub(crate) fn attempts(&self) -> u32 {
         u32::try_from(self.at.0 / 1000).unwrap_or(u32::MAX)
     }

@@ -1,4 +1,4 @@
-//! Finding a few VMs among many: through what is kept sorted, not by looking at each.
+//! Index-based selection of VMs, for filtered lists.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -11,94 +11,93 @@ use novacron_protocol::{HostId, Name, VmId};
 use crate::state::State;
 use crate::vm::Vm;
 
-/// Something that all wanted VMs have in common.
+/// A condition on VMs that an index can answer.
 #[derive(Debug, Clone, Copy)]
-pub enum Trait<'a> {
+pub enum VmFilter<'a> {
     Host(HostId),
     Label(&'a str, &'a str),
-    /// As [`Vm::standing`] has it.
-    Standing(Option<VmState>),
-    /// On a host that is not heard.
-    Unheard,
+    /// Matches [`Vm::indexed_state`].
+    State(Option<VmState>),
+    /// The VM's host is disconnected.
+    Unreachable,
     Unplaced,
     NamePrefix(&'a str),
 }
 
-/// VMs that are gathered before a trait counts as no help: so many are soon met by whoever looks at
-/// each.
+/// Maximum ids collected for a filter. With more matches, a full scan fills a page just as quickly.
 const GATHERED_MAX: usize = 2_000;
 
-/// The VMs that share a trait, sorted.
-enum Few<'a> {
-    Kept(&'a OrdSet<VmId>),
+/// The sorted ids of the VMs that match one filter.
+enum Candidates<'a> {
+    Indexed(&'a OrdSet<VmId>),
     Gathered(BTreeSet<VmId>),
 }
 
-impl Few<'_> {
+impl Candidates<'_> {
     fn len(&self) -> usize {
         match self {
-            Self::Kept(ids) => ids.len(),
+            Self::Indexed(ids) => ids.len(),
             Self::Gathered(ids) => ids.len(),
         }
     }
 }
 
 impl State {
-    /// VMs after `after` in id order: all that have every one of `traits`, and as few others as the
-    /// rarest of them allows.
+    /// Candidate VMs with ids above `after`, in id order. Only the most selective of `filters` is
+    /// applied, so the caller must still check each VM.
     pub fn vms_like<'a>(
         &'a self,
-        traits: &[Trait<'_>],
+        filters: &[VmFilter<'_>],
         after: Option<VmId>,
     ) -> Box<dyn Iterator<Item = &'a Vm> + 'a> {
         let range = (after.map_or(Unbounded, Excluded), Unbounded);
-        match traits.iter().filter_map(|one| self.few(one)).min_by_key(Few::len) {
+        match filters.iter().filter_map(|filter| self.candidates(filter)).min_by_key(Candidates::len) {
             None => Box::new(self.vms_after(after)),
-            Some(Few::Kept(ids)) => {
+            Some(Candidates::Indexed(ids)) => {
                 Box::new(ids.range(range).filter_map(move |id| self.vms.get(id)))
             }
-            Some(Few::Gathered(ids)) => {
+            Some(Candidates::Gathered(ids)) => {
                 let ids: Vec<VmId> = ids.range(range).copied().collect();
                 Box::new(ids.into_iter().filter_map(move |id| self.vms.get(&id)))
             }
         }
     }
 
-    /// `None` where looking at each is as good.
-    fn few(&self, one: &Trait<'_>) -> Option<Few<'_>> {
-        let kept = |ids| Some(Few::Kept(ids));
-        let found = match *one {
-            Trait::Host(host) => self.index.vms_by_host.get(&host).and_then(kept),
-            Trait::Label(key, value) => {
+    /// The VMs that may match `filter`, or `None` if a full scan is needed.
+    fn candidates(&self, filter: &VmFilter<'_>) -> Option<Candidates<'_>> {
+        let indexed = |ids| Some(Candidates::Indexed(ids));
+        let found = match *filter {
+            VmFilter::Host(host) => self.index.vms_by_host.get(&host).and_then(indexed),
+            VmFilter::Label(key, value) => {
                 let label = (key.to_owned(), value.to_owned());
-                self.index.vms_by_label.get(&label).and_then(kept)
+                self.index.vms_by_label.get(&label).and_then(indexed)
             }
-            // Whatever was seen last on a host that is down is stopped now.
-            Trait::Standing(Some(VmState::Stopped)) if self.has_host_down() => return None,
-            Trait::Standing(state) => self.index.vms_by_standing.get(&state).and_then(kept),
-            Trait::Unplaced => kept(&self.index.unplaced),
-            Trait::Unheard => {
+            // VMs on a host that is down count as stopped, regardless of their indexed state.
+            VmFilter::State(Some(VmState::Stopped)) if self.has_host_down() => return None,
+            VmFilter::State(state) => self.index.vms_by_standing.get(&state).and_then(indexed),
+            VmFilter::Unplaced => indexed(&self.index.unplaced),
+            VmFilter::Unreachable => {
                 let hosts = self.hosts.values();
-                let silent = hosts.filter(|host| host.connectivity == Connectivity::Disconnected);
-                let ids = silent.filter_map(|host| self.index.vms_by_host.get(&host.id)).flatten();
+                let disconnected = hosts.filter(|host| host.connectivity == Connectivity::Disconnected);
+                let ids = disconnected.filter_map(|host| self.index.vms_by_host.get(&host.id)).flatten();
                 return gather(ids.copied());
             }
-            Trait::NamePrefix("") => return None,
-            Trait::NamePrefix(prefix) => match prefix.trim_end_matches('-').parse::<Name>() {
+            VmFilter::NamePrefix("") => return None,
+            VmFilter::NamePrefix(prefix) => match prefix.trim_end_matches('-').parse::<Name>() {
                 Ok(first) => return gather(self.names_like(first, prefix)),
                 Err(_) => None,
             },
         };
-        // Nobody has what is not kept.
-        Some(found.unwrap_or(Few::Gathered(BTreeSet::new())))
+        // A key that is missing from the index matches no VM.
+        Some(found.unwrap_or(Candidates::Gathered(BTreeSet::new())))
     }
 
     fn has_host_down(&self) -> bool {
         self.hosts.values().any(|host| host.connectivity == Connectivity::Down)
     }
 
-    /// VMs whose names begin with `prefix`, from `first` on: the prefix itself without hyphens at its
-    /// end, which sorts right before what begins with it.
+    /// VMs whose names start with `prefix`. The scan starts at `first`, the prefix without trailing
+    /// hyphens.
     fn names_like<'a>(&'a self, first: Name, prefix: &'a str) -> impl Iterator<Item = VmId> + 'a {
         let names = self.index.vms_by_name.range(first..);
         let begins = move |name: &Name| name.as_str().starts_with(prefix);
@@ -107,14 +106,14 @@ impl State {
     }
 }
 
-fn gather<'a>(ids: impl Iterator<Item = VmId>) -> Option<Few<'a>> {
+fn gather<'a>(ids: impl Iterator<Item = VmId>) -> Option<Candidates<'a>> {
     let mut gathered = BTreeSet::new();
     for id in ids {
-        // A VM between two hosts comes twice, and counts once.
+        // A migrating VM is indexed under two hosts and counts once.
         gathered.insert(id);
         if gathered.len() > GATHERED_MAX {
             return None;
         }
     }
-    Some(Few::Gathered(gathered))
+    Some(Candidates::Gathered(gathered))
 }

@@ -15,7 +15,7 @@ use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::record::{self, RecordError};
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::Target;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
     ByteCount, Digest, HostId, LogIndex, MemberId, Millis, OperationId, RequestId, Timestamp,
@@ -24,14 +24,14 @@ use novacron_protocol::{
 
 use crate::event::{Event, EventLog};
 use crate::ha::Disarmed;
-use crate::host::{Host, Usage};
+use crate::host::{Host, ResourceUsage};
 use crate::image::Image;
 use crate::member::Member;
-use crate::operation::{Operation, Subject};
-use crate::replica::Replicas;
-use crate::request::{Answer, RequestLog};
-use crate::restoration::Restoration;
-use crate::state::{Cluster, Index, State};
+use crate::operation::{Operation, OperationSubject};
+use crate::replica::ReplicaSet;
+use crate::request::{CachedResponse, RequestLog};
+use crate::restoration::RestoreInfo;
+use crate::state::{ClusterIdentity, Index, State};
 use crate::token::Token;
 use crate::user::User;
 use crate::vm::Vm;
@@ -49,7 +49,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 struct Image1 {
     applied: LogIndex,
     clock: Timestamp,
-    cluster: Option<Cluster>,
+    cluster: Option<ClusterIdentity>,
     members: Vec<Member>,
     last_member: MemberId,
     remove_dead_after: Option<Millis>,
@@ -61,9 +61,9 @@ struct Image1 {
     operations: Vec<Operation>,
     events: Vec<Event>,
     events_forgotten: [LogIndex; 2],
-    requests: Vec<(RequestId, Answer)>,
+    requests: Vec<(RequestId, CachedResponse)>,
     revoked: Vec<(Peer, Timestamp)>,
-    restoration: Option<Restoration>,
+    restore: Option<RestoreInfo>,
     disarmed: Option<Disarmed>,
     returns: Vec<(TokenId, HostId)>,
     returned: Vec<(HostId, Timestamp)>,
@@ -75,7 +75,7 @@ struct Additions {
     /// Since version 2.
     held_memory: Vec<(VmId, ByteCount)>,
     /// Since 4.
-    replicas: Vec<(VmId, Replicas)>,
+    replicas: Vec<(VmId, ReplicaSet)>,
     /// Since 5.
     cluster_version: Version,
 }
@@ -93,12 +93,12 @@ impl State {
 
     /// The same, with a call of `pause` after each 64 KiB.
     pub fn to_snapshot_with_pauses(&self, pause: fn()) -> Result<Vec<u8>, CodecError> {
-        record::seal_written(SNAPSHOT_VERSION, |out| {
+        record::encode_with(SNAPSHOT_VERSION, |out| {
             let encoder = Counted { inner: FrameEncoder::new(out), len: 0, pause };
             let mut plain = BufWriter::with_capacity(BUFFER_BYTES, encoder);
             let additions = Additions::of(self);
             plain.write_all(&[additions.version()]).map_err(torn)?;
-            codec::encode_after(&(Content(self), additions), &mut plain)?;
+            codec::encode_into(&(Content(self), additions), &mut plain)?;
             let plain = plain.into_inner().map_err(|error| torn(error.into_error()))?;
             if plain.len > RECORD_BYTES_MAX {
                 return Err(CodecError::TooLong { len: plain.len, max: RECORD_BYTES_MAX });
@@ -110,7 +110,7 @@ impl State {
     /// The state as a plain record, of the oldest version that can hold it.
     pub fn to_plain_record(&self) -> Result<Vec<u8>, CodecError> {
         let additions = Additions::of(self);
-        record::seal(additions.version().into(), &(Content(self), additions))
+        record::encode(additions.version().into(), &(Content(self), additions))
     }
 
     /// The state that a snapshot, or a plain record, holds.
@@ -157,10 +157,10 @@ impl State {
             events: EventLog::restore(image.events, image.events_forgotten),
             requests: RequestLog::restore(image.requests),
             revoked: image.revoked.into_iter().collect(),
-            restoration: image.restoration,
+            last_restore: image.restore,
             disarmed: image.disarmed,
             returns: image.returns.into_iter().collect(),
-            returned: image.returned.into_iter().collect(),
+            rejoined: image.returned.into_iter().collect(),
             index,
         };
         state.count_pools();
@@ -170,7 +170,7 @@ impl State {
     /// What disks take in pools is no part of a record.
     fn count_pools(&mut self) {
         for vm in self.vms.values().filter(|vm| vm.pools().next().is_some()) {
-            let usage = Usage { pools: vm.disk_usage().pools, ..Usage::default() };
+            let usage = ResourceUsage { pools: vm.disk_usage().pools, ..ResourceUsage::default() };
             for id in vm.hosts() {
                 if let Some(host) = self.hosts.get_mut(&id) {
                     host.allocated = host.allocated.plus(&usage);
@@ -223,7 +223,7 @@ impl Additions {
 
     fn add_to(self, image: &mut Image1) {
         let held: BTreeMap<VmId, ByteCount> = self.held_memory.into_iter().collect();
-        let mut replicas: BTreeMap<VmId, Replicas> = self.replicas.into_iter().collect();
+        let mut replicas: BTreeMap<VmId, ReplicaSet> = self.replicas.into_iter().collect();
         for vm in &mut image.vms {
             vm.held_memory = Beside(held.get(&vm.id).copied().unwrap_or_default());
             vm.replicas = Beside(replicas.remove(&vm.id).unwrap_or_default());
@@ -264,7 +264,7 @@ impl<W: Write> Write for Counted<W> {
 }
 
 fn torn(error: io::Error) -> CodecError {
-    CodecError::Malformed { what: "compressed snapshot", detail: error.to_string() }
+    CodecError::Malformed { type_name: "compressed snapshot", detail: error.to_string() }
 }
 
 /// Encodes as the [`Image1`] of a state, without making one: a state may take half the memory that a
@@ -287,13 +287,13 @@ impl Encode for Content<'_> {
         sequence(encoder, state.users.len(), state.users.values())?;
         sequence(encoder, state.operations.len(), state.operations.values())?;
         sequence(encoder, state.events.len(), state.events.iter())?;
-        state.events.marks().encode(encoder)?;
+        state.events.evicted_up_to().encode(encoder)?;
         sequence(encoder, state.requests.len(), state.requests.iter())?;
         sequence(encoder, state.revoked.len(), state.revoked.iter())?;
-        state.restoration.encode(encoder)?;
+        state.last_restore.encode(encoder)?;
         state.disarmed.encode(encoder)?;
         sequence(encoder, state.returns.len(), state.returns.iter())?;
-        sequence(encoder, state.returned.len(), state.returned.iter())
+        sequence(encoder, state.rejoined.len(), state.rejoined.iter())
     }
 }
 
@@ -319,13 +319,13 @@ impl Index {
                 Some(host) => {
                     index.vms_by_host.entry(host).or_default().insert(vm.id);
                 }
-                None if vm.target != Target::Absent => {
+                None if vm.target != TargetState::Absent => {
                     index.unplaced.insert(vm.id);
                 }
                 None => {}
             }
             if let Some(migration) = &vm.migration {
-                index.vms_by_host.entry(migration.other).or_default().insert(vm.id);
+                index.vms_by_host.entry(migration.peer).or_default().insert(vm.id);
             }
             for replica in vm.replicas.0.iter() {
                 index.vms_by_replica.entry(replica.host).or_default().insert(vm.id);
@@ -343,9 +343,9 @@ impl Index {
         index
     }
 
-    pub(crate) fn insert_open(&mut self, id: OperationId, subject: Subject) {
+    pub(crate) fn insert_open(&mut self, id: OperationId, subject: OperationSubject) {
         self.open.insert(id);
-        if let Subject::Vm(vm) = subject {
+        if let OperationSubject::Vm(vm) = subject {
             self.open_by_vm.insert(vm, id);
         }
     }

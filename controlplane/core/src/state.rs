@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use imbl::{OrdMap, OrdSet};
 use novacron_protocol::replica::DesiredReplica;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{DesiredSet, MacAddress, Target, VmState};
+use novacron_protocol::vm::{DesiredSet, MacAddress, TargetState, VmState};
 use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
@@ -20,18 +20,18 @@ use crate::apply::merged;
 use crate::command::RequestKey;
 use crate::event::EventLog;
 use crate::ha::Disarmed;
-use crate::host::{Host, Usage};
+use crate::host::{Host, ResourceUsage};
 use crate::image::Image;
 use crate::member::{Member, MemberRole};
 use crate::operation::Operation;
-use crate::outcome::Applied;
+use crate::outcome::ApplyResult;
 use crate::replica::Replica;
 use crate::request::RequestLog;
-use crate::restoration::Restoration;
+use crate::restoration::RestoreInfo;
 use crate::table::Table;
 use crate::token::Token;
 use crate::user::User;
-use crate::vm::{Observed, Vm};
+use crate::vm::{ObservedState, Vm};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
@@ -39,7 +39,7 @@ pub struct State {
     pub(crate) applied: LogIndex,
     /// The latest time stamped into a command; never goes back.
     pub(crate) clock: Timestamp,
-    pub(crate) cluster: Option<Cluster>,
+    pub(crate) cluster: Option<ClusterIdentity>,
     pub(crate) version: Version,
     pub(crate) members: OrdMap<MemberId, Member>,
     /// Ids of members are never used again.
@@ -61,9 +61,9 @@ pub struct State {
     /// Hosts and members whose certificates are no longer good, since when.
     pub(crate) revoked: OrdMap<Peer, Timestamp>,
     /// Hosts that came back, since when: their certificates from before are no longer good.
-    pub(crate) returned: OrdMap<HostId, Timestamp>,
+    pub(crate) rejoined: OrdMap<HostId, Timestamp>,
     /// Set when this state came from a backup.
-    pub(crate) restoration: Option<Restoration>,
+    pub(crate) last_restore: Option<RestoreInfo>,
     /// Set while silent hosts are left alone.
     pub(crate) disarmed: Option<Disarmed>,
     pub(crate) index: Index,
@@ -94,7 +94,7 @@ pub(crate) struct Index {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct Cluster {
+pub struct ClusterIdentity {
     pub id: ClusterId,
     pub name: Name,
     pub created_at: Timestamp,
@@ -102,15 +102,15 @@ pub struct Cluster {
 
 /// Members that vote, as far as the leader hears them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Voters {
+pub struct VoterCount {
     pub all: usize,
-    pub heard: usize,
+    pub reachable: usize,
 }
 
-impl Voters {
+impl VoterCount {
     /// Whether they can decide anything.
-    pub fn can_go_on(self) -> bool {
-        self.heard > self.all / 2
+    pub fn has_quorum(self) -> bool {
+        self.reachable > self.all / 2
     }
 }
 
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// `None` before the first command.
-    pub fn cluster(&self) -> Option<&Cluster> {
+    pub fn cluster(&self) -> Option<&ClusterIdentity> {
         self.cluster.as_ref()
     }
 
@@ -149,12 +149,12 @@ impl State {
     }
 
     /// Who votes when `id` is gone.
-    pub fn voters_without(&self, id: MemberId) -> Voters {
+    pub fn voters_without(&self, id: MemberId) -> VoterCount {
         let stays = |member: &&Member| member.role == MemberRole::Voter && member.id != id;
-        let mut voters = Voters::default();
+        let mut voters = VoterCount::default();
         for member in self.members.values().filter(stays) {
             voters.all += 1;
-            voters.heard += usize::from(member.silent_since.is_none());
+            voters.reachable += usize::from(member.unreachable_since.is_none());
         }
         voters
     }
@@ -208,11 +208,11 @@ impl State {
     }
 
     /// What VMs and copies of VMs take from `host` together. Its [`Host::allocated`] is the same, kept up to date.
-    pub fn usage_of(&self, host: HostId) -> Usage {
+    pub fn usage_of(&self, host: HostId) -> ResourceUsage {
         let vms = self.vms_on(host).map(Vm::usage);
         let replicas = self.replicas_on(host).filter_map(|vm| vm.replicas.0.on(host));
         let all = vms.chain(replicas.map(Replica::usage));
-        all.fold(Usage::default(), |sum, usage| sum.plus(&usage))
+        all.fold(ResourceUsage::default(), |sum, usage| sum.plus(&usage))
     }
 
     /// VMs that wait for a host, oldest first (ids sort by age).
@@ -236,7 +236,7 @@ impl State {
     }
 
     /// What is known of a VM now.
-    pub fn observed(&self, vm: &Vm) -> Observed {
+    pub fn observed(&self, vm: &Vm) -> ObservedState {
         vm.observed(vm.host.and_then(|host| self.hosts.get(&host)))
     }
 
@@ -296,7 +296,7 @@ impl State {
     }
 
     /// The first answer to a request, if it is still kept; a refusal when its key came with another.
-    pub fn answer_to(&self, request: &RequestKey) -> Option<Applied> {
+    pub fn cached_response(&self, request: &RequestKey) -> Option<ApplyResult> {
         self.requests.replay(request)
     }
 
@@ -306,32 +306,32 @@ impl State {
     }
 
     /// The one host that comes back with this token; `None` for a token for newcomers.
-    pub fn returning_host(&self, token: TokenId) -> Option<HostId> {
+    pub fn rejoining_host(&self, token: TokenId) -> Option<HostId> {
         self.returns.get(&token).copied()
     }
 
     /// Hosts that came back, since when: certificates from before are no longer good.
-    pub fn returned(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
-        self.returned.iter().map(|(host, at)| (*host, *at))
+    pub fn rejoined(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
+        self.rejoined.iter().map(|(host, at)| (*host, *at))
     }
 
     /// How this state came back from a backup, if it ever did.
-    pub fn restoration(&self) -> Option<&Restoration> {
-        self.restoration.as_ref()
+    pub fn last_restore(&self) -> Option<&RestoreInfo> {
+        self.last_restore.as_ref()
     }
 
     /// Whether a VM that waits for a host may be on one that was not asked since the restoration: it
     /// was there before, and may have been placed after the backup.
     pub fn may_run_already(&self, vm: &Vm) -> bool {
-        self.restoration.is_some_and(|restoration| vm.created_at < restoration.at)
+        self.last_restore.is_some_and(|last_restore| vm.created_at < last_restore.at)
             && vm.host.is_none()
-            && self.hosts.values().any(|host| host.is_unasked)
+            && self.hosts.values().any(|host| host.needs_resync)
     }
 
     /// Everything `host` should have, or `None` when there is no such host, or when it is not known
     /// what it has.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
-        let host = self.hosts.get(&host).filter(|host| !host.is_unasked)?;
+        let host = self.hosts.get(&host).filter(|host| !host.needs_resync)?;
         let vms = merged(self.vms_on(host.id).map(|vm| vm.desired_on(host.id)), &host.leftovers);
         let (generation, disarmed) = (host.generation, self.disarmed.is_some());
         let involved = self.vms_on(host.id).chain(self.replicas_on(host.id));
@@ -380,7 +380,7 @@ impl State {
 
     /// Counts a copy of `vm` on a host, in a plan that is thrown away.
     pub(crate) fn assume_replica(&mut self, vm: &Vm, host_id: HostId) {
-        let usage = Usage { disk: vm.usage().disk, ..Usage::default() };
+        let usage = ResourceUsage { disk: vm.usage().disk, ..ResourceUsage::default() };
         let before = vm.replicas.0.on(host_id).map(Replica::usage).unwrap_or_default();
         if let Some(host) = self.hosts.get_mut(&host_id) {
             host.allocated = host.allocated.minus(&before).plus(&usage);
@@ -390,14 +390,14 @@ impl State {
     /// Whether some VM is made from `image`.
     pub(crate) fn image_user(&self, image: ImageId) -> Option<&Vm> {
         let uses = |vm: &&Vm| vm.spec.image == image || vm.spec.iso == Some(image);
-        self.vms.values().filter(|vm| vm.target != Target::Absent).find(uses)
+        self.vms.values().filter(|vm| vm.target != TargetState::Absent).find(uses)
     }
 }
 
 impl Index {
     /// A VM stands elsewhere than `before`.
     pub(crate) fn restand(&mut self, vm: &Vm, before: Option<VmState>) {
-        let now = vm.standing();
+        let now = vm.indexed_state();
         if now != before {
             leave(&mut self.vms_by_standing, &before, vm.id);
             self.vms_by_standing.entry(now).or_default().insert(vm.id);
@@ -410,13 +410,13 @@ impl Index {
             let label = (key.to_owned(), value.to_owned());
             self.vms_by_label.entry(label).or_default().insert(vm.id);
         }
-        for address in vm.addresses() {
+        for address in vm.mac_addresses() {
             self.vms_by_address.entry(address).or_default().insert(vm.id);
         }
         if vm.spec.replicate.is_some() {
             self.replicated.insert(vm.id);
         }
-        self.vms_by_standing.entry(vm.standing()).or_default().insert(vm.id);
+        self.vms_by_standing.entry(vm.indexed_state()).or_default().insert(vm.id);
         self.vms_by_name.insert(vm.name.clone(), vm.id);
         self.vms_by_stem.entry(stem(&vm.name).to_owned()).or_default().insert(vm.id);
     }
@@ -425,11 +425,11 @@ impl Index {
         for (key, value) in vm.spec.labels.iter() {
             leave(&mut self.vms_by_label, &(key.to_owned(), value.to_owned()), vm.id);
         }
-        for address in vm.addresses() {
+        for address in vm.mac_addresses() {
             leave(&mut self.vms_by_address, &address, vm.id);
         }
         self.replicated.remove(&vm.id);
-        leave(&mut self.vms_by_standing, &vm.standing(), vm.id);
+        leave(&mut self.vms_by_standing, &vm.indexed_state(), vm.id);
         self.vms_by_name.remove(&vm.name);
         leave(&mut self.vms_by_stem, stem(&vm.name), vm.id);
     }

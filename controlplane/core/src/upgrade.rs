@@ -1,9 +1,9 @@
-//! The cluster's version: the newest that all its members speak.
+//! Raises the cluster version to the newest one that all members support.
 //!
-//! Members are upgraded one at a time, and any of them may lead meanwhile. What a release adds to the log, or changes in
-//! the rules of `apply`, waits for [`State::version`]: a command that needs more is refused before it is in the log, and a
-//! rule that changes asks the state which one holds. The version is an entry of the log, so all members change their
-//! rules at the same index, also when they replay it. It never goes back.
+//! Members are upgraded one at a time, and any of them may be leader. New commands and changed
+//! rules are therefore gated on [`State::version`]: the leader rejects a newer command before it
+//! reaches the log. The version changes through a log entry, so all members switch at the same
+//! index, also on replay. It never decreases.
 
 use novacron_protocol::MemberId;
 use novacron_protocol::version::{CLUSTER_VERSION, Version};
@@ -11,9 +11,9 @@ use novacron_protocol::version::{CLUSTER_VERSION, Version};
 use crate::command::Command;
 use crate::state::State;
 
-/// What raises the version, if it is time. `speaks` gives the newest version of a member that the leader speaks too;
-/// `None` for one that it does not hear, which may be of any release.
-pub fn reconcile(state: &State, speaks: impl Fn(MemberId) -> Option<Version>) -> Option<Command> {
-    let to = state.members().map(|member| speaks(member.id)).min()??;
+/// Returns the upgrade command once all members support a newer version. `negotiated` gives the
+/// version agreed with a member, or `None` if it is unreachable.
+pub fn reconcile(state: &State, negotiated: impl Fn(MemberId) -> Option<Version>) -> Option<Command> {
+    let to = state.members().map(|member| negotiated(member.id)).min()??;
     (to > state.version() && to >= CLUSTER_VERSION).then_some(Command::Upgrade { to })
 }

@@ -1,20 +1,20 @@
-//! VMs as the replicated state knows them: what they should be, where, and what was last seen.
+//! VMs: their spec, placement and last reported state.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::image::ImageBoot;
-use novacron_protocol::migration::Motion;
+use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, Errand, ErrandTask, Keeps, MacAddress, StopMode, Target, VmSpec, VmState,
+    DesiredVm, DiskOrigin, OneShotAction, OneShotKind, DiskRetention, MacAddress, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::{
     ByteCount, Generation, HostId, ImageId, LogIndex, Name, Timestamp, VmId, VolumeId,
 };
 
-use crate::host::{Host, Usage};
+use crate::host::{Host, ResourceUsage};
 use crate::migration::Migration;
-use crate::replica::Replicas;
+use crate::replica::ReplicaSet;
 use crate::snapshot::Beside;
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -23,69 +23,70 @@ pub struct Vm {
     pub name: Name,
     pub spec: VmSpec,
     pub boot: ImageBoot,
-    /// What is in its CD drive.
+    /// The image in the CD-ROM drive.
     pub iso: Option<ImageBoot>,
-    pub target: Target,
+    pub target: TargetState,
     pub stop_mode: StopMode,
     pub restarts: u32,
-    /// How many errands were asked for, and the last of them until something else is asked for.
-    pub errands: u32,
-    pub errand: Option<ErrandTask>,
-    /// The host that it is placed on; `None` waits for a host.
+    /// Number of one-shot actions requested so far.
+    pub actions: u32,
+    /// The latest one-shot action, until another request supersedes it.
+    pub action: Option<OneShotKind>,
+    /// The assigned host, or `None` while the VM is unplaced.
     pub host: Option<HostId>,
-    /// Generation of the host's set at which this VM's entry last changed.
+    /// Generation of the host's desired set at which this VM's entry last changed.
     pub revision: Generation,
-    /// From this generation of its set on the host lets the VM run only under a lease, if it needs
-    /// one. An agent with an older set may not know yet that it does.
-    pub guarded_from: Generation,
-    /// The agent's last word; `None` before its first.
-    pub seen: Option<Seen>,
-    /// The revision that last changed something which a guest gets at its next start only.
-    pub hardware: Generation,
-    /// What its guest had of the host's memory before its spec got less, as long as it may have it still;
-    /// else nothing.
+    /// First generation of the host's desired set that requires a lease for this VM. An agent with
+    /// an older set may not enforce it.
+    pub lease_generation: Generation,
+    /// The agent's latest report, if any.
+    pub seen: Option<VmReport>,
+    /// The last revision that changed the guest's virtual hardware.
+    pub hardware_revision: Generation,
+    /// Memory that stays reserved after the spec was reduced, until the guest releases it.
+    /// Otherwise zero.
     pub held_memory: Beside<ByteCount>,
     pub created_at: Timestamp,
     pub changed: LogIndex,
-    /// Migrations so far, whatever became of them.
+    /// Number of migrations started, including aborted ones.
     pub attempts: u32,
-    /// Its way to another host, or what is left of it there.
+    /// The migration in progress, until its cleanup ends.
     pub migration: Option<Migration>,
-    /// What its disks are being made of; `Image` once they are there.
+    /// The source from which the disks are being created. `Image` once they exist.
     pub origin: DiskOrigin,
-    /// When it is deleted, its disks stay as volumes.
+    /// Whether deleting the VM keeps its disks as volumes.
     pub keeps_disks: bool,
-    /// Disks that were detached, each at this revision, and that its host may still have under their names.
+    /// Detached disks that the host has not released yet, each with the revision that detached it.
     pub detached: Vec<(Name, Generation)>,
-    /// Copies of its disks on other hosts.
-    pub replicas: Beside<Replicas>,
+    /// Replicas of the VM's disks on other hosts.
+    pub replicas: Beside<ReplicaSet>,
 }
 
-/// What an agent last reported.
+/// An agent's latest report on a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Seen {
+pub struct VmReport {
     pub state: VmState,
     pub revision: Generation,
     pub restarts: u32,
     pub reason: String,
     pub at: Timestamp,
-    pub errands: u32,
-    pub errand_failure: String,
+    pub actions: u32,
+    pub action_failure: String,
     pub defined: Generation,
     pub has_snapshots: bool,
 }
 
-/// What is known of a VM now. Never a guess: silence makes it unknown, not stopped.
+/// The known state of a VM. A VM on an unreachable host is unknown, not stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Observed {
-    /// Not placed, or its host has not spoken of it yet.
+pub enum ObservedState {
+    /// The VM is unplaced, or its host has not reported it yet.
     Absent,
     Known {
         state: VmState,
         at: Timestamp,
         reason: String,
     },
-    /// Its host is not heard since then; it was last seen in `last`.
+    /// The host has been unreachable since `since`. `last` is the last reported state.
     Unknown {
         since: Timestamp,
         last: Option<VmState>,
@@ -93,33 +94,33 @@ pub enum Observed {
 }
 
 impl Vm {
-    /// What is known of the VM, given the host it is placed on.
-    pub fn observed(&self, host: Option<&Host>) -> Observed {
+    /// The VM's known state, given its assigned `host`.
+    pub fn observed(&self, host: Option<&Host>) -> ObservedState {
         if let Some(host) = host.filter(|host| host.connectivity == Connectivity::Down) {
             let (state, reason) = (VmState::Stopped, format!("host {} is down", host.name));
-            return Observed::Known { state, at: host.connectivity_since, reason };
+            return ObservedState::Known { state, at: host.connectivity_since, reason };
         }
-        let cut_off = host.filter(|host| host.connectivity == Connectivity::Disconnected);
-        match (&self.seen, cut_off) {
-            (seen, Some(host)) => Observed::Unknown {
+        let disconnected = host.filter(|host| host.connectivity == Connectivity::Disconnected);
+        match (&self.seen, disconnected) {
+            (seen, Some(host)) => ObservedState::Unknown {
                 since: host.connectivity_since,
                 last: seen.as_ref().map(|seen| seen.state),
             },
             (Some(seen), None) => {
-                Observed::Known { state: seen.state, at: seen.at, reason: seen.reason.clone() }
+                ObservedState::Known { state: seen.state, at: seen.at, reason: seen.reason.clone() }
             }
-            (None, None) => Observed::Absent,
+            (None, None) => ObservedState::Absent,
         }
     }
 
-    /// The VM in one word. That nothing is heard of it goes before everything else.
-    pub fn status(&self, observed: &Observed) -> VmStatus {
+    /// The status shown to users. `Unknown` takes precedence over all others.
+    pub fn status(&self, observed: &ObservedState) -> VmStatus {
         match (observed, self.target, self.host) {
-            (Observed::Unknown { .. }, ..) => VmStatus::Unknown,
-            (_, Target::Absent, _) => VmStatus::Deleting,
+            (ObservedState::Unknown { .. }, ..) => VmStatus::Unknown,
+            (_, TargetState::Absent, _) => VmStatus::Deleting,
             (_, _, None) => VmStatus::Pending,
-            (Observed::Absent, ..) => VmStatus::Placed,
-            (Observed::Known { state, .. }, ..) => match state {
+            (ObservedState::Absent, ..) => VmStatus::Placed,
+            (ObservedState::Known { state, .. }, ..) => match state {
                 VmState::Absent => VmStatus::Placed,
                 VmState::Preparing => VmStatus::Preparing,
                 VmState::Stopped => VmStatus::Stopped,
@@ -131,46 +132,46 @@ impl Vm {
         }
     }
 
-    /// Whether its host has said that it cannot be what it should.
+    /// Whether the agent reported the VM as failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.seen.as_ref().is_some_and(|seen| seen.state == VmState::Failed)
     }
 
-    /// Whether its guest runs with something else than its spec says.
+    /// Whether the running guest's hardware differs from the spec.
     pub fn needs_restart(&self) -> bool {
-        let is_up = |seen: &&Seen| matches!(seen.state, VmState::Running | VmState::Paused);
-        self.seen.as_ref().filter(is_up).is_some_and(|seen| seen.defined < self.hardware)
+        let is_up = |seen: &&VmReport| matches!(seen.state, VmState::Running | VmState::Paused);
+        self.seen.as_ref().filter(is_up).is_some_and(|seen| seen.defined < self.hardware_revision)
     }
 
-    /// Whether its guest has no more memory than its spec says, by what its agent said last: it was made from
-    /// that, or is off and will be.
-    pub(crate) fn has_given_memory_back(&self) -> bool {
+    /// Whether the guest uses no more memory than its spec: it was defined from that spec, or it
+    /// stays stopped.
+    pub(crate) fn has_released_memory(&self) -> bool {
         let Some(seen) = &self.seen else { return false };
         let is_off = matches!(seen.state, VmState::Stopped | VmState::Absent);
-        // One that is just being started may be so from what its spec said before.
-        let stays_off = is_off && self.target != Target::Running && seen.revision >= self.hardware;
-        stays_off || seen.defined >= self.hardware
+        // A VM that is starting may still use its previous spec.
+        let stays_off = is_off && self.target != TargetState::Running && seen.revision >= self.hardware_revision;
+        stays_off || seen.defined >= self.hardware_revision
     }
 
-    /// What its guest could not take while it runs, in its hypervisor's words; empty when unknown.
+    /// The hypervisor's reason why a change could not be applied live. Empty if unknown.
     pub fn restart_reason(&self) -> &str {
-        let is_adjusted = matches!(self.errand, Some(ErrandTask::Adjust { .. }));
+        let is_adjusted = matches!(self.action, Some(OneShotKind::LiveUpdate { .. }));
         let seen = self.seen.as_ref().filter(|_| is_adjusted && self.needs_restart());
-        seen.map_or("", |seen| &seen.errand_failure)
+        seen.map_or("", |seen| &seen.action_failure)
     }
 
-    /// What a list of VMs goes by, its host aside: what its agent said last, if it has anything of the
-    /// VM; `Absent` for one that is being deleted.
-    pub fn standing(&self) -> Option<VmState> {
+    /// The state under which the VM is indexed: the last reported one, `Absent` during deletion, or
+    /// `None` before the host has created it.
+    pub fn indexed_state(&self) -> Option<VmState> {
         match self.target {
-            Target::Absent => Some(VmState::Absent),
+            TargetState::Absent => Some(VmState::Absent),
             _ => {
                 self.seen.as_ref().map(|seen| seen.state).filter(|state| *state != VmState::Absent)
             }
         }
     }
 
-    /// The VM that its disks are being copied from.
+    /// The source VM of a clone in progress.
     pub fn source(&self) -> Option<VmId> {
         match self.origin {
             DiskOrigin::Vm(source) => Some(source),
@@ -178,31 +179,31 @@ impl Vm {
         }
     }
 
-    /// The hosts that have something of it: its own, and the other one of its migration.
+    /// The assigned host and the migration peer.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
-        self.host.into_iter().chain(self.migration.as_ref().map(|migration| migration.other))
+        self.host.into_iter().chain(self.migration.as_ref().map(|migration| migration.peer))
     }
 
-    /// What it takes from its host. A disk counts with its full virtual size, because it grows to
-    /// that. Memory counts until the guest has given it back.
-    pub fn usage(&self) -> Usage {
-        /// Of a VM's id, name, numbers and states.
+    /// The host resources reserved for the VM. Disks count at their full virtual size, and memory
+    /// counts until the guest releases it.
+    pub fn usage(&self) -> ResourceUsage {
+        /// Upper bound on the encoded id, name, counters and states of a desired set entry.
         const ENTRY_BYTES: usize = 192;
         let spec = &self.spec;
         let boots =
             self.boot.encoded_len_max() + self.iso.as_ref().map_or(0, ImageBoot::encoded_len_max);
-        Usage {
+        ResourceUsage {
             vms: 1,
             cpus: spec.cpus.max(spec.cpus_max.unwrap_or_default()),
             memory: spec.memory_limit().max(self.held_memory.0),
-            described: ByteCount((ENTRY_BYTES + spec.encoded_len_max() + boots) as u64),
+            desired_set_bytes: ByteCount((ENTRY_BYTES + spec.encoded_len_max() + boots) as u64),
             ..self.disk_usage()
         }
     }
 
-    /// The same of its disks alone.
-    pub(crate) fn disk_usage(&self) -> Usage {
-        let mut usage = Usage::default();
+    /// The disk space reserved for the VM.
+    pub(crate) fn disk_usage(&self) -> ResourceUsage {
+        let mut usage = ResourceUsage::default();
         let data = self.spec.disks.iter().map(|disk| (&disk.pool, disk.size));
         let all = data.chain([(&self.spec.root.pool, self.root_disk())]);
         for (pool, size) in all.filter(|(_, size)| *size > ByteCount::ZERO) {
@@ -215,7 +216,7 @@ impl Vm {
         usage
     }
 
-    /// Size of its root disk; none where it boots from a kernel alone.
+    /// Size of the root disk. Zero for a VM that boots from a kernel alone.
     pub fn root_disk(&self) -> ByteCount {
         let image = self.boot.disk().map(|disk| disk.virtual_size).unwrap_or_default();
         self.spec.disk.unwrap_or(image).max(image)
@@ -227,23 +228,23 @@ impl Vm {
             || self.spec.image == ImageId::NONE
     }
 
-    /// Names of the pools that its disks are in.
+    /// Names of the storage pools that the VM's disks use.
     pub fn pools(&self) -> impl Iterator<Item = &Name> {
         let data = self.spec.disks.iter().filter_map(|disk| disk.pool.as_ref());
         self.spec.root.pool.iter().chain(data)
     }
 
-    /// Addresses of its network cards, as far as somebody chose them.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = MacAddress> {
-        self.spec.networks.iter().filter_map(|card| card.mac)
+    /// The explicitly configured MAC addresses.
+    pub(crate) fn mac_addresses(&self) -> impl Iterator<Item = MacAddress> {
+        self.spec.networks.iter().filter_map(|nic| nic.mac)
     }
 
-    /// Volumes that its disks are, or were before they were attached.
+    /// The volumes that the spec attaches.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
         self.spec.disks.iter().filter_map(|disk| disk.volume)
     }
 
-    /// Its entry in its host's desired set, as long as it stays there.
+    /// The VM's entry in its host's desired set, ignoring any migration.
     pub(crate) fn desired(&self) -> DesiredVm {
         DesiredVm {
             id: self.id,
@@ -255,13 +256,13 @@ impl Vm {
             spec: self.spec.clone(),
             boot: self.boot.clone(),
             iso: self.iso.clone(),
-            motion: Motion::Here,
-            errand: self.errand.clone().map(|task| Errand { number: self.errands, task }),
+            migration_role: MigrationRole::Resident,
+            action: self.action.clone().map(|kind| OneShotAction { number: self.actions, kind }),
             origin: self.origin,
-            keeps: match self.target {
-                Target::Absent if self.keeps_disks => Keeps::All,
-                Target::Absent => Keeps::Volumes,
-                _ => Keeps::Nothing,
+            retention: match self.target {
+                TargetState::Absent if self.keeps_disks => DiskRetention::All,
+                TargetState::Absent => DiskRetention::Volumes,
+                _ => DiskRetention::DetachedOnly,
             },
         }
     }

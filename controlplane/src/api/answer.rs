@@ -1,4 +1,4 @@
-//! Answers: status, JSON body, and the headers that say what they were read from.
+//! Successful API responses, with headers that identify the state they were read from.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -8,28 +8,28 @@ use novacron_protocol::api::{INDEX_HEADER, PREFIX, STALENESS_HEADER};
 use novacron_protocol::{LogIndex, OperationId};
 use serde::Serialize;
 
-use super::failure::Failure;
-use crate::cluster::View;
+use super::failure::ApiError;
+use crate::cluster::StateView;
 
-/// Room that an answer about one thing seldom outgrows.
+/// Initial buffer size, enough for most single-object responses.
 const USUAL_BODY_BYTES: usize = 1 << 10;
 const USUAL_HEADERS: usize = 8;
 
-/// What every handler gives.
-pub(crate) type Reply = Result<Answer, Failure>;
+/// Return type of request handlers.
+pub(crate) type ApiResult = Result<ApiResponse, ApiError>;
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl ApiResponse {
     pub(crate) fn json<T: Serialize>(status: StatusCode, value: &T) -> Self {
         let mut body = Vec::with_capacity(USUAL_BODY_BYTES);
         serde_json::to_writer(&mut body, value)
-            .expect("answers have string keys and finite numbers, which always serialise");
+            .expect("response types serialize to JSON");
         Self::bytes(status, "application/json", body)
     }
 
@@ -47,15 +47,15 @@ impl Answer {
         Self { status, headers, body }
     }
 
-    /// Says how old the state is that was read.
+    /// Adds headers with the log index and the staleness of the state that was read.
     #[must_use]
-    pub(crate) fn read_from(self, view: &View) -> Self {
+    pub(crate) fn read_from(self, view: &StateView) -> Self {
         let staleness = u64::try_from(view.staleness.as_millis()).unwrap_or(u64::MAX);
         self.after(&view.state)
             .header(const { HeaderName::from_static(STALENESS_HEADER) }, staleness)
     }
 
-    /// Says which state was read.
+    /// Adds the header with the state's applied log index.
     #[must_use]
     pub(crate) fn after(self, state: &State) -> Self {
         self.header(const { HeaderName::from_static(INDEX_HEADER) }, state.applied().0)
@@ -66,7 +66,7 @@ impl Answer {
         self.header(header::ETAG, format!("\"{changed}\""))
     }
 
-    /// Says where to follow an operation.
+    /// Sets the `Location` header to the operation's URL.
     #[must_use]
     pub(crate) fn follow(self, operation: OperationId) -> Self {
         self.header(header::LOCATION, format!("{PREFIX}/operations/{operation}"))
@@ -80,7 +80,7 @@ impl Answer {
     }
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for ApiResponse {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::from(self.body));
         *response.status_mut() = self.status;

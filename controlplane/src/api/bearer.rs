@@ -1,4 +1,4 @@
-//! The text a user proves itself with: `nc_<user id>_<secret>`.
+//! API bearer tokens, formatted as `nc_<user id>_<secret>`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,24 +11,24 @@ use uuid::Uuid;
 
 use super::random;
 
-/// A bearer token in the clear: the user's id as 32 hexadecimal digits and a secret of 256 random
-/// bits as URL-safe base64. The state keeps the secret's digest only. `Debug` does not print it.
+/// A plaintext bearer token: the user id as 32 hexadecimal digits and a 256-bit secret as URL-safe
+/// base64. The cluster stores only the secret's digest. `Debug` redacts the secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BearerToken {
     pub user: UserId,
     pub secret: Secret,
 }
 
-/// Text that is not a bearer token.
+/// Error for a string that is not a well-formed bearer token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a bearer token of this program")]
+#[error("not a NovaCron bearer token")]
 pub struct BearerTokenError;
 
 const PREFIX: &str = "nc_";
 const USER_DIGITS: usize = 32;
 
 impl BearerToken {
-    /// A new secret for `user`.
+    /// Generates a token with a random secret for `user`.
     pub fn generate(user: UserId) -> Self {
         Self { user, secret: random::secret() }
     }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back_and_is_not_printed_by_debug() {
+    fn token_round_trips_and_debug_redacts_it() {
         let text = token().to_string();
         assert!(text.starts_with("nc_00000000000000000000000000000007_"), "{text}");
         assert_eq!(text.parse(), Ok(token()));
@@ -79,7 +79,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cut_or_hostile_text_is_refused(cut in 0_usize..78, noise in "\\PC{0,90}") {
+        fn truncated_or_random_text_is_rejected(cut in 0_usize..78, noise in "\\PC{0,90}") {
             let text = token().to_string();
             prop_assert!(text[..cut.min(text.len() - 1)].parse::<BearerToken>().is_err());
             let _ = noise.parse::<BearerToken>();

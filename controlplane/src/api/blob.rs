@@ -7,72 +7,72 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::blob::{BLOBS_ASKED_MAX, BlobStored, MissingBlobs, MissingBlobsAnswer};
+use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, BlobStored, MissingBlobs, MissingBlobsResponse};
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::{ByteCount, Digest};
 
-use super::Shared;
+use super::SharedApi;
 use super::access::too_large;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::{Json, Params};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::{Json, QueryParams};
 use crate::blobs::BlobUpload;
 
-/// How long an upload may stand still before it is given up.
+/// An upload is aborted when no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ask which blobs this member lacks.
+/// List the given blobs that this member does not have.
 #[utoipa::path(post, path = "/api/v1/blobs/missing", tag = "blobs",
     request_body = MissingBlobs,
-    responses((status = 200, description = "Those it lacks", body = MissingBlobsAnswer)))]
+    responses((status = 200, description = "Digests of the missing blobs", body = MissingBlobsResponse)))]
 pub(crate) async fn missing(
-    State(api): State<Shared>,
-    params: Params,
+    State(api): State<SharedApi>,
+    params: QueryParams,
     Json(request): Json<MissingBlobs>,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
-    if request.digests.len() > BLOBS_ASKED_MAX {
-        let message = format!("must be at most {BLOBS_ASKED_MAX}");
-        let failure = Failure::new(ProblemCode::InvalidRequest, format!("/digests: {message}"));
+    if request.digests.len() > BLOB_QUERY_DIGESTS_MAX {
+        let message = format!("must be at most {BLOB_QUERY_DIGESTS_MAX}");
+        let failure = ApiError::new(ProblemCode::InvalidRequest, format!("/digests: {message}"));
         return Err(failure.on("/digests", message));
     }
     let missing = api.blobs.missing(request.digests).await?;
-    Ok(Answer::ok(&MissingBlobsAnswer { missing }))
+    Ok(ApiResponse::ok(&MissingBlobsResponse { missing }))
 }
 
-/// Store a blob.
+/// Upload a blob.
 ///
-/// The body is the content as zstd frames; the digest names what they expand to. Sending a blob
-/// again is harmless.
+/// The body consists of zstd frames; the digest is that of the decompressed content. The request is
+/// idempotent.
 #[utoipa::path(put, path = "/api/v1/blobs/{digest}", tag = "blobs",
-    params(("digest" = Digest, Path, description = "BLAKE3 of the content, expanded")),
+    params(("digest" = Digest, Path, description = "BLAKE3 digest of the decompressed content")),
     request_body(content = Vec<u8>, content_type = "application/zstd"),
     responses(
-        (status = 201, description = "It is stored", body = BlobStored),
-        (status = 200, description = "It was there already", body = BlobStored),
+        (status = 201, description = "The blob was stored", body = BlobStored),
+        (status = 200, description = "The blob already exists", body = BlobStored),
     ))]
 pub(crate) async fn put(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(digest): Path<String>,
-    params: Params,
+    params: QueryParams,
     request: Request,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
     let digest: Digest =
         digest.parse().map_err(|error: novacron_protocol::digest::DigestError| {
-            Failure::new(ProblemCode::InvalidParameter, error.to_string())
+            ApiError::new(ProblemCode::InvalidParameter, error.to_string())
                 .on("{digest}", error.to_string())
         })?;
     check_media_type(request.headers())?;
     if let Some(size) = api.blobs.size(digest).await? {
-        return Ok(Answer::ok(&BlobStored { digest, size }));
+        return Ok(ApiResponse::ok(&BlobStored { digest, size }));
     }
     let upload = api.blobs.upload(digest).await?;
     let size = receive(upload, request.into_body()).await?;
-    Ok(Answer::json(StatusCode::CREATED, &BlobStored { digest, size }))
+    Ok(ApiResponse::json(StatusCode::CREATED, &BlobStored { digest, size }))
 }
 
-async fn receive(mut upload: BlobUpload, body: Body) -> Result<ByteCount, Failure> {
+async fn receive(mut upload: BlobUpload, body: Body) -> Result<ByteCount, ApiError> {
     let mut stream = body.into_data_stream();
     let mut received = 0;
     loop {
@@ -80,11 +80,11 @@ async fn receive(mut upload: BlobUpload, body: Body) -> Result<ByteCount, Failur
             Ok(Some(Ok(chunk))) => chunk,
             Ok(None) => return Ok(upload.finish().await?),
             Ok(Some(Err(error))) => {
-                let detail = format!("the body broke off: {error}");
-                return Err(Failure::new(ProblemCode::RequestTimeout, detail));
+                let detail = format!("cannot read the request body: {error}");
+                return Err(ApiError::new(ProblemCode::RequestTimeout, detail));
             }
             Err(_) => {
-                return Err(Failure::new(ProblemCode::RequestTimeout, "the body stands still"));
+                return Err(ApiError::new(ProblemCode::RequestTimeout, "the blob upload stalled"));
             }
         };
         received += chunk.len();
@@ -95,11 +95,11 @@ async fn receive(mut upload: BlobUpload, body: Body) -> Result<ByteCount, Failur
     }
 }
 
-fn check_media_type(headers: &HeaderMap) -> Result<(), Failure> {
+fn check_media_type(headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return Ok(()) };
     match value.to_str() {
         Ok("application/zstd" | "application/octet-stream") => Ok(()),
-        _ => Err(Failure::new(ProblemCode::UnsupportedMediaType, "a blob is sent as zstd frames")
+        _ => Err(ApiError::new(ProblemCode::UnsupportedMediaType, "a blob must be uploaded as zstd frames")
             .hint("send it with the header Content-Type: application/zstd")),
     }
 }

@@ -1,8 +1,7 @@
-//! What is left of a request's body when the answer is known.
+//! Drains the unread part of a request body before the response is sent.
 //!
-//! A client that is still sending when the connection is closed sees a broken connection, not the
-//! answer. So the rest of a body that nobody wanted is read and dropped, within bounds, before the
-//! answer goes out: a refused upload is told why, and the connection can be used again.
+//! A client that is still sending when the connection closes sees a reset instead of the response.
+//! Draining lets it receive the error for a rejected upload, and keeps the connection reusable.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,30 +12,30 @@ use futures_util::StreamExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::sync::oneshot;
 
-/// How much is read and dropped, and for how long: as much as the largest body that is taken.
-const REST_BYTES_MAX: usize = novacron_protocol::limits::BLOB_BYTES_MAX;
-const REST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Drains at most the size of the largest accepted request body.
+const DRAIN_BYTES_MAX: usize = novacron_protocol::limits::BLOB_BYTES_MAX;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body that hands itself back when it is dropped before its end.
-struct Lent {
+/// A request body that sends its unread part to [`UnreadBody`] when dropped.
+struct ReclaimableBody {
     body: Body,
     rest_tx: Option<oneshot::Sender<Body>>,
 }
 
-/// The lender's end.
-pub(crate) struct Rest(Option<oneshot::Receiver<Body>>);
+/// Receives the part of a request body that the handler did not read.
+pub(crate) struct UnreadBody(Option<oneshot::Receiver<Body>>);
 
-/// Lends a body to a handler.
-pub(crate) fn lend(body: Body) -> (Body, Rest) {
+/// Wraps a body so that its unread part can be drained after the handler drops it.
+pub(crate) fn reclaimable(body: Body) -> (Body, UnreadBody) {
     if body.is_end_stream() {
-        return (body, Rest(None));
+        return (body, UnreadBody(None));
     }
     let (rest_tx, rest_rx) = oneshot::channel();
-    (Body::new(Lent { body, rest_tx: Some(rest_tx) }), Rest(Some(rest_rx)))
+    (Body::new(ReclaimableBody { body, rest_tx: Some(rest_tx) }), UnreadBody(Some(rest_rx)))
 }
 
-impl Rest {
-    /// Reads and drops what the handler has left of the body.
+impl UnreadBody {
+    /// Reads and discards the rest of the request body.
     pub(crate) async fn drain(self) {
         let Some(body) = self.0.and_then(|mut rest_rx| rest_rx.try_recv().ok()) else { return };
         let mut stream = body.into_data_stream();
@@ -44,28 +43,28 @@ impl Rest {
             let mut drained = 0;
             while let Some(Ok(chunk)) = stream.next().await {
                 drained += chunk.len();
-                if drained > REST_BYTES_MAX {
+                if drained > DRAIN_BYTES_MAX {
                     break;
                 }
             }
         };
-        let _ = tokio::time::timeout(REST_TIMEOUT, draining).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
     }
 }
 
-impl Drop for Lent {
+impl Drop for ReclaimableBody {
     fn drop(&mut self) {
         if self.body.is_end_stream() {
             return;
         }
         if let Some(rest) = self.rest_tx.take() {
-            // Nobody waits for it when the connection is gone.
+            // The receiver is gone if the connection has closed.
             let _ = rest.send(std::mem::take(&mut self.body));
         }
     }
 }
 
-impl HttpBody for Lent {
+impl HttpBody for ReclaimableBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -1,25 +1,25 @@
-//! `/cluster`, and health for load balancers and supervisors.
+//! Handlers for `/cluster` and the health checks.
 
 use axum::extract::State;
 use novacron_controlplane_core::State as Replicated;
 use novacron_controlplane_core::member::MemberRole;
 use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::cluster::{ClusterCounts, ClusterView, Health, ProtocolVersions};
+use novacron_protocol::api::cluster::{ClusterCounts, ClusterView, HealthStatus, ProtocolVersions};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::version::SUPPORTED;
 
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::Params;
-use super::server::Stopping;
-use super::{Shared, find, view};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::QueryParams;
+use super::server::ShutdownSignal;
+use super::{SharedApi, find, view};
 
 /// Show the cluster as this member sees it.
 #[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster",
     responses((status = 200, description = "The cluster", body = ClusterView)))]
-pub(crate) async fn show(State(api): State<Shared>, params: Params) -> Reply {
+pub(crate) async fn show(State(api): State<SharedApi>, params: QueryParams) -> ApiResult {
     let read = api.read_as(params).await?;
     let (state, status) = (&read.state, api.cluster.status());
     let cluster = state.cluster().ok_or_else(|| not_ready("the cluster is not initialised"))?;
@@ -37,7 +37,7 @@ pub(crate) async fn show(State(api): State<Shared>, params: Params) -> Reply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: Some(ProtocolVersions { cluster: state.version().0, member: SUPPORTED.newest.0 }),
     };
-    Ok(Answer::ok(&view).read_from(&read))
+    Ok(ApiResponse::ok(&view).read_from(&read))
 }
 
 pub(crate) fn counts(state: &Replicated) -> ClusterCounts {
@@ -59,17 +59,17 @@ pub(crate) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
-/// Whether this process lives.
+/// Check that the member process is alive.
 #[utoipa::path(get, path = "/health", tag = "about", security(()),
-    responses((status = 200, description = "It lives", body = Health)))]
-pub(crate) async fn health() -> Answer {
-    Answer::ok(&Health { status: "ok".to_owned() })
+    responses((status = 200, description = "The member is alive", body = HealthStatus)))]
+pub(crate) async fn health() -> ApiResponse {
+    ApiResponse::ok(&HealthStatus { status: "ok".to_owned() })
 }
 
-/// Whether this member can serve: it knows a leader and the cluster's state.
+/// Check that the member can serve requests: it knows the leader and has the cluster state.
 #[utoipa::path(get, path = "/health/ready", tag = "about", security(()),
-    responses((status = 200, description = "It can serve", body = Health)))]
-pub(crate) async fn ready(State(api): State<Shared>, stopping: Stopping) -> Reply {
+    responses((status = 200, description = "The member is ready", body = HealthStatus)))]
+pub(crate) async fn ready(State(api): State<SharedApi>, stopping: ShutdownSignal) -> ApiResult {
     if stopping.is_cancelled() {
         return Err(not_ready("this member is stopping"));
     }
@@ -79,9 +79,9 @@ pub(crate) async fn ready(State(api): State<Shared>, stopping: Stopping) -> Repl
     if api.cluster.state().cluster().is_none() {
         return Err(not_ready("this member has not caught up yet"));
     }
-    Ok(Answer::ok(&Health { status: "ok".to_owned() }))
+    Ok(ApiResponse::ok(&HealthStatus { status: "ok".to_owned() }))
 }
 
-fn not_ready(detail: &str) -> Failure {
-    Failure::new(ProblemCode::NotReady, detail)
+fn not_ready(detail: &str) -> ApiError {
+    ApiError::new(ProblemCode::NotReady, detail)
 }

@@ -1,17 +1,17 @@
-//! What an edit changes in a VM, field by field.
+//! Computes the field-by-field difference between two VM specs.
 
 use novacron_protocol::api::vm::SpecChange;
-use novacron_protocol::vm::{Effect, VmSpec};
+use novacron_protocol::vm::{ChangeEffect, VmSpec};
 use serde_json::Value;
 
-/// Every field in which `new` differs from `old`.
+/// Returns every field in which `new` differs from `old`.
 pub(crate) fn between(old: &VmSpec, new: &VmSpec) -> Vec<SpecChange> {
     let json = |spec| serde_json::to_value(spec).expect("a spec has string keys and plain values");
     let mut changes = Vec::new();
     compare("", Some(&json(old)), Some(&json(new)), &mut changes);
-    if new.outgrows(old) {
+    if new.exceeds_hotplug_limits(old) {
         let grown = changes.iter_mut().filter(|it| matches!(&*it.field, "cpus" | "memory"));
-        grown.for_each(|change| change.effect = Effect::NextStart);
+        grown.for_each(|change| change.effect = ChangeEffect::NextStart);
     }
     changes
 }
@@ -43,7 +43,7 @@ fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut 
     }
 }
 
-/// A value for people: a text as it is, everything else as JSON; `None` for nothing.
+/// Formats a value for display: strings unquoted, null as `None`, other values as JSON.
 fn text(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,
@@ -55,18 +55,18 @@ fn text(value: &Value) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::vm::{NetworkCard, OnDisconnect};
+    use novacron_protocol::vm::{Nic, OnDisconnect};
     use novacron_protocol::{ByteCount, Digest, ImageId, Labels, VcpuCount};
 
     #[test]
-    fn each_changed_field_is_named_with_when_it_counts() {
+    fn diff_lists_each_field_with_its_effect() {
         let old = VmSpec::new(VcpuCount(1), ByteCount::gib(1), ImageId(Digest([1; 32])));
         assert_eq!(between(&old, &old), []);
         let mut new = old.clone();
         new.memory = ByteCount::gib(2);
         new.labels = Labels::from_pairs(["tier=web"]).unwrap();
         new.networks[0].bridge = Some("br0".parse().unwrap());
-        new.networks.push(NetworkCard::default());
+        new.networks.push(Nic::default());
         new.on_disconnect = OnDisconnect::Fence;
         let line = |change: &SpecChange| {
             let value = |value: &Option<String>| value.clone().unwrap_or_else(|| "-".to_owned());

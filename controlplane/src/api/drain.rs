@@ -1,100 +1,100 @@
-//! `/hosts/{host}/drain`.
+//! Handler for `/hosts/{host}/drain`.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use novacron_controlplane_core::command::Command;
-use novacron_controlplane_core::drain::{self, Outlook};
+use novacron_controlplane_core::drain::{self, DrainAction};
 use novacron_controlplane_core::host::Host;
-use novacron_controlplane_core::migration::Readiness;
+use novacron_controlplane_core::migration::MigrationReadiness;
 use novacron_controlplane_core::{Outcome, State as Replicated};
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::drain::{DrainAccepted, DrainHost, DrainPlan, PlannedVm, VmOutlook};
+use novacron_protocol::api::drain::{DrainAccepted, DrainHost, DrainPlan, PlannedVm, DrainAction};
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
 use super::host::check_reason;
-use super::input::{OptionalJson, Params};
-use super::vm::unexpected;
-use super::{Shared, find, view};
+use super::input::{OptionalJson, QueryParams};
+use super::vm::unexpected_outcome;
+use super::{SharedApi, find, view};
 use crate::cluster::Consistency;
-use crate::threads::aside;
+use crate::threads::run_blocking;
 
-/// Why a host takes no VMs, when nobody says.
-const REASON: &str = "drained by an operator";
+/// Cordon reason used when the request gives none.
+const DEFAULT_REASON: &str = "drained by an operator";
 
-/// Send all VMs of a host to others, and place nothing new there.
+/// Cordon a host and migrate all its VMs to other hosts.
 ///
-/// Those that run go on running. The operation ends when nothing is left on the host. It fails, after
-/// all that can leave have left, when some cannot, and at the first migration that fails; the same
-/// request goes on from there. The host takes VMs again after `uncordon`. With `dry_run=true` nothing
-/// changes: the answer says what would become of each VM.
+/// Running VMs are live-migrated. The operation succeeds when the host is empty. It fails at the
+/// first failed migration, or when only VMs that cannot migrate remain; repeat the request to
+/// resume. The host stays cordoned until `uncordon`. With `dry_run=true` the response lists the
+/// planned action for each VM.
 #[utoipa::path(post, path = "/api/v1/hosts/{host}/drain", tag = "hosts",
     params(
         ("host" = String, Path, description = "Id or name"),
-        ("dry_run" = Option<bool>, Query, description = "Only say what would happen"),
+        ("dry_run" = Option<bool>, Query, description = "Return the plan without draining"),
     ),
     request_body(content = Option<DrainHost>),
     responses(
-        (status = 202, description = "It is under way", body = DrainAccepted),
-        (status = 200, description = "What would happen", body = DrainPlan),
+        (status = 202, description = "The drain has started", body = DrainAccepted),
+        (status = 200, description = "The drain plan (dry run)", body = DrainPlan),
     ))]
 pub(crate) async fn drain(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(host): Path<String>,
-    mut params: Params,
+    mut params: QueryParams,
     OptionalJson(request): OptionalJson<DrainHost>,
-) -> Reply {
+) -> ApiResult {
     let dry_run = params.flag("dry_run")?;
     params.finish()?;
-    let reason = request.reason.unwrap_or_else(|| REASON.to_owned());
+    let reason = request.reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
     check_reason(&reason)?;
     let parallel = request.parallel;
     if let Some(found) = parallel.filter(|it| !(1..=DRAIN_PARALLEL_MAX).contains(it)) {
         let message = format!("must be 1 to {DRAIN_PARALLEL_MAX}, not {found}");
-        let failure = Failure::new(ProblemCode::InvalidRequest, format!("/parallel: {message}"));
+        let failure = ApiError::new(ProblemCode::InvalidRequest, format!("/parallel: {message}"));
         return Err(failure.on("/parallel", message));
     }
     if dry_run {
         let read = api.read(Consistency::Linearizable).await?;
-        let answer = move || {
+        let respond = move || {
             let host = find::host(&read.state, &host)?;
-            Ok(Answer::ok(&plan(&read.state, host)).read_from(&read))
+            Ok(ApiResponse::ok(&plan(&read.state, host)).read_from(&read))
         };
-        return aside(answer).await;
+        return run_blocking(respond).await;
     }
     let operation = api.new_operation();
     let command = |host| Command::DrainHost {
         host,
         reason,
-        parallel: parallel.unwrap_or(drain::BY_PACE),
+        parallel: parallel.unwrap_or(drain::ADAPTIVE_PARALLELISM),
         operation,
     };
     let change = api.change_one(&caller, &host, command).await?;
     let Outcome::Drain { host, operation } = change.outcome else {
-        return Err(unexpected(&change.outcome));
+        return Err(unexpected_outcome(&change.outcome));
     };
     let state = &change.state;
     let open = state.operation(operation).ok_or_else(|| find::missing("operation", operation))?;
     let host = state.host(host).ok_or_else(|| find::missing("host", host))?;
     let body = DrainAccepted { operation: view::operation(state, open), host: view::host(host) };
-    Ok(Answer::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
+    Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
 }
 
 fn plan(state: &Replicated, host: &Host) -> DrainPlan {
-    let planned = drain::plan(state, host).map(|(vm, outlook)| {
-        let (outlook, to, reason) = match outlook {
-            Outlook::Goes(to) => {
-                let is_off = vm.readiness(&state.observed(vm)) == Readiness::Off;
-                let how = if is_off { VmOutlook::Cold } else { VmOutlook::Live };
-                (how, state.host(to).map(view::host_ref), None)
+    let planned = drain::plan(state, host).map(|(vm, action)| {
+        let (action, to, reason) = match action {
+            DrainAction::Migrate(to) => {
+                let is_off = vm.readiness(&state.observed(vm)) == MigrationReadiness::Off;
+                let mode = if is_off { DrainAction::Cold } else { DrainAction::Live };
+                (mode, state.host(to).map(view::host_ref), None)
             }
-            Outlook::Waits(reason) => (VmOutlook::Later, None, Some(reason)),
-            Outlook::Stays(reason) => (VmOutlook::Stays, None, Some(reason)),
+            DrainAction::Wait(reason) => (DrainAction::Later, None, Some(reason)),
+            DrainAction::Blocked(reason) => (DrainAction::Stays, None, Some(reason)),
         };
-        PlannedVm { vm: view::vm_ref(vm), outlook, to, reason }
+        PlannedVm { vm: view::vm_ref(vm), action, to, reason }
     });
     let volumes = host.inventory.iter().flat_map(|inventory| &inventory.volumes);
     let volumes = volumes.map(|volume| volume.name.clone()).collect();

@@ -1,4 +1,4 @@
-//! `/dwcp/status`: the transport's sessions of this member.
+//! Handler for `/dwcp/status`: statistics of this member's transport sessions.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use novacron_controlplane_core::State as Replicated;
 use novacron_protocol::Name;
 use novacron_protocol::api::dwcp::{DwcpClass, DwcpPrediction, DwcpSession, DwcpStatus};
 use novacron_protocol::wire::hello::Peer;
-use novacron_transport::{ClassStats, Prediction, Session, SessionStats, Way};
+use novacron_transport::{ClassStats, Prediction, Session, SessionStats, PacketTransport};
 
-use super::Shared;
-use super::answer::{Answer, Reply};
-use super::input::Params;
+use super::SharedApi;
+use super::answer::{ApiResponse, ApiResult};
+use super::input::QueryParams;
 
 /// Show this member's sessions with members and hosts.
 #[utoipa::path(get, path = "/api/v1/dwcp/status", tag = "dwcp",
-    responses((status = 200, description = "Its sessions", body = DwcpStatus)))]
-pub(crate) async fn status(State(api): State<Shared>, mut params: Params) -> Reply {
+    responses((status = 200, description = "Statistics for each session", body = DwcpStatus)))]
+pub(crate) async fn status(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
     params.consistency()?;
     params.finish()?;
     let state = api.cluster.state();
@@ -25,10 +25,10 @@ pub(crate) async fn status(State(api): State<Shared>, mut params: Params) -> Rep
         member: api.cluster.status().member,
         sessions: sessions.iter().map(|session| describe(&state, session)).collect(),
     };
-    Ok(Answer::ok(&status))
+    Ok(ApiResponse::ok(&status))
 }
 
-/// What the peer of a session is called, if the state knows it.
+/// Returns the name of a member or host, if it is registered.
 pub(super) fn peer_name(state: &Replicated, peer: Peer) -> Option<&Name> {
     match peer {
         Peer::Member(id) => state.member(id).map(|member| &member.name),
@@ -48,9 +48,9 @@ fn describe(state: &Replicated, session: &Session) -> DwcpSession {
         peer_id: id,
         peer_name: name.map(ToString::to_string),
         remote_address: session.remote_addr(),
-        way: match stats.way {
-            Way::Udp => "udp".to_owned(),
-            Way::Tunnel => "tcp".to_owned(),
+        transport: match stats.transport {
+            PacketTransport::Udp => "udp".to_owned(),
+            PacketTransport::Tunnel => "tcp".to_owned(),
         },
         version: session.version().0,
         rtt_us: micros(stats.rtt),
@@ -99,7 +99,7 @@ fn describe_class(stats: &ClassStats) -> DwcpClass {
     }
 }
 
-/// Lost of a million packets sent.
+/// Returns the packet loss in parts per million.
 pub(super) fn loss_ppm(stats: &SessionStats) -> u64 {
     let lost = u128::from(stats.lost_packets) * 1_000_000;
     let ppm = lost.checked_div(u128::from(stats.sent_packets)).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! `/events`: a page as JSON, or a stream of server-sent events that resumes by log index.
+//! Handler for `/events`: JSON pages, or server-sent events that resume by log index.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -11,54 +11,54 @@ use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{Stream, stream};
 use novacron_controlplane_core::State as Replicated;
-use novacron_controlplane_core::event::{Event, EventsForgotten, Scope};
+use novacron_controlplane_core::event::{Event, EventsEvicted, EventScope};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::event::EventPage;
 use novacron_protocol::{LogIndex, UserId};
 use tokio::sync::watch;
 
 use super::access::Caller;
-use super::answer::Answer;
-use super::failure::Failure;
-use super::input::{Params, bad_header};
-use super::server::Stopping;
-use super::{Shared, view};
+use super::answer::ApiResponse;
+use super::failure::ApiError;
+use super::input::{QueryParams, bad_header};
+use super::server::ShutdownSignal;
+use super::{SharedApi, view};
 
-/// How often a silent stream says that it is alive: below the idle timeout of common proxies.
+/// Keep-alive interval of an idle event stream, below the idle timeout of common proxies.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Events taken from the state at once for a stream.
+/// Number of events that a stream reads from the state at a time.
 const BATCH: usize = 256;
 
-/// Read events, or follow them.
+/// List or stream events.
 ///
-/// With `Accept: text/event-stream` the answer is a stream that does not end; each event's `id` is
-/// its log index, and `Last-Event-ID` or `after` resumes there. Otherwise a page: from `after` on,
-/// or without it the newest. Events that are no longer kept are answered with 410. What people did is
-/// kept apart: `audit` reaches further back than a busy fleet's events do.
+/// With `Accept: text/event-stream` the response is an endless stream. Each event's `id` is its log
+/// index; resume with `Last-Event-ID` or `after`. Otherwise the response is a page that starts
+/// after `after`, or holds the newest events. Requesting expired events returns 410. Audit events
+/// are retained separately, so a busy cluster does not evict them.
 #[utoipa::path(get, path = "/api/v1/events", tag = "events",
     params(
         ("after" = Option<u64>, Query, description = "Events of log entries after this index"),
-        ("limit" = Option<u32>, Query, description = "Events on a page, 1 to 1000, and what else the same log entry brought"),
-        ("audit" = Option<bool>, Query, description = "Only what people did"),
+        ("limit" = Option<u32>, Query, description = "Page size, 1 to 1000; the events of one log entry are never split"),
+        ("audit" = Option<bool>, Query, description = "Return only audit events (user actions)"),
         ("Last-Event-ID" = Option<u64>, Header, description = "As `after`, for streams"),
     ),
-    responses((status = 200, description = "A page, or a stream of them", body = EventPage)))]
+    responses((status = 200, description = "A page or a stream of events", body = EventPage)))]
 pub(crate) async fn read(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     headers: HeaderMap,
-    mut params: Params,
-    stopping: Stopping,
-) -> Result<Response, Failure> {
+    mut params: QueryParams,
+    stopping: ShutdownSignal,
+) -> Result<Response, ApiError> {
     let after: Option<LogIndex> = params.one("after")?;
     let limit = params.limit()?;
-    let scope = if params.flag("audit")? { Scope::Audit } else { Scope::Everything };
+    let scope = if params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
     let read = api.read_as(params).await?;
     if wants_stream(&headers) {
         let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
-        // Told before the stream begins, while it can still be an answer of its own.
-        drop(read.state.events().after(scope, after).map_err(forgotten)?);
-        let follower = Follower {
+        // Check for expired events now: once the stream starts, the status code cannot change.
+        drop(read.state.events().after(scope, after).map_err(events_expired)?);
+        let follower = EventStream {
             states: api.cluster.watch(),
             stopping,
             user: caller.user,
@@ -70,7 +70,7 @@ pub(crate) async fn read(
         return Ok(Sse::new(follower.into_stream()).keep_alive(alive).into_response());
     }
     let page = page(&read.state, scope, after, limit)?;
-    Ok(Answer::ok(&page).read_from(&read).into_response())
+    Ok(ApiResponse::ok(&page).read_from(&read).into_response())
 }
 
 fn wants_stream(headers: &HeaderMap) -> bool {
@@ -78,31 +78,32 @@ fn wants_stream(headers: &HeaderMap) -> bool {
     accept.is_some_and(|accept| accept.contains("text/event-stream"))
 }
 
-fn last_event_id(headers: &HeaderMap) -> Result<Option<LogIndex>, Failure> {
+fn last_event_id(headers: &HeaderMap) -> Result<Option<LogIndex>, ApiError> {
     let Some(value) = headers.get("last-event-id") else { return Ok(None) };
     let index = value.to_str().ok().and_then(|text| text.parse().ok());
     index.map(Some).ok_or_else(|| bad_header("Last-Event-ID", "must be the id of an event"))
 }
 
-fn forgotten(error: EventsForgotten) -> Failure {
-    let mut failure = Failure::new(ProblemCode::EventsForgotten, error.to_string());
-    failure.problem.resume_after = Some(error.forgotten);
-    failure.hint(format!("read the present state, then resume after {}", error.forgotten))
+fn events_expired(error: EventsEvicted) -> ApiError {
+    let mut failure = ApiError::new(ProblemCode::EventsExpired, error.to_string());
+    failure.problem.resume_after = Some(error.evicted);
+    failure.hint(format!("read the current state, then resume after {}", error.evicted))
 }
 
 fn page(
     state: &Replicated,
-    scope: Scope,
+    scope: EventScope,
     after: Option<LogIndex>,
     limit: usize,
-) -> Result<EventPage, Failure> {
+) -> Result<EventPage, ApiError> {
     let log = state.events();
-    // The newest come with all of their log entries: with the limit, the very last might be left out.
+    // The start is rounded back to an entry boundary, so applying the limit again could drop the
+    // newest events.
     let (after, limit) = match after {
         Some(after) => (after, limit),
         None => (log.before_newest(scope, limit), usize::MAX),
     };
-    let mut events = log.after(scope, after).map_err(forgotten)?.peekable();
+    let mut events = log.after(scope, after).map_err(events_expired)?.peekable();
     let taken = take_whole_entries(&mut events, limit);
     Ok(EventPage {
         resume_after: taken.last().map_or(after, |event| event.index),
@@ -111,7 +112,7 @@ fn page(
     })
 }
 
-/// At least `limit` events if there are so many, never a part of one log entry's.
+/// Takes up to `limit` events, plus the remaining events of the last log entry.
 fn take_whole_entries<'a>(
     events: &mut std::iter::Peekable<impl Iterator<Item = &'a Event>>,
     limit: usize,
@@ -127,18 +128,18 @@ fn take_whole_entries<'a>(
     taken
 }
 
-/// One client's place in the log. Holds no copy of the state while it waits.
-struct Follower {
+/// One client's position in the event log. Holds no copy of the state while it waits.
+struct EventStream {
     states: watch::Receiver<Arc<Replicated>>,
-    stopping: Stopping,
+    stopping: ShutdownSignal,
     user: UserId,
-    scope: Scope,
+    scope: EventScope,
     /// The last entry whose events are in `ready` or sent.
     after: LogIndex,
     ready: VecDeque<SseEvent>,
 }
 
-impl Follower {
+impl EventStream {
     fn into_stream(self) -> impl Stream<Item = Result<SseEvent, Infallible>> {
         stream::unfold(self, |mut follower| async move {
             let event = follower.next().await?;
@@ -146,8 +147,8 @@ impl Follower {
         })
     }
 
-    /// The next event; `None` ends the stream: the member stops, the user was deleted, or the
-    /// client read so slowly that its place was forgotten. It resumes, and is told which.
+    /// Returns the next event. The stream ends when the member stops, the user is deleted, or the
+    /// client falls behind the retained events. The client learns the cause when it reconnects.
     async fn next(&mut self) -> Option<SseEvent> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -172,8 +173,8 @@ impl Follower {
     }
 }
 
-/// Only the last event of an entry carries an id: a client that lost its connection among them
-/// resumes before the entry and gets them all.
+/// Encodes events for SSE. Only the last event of a log entry carries an id, so a client that
+/// disconnects in mid-entry receives the whole entry again.
 fn sse_events(state: &Replicated, events: &[&Event]) -> VecDeque<SseEvent> {
     let ends_entry =
         |at: usize| events.get(at + 1).is_none_or(|next| next.index != events[at].index);
@@ -191,12 +192,12 @@ mod tests {
     use super::*;
     use novacron_controlplane_core::command::{Actor, Command, Envelope, NewMember, NewUser};
     use novacron_controlplane_core::user::Role;
-    use novacron_protocol::limits::EVENTS_KEPT;
+    use novacron_protocol::limits::EVENTS_RETAINED;
     use novacron_protocol::wire::join::MemberAddresses;
     use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp};
     use uuid::Uuid;
 
-    /// Entry 1 makes two events, every later one makes one.
+    /// Builds a state in which log entry 1 emits two events and each later entry emits one.
     fn state(entries: u64) -> Replicated {
         let address = "127.0.0.1:1".parse().unwrap();
         let member = NewMember {
@@ -213,7 +214,7 @@ mod tests {
         };
         let cluster = ClusterId::from_uuid(Uuid::from_u128(2));
         let first = Command::Initialise { cluster, name: "c".parse().unwrap(), member, admin };
-        let refusal = Command::RecordRefusal { what: "login".to_owned(), why: "x".to_owned() };
+        let refusal = Command::RecordRejection { request: "login".to_owned(), reason: "x".to_owned() };
         let mut state = Replicated::default();
         for index in 1..=entries {
             let command = if index == 1 { first.clone() } else { refusal.clone() };
@@ -230,43 +231,43 @@ mod tests {
     #[test]
     fn a_page_never_ends_inside_an_entry() {
         let state = state(4);
-        let first = page(&state, Scope::Everything, Some(LogIndex(0)), 1).unwrap();
+        let first = page(&state, EventScope::Everything, Some(LogIndex(0)), 1).unwrap();
         assert_eq!((indexes(&first), first.more), (vec![1, 1], true));
-        let rest = page(&state, Scope::Everything, Some(first.resume_after), 10).unwrap();
+        let rest = page(&state, EventScope::Everything, Some(first.resume_after), 10).unwrap();
         assert_eq!((indexes(&rest), rest.more), (vec![2, 3, 4], false));
-        let end = page(&state, Scope::Everything, Some(rest.resume_after), 10).unwrap();
+        let end = page(&state, EventScope::Everything, Some(rest.resume_after), 10).unwrap();
         assert_eq!((indexes(&end), end.resume_after), (vec![], LogIndex(4)));
     }
 
     #[test]
-    fn without_a_place_the_newest_are_given() {
+    fn default_page_has_the_newest_events() {
         let state = state(5);
-        assert_eq!(indexes(&page(&state, Scope::Everything, None, 2).unwrap()), [4, 5]);
-        assert_eq!(indexes(&page(&state, Scope::Everything, None, 5).unwrap()), [1, 1, 2, 3, 4, 5]);
+        assert_eq!(indexes(&page(&state, EventScope::Everything, None, 2).unwrap()), [4, 5]);
+        assert_eq!(indexes(&page(&state, EventScope::Everything, None, 5).unwrap()), [1, 1, 2, 3, 4, 5]);
         assert_eq!(
-            indexes(&page(&state, Scope::Everything, None, 100).unwrap()),
+            indexes(&page(&state, EventScope::Everything, None, 100).unwrap()),
             [1, 1, 2, 3, 4, 5]
         );
     }
 
     #[test]
     fn the_newest_entry_is_never_cut_off() {
-        assert_eq!(indexes(&page(&state(1), Scope::Everything, None, 1).unwrap()), [1, 1]);
+        assert_eq!(indexes(&page(&state(1), EventScope::Everything, None, 1).unwrap()), [1, 1]);
     }
 
     #[test]
-    fn events_that_are_no_longer_kept_are_410_with_where_to_resume() {
-        let state = state(EVENTS_KEPT as u64 + 10);
-        let problem = page(&state, Scope::Everything, Some(LogIndex(1)), 5).unwrap_err().problem;
+    fn expired_events_return_410_with_a_resume_index() {
+        let state = state(EVENTS_RETAINED as u64 + 10);
+        let problem = page(&state, EventScope::Everything, Some(LogIndex(1)), 5).unwrap_err().problem;
         assert_eq!((problem.status, problem.code.as_str()), (410, "events-forgotten"));
         let resume = problem.resume_after.unwrap();
         assert_eq!(
-            page(&state, Scope::Everything, Some(resume), 1).unwrap().items[0].index,
+            page(&state, EventScope::Everything, Some(resume), 1).unwrap().items[0].index,
             resume.next()
         );
         assert_eq!(
-            page(&state, Scope::Everything, None, EVENTS_KEPT).unwrap().items.len(),
-            EVENTS_KEPT
+            page(&state, EventScope::Everything, None, EVENTS_RETAINED).unwrap().items.len(),
+            EVENTS_RETAINED
         );
     }
 

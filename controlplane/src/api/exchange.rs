@@ -1,4 +1,5 @@
-//! What is around every handler: a request gets an id and is admitted, every failure becomes a problem.
+//! Middleware around every handler: assigns a request id, checks access, and renders errors as
+//! problem documents.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +13,12 @@ use novacron_protocol::api::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 use uuid::Uuid;
 
-use super::access::Rule;
+use super::access::AccessRule;
 use super::body;
-use super::failure::Failure;
-use super::{Shared, random};
+use super::failure::ApiError;
+use super::{SharedApi, random};
 
-/// Answers so far, by the first digit of their status.
+/// Response counts by HTTP status class.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts {
     by_class: [AtomicU64; 6],
@@ -31,22 +32,23 @@ impl RequestCounts {
         }
     }
 
-    /// First digit of the status and how many answers had it.
+    /// Yields each status class (2 to 5) with its response count.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, u64)> {
         let counts = self.by_class.iter().enumerate().skip(2);
         counts.map(|(class, count)| (class, count.load(Ordering::Relaxed)))
     }
 }
 
-/// A handler with who may call it. It is no layer of the router: those are copied, with all within, for each request.
+/// A handler with its access rule. This is not a tower layer, because axum clones the layer stack
+/// for every request.
 #[derive(Clone)]
-pub(crate) struct Guarded {
-    rule: Rule,
-    handler: Arc<dyn Fn(Request, Shared) -> BoxFuture<'static, Response> + Send + Sync>,
+pub(crate) struct GuardedHandler {
+    rule: AccessRule,
+    handler: Arc<dyn Fn(Request, SharedApi) -> BoxFuture<'static, Response> + Send + Sync>,
 }
 
-impl Guarded {
-    pub(crate) fn new<T>(rule: Rule, handler: impl Handler<T, Shared>) -> Self {
+impl GuardedHandler {
+    pub(crate) fn new<T>(rule: AccessRule, handler: impl Handler<T, SharedApi>) -> Self {
         Self {
             rule,
             handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
@@ -54,23 +56,23 @@ impl Guarded {
     }
 }
 
-impl Handler<Self, Shared> for Guarded {
+impl Handler<Self, SharedApi> for GuardedHandler {
     type Future = BoxFuture<'static, Response>;
 
-    fn call(self, request: Request, api: Shared) -> Self::Future {
-        Box::pin(exchange(self, request, api))
+    fn call(self, request: Request, api: SharedApi) -> Self::Future {
+        Box::pin(handle_request(self, request, api))
     }
 }
 
-async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Shared) -> Response {
+async fn handle_request(GuardedHandler { rule, handler }: GuardedHandler, request: Request, api: SharedApi) -> Response {
     let id = random::uuid(api.clock.timestamp());
     let (mut parts, body) = request.into_parts();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
-    let (body, rest) = body::lend(body);
+    let (body, rest) = body::reclaimable(body);
     let response = match api.admit(rule, &mut parts, body).await {
         Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
         Err(failure) => {
-            // A stranger's headers are not kept for as long as it takes over its body.
+            // Free a rejected client's headers before draining its body, which may be slow.
             drop(parts);
             failure.into_response()
         }
@@ -78,9 +80,9 @@ async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Sha
     rest.drain().await;
     let mut response = match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
-            let failure = failure_of(&response);
+            let failure = error_of(&response);
             let (code, detail) = (&failure.problem.code, &failure.problem.detail);
-            tracing::debug!(%id, %method, path = uri.path(), %code, "request refused: {detail}");
+            tracing::debug!(%id, %method, path = uri.path(), %code, "request rejected: {detail}");
             render(failure, id, response)
         }
         _ => response,
@@ -90,52 +92,52 @@ async fn exchange(Guarded { rule, handler }: Guarded, request: Request, api: Sha
     if let Ok(mut id) =
         HeaderValue::from_str(id.hyphenated().encode_lower(&mut Uuid::encode_buffer()))
     {
-        // HTTP/2 would remember each, and forget for it the headers that do come again.
+        // Keep unique ids out of the HPACK table, where they would evict repeated headers.
         id.set_sensitive(true);
         headers.insert(const { HeaderName::from_static(REQUEST_ID_HEADER) }, id);
     }
-    // Answers hold secrets and change all the time; no cache may keep or guess at one.
+    // Responses may contain secrets, so forbid caching and content sniffing.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// For paths that are no route.
-pub(crate) async fn no_such_route() -> Failure {
-    Failure::new(ProblemCode::NoSuchRoute, "the API has no such path")
-        .hint("GET /api/v1/openapi.json has them all")
+/// Fallback handler for unknown paths.
+pub(crate) async fn no_such_route() -> ApiError {
+    ApiError::new(ProblemCode::NoSuchRoute, "the API has no such path")
+        .hint("GET /api/v1/openapi.json lists all paths")
 }
 
-/// For routes that do not take the method.
-pub(crate) async fn method_not_allowed() -> Failure {
-    Failure::new(ProblemCode::MethodNotAllowed, "the path does not take this method")
-        .hint("the header Allow has those it takes")
+/// Fallback handler for unsupported methods.
+pub(crate) async fn method_not_allowed() -> ApiError {
+    ApiError::new(ProblemCode::MethodNotAllowed, "the path does not support this method")
+        .hint("the Allow header lists the supported methods")
 }
 
-/// The failure a response carries, or one for a response that a library made.
-fn failure_of(response: &Response) -> Failure {
-    if let Some(failure) = response.extensions().get::<Failure>() {
+/// Returns the error attached to a response, or derives one from the status of an axum rejection.
+fn error_of(response: &Response) -> ApiError {
+    if let Some(failure) = response.extensions().get::<ApiError>() {
         return failure.clone();
     }
     match response.status() {
         StatusCode::METHOD_NOT_ALLOWED => {
-            Failure::new(ProblemCode::MethodNotAllowed, "the path does not take this method")
+            ApiError::new(ProblemCode::MethodNotAllowed, "the path does not support this method")
         }
         status if status.is_client_error() => {
-            Failure::new(ProblemCode::InvalidParameter, "the path cannot be read")
+            ApiError::new(ProblemCode::InvalidParameter, "cannot parse the request path")
         }
-        status => Failure::internal(format!("a handler answered {status} without a reason")),
+        status => ApiError::internal(format!("a handler returned {status} without an error")),
     }
 }
 
-/// Writes the problem out. Headers that the refused response had, such as `Allow`, stay.
-fn render(mut failure: Failure, id: Uuid, refused: Response) -> Response {
+/// Renders the problem document, keeping the original response's headers such as `Allow`.
+fn render(mut failure: ApiError, id: Uuid, original: Response) -> Response {
     failure.problem.request_id = id.to_string();
-    let mut headers = refused.headers().clone();
+    let mut headers = original.headers().clone();
     headers.remove(header::CONTENT_LENGTH);
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_MEDIA_TYPE));
     if let Some(after) = failure.retry_after {
-        // Whole seconds, at least one: zero would be an invitation to hammer.
+        // Round up to at least one second, so that clients do not retry in a tight loop.
         let seconds = after.as_millis().div_ceil(1000).max(1);
         if let Ok(value) = HeaderValue::from_str(&seconds.to_string()) {
             headers.insert(header::RETRY_AFTER, value);

@@ -1,27 +1,27 @@
-//! Placement's verdicts as sentences.
+//! Renders the scheduler's evaluation of each host for `vm explain`.
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::placement::{self, Score, Verdict};
+use novacron_controlplane_core::placement::{self, HostScore, HostEvaluation};
 use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::HostId;
 use novacron_protocol::api::host::HostRef;
-use novacron_protocol::api::vm::{Explanation, HostVerdict, ScorePart};
+use novacron_protocol::api::vm::{PlacementExplanation, HostEvaluation, ScorePart};
 
 use super::view;
 
-/// Why `vm` is where it is, or where it would go; at most `limit` hosts in detail.
-pub(crate) fn explain(state: &State, vm: &Vm, limit: usize) -> Explanation {
+/// Explains the current or prospective placement of `vm`, with details for at most `limit` hosts.
+pub(crate) fn explain(state: &State, vm: &Vm, limit: usize) -> PlacementExplanation {
     let explained = placement::explain(state, vm);
-    let is_feasible = |(_, verdict): &&(HostId, Verdict)| matches!(verdict, Verdict::Feasible(_));
+    let is_feasible = |(_, evaluation): &&(HostId, HostEvaluation)| matches!(evaluation, HostEvaluation::Feasible(_));
     let feasible = explained.hosts.iter().filter(is_feasible).count();
-    let verdicts = explained.hosts.iter().filter_map(|(id, verdict)| {
+    let evaluations = explained.hosts.iter().filter_map(|(id, evaluation)| {
         let host = state.host(*id)?;
-        Some(host_verdict(view::host_ref(host), verdict))
+        Some(host_evaluation(view::host_ref(host), evaluation))
     });
-    let hosts: Vec<HostVerdict> = verdicts.take(limit).collect();
+    let hosts: Vec<HostEvaluation> = evaluations.take(limit).collect();
     let placed_on = explained.placed_on.and_then(|id| state.host(id)).map(view::host_ref);
-    let best = hosts.first().filter(|verdict| verdict.score.is_some()).map(|best| &best.host);
-    Explanation {
+    let best = hosts.first().filter(|evaluation| evaluation.score.is_some()).map(|best| &best.host);
+    PlacementExplanation {
         summary: summary(placed_on.as_ref(), best, feasible, explained.hosts.len()),
         placed_on,
         hosts,
@@ -37,25 +37,25 @@ fn summary(
     all: usize,
 ) -> String {
     match (placed_on, best) {
-        (Some(here), Some(best)) if here.id == best.id => {
-            format!("on host {}, which suits it best of {feasible} that could take it", here.name)
+        (Some(current), Some(best)) if current.id == best.id => {
+            format!("on host {}, the best of {feasible} eligible hosts", current.name)
         }
-        (Some(here), Some(best)) => {
-            format!("on host {}; placed anew, it would go to host {}", here.name, best.name)
+        (Some(current), Some(best)) => {
+            format!("on host {}; a new placement would choose host {}", current.name, best.name)
         }
-        (Some(here), None) => {
-            format!("on host {}; placed anew, none of {all} hosts could take it", here.name)
+        (Some(current), None) => {
+            format!("on host {}; none of {all} hosts is eligible for a new placement", current.name)
         }
-        (None, Some(best)) => format!("goes to host {}, best of {feasible}", best.name),
-        (None, None) if all == 0 => "waits: there are no hosts yet".to_owned(),
-        (None, None) => format!("waits: none of {all} hosts can take it"),
+        (None, Some(best)) => format!("would be placed on host {}, the best of {feasible} eligible hosts", best.name),
+        (None, None) if all == 0 => "pending: the cluster has no hosts yet".to_owned(),
+        (None, None) => format!("pending: none of {all} hosts is eligible"),
     }
 }
 
-fn host_verdict(host: HostRef, verdict: &Verdict) -> HostVerdict {
-    match verdict {
-        Verdict::Feasible(score) => HostVerdict {
-            sentence: format!(
+fn host_evaluation(host: HostRef, evaluation: &HostEvaluation) -> HostEvaluation {
+    match evaluation {
+        HostEvaluation::Feasible(score) => HostEvaluation {
+            summary: format!(
                 "host {} scores {} of 1000: {}",
                 host.name,
                 score.permille,
@@ -64,21 +64,21 @@ fn host_verdict(host: HostRef, verdict: &Verdict) -> HostVerdict {
             host,
             score: Some(score.permille),
             parts: score.parts.iter().map(part).collect(),
-            against: Vec::new(),
+            filter_reasons: Vec::new(),
         },
-        Verdict::Infeasible(reasons) => {
-            let against: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-            let sentence = format!("host {} cannot take it: {}", host.name, against.join("; "));
-            HostVerdict { host, score: None, sentence, parts: Vec::new(), against }
+        HostEvaluation::Infeasible(reasons) => {
+            let filter_reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
+            let summary = format!("host {} is not eligible: {}", host.name, filter_reasons.join("; "));
+            HostEvaluation { host, score: None, summary, parts: Vec::new(), filter_reasons }
         }
     }
 }
 
-fn texts(score: &Score) -> Vec<String> {
+fn texts(score: &HostScore) -> Vec<String> {
     score.parts.iter().map(ToString::to_string).collect()
 }
 
-fn part(part: &placement::Part) -> ScorePart {
+fn part(part: &placement::ScorePart) -> ScorePart {
     ScorePart {
         name: part.aspect.as_str().to_owned(),
         permille: part.permille,

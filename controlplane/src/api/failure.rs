@@ -1,36 +1,36 @@
-//! A request that was not done: from a refusal or an error to a problem and its status.
+//! The API's error type, and its mapping from internal errors to problem codes.
 //!
-//! The mapping is a function of the cause alone. A failure travels to the client as an extension
-//! of an empty response; [`super::exchange`] writes it out, with the request's id.
+//! An error is attached to an empty response as an extension. The middleware then renders it with
+//! the request id.
 
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use novacron_controlplane_core::{Refusal, RefusalCode};
+use novacron_controlplane_core::{Rejection, RejectionCode};
 use novacron_protocol::api::{Problem, ProblemCode};
 
 use crate::blobs::BlobError;
 use crate::cluster::ClusterError;
 use crate::peers::PeerError;
 
-/// A problem to answer with.
+/// An error response: a problem document (RFC 9457) and an optional `Retry-After`.
 #[derive(Debug, Clone)]
-pub(crate) struct Failure {
+pub(crate) struct ApiError {
     pub(crate) problem: Box<Problem>,
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl Failure {
+impl ApiError {
     pub(crate) fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         Self { problem: Box::new(Problem::new(code, detail)), retry_after: None }
     }
 
-    /// Something that must not happen did; the cause is for the log, not for the client.
+    /// Builds a 500 error. The cause is logged but not sent to the client.
     pub(crate) fn internal(cause: impl std::fmt::Display) -> Self {
         tracing::error!("API request failed: {cause}");
-        let failure = Self::new(ProblemCode::Internal, "a fault of this member; its log has more");
-        failure.hint("try again, or another member; report it with the request id")
+        let failure = Self::new(ProblemCode::Internal, "internal error; see this member's log");
+        failure.hint("retry, or use another member; include the request id in a bug report")
     }
 
     #[must_use]
@@ -51,8 +51,8 @@ impl Failure {
         self
     }
 
-    /// Says where in the request the field is that a refusal names. What a field refers to and is
-    /// not there makes the request invalid: the path itself leads somewhere.
+    /// Translates field pointers from the command to the request body. A field that refers to a
+    /// missing object turns 404 into 422, because the URL itself exists.
     #[must_use]
     pub(crate) fn map_pointers(mut self, map: impl Fn(&str) -> String) -> Self {
         if self.problem.is(ProblemCode::NotFound) && !self.problem.errors.is_empty() {
@@ -67,7 +67,7 @@ impl Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.problem.status);
         let mut response =
@@ -77,46 +77,46 @@ impl IntoResponse for Failure {
     }
 }
 
-/// The problem code of each refusal.
-pub(crate) const fn code_of(code: RefusalCode) -> ProblemCode {
+/// Maps a state machine rejection to a problem code.
+pub(crate) const fn code_of(code: RejectionCode) -> ProblemCode {
     match code {
-        RefusalCode::NotFound => ProblemCode::NotFound,
-        RefusalCode::NameTaken => ProblemCode::NameTaken,
-        RefusalCode::Conflict => ProblemCode::Conflict,
-        RefusalCode::PreconditionFailed => ProblemCode::PreconditionFailed,
-        RefusalCode::KeyReused => ProblemCode::IdempotencyKeyReused,
-        RefusalCode::LimitReached => ProblemCode::LimitReached,
-        RefusalCode::Infeasible => ProblemCode::Infeasible,
-        RefusalCode::TokenUnknown
-        | RefusalCode::TokenExpired
-        | RefusalCode::TokenUsedUp
-        | RefusalCode::TokenWrongRole => ProblemCode::Forbidden,
-        RefusalCode::WrongPhase => ProblemCode::NotReady,
-        RefusalCode::Invalid => ProblemCode::InvalidRequest,
+        RejectionCode::NotFound => ProblemCode::NotFound,
+        RejectionCode::NameTaken => ProblemCode::NameTaken,
+        RejectionCode::Conflict => ProblemCode::Conflict,
+        RejectionCode::PreconditionFailed => ProblemCode::PreconditionFailed,
+        RejectionCode::KeyReused => ProblemCode::IdempotencyKeyReused,
+        RejectionCode::LimitReached => ProblemCode::LimitReached,
+        RejectionCode::Infeasible => ProblemCode::Infeasible,
+        RejectionCode::TokenUnknown
+        | RejectionCode::TokenExpired
+        | RejectionCode::TokenUsedUp
+        | RejectionCode::TokenWrongRole => ProblemCode::Forbidden,
+        RejectionCode::WrongPhase => ProblemCode::NotReady,
+        RejectionCode::Invalid => ProblemCode::InvalidRequest,
     }
 }
 
-const fn hint_for(code: RefusalCode) -> Option<&'static str> {
+const fn hint_for(code: RejectionCode) -> Option<&'static str> {
     match code {
-        RefusalCode::PreconditionFailed => Some("read it again and repeat with the new ETag"),
-        RefusalCode::KeyReused => Some("use a new key for a new request"),
-        RefusalCode::NameTaken => Some("choose another name"),
+        RejectionCode::PreconditionFailed => Some("read the object again and retry with its new ETag"),
+        RejectionCode::KeyReused => Some("use a new key for a new request"),
+        RejectionCode::NameTaken => Some("choose another name"),
         _ => None,
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        let mut failure = Self::new(code_of(refusal.code), refusal.message.clone());
-        failure.problem.hint = hint_for(refusal.code).map(str::to_owned);
-        match refusal.field {
-            Some(field) => failure.on(format!("/{field}"), refusal.message),
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let mut failure = Self::new(code_of(rejection.code), rejection.message.clone());
+        failure.problem.hint = hint_for(rejection.code).map(str::to_owned);
+        match rejection.field {
+            Some(field) => failure.on(format!("/{field}"), rejection.message),
             None => failure,
         }
     }
 }
 
-impl From<ClusterError> for Failure {
+impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
         match error {
             ClusterError::Unavailable { ref retry_after, .. } => {
@@ -139,19 +139,19 @@ impl From<ClusterError> for Failure {
     }
 }
 
-impl From<PeerError> for Failure {
+impl From<PeerError> for ApiError {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::NotConnected(_) => Self::new(ProblemCode::NotConnected, error.to_string())
-                .hint("ask another member, or see whether it is connected at all"),
+                .hint("use another member, or check that the host is connected"),
             PeerError::Session(_) => {
-                Self::new(ProblemCode::BadAnswer, error.to_string()).hint("try again in a moment")
+                Self::new(ProblemCode::BadGateway, error.to_string()).hint("try again in a moment")
             }
         }
     }
 }
 
-impl From<BlobError> for Failure {
+impl From<BlobError> for ApiError {
     fn from(error: BlobError) -> Self {
         let detail = error.to_string();
         match error {
@@ -176,14 +176,14 @@ mod tests {
     #[test]
     fn every_code_becomes_a_response_of_its_status() {
         for code in ProblemCode::ALL {
-            let response = Failure::new(*code, "x").into_response();
+            let response = ApiError::new(*code, "x").into_response();
             assert_eq!(response.status().as_u16(), code.status());
         }
     }
 
     #[test]
-    fn refusals_map_to_statuses_as_printed() {
-        use RefusalCode::{
+    fn rejections_map_to_http_statuses() {
+        use RejectionCode::{
             Conflict, Infeasible, Invalid, KeyReused, LimitReached, NameTaken, NotFound,
             PreconditionFailed, TokenExpired, TokenUnknown, TokenUsedUp, TokenWrongRole,
             WrongPhase,
@@ -203,7 +203,7 @@ mod tests {
             WrongPhase,
             Invalid,
         ];
-        let line = |code: RefusalCode| {
+        let line = |code: RejectionCode| {
             let problem = code_of(code);
             format!("{code:?}: {} {}\n", problem.status(), problem.as_str())
         };

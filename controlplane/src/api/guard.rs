@@ -1,8 +1,7 @@
-//! Keeps failed logins from being free: a bound per address.
+//! Rate limit on failed logins per client address.
 //!
-//! Secrets have 256 random bits, so nobody guesses one; the bound is there so that guessing costs
-//! neither reads of the cluster nor space in the log. A valid token is let in whatever others
-//! behind the same address did.
+//! Secrets have 256 random bits and cannot be guessed; the limit keeps attempts from costing
+//! linearizable reads and log space. Valid tokens are never limited, even from the same address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,48 +10,51 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// Failures of one address in one window after which it is answered with 429: far above what
-/// somebody with an old token in a script produces by hand.
+/// Failed logins per address and window before the API returns 429. Well above the rate of a person
+/// retrying with an expired token.
 const FAILURES_MAX: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(60);
-/// Addresses remembered, some 64 bytes each. At the bound those whose window has passed are
-/// forgotten, then all: an attacker with that many addresses is not stopped by counting them.
+/// Maximum number of tracked addresses, about 64 bytes each. At the limit, expired windows are
+/// evicted first, then all: a per-address limit cannot stop an attacker with that many addresses.
 const ADDRESSES_MAX: usize = 10_000;
 
-/// What is remembered of failed logins.
+/// Counts failed logins per address in fixed windows.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct LoginLimiter {
     clock: Clock,
-    state: Mutex<Ledger>,
+    state: Mutex<FailureTable>,
 }
 
 #[derive(Debug, Default)]
-struct Ledger {
-    windows: BTreeMap<IpAddr, Window>,
+struct FailureTable {
+    windows: BTreeMap<IpAddr, FailureWindow>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Window {
+struct FailureWindow {
     since: Duration,
     failures: u32,
 }
 
-impl Guard {
+impl LoginLimiter {
     pub(crate) fn new(clock: Clock) -> Self {
         Self { clock, state: Mutex::default() }
     }
 
-    /// Counts a failure. `Err` is how long this address must wait to be answered in earnest.
+    /// Counts a failed login.
+    ///
+    /// # Errors
+    /// The time to wait, if the address is over the limit.
     pub(crate) fn count_failure(&self, address: IpAddr) -> Result<(), Duration> {
         self.locked().count_failure(self.clock.now(), network_of(address))
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, Ledger> {
+    fn locked(&self) -> std::sync::MutexGuard<'_, FailureTable> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Ledger {
+impl FailureTable {
     fn count_failure(&mut self, now: Duration, address: IpAddr) -> Result<(), Duration> {
         if self.windows.len() >= ADDRESSES_MAX && !self.windows.contains_key(&address) {
             self.windows.retain(|_, window| now < window.since + WINDOW);
@@ -60,9 +62,9 @@ impl Ledger {
                 self.windows.clear();
             }
         }
-        let window = self.windows.entry(address).or_insert(Window { since: now, failures: 0 });
+        let window = self.windows.entry(address).or_insert(FailureWindow { since: now, failures: 0 });
         if now >= window.since + WINDOW {
-            *window = Window { since: now, failures: 0 };
+            *window = FailureWindow { since: now, failures: 0 };
         }
         window.failures = window.failures.saturating_add(1);
         match window.failures > FAILURES_MAX {
@@ -72,7 +74,8 @@ impl Ledger {
     }
 }
 
-/// What is counted as one address: for IPv6 its /64, which one host has for itself.
+/// Returns the rate limit key: the IPv4 address, or the IPv6 /64 prefix, which one host may own
+/// entirely.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -94,22 +97,22 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_told_to_wait_after_its_share_and_no_other_address_is() {
-        let mut ledger = Ledger::default();
+    fn limit_applies_per_address() {
+        let mut table = FailureTable::default();
         for _ in 0..FAILURES_MAX {
-            assert_eq!(ledger.count_failure(SECOND, address(1)), Ok(()));
+            assert_eq!(table.count_failure(SECOND, address(1)), Ok(()));
         }
-        assert_eq!(ledger.count_failure(2 * SECOND, address(1)), Err(WINDOW - SECOND));
-        assert_eq!(ledger.count_failure(2 * SECOND, address(2)), Ok(()));
-        assert_eq!(ledger.count_failure(SECOND + WINDOW, address(1)), Ok(()));
+        assert_eq!(table.count_failure(2 * SECOND, address(1)), Err(WINDOW - SECOND));
+        assert_eq!(table.count_failure(2 * SECOND, address(2)), Ok(()));
+        assert_eq!(table.count_failure(SECOND + WINDOW, address(1)), Ok(()));
     }
 
     #[test]
-    fn the_ledger_never_outgrows_its_bound() {
-        let mut ledger = Ledger::default();
+    fn table_size_is_bounded() {
+        let mut table = FailureTable::default();
         for n in 0..3 * u32::try_from(ADDRESSES_MAX).unwrap() {
-            let _ = ledger.count_failure(SECOND, address(n));
-            assert!(ledger.windows.len() <= ADDRESSES_MAX);
+            let _ = table.count_failure(SECOND, address(n));
+            assert!(table.windows.len() <= ADDRESSES_MAX);
         }
     }
 

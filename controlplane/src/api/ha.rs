@@ -1,4 +1,4 @@
-//! `/ha`: whether lost hosts are looked after.
+//! Handlers for `/ha`: arming and disarming automatic failover.
 
 use axum::extract::State;
 use novacron_controlplane_core::State as Replicated;
@@ -6,50 +6,50 @@ use novacron_controlplane_core::command::Command;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
+use super::answer::{ApiResponse, ApiResult};
 use super::host::check_reason;
-use super::input::{Json, Params};
-use super::{Shared, view};
+use super::input::{Json, QueryParams};
+use super::{SharedApi, view};
 
-/// Show whether VMs of lost hosts are started elsewhere.
+/// Show whether automatic failover is armed.
 #[utoipa::path(get, path = "/api/v1/ha", tag = "ha",
-    responses((status = 200, description = "Whether they are", body = HaView)))]
-pub(crate) async fn show(State(api): State<Shared>, params: Params) -> Reply {
+    responses((status = 200, description = "The HA state", body = HaView)))]
+pub(crate) async fn show(State(api): State<SharedApi>, params: QueryParams) -> ApiResult {
     let read = api.read_as(params).await?;
-    Ok(Answer::ok(&view::ha(&read.state)).read_from(&read))
+    Ok(ApiResponse::ok(&view::ha(&read.state)).read_from(&read))
 }
 
-/// Leave silent hosts and their VMs alone, for work on the network.
+/// Disarm automatic failover, for example during network maintenance.
 ///
-/// No VM is started elsewhere, and none ends because its host hears no member. A host that is cut off
-/// already does not hear of this either.
+/// While HA is disarmed, VMs are not restarted on other hosts and hosts do not self-fence. A host
+/// that is already partitioned does not learn of the change.
 #[utoipa::path(post, path = "/api/v1/ha/disarm", tag = "ha",
     request_body = DisarmHa,
-    responses((status = 200, description = "It is disarmed", body = HaView)))]
+    responses((status = 200, description = "The HA state", body = HaView)))]
 pub(crate) async fn disarm(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
-    params: Params,
+    params: QueryParams,
     Json(request): Json<DisarmHa>,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
     check_reason(&request.reason)?;
     let change = api.change(&caller, Command::Disarm { reason: request.reason }).await?;
-    Ok(answer(&change.state))
+    Ok(respond(&change.state))
 }
 
-/// Look after lost hosts again.
+/// Arm automatic failover.
 ///
-/// A host that is cut off stays alone until it has heard of this, or somebody confirms that it is
-/// down.
+/// A partitioned host's VMs do not fail over until the host has learned of the change or an
+/// operator confirms that it is down.
 #[utoipa::path(post, path = "/api/v1/ha/arm", tag = "ha",
-    responses((status = 200, description = "It is armed", body = HaView)))]
-pub(crate) async fn arm(State(api): State<Shared>, caller: Caller, params: Params) -> Reply {
+    responses((status = 200, description = "The HA state", body = HaView)))]
+pub(crate) async fn arm(State(api): State<SharedApi>, caller: Caller, params: QueryParams) -> ApiResult {
     params.finish()?;
     let change = api.change(&caller, Command::Arm).await?;
-    Ok(answer(&change.state))
+    Ok(respond(&change.state))
 }
 
-fn answer(state: &Replicated) -> Answer {
-    Answer::ok(&view::ha(state)).after(state)
+fn respond(state: &Replicated) -> ApiResponse {
+    ApiResponse::ok(&view::ha(state)).after(state)
 }

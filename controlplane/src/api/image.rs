@@ -1,4 +1,4 @@
-//! `/images`.
+//! Handlers for `/images`.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -9,23 +9,23 @@ use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageView};
 use novacron_protocol::api::{Page, ProblemCode};
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::{Json, Params};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::{Json, QueryParams};
 use super::page::PageRequest;
-use super::vm::unexpected;
-use super::{Change, Shared, find, view};
+use super::vm::unexpected_outcome;
+use super::{AppliedChange, SharedApi, find, view};
 use crate::blobs::BlobError;
 
 /// List the images.
 #[utoipa::path(get, path = "/api/v1/images", tag = "images",
     responses((status = 200, description = "A page of images", body = Page<ImageView>)))]
-pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply {
+pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
     let page: PageRequest<ImageId> = PageRequest::take(&mut params, "images".to_owned())?;
     let read = api.read_as(params).await?;
     let images = read.state.images().filter(|image| page.after.is_none_or(|at| image.id > at));
-    let page = page.cut(images, |image| image.id, |image| view::image(&read.state, image));
-    Ok(Answer::ok(&page).read_from(&read))
+    let page = page.collect(images, |image| image.id, |image| view::image(&read.state, image));
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
 /// Show an image.
@@ -33,34 +33,34 @@ pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply
     params(("image" = String, Path, description = "Id or name")),
     responses((status = 200, description = "The image", body = ImageView)))]
 pub(crate) async fn show(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(image): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     let read = api.read_as(params).await?;
     let image = find::image(&read.state, &image)?;
-    Ok(Answer::ok(&view::image(&read.state, image)).etag(image.changed).read_from(&read))
+    Ok(ApiResponse::ok(&view::image(&read.state, image)).etag(image.changed).read_from(&read))
 }
 
-/// Make an image of blobs uploaded to this member before.
+/// Create an image from blobs that were uploaded to this member.
 ///
-/// Checks all content first, the digests of whole files too. The operation ends when a majority of
-/// the members hold the image; VMs can use it at once.
+/// All chunk and file digests are verified first. VMs can use the image immediately; the operation
+/// completes when a majority of members have a replica.
 #[utoipa::path(post, path = "/api/v1/images", tag = "images",
     request_body = CreateImage,
     responses((status = 202, description = "It is under way", body = ImageAccepted)))]
 pub(crate) async fn create(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
-    params: Params,
+    params: QueryParams,
     Json(request): Json<CreateImage>,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
     let image = ImageId(request.manifest);
     let manifest = match api.blobs.manifest(image).await {
         Ok(manifest) => manifest,
         Err(BlobError::Missing(_)) => return Err(blobs_missing("the manifest", 1)),
-        Err(error) => return Err(Failure::from(error).on("/manifest", "not a valid manifest")),
+        Err(error) => return Err(ApiError::from(error).on("/manifest", "not a valid manifest")),
     };
     let digests = manifest.chunks().map(|chunk| chunk.digest).collect();
     let missing = api.blobs.missing(digests).await?.len();
@@ -80,16 +80,16 @@ pub(crate) async fn create(
     accepted(&change)
 }
 
-fn blobs_missing(what: &str, count: usize) -> Failure {
-    let detail = format!("{what}: {count} blob(s) are not at this member");
-    let mut failure = Failure::new(ProblemCode::BlobsMissing, detail);
+fn blobs_missing(part: &str, count: usize) -> ApiError {
+    let detail = format!("{part}: {count} blob(s) are missing on this member");
+    let mut failure = ApiError::new(ProblemCode::BlobsMissing, detail);
     failure.problem.missing = Some(count as u64);
-    failure.hint("POST /api/v1/blobs/missing says which; PUT them to this same member")
+    failure.hint("list them with POST /api/v1/blobs/missing and upload them to the same member")
 }
 
-fn accepted(change: &Change) -> Reply {
+fn accepted(change: &AppliedChange) -> ApiResult {
     let Outcome::Image { image, operation } = change.outcome else {
-        return Err(unexpected(&change.outcome));
+        return Err(unexpected_outcome(&change.outcome));
     };
     let state = &change.state;
     let started = state.operation(operation);
@@ -99,20 +99,20 @@ fn accepted(change: &Change) -> Reply {
         operation: view::operation(state, started),
         image: image.map(|image| view::image(state, image)),
     };
-    Ok(Answer::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
+    Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
 }
 
 /// Delete an image that no VM uses.
 #[utoipa::path(delete, path = "/api/v1/images/{image}", tag = "images",
     params(("image" = String, Path, description = "Id or name")),
-    responses((status = 204, description = "It is deleted")))]
+    responses((status = 204, description = "The image was deleted")))]
 pub(crate) async fn delete(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(image): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     params.finish()?;
     let change = api.change_one(&caller, &image, |image| Command::DeleteImage { image }).await?;
-    Ok(Answer::empty().after(&change.state))
+    Ok(ApiResponse::empty().after(&change.state))
 }

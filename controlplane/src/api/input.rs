@@ -1,6 +1,6 @@
-//! What comes with a request, checked: query parameters, preconditions, JSON bodies.
+//! Validating extractors for query parameters, preconditions and JSON bodies.
 //!
-//! Nothing is passed over: an unknown parameter or field is an error that names it.
+//! An unknown parameter or field is never ignored: the error names it.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -16,44 +16,45 @@ use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Segment};
 
-use super::Shared;
-use super::failure::Failure;
+use super::SharedApi;
+use super::failure::ApiError;
 use crate::cluster::Consistency;
 
-/// The query's parameters; each is taken once, and [`Params::finish`] refuses what is left.
+/// A request's query parameters. Accessors consume them, and [`QueryParams::finish`] rejects any
+/// that remain.
 #[derive(Debug)]
-pub(crate) struct Params {
+pub(crate) struct QueryParams {
     pairs: Vec<(String, String)>,
 }
 
-/// Most parameters in one query; more are refused. The longest legitimate use is one `label` per
-/// label an object may have.
+/// Maximum number of query parameters. Allows one `label` parameter for each label an object can
+/// have.
 const PARAMS_MAX: usize = 64;
 
-impl Params {
-    /// From the text after `?`.
+impl QueryParams {
+    /// Parses a query string without the leading `?`.
     #[cfg(test)]
-    pub(crate) fn parse(query: &str) -> Result<Self, Failure> {
+    pub(crate) fn parse(query: &str) -> Result<Self, ApiError> {
         let uri = Uri::builder().path_and_query(format!("/?{query}")).build();
-        uri.map_or_else(|error| Err(refuse_query(error)), |uri| Self::of(&uri))
+        uri.map_or_else(|error| Err(bad_query(error)), |uri| Self::of(&uri))
     }
 
-    fn of(uri: &Uri) -> Result<Self, Failure> {
+    fn of(uri: &Uri) -> Result<Self, ApiError> {
         let Query(pairs) =
-            Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(refuse_query)?;
+            Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(bad_query)?;
         match pairs.len() > PARAMS_MAX {
-            true => Err(refuse_query(format!("more than {PARAMS_MAX} parameters"))),
+            true => Err(bad_query(format!("more than {PARAMS_MAX} parameters"))),
             false => Ok(Self { pairs }),
         }
     }
 
-    /// All values of a parameter that may come more than once.
+    /// Takes all values of a repeatable parameter.
     pub(crate) fn all(&mut self, name: &str) -> Vec<String> {
         let taken = self.pairs.extract_if(.., |(key, _)| key == name);
         taken.map(|(_, value)| value).collect()
     }
 
-    pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>, Failure> {
+    pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>, ApiError> {
         let mut values = self.all(name);
         match values.len() {
             0 | 1 => Ok(values.pop()),
@@ -64,7 +65,7 @@ impl Params {
     pub(crate) fn one<T: FromStr<Err: Display>>(
         &mut self,
         name: &str,
-    ) -> Result<Option<T>, Failure> {
+    ) -> Result<Option<T>, ApiError> {
         let value = self.text(name)?;
         value.map(|value| value.parse().map_err(|error| bad_param(name, error))).transpose()
     }
@@ -73,7 +74,7 @@ impl Params {
         &mut self,
         name: &str,
         range: RangeInclusive<u64>,
-    ) -> Result<Option<u64>, Failure> {
+    ) -> Result<Option<u64>, ApiError> {
         let Some(value) = self.text(name)? else { return Ok(None) };
         match value.parse() {
             Ok(number) if range.contains(&number) => Ok(Some(number)),
@@ -84,14 +85,14 @@ impl Params {
         }
     }
 
-    /// How many things an answer may speak of.
-    pub(crate) fn limit(&mut self) -> Result<usize, Failure> {
+    /// Takes `limit`, the maximum number of items in the response.
+    pub(crate) fn limit(&mut self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=u64::from(PAGE_LIMIT_MAX))?;
         let limit = limit.unwrap_or(u64::from(PAGE_LIMIT_DEFAULT));
         Ok(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
-    pub(crate) fn consistency(&mut self) -> Result<Consistency, Failure> {
+    pub(crate) fn consistency(&mut self) -> Result<Consistency, ApiError> {
         match self.text("consistency")?.as_deref() {
             None | Some("linearizable") => Ok(Consistency::Linearizable),
             Some("leader") => Ok(Consistency::Leader),
@@ -100,8 +101,8 @@ impl Params {
         }
     }
 
-    /// A choice of yes and no.
-    pub(crate) fn flag(&mut self, name: &str) -> Result<bool, Failure> {
+    /// Takes a boolean parameter, which defaults to false.
+    pub(crate) fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
         match self.text(name)?.as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -109,43 +110,43 @@ impl Params {
         }
     }
 
-    /// Refuses parameters that nobody took.
-    pub(crate) fn finish(self) -> Result<(), Failure> {
+    /// Rejects any parameter that the handler did not consume.
+    pub(crate) fn finish(self) -> Result<(), ApiError> {
         let Some((name, _)) = self.pairs.first() else { return Ok(()) };
-        Err(bad_param(&short(name), "this path takes no such parameter"))
+        Err(bad_param(&truncate(name), "unknown parameter"))
     }
 }
 
-impl FromRequestParts<Shared> for Params {
-    type Rejection = Failure;
+impl FromRequestParts<SharedApi> for QueryParams {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
         Self::of(&parts.uri)
     }
 }
 
-fn refuse_query(error: impl Display) -> Failure {
-    let detail = format!("the query cannot be read: {error}");
-    Failure::new(ProblemCode::InvalidParameter, detail)
+fn bad_query(error: impl Display) -> ApiError {
+    let detail = format!("cannot parse the query string: {error}");
+    ApiError::new(ProblemCode::InvalidParameter, detail)
 }
 
-/// A parameter of the query that cannot be.
-pub(crate) fn bad_param(name: &str, message: impl Display) -> Failure {
+/// Builds the error for an invalid query parameter.
+pub(crate) fn bad_param(name: &str, message: impl Display) -> ApiError {
     let detail = format!("query parameter {name}: {message}");
-    Failure::new(ProblemCode::InvalidParameter, detail).on(format!("?{name}"), message.to_string())
+    ApiError::new(ProblemCode::InvalidParameter, detail).on(format!("?{name}"), message.to_string())
 }
 
-/// Cuts text from outside for a message.
-pub(crate) fn short(text: &str) -> String {
+/// Truncates client input for use in an error message.
+pub(crate) fn truncate(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// The version a client expects a thing to have: `If-Match` with the one ETag it has read, or `*`.
+/// The `If-Match` header: one strong ETag, or `None` if the header is absent or `*`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IfMatch(pub(crate) Option<LogIndex>);
 
 impl IfMatch {
-    fn parse(headers: &HeaderMap) -> Result<Self, Failure> {
+    fn parse(headers: &HeaderMap) -> Result<Self, ApiError> {
         let mut values = headers.get_all(header::IF_MATCH).iter();
         let Some(value) = values.next() else { return Ok(Self(None)) };
         let text = value.to_str().unwrap_or_default().trim();
@@ -156,40 +157,40 @@ impl IfMatch {
         let index = tag.and_then(|tag| tag.parse::<LogIndex>().ok());
         match (index, values.next()) {
             (Some(index), None) => Ok(Self(Some(index))),
-            _ => Err(bad_header("If-Match", "must be one ETag as it was read, or *")),
+            _ => Err(bad_header("If-Match", "must be a single strong ETag or *")),
         }
     }
 }
 
-impl FromRequestParts<Shared> for IfMatch {
-    type Rejection = Failure;
+impl FromRequestParts<SharedApi> for IfMatch {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
         Self::parse(&parts.headers)
     }
 }
 
-/// A header that cannot be.
-pub(crate) fn bad_header(name: &str, message: &str) -> Failure {
-    Failure::new(ProblemCode::InvalidHeader, format!("header {name}: {message}")).on(name, message)
+/// Builds the error for an invalid header.
+pub(crate) fn bad_header(name: &str, message: &str) -> ApiError {
+    ApiError::new(ProblemCode::InvalidHeader, format!("header {name}: {message}")).on(name, message)
 }
 
-/// A JSON body. The body is in memory already, within its limit.
+/// Extracts JSON from the buffered request body.
 #[derive(Debug)]
 pub(crate) struct Json<T>(pub(crate) T);
 
-/// A JSON body that may be left out; an empty one is the default.
+/// Extracts an optional JSON body. An empty body yields `T::default()`.
 #[derive(Debug)]
 pub(crate) struct OptionalJson<T>(pub(crate) T);
 
-/// The bytes of a request's body, put into its extensions by [`super::access`].
+/// The request body, stored in the request's extensions by the middleware.
 #[derive(Debug, Clone)]
-pub(crate) struct WholeBody(pub(crate) Bytes);
+pub(crate) struct BufferedBody(pub(crate) Bytes);
 
-impl<T: DeserializeOwned> FromRequestParts<Shared> for Json<T> {
-    type Rejection = Failure;
+impl<T: DeserializeOwned> FromRequestParts<SharedApi> for Json<T> {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
         let body = body_of(parts);
         if !body.is_empty() {
             check_media_type(&parts.headers)?;
@@ -198,10 +199,10 @@ impl<T: DeserializeOwned> FromRequestParts<Shared> for Json<T> {
     }
 }
 
-impl<T: DeserializeOwned + Default> FromRequestParts<Shared> for OptionalJson<T> {
-    type Rejection = Failure;
+impl<T: DeserializeOwned + Default> FromRequestParts<SharedApi> for OptionalJson<T> {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, shared: &Shared) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, shared: &SharedApi) -> Result<Self, ApiError> {
         if body_of(parts).is_empty() {
             return Ok(Self(T::default()));
         }
@@ -210,42 +211,42 @@ impl<T: DeserializeOwned + Default> FromRequestParts<Shared> for OptionalJson<T>
 }
 
 fn body_of(parts: &Parts) -> Bytes {
-    parts.extensions.get::<WholeBody>().map(|body| body.0.clone()).unwrap_or_default()
+    parts.extensions.get::<BufferedBody>().map(|body| body.0.clone()).unwrap_or_default()
 }
 
-fn check_media_type(headers: &HeaderMap) -> Result<(), Failure> {
+fn check_media_type(headers: &HeaderMap) -> Result<(), ApiError> {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let essence = value.unwrap_or_default().split(';').next().unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
-    let failure = Failure::new(ProblemCode::UnsupportedMediaType, "the body must be JSON");
+    let failure = ApiError::new(ProblemCode::UnsupportedMediaType, "the body must be JSON");
     Err(failure.hint("send it with the header Content-Type: application/json"))
 }
 
-/// Parses a JSON body; what is wrong is named by a JSON pointer (RFC 6901).
-fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    // Serde would take an array for a structure, its fields by position.
+/// Parses a JSON body. Errors locate the invalid field with a JSON pointer (RFC 6901).
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    // Serde would otherwise accept an array as a struct with positional fields.
     if body.trim_ascii_start().starts_with(b"[") {
-        let failure = Failure::new(ProblemCode::InvalidRequest, "the body must be an object");
+        let failure = ApiError::new(ProblemCode::InvalidRequest, "the body must be an object");
         return Err(failure.on("", "must be an object"));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let pointer = pointer_of(error.path());
-        refuse_json(&pointer, error.inner())
+        bad_json(&pointer, error.inner())
     })?;
-    json.end().map_err(|error| refuse_json("", &error))?;
+    json.end().map_err(|error| bad_json("", &error))?;
     Ok(value)
 }
 
-fn refuse_json(pointer: &str, error: &serde_json::Error) -> Failure {
-    let message = short_line(&error.to_string());
+fn bad_json(pointer: &str, error: &serde_json::Error) -> ApiError {
+    let message = truncate_message(&error.to_string());
     if !error.is_data() {
-        let failure = Failure::new(ProblemCode::MalformedJson, format!("not JSON: {message}"));
+        let failure = ApiError::new(ProblemCode::MalformedJson, format!("not JSON: {message}"));
         return failure.on(pointer, message);
     }
-    // The pointer says where it is; line and column mean nothing to who built the body by program.
+    // Drop the line and column: the JSON pointer is more useful for generated bodies.
     let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(text, _)| text);
     // Serde names a missing or unknown field in its message, but points at the object around it.
     let named = ["unknown field `", "missing field `"]
@@ -258,9 +259,9 @@ fn refuse_json(pointer: &str, error: &serde_json::Error) -> Failure {
         }
         _ => pointer.to_owned(),
     };
-    let place = if pointer.is_empty() { "the body" } else { &pointer };
-    let detail = format!("{place}: {message}");
-    Failure::new(ProblemCode::InvalidRequest, detail).on(pointer, message)
+    let location = if pointer.is_empty() { "the body" } else { &pointer };
+    let detail = format!("{location}: {message}");
+    ApiError::new(ProblemCode::InvalidRequest, detail).on(pointer, message)
 }
 
 fn pointer_of(path: &Path) -> String {
@@ -274,11 +275,11 @@ fn pointer_of(path: &Path) -> String {
 }
 
 fn escape(key: &str) -> String {
-    short(key).replace('~', "~0").replace('/', "~1")
+    truncate(key).replace('~', "~0").replace('/', "~1")
 }
 
-/// Serde quotes what it did not like; a client may have sent a lot of it.
-fn short_line(message: &str) -> String {
+/// Truncates a serde error, which quotes client input of any length.
+fn truncate_message(message: &str) -> String {
     const LEN_MAX: usize = 240;
     match message.char_indices().nth(LEN_MAX) {
         Some((end, _)) => format!("{}...", &message[..end]),
@@ -296,9 +297,8 @@ mod tests {
         format!(r#"{{"name":"web","spec":{spec}{more}}}"#)
     }
 
-    /// Code, pointer and message of what is wrong with each body.
     #[test]
-    fn what_is_wrong_with_a_body_is_named_by_a_pointer() {
+    fn body_errors_have_a_json_pointer() {
         let image = "0".repeat(64);
         let spec = |fields: &str| format!(r#"{{"memory":1,"image":"{image}",{fields}}}"#);
         let bodies = [
@@ -354,19 +354,19 @@ mod tests {
     }
 
     #[test]
-    fn deep_nesting_is_refused_and_not_followed() {
+    fn deep_nesting_is_rejected() {
         let body = r#"{"spec":"#.repeat(100_000);
         assert!(parse_json::<serde_json::Value>(body.as_bytes()).is_err());
     }
 
     #[test]
-    fn parameters_are_taken_once_and_none_is_passed_over() {
-        let mut params = Params::parse("a=1&a=2&limit=5&x=%20y").unwrap();
+    fn duplicate_and_unknown_parameters_are_rejected() {
+        let mut params = QueryParams::parse("a=1&a=2&limit=5&x=%20y").unwrap();
         assert_eq!(params.text("a").unwrap_err().problem.status, 400);
         assert_eq!(params.number("limit", 1..=9).unwrap(), Some(5));
         assert_eq!(params.text("x").unwrap().as_deref(), Some(" y"));
         params.finish().unwrap();
-        let error = Params::parse("b=1").unwrap().finish().unwrap_err();
+        let error = QueryParams::parse("b=1").unwrap().finish().unwrap_err();
         assert_eq!(error.problem.errors[0].pointer, "?b");
     }
 
@@ -391,7 +391,7 @@ mod tests {
         #[test]
         fn hostile_bodies_and_queries_never_panic(body: Vec<u8>, query in "\\PC{0,80}") {
             let _ = parse_json::<CreateVm>(&body);
-            if let Ok(mut params) = Params::parse(&query) {
+            if let Ok(mut params) = QueryParams::parse(&query) {
                 let _ = params.consistency();
                 let _ = params.finish();
             }

@@ -1,4 +1,4 @@
-//! `/vms/{vm}/migrate` and `/vms/{vm}/migration`.
+//! Handlers for `/vms/{vm}/migrate` and `/vms/{vm}/migration`.
 
 use std::time::Duration;
 
@@ -10,45 +10,46 @@ use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::vm::VmAccepted;
-use novacron_protocol::migration::{MigrationProgress, Motion, outruns};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{Request, Response};
+use novacron_protocol::migration::{MigrationProgress, MigrationRole, diverges};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::{IfMatch, OptionalJson, Params};
-use super::vm::{accepted, no_answer, rehearse};
-use super::{Shared, find, view};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::{IfMatch, OptionalJson, QueryParams};
+use super::vm::{accepted, unexpected_response, apply_dry_run};
+use super::{SharedApi, find, view};
 use crate::cluster::Consistency;
 
-/// Progress is worth no longer wait.
-const PROGRESS_PATIENCE: Duration = Duration::from_secs(1);
+/// Migration progress is omitted if the source host does not respond within this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Send a VM to another host, without stopping it if it runs.
+/// Migrate a VM to another host, live if it is running.
 ///
-/// The operation ends when the VM is there as it was. When it fails, or is cancelled in time, the VM
-/// stays where it was, and runs on. With `dry_run=true` it stays in any case: for two seconds the link
-/// and the guest are measured, and the answer says what it would take.
+/// The operation completes when the VM is on the destination in its previous power state. If the
+/// migration fails or is cancelled before switchover, the VM keeps running on the source. With
+/// `dry_run=true` the link bandwidth and dirty rate are measured for two seconds and the response
+/// is an estimate.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/migrate", tag = "vms", operation_id = "migrate",
     params(
         ("vm" = String, Path, description = "Id or name"),
-        ("dry_run" = Option<bool>, Query, description = "Only say what it would take"),
+        ("dry_run" = Option<bool>, Query, description = "Estimate the migration without starting it"),
     ),
     request_body(content = Option<MigrateVm>),
     responses(
-        (status = 202, description = "It is under way", body = VmAccepted),
-        (status = 200, description = "What it would take", body = MigrationPlan),
+        (status = 202, description = "The migration has started", body = VmAccepted),
+        (status = 200, description = "The migration estimate (dry run)", body = MigrationPlan),
     ))]
 pub(crate) async fn start(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(vm): Path<String>,
-    mut params: Params,
+    mut params: QueryParams,
     expected: IfMatch,
     OptionalJson(request): OptionalJson<MigrateVm>,
-) -> Reply {
+) -> ApiResult {
     let dry_run = params.flag("dry_run")?;
     params.finish()?;
     let read = api.read(Consistency::Linearizable).await?;
@@ -59,89 +60,91 @@ pub(crate) async fn start(
     };
     let operation = api.new_operation();
     let expected = expected.0;
-    let command = match request.slow_guest {
+    let command = match request.auto_converge {
         true => Command::MigrateSlowedVm { vm, to, operation, expected },
         false => Command::MigrateVm { vm, to, operation, expected },
     };
     if dry_run {
-        let (state, vm) = rehearse(&api, &caller, &read, command)?;
+        let (state, vm) = apply_dry_run(&api, &caller, &read, command)?;
         let vm = state.vm(vm).ok_or_else(|| find::missing("VM", vm))?;
-        return Ok(Answer::ok(&plan(&api, &state, vm).await?).read_from(&read));
+        return Ok(ApiResponse::ok(&plan(&api, &state, vm).await?).read_from(&read));
     }
     accepted(&api.change(&caller, command).await?)
 }
 
-/// Asks the host of `vm`, which has its new host in `state`, what that would take.
-async fn plan(api: &Shared, state: &Replicated, vm: &Vm) -> Result<MigrationPlan, Failure> {
-    let (Some(way), Some(host)) = (view::migration(state, vm), vm.host) else {
-        let detail = format!("VM {} is on no host yet: there is nothing to send", vm.name);
-        return Err(Failure::new(ProblemCode::Conflict, detail));
+/// Asks the source host for a migration estimate. `state` must already contain the dry-run
+/// migration.
+async fn plan(api: &SharedApi, state: &Replicated, vm: &Vm) -> Result<MigrationPlan, ApiError> {
+    let (Some(migration), Some(host)) = (view::migration(state, vm), vm.host) else {
+        let detail = format!("cannot migrate VM {}: it is not placed on a host yet", vm.name);
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
     };
-    let Motion::Leaving(to) = vm.desired_on(host).motion else {
-        let detail = format!("VM {} is on its way already", vm.name);
-        return Err(Failure::new(ProblemCode::Conflict, detail));
+    let MigrationRole::Source(to) = vm.desired_on(host).migration_role else {
+        let detail = format!("VM {} is already migrating", vm.name);
+        return Err(ApiError::new(ProblemCode::Conflict, detail));
     };
-    let request = Request::Survey { vm: vm.id, to };
-    let progress = match api.peers.call(Peer::Host(host), Class::Command, &request).await? {
-        (Response::Migration(Some(progress)), _) => progress,
-        (other, _) => return Err(no_answer(&other)),
+    let request = CallRequest::ProbeMigration { vm: vm.id, to };
+    let progress = match api.peers.call(Peer::Host(host), TrafficClass::Command, &request).await? {
+        (CallResponse::Migration(Some(progress)), _) => progress,
+        (other, _) => return Err(unexpected_response(&other)),
     };
     Ok(MigrationPlan {
-        from: way.from,
-        to: way.to,
+        from: migration.from,
+        to: migration.to,
         progress,
         forecast: progress.forecast(),
-        outruns_link: outruns(progress.dirty_rate, progress.bandwidth),
+        non_convergent: diverges(progress.dirty_rate, progress.bandwidth),
     })
 }
 
-/// Show how far a VM is on its way to another host.
+/// Show the progress of a VM's migration.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/migration", tag = "vms", operation_id = "migration",
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 200, description = "The migration", body = MigrationView)))]
 pub(crate) async fn show(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(vm): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     let read = api.read_as(params).await?;
     let vm = find::vm(&read.state, &vm)?;
     let missing = || {
-        let detail = format!("VM {} is not on its way to another host", vm.name);
-        Failure::new(ProblemCode::NotFound, detail)
+        let detail = format!("VM {} is not migrating", vm.name);
+        ApiError::new(ProblemCode::NotFound, detail)
     };
     let mut migration = view::migration(&read.state, vm).ok_or_else(missing)?;
     migration.progress = progress(&api, vm).await;
     migration.forecast = migration.progress.and_then(|progress| progress.forecast());
-    Ok(Answer::ok(&migration).read_from(&read))
+    Ok(ApiResponse::ok(&migration).read_from(&read))
 }
 
-/// What the host that sends the VM says, if it does so at once.
-pub(crate) async fn progress(api: &Shared, vm: &Vm) -> Option<MigrationProgress> {
-    let moves = vm.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Moving);
-    let host = vm.host.filter(|_| moves)?;
-    let request = Request::Migration { vm: vm.id };
-    let asked = api.peers.call(Peer::Host(host), Class::Command, &request);
-    match tokio::time::timeout(PROGRESS_PATIENCE, asked).await {
-        Ok(Ok((Response::Migration(progress), _))) => progress,
+/// Queries the source host for migration progress. Returns `None` on timeout or outside the
+/// transfer phase.
+pub(crate) async fn progress(api: &SharedApi, vm: &Vm) -> Option<MigrationProgress> {
+    let is_transferring = vm.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Transferring);
+    let host = vm.host.filter(|_| is_transferring)?;
+    let request = CallRequest::Migration { vm: vm.id };
+    let call = api.peers.call(Peer::Host(host), TrafficClass::Command, &request);
+    match tokio::time::timeout(PROGRESS_TIMEOUT, call).await {
+        Ok(Ok((CallResponse::Migration(progress), _))) => progress,
         _ => None,
     }
 }
 
-/// Progress as a clause for people.
-pub(crate) fn clause(progress: &MigrationProgress) -> String {
+/// Formats migration progress for an operation's status line.
+pub(crate) fn describe_progress(progress: &MigrationProgress) -> String {
     match progress.forecast() {
-        Some(forecast) => format!("{}; {forecast}", seen(progress)),
-        None => seen(progress),
+        Some(forecast) => format!("{}; {forecast}", describe_counters(progress)),
+        None => describe_counters(progress),
     }
 }
 
-fn seen(progress: &MigrationProgress) -> String {
+fn describe_counters(progress: &MigrationProgress) -> String {
     if progress.disk_left.0 > 0 && progress.rounds == 0 {
         return format!("{} of {} disk left", progress.disk_left, progress.disk_total);
     }
     format!(
-        "{} of {} memory left, sent at {} and written to at {}, round {}, would stand still for {} ms",
+        "{} of {} memory left, bandwidth {}, dirty rate {}, round {}, expected downtime {} ms",
         progress.memory_left,
         progress.memory_total,
         progress.bandwidth,

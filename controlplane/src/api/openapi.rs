@@ -1,7 +1,6 @@
-//! The OpenAPI 3.1 document, made of the handlers and their types.
+//! Generates the OpenAPI 3.1 document from the handlers and their types.
 //!
-//! What all operations have in common (problems, paging, consistency, idempotency, the role they
-//! need) is added here, so that no handler can forget it.
+//! Errors, paging, consistency, idempotency and required roles are added here for all operations.
 
 use std::sync::LazyLock;
 
@@ -10,7 +9,7 @@ use novacron_protocol::api::{PREFIX, Problem};
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
-use super::answer::Answer;
+use super::answer::ApiResponse;
 use super::{
     backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member, metrics,
     migration, operation, prometheus, routes, snapshot, token, user, vm, volume,
@@ -101,7 +100,7 @@ struct Document;
 
 static TEXT: LazyLock<String> = LazyLock::new(document);
 
-/// The document as JSON text, the same for the same build.
+/// Returns the OpenAPI document as JSON text. The output is deterministic.
 pub fn document() -> String {
     let mut document = serde_json::to_value(Document::openapi())
         .expect("the document is made of plain values, which always serialise");
@@ -111,11 +110,11 @@ pub fn document() -> String {
     text
 }
 
-/// Show this document.
+/// Get the OpenAPI document.
 #[utoipa::path(get, path = "/api/v1/openapi.json", tag = "about", operation_id = "openapi",
-    responses((status = 200, description = "This document", body = Object)))]
-pub(crate) async fn serve() -> Answer {
-    Answer::bytes(StatusCode::OK, "application/json", TEXT.as_bytes().to_vec())
+    responses((status = 200, description = "The OpenAPI 3.1 document", body = Object)))]
+pub(crate) async fn serve() -> ApiResponse {
+    ApiResponse::bytes(StatusCode::OK, "application/json", TEXT.as_bytes().to_vec())
 }
 
 fn complete(document: &mut Value) {
@@ -124,7 +123,7 @@ fn complete(document: &mut Value) {
         "bearer": {
             "type": "http",
             "scheme": "bearer",
-            "description": "From `novacron user create`, or of the admin that `init` made."
+            "description": "A token from `novacron user create`, or the admin token from `init`."
         }
     });
     let routes = routes::table();
@@ -144,14 +143,14 @@ fn complete(document: &mut Value) {
 }
 
 fn complete_operation(path: &str, method: &str, operation: &mut Value) {
-    // Handlers of different subjects have the same names; ids must be unique.
+    // Prefix the tag, because handler names repeat across modules and operation ids must be unique.
     if let (Some(tag), Some(id)) =
         (operation.pointer("/tags/0").and_then(Value::as_str), operation["operationId"].as_str())
     {
         operation["operationId"] = json!(format!("{tag}_{id}"));
     }
     operation["responses"]["default"] = json!({
-        "description": "Anything else",
+        "description": "An error",
         "content": {
             "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } }
         }
@@ -172,7 +171,7 @@ fn common_parameters(path: &str, method: &str, operation: &Value) -> Vec<Value> 
     if method == "get" {
         parameters.push(json!({
             "name": "consistency", "in": "query", "required": false,
-            "description": "How fresh the answer must be",
+            "description": "Read consistency level",
             "schema": {
                 "type": "string", "enum": ["linearizable", "leader", "stale"],
                 "default": "linearizable"
@@ -181,7 +180,7 @@ fn common_parameters(path: &str, method: &str, operation: &Value) -> Vec<Value> 
     } else if path != "/api/v1/blobs/{digest}" {
         parameters.push(json!({
             "name": "Idempotency-Key", "in": "header", "required": false,
-            "description": "A repeat with the same key is answered from the first",
+            "description": "A retry with the same key returns the result of the first request",
             "schema": { "type": "string", "minLength": 1, "maxLength": 128 }
         }));
     }
@@ -189,12 +188,12 @@ fn common_parameters(path: &str, method: &str, operation: &Value) -> Vec<Value> 
     if schema.and_then(Value::as_str).is_some_and(|name| name.contains("/Page_")) {
         parameters.push(json!({
             "name": "limit", "in": "query", "required": false,
-            "description": "Items on a page",
+            "description": "Maximum number of items per page",
             "schema": { "type": "integer", "minimum": 1, "maximum": 1000, "default": 100 }
         }));
         parameters.push(json!({
             "name": "page_token", "in": "query", "required": false,
-            "description": "From `next_page_token` of the page before",
+            "description": "The `next_page_token` of the previous page",
             "schema": { "type": "string" }
         }));
     }
@@ -202,7 +201,7 @@ fn common_parameters(path: &str, method: &str, operation: &Value) -> Vec<Value> 
     if changes_vm {
         parameters.push(json!({
             "name": "If-Match", "in": "header", "required": false,
-            "description": "The VM's ETag: refused with 412 when it has changed since",
+            "description": "The object's ETag; the request fails with 412 if the object has changed",
             "schema": { "type": "string" }
         }));
     }
@@ -215,9 +214,9 @@ mod tests {
 
     const CHECKED_IN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
 
-    /// `UPDATE_OPENAPI=1` writes the file instead.
+    /// Set `UPDATE_OPENAPI=1` to regenerate the file.
     #[test]
-    fn the_checked_in_document_is_what_the_code_says() {
+    fn checked_in_document_is_up_to_date() {
         let document = document();
         if std::env::var_os("UPDATE_OPENAPI").is_some() {
             std::fs::write(CHECKED_IN, &document).unwrap();
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_is_openapi_3_1_and_every_reference_leads_somewhere() {
+    fn document_is_openapi_3_1_and_all_references_resolve() {
         let document: Value = serde_json::from_str(&document()).unwrap();
         assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
         let mut references = Vec::new();
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operation_has_an_id_of_its_own() {
+    fn operation_ids_are_unique() {
         let document: Value = serde_json::from_str(&document()).unwrap();
         let mut seen = std::collections::BTreeSet::new();
         for methods in document["paths"].as_object().unwrap().values() {
@@ -257,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operation_says_what_a_problem_looks_like() {
+    fn every_operation_documents_errors() {
         let document: Value = serde_json::from_str(&document()).unwrap();
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {

@@ -1,27 +1,27 @@
-//! `/operations`: how long work is doing.
+//! Handlers for `/operations`, which track long-running requests.
 
 use std::time::Duration;
 
 use axum::extract::{Path, State};
 use novacron_controlplane_core::command::Command;
-use novacron_controlplane_core::operation::{Operation, Subject};
+use novacron_controlplane_core::operation::{Operation, OperationSubject};
 use novacron_protocol::OperationId;
 use novacron_protocol::api::Page;
 use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::{Params, bad_param};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::{QueryParams, bad_param};
 use super::page::PageRequest;
-use super::server::Stopping;
-use super::{Shared, find, migration, view};
+use super::server::ShutdownSignal;
+use super::{SharedApi, find, migration, view};
 
 /// List operations, newest first.
 #[utoipa::path(get, path = "/api/v1/operations", tag = "operations",
-    params(("status" = Option<OperationStatus>, Query, description = "Only those that are so")),
+    params(("status" = Option<OperationStatus>, Query, description = "Filter by status")),
     responses((status = 200, description = "A page of operations", body = Page<OperationView>)))]
-pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply {
+pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
     let status = params.text("status")?;
     if let Some(status) = &status
         && !STATUSES.contains(&status.as_str())
@@ -37,12 +37,12 @@ pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply
             && status.as_ref().is_none_or(|status| operation.status.as_str() == status)
     };
     let operations = read.state.operations().rev().filter(wanted);
-    let page = page.cut(
+    let page = page.collect(
         operations,
         |operation| operation.id,
         |operation| view::operation(&read.state, operation),
     );
-    Ok(Answer::ok(&page).read_from(&read))
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
 const STATUSES: [&str; 4] = [
@@ -52,21 +52,21 @@ const STATUSES: [&str; 4] = [
     OperationStatus::Cancelled.as_str(),
 ];
 
-/// Show an operation, and wait for its end if asked.
+/// Show an operation.
 ///
-/// With `wait_ms` the answer comes when the operation has ended, or after that time.
+/// With `wait_ms` the request blocks until the operation finishes or the time elapses.
 #[utoipa::path(get, path = "/api/v1/operations/{operation}", tag = "operations",
     params(
         ("operation" = OperationId, Path, description = "Id"),
-        ("wait_ms" = Option<u64>, Query, description = "How long to wait for its end, up to 30000"),
+        ("wait_ms" = Option<u64>, Query, description = "Milliseconds to wait for completion, up to 30000"),
     ),
     responses((status = 200, description = "The operation", body = OperationView)))]
 pub(crate) async fn show(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(operation): Path<String>,
-    mut params: Params,
-    stopping: Stopping,
-) -> Reply {
+    mut params: QueryParams,
+    stopping: ShutdownSignal,
+) -> ApiResult {
     let wait = params.number("wait_ms", 0..=u64::MAX)?.unwrap_or(0).min(WAIT_MS_MAX);
     let mut read = api.read_as(params).await?;
     let id = find::operation(&read.state, &operation)?.id;
@@ -75,19 +75,19 @@ pub(crate) async fn show(
         read.state = api.cluster.state();
     }
     let operation = find::operation(&read.state, &operation)?;
-    let mut shown = view::operation(&read.state, operation);
-    if let (true, Subject::Vm(vm)) = (operation.kind.is_migration(), operation.subject)
+    let mut body = view::operation(&read.state, operation);
+    if let (true, OperationSubject::Vm(vm)) = (operation.kind.is_migration(), operation.subject)
         && let Some(vm) = read.state.vm(vm).filter(|_| operation.is_open())
         && let Some(progress) = migration::progress(&api, vm).await
     {
-        let reason = shown.reason.unwrap_or_default();
-        shown.reason = Some(format!("{reason}: {}", migration::clause(&progress)));
+        let reason = body.reason.unwrap_or_default();
+        body.reason = Some(format!("{reason}: {}", migration::describe_progress(&progress)));
     }
-    Ok(Answer::ok(&shown).etag(operation.changed).read_from(&read))
+    Ok(ApiResponse::ok(&body).etag(operation.changed).read_from(&read))
 }
 
-/// Waits until this member knows the operation's end, or that it is gone.
-async fn wait_for_end(api: &Shared, id: OperationId, wait: Duration, stopping: &Stopping) {
+/// Waits until the operation finishes or is evicted, `wait` elapses, or the server stops.
+async fn wait_for_end(api: &SharedApi, id: OperationId, wait: Duration, stopping: &ShutdownSignal) {
     let mut states = api.cluster.watch();
     let ended = states.wait_for(|state| state.operation(id).is_none_or(|entry| !entry.is_open()));
     tokio::select! {
@@ -96,24 +96,23 @@ async fn wait_for_end(api: &Shared, id: OperationId, wait: Duration, stopping: &
     }
 }
 
-/// Cancel what can be called off: the creation, start or migration of a VM, or the drain of a host.
+/// Cancel a VM creation, start or migration, or a host drain.
 ///
-/// A VM whose creation is cancelled is deleted; one whose start is cancelled should be again what it
-/// should have been before; one that has not left its host yet stays. Of a drain, no further VM is
-/// sent.
+/// Cancelling a creation deletes the VM. Cancelling a start restores the previous target state. A
+/// migration can be cancelled until switchover. A cancelled drain starts no further migrations.
 #[utoipa::path(post, path = "/api/v1/operations/{operation}/cancel", tag = "operations",
     params(("operation" = OperationId, Path, description = "Id")),
     responses((status = 200, description = "The operation", body = OperationView)))]
 pub(crate) async fn cancel(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(operation): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     params.finish()?;
     let id: OperationId =
-        operation.parse().map_err(|_| -> Failure { find::missing("operation", &operation) })?;
+        operation.parse().map_err(|_| -> ApiError { find::missing("operation", &operation) })?;
     let change = api.change(&caller, Command::CancelOperation { operation: id }).await?;
     let operation = find::operation(&change.state, &operation)?;
-    Ok(Answer::ok(&view::operation(&change.state, operation)).after(&change.state))
+    Ok(ApiResponse::ok(&view::operation(&change.state, operation)).after(&change.state))
 }

@@ -1,49 +1,49 @@
-//! Lists in pages: where a page begins, where it ends, and the token for the next.
+//! Cursor-based pagination of lists.
 
 use std::fmt::Display;
 use std::str::FromStr;
 
-use novacron_protocol::api::page_token::{open, seal};
+use novacron_protocol::api::page_token::{decode, encode};
 use novacron_protocol::api::{Page, ProblemCode};
 
-use super::failure::Failure;
-use super::input::Params;
+use super::failure::ApiError;
+use super::input::QueryParams;
 
-/// Which page of which list is asked for.
+/// The cursor and size of a requested page.
 #[derive(Debug)]
 pub(crate) struct PageRequest<I> {
-    /// The last item of the page before.
+    /// Id of the last item of the previous page.
     pub(crate) after: Option<I>,
     limit: usize,
     list: String,
 }
 
 impl<I: FromStr + Display> PageRequest<I> {
-    /// Takes `limit` and `page_token`. `list` names the list with its filters: a token of one list
-    /// does not fit another.
-    pub(crate) fn take(params: &mut Params, list: String) -> Result<Self, Failure> {
+    /// Takes `limit` and `page_token`. `list` identifies the list and its filters; a token is valid
+    /// only for the list that issued it.
+    pub(crate) fn take(params: &mut QueryParams, list: String) -> Result<Self, ApiError> {
         let limit = params.limit()?;
         let after = match params.text("page_token")? {
-            Some(token) => Some(open(&list, &token).ok_or_else(refuse)?),
+            Some(token) => Some(decode(&list, &token).ok_or_else(invalid_token)?),
             None => None,
         };
         Ok(Self { after, limit, list })
     }
 
-    /// One page of `items`, which come after [`Self::after`] in the list's order.
-    pub(crate) fn cut<'a, T: 'a, V>(
+    /// Builds a page from `items`, which must start after [`Self::after`].
+    pub(crate) fn collect<'a, T: 'a, V>(
         &self,
         items: impl Iterator<Item = &'a T>,
         id: impl Fn(&T) -> I,
         view: impl Fn(&T) -> V,
     ) -> Page<V> {
         let mut items = items.peekable();
-        let mut page = Page::whole(Vec::new());
+        let mut page = Page::single(Vec::new());
         while let Some(item) = items.next() {
             page.items.push(view(item));
             if page.items.len() >= self.limit {
                 let more = items.peek().is_some();
-                page.next_page_token = more.then(|| seal(&self.list, &id(item).to_string()));
+                page.next_page_token = more.then(|| encode(&self.list, &id(item).to_string()));
                 break;
             }
         }
@@ -51,11 +51,11 @@ impl<I: FromStr + Display> PageRequest<I> {
     }
 }
 
-fn refuse() -> Failure {
-    let detail = "the page token is not one of this list with these filters";
-    Failure::new(ProblemCode::InvalidPageToken, detail)
-        .on("?page_token", "not a token that this list gave out")
-        .hint("begin again without page_token")
+fn invalid_token() -> ApiError {
+    let detail = "the page token was issued for a different list or different filters";
+    ApiError::new(ProblemCode::InvalidPageToken, detail)
+        .on("?page_token", "not issued by this list")
+        .hint("restart the listing without page_token")
 }
 
 #[cfg(test)]
@@ -63,8 +63,8 @@ mod tests {
     use super::*;
     use novacron_protocol::MemberId;
 
-    fn request(query: &str, list: &str) -> Result<PageRequest<MemberId>, Failure> {
-        PageRequest::take(&mut Params::parse(query).unwrap(), list.to_owned())
+    fn request(query: &str, list: &str) -> Result<PageRequest<MemberId>, ApiError> {
+        PageRequest::take(&mut QueryParams::parse(query).unwrap(), list.to_owned())
     }
 
     #[test]
@@ -78,7 +78,7 @@ mod tests {
             };
             let request = request(&query, "members").unwrap();
             let rest = all.iter().filter(|id| request.after.is_none_or(|after| **id > after));
-            let page = request.cut(rest, |id| *id, |id| *id);
+            let page = request.collect(rest, |id| *id, |id| *id);
             seen.extend(page.items);
             token = page.next_page_token;
             if token.is_none() {
@@ -89,15 +89,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_last_page_promises_no_other() {
+    fn full_last_page_has_no_next_token() {
         let all: Vec<MemberId> = (1..=3).map(MemberId).collect();
-        let page = request("limit=3", "members").unwrap().cut(all.iter(), |id| *id, |id| *id);
+        let page = request("limit=3", "members").unwrap().collect(all.iter(), |id| *id, |id| *id);
         assert_eq!((page.items.len(), page.next_page_token), (3, None));
     }
 
     #[test]
-    fn a_token_of_another_list_a_cut_one_and_a_bad_limit_are_refused() {
-        let token = seal("members", "3");
+    fn invalid_tokens_and_limits_are_rejected() {
+        let token = encode("members", "3");
         assert!(request(&format!("page_token={token}"), "members").is_ok());
         for query in [
             format!("page_token={token}x"),

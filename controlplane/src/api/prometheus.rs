@@ -1,4 +1,4 @@
-//! `/metrics`: this member's own figures in Prometheus' text format 0.0.4.
+//! Handler for `/metrics`: this member's metrics in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -11,20 +11,20 @@ use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_transport::SessionStats;
 
-use super::answer::Answer;
+use super::answer::ApiResponse;
 use super::cluster::count;
-use super::{Shared, dwcp};
+use super::{SharedApi, dwcp};
 use crate::raft::{Durations, RaftMetrics};
-use crate::threads::aside;
+use crate::threads::run_blocking;
 
-/// Show this member's figures in Prometheus' text format.
+/// Get this member's metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "about", operation_id = "metrics",
-    responses((status = 200, description = "Figures", body = String, content_type = "text/plain")))]
-pub(crate) async fn scrape(State(api): State<Shared>) -> Answer {
-    aside(move || expose(&api)).await
+    responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
+pub(crate) async fn scrape(State(api): State<SharedApi>) -> ApiResponse {
+    run_blocking(move || expose(&api)).await
 }
 
-fn expose(api: &Shared) -> Answer {
+fn expose(api: &SharedApi) -> ApiResponse {
     let (state, status) = (api.cluster.state(), api.cluster.status());
     let mut page = Exposition::default();
     page.gauge("novacron_raft_term", "Raft term", [("", status.term.0)]);
@@ -60,10 +60,10 @@ fn expose(api: &Shared) -> Answer {
     let requests = api.requests.iter();
     let requests = requests.map(|(class, value)| (format!("status=\"{class}xx\""), value));
     page.counter("novacron_api_requests_total", "API answers by class of status", requests);
-    let refused = api.auditor.refusals();
+    let refused = api.auditor.denials();
     page.counter("novacron_api_refusals_total", "Logins and rights refused", [("", refused)]);
     page.dwcp(api, &state);
-    Answer::bytes(StatusCode::OK, "text/plain; version=0.0.4", page.text.into_bytes())
+    ApiResponse::bytes(StatusCode::OK, "text/plain; version=0.0.4", page.text.into_bytes())
 }
 
 fn raft(page: &mut Exposition, raft: &RaftMetrics, uptime_s: u64) {
@@ -79,7 +79,7 @@ fn raft(page: &mut Exposition, raft: &RaftMetrics, uptime_s: u64) {
     let changes = [("", raft.leader_changes.value())];
     page.counter("novacron_raft_leader_changes_total", "Changes of who leads", changes);
     let refused = "Proposals and reads refused because too many waited";
-    page.counter("novacron_raft_refused_total", refused, [("", raft.refused.value())]);
+    page.counter("novacron_raft_refused_total", refused, [("", raft.rejected.value())]);
     if let Some(kept_at_s) = raft.snapshot_at_s() {
         let age = uptime_s.saturating_sub(kept_at_s);
         page.gauge("novacron_raft_snapshot_age_seconds", "Age of the newest snapshot", [("", age)]);
@@ -100,7 +100,7 @@ struct Exposition {
 
 impl Exposition {
     /// The transport's sessions, one sample for each peer.
-    fn dwcp(&mut self, api: &Shared, state: &Replicated) {
+    fn dwcp(&mut self, api: &SharedApi, state: &Replicated) {
         let mut sessions = Vec::new();
         let mut ratios = Vec::new();
         for session in api.peers.sessions() {

@@ -1,4 +1,4 @@
-//! The only place of the API that draws random numbers: ids and secrets.
+//! Generates random ids and secrets for the API.
 
 use novacron_protocol::Timestamp;
 use novacron_protocol::join_token::Secret;
@@ -6,18 +6,18 @@ use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use uuid::Uuid;
 
-/// A new UUID v7: it sorts by age, as far as the members' clocks agree.
+/// Generates a UUID v7, which sorts by creation time within the members' clock skew.
 pub(crate) fn uuid(at: Timestamp) -> Uuid {
     uuid::Builder::from_unix_timestamp_millis(at.0, &rand::random()).into_uuid()
 }
 
-/// 256 random bits from the system.
+/// Generates a 256-bit secret from the operating system's random source.
 pub(crate) fn secret() -> Secret {
     Secret(bytes())
 }
 
-/// # Panics
-/// When the kernel has no random source: nothing safe can be done then.
+/// Returns random bytes. Panics if the kernel's random source fails, because there is no safe
+/// fallback.
 fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     OsRng.try_fill_bytes(&mut bytes).expect("the kernel's random source does not fail");

@@ -8,10 +8,10 @@ use axum::handler::Handler;
 use axum::routing::{MethodFilter, on};
 use novacron_controlplane_core::user::Role::{Admin, Operator, Viewer};
 
-use super::access::Rule;
-use super::exchange::{Guarded, method_not_allowed, no_such_route};
+use super::access::AccessRule;
+use super::exchange::{GuardedHandler, method_not_allowed, no_such_route};
 use super::{
-    Shared, backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member,
+    SharedApi, backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member,
     metrics, migration, openapi, operation, prometheus, snapshot, token, user, vm, volume,
 };
 
@@ -20,14 +20,14 @@ use super::{
 pub(crate) struct Route {
     pub(crate) method: &'static str,
     pub(crate) path: &'static str,
-    pub(crate) rule: Rule,
+    pub(crate) rule: AccessRule,
 }
 
-pub(crate) fn build(shared: &Shared) -> Router {
+pub(crate) fn build(shared: &SharedApi) -> Router {
     all()
         .router
-        .fallback(Guarded::new(Rule::Public, no_such_route))
-        .method_not_allowed_fallback(Guarded::new(Rule::Public, method_not_allowed))
+        .fallback(GuardedHandler::new(AccessRule::Public, no_such_route))
+        .method_not_allowed_fallback(GuardedHandler::new(AccessRule::Public, method_not_allowed))
         .with_state(shared.clone())
 }
 
@@ -38,12 +38,12 @@ pub(crate) fn table() -> Vec<Route> {
 
 #[rustfmt::skip]
 fn all() -> Routes {
-    const VIEWER: Rule = Rule::Role(Viewer);
-    const OPERATOR: Rule = Rule::Role(Operator);
-    const ADMIN: Rule = Rule::Role(Admin);
+    const VIEWER: AccessRule = AccessRule::Role(Viewer);
+    const OPERATOR: AccessRule = AccessRule::Role(Operator);
+    const ADMIN: AccessRule = AccessRule::Role(Admin);
     Routes::default()
-        .add("GET", "/health", Rule::Public, cluster::health)
-        .add("GET", "/health/ready", Rule::Public, cluster::ready)
+        .add("GET", "/health", AccessRule::Public, cluster::health)
+        .add("GET", "/health/ready", AccessRule::Public, cluster::ready)
         .add("GET", "/metrics", VIEWER, prometheus::scrape)
         .add("GET", "/api/v1/openapi.json", VIEWER, openapi::serve)
         .add("GET", "/api/v1/cluster", VIEWER, cluster::show)
@@ -53,7 +53,7 @@ fn all() -> Routes {
         .add("GET", "/api/v1/members", VIEWER, member::list)
         .add("GET", "/api/v1/members/{member}", VIEWER, member::show)
         .add("DELETE", "/api/v1/members/{member}", ADMIN, member::remove)
-        .add("POST", "/api/v1/cluster/lead", ADMIN, member::lead)
+        .add("POST", "/api/v1/cluster/leadership", ADMIN, member::transfer_leadership)
         .add("GET", "/api/v1/cluster/autopilot", VIEWER, member::autopilot)
         .add("PUT", "/api/v1/cluster/autopilot", ADMIN, member::set_autopilot)
         .add("GET", "/api/v1/hosts", VIEWER, host::list)
@@ -101,7 +101,7 @@ fn all() -> Routes {
         .add("GET", "/api/v1/images/{image}", VIEWER, image::show)
         .add("DELETE", "/api/v1/images/{image}", OPERATOR, image::delete)
         .add("POST", "/api/v1/blobs/missing", OPERATOR, blob::missing)
-        .add("PUT", "/api/v1/blobs/{digest}", Rule::RoleStreamed(Operator), blob::put)
+        .add("PUT", "/api/v1/blobs/{digest}", AccessRule::RoleStreamed(Operator), blob::put)
         .add("GET", "/api/v1/tokens", ADMIN, token::list)
         .add("POST", "/api/v1/tokens", ADMIN, token::create)
         .add("DELETE", "/api/v1/tokens/{token}", ADMIN, token::revoke)
@@ -120,14 +120,14 @@ fn all() -> Routes {
 /// Routes as they are collected.
 #[derive(Default)]
 struct Routes {
-    router: Router<Shared>,
+    router: Router<SharedApi>,
     table: Vec<Route>,
 }
 
 impl Routes {
-    fn add<H, T>(mut self, method: &'static str, path: &'static str, rule: Rule, handler: H) -> Self
+    fn add<H, T>(mut self, method: &'static str, path: &'static str, rule: AccessRule, handler: H) -> Self
     where
-        H: Handler<T, Shared>,
+        H: Handler<T, SharedApi>,
         T: 'static,
     {
         let filter = match method {
@@ -137,7 +137,7 @@ impl Routes {
             "DELETE" => MethodFilter::DELETE,
             other => unreachable!("no route takes {other}"),
         };
-        self.router = self.router.route(path, on(filter, Guarded::new(rule, handler)));
+        self.router = self.router.route(path, on(filter, GuardedHandler::new(rule, handler)));
         self.table.push(Route { method, path, rule });
         self
     }
@@ -167,7 +167,7 @@ mod tests {
         viewer   GET    /api/v1/members
         viewer   GET    /api/v1/members/{member}
         admin    DELETE /api/v1/members/{member}
-        admin    POST   /api/v1/cluster/lead
+        admin    POST   /api/v1/cluster/leadership
         viewer   GET    /api/v1/cluster/autopilot
         admin    PUT    /api/v1/cluster/autopilot
         viewer   GET    /api/v1/hosts

@@ -1,7 +1,7 @@
-//! Takes connections: TLS 1.3, then HTTP/2 or HTTP/1.1 as the client likes, within bounds of number and time.
+//! The HTTPS server: TLS 1.3 with HTTP/2 or HTTP/1.1, with connection limits and timeouts.
 //!
-//! Whoever opens connections and says nothing costs one slot for at most [`HANDSHAKE_TIMEOUT`]
-//! plus [`HEADER_TIMEOUT`]; when all slots are taken, newcomers wait in the kernel's queue.
+//! An idle unauthenticated connection holds a slot for at most [`HANDSHAKE_TIMEOUT`] plus
+//! [`HEADER_TIMEOUT`]. When all slots are in use, new connections wait in the listen backlog.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -30,65 +30,66 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Shared;
+use super::SharedApi;
 use super::cork::corked;
 
-/// Connections at once. Each takes some 30 kB with its TLS buffers, and by HTTP/2 some 100 kB more (reckoned); a dashboard
-/// or command line has one to three.
+/// Maximum concurrent connections. Each needs an estimated 30 kB for TLS and 100 kB more for
+/// HTTP/2. A dashboard or CLI opens one to three.
 const CONNECTIONS_MAX: usize = 1024;
-/// Requests under way on one HTTP/2 connection; RFC 9113 asks for 100 (section 6.5.2). Further ones wait at the client.
+/// Maximum concurrent streams per HTTP/2 connection. RFC 9113 section 6.5.2 recommends at least
+/// 100.
 const STREAMS_MAX: u32 = 128;
-/// Connections that may have so many. Those that come later have as many as browsers by HTTP/1.1, so that all
-/// together have some 13,000.
-const WIDE_MAX: usize = 64;
+/// Number of connections that get [`STREAMS_MAX`] streams. Further connections get [`STREAMS_MIN`],
+/// like a browser on HTTP/1.1, which caps the total at about 13,000 streams.
+const HIGH_CONCURRENCY_CONNECTIONS_MAX: usize = 64;
 const STREAMS_MIN: u32 = 6;
-/// Of one body, on its way or unread: 20 Mbit/s at 100 ms.
+/// HTTP/2 flow control window per stream: 20 Mbit/s at an RTT of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// From a connection's readiness to the end of a request's head; also how long one may idle. By HTTP/2 a user's
-/// is pinged then, and has as long to answer; one without a user ends then.
+/// Timeout for receiving request headers, and the idle timeout. An authenticated HTTP/2 connection
+/// is pinged at this interval instead of being closed.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest request head. A bearer token, a page token and 32 labels fit four times.
+/// Maximum size of the request headers: four times a bearer token, a page token and 32 labels.
 const HEADER_BYTES_MAX: u32 = 32 << 10;
-/// How long requests under way may take to end when the member stops.
-const GRACE: Duration = Duration::from_secs(3);
-/// Pause after the kernel refused a connection, most likely for want of file descriptors.
+/// Time that in-flight requests get to finish at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+/// Pause after `accept` fails, usually because file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a request came by; in its extensions.
+/// The connection that a request arrived on. Stored in the request's extensions.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct ClientConnection {
     pub(crate) client: SocketAddr,
-    stopping: Stopping,
-    /// A user has asked by it.
-    is_known: AtomicBool,
+    stopping: ShutdownSignal,
+    /// Whether any request on this connection had a valid token.
+    is_authenticated: AtomicBool,
 }
 
-impl Connection {
-    /// `None` where the router is called without this server.
+impl ClientConnection {
+    /// Returns the request's connection, or `None` if the router is used without this server.
     pub(crate) fn of(request: &Parts) -> Option<&Self> {
         request.extensions.get::<Arc<Self>>().map(Arc::as_ref)
     }
 
-    /// A request has come with a valid token.
+    /// Marks the connection as authenticated.
     pub(crate) fn handle_authenticated(&self) {
-        self.is_known.store(true, Ordering::Relaxed);
+        self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
-    /// Resolves `time` from now unless that has happened by then, and never otherwise.
+    /// Resolves after `time` if the connection is still unauthenticated, and otherwise never.
     async fn anonymous_after(&self, time: Duration) {
         sleep(time).await;
-        if self.is_known.load(Ordering::Relaxed) {
+        if self.is_authenticated.load(Ordering::Relaxed) {
             pending::<()>().await;
         }
     }
 }
 
-/// Tells long answers, such as event streams, that the server stops.
+/// Notifies long-lived responses, such as event streams, of server shutdown.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Stopping(CancellationToken);
+pub(crate) struct ShutdownSignal(CancellationToken);
 
-impl Stopping {
+impl ShutdownSignal {
     pub(crate) fn is_cancelled(&self) -> bool {
         self.0.is_cancelled()
     }
@@ -98,26 +99,25 @@ impl Stopping {
     }
 }
 
-impl FromRequestParts<Shared> for Stopping {
+impl FromRequestParts<SharedApi> for ShutdownSignal {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> Result<Self, Infallible> {
-        Ok(Connection::of(parts).map(|it| it.stopping.clone()).unwrap_or_default())
+    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, Infallible> {
+        Ok(ClientConnection::of(parts).map(|it| it.stopping.clone()).unwrap_or_default())
     }
 }
 
-/// Serves `router` until `shutdown`, then lets requests under way end.
+/// Serves `router` until `shutdown` resolves, then waits briefly for in-flight requests.
 ///
-/// `tls` is asked for the configuration of each new connection, so that a renewed certificate
-/// shows at once.
+/// `tls` is called for each connection, so a renewed certificate takes effect immediately.
 pub async fn serve(
     listener: TcpListener,
     tls: impl Fn() -> Arc<rustls::ServerConfig>,
     router: Router,
     shutdown: impl Future<Output = ()>,
 ) {
-    let (stopping, wide) = (Stopping::default(), Semaphore::new(WIDE_MAX));
-    let server = Arc::new(Server { router, stopping, wide });
+    let (stopping, high_concurrency) = (ShutdownSignal::default(), Semaphore::new(HIGH_CONCURRENCY_CONNECTIONS_MAX));
+    let server = Arc::new(HttpServer { router, stopping, high_concurrency });
     let mut shutdown = pin!(shutdown);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let connections = TaskTracker::new();
@@ -137,53 +137,53 @@ pub async fn serve(
     drop(listener);
     server.stopping.0.cancel();
     connections.close();
-    if timeout(GRACE, connections.wait()).await.is_err() {
+    if timeout(SHUTDOWN_GRACE, connections.wait()).await.is_err() {
         let open = connections.len();
-        tracing::warn!("{open} API connection(s) did not end in {GRACE:?} and are cut");
+        tracing::warn!("closing {open} API connection(s) that did not finish within {SHUTDOWN_GRACE:?}");
     }
 }
 
-/// The next connection and its slot.
+/// Waits for a free slot, then accepts a connection.
 async fn next(
     listener: &TcpListener,
     slots: &Arc<Semaphore>,
 ) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
     let slot = slots.clone().acquire_owned().await;
-    let slot = slot.expect("nobody closes the semaphore");
+    let slot = slot.expect("the semaphore is never closed");
     loop {
         match listener.accept().await {
             Ok((stream, address)) => return (stream, address, slot),
             Err(error) => {
-                tracing::warn!("failed to take an API connection: {error}");
+                tracing::warn!("cannot accept an API connection: {error}");
                 sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 }
 
-/// What all connections share.
-struct Server {
+/// State shared by all connections.
+struct HttpServer {
     router: Router,
-    stopping: Stopping,
-    /// One for each connection that may have [`STREAMS_MAX`] requests under way.
-    wide: Semaphore,
+    stopping: ShutdownSignal,
+    /// Permits for connections that may use [`STREAMS_MAX`] streams.
+    high_concurrency: Semaphore,
 }
 
-impl Server {
+impl HttpServer {
     async fn serve(
         &self,
         stream: TcpStream,
         client: SocketAddr,
         tls: TlsAcceptor,
     ) -> io::Result<()> {
-        // Answers are small: waiting to fill a segment would only delay them.
+        // Responses are small, so Nagle's algorithm would only add latency.
         stream.set_nodelay(true)?;
         let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
         let stopping = self.stopping.clone();
         let connection =
-            Arc::new(Connection { client, stopping, is_known: AtomicBool::new(false) });
+            Arc::new(ClientConnection { client, stopping, is_authenticated: AtomicBool::new(false) });
         let requests =
-            Requests { router: TowerToHyperService::new(self.router.clone()), connection };
+            ConnectionService { router: TowerToHyperService::new(self.router.clone()), connection };
         match stream.get_ref().1.alpn_protocol() {
             Some(b"h2") => Box::pin(self.serve_http2(stream, requests)).await,
             _ => self.serve_http1(stream, requests).await,
@@ -193,7 +193,7 @@ impl Server {
     async fn serve_http1(
         &self,
         stream: TlsStream<TcpStream>,
-        requests: Requests,
+        requests: ConnectionService,
     ) -> io::Result<()> {
         let http = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -201,18 +201,18 @@ impl Server {
             .max_buf_size(HEADER_BYTES_MAX as usize)
             .serve_connection(TokioIo::new(stream), requests)
             .with_upgrades();
-        self.until(pending(), http, http1::UpgradeableConnection::graceful_shutdown).await
+        self.run_until(pending(), http, http1::UpgradeableConnection::graceful_shutdown).await
     }
 
     async fn serve_http2(
         &self,
         stream: TlsStream<TcpStream>,
-        requests: Requests,
+        requests: ConnectionService,
     ) -> io::Result<()> {
-        let wide = self.wide.try_acquire();
+        let high_concurrency = self.high_concurrency.try_acquire();
         let connection = Arc::clone(&requests.connection);
-        let streams = if wide.is_ok() { STREAMS_MAX } else { STREAMS_MIN };
-        let speak = |stream| {
+        let streams = if high_concurrency.is_ok() { STREAMS_MAX } else { STREAMS_MIN };
+        let serve = |stream| {
             let http = http2::Builder::new(TokioExecutor::new())
                 .timer(TokioTimer::new())
                 .keep_alive_interval(HEADER_TIMEOUT)
@@ -220,43 +220,44 @@ impl Server {
                 .max_header_list_size(HEADER_BYTES_MAX)
                 .max_concurrent_streams(streams)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                // Or uploads that wait for their turn would take the room of those that have it.
+                // With a smaller window, queued uploads could exhaust it and block the active ones.
                 .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
                 .serve_connection(TokioIo::new(stream), requests);
-            let dismissed = connection.anonymous_after(HEADER_TIMEOUT);
-            self.until(dismissed, http, http2::Connection::graceful_shutdown)
+            let expired = connection.anonymous_after(HEADER_TIMEOUT);
+            self.run_until(expired, http, http2::Connection::graceful_shutdown)
         };
         tokio::select! {
-            ended = corked(stream, speak) => ended,
-            () = connection.anonymous_after(HEADER_TIMEOUT + GRACE) => Err(io::ErrorKind::TimedOut.into()),
+            ended = corked(stream, serve) => ended,
+            () = connection.anonymous_after(HEADER_TIMEOUT + SHUTDOWN_GRACE) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
-    /// Runs `http` to its end. When it is `dismissed`, or the server stops, it is told to `wind_down`.
-    async fn until<C: Future<Output = hyper::Result<()>>>(
+    /// Drives `http` to completion. Starts a graceful shutdown when `expired` resolves or the
+    /// server stops.
+    async fn run_until<C: Future<Output = hyper::Result<()>>>(
         &self,
-        dismissed: impl Future<Output = ()>,
+        expired: impl Future<Output = ()>,
         http: C,
-        wind_down: fn(Pin<&mut C>),
+        graceful_shutdown: fn(Pin<&mut C>),
     ) -> io::Result<()> {
         let mut http = pin!(http);
         tokio::select! {
             ended = http.as_mut() => return ended.map_err(io::Error::other),
             () = self.stopping.cancelled() => {}
-            () = dismissed => {}
+            () = expired => {}
         }
-        wind_down(http.as_mut());
+        graceful_shutdown(http.as_mut());
         http.await.map_err(io::Error::other)
     }
 }
 
-/// Answers the requests of one connection.
-struct Requests {
+/// Routes the requests of one connection.
+struct ConnectionService {
     router: TowerToHyperService<Router>,
-    connection: Arc<Connection>,
+    connection: Arc<ClientConnection>,
 }
 
-impl Service<Request<Incoming>> for Requests {
+impl Service<Request<Incoming>> for ConnectionService {
     type Response = Response;
     type Error = Infallible;
     type Future = TowerToHyperServiceFuture<Router, Request<Incoming>>;

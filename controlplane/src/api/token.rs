@@ -1,4 +1,4 @@
-//! `/tokens`: join tokens.
+//! Handlers for `/tokens`: join tokens for hosts and members.
 
 use std::net::SocketAddr;
 
@@ -15,36 +15,36 @@ use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::join_token::{JoinRole, JoinToken};
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
-use super::failure::Failure;
-use super::input::{Json, Params};
+use super::answer::{ApiResponse, ApiResult};
+use super::failure::ApiError;
+use super::input::{Json, QueryParams};
 use super::page::PageRequest;
-use super::user::shown_once;
-use super::vm::unexpected;
-use super::{Shared, find, random, view};
+use super::user::secret_already_returned;
+use super::vm::unexpected_outcome;
+use super::{SharedApi, find, random, view};
 
 /// List the join tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens", tag = "tokens",
     responses((status = 200, description = "A page of join tokens", body = Page<TokenView>)))]
-pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply {
+pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
     let page: PageRequest<TokenId> = PageRequest::take(&mut params, "tokens".to_owned())?;
     let read = api.read_as(params).await?;
     let now = api.clock.timestamp();
     let tokens = read.state.tokens().filter(|token| page.after.is_none_or(|at| token.id > at));
-    let page = page.cut(tokens, |token| token.id, |token| view::token(&read.state, token, now));
-    Ok(Answer::ok(&page).read_from(&read))
+    let page = page.collect(tokens, |token| token.id, |token| view::token(&read.state, token, now));
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
-/// Make a join token. Its text is shown this once.
+/// Create a join token. The secret is returned only once.
 #[utoipa::path(post, path = "/api/v1/tokens", tag = "tokens",
     request_body = CreateToken,
     responses((status = 201, description = "The token", body = TokenCreated)))]
 pub(crate) async fn create(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
-    params: Params,
+    params: QueryParams,
     Json(request): Json<CreateToken>,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
     check(&request)?;
     let now = api.clock.timestamp();
@@ -63,15 +63,15 @@ pub(crate) async fn create(
     };
     let change = api.change(&caller, command).await?;
     match change.outcome {
-        Outcome::Token(made) if made == id => {}
-        Outcome::Token(_) => return Err(shown_once("token")),
-        outcome => return Err(unexpected(&outcome)),
+        Outcome::Token(created) if created == id => {}
+        Outcome::Token(_) => return Err(secret_already_returned("token")),
+        outcome => return Err(unexpected_outcome(&outcome)),
     }
     let state = &change.state;
     let (token, cluster) = state
         .token(id)
         .zip(state.cluster())
-        .ok_or_else(|| Failure::new(ProblemCode::Conflict, "the token was revoked already"))?;
+        .ok_or_else(|| ApiError::new(ProblemCode::Conflict, "the token was revoked already"))?;
     let text = JoinToken {
         cluster: cluster.id,
         role: request.role,
@@ -81,17 +81,17 @@ pub(crate) async fn create(
         members: addresses(state),
     };
     let body = TokenCreated { token: view::token(state, token, now), text: text.to_string() };
-    Ok(Answer::json(StatusCode::CREATED, &body).after(state))
+    Ok(ApiResponse::json(StatusCode::CREATED, &body).after(state))
 }
 
-/// Where newcomers find the cluster.
+/// Returns the member addresses to embed in a join token.
 fn addresses(state: &Replicated) -> Vec<SocketAddr> {
     let settled = |role| matches!(role, MemberRole::Learner | MemberRole::Voter);
     let members = state.members().filter(|member| settled(member.role));
     members.map(|member| member.addresses.cluster).collect()
 }
 
-fn check(request: &CreateToken) -> Result<(), Failure> {
+fn check(request: &CreateToken) -> Result<(), ApiError> {
     let mut errors = Vec::new();
     if !(TOKEN_TTL_MIN..=TOKEN_TTL_MAX).contains(&request.ttl_ms) {
         let message = format!("must be {} to {}", TOKEN_TTL_MIN.0, TOKEN_TTL_MAX.0);
@@ -101,36 +101,36 @@ fn check(request: &CreateToken) -> Result<(), Failure> {
         errors.push(("/uses", format!("must be 1 to {TOKEN_USES_MAX}")));
     }
     if request.host.is_some() && request.role != JoinRole::Host {
-        errors.push(("/role", "must be host where one host is named".to_owned()));
+        errors.push(("/role", "must be host when `host` is set".to_owned()));
     }
     if request.host.is_some() && request.uses != 1 {
-        errors.push(("/uses", "must be 1 where one host is named".to_owned()));
+        errors.push(("/uses", "must be 1 when `host` is set".to_owned()));
     }
     if request.replaces.is_some() && request.role != JoinRole::Member {
-        errors.push(("/role", "must be member where one is replaced".to_owned()));
+        errors.push(("/role", "must be member when `replaces` is set".to_owned()));
     }
     if request.replaces.is_some() && request.uses != 1 {
-        errors.push(("/uses", "must be 1 where a member is replaced".to_owned()));
+        errors.push(("/uses", "must be 1 when `replaces` is set".to_owned()));
     }
     let Some((pointer, message)) = errors.first() else { return Ok(()) };
-    let failure = Failure::new(ProblemCode::InvalidRequest, format!("{pointer}: {message}"));
+    let failure = ApiError::new(ProblemCode::InvalidRequest, format!("{pointer}: {message}"));
     Err(errors
         .into_iter()
         .fold(failure, |failure, (pointer, message)| failure.on(pointer, message)))
 }
 
-/// Revoke a join token. Who joined with it stays.
+/// Revoke a join token. Hosts and members that already joined are not affected.
 #[utoipa::path(delete, path = "/api/v1/tokens/{token}", tag = "tokens",
     params(("token" = TokenId, Path, description = "Id")),
-    responses((status = 204, description = "It is revoked")))]
+    responses((status = 204, description = "The token was revoked")))]
 pub(crate) async fn revoke(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(token): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     params.finish()?;
     let token = find::token(&token)?;
     let change = api.change(&caller, Command::RevokeToken { token }).await?;
-    Ok(Answer::empty().after(&change.state))
+    Ok(ApiResponse::empty().after(&change.state))
 }

@@ -1,4 +1,4 @@
-//! `/users`: who may call the API.
+//! Handlers for `/users`: API users and their roles.
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -10,35 +10,35 @@ use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserView};
 use novacron_protocol::api::{Page, ProblemCode};
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
+use super::answer::{ApiResponse, ApiResult};
 use super::bearer::BearerToken;
-use super::failure::Failure;
-use super::input::{Json, Params};
+use super::failure::ApiError;
+use super::input::{Json, QueryParams};
 use super::page::PageRequest;
-use super::vm::unexpected;
-use super::{Shared, find, random, view};
+use super::vm::unexpected_outcome;
+use super::{SharedApi, find, random, view};
 
 /// List the users.
 #[utoipa::path(get, path = "/api/v1/users", tag = "users",
     responses((status = 200, description = "A page of users", body = Page<UserView>)))]
-pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply {
+pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
     let page: PageRequest<UserId> = PageRequest::take(&mut params, "users".to_owned())?;
     let read = api.read_as(params).await?;
     let users = read.state.users().filter(|user| page.after.is_none_or(|after| user.id > after));
-    let page = page.cut(users, |user| user.id, view::user);
-    Ok(Answer::ok(&page).read_from(&read))
+    let page = page.collect(users, |user| user.id, view::user);
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
-/// Make a user. Its bearer token is shown this once.
+/// Create a user. The bearer token is returned only once.
 #[utoipa::path(post, path = "/api/v1/users", tag = "users",
     request_body = CreateUser,
     responses((status = 201, description = "The user and its token", body = UserCreated)))]
 pub(crate) async fn create(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
-    params: Params,
+    params: QueryParams,
     Json(request): Json<CreateUser>,
-) -> Reply {
+) -> ApiResult {
     params.finish()?;
     let id = UserId::from_uuid(random::uuid(api.clock.timestamp()));
     let token = BearerToken::generate(id);
@@ -54,33 +54,34 @@ pub(crate) async fn create(
     });
     let change = api.change(&caller, command).await?;
     match change.outcome {
-        Outcome::User(made) if made == id => {}
-        Outcome::User(_) => return Err(shown_once("user")),
-        outcome => return Err(unexpected(&outcome)),
+        Outcome::User(created) if created == id => {}
+        Outcome::User(_) => return Err(secret_already_returned("user")),
+        outcome => return Err(unexpected_outcome(&outcome)),
     }
     let user = change.state.user(id).ok_or_else(|| find::missing("user", id))?;
     let body = UserCreated { user: view::user(user), token: token.to_string() };
-    Ok(Answer::json(StatusCode::CREATED, &body).after(&change.state))
+    Ok(ApiResponse::json(StatusCode::CREATED, &body).after(&change.state))
 }
 
-/// A repeat of a request whose first answer had a secret that nobody keeps.
-pub(crate) fn shown_once(what: &str) -> Failure {
-    let detail = format!("the {what} was made by an earlier request with this Idempotency-Key");
-    Failure::new(ProblemCode::Conflict, detail)
-        .hint("its secret is shown only once; if that answer was lost, delete it and make another")
+/// Builds the error for a retried create whose secret was returned earlier and is not stored.
+pub(crate) fn secret_already_returned(kind: &str) -> ApiError {
+    let detail = format!("the {kind} was created by an earlier request with this Idempotency-Key");
+    ApiError::new(ProblemCode::Conflict, detail)
+        .hint("the secret is returned only once; if the response was lost, delete the object and \
+         create it again")
 }
 
-/// Delete a user. Its token ends at once.
+/// Delete a user and revoke their token immediately.
 #[utoipa::path(delete, path = "/api/v1/users/{user}", tag = "users",
     params(("user" = String, Path, description = "Id or name")),
-    responses((status = 204, description = "It is deleted")))]
+    responses((status = 204, description = "The user was deleted")))]
 pub(crate) async fn delete(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(user): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     params.finish()?;
     let change = api.change_one(&caller, &user, |user| Command::DeleteUser { user }).await?;
-    Ok(Answer::empty().after(&change.state))
+    Ok(ApiResponse::empty().after(&change.state))
 }

@@ -1,20 +1,20 @@
-//! From the replicated state to what clients see of it.
+//! Converts objects of the replicated state to their API representation.
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::event::{Event, Object};
-use novacron_controlplane_core::host::{Host, Usage};
+use novacron_controlplane_core::event::{Event, EventObject};
+use novacron_controlplane_core::host::{Host, ResourceUsage};
 use novacron_controlplane_core::image::Image;
 use novacron_controlplane_core::member::{Member, MemberRole as CoreMemberRole};
 use novacron_controlplane_core::migration::Phase;
 use novacron_controlplane_core::operation::{
-    Operation, OperationStatus as CoreOperationStatus, Subject,
+    Operation, OperationStatus as CoreOperationStatus, OperationSubject,
 };
 use novacron_controlplane_core::token::Token;
 use novacron_controlplane_core::user::{Role, User};
-use novacron_controlplane_core::vm::{Observed, Vm};
+use novacron_controlplane_core::vm::{ObservedState, Vm};
 use novacron_protocol::api::event::{EventView, ObjectView};
 use novacron_protocol::api::ha::HaView;
-use novacron_protocol::api::host::{HostRef, HostView, PoolView, Resources};
+use novacron_protocol::api::host::{HostRef, HostView, PoolView, ResourceAmounts};
 use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::member::{MemberRef, MemberRole, MemberView};
 use novacron_protocol::api::migration::{MigrationPhase, MigrationView};
@@ -50,25 +50,25 @@ pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
     }
 }
 
-/// Where a VM comes from and goes to.
+/// Returns the source, destination and phase of a VM's migration.
 pub(crate) fn migration(state: &State, vm: &Vm) -> Option<MigrationView> {
     let migration = vm.migration.as_ref()?;
     let own = host_ref(state.host(vm.host?)?);
-    let other = host_ref(state.host(migration.other)?);
+    let other = host_ref(state.host(migration.peer)?);
     let (phase, from, to) = match migration.phase {
-        Phase::Moving => (MigrationPhase::Moving, own, other),
-        Phase::Recalled => (MigrationPhase::Recalled, own, other),
-        Phase::Landing => (MigrationPhase::Landing, other, own),
-        Phase::Clearing => (MigrationPhase::Clearing, other, own),
+        Phase::Transferring => (MigrationPhase::Transferring, own, other),
+        Phase::Cancelling => (MigrationPhase::Cancelling, own, other),
+        Phase::Switchover => (MigrationPhase::Switchover, other, own),
+        Phase::Cleanup => (MigrationPhase::Cleanup, other, own),
     };
     Some(MigrationView { from, to, phase, progress: None, forecast: None })
 }
 
-/// The copy that a VM would begin from, or is to have.
+/// Returns the replica that a failover would use, or else the one being created.
 fn replica(state: &State, vm: &Vm) -> Option<ReplicaView> {
     vm.spec.replicate?;
     let replicas = &vm.replicas.0;
-    let shown = replicas.whole().or(replicas.current());
+    let shown = replicas.complete().or(replicas.current());
     Some(ReplicaView {
         host: shown.and_then(|replica| state.host(replica.host)).map(host_ref),
         at: shown.and_then(|replica| replica.at).map(Into::into),
@@ -80,15 +80,15 @@ pub(crate) fn vm_ref(vm: &Vm) -> VmRef {
     VmRef { id: vm.id, name: vm.name.clone() }
 }
 
-fn observed_view(observed: Observed) -> ObservedView {
+fn observed_view(observed: ObservedState) -> ObservedView {
     match observed {
-        Observed::Absent => ObservedView::Absent,
-        Observed::Known { state, at, reason } => ObservedView::Known {
+        ObservedState::Absent => ObservedView::Absent,
+        ObservedState::Known { state, at, reason } => ObservedView::Known {
             state,
             at: at.into(),
             reason: Some(reason).filter(|reason| !reason.is_empty()),
         },
-        Observed::Unknown { since, last } => ObservedView::Unknown { since: since.into(), last },
+        ObservedState::Unknown { since, last } => ObservedView::Unknown { since: since.into(), last },
     }
 }
 
@@ -130,23 +130,23 @@ pub(crate) fn host_ref(host: &Host) -> HostRef {
 fn pools(host: &Host) -> Vec<PoolView> {
     let view = |name: Name| {
         let free = host.free_disk(Some(&name), &host.allocated, None);
-        let capacity = host.room(Some(&name)).map_or(ByteCount::ZERO, |room| room.disk);
+        let capacity = host.disk_capacity(Some(&name)).map_or(ByteCount::ZERO, |room| room.disk);
         PoolView { name, capacity, free }
     };
     host.inventory.iter().flat_map(HostInventory::pools).map(|(name, _)| view(name)).collect()
 }
 
-fn resources(capacity: HostCapacity) -> Resources {
-    Resources { cpus: capacity.cpus, memory: capacity.memory, disk: capacity.disk }
+fn resources(capacity: HostCapacity) -> ResourceAmounts {
+    ResourceAmounts { cpus: capacity.cpus, memory: capacity.memory, disk: capacity.disk }
 }
 
-fn allocated(usage: &Usage) -> Resources {
-    Resources { cpus: usage.cpus, memory: usage.memory, disk: usage.disk }
+fn allocated(usage: &ResourceUsage) -> ResourceAmounts {
+    ResourceAmounts { cpus: usage.cpus, memory: usage.memory, disk: usage.disk }
 }
 
-fn free(host: &Host) -> Resources {
+fn free(host: &Host) -> ResourceAmounts {
     let (capacity, used) = (host.capacity(), &host.allocated);
-    Resources {
+    ResourceAmounts {
         cpus: VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0)),
         memory: capacity.memory.saturating_sub(used.memory),
         disk: host.free_disk(None, used, None),
@@ -167,7 +167,7 @@ pub(crate) fn member(member: &Member, leader: Option<MemberId>) -> MemberView {
         cluster_address: member.addresses.cluster,
         api_address: member.addresses.api,
         joined_at: member.joined_at.into(),
-        silent_since: member.silent_since.map(Into::into),
+        unreachable_since: member.unreachable_since.map(Into::into),
         replaces: member.replaces,
     }
 }
@@ -198,7 +198,7 @@ pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> TokenView {
         created_by: token.created_by.clone(),
         expires_at: token.expires_at.into(),
         uses_left: token.uses_left,
-        host: state.returning_host(token.id),
+        host: state.rejoining_host(token.id),
         replaces: token.replaces,
         valid: token.uses_left > 0 && !token.is_expired(now),
     }
@@ -236,19 +236,20 @@ pub(crate) fn operation(state: &State, operation: &Operation) -> OperationView {
     }
 }
 
-fn subject(state: &State, subject: Subject) -> SubjectView {
+fn subject(state: &State, subject: OperationSubject) -> SubjectView {
     let (kind, id, name) = match subject {
-        Subject::Vm(id) => ("vm", id.to_string(), state.vm(id).map(|vm| &vm.name)),
-        Subject::Image(id) => ("image", id.to_string(), state.image(id).map(|image| &image.name)),
-        Subject::Host(id) => ("host", id.to_string(), state.host(id).map(|host| &host.name)),
+        OperationSubject::Vm(id) => ("vm", id.to_string(), state.vm(id).map(|vm| &vm.name)),
+        OperationSubject::Image(id) => ("image", id.to_string(), state.image(id).map(|image| &image.name)),
+        OperationSubject::Host(id) => ("host", id.to_string(), state.host(id).map(|host| &host.name)),
     };
     SubjectView { kind: kind.to_owned(), id, name: name.map(ToString::to_string) }
 }
 
-/// An operation's end says of what it was, as long as that is there.
+/// Converts an event. Operation events are prefixed with the name of their subject, if it still
+/// exists.
 pub(crate) fn event(state: &State, event: &Event) -> EventView {
     let name = match event.object {
-        Object::Operation(id) => state.operation(id).and_then(|it| subject(state, it.subject).name),
+        EventObject::Operation(id) => state.operation(id).and_then(|it| subject(state, it.subject).name),
         _ => None,
     };
     let message = match name {
@@ -266,16 +267,16 @@ pub(crate) fn event(state: &State, event: &Event) -> EventView {
     }
 }
 
-fn object(object: Object) -> ObjectView {
+fn object(object: EventObject) -> ObjectView {
     let (kind, id) = match object {
-        Object::Cluster => ("cluster", None),
-        Object::Member(id) => ("member", Some(id.to_string())),
-        Object::Host(id) => ("host", Some(id.to_string())),
-        Object::Vm(id) => ("vm", Some(id.to_string())),
-        Object::Image(id) => ("image", Some(id.to_string())),
-        Object::Token(id) => ("token", Some(id.to_string())),
-        Object::User(id) => ("user", Some(id.to_string())),
-        Object::Operation(id) => ("operation", Some(id.to_string())),
+        EventObject::Cluster => ("cluster", None),
+        EventObject::Member(id) => ("member", Some(id.to_string())),
+        EventObject::Host(id) => ("host", Some(id.to_string())),
+        EventObject::Vm(id) => ("vm", Some(id.to_string())),
+        EventObject::Image(id) => ("image", Some(id.to_string())),
+        EventObject::Token(id) => ("token", Some(id.to_string())),
+        EventObject::User(id) => ("user", Some(id.to_string())),
+        EventObject::Operation(id) => ("operation", Some(id.to_string())),
     };
     ObjectView { kind: kind.to_owned(), id }
 }

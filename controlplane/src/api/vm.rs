@@ -1,4 +1,4 @@
-//! `/vms`: list, create, act, explain, console.
+//! Handlers for `/vms`.
 
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::StatusCode;
@@ -6,42 +6,42 @@ use axum::http::request::Parts;
 use novacron_controlplane_core::command::{
     Command, Envelope, NewClone, NewVm, StartPolicy, VmAction,
 };
-use novacron_controlplane_core::selection::Trait;
+use novacron_controlplane_core::selection::VmFilter;
 use novacron_controlplane_core::vm::Vm;
 use novacron_controlplane_core::{Outcome, State as Replicated};
 use novacron_protocol::api::vm::{
-    CloneVm, CreateVm, Explanation, StartChoice, StopVm, VmAccepted, VmDryRun, VmPlan, VmStatus,
+    CloneVm, CreateVm, PlacementExplanation, StartChoice, StopVm, VmAccepted, VmDryRun, VmPlan, VmStatus,
     VmView,
 };
 use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, PAGE_LIMIT_DEFAULT};
 use novacron_protocol::vm::{StopMode, VmSpec, VmState};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{HostId, Labels, VmId};
 use serde::Deserialize;
 
 use super::access::Caller;
-use super::answer::{Answer, Reply};
+use super::answer::{ApiResponse, ApiResult};
 use super::explanation;
-use super::failure::Failure;
-use super::input::{IfMatch, Json, OptionalJson, Params, bad_param};
+use super::failure::ApiError;
+use super::input::{IfMatch, Json, OptionalJson, QueryParams, bad_param};
 use super::page::PageRequest;
-use super::{Change, Shared, difference, find, random, view};
-use crate::cluster::{Consistency, View};
+use super::{AppliedChange, SharedApi, difference, find, random, view};
+use crate::cluster::{Consistency, StateView};
 
-/// What a list of VMs is narrowed to.
+/// Filters of a VM list request.
 #[derive(Debug)]
-struct Filter {
+struct VmFilter {
     host: Option<String>,
     state: Option<VmStatus>,
     labels: Labels,
     name_prefix: String,
 }
 
-impl Filter {
-    fn take(params: &mut Params) -> Result<Self, Failure> {
+impl VmFilter {
+    fn take(params: &mut QueryParams) -> Result<Self, ApiError> {
         let state = params.text("state")?;
         let state = state.map(|text| {
             VmStatus::ALL.into_iter().find(|status| status.as_str() == text).ok_or_else(|| {
@@ -60,31 +60,31 @@ impl Filter {
         })
     }
 
-    /// The list's name in page tokens.
+    /// Identifies this list and its filters in page tokens.
     fn list(&self) -> String {
         format!("vms {:?} {:?} {} {:?}", self.host, self.state, self.labels, self.name_prefix)
     }
 
-    /// What all wanted VMs have in common, for finding them without looking at each.
-    fn traits(&self, host: Option<HostId>) -> Vec<Trait<'_>> {
-        let standing = self.state.map(|status| match status {
-            VmStatus::Unknown => Trait::Unheard,
-            VmStatus::Pending => Trait::Unplaced,
-            VmStatus::Placed => Trait::Standing(None),
-            VmStatus::Deleting => Trait::Standing(Some(VmState::Absent)),
-            VmStatus::Preparing => Trait::Standing(Some(VmState::Preparing)),
-            VmStatus::Stopped => Trait::Standing(Some(VmState::Stopped)),
-            VmStatus::Running => Trait::Standing(Some(VmState::Running)),
-            VmStatus::Paused => Trait::Standing(Some(VmState::Paused)),
-            VmStatus::Stopping => Trait::Standing(Some(VmState::Stopping)),
-            VmStatus::Failed => Trait::Standing(Some(VmState::Failed)),
+    /// Returns index keys that every matching VM has, to avoid a full scan.
+    fn index_keys(&self, host: Option<HostId>) -> Vec<VmFilter<'_>> {
+        let by_state = self.state.map(|status| match status {
+            VmStatus::Unknown => VmFilter::Unreachable,
+            VmStatus::Pending => VmFilter::Unplaced,
+            VmStatus::Placed => VmFilter::State(None),
+            VmStatus::Deleting => VmFilter::State(Some(VmState::Absent)),
+            VmStatus::Preparing => VmFilter::State(Some(VmState::Preparing)),
+            VmStatus::Stopped => VmFilter::State(Some(VmState::Stopped)),
+            VmStatus::Running => VmFilter::State(Some(VmState::Running)),
+            VmStatus::Paused => VmFilter::State(Some(VmState::Paused)),
+            VmStatus::Stopping => VmFilter::State(Some(VmState::Stopping)),
+            VmStatus::Failed => VmFilter::State(Some(VmState::Failed)),
         });
-        let labels = self.labels.iter().map(|(key, value)| Trait::Label(key, value));
-        let name = Trait::NamePrefix(&self.name_prefix);
-        host.map(Trait::Host).into_iter().chain(standing).chain(labels).chain([name]).collect()
+        let labels = self.labels.iter().map(|(key, value)| VmFilter::Label(key, value));
+        let name = VmFilter::NamePrefix(&self.name_prefix);
+        host.map(VmFilter::Host).into_iter().chain(by_state).chain(labels).chain([name]).collect()
     }
 
-    fn takes(&self, state: &Replicated, host: Option<HostId>, vm: &Vm) -> bool {
+    fn matches(&self, state: &Replicated, host: Option<HostId>, vm: &Vm) -> bool {
         (host.is_none() || vm.host == host)
             && vm.name.as_str().starts_with(&self.name_prefix)
             && self.labels.first_missing_in(&vm.spec.labels).is_none()
@@ -92,34 +92,35 @@ impl Filter {
     }
 }
 
-/// The VM that a path names, and who changes it, as of which version. Takes no parameters.
-pub(super) struct NamedVm {
-    pub(super) api: Shared,
+/// Extractor for a request on one VM: its id or name, the caller and `If-Match`. Rejects query
+/// parameters.
+pub(super) struct VmRequest {
+    pub(super) api: SharedApi,
     pub(super) caller: Caller,
     pub(super) name: String,
     expected: IfMatch,
 }
 
-impl FromRequestParts<Shared> for NamedVm {
-    type Rejection = Failure;
+impl FromRequestParts<SharedApi> for VmRequest {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, api: &Shared) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, api: &SharedApi) -> Result<Self, ApiError> {
         #[derive(Deserialize)]
-        struct Place {
+        struct VmPath {
             vm: String,
         }
-        let place: Result<Path<Place>, _> = Path::from_request_parts(parts, api).await;
-        let unreadable = |_| Failure::new(ProblemCode::InvalidParameter, "the path cannot be read");
-        let name = place.map_err(unreadable)?.0.vm;
-        Params::from_request_parts(parts, api).await?.finish()?;
+        let path: Result<Path<VmPath>, _> = Path::from_request_parts(parts, api).await;
+        let unreadable = |_| ApiError::new(ProblemCode::InvalidParameter, "cannot parse the request path");
+        let name = path.map_err(unreadable)?.0.vm;
+        QueryParams::from_request_parts(parts, api).await?.finish()?;
         let caller = Caller::from_request_parts(parts, api).await?;
         let expected = IfMatch::from_request_parts(parts, api).await?;
         Ok(Self { api: api.clone(), caller, name, expected })
     }
 }
 
-impl NamedVm {
-    pub(super) async fn act(self, action: VmAction) -> Reply {
+impl VmRequest {
+    pub(super) async fn act(self, action: VmAction) -> ApiResult {
         let operation = self.api.new_operation();
         let expected = self.expected.0;
         let command = |vm| Command::SetTarget { vm, action, operation, expected };
@@ -133,12 +134,12 @@ impl NamedVm {
         ("host" = Option<String>, Query, description = "Only VMs placed on this host: id or name"),
         ("state" = Option<VmStatus>, Query, description = "Only VMs in this state"),
         ("label" = Option<Vec<String>>, Query, explode = true,
-            description = "Only VMs with this label, `key=value`; may come more than once"),
-        ("name_prefix" = Option<String>, Query, description = "Only VMs whose names begin so"),
+            description = "Only VMs with this label, as `key=value`; repeatable"),
+        ("name_prefix" = Option<String>, Query, description = "Only VMs whose name starts with this prefix"),
     ),
     responses((status = 200, description = "A page of VMs", body = Page<VmView>)))]
-pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply {
-    let filter = Filter::take(&mut params)?;
+pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
+    let filter = VmFilter::take(&mut params)?;
     let page: PageRequest<VmId> = PageRequest::take(&mut params, filter.list())?;
     let read = api.read_as(params).await?;
     let state = &read.state;
@@ -146,29 +147,29 @@ pub(crate) async fn list(State(api): State<Shared>, mut params: Params) -> Reply
         Some(text) => Some(find::host(state, text)?.id),
         None => None,
     };
-    let vms = state.vms_like(&filter.traits(host), page.after);
-    let vms = vms.filter(|vm| filter.takes(state, host, vm));
-    let page = page.cut(vms, |vm| vm.id, |vm| view::vm(state, vm));
-    Ok(Answer::ok(&page).read_from(&read))
+    let vms = state.vms_like(&filter.index_keys(host), page.after);
+    let vms = vms.filter(|vm| filter.matches(state, host, vm));
+    let page = page.collect(vms, |vm| vm.id, |vm| view::vm(state, vm));
+    Ok(ApiResponse::ok(&page).read_from(&read))
 }
 
 /// Create a VM.
 ///
-/// The operation ends when the VM is what it should be on some host. With `dry_run=true` nothing
-/// changes: the answer says where the VM would go now, and why.
+/// The operation completes when the VM reaches its target state on a host. With `dry_run=true` the
+/// response explains where the VM would be placed.
 #[utoipa::path(post, path = "/api/v1/vms", tag = "vms",
-    params(("dry_run" = Option<bool>, Query, description = "Only say what would happen")),
+    params(("dry_run" = Option<bool>, Query, description = "Explain the placement without creating the VM")),
     request_body = CreateVm,
     responses(
         (status = 202, description = "It is under way", body = VmAccepted),
-        (status = 200, description = "What would happen", body = VmDryRun),
+        (status = 200, description = "The placement (dry run)", body = VmDryRun),
     ))]
 pub(crate) async fn create(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
-    mut params: Params,
+    mut params: QueryParams,
     Json(request): Json<CreateVm>,
-) -> Reply {
+) -> ApiResult {
     let dry_run = params.flag("dry_run")?;
     params.finish()?;
     check_spec(&request.spec, "/spec")?;
@@ -182,12 +183,12 @@ pub(crate) async fn create(
     if dry_run {
         let read = api.read(Consistency::Linearizable).await?;
         let (state, vm) =
-            rehearse(&api, &caller, &read, command).map_err(|e| e.map_pointers(spec_pointer))?;
+            apply_dry_run(&api, &caller, &read, command).map_err(|e| e.map_pointers(spec_pointer))?;
         let vm = state.vm(vm).ok_or_else(|| find::missing("VM", vm))?;
         let explanation = explanation::explain(&state, vm, PAGE_LIMIT_DEFAULT as usize);
         let best = explanation.hosts.first().filter(|best| best.score.is_some());
-        let answer = VmDryRun { host: best.map(|best| best.host.clone()), explanation };
-        return Ok(Answer::ok(&answer).read_from(&read));
+        let response = VmDryRun { host: best.map(|best| best.host.clone()), explanation };
+        return Ok(ApiResponse::ok(&response).read_from(&read));
     }
     let change = api.change(&caller, command).await.map_err(|e| e.map_pointers(spec_pointer))?;
     accepted(&change)
@@ -200,16 +201,15 @@ const fn start_policy(choice: StartChoice) -> StartPolicy {
     }
 }
 
-/// Make a VM like another one, beside it on its host.
+/// Clone a VM on the same host.
 ///
-/// Its disks begin as what those of the other hold at one moment, and are its own from then on; a guest
-/// that runs there runs on. It has an id, a name, network addresses and a cloud-init instance of its own.
-/// When it cannot be made, nothing of it stays.
+/// The clone's disks are an independent point-in-time copy, and the source keeps running. The clone
+/// gets its own id, name, MAC addresses and cloud-init instance id. A failed clone is deleted.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/clone", tag = "vms", operation_id = "clone",
-    params(("vm" = String, Path, description = "Id or name of the VM that is copied")),
+    params(("vm" = String, Path, description = "Id or name of the source VM")),
     request_body = CloneVm,
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn clone(vm: NamedVm, Json(request): Json<CloneVm>) -> Reply {
+pub(crate) async fn clone(vm: VmRequest, Json(request): Json<CloneVm>) -> ApiResult {
     let new = NewClone {
         id: VmId::from_uuid(random::uuid(vm.api.clock.timestamp())),
         name: request.name,
@@ -221,29 +221,28 @@ pub(crate) async fn clone(vm: NamedVm, Json(request): Json<CloneVm>) -> Reply {
     accepted(&vm.api.change_one(&vm.caller, &vm.name, command).await?)
 }
 
-/// Change what a VM should have.
+/// Replace a VM's spec.
 ///
-/// The body is the whole spec. A running guest goes on as it is where a change needs a restart; it
-/// counts from the VM's next start on. With `dry_run=true` nothing changes: the answer names each
-/// field that would, and when that would count.
+/// Changes that need a restart take effect at the VM's next start. With `dry_run=true` the response
+/// lists each changed field and when it would take effect.
 #[utoipa::path(put, path = "/api/v1/vms/{vm}/spec", tag = "vms",
     params(
         ("vm" = String, Path, description = "Id or name"),
-        ("dry_run" = Option<bool>, Query, description = "Only say what would change"),
+        ("dry_run" = Option<bool>, Query, description = "List the changes without applying them"),
     ),
     request_body = VmSpec,
     responses(
         (status = 202, description = "It is under way", body = VmAccepted),
-        (status = 200, description = "What would change", body = VmPlan),
+        (status = 200, description = "The changes (dry run)", body = VmPlan),
     ))]
 pub(crate) async fn edit(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(vm): Path<String>,
-    mut params: Params,
+    mut params: QueryParams,
     expected: IfMatch,
     Json(spec): Json<VmSpec>,
-) -> Reply {
+) -> ApiResult {
     let dry_run = params.flag("dry_run")?;
     params.finish()?;
     check_spec(&spec, "")?;
@@ -257,41 +256,41 @@ pub(crate) async fn edit(
         expected: expected.0,
     };
     if dry_run {
-        rehearse(&api, &caller, &read, command).map_err(|e| e.map_pointers(str::to_owned))?;
-        return Ok(Answer::ok(&VmPlan { changes }).read_from(&read));
+        apply_dry_run(&api, &caller, &read, command).map_err(|e| e.map_pointers(str::to_owned))?;
+        return Ok(ApiResponse::ok(&VmPlan { changes }).read_from(&read));
     }
     let change = api.change(&caller, command).await.map_err(|e| e.map_pointers(str::to_owned))?;
     accepted(&change)
 }
 
-/// Applies a command on a VM to a copy of the state, which is to be thrown away.
-pub(super) fn rehearse(
-    api: &Shared,
+/// Applies a VM command to a temporary copy of the state.
+pub(super) fn apply_dry_run(
+    api: &SharedApi,
     caller: &Caller,
-    read: &View,
+    read: &StateView,
     command: Command,
-) -> Result<(Replicated, VmId), Failure> {
+) -> Result<(Replicated, VmId), ApiError> {
     let mut state = Replicated::clone(&read.state);
     let envelope = Envelope::from_actor(api.clock.timestamp(), caller.actor.clone(), command);
     match state.apply(state.applied().next(), &envelope)? {
         Outcome::Vm { vm, .. } => Ok((state, vm)),
-        outcome => Err(unexpected(&outcome)),
+        outcome => Err(unexpected_outcome(&outcome)),
     }
 }
 
-/// Names every field that is out of bounds, not only the first. `place` is where the spec is in the
-/// body.
-fn check_spec(spec: &VmSpec, place: &str) -> Result<(), Failure> {
+/// Validates a spec and reports all invalid fields. `prefix` is the JSON pointer of the spec in the
+/// request body.
+fn check_spec(spec: &VmSpec, prefix: &str) -> Result<(), ApiError> {
     let errors = spec.errors();
     let Some(first) = errors.first() else { return Ok(()) };
-    let detail = format!("{place}/{}: {}", first.field, first.message);
-    let failure = Failure::new(ProblemCode::InvalidRequest, detail);
+    let detail = format!("{prefix}/{}: {}", first.field, first.message);
+    let failure = ApiError::new(ProblemCode::InvalidRequest, detail);
     Err(errors.into_iter().fold(failure, |failure, error| {
-        failure.on(format!("{place}/{}", error.field), error.message)
+        failure.on(format!("{prefix}/{}", error.field), error.message)
     }))
 }
 
-/// Where a field of the command is in the request for a new VM.
+/// Maps a command field to its JSON pointer in a create request.
 fn spec_pointer(field: &str) -> String {
     if field == "/name" { field.to_owned() } else { format!("/spec{field}") }
 }
@@ -301,45 +300,45 @@ fn spec_pointer(field: &str) -> String {
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 200, description = "The VM", body = VmView)))]
 pub(crate) async fn show(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(vm): Path<String>,
-    params: Params,
-) -> Reply {
+    params: QueryParams,
+) -> ApiResult {
     let read = api.read_as(params).await?;
     let vm = find::vm(&read.state, &vm)?;
-    Ok(Answer::ok(&view::vm(&read.state, vm)).etag(vm.changed).read_from(&read))
+    Ok(ApiResponse::ok(&view::vm(&read.state, vm)).etag(vm.changed).read_from(&read))
 }
 
-/// Delete a VM, its disks and its domain.
+/// Delete a VM, its disks and its libvirt domain.
 ///
-/// With `keep_disks=true` its disks stay on its host as volumes. Those that were volumes before do so in any
-/// case.
+/// With `keep_disks=true` the disks remain on the host as volumes. Disks that were attached from
+/// volumes are always kept.
 #[utoipa::path(delete, path = "/api/v1/vms/{vm}", tag = "vms",
     params(
         ("vm" = String, Path, description = "Id or name"),
-        ("keep_disks" = Option<bool>, Query, description = "Its disks become volumes"),
+        ("keep_disks" = Option<bool>, Query, description = "Keep the VM's disks as volumes"),
     ),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
 pub(crate) async fn delete(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     caller: Caller,
     Path(name): Path<String>,
-    mut params: Params,
+    mut params: QueryParams,
     expected: IfMatch,
-) -> Reply {
+) -> ApiResult {
     let action = match params.flag("keep_disks")? {
         true => VmAction::DeleteAndKeepDisks,
         false => VmAction::Delete,
     };
     params.finish()?;
-    NamedVm { api, caller, name, expected }.act(action).await
+    VmRequest { api, caller, name, expected }.act(action).await
 }
 
 /// Start a VM.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/start", tag = "vms",
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn start(vm: NamedVm) -> Reply {
+pub(crate) async fn start(vm: VmRequest) -> ApiResult {
     vm.act(VmAction::Start).await
 }
 
@@ -348,7 +347,7 @@ pub(crate) async fn start(vm: NamedVm) -> Reply {
     params(("vm" = String, Path, description = "Id or name")),
     request_body(content = Option<StopVm>),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn stop(vm: NamedVm, OptionalJson(request): OptionalJson<StopVm>) -> Reply {
+pub(crate) async fn stop(vm: VmRequest, OptionalJson(request): OptionalJson<StopVm>) -> ApiResult {
     vm.act(VmAction::Stop(stop_mode(request)?)).await
 }
 
@@ -357,139 +356,139 @@ pub(crate) async fn stop(vm: NamedVm, OptionalJson(request): OptionalJson<StopVm
     params(("vm" = String, Path, description = "Id or name")),
     request_body(content = Option<StopVm>),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn restart(vm: NamedVm, OptionalJson(request): OptionalJson<StopVm>) -> Reply {
+pub(crate) async fn restart(vm: VmRequest, OptionalJson(request): OptionalJson<StopVm>) -> ApiResult {
     vm.act(VmAction::Restart(stop_mode(request)?)).await
 }
 
-fn stop_mode(request: StopVm) -> Result<StopMode, Failure> {
+fn stop_mode(request: StopVm) -> Result<StopMode, ApiError> {
     request.stop_mode().map_err(|message| {
         let detail = format!("/within_ms: {message}");
-        Failure::new(ProblemCode::InvalidRequest, detail).on("/within_ms", message)
+        ApiError::new(ProblemCode::InvalidRequest, detail).on("/within_ms", message)
     })
 }
 
-/// Pause a VM: it stays in memory and does not execute.
+/// Pause a VM's vCPUs, keeping it in memory.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/pause", tag = "vms",
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn pause(vm: NamedVm) -> Reply {
+pub(crate) async fn pause(vm: VmRequest) -> ApiResult {
     vm.act(VmAction::Pause).await
 }
 
-/// Let a paused VM go on, whoever has paused it.
+/// Resume a paused VM, even if it was paused outside NovaCron.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/resume", tag = "vms",
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn resume(vm: NamedVm) -> Reply {
+pub(crate) async fn resume(vm: VmRequest) -> ApiResult {
     vm.act(VmAction::Resume).await
 }
 
-/// Press a VM's reset button.
+/// Hard-reset a VM.
 #[utoipa::path(post, path = "/api/v1/vms/{vm}/reset", tag = "vms",
     params(("vm" = String, Path, description = "Id or name")),
     responses((status = 202, description = "It is under way", body = VmAccepted)))]
-pub(crate) async fn reset(vm: NamedVm) -> Reply {
+pub(crate) async fn reset(vm: VmRequest) -> ApiResult {
     vm.act(VmAction::Reset).await
 }
 
-pub(super) fn accepted(change: &Change) -> Reply {
+pub(super) fn accepted(change: &AppliedChange) -> ApiResult {
     let Outcome::Vm { vm, operation } = change.outcome else {
-        return Err(unexpected(&change.outcome));
+        return Err(unexpected_outcome(&change.outcome));
     };
     let vm = change.state.vm(vm);
     let open = change.state.operation(operation);
-    // Gone only when 10,000 others have ended since a request that is now repeated.
+    // The operation is missing only if this is a retry and 10,000 newer operations have evicted it.
     let open = open.ok_or_else(|| find::missing("operation", operation))?;
     let body = VmAccepted {
         operation: view::operation(&change.state, open),
         vm: vm.map(|vm| view::vm(&change.state, vm)),
     };
-    let answer = Answer::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(operation);
+    let response = ApiResponse::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(operation);
     Ok(match vm {
-        Some(vm) => answer.etag(vm.changed),
-        None => answer,
+        Some(vm) => response.etag(vm.changed),
+        None => response,
     })
 }
 
-/// Explain why a VM is where it is, or why it waits.
+/// Explain a VM's placement, or why it is pending.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/explain", tag = "vms",
     params(
         ("vm" = String, Path, description = "Id or name"),
-        ("limit" = Option<u32>, Query, description = "Most hosts to speak of, 1 to 1000"),
+        ("limit" = Option<u32>, Query, description = "Maximum number of hosts to list, 1 to 1000"),
     ),
-    responses((status = 200, description = "Reasons for and against", body = Explanation)))]
+    responses((status = 200, description = "The scheduler's evaluation of each host", body = PlacementExplanation)))]
 pub(crate) async fn explain(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(vm): Path<String>,
-    mut params: Params,
-) -> Reply {
+    mut params: QueryParams,
+) -> ApiResult {
     let limit = params.limit()?;
     let read = api.read_as(params).await?;
     let vm = find::vm(&read.state, &vm)?;
-    Ok(Answer::ok(&explanation::explain(&read.state, vm, limit)).read_from(&read))
+    Ok(ApiResponse::ok(&explanation::explain(&read.state, vm, limit)).read_from(&read))
 }
 
-/// Show the newest part of a VM's serial console.
+/// Get the most recent output of a VM's serial console.
 #[utoipa::path(get, path = "/api/v1/vms/{vm}/console", tag = "vms",
     params(
         ("vm" = String, Path, description = "Id or name"),
-        ("tail_bytes" = Option<u32>, Query, description = "Most bytes, up to 262144, the default"),
+        ("tail_bytes" = Option<u32>, Query, description = "Maximum number of bytes; the default and limit is 262144"),
     ),
-    responses((status = 200, description = "The bytes as the guest wrote them",
+    responses((status = 200, description = "The raw console output",
         body = Vec<u8>, content_type = "application/octet-stream")))]
 pub(crate) async fn console(
-    State(api): State<Shared>,
+    State(api): State<SharedApi>,
     Path(vm): Path<String>,
-    mut params: Params,
-) -> Reply {
+    mut params: QueryParams,
+) -> ApiResult {
     let tail = params.number("tail_bytes", 1..=CONSOLE_TAIL_BYTES_MAX as u64)?;
     let read = api.read_as(params).await?;
     let vm = find::vm(&read.state, &vm)?;
     let host = host_of(vm)?;
     let tail = tail.and_then(|tail| u32::try_from(tail).ok());
     let bytes_max = tail.unwrap_or(CONSOLE_TAIL_BYTES_MAX as u32);
-    let request = Request::ConsoleTail { vm: vm.id, bytes_max };
-    let (response, _) = api.peers.call(Peer::Host(host), Class::Console, &request).await?;
+    let request = CallRequest::ConsoleTail { vm: vm.id, bytes_max };
+    let (response, _) = api.peers.call(Peer::Host(host), TrafficClass::Console, &request).await?;
     let bytes = console_bytes(response)?;
-    Ok(Answer::bytes(StatusCode::OK, "application/octet-stream", bytes).read_from(&read))
+    Ok(ApiResponse::bytes(StatusCode::OK, "application/octet-stream", bytes).read_from(&read))
 }
 
-/// The host that can be asked about a VM.
-pub(super) fn host_of(vm: &Vm) -> Result<HostId, Failure> {
+/// Returns the VM's host, or an error if the VM is not placed.
+pub(super) fn host_of(vm: &Vm) -> Result<HostId, ApiError> {
     vm.host.ok_or_else(|| {
         let detail = format!("VM {} is not placed on a host yet", vm.name);
-        Failure::new(ProblemCode::Conflict, detail).hint("see why with `vm explain`")
+        ApiError::new(ProblemCode::Conflict, detail).hint("see why with `vm explain`")
     })
 }
 
-fn console_bytes(response: Response) -> Result<Vec<u8>, Failure> {
+fn console_bytes(response: CallResponse) -> Result<Vec<u8>, ApiError> {
     match response {
-        Response::Console(bytes) => Ok(bytes),
-        other => Err(no_answer(&other)),
+        CallResponse::Console(bytes) => Ok(bytes),
+        other => Err(unexpected_response(&other)),
     }
 }
 
-/// An answer of a host that is not the one asked for.
-pub(super) fn no_answer(response: &Response) -> Failure {
+/// Converts a host's rejection or unexpected RPC response to an API error.
+pub(super) fn unexpected_response(response: &CallResponse) -> ApiError {
     match response {
-        Response::Refused(CallRefusal::NotFound(detail)) => {
-            Failure::new(ProblemCode::NotFound, detail)
+        CallResponse::Rejected(CallRejection::NotFound(detail)) => {
+            ApiError::new(ProblemCode::NotFound, detail)
         }
-        Response::Refused(refusal @ CallRefusal::Unavailable(_)) => {
-            Failure::new(ProblemCode::Unavailable, format!("the host: {refusal}"))
+        CallResponse::Rejected(rejection @ CallRejection::Unavailable(_)) => {
+            ApiError::new(ProblemCode::Unavailable, format!("host error: {rejection}"))
         }
-        Response::Refused(refusal @ CallRefusal::Busy) => {
-            let detail = format!("the host: {refusal}");
-            Failure::new(ProblemCode::TooManyRequests, detail).hint("try again in a moment")
+        CallResponse::Rejected(rejection @ CallRejection::Busy) => {
+            let detail = format!("host error: {rejection}");
+            ApiError::new(ProblemCode::TooManyRequests, detail).hint("try again in a moment")
         }
-        Response::Refused(refusal) => {
-            Failure::new(ProblemCode::BadAnswer, format!("the host: {refusal}"))
+        CallResponse::Rejected(rejection) => {
+            ApiError::new(ProblemCode::BadGateway, format!("host error: {rejection}"))
         }
-        _ => Failure::new(ProblemCode::BadAnswer, "the host's answer makes no sense"),
+        _ => ApiError::new(ProblemCode::BadGateway, "the host sent an unexpected response"),
     }
 }
 
-/// An outcome that the command cannot have.
-pub(crate) fn unexpected(outcome: &Outcome) -> Failure {
-    Failure::internal(format!("unexpected outcome {outcome:?}"))
+/// Builds the internal error for an outcome that does not match its command.
+pub(crate) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
+    ApiError::internal(format!("unexpected outcome {outcome:?}"))
 }

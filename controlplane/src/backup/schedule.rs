@@ -1,8 +1,8 @@
-//! Backups that a member takes by itself, as its configuration says.
+//! Scheduled control-plane backups.
 //!
-//! Level-triggered by what lies in the directory: the newest file says when the next is due, so a
-//! restart neither forgets one nor takes one too many. Only files that are named as this cluster's are
-//! counted, and removed: people keep backups of their own beside them.
+//! The age of the newest file in the directory determines when the next backup is due, so the
+//! schedule survives restarts. Only files with this cluster's scheduled-backup name pattern are
+//! counted and pruned; manual backups are left alone.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -10,46 +10,46 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use novacron_backup::key::{KeyError, Purpose};
-use novacron_backup::{BackupWriter, Draft, Images, Key};
+use novacron_backup::key::{KeyError, KeyPurpose};
+use novacron_backup::{BackupWriter, PartialFile, ImageInclusion, BackupKey};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::Name;
 use novacron_protocol::api::UtcTime;
 use tokio::sync::mpsc;
 
-use super::{BackupFault, Backups};
+use super::{CreateBackupError, BackupSource};
 use crate::cluster::ClusterError;
 use crate::config::BackupConfig;
 
 const SUFFIX: &str = ".backup";
-/// Pause after a backup that could not be taken.
-const RETRY: Duration = Duration::from_secs(600);
-/// Longest time between two looks at the directory: somebody may have emptied it.
-const LOOK_EVERY: Duration = Duration::from_secs(3600);
+/// Delay before retrying a failed backup.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Maximum interval between scans of the directory, which an operator may have emptied.
+const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Why a backup was not taken.
+/// Error from a scheduled backup.
 #[derive(Debug, thiserror::Error)]
 enum ScheduleError {
     #[error("this member has not caught up yet")]
     NotReady,
     #[error(transparent)]
     Key(#[from] KeyError),
-    #[error("cannot put it on record: {0}")]
+    #[error("cannot record the backup event: {0}")]
     Record(#[from] ClusterError),
     #[error(transparent)]
-    Backup(#[from] BackupFault),
+    Backup(#[from] CreateBackupError),
     #[error("cannot write to {}: {source}", directory.display())]
     Disk { directory: PathBuf, source: io::Error },
 }
 
-/// Takes backups until the member ends.
-pub async fn keep_backups(backups: Backups, schedule: BackupConfig) {
+/// Takes backups on schedule until the member shuts down.
+pub async fn run_backup_schedule(backups: BackupSource, schedule: BackupConfig) {
     let interval = Duration::from_secs(schedule.interval_h * 3600);
     let Some(cluster) = cluster_name(&backups).await else { return };
     loop {
         let age = newest_age(&schedule.directory, &cluster);
         let pause = match age.map(|age| interval.saturating_sub(age)) {
-            Some(left) if left > Duration::ZERO => left.min(LOOK_EVERY),
+            Some(left) if left > Duration::ZERO => left.min(SCAN_INTERVAL),
             _ => match take(&backups, &schedule, &cluster).await {
                 Ok(path) => {
                     tracing::info!(path = %path.display(), "took a backup");
@@ -57,8 +57,8 @@ pub async fn keep_backups(backups: Backups, schedule: BackupConfig) {
                 }
                 Err(ScheduleError::NotReady) => Duration::from_secs(1),
                 Err(error) => {
-                    tracing::error!(%error, "cannot take the backup that is due");
-                    RETRY
+                    tracing::error!(%error, "cannot take the scheduled backup");
+                    RETRY_DELAY
                 }
             },
         };
@@ -66,38 +66,38 @@ pub async fn keep_backups(backups: Backups, schedule: BackupConfig) {
     }
 }
 
-/// The cluster's name, as soon as this member knows it; `None` when the member ends.
-async fn cluster_name(backups: &Backups) -> Option<Name> {
+/// Waits for the cluster's name. Returns `None` if the member shuts down first.
+async fn cluster_name(backups: &BackupSource) -> Option<Name> {
     let mut states = backups.cluster.watch();
     let named = states.wait_for(|state| state.cluster().is_some()).await.ok()?;
     named.cluster().map(|cluster| cluster.name.clone())
 }
 
 async fn take(
-    backups: &Backups,
+    backups: &BackupSource,
     schedule: &BackupConfig,
     cluster: &Name,
 ) -> Result<PathBuf, ScheduleError> {
     if backups.cluster.status().leader.is_none() {
         return Err(ScheduleError::NotReady);
     }
-    let key = Key::obtain(Some(&schedule.key_file), Purpose::Make)?;
+    let key = BackupKey::obtain(Some(&schedule.key_file), KeyPurpose::Encrypt)?;
     let (directory, keep) = (schedule.directory.clone(), schedule.keep);
-    // Before anybody reads that a backup was taken.
+    // Check the directory first, so that no event is recorded for a backup that cannot be written.
     check_writable(&directory)
         .map_err(|source| ScheduleError::Disk { directory: directory.clone(), source })?;
     let (actor, at) = (Actor::Member(backups.cluster.status().member), backups.clock.timestamp());
     let written =
         backups.cluster.propose(Envelope::from_actor(at, actor, Command::RecordBackup)).await?;
     let mut states = backups.cluster.watch();
-    // Its own record is in it.
+    // Wait, so that the backup contains its own audit event.
     let _ = states.wait_for(|state| state.applied() >= written.index).await;
-    let images = if schedule.images { Images::Included } else { Images::LeftOut };
-    let pieces = backups.begin(images).await?;
+    let images = if schedule.images { ImageInclusion::Included } else { ImageInclusion::LeftOut };
+    let chunks = backups.begin(images).await?;
     let path = directory.join(file_name(cluster, UtcTime(at)));
     let cluster = cluster.clone();
     let work = tokio::task::spawn_blocking(move || {
-        write(&path, pieces, &key)?;
+        write(&path, chunks, &key)?;
         remove_old(path.parent().unwrap_or(Path::new(".")), &cluster, keep).map(|()| path)
     });
     let written = work.await.unwrap_or_else(|error| Err(io::Error::other(error)));
@@ -110,7 +110,7 @@ fn check_writable(directory: &Path) -> io::Result<()> {
     std::fs::remove_file(probe)
 }
 
-/// Sorts by age: `lab-2026-11-21T08-40-01.backup`.
+/// Returns a file name that sorts by age, such as `lab-2026-11-21T08-40-01.backup`.
 fn file_name(cluster: &Name, at: UtcTime) -> String {
     let time = at.to_string().replace(':', "-");
     format!("{cluster}-{}{SUFFIX}", time.split('.').next().unwrap_or_default())
@@ -126,19 +126,19 @@ fn is_scheduled(name: &str, cluster: &Name) -> bool {
     })
 }
 
-fn write(path: &Path, mut pieces: mpsc::Receiver<io::Result<Bytes>>, key: &Key) -> io::Result<()> {
-    let (draft, file) = Draft::create(path)?;
+fn write(path: &Path, mut chunks: mpsc::Receiver<io::Result<Bytes>>, key: &BackupKey) -> io::Result<()> {
+    let (temp, file) = PartialFile::create(path)?;
     let mut writer = BackupWriter::new(file, key)?;
-    let mut is_whole = false;
-    while let Some(piece) = pieces.blocking_recv() {
-        let piece = piece?;
-        is_whole = piece.is_empty();
-        writer.write_all(&piece)?;
+    let mut is_complete = false;
+    while let Some(chunk) = chunks.blocking_recv() {
+        let chunk = chunk?;
+        is_complete = chunk.is_empty();
+        writer.write_all(&chunk)?;
     }
-    if !is_whole {
-        return Err(io::Error::other("the backup broke off"));
+    if !is_complete {
+        return Err(io::Error::other("the backup stream ended early"));
     }
-    draft.keep(&writer.finish()?)
+    temp.persist(&writer.finish()?)
 }
 
 /// Scheduled backups of `cluster` in `directory`, oldest first.
@@ -154,7 +154,7 @@ fn backups_in(directory: &Path, cluster: &Name) -> io::Result<Vec<(SystemTime, P
     Ok(found)
 }
 
-/// How long ago the newest was taken; `None` without any.
+/// Returns the age of the newest scheduled backup, if any.
 fn newest_age(directory: &Path, cluster: &Name) -> Option<Duration> {
     let (taken, _) = backups_in(directory, cluster).ok()?.pop()?;
     Some(taken.elapsed().unwrap_or_default())
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_kept_and_files_of_others_are_left_alone() {
+    fn pruning_keeps_the_newest_and_ignores_other_files() {
         let dir = tempfile::tempdir().unwrap();
         let lab: Name = "lab".parse().unwrap();
         assert_eq!(newest_age(dir.path(), &lab), None);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_tells_cluster_and_time() {
+    fn file_name_contains_cluster_and_time() {
         let at: UtcTime = "2026-11-21T08:40:01.250Z".parse().unwrap();
         assert_eq!(file_name(&"lab".parse().unwrap(), at), "lab-2026-11-21T08-40-01.backup");
     }

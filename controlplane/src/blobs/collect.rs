@@ -1,8 +1,7 @@
-//! Removing blobs that no image needs any more: those of deleted images and of imports that were
-//! given up.
+//! Garbage collection of blobs from deleted images and abandoned imports.
 //!
-//! An importer asks which chunks it need not upload, and names them in a manifest later. So a blob
-//! that was stored or promised lately is kept, needed or not.
+//! An importer skips chunks that the store already has and references them in a manifest later.
+//! Recently stored or touched blobs are therefore kept even if no image references them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,18 +11,17 @@ use std::time::SystemTime;
 
 use novacron_protocol::{ByteCount, Digest, ImageId};
 
-use super::{BlobError, BlobStore, Inner, disk_error};
+use super::{BlobError, BlobStore, BlobDir, disk_error};
 
-/// What was removed.
+/// Number and total size of the blobs removed by a collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Collected {
+pub(super) struct GcStats {
     pub(super) blobs: u64,
     pub(super) size: ByteCount,
 }
 
 impl BlobStore {
-    /// Every blob of `images`, manifests included. Fails where a manifest is not here: then it is
-    /// not known what is needed.
+    /// Returns the digests of all manifests and chunks of `images`. Fails if a manifest is missing.
     pub(crate) async fn blobs_of(
         &self,
         images: impl IntoIterator<Item = ImageId>,
@@ -36,47 +34,47 @@ impl BlobStore {
         Ok(needed)
     }
 
-    /// What each of `digests` takes on disk. They stay for as long as those of an import do, which is
-    /// longer than a backup of them takes.
-    pub(crate) async fn promised(
+    /// Returns each blob's size on disk and restarts its grace period, which is longer than a
+    /// backup takes.
+    pub(crate) async fn touch_all(
         &self,
         digests: BTreeSet<Digest>,
     ) -> Result<Vec<(Digest, ByteCount)>, BlobError> {
         self.blocking(move |inner| {
-            let look = |digest: Digest| match inner.promise(&digest)? {
+            let touch_one = |digest: Digest| match inner.touch(&digest)? {
                 true => inner.size(&digest)?.ok_or(BlobError::Missing(digest)),
                 false => Err(BlobError::Missing(digest)),
             };
-            digests.into_iter().map(|digest| Ok((digest, look(digest)?))).collect()
+            digests.into_iter().map(|digest| Ok((digest, touch_one(digest)?))).collect()
         })
         .await
     }
 
-    /// Removes blobs that are not `needed` and were neither stored nor promised after `since`.
+    /// Removes blobs that are not in `needed` and were last stored or touched before `since`.
     pub(super) async fn collect(
         &self,
         needed: BTreeSet<Digest>,
         since: SystemTime,
-    ) -> Result<Collected, BlobError> {
+    ) -> Result<GcStats, BlobError> {
         self.blocking(move |inner| inner.collect(&needed, since).map_err(disk_error)).await
     }
 }
 
-impl Inner {
-    fn collect(&self, needed: &BTreeSet<Digest>, since: SystemTime) -> io::Result<Collected> {
-        let mut collected = Collected::default();
-        for shelf in fs::read_dir(&self.root)? {
-            let shelf = shelf?.path();
-            if shelf == self.root.join("tmp") || !shelf.is_dir() {
+impl BlobDir {
+    fn collect(&self, needed: &BTreeSet<Digest>, since: SystemTime) -> io::Result<GcStats> {
+        let mut collected = GcStats::default();
+        for subdir in fs::read_dir(&self.root)? {
+            let subdir = subdir?.path();
+            if subdir == self.root.join("tmp") || !subdir.is_dir() {
                 continue;
             }
-            for blob in fs::read_dir(shelf)? {
+            for blob in fs::read_dir(subdir)? {
                 let blob = blob?;
                 let digest: Option<Digest> =
                     blob.file_name().to_str().and_then(|name| name.parse().ok());
-                let is_idle = |digest: &Digest| !needed.contains(digest);
+                let is_unreferenced = |digest: &Digest| !needed.contains(digest);
                 let metadata = blob.metadata()?;
-                if digest.as_ref().is_some_and(is_idle) && metadata.modified()? < since {
+                if digest.as_ref().is_some_and(is_unreferenced) && metadata.modified()? < since {
                     fs::remove_file(blob.path())?;
                     collected.blobs += 1;
                     collected.size += ByteCount(metadata.len());
@@ -87,8 +85,8 @@ impl Inner {
     }
 }
 
-/// Takes note that the blob at `path` was promised now.
-pub(super) fn promise(path: &Path) -> io::Result<()> {
+/// Sets the blob's modification time to now.
+pub(super) fn touch(path: &Path) -> io::Result<()> {
     use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, utimensat};
     let at = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
     let times = Timestamps { last_access: at(UTIME_OMIT), last_modification: at(UTIME_NOW) };

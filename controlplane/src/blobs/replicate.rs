@@ -1,9 +1,7 @@
-//! Copies images that this member lacks from members that hold them. At the start and now and then it
-//! mends what was damaged here, and removes what no image needs any more. One task does it all: what is
-//! being copied is not removed.
+//! Replicates images between members, repairs damaged blobs and collects garbage.
 //!
-//! Level-triggered: it compares the state with what is held whenever the state changes, and does
-//! the rest anew after a failure. What was fetched before stays.
+//! One task does all three, so garbage collection cannot race with a copy. It is level-triggered:
+//! after each state change or failure it fetches the blobs that are still missing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -12,104 +10,104 @@ use futures_util::{StreamExt as _, stream};
 use novacron_controlplane_core::command::{Actor, Command, Envelope};
 use novacron_controlplane_core::image::Image;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, ImageId, MemberId};
 use novacron_transport::SessionError;
 use novacron_transport_core::backoff::Backoff;
 use tokio::time::{Instant, timeout_at};
 
-use super::collect::Collected;
+use super::collect::GcStats;
 use super::{BlobError, BlobStore};
 use crate::clock::Clock;
-use crate::cluster::{Cluster, ClusterError, Consistency};
-use crate::peers::{PeerError, Peers};
+use crate::cluster::{ClusterHandle, ClusterError, Consistency};
+use crate::peers::{PeerError, PeerSessions};
 
-/// Why a blob was not copied.
+/// Error from copying a blob from another member.
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
-    #[error("no member that holds it could give it")]
+    #[error("no member with a replica could serve the blob")]
     NoHolder,
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error(transparent)]
     Session(#[from] SessionError),
-    #[error("the holder refused: {0}")]
-    Refused(CallRefusal),
-    #[error("the holder's answer makes no sense")]
-    BadAnswer,
-    #[error("the holder fell silent")]
-    Silent,
+    #[error("the source member rejected the request: {0}")]
+    Refused(CallRejection),
+    #[error("the source member sent an unexpected response")]
+    UnexpectedResponse,
+    #[error("timed out reading from the source member")]
+    Timeout,
     #[error(transparent)]
     Blob(#[from] BlobError),
-    #[error("the copy could not be announced: {0}")]
+    #[error("cannot record the new replica: {0}")]
     Announce(#[from] ClusterError),
 }
 
-/// Blobs fetched at once: enough to hide a round trip behind a 1 MiB chunk.
+/// Concurrent blob fetches: enough to hide the round trip for a 1 MiB chunk.
 const PARALLEL: usize = 4;
-/// How long a holder may say nothing in the middle of a blob.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Changes of the state within this time are looked at together.
-const GATHER: Duration = Duration::from_millis(100);
-/// Pause after an image could not be copied.
-const RETRY: Duration = Duration::from_secs(2);
-/// How often damage, and blobs that no image needs, are looked for.
-const TIDY_INTERVAL: Duration = Duration::from_secs(3600);
-/// After a look that did not get through: a member that has just started may not have heard the others yet.
-const TIDY_AGAIN: Backoff = Backoff { first: RETRY, max: TIDY_INTERVAL };
-/// Blobs that were stored or promised within this time stay: their import may still go on, over a
-/// slow line for hours.
-const IMPORT_LIFE: Duration = Duration::from_secs(24 * 3600);
+/// A fetch fails if no data arrives for this long.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// State changes within this interval are handled together.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+/// Delay before retrying a failed image copy.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Interval between repair and garbage collection passes.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
+/// Backoff after a failed pass. A member that has just started may not be connected to its peers
+/// yet.
+const SCRUB_BACKOFF: Backoff = Backoff { first: RETRY_DELAY, max: SCRUB_INTERVAL };
+/// Grace period for unreferenced blobs. An import over a slow link can take hours.
+const GC_GRACE: Duration = Duration::from_secs(24 * 3600);
 
-/// Keeps this member's store complete. Runs until the member stops.
-pub async fn replicate(blobs: BlobStore, cluster: Cluster, peers: Peers, clock: Clock) {
+/// Keeps a replica of every image on this member. Runs until the member stops.
+pub async fn replicate(blobs: BlobStore, cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
     let mut states = cluster.watch();
-    let copier = Copier { cluster, peers, blobs, clock };
+    let replicator = ImageReplicator { cluster, peers, blobs, clock };
     let mut last_failure = None;
-    let (mut tidy_at, mut in_vain) = (Instant::now(), 0);
+    let (mut scrub_at, mut failures) = (Instant::now(), 0);
     loop {
         let mut failure = None;
-        for (image, holders) in copier.lacking() {
-            if let Err(error) = copier.copy(image, &holders).await {
-                failure = Some(format!("image {image} is not copied yet: {error}"));
+        for (image, holders) in replicator.missing_images() {
+            if let Err(error) = replicator.copy(image, &holders).await {
+                failure = Some(format!("cannot replicate image {image}: {error}"));
             }
         }
-        // Said once, not at every try: a member may be away for days.
+        // Log each distinct failure once, because a member may be unreachable for days.
         if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
             tracing::warn!("{failure}");
         }
         last_failure = failure;
-        // Also while an image cannot be copied: it may be the disk that is full.
-        if Instant::now() >= tidy_at {
+        // Collect garbage even while copies fail, because the cause may be a full disk.
+        if Instant::now() >= scrub_at {
             let pause;
-            (pause, in_vain) = match copier.tidy().await {
-                true => (TIDY_INTERVAL, 0),
-                false => (TIDY_AGAIN.delay(in_vain, rand::random()), in_vain + 1),
+            (pause, failures) = match replicator.scrub().await {
+                true => (SCRUB_INTERVAL, 0),
+                false => (SCRUB_BACKOFF.delay(failures, rand::random()), failures + 1),
             };
-            tidy_at = Instant::now() + pause;
+            scrub_at = Instant::now() + pause;
         }
         if last_failure.is_some() {
-            tokio::time::sleep(RETRY).await;
-        } else if let Ok(Err(_)) = timeout_at(tidy_at, states.changed()).await {
+            tokio::time::sleep(RETRY_DELAY).await;
+        } else if let Ok(Err(_)) = timeout_at(scrub_at, states.changed()).await {
             return;
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(DEBOUNCE).await;
         states.mark_unchanged();
     }
 }
 
-struct Copier {
-    cluster: Cluster,
-    peers: Peers,
+struct ImageReplicator {
+    cluster: ClusterHandle,
+    peers: PeerSessions,
     blobs: BlobStore,
     clock: Clock,
 }
 
-impl Copier {
-    /// Images that this member does not hold, with those that do.
-    fn lacking(&self) -> Vec<(ImageId, Vec<MemberId>)> {
+impl ImageReplicator {
+    /// Returns the images that this member lacks, each with the members that have it.
+    fn missing_images(&self) -> Vec<(ImageId, Vec<MemberId>)> {
         let (state, this) = (self.cluster.state(), self.cluster.status().member);
         if state.member(this).is_none() {
             return Vec::new();
@@ -123,62 +121,65 @@ impl Copier {
         let manifest = self.blobs.manifest(image).await?;
         let digests = manifest.chunks().map(|chunk| chunk.digest).collect();
         self.fetch_all(self.blobs.missing(digests).await?, holders).await?;
-        // Every chunk was checked against its digest when it was stored, and the manifest against
-        // the image's id: the content is what its first holder checked as a whole.
+        // No need to verify the whole image again: each blob matched its digest, and the importing
+        // member verified the image.
         let member = self.cluster.status().member;
         let command = Command::HoldImage { image, member };
         let envelope = Envelope::from_actor(self.clock.timestamp(), Actor::Member(member), command);
         match self.cluster.propose(envelope).await?.applied {
-            Ok(_) => tracing::info!("image {image} is copied"),
-            Err(refusal) => tracing::info!("image {image} is no longer wanted: {refusal}"),
+            Ok(_) => tracing::info!("replicated image {image}"),
+            Err(rejection) => tracing::info!("cannot register the replica of image {image}: {rejection}"),
         }
         Ok(())
     }
 
-    /// Mends the images that are held here, and removes what none of them needs. Which those are is asked
-    /// of the leader: a member that lags behind, or has just started, does not know of the newest. What
-    /// goes of one that is still being copied is fetched again. Says whether all of them are whole.
-    async fn tidy(&self) -> bool {
+    /// Repairs this member's images and removes unreferenced blobs. Returns whether all its images
+    /// are complete.
+    ///
+    /// Uses a linearizable read, because a lagging member may not know the newest images. Collected
+    /// blobs of a partly copied image are fetched again.
+    async fn scrub(&self) -> bool {
         let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;
-        let (mut needed, mut are_whole) = (BTreeSet::new(), true);
+        let (mut needed, mut all_complete) = (BTreeSet::new(), true);
         for image in view.state.images().filter(|image| image.holders.contains(&this)) {
-            match self.mend(image).await {
-                Ok((blobs, is_whole)) => {
+            match self.repair(image).await {
+                Ok((blobs, is_complete)) => {
                     needed.extend(blobs);
-                    are_whole &= is_whole;
+                    all_complete &= is_complete;
                 }
                 Err(error) => {
                     let name = &image.name;
-                    tracing::warn!(%error, "image {name} is damaged here, and no blob is removed");
+                    tracing::warn!(%error, "image {name} is damaged on this member; skipping blob garbage collection");
                     return false;
                 }
             }
         }
         let now = Duration::from_millis(self.clock.timestamp().0);
-        let since = SystemTime::UNIX_EPOCH + now.saturating_sub(IMPORT_LIFE);
+        let since = SystemTime::UNIX_EPOCH + now.saturating_sub(GC_GRACE);
         match self.blobs.collect(needed, since).await {
-            Ok(Collected { blobs: 0, .. }) => {}
-            Ok(Collected { blobs, size }) => {
+            Ok(GcStats { blobs: 0, .. }) => {}
+            Ok(GcStats { blobs, size }) => {
                 tracing::info!(blobs, %size, "removed blobs that no image needs");
             }
-            Err(error) => tracing::warn!(%error, "cannot look for unneeded blobs"),
+            Err(error) => tracing::warn!(%error, "cannot collect unreferenced blobs"),
         }
-        are_whole
+        all_complete
     }
 
-    /// Fetches what is gone of an image that is held here: it was damaged. Gives all blobs it needs, and whether they are here.
-    async fn mend(&self, image: &Image) -> Result<(BTreeSet<Digest>, bool), CopyError> {
+    /// Fetches an image's missing blobs. Returns all its digests and whether the image is now
+    /// complete.
+    async fn repair(&self, image: &Image) -> Result<(BTreeSet<Digest>, bool), CopyError> {
         self.fetch_from_any(image.id.0, &image.holders).await?;
         let needed = self.blobs.blobs_of([image.id]).await?;
         let fetched = self.fetch_all(needed.iter().copied(), &image.holders).await;
         if let Err(error) = &fetched {
-            tracing::warn!(%error, "image {} is damaged here; import it again if that stays so", image.name);
+            tracing::warn!(%error, "image {} is damaged on this member; import it again if this persists", image.name);
         }
         Ok((needed, fetched.is_ok()))
     }
 
-    /// Fetches those of `digests` that are not here.
+    /// Fetches the blobs in `digests` that are not stored locally.
     async fn fetch_all(
         &self,
         digests: impl IntoIterator<Item = Digest>,
@@ -210,24 +211,24 @@ impl Copier {
     }
 
     async fn fetch(&self, digest: Digest, holder: MemberId) -> Result<(), CopyError> {
-        let request = Request::Blob { digest };
-        let call = self.peers.call(Peer::Member(holder), Class::Bulk, &request);
+        let request = CallRequest::Blob { digest };
+        let call = self.peers.call(Peer::Member(holder), TrafficClass::Bulk, &request);
         let (response, mut body) = call.await?;
         let len = match response {
-            Response::Blob { stored_len } if stored_len <= BLOB_BYTES_MAX as u64 => stored_len,
-            Response::Refused(refusal) => return Err(CopyError::Refused(refusal)),
-            _ => return Err(CopyError::BadAnswer),
+            CallResponse::Blob { stored_len } if stored_len <= BLOB_BYTES_MAX as u64 => stored_len,
+            CallResponse::Rejected(rejection) => return Err(CopyError::Refused(rejection)),
+            _ => return Err(CopyError::UnexpectedResponse),
         };
         let mut upload = self.blobs.upload(digest).await?;
         let mut received = 0;
         loop {
-            let piece = tokio::time::timeout(SILENCE_MAX, body.chunk()).await;
-            let Some(piece) = piece.map_err(|_| CopyError::Silent)?? else { break };
-            received += piece.len() as u64;
+            let chunk = tokio::time::timeout(READ_TIMEOUT, body.chunk()).await;
+            let Some(chunk) = chunk.map_err(|_| CopyError::Timeout)?? else { break };
+            received += chunk.len() as u64;
             if received > len {
-                return Err(CopyError::BadAnswer);
+                return Err(CopyError::UnexpectedResponse);
             }
-            upload.write(piece).await?;
+            upload.write(chunk).await?;
         }
         upload.finish().await?;
         Ok(())

@@ -1,59 +1,65 @@
-//! Gives blobs to members and agents: as they are stored, or as differences to what the caller has.
+//! Serves blobs to members and agents, either as stored or as a delta against the caller's data.
 
 use bytes::Bytes;
-use novacron_hde::delta::{Signature, encode_once};
+use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_protocol::Digest;
 use novacron_protocol::limits::CHUNK_BYTES;
-use novacron_protocol::wire::call::{CallRefusal, Response};
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_transport::{IncomingCall, Session, SessionError};
 
-use super::{BlobError, BlobStore, Inner, Stored};
+use super::{BlobError, BlobStore, BlobDir, StoredBlob};
 
-/// Stored bytes of a blob that is coded anew for its caller, at most: a chunk's, never a manifest's.
-const CODED_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
-/// On a faster link than this, 200 Mbit/s, expanding a chunk and compressing it anew takes longer than
-/// it saves: what it is stored as is sent, unless the caller has something like it.
+/// Largest stored blob that is re-encoded for a caller. Covers chunks but not large manifests.
+const RECODE_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
+/// Above this bandwidth (200 Mbit/s), recompressing a chunk takes longer than it saves, so only
+/// deltas are encoded.
 const RECODE_BYTES_PER_S_MAX: f64 = 25e6;
-/// A coded form must be shorter than the stored one by a twentieth to be worth it.
-const WORTH: f64 = 0.95;
+/// A re-encoded blob is sent only if it is at least 5 % smaller than the stored one.
+const SIZE_RATIO_MAX: f64 = 0.95;
 
-/// A blob in a form made for its caller.
+/// A blob re-encoded for one caller.
 #[derive(Debug)]
-pub(super) struct Coded {
+pub(super) struct EncodedBlob {
     pub(super) bytes: Bytes,
     content_len: u64,
 }
 
 impl BlobStore {
-    /// Answers a request for a blob from disk, as it is stored.
-    pub async fn answer(
+    /// Responds to a blob request with the stored bytes.
+    ///
+    /// # Errors
+    /// If the response cannot be sent.
+    pub async fn serve(
         &self,
         session: &Session,
         call: IncomingCall,
         digest: Digest,
     ) -> Result<(), SessionError> {
         match self.stored(digest).await {
-            Ok(Stored { file, len: stored_len, content_len }) => {
-                call.respond_with_body(&Response::Blob { stored_len }, file).await?;
+            Ok(StoredBlob { file, len: stored_len, content_len }) => {
+                call.respond_with_body(&CallResponse::Blob { stored_len }, file).await?;
                 if let Some(content_len) = content_len {
                     session.count_compressed(content_len, stored_len);
                 }
                 Ok(())
             }
             Err(error @ BlobError::Missing(_)) => {
-                let refusal = CallRefusal::NotFound(error.to_string());
-                call.respond(&Response::Refused(refusal)).await
+                let rejection = CallRejection::NotFound(error.to_string());
+                call.respond(&CallResponse::Rejected(rejection)).await
             }
             Err(error) => {
                 tracing::warn!("blob {digest} could not be read: {error}");
-                let refusal = CallRefusal::Unavailable(error.to_string());
-                call.respond(&Response::Refused(refusal)).await
+                let rejection = CallRejection::Unavailable(error.to_string());
+                call.respond(&CallResponse::Rejected(rejection)).await
             }
         }
     }
 
-    /// Answers a request for a blob in the form that is on a link of `bytes_per_s` sooner there.
-    pub async fn answer_coded(
+    /// Responds to a blob request with the encoding that transfers fastest at `bytes_per_s`.
+    ///
+    /// # Errors
+    /// If the response cannot be sent.
+    pub async fn serve_encoded(
         &self,
         session: &Session,
         call: IncomingCall,
@@ -61,43 +67,43 @@ impl BlobStore {
         signature: &[u8],
         bytes_per_s: f64,
     ) -> Result<(), SessionError> {
-        let signature = match Signature::decode(signature) {
+        let signature = match BaseSignature::decode(signature) {
             Ok(signature) => signature,
             Err(error) => {
-                let refusal = CallRefusal::Rejected(error.to_string());
-                return call.respond(&Response::Refused(refusal)).await;
+                let rejection = CallRejection::Rejected(error.to_string());
+                return call.respond(&CallResponse::Rejected(rejection)).await;
             }
         };
-        let coded = self.blocking(move |inner| inner.coded(digest, signature, bytes_per_s)).await;
-        match coded {
-            Ok(Some(Coded { bytes, content_len })) => {
-                let coded_len = bytes.len() as u64;
-                call.respond_with_bytes(&Response::CodedBlob { coded_len }, bytes).await?;
-                session.count_compressed(content_len, coded_len);
+        let encoded = self.blocking(move |inner| inner.encoded(digest, signature, bytes_per_s)).await;
+        match encoded {
+            Ok(Some(EncodedBlob { bytes, content_len })) => {
+                let delta_len = bytes.len() as u64;
+                call.respond_with_bytes(&CallResponse::DeltaBlob { delta_len }, bytes).await?;
+                session.count_compressed(content_len, delta_len);
                 Ok(())
             }
-            // What is wrong with the blob is said once, there.
-            Ok(None) | Err(_) => self.answer(session, call, digest).await,
+            // Fall back to the stored bytes. That path also reports any read error.
+            Ok(None) | Err(_) => self.serve(session, call, digest).await,
         }
     }
 }
 
-impl Inner {
-    /// The coded form, when it is worth it.
-    pub(super) fn coded(
+impl BlobDir {
+    /// Re-encodes a blob, or returns `None` if the stored bytes would arrive sooner.
+    pub(super) fn encoded(
         &self,
         digest: Digest,
-        signature: Signature,
+        signature: BaseSignature,
         bytes_per_s: f64,
-    ) -> Result<Option<Coded>, BlobError> {
+    ) -> Result<Option<EncodedBlob>, BlobError> {
         let stored = self.size(&digest)?.ok_or(BlobError::Missing(digest))?;
         let fast = signature.is_empty() && bytes_per_s > RECODE_BYTES_PER_S_MAX;
-        if fast || stored.0 > CODED_BYTES_MAX {
+        if fast || stored.0 > RECODE_BYTES_MAX {
             return Ok(None);
         }
         let content = Bytes::from(self.content(&digest)?);
         let bytes = encode_once(signature, &content, bytes_per_s);
-        let is_worth_it = (bytes.len() as f64) < stored.0 as f64 * WORTH;
-        Ok(is_worth_it.then_some(Coded { bytes, content_len: content.len() as u64 }))
+        let is_worth_it = (bytes.len() as f64) < stored.0 as f64 * SIZE_RATIO_MAX;
+        Ok(is_worth_it.then_some(EncodedBlob { bytes, content_len: content.len() as u64 }))
     }
 }

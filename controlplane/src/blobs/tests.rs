@@ -1,10 +1,10 @@
-//! What the blob store takes, refuses and leaves behind.
+//! Tests of the blob store: validation, cleanup and garbage collection.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_hde::delta::{self, Cut, Signature};
-use novacron_protocol::image::{Chunk, FileRole, ImageFile, ManifestFile};
+use novacron_hde::delta::{self, Chunking, BaseSignature};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ManifestFile};
 use novacron_protocol::limits::CHUNK_BYTES;
 
 use super::*;
@@ -53,12 +53,12 @@ async fn a_blob_reads_back_and_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn what_does_not_match_its_digest_leaves_nothing() {
+async fn invalid_upload_leaves_no_files() {
     let (directory, store) = store();
     let (content, digest) = (b"hello".repeat(500), Digest::of(&b"hello".repeat(500)));
     let whole = compressed(&content);
     let bomb = compressed(&vec![0; BLOB_BYTES_MAX + 1]);
-    for (stored, what) in [
+    for (stored, case) in [
         (compressed(b"other"), "other content"),
         (whole[..whole.len() - 1].to_vec(), "cut"),
         ([&whole[..], b"tail"].concat(), "tail"),
@@ -71,15 +71,15 @@ async fn what_does_not_match_its_digest_leaves_nothing() {
             error,
             BlobError::WrongDigest { .. } | BlobError::Malformed(_) | BlobError::TooLarge { .. }
         );
-        assert!(named, "{what}: {error}");
-        assert_eq!(store.size(digest).await.unwrap(), None, "{what}");
-        assert_eq!(leftovers(&directory), 0, "{what}");
+        assert!(named, "{case}: {error}");
+        assert_eq!(store.size(digest).await.unwrap(), None, "{case}");
+        assert_eq!(leftovers(&directory), 0, "{case}");
     }
     put(&store, digest, &whole).await.unwrap();
 }
 
 #[tokio::test]
-async fn an_upload_that_is_given_up_leaves_nothing() {
+async fn aborted_upload_leaves_no_files() {
     let (directory, store) = store();
     let content = b"content".repeat(1000);
     let mut upload = store.upload(Digest::of(&content)).await.unwrap();
@@ -93,7 +93,7 @@ async fn an_upload_that_is_given_up_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_window_that_claims_too_much_memory_is_refused() {
+async fn oversized_zstd_window_is_rejected() {
     let (_directory, store) = store();
     let content = b"x".repeat(3000);
     let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
@@ -105,7 +105,7 @@ async fn a_window_that_claims_too_much_memory_is_refused() {
 }
 
 #[tokio::test]
-async fn a_damaged_blob_is_noticed_removed_and_can_be_stored_anew() {
+async fn corrupt_blob_is_removed_and_can_be_uploaded_again() {
     let (_directory, store) = store();
     let content = b"content".repeat(1000);
     let digest = put_content(&store, &content).await;
@@ -121,11 +121,11 @@ async fn a_damaged_blob_is_noticed_removed_and_can_be_stored_anew() {
 }
 
 #[tokio::test]
-async fn a_blob_that_the_disk_does_not_give_now_stays() {
+async fn blob_is_kept_after_an_io_error() {
     let (directory, store) = store();
     let digest = put_content(&store, b"content").await;
     let path = store.inner.path(&digest);
-    // To read a directory fails in the kernel, as to read a bad disk does.
+    // Reading a directory fails with an OS error, like reading from a failing disk.
     fs::remove_file(&path).unwrap();
     std::os::unix::fs::symlink(directory.path(), &path).unwrap();
     assert!(matches!(store.inner.content(&digest), Err(BlobError::Disk(_))));
@@ -140,8 +140,8 @@ async fn leftovers_of_a_crash_are_removed_at_the_next_start() {
     assert_eq!(leftovers(&directory), 0);
 }
 
-async fn kernel_manifest(store: &BlobStore, content: &[u8]) -> Manifest {
-    let chunk = Chunk {
+async fn kernel_manifest(store: &BlobStore, content: &[u8]) -> ImageManifest {
+    let chunk = ImageChunk {
         digest: put_content(store, content).await,
         len: u32::try_from(content.len()).unwrap(),
     };
@@ -151,14 +151,14 @@ async fn kernel_manifest(store: &BlobStore, content: &[u8]) -> Manifest {
         size: ByteCount(content.len() as u64),
         virtual_size: ByteCount(0),
     };
-    Manifest { files: vec![ManifestFile { file, chunks: vec![chunk] }], cmdline: String::new() }
+    ImageManifest { files: vec![ManifestFile { file, chunks: vec![chunk] }], cmdline: String::new() }
 }
 
 #[tokio::test]
-async fn an_image_is_whole_or_it_is_said_what_is_wrong() {
+async fn verify_detects_manifest_mismatches() {
     let (_directory, store) = store();
     let good = kernel_manifest(&store, b"kernel").await;
-    let (image, bytes) = good.seal().unwrap();
+    let (image, bytes) = good.to_blob().unwrap();
     put_content(&store, &bytes).await;
     let read = store.manifest(image).await.unwrap();
     assert_eq!(read, good);
@@ -181,9 +181,9 @@ async fn an_image_is_whole_or_it_is_said_what_is_wrong() {
 }
 
 #[tokio::test]
-async fn a_disk_that_was_cut_off_is_no_image_although_its_digests_are_right() {
+async fn truncated_qcow2_is_rejected_despite_valid_digests() {
     const CLUSTER: usize = 64 << 10;
-    // Its L1 table lies across two chunks, and names an L2 table behind it.
+    // The L1 table spans two chunks and points to an L2 table after it.
     let (l1_at, l2_at) = (CHUNK_BYTES as usize - 8, CHUNK_BYTES as usize + CLUSTER);
     let mut disk = vec![0; l2_at + CLUSTER];
     disk[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
@@ -195,7 +195,7 @@ async fn a_disk_that_was_cut_off_is_no_image_although_its_digests_are_right() {
     let verify = async |content: &[u8]| {
         let mut chunks = Vec::new();
         for part in content.chunks(CHUNK_BYTES as usize) {
-            chunks.push(Chunk { digest: put_content(&store, part).await, len: part.len() as u32 });
+            chunks.push(ImageChunk { digest: put_content(&store, part).await, len: part.len() as u32 });
         }
         let file = ImageFile {
             role: FileRole::Qcow2Disk,
@@ -204,14 +204,14 @@ async fn a_disk_that_was_cut_off_is_no_image_although_its_digests_are_right() {
             virtual_size: ByteCount::gib(1),
         };
         let files = vec![ManifestFile { file, chunks }];
-        store.verify(Manifest { files, cmdline: String::new() }).await
+        store.verify(ImageManifest { files, cmdline: String::new() }).await
     };
     verify(&disk).await.unwrap();
     let error = verify(&disk[..disk.len() - 9]).await.unwrap_err().to_string();
     assert!(error.contains("the disk is truncated: at least 9 B are missing"), "{error}");
 }
 
-/// As if it had been stored so long ago.
+/// Moves a blob's modification time back by `by`.
 fn age(store: &BlobStore, digest: &Digest, by: Duration) {
     let file = File::options().write(true).open(store.inner.path(digest)).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
@@ -219,32 +219,32 @@ fn age(store: &BlobStore, digest: &Digest, by: Duration) {
 }
 
 #[tokio::test]
-async fn what_no_image_needs_goes_when_it_is_old_and_nobody_was_promised_it() {
+async fn gc_removes_only_old_unreferenced_blobs() {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     let (_directory, store) = store();
     let manifest = kernel_manifest(&store, b"needed").await;
-    let (image, sealed) = manifest.seal().unwrap();
+    let (image, sealed) = manifest.to_blob().unwrap();
     put(&store, image.0, &compressed(&sealed)).await.unwrap();
     let chunk = Digest::of(b"needed");
     let old = put_content(&store, b"of a deleted image").await;
-    let promised = put_content(&store, b"of an import under way").await;
+    let touched = put_content(&store, b"of an import under way").await;
     let since = fs::metadata(store.inner.path(&chunk)).unwrap().modified().unwrap();
-    for digest in [image.0, chunk, old, promised] {
+    for digest in [image.0, chunk, old, touched] {
         age(&store, &digest, DAY);
     }
     let fresh = put_content(&store, b"just stored").await;
-    assert_eq!(store.missing(vec![promised]).await.unwrap(), []);
+    assert_eq!(store.missing(vec![touched]).await.unwrap(), []);
 
     let needed = store.blobs_of([image]).await.unwrap();
     let collected = store.collect(needed.clone(), since).await.unwrap();
     assert_eq!(collected.blobs, 1);
-    let all = vec![image.0, chunk, old, promised, fresh];
+    let all = vec![image.0, chunk, old, touched, fresh];
     assert_eq!(store.missing(all).await.unwrap(), [old]);
-    assert_eq!(store.collect(needed, since).await.unwrap(), collect::Collected::default());
+    assert_eq!(store.collect(needed, since).await.unwrap(), collect::GcStats::default());
 }
 
 #[tokio::test]
-async fn what_is_needed_is_not_known_without_every_manifest() {
+async fn listing_blobs_fails_without_the_manifest() {
     let (_directory, store) = store();
     let lacking = ImageId(Digest::of(b"an image that is not copied yet"));
     let error = store.blobs_of([lacking]).await.unwrap_err();
@@ -252,7 +252,7 @@ async fn what_is_needed_is_not_known_without_every_manifest() {
 }
 
 #[tokio::test]
-async fn a_blob_is_coded_where_that_is_shorter_and_not_where_it_takes_longer() {
+async fn blob_is_reencoded_only_when_that_is_faster() {
     let (_directory, store) = store();
     let line = |n: u64| format!("{n} {}\n", n * n % 977).into_bytes();
     let old: Vec<u8> = (0..60_000).flat_map(line).collect();
@@ -262,18 +262,18 @@ async fn a_blob_is_coded_where_that_is_shorter_and_not_where_it_takes_longer() {
     put(&store, digest, &zstd::encode_all(&new[..], 1).unwrap()).await.unwrap();
     let stored = store.size(digest).await.unwrap().unwrap().0 as usize;
     let coded = |signature, bytes_per_s| {
-        let coded = store.inner.coded(digest, signature, bytes_per_s).unwrap();
+        let coded = store.inner.encoded(digest, signature, bytes_per_s).unwrap();
         coded.map(|coded| coded.bytes)
     };
 
     let base = Bytes::from(old);
-    let signature = Signature::of(base.clone(), Cut::disk(base.len() as u64), 3);
+    let signature = BaseSignature::of(base.clone(), Chunking::disk(base.len() as u64), 3);
     let delta = coded(signature, 1e9).unwrap();
     assert!(delta.len() < stored / 10, "{} of {stored}", delta.len());
     assert_eq!(delta::decode_once(delta, base, digest, new.len()).unwrap(), new);
 
-    assert_eq!(coded(Signature::none(), 1e9), None, "a fast link");
-    let slow = coded(Signature::none(), 1e5).unwrap();
+    assert_eq!(coded(BaseSignature::none(), 1e9), None, "a fast link");
+    let slow = coded(BaseSignature::none(), 1e5).unwrap();
     assert!(slow.len() < stored, "{} of {stored}", slow.len());
     assert_eq!(delta::decode_once(slow, Bytes::new(), digest, new.len()).unwrap(), new);
 }

@@ -1,4 +1,4 @@
-//! One blob on its way to disk: written, expanded and hashed as it comes.
+//! Streams an uploaded blob to disk while decompressing and hashing it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write as _};
@@ -10,27 +10,27 @@ use novacron_protocol::{ByteCount, Digest};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
 
-use super::{BlobError, CONTENT_BYTES_MAX, Inner, disk_error, expand};
+use super::{BlobError, CONTENT_BYTES_MAX, BlobDir, disk_error, decompress};
 
-/// Takes the bytes of one blob. Dropped before [`BlobUpload::finish`], it leaves nothing.
+/// An upload in progress. Dropping it before [`BlobUpload::finish`] discards the data.
 #[derive(Debug)]
 pub struct BlobUpload {
     bytes_tx: mpsc::Sender<Bytes>,
     writer: JoinHandle<Result<ByteCount, BlobError>>,
 }
 
-/// What images leave free of a member's disk. Its log is there, too, and a member that cannot write that ends: with all
-/// of them full nobody would lead, and no host would get a lease.
+/// Disk space that blobs must leave free for the Raft log. A member exits if it cannot write its
+/// log, and without a leader no host gets a lease.
 const RESERVED_BYTES: u64 = 1 << 30;
-/// So much is written between two looks at what is free.
-const LOOK_BYTES: u64 = 16 << 20;
-/// Pieces that may wait for the disk; then the sender waits. A piece is what one read of a socket
-/// brings, up to some 64 KiB.
-const QUEUE_PIECES: usize = 8;
+/// Bytes written between checks of free disk space.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
+/// Buffers queued for the writer before the sender blocks. Each is one socket read, up to about 64
+/// KiB.
+const QUEUE_CHUNKS: usize = 8;
 
 impl BlobUpload {
-    pub(super) fn begin(inner: Arc<Inner>, digest: Digest, slot: OwnedSemaphorePermit) -> Self {
-        let (bytes_tx, bytes_rx) = mpsc::channel(QUEUE_PIECES);
+    pub(super) fn begin(inner: Arc<BlobDir>, digest: Digest, slot: OwnedSemaphorePermit) -> Self {
+        let (bytes_tx, bytes_rx) = mpsc::channel(QUEUE_CHUNKS);
         let writer = tokio::task::spawn_blocking(move || {
             let stored = store(&inner, digest, bytes_rx);
             drop(slot);
@@ -39,12 +39,15 @@ impl BlobUpload {
         Self { bytes_tx, writer }
     }
 
-    /// Takes the next bytes.
+    /// Appends compressed bytes to the upload.
+    ///
+    /// # Errors
+    /// If the data so far is invalid or cannot be written.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), BlobError> {
         if self.bytes_tx.send(bytes).await.is_ok() {
             return Ok(());
         }
-        // The writer gave up before the end; it says why.
+        // The writer has exited early; return its error.
         match (&mut self.writer).await {
             Ok(Err(error)) => Err(error),
             Ok(Ok(_)) => Err(BlobError::Malformed("bytes after the end".to_owned())),
@@ -52,28 +55,31 @@ impl BlobUpload {
         }
     }
 
-    /// Checks and keeps the blob; gives the bytes it takes on disk.
+    /// Verifies and persists the blob, and returns its size on disk.
+    ///
+    /// # Errors
+    /// If the content does not match the digest or cannot be written.
     pub async fn finish(self) -> Result<ByteCount, BlobError> {
         drop(self.bytes_tx);
         self.writer.await.unwrap_or_else(|error| Err(BlobError::Disk(error.to_string())))
     }
 }
 
-/// Receives, checks and keeps one blob. An upload that was given up looks like one that ended
-/// early; its content does not have the digest, so it is not kept.
+/// Receives, verifies and persists one blob. An aborted upload fails the digest check and is
+/// discarded.
 fn store(
-    inner: &Inner,
+    inner: &BlobDir,
     digest: Digest,
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
 ) -> Result<ByteCount, BlobError> {
     let temporary = inner.temporary_path();
     let file = OpenOptions::new().write(true).create_new(true).open(&temporary);
-    let stored = receive(file.map_err(disk_error)?, digest, pieces).and_then(|stored| {
-        keep(&temporary, &inner.path(&digest)).map_err(disk_error)?;
+    let stored = receive(file.map_err(disk_error)?, digest, chunks).and_then(|stored| {
+        persist(&temporary, &inner.path(&digest)).map_err(disk_error)?;
         Ok(stored)
     });
     if stored.is_err() {
-        // Never renamed: what there is of it is of no use. The next start removes it otherwise.
+        // Best effort: leftover temporary files are removed at startup.
         let _ = fs::remove_file(&temporary);
     }
     stored
@@ -82,10 +88,10 @@ fn store(
 fn receive(
     file: File,
     digest: Digest,
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
 ) -> Result<ByteCount, BlobError> {
     let mut tee =
-        Tee { pieces, current: Bytes::new(), file, stored: 0, looked_at: None, failed: None };
+        TeeReader { chunks, current: Bytes::new(), file, stored: 0, checked_at: None, failed: None };
     let hashed = hash_content(&mut tee);
     if let Some(error) = tee.failed {
         return Err(disk_error(error));
@@ -98,10 +104,10 @@ fn receive(
     Ok(ByteCount(tee.stored))
 }
 
-/// Digest of what the frames expand to.
-fn hash_content(tee: &mut Tee) -> Result<Digest, BlobError> {
+/// Computes the digest of the decompressed content.
+fn hash_content(tee: &mut TeeReader) -> Result<Digest, BlobError> {
     let malformed = |error: io::Error| BlobError::Malformed(error.to_string());
-    let mut content = expand(tee).map_err(malformed)?;
+    let mut content = decompress(tee).map_err(malformed)?;
     let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; 64 << 10];
     let mut total = 0_u64;
@@ -118,28 +124,28 @@ fn hash_content(tee: &mut Tee) -> Result<Digest, BlobError> {
     }
 }
 
-/// Gives on what comes while it writes it to the file.
-struct Tee {
-    pieces: mpsc::Receiver<Bytes>,
+/// A reader over the uploaded bytes that also writes them to a file.
+struct TeeReader {
+    chunks: mpsc::Receiver<Bytes>,
     current: Bytes,
     file: File,
     stored: u64,
-    /// How much was stored when it was last looked at what is free.
-    looked_at: Option<u64>,
-    /// What went wrong with the file: told apart from what is wrong with the content.
+    /// Value of `stored` at the last free space check.
+    checked_at: Option<u64>,
+    /// A file write error, kept separately so that it is not reported as invalid content.
     failed: Option<io::Error>,
 }
 
-impl Read for Tee {
+impl Read for TeeReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.current.is_empty() {
-            let Some(piece) = self.pieces.blocking_recv() else { return Ok(0) };
-            if let Err(error) = self.check_room().and_then(|()| self.file.write_all(&piece)) {
+            let Some(chunk) = self.chunks.blocking_recv() else { return Ok(0) };
+            if let Err(error) = self.check_free_space().and_then(|()| self.file.write_all(&chunk)) {
                 self.failed = Some(error);
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
-            self.stored += piece.len() as u64;
-            self.current = piece;
+            self.stored += chunk.len() as u64;
+            self.current = chunk;
         }
         let len = out.len().min(self.current.len());
         out[..len].copy_from_slice(&self.current.split_to(len));
@@ -147,12 +153,12 @@ impl Read for Tee {
     }
 }
 
-impl Tee {
-    fn check_room(&mut self) -> io::Result<()> {
-        if self.looked_at.is_some_and(|at| self.stored - at < LOOK_BYTES) {
+impl TeeReader {
+    fn check_free_space(&mut self) -> io::Result<()> {
+        if self.checked_at.is_some_and(|at| self.stored - at < SPACE_CHECK_BYTES) {
             return Ok(());
         }
-        self.looked_at = Some(self.stored);
+        self.checked_at = Some(self.stored);
         let found = rustix::fs::fstatvfs(&self.file)?;
         match found.f_bavail.saturating_mul(found.f_frsize) {
             free if free < RESERVED_BYTES => Err(io::ErrorKind::StorageFull.into()),
@@ -161,8 +167,8 @@ impl Tee {
     }
 }
 
-/// Moves a synced file to its place, for good.
-fn keep(temporary: &Path, path: &Path) -> io::Result<()> {
+/// Renames an fsynced file into place and fsyncs the directory.
+fn persist(temporary: &Path, path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a blob's path has a directory");
     if !directory.exists() {
         fs::create_dir_all(directory)?;
@@ -179,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_is_named_and_not_taken_for_bad_content() {
+    fn full_disk_is_not_reported_as_invalid_content() {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let (bytes_tx, bytes_rx) = mpsc::channel(1);
         let content = b"content";

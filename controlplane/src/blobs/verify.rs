@@ -1,18 +1,18 @@
-//! Whether the blobs of an image are what its manifest says, down to its disk's tables.
+//! Verifies an image's blobs against its manifest, including qcow2 metadata.
 
 use novacron_protocol::Digest;
-use novacron_protocol::image::{FileRole, Manifest, ManifestFile};
+use novacron_protocol::image::{FileRole, ImageManifest, ManifestFile};
 use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_qcow2 as qcow2;
 
-use super::{BlobError, Inner};
+use super::{BlobError, BlobDir};
 
-/// Reads everything once, a chunk at a time.
-pub(super) fn image(inner: &Inner, manifest: &Manifest) -> Result<(), BlobError> {
+/// Verifies all files of an image, reading one chunk at a time.
+pub(super) fn image(inner: &BlobDir, manifest: &ImageManifest) -> Result<(), BlobError> {
     manifest.files.iter().try_for_each(|file| check_file(inner, file))
 }
 
-fn check_file(inner: &Inner, file: &ManifestFile) -> Result<(), BlobError> {
+fn check_file(inner: &BlobDir, file: &ManifestFile) -> Result<(), BlobError> {
     let mut hasher = blake3::Hasher::new();
     for chunk in &file.chunks {
         let content = inner.content(&chunk.digest)?;
@@ -32,8 +32,8 @@ fn check_file(inner: &Inner, file: &ManifestFile) -> Result<(), BlobError> {
     check_disk(inner, file)
 }
 
-/// Checks what placement and the agents rely on.
-fn check_disk(inner: &Inner, whole: &ManifestFile) -> Result<(), BlobError> {
+/// Verifies a disk's virtual size, which the scheduler and agents rely on.
+fn check_disk(inner: &BlobDir, whole: &ManifestFile) -> Result<(), BlobError> {
     let file = &whole.file;
     let expected = match file.role {
         FileRole::RawDisk => file.size.0,
@@ -50,9 +50,9 @@ fn check_disk(inner: &Inner, whole: &ManifestFile) -> Result<(), BlobError> {
     Err(BlobError::Invalid(message))
 }
 
-/// The size that a guest sees of a qcow2 disk that can be an image.
-fn qcow2_virtual_size(inner: &Inner, file: &ManifestFile) -> Result<u64, BlobError> {
-    // The chunk that was read last, and its number.
+/// Validates a qcow2 disk and returns its virtual size in bytes.
+fn qcow2_virtual_size(inner: &BlobDir, file: &ManifestFile) -> Result<u64, BlobError> {
+    // Cache the most recently read chunk and its index.
     let (mut content, mut number) = (Vec::new(), None);
     let inspected = qcow2::inspect(file.file.size.0, |mut at, mut buffer| {
         while !buffer.is_empty() {
@@ -68,7 +68,7 @@ fn qcow2_virtual_size(inner: &Inner, file: &ManifestFile) -> Result<u64, BlobErr
         Ok(())
     });
     inspected.map(|size| size.0).map_err(|error| match error {
-        qcow2::Error::Unfit(why) => BlobError::Invalid(format!("the disk {why}")),
-        qcow2::Error::Read(error) => error,
+        qcow2::InspectError::InvalidDisk(reason) => BlobError::Invalid(format!("the disk {reason}")),
+        qcow2::InspectError::Read(error) => error,
     })
 }

@@ -1,26 +1,25 @@
-//! Changes of who votes and who learns.
+//! Raft membership changes: adding, promoting and removing voters and learners.
 //!
-//! raft-rs writes such a change as protobuf into its entry, and the leader's raft-rs parses its own
-//! bytes back as it takes the proposal. Nobody else parses them: the change travels beside them, in
-//! the entry's context and our own encoding, and applying reads only that. So protobuf's parser
-//! sees no byte that came over the network or from disk. An entry without a context is the one by
-//! which Raft leaves a joint configuration.
+//! raft-rs stores a change as protobuf in the entry's data, which only the proposing leader parses.
+//! The entry's context carries the same change in our own encoding, and applying reads only the
+//! context. The protobuf parser therefore never sees bytes from the network or the disk. An entry
+//! with an empty context leaves a joint configuration.
 
 use bincode::{Decode, Encode};
 use novacron_protocol::MemberId;
 use novacron_protocol::codec::{self, CodecError};
 use raft::eraftpb;
 
-/// Bytes of the longest encoded change.
+/// Maximum encoded size of a membership change.
 const CHANGE_BYTES_MAX: usize = 64;
 
-/// One change of the Raft group.
+/// A change to the membership of the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum MembershipChange {
     AddLearner(MemberId),
     Promote(MemberId),
     Remove(MemberId),
-    /// Both at once, by joint consensus: meanwhile the old voters and the new ones have to agree.
+    /// Promotes `new` and removes `old` atomically, using joint consensus.
     Replace {
         old: MemberId,
         new: MemberId,
@@ -47,8 +46,8 @@ impl MembershipChange {
         out
     }
 
-    /// Whether `configuration` is already as it would be after this.
-    pub(super) fn is_made(self, configuration: &eraftpb::ConfState) -> bool {
+    /// Returns whether `configuration` already reflects this change.
+    pub(super) fn is_applied(self, configuration: &eraftpb::ConfState) -> bool {
         let votes = |id: MemberId| configuration.voters.contains(&id.0);
         let learns = |id: MemberId| configuration.learners.contains(&id.0);
         match self {
@@ -60,11 +59,11 @@ impl MembershipChange {
     }
 
     pub(super) fn encode(self) -> Vec<u8> {
-        codec::encode(&self).expect("a change is a few bytes")
+        codec::encode(&self).expect("a membership change always encodes")
     }
 }
 
-/// The change that a configuration entry with this context stands for.
+/// Decodes the membership change from the context of a configuration entry.
 pub(super) fn change_from_context(context: &[u8]) -> Result<eraftpb::ConfChangeV2, CodecError> {
     if context.is_empty() {
         return Ok(eraftpb::ConfChangeV2::default());

@@ -1,19 +1,18 @@
-//! Between raft-rs's types and our own, field by field.
+//! Field-by-field conversion between raft-rs types and our wire types.
 //!
-//! No protobuf is read or written here. The only protobuf bytes in the log are those that raft-rs
-//! makes for its own configuration entries (see [`super::configuration`]). What comes from another
-//! member enters by [`super::incoming`].
+//! No protobuf is encoded or parsed here. Messages from other members are validated and converted
+//! in [`super::incoming`].
 
 use bytes::Bytes;
-use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, Kind, Message, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessageKind, RaftMessage, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb;
 
 use super::store::HardState;
 
-/// The body of a snapshot stays behind: it travels beside its message.
-pub(super) fn message_to_wire(mut message: eraftpb::Message) -> Message {
-    Message {
+/// Converts a message for sending. Snapshot data is omitted because it is transferred separately.
+pub(super) fn message_to_wire(mut message: eraftpb::Message) -> RaftMessage {
+    RaftMessage {
         kind: kind_to_wire(message.get_msg_type()),
         to: MemberId(message.to),
         from: MemberId(message.from),
@@ -36,8 +35,8 @@ pub(super) fn message_to_wire(mut message: eraftpb::Message) -> Message {
     }
 }
 
-pub(super) fn entry_to_wire(entry: eraftpb::Entry) -> Entry {
-    Entry {
+pub(super) fn entry_to_wire(entry: eraftpb::Entry) -> RaftEntry {
+    RaftEntry {
         kind: match entry.get_entry_type() {
             eraftpb::EntryType::EntryNormal => EntryKind::Normal,
             eraftpb::EntryType::EntryConfChange => EntryKind::ConfChange,
@@ -50,7 +49,7 @@ pub(super) fn entry_to_wire(entry: eraftpb::Entry) -> Entry {
     }
 }
 
-pub(super) fn entry_from_wire(entry: Entry) -> eraftpb::Entry {
+pub(super) fn entry_from_wire(entry: RaftEntry) -> eraftpb::Entry {
     let mut out = eraftpb::Entry::default();
     out.set_entry_type(match entry.kind {
         EntryKind::Normal => eraftpb::EntryType::EntryNormal,
@@ -82,13 +81,13 @@ pub(super) fn snapshot_from_wire(meta: &SnapshotMeta, state: Bytes) -> eraftpb::
     out
 }
 
-pub(super) fn configuration_to_wire(state: &eraftpb::ConfState) -> Configuration {
+pub(super) fn configuration_to_wire(state: &eraftpb::ConfState) -> RaftConfiguration {
     let ids = |ids: &[u64]| {
         let mut ids: Vec<MemberId> = ids.iter().copied().map(MemberId).collect();
         ids.sort_unstable();
         ids
     };
-    Configuration {
+    RaftConfiguration {
         voters: ids(&state.voters),
         learners: ids(&state.learners),
         voters_outgoing: ids(&state.voters_outgoing),
@@ -97,7 +96,7 @@ pub(super) fn configuration_to_wire(state: &eraftpb::ConfState) -> Configuration
     }
 }
 
-pub(super) fn configuration_from_wire(configuration: &Configuration) -> eraftpb::ConfState {
+pub(super) fn configuration_from_wire(configuration: &RaftConfiguration) -> eraftpb::ConfState {
     let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     eraftpb::ConfState {
         voters: ids(&configuration.voters),
@@ -126,27 +125,27 @@ pub(super) fn hard_state_from_wire(state: HardState) -> eraftpb::HardState {
     }
 }
 
-fn kind_to_wire(kind: eraftpb::MessageType) -> Kind {
+fn kind_to_wire(kind: eraftpb::MessageType) -> RaftMessageKind {
     use eraftpb::MessageType as M;
     match kind {
-        M::MsgHup => Kind::Hup,
-        M::MsgBeat => Kind::Beat,
-        M::MsgPropose => Kind::Propose,
-        M::MsgAppend => Kind::Append,
-        M::MsgAppendResponse => Kind::AppendResponse,
-        M::MsgRequestVote => Kind::RequestVote,
-        M::MsgRequestVoteResponse => Kind::RequestVoteResponse,
-        M::MsgSnapshot => Kind::Snapshot,
-        M::MsgHeartbeat => Kind::Heartbeat,
-        M::MsgHeartbeatResponse => Kind::HeartbeatResponse,
-        M::MsgUnreachable => Kind::Unreachable,
-        M::MsgSnapStatus => Kind::SnapStatus,
-        M::MsgCheckQuorum => Kind::CheckQuorum,
-        M::MsgTransferLeader => Kind::TransferLeader,
-        M::MsgTimeoutNow => Kind::TimeoutNow,
-        M::MsgReadIndex => Kind::ReadIndex,
-        M::MsgReadIndexResp => Kind::ReadIndexResponse,
-        M::MsgRequestPreVote => Kind::RequestPreVote,
-        M::MsgRequestPreVoteResponse => Kind::RequestPreVoteResponse,
+        M::MsgHup => RaftMessageKind::Hup,
+        M::MsgBeat => RaftMessageKind::Beat,
+        M::MsgPropose => RaftMessageKind::Propose,
+        M::MsgAppend => RaftMessageKind::Append,
+        M::MsgAppendResponse => RaftMessageKind::AppendResponse,
+        M::MsgRequestVote => RaftMessageKind::RequestVote,
+        M::MsgRequestVoteResponse => RaftMessageKind::RequestVoteResponse,
+        M::MsgSnapshot => RaftMessageKind::Snapshot,
+        M::MsgHeartbeat => RaftMessageKind::Heartbeat,
+        M::MsgHeartbeatResponse => RaftMessageKind::HeartbeatResponse,
+        M::MsgUnreachable => RaftMessageKind::Unreachable,
+        M::MsgSnapStatus => RaftMessageKind::SnapStatus,
+        M::MsgCheckQuorum => RaftMessageKind::CheckQuorum,
+        M::MsgTransferLeader => RaftMessageKind::TransferLeader,
+        M::MsgTimeoutNow => RaftMessageKind::TimeoutNow,
+        M::MsgReadIndex => RaftMessageKind::ReadIndex,
+        M::MsgReadIndexResp => RaftMessageKind::ReadIndexResponse,
+        M::MsgRequestPreVote => RaftMessageKind::RequestPreVote,
+        M::MsgRequestPreVoteResponse => RaftMessageKind::RequestPreVoteResponse,
     }
 }

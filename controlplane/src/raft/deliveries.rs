@@ -1,44 +1,44 @@
-//! Snapshots on their way to members that fell behind.
+//! Tracks snapshot transfers (`InstallSnapshot`) to lagging members.
 //!
-//! Raft waits for the end of each before it sends that member anything else, so an end must never
-//! get lost: it is noted where the driver looks every turn, never sent through its bounded inbox.
+//! Raft pauses replication to a member until its transfer finishes, so a completion must never be
+//! lost. Completions go into a list that the driver polls every turn, bypassing its bounded inbox.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{LogIndex, MemberId};
 use raft::SnapshotStatus;
 
-/// Pause before a member is sent a snapshot again: one that refuses would be sent the whole state
-/// with every heartbeat.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum delay between two snapshots to one member. Without it, a member that rejects snapshots
+/// would be sent the whole state on every heartbeat.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How the deliveries that ended since the last look did. One is under way per member at most, so
-/// there are no more than members.
-type Ends = Arc<Mutex<Vec<(MemberId, SnapshotStatus)>>>;
+/// Results of transfers that finished since the last poll; at most one per member.
+type Completions = Arc<Mutex<Vec<(MemberId, SnapshotStatus)>>>;
 
-/// A snapshot on its way to a member. Dropped without [`Self::settle`], it counts as lost.
+/// A snapshot being sent to a member. Dropping it without [`Self::complete`] reports a failure to
+/// Raft.
 #[derive(Debug)]
 pub struct SnapshotDelivery {
-    pub message: Message,
-    /// The state that the message speaks of.
+    pub message: RaftMessage,
+    /// The encoded state, which `message` describes.
     pub state: Bytes,
-    ends: Ends,
+    completions: Completions,
     arrived: bool,
 }
 
 impl SnapshotDelivery {
-    /// One that no Raft waits for.
+    /// Creates a transfer whose result is not reported to any driver.
     #[cfg(test)]
-    pub(crate) fn unexpected(message: Message, state: Bytes) -> Self {
-        Self { message, state, ends: Ends::default(), arrived: false }
+    pub(crate) fn detached(message: RaftMessage, state: Bytes) -> Self {
+        Self { message, state, completions: Completions::default(), arrived: false }
     }
 
-    /// The member has it, durably.
-    pub fn settle(mut self) {
+    /// Reports that the member has stored the snapshot durably.
+    pub fn complete(mut self) {
         self.arrived = true;
     }
 }
@@ -46,30 +46,31 @@ impl SnapshotDelivery {
 impl Drop for SnapshotDelivery {
     fn drop(&mut self) {
         let status = if self.arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-        lock(&self.ends).push((self.message.to, status));
+        lock(&self.completions).push((self.message.to, status));
     }
 }
 
-/// Who is being sent a snapshot, and who was lately.
+/// Running and recently finished snapshot transfers, by member.
 #[derive(Debug, Default)]
-pub(super) struct Deliveries {
-    latest: BTreeMap<MemberId, Attempt>,
-    ends: Ends,
+pub(super) struct SnapshotDeliveries {
+    latest: BTreeMap<MemberId, DeliveryAttempt>,
+    completions: Completions,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Attempt {
-    /// Of the snapshot.
+struct DeliveryAttempt {
+    /// Last log index that the snapshot covers.
     index: LogIndex,
     ended: Option<Instant>,
 }
 
-impl Deliveries {
-    /// `None` when one is under way to that member, or was a moment ago.
+impl SnapshotDeliveries {
+    /// Starts a transfer. Returns `None` if one to that member is running or ended less than
+    /// [`RETRY_DELAY`] ago.
     pub(super) fn begin(
         &mut self,
         now: Instant,
-        message: Message,
+        message: RaftMessage,
         state: Bytes,
     ) -> Option<SnapshotDelivery> {
         self.latest.retain(|_, attempt| attempt.is_recent(now));
@@ -77,13 +78,13 @@ impl Deliveries {
             return None;
         }
         let index = message.snapshot.as_ref().map_or(LogIndex(0), |meta| meta.index);
-        self.latest.insert(message.to, Attempt { index, ended: None });
-        Some(SnapshotDelivery { message, state, ends: Arc::clone(&self.ends), arrived: false })
+        self.latest.insert(message.to, DeliveryAttempt { index, ended: None });
+        Some(SnapshotDelivery { message, state, completions: Arc::clone(&self.completions), arrived: false })
     }
 
     /// The deliveries that ended since the last call.
     pub(super) fn take_ended(&mut self, now: Instant) -> Vec<(MemberId, SnapshotStatus)> {
-        let ended = std::mem::take(&mut *lock(&self.ends));
+        let ended = std::mem::take(&mut *lock(&self.completions));
         for (to, _) in &ended {
             if let Some(attempt) = self.latest.get_mut(to) {
                 attempt.ended = Some(now);
@@ -92,30 +93,30 @@ impl Deliveries {
         ended
     }
 
-    /// Of the snapshots that are under way.
+    /// Returns the log indices of the snapshots being transferred.
     pub(super) fn indices(&self) -> impl Iterator<Item = LogIndex> {
         self.latest.values().filter(|attempt| attempt.ended.is_none()).map(|attempt| attempt.index)
     }
 }
 
-impl Attempt {
+impl DeliveryAttempt {
     fn is_recent(&self, now: Instant) -> bool {
-        self.ended.is_none_or(|at| now.duration_since(at) < PAUSE)
+        self.ended.is_none_or(|at| now.duration_since(at) < RETRY_DELAY)
     }
 }
 
-fn lock(ends: &Ends) -> std::sync::MutexGuard<'_, Vec<(MemberId, SnapshotStatus)>> {
-    ends.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(completions: &Completions) -> std::sync::MutexGuard<'_, Vec<(MemberId, SnapshotStatus)>> {
+    completions.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The message of a snapshot for member `id`.
+/// Builds a snapshot message addressed to member `id`.
 #[cfg(test)]
-pub(crate) fn to(id: u64) -> Message {
+pub(crate) fn to(id: u64) -> RaftMessage {
     use novacron_protocol::Term;
-    use novacron_protocol::wire::raft::{Configuration, Kind, SnapshotMeta};
-    let configuration = Configuration::default();
-    Message {
-        kind: Kind::Snapshot,
+    use novacron_protocol::wire::raft::{RaftConfiguration, RaftMessageKind, SnapshotMeta};
+    let configuration = RaftConfiguration::default();
+    RaftMessage {
+        kind: RaftMessageKind::Snapshot,
         to: MemberId(id),
         from: MemberId(1),
         term: Term(1),
@@ -138,24 +139,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_is_under_way_to_a_member_and_a_pause_follows_its_end() {
-        let mut deliveries = Deliveries::default();
+    fn allows_one_transfer_per_member_and_delays_the_next() {
+        let mut deliveries = SnapshotDeliveries::default();
         let start = Instant::now();
-        let begin = |deliveries: &mut Deliveries, id, at: Duration| {
+        let begin = |deliveries: &mut SnapshotDeliveries, id, at: Duration| {
             deliveries.begin(start + at, to(id), Bytes::new())
         };
         let first = begin(&mut deliveries, 2, Duration::ZERO).unwrap();
-        assert!(begin(&mut deliveries, 2, PAUSE * 10).is_none(), "one is under way");
-        assert!(begin(&mut deliveries, 3, PAUSE * 10).is_some(), "lost at once");
+        assert!(begin(&mut deliveries, 2, RETRY_DELAY * 10).is_none(), "a transfer is already running");
+        assert!(begin(&mut deliveries, 3, RETRY_DELAY * 10).is_some(), "other members are independent");
         assert_eq!(deliveries.indices().min(), Some(LogIndex(20)));
-        first.settle();
-        let ended = deliveries.take_ended(start + PAUSE * 10);
+        first.complete();
+        let ended = deliveries.take_ended(start + RETRY_DELAY * 10);
         let expected =
             [(MemberId(3), SnapshotStatus::Failure), (MemberId(2), SnapshotStatus::Finish)];
         assert_eq!(ended, expected);
         assert_eq!(deliveries.take_ended(start), []);
         assert_eq!(deliveries.indices().count(), 0);
-        assert!(begin(&mut deliveries, 2, PAUSE * 10 + PAUSE / 2).is_none(), "too soon");
-        assert!(begin(&mut deliveries, 2, PAUSE * 11).is_some());
+        assert!(begin(&mut deliveries, 2, RETRY_DELAY * 10 + RETRY_DELAY / 2).is_none(), "too soon");
+        assert!(begin(&mut deliveries, 2, RETRY_DELAY * 11).is_some());
     }
 }

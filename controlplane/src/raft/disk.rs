@@ -1,7 +1,7 @@
-//! The little that the log asks of a file system, so that tests can put another below it.
+//! The file system interface of the WAL, so that tests can substitute a simulated disk.
 //!
-//! One flat directory. Nothing is durable before it is synced: a file's bytes by [`DiskFile::sync`],
-//! names by [`Disk::sync_names`].
+//! It models one flat directory. File contents become durable with [`DiskFile::sync`], directory
+//! entries with [`Disk::sync_dir`].
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -12,45 +12,45 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, OFlags, flock};
 
-/// How long another user of the directory may take to let go of it, and the pause between two looks.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for another process to release the directory lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_RETRY: Duration = Duration::from_millis(5);
-/// Alignment of direct writes in memory: the page, which suits every disk.
+/// Buffer alignment for `O_DIRECT` writes: one page, which every disk accepts.
 const ALIGNMENT: usize = 4096;
 
-/// A long file is synced so often: a sync of the log, which the same disk has to do meanwhile, waits for a
-/// piece and not for all.
-const PIECE_BYTES: usize = 512 << 10;
+/// Large files are fsynced in chunks of this size, so that a concurrent WAL fsync on the same disk
+/// waits for one chunk at most.
+const SYNC_CHUNK_BYTES: usize = 512 << 10;
 
-/// A directory of files.
+/// A flat directory of files. Every method returns the I/O error of the underlying file system.
 pub trait Disk: Send + Sync + fmt::Debug {
-    /// Makes an empty file; one of that name is replaced.
+    /// Creates an empty file, replacing any file of that name.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Opens a file to write into it in place.
+    /// Opens an existing file for in-place writes.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
     fn names(&self) -> io::Result<Vec<String>>;
-    /// A file that has the name `to` already gives it up.
+    /// Renames a file, replacing `to` if it exists.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes durable which names there are.
-    fn sync_names(&self) -> io::Result<()>;
+    /// Fsyncs the directory, making created, renamed and removed entries durable.
+    fn sync_dir(&self) -> io::Result<()>;
 }
 
-/// A file that is being written.
+/// A file open for writing.
 pub trait DiskFile: Send + fmt::Debug {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Has on the disk what was written, the file's length included.
+    /// Makes the written data and the file length durable (`fdatasync`).
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// Makes `name` a file with `content` in one durable step.
+/// Atomically and durably replaces the file `name` with the concatenation of `parts`.
 pub(super) fn replace(disk: &dyn Disk, name: &str, parts: &[&[u8]]) -> io::Result<()> {
-    let draft = format!("{name}.new");
-    let mut file = disk.create(&draft)?;
+    let temp_name = format!("{name}.new");
+    let mut file = disk.create(&temp_name)?;
     let (mut at, mut unsynced) = (0, 0);
-    for piece in parts.iter().flat_map(|part| part.chunks(PIECE_BYTES)) {
-        if unsynced >= PIECE_BYTES {
+    for piece in parts.iter().flat_map(|part| part.chunks(SYNC_CHUNK_BYTES)) {
+        if unsynced >= SYNC_CHUNK_BYTES {
             file.sync()?;
             unsynced = 0;
         }
@@ -59,20 +59,20 @@ pub(super) fn replace(disk: &dyn Disk, name: &str, parts: &[&[u8]]) -> io::Resul
         unsynced += piece.len();
     }
     file.sync()?;
-    disk.rename(&draft, name)?;
-    disk.sync_names()
+    disk.rename(&temp_name, name)?;
+    disk.sync_dir()
 }
 
-/// A real directory, used by one process at a time.
+/// A directory on the real file system, locked against other processes.
 #[derive(Debug)]
-pub(super) struct Directory {
+pub(super) struct LockedDirectory {
     path: PathBuf,
-    /// Locked for as long as this lives.
+    /// Holds the exclusive `flock` until dropped.
     _lock: File,
 }
 
-impl Directory {
-    /// Makes the directory where there is none, and waits a moment for who used it before.
+impl LockedDirectory {
+    /// Creates the directory if needed and locks it, waiting up to [`LOCK_TIMEOUT`].
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let lock = OpenOptions::new()
@@ -81,13 +81,14 @@ impl Directory {
             .write(true)
             .mode(0o600)
             .open(path.join("lock"))?;
-        let deadline = Instant::now() + LOCK_PATIENCE;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         while let Err(error) = flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             if Instant::now() >= deadline {
-                return Err(io::Error::other(format!("another process uses it: {error}")));
+                return Err(io::Error::other(format!("locked by another process: {error}")));
             }
             std::thread::sleep(LOCK_RETRY);
         }
+        // Fsync the parent, because the directory may just have been created.
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
         Ok(Self { path: path.to_owned(), _lock: lock })
@@ -96,11 +97,11 @@ impl Directory {
     fn file(&self, name: &str, options: &mut OpenOptions) -> io::Result<Box<dyn DiskFile>> {
         let path = self.path.join(name);
         let file = options.write(true).mode(0o600).open(&path)?;
-        Ok(Box::new(RealFile { file, direct: Direct::Untried, path }))
+        Ok(Box::new(RealFile { file, direct: DirectIo::Untried, path }))
     }
 }
 
-impl Disk for Directory {
+impl Disk for LockedDirectory {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         match fs::remove_file(self.path.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -134,40 +135,40 @@ impl Disk for Directory {
         fs::remove_file(self.path.join(name))
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
     }
 }
 
-/// Writes around the page cache where the file system and the disk allow it: a small write then is
-/// one of a sector, not of a page, and the sync that follows has only the disk's cache to flush.
+/// A file written with `O_DIRECT` where supported. A small write then costs one sector instead of a
+/// page, and the following fsync only flushes the disk's cache.
 #[derive(Debug)]
 struct RealFile {
     file: File,
-    direct: Direct,
+    direct: DirectIo,
     path: PathBuf,
 }
 
 #[derive(Debug)]
-enum Direct {
+enum DirectIo {
     Untried,
-    /// The same file once more, and what is written to it.
-    Works(File, Aligned),
-    Refused,
+    /// A second descriptor opened with `O_DIRECT`, and its write buffer.
+    Supported(File, AlignedBuffer),
+    Unsupported,
 }
 
 impl RealFile {
-    /// Opens the file once more, for direct writes of what is already allocated.
+    /// Reopens the file with `O_DIRECT` and attempts the write.
     fn try_direct(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let flags = OFlags::DIRECT.bits().cast_signed();
         let file = OpenOptions::new().write(true).custom_flags(flags).open(&self.path)?;
-        let mut aligned = Aligned::default();
+        let mut aligned = AlignedBuffer::default();
         file.write_all_at(aligned.copy(bytes), offset)?;
-        self.direct = Direct::Works(file, aligned);
+        self.direct = DirectIo::Supported(file, aligned);
         Ok(())
     }
 
-    fn suits_direct(offset: u64, bytes: &[u8]) -> bool {
+    fn is_sector_aligned(offset: u64, bytes: &[u8]) -> bool {
         let sector = super::segments::SECTOR_BYTES;
         offset.is_multiple_of(sector as u64) && bytes.len().is_multiple_of(sector)
     }
@@ -175,19 +176,19 @@ impl RealFile {
 
 impl DiskFile for RealFile {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if !Self::suits_direct(offset, bytes) {
+        if !Self::is_sector_aligned(offset, bytes) {
             return self.file.write_all_at(bytes, offset);
         }
         match &mut self.direct {
-            Direct::Works(file, aligned) => file.write_all_at(aligned.copy(bytes), offset),
-            Direct::Refused => self.file.write_all_at(bytes, offset),
-            Direct::Untried => {
-                // What was written through the cache so far must not come after it.
+            DirectIo::Supported(file, aligned) => file.write_all_at(aligned.copy(bytes), offset),
+            DirectIo::Unsupported => self.file.write_all_at(bytes, offset),
+            DirectIo::Untried => {
+                // Flush earlier buffered writes, so that they cannot land after the direct write.
                 self.file.sync_data()?;
                 match self.try_direct(offset, bytes) {
-                    // How a file system, or a disk of larger sectors, says that it cannot.
+                    // `EINVAL`: the file system lacks `O_DIRECT`, or the disk has larger sectors.
                     Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                        self.direct = Direct::Refused;
+                        self.direct = DirectIo::Unsupported;
                         self.file.write_all_at(bytes, offset)
                     }
                     tried => tried,
@@ -201,22 +202,22 @@ impl DiskFile for RealFile {
     }
 }
 
-/// A buffer that begins where a disk can read from.
+/// A page-aligned buffer for `O_DIRECT` writes.
 #[derive(Debug, Default)]
-struct Aligned {
+struct AlignedBuffer {
     buffer: Vec<u8>,
 }
 
-impl Aligned {
+impl AlignedBuffer {
     fn copy(&mut self, bytes: &[u8]) -> &[u8] {
         let needed = bytes.len() + ALIGNMENT;
         if self.buffer.len() < needed {
             self.buffer = vec![0; needed];
         }
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
-        let place = &mut self.buffer[start..start + bytes.len()];
-        place.copy_from_slice(bytes);
-        place
+        let aligned = &mut self.buffer[start..start + bytes.len()];
+        aligned.copy_from_slice(bytes);
+        aligned
     }
 }
 
@@ -225,10 +226,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_file_of_any_length_is_whole() {
+    fn replace_writes_large_unaligned_file_completely() {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Directory::open(dir.path()).unwrap();
-        let bytes: Vec<u8> = (0..3 * PIECE_BYTES + 5).map(|at| (at / 512) as u8).collect();
+        let disk = LockedDirectory::open(dir.path()).unwrap();
+        let bytes: Vec<u8> = (0..3 * SYNC_CHUNK_BYTES + 5).map(|at| (at / 512) as u8).collect();
         replace(&disk, "long", &[&bytes, b"end"]).unwrap();
         assert_eq!(disk.read("long").unwrap(), [&bytes[..], b"end"].concat());
     }

@@ -1,13 +1,16 @@
-//! What owns raft-rs and the state: a value that is turned.
+//! The Raft driver, which owns the raft-rs node and the replicated state.
 //!
-//! One turn: take what came in, learn what has become durable, let raft-rs think ([`ready`]), apply what
-//! is committed and answer who waits, show the outside what has changed ([`publish`]). A task turns it
-//! ([`Driver::run`]), or a simulator that has its own time ([`by_hand`]): the driver reads no clock and
-//! draws no random number. It never waits for the disk: entries and votes go to the log's writer,
-//! and messages that promise them wait until that has synced ([`in_flight`]); a leader's entries are on
-//! their way to the others meanwhile. All that waits ([`intake`]) is proposed together and shares a
-//! sync, or, if it is reads, one question to the others ([`rounds`]), of whom only a majority has to hear at
-//! once ([`thrift`]). A disk that fails ends the driver: a retried sync may lie.
+//! One call of [`Driver::turn`] drains the inbox, collects finished fsyncs, processes raft-rs's
+//! `Ready` ([`ready`]), applies committed entries, responds to waiting clients and publishes the
+//! new state ([`publish`]). It reads no clock and no RNG, so either a task ([`Driver::run`]) or the
+//! simulator ([`manual`]) can call it.
+//!
+//! Entries and votes are written in the background. Messages that acknowledge them are held until
+//! the fsync ([`in_flight`]), while a leader replicates in parallel with its own write. Queued
+//! requests ([`batch_queue`]) share one fsync or one `ReadIndex` round ([`rounds`]), which goes
+//! immediately to a quorum only ([`thrifty`]).
+//!
+//! Any disk error stops the driver, because a retried fsync can report success after data was lost.
 
 mod by_hand;
 mod in_flight;
@@ -29,105 +32,105 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_controlplane_core::command::DecodeCommandError;
-use novacron_controlplane_core::membership::Progress;
+use novacron_controlplane_core::membership::MemberProgress;
 use novacron_controlplane_core::{State, membership};
 use novacron_protocol::record::RecordError;
-use novacron_protocol::wire::raft::{Kind, Message};
+use novacron_protocol::wire::raft::{RaftMessageKind, RaftMessage};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 
-pub use self::by_hand::Witness;
+pub use self::by_hand::ApplyObserver;
 use self::in_flight::InFlight;
-use self::intake::Intake;
-use self::news::CommitNews;
-use self::publish::Story;
+use self::intake::BatchQueue;
+use self::news::CommitBroadcast;
+use self::publish::StatusLog;
 use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
-use self::thrift::Thrift;
+use self::thrift::ThriftySender;
 use super::configuration::MembershipChange;
-use super::deliveries::{Deliveries, SnapshotDelivery};
-use super::handle::{Handle, Input, Proposal, Read, SnapshotRefusal};
-use super::incoming::{MessageRefusal, Receiver as Incoming};
+use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
+use super::handle::{RaftHandle, DriverInput, Proposal, ReadRequest, SnapshotRejection};
+use super::incoming::{MessageRejection, MessageValidator as Incoming};
 use super::log_writer::LogWriter;
 use super::logger;
 use super::memory::MemoryLog;
 use super::metrics::RaftMetrics;
-use super::pace::{self, Patience};
+use super::pace::{self, ElectionTimeout};
 use super::pair::Pair;
-use super::proposals::{ProposeRefusal, ReadReply, Waiters};
+use super::proposals::{ProposeRejection, ReadReply, PendingRequests};
 use super::store::{LogStore, StoreError};
-use crate::cluster::Status;
+use crate::cluster::RaftStatus;
 
-/// Inputs that may wait for the driver. Beyond it messages are dropped, as a network would, and
-/// proposals are refused as busy.
+/// Capacity of each driver queue. When it is full, messages are dropped and proposals are rejected
+/// as busy.
 const INBOX_MAX: usize = 8_192;
-/// Inputs taken in one turn before the disk is asked: the upper bound of a batch.
+/// Maximum number of inputs handled in one turn.
 const BATCH_MAX: usize = 1_024;
-/// Bytes of entries in one append message; a larger entry travels alone.
+/// Maximum size of the entries in one append message. A larger entry is sent alone.
 const APPEND_BYTES_MAX: u64 = 64 << 10;
-/// Append messages under way to one member: with small ones, enough to keep a distant member busy.
-/// A vote waits behind 4 MiB of them at most, a third of a second at 100 Mbit/s.
+/// Maximum unacknowledged append messages per member, enough to keep a high-latency link busy. A
+/// vote queues behind at most 4 MiB of them, a third of a second at 100 Mbit/s.
 const APPENDS_IN_FLIGHT_MAX: usize = 64;
-/// Bytes of entries that may wait for their commit.
+/// Maximum total size of uncommitted entries.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Ticks between two looks at how far away the others are: networks do not move that fast.
-const TICKS_PER_LOOK: u64 = 50;
-/// A leader whose disk has kept nothing for so long has somebody else lead.
-const DISK_PATIENCE: Duration = Duration::from_secs(3);
-/// A graceful stop waits so long for another member to take the lead.
-const HAND_OVER_MAX: Duration = Duration::from_secs(1);
+/// Number of ticks between adjustments of the tick interval to the measured round-trip time.
+const TICKS_PER_RTT_CHECK: u64 = 50;
+/// A leader whose WAL write stalls for this long transfers leadership.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a graceful shutdown waits for the leadership transfer.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a driver behaves.
+/// Timing and snapshot settings of a [`Driver`].
 #[derive(Debug, Clone)]
 pub struct DriverOptions {
     pub member: MemberId,
-    /// The tick on a LAN; it is longer where members are far away.
+    /// Raft tick interval on a LAN. It grows with the round-trip time between members.
     pub tick: Duration,
-    /// Ticks without a leader after which the least patient member stands for election; every other
-    /// waits some ticks longer.
+    /// Shortest election timeout, in ticks. The other members' timeouts are staggered above it.
     pub election_ticks: usize,
     pub heartbeat_ticks: usize,
-    /// For how long after a heartbeat this member elects nobody, so that its leader may answer reads alone; zero has
-    /// every read ask a majority.
+    /// How long after a heartbeat this member refuses to vote, which lets the leader serve reads
+    /// locally. Zero makes every read confirm with a quorum.
     pub read_lease: Duration,
-    /// Entries after which a snapshot may be made and the log cut; it is, once they outweigh it.
+    /// Minimum number of entries between snapshots. The entries must also be larger than the last
+    /// snapshot.
     pub snapshot_every: u64,
-    /// Between two snapshots, as long as the log on the disk stays within its bound.
+    /// Minimum time between snapshots, unless the WAL reaches its size limit.
     pub snapshot_pause: Duration,
-    /// Entries kept behind a snapshot, for members that are a little late.
+    /// Number of entries retained before a snapshot, for slightly lagging followers.
     pub keep_entries: u64,
-    /// Random per start of the process: makes marks of reads unique, and patiences differ.
+    /// Random value per process start. Makes `ReadIndex` contexts unique and jitters the election
+    /// timeout.
     pub nonce: u64,
 }
 
-/// Who makes snapshots, and does what else takes long, beside the driver.
+/// Whether slow work runs on background threads or inline (simulator).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Hands {
-    /// Threads of their own.
-    Threads,
-    /// Whoever turns the driver.
-    Callers,
+enum ExecutionMode {
+    Background,
+    Inline,
 }
 
-/// Where a driver's messages go. Called on the driver's thread: must not block.
+/// Sends the driver's messages to other members. Called on the driver's thread, so it must not
+/// block.
 pub trait Outbound: Send + 'static {
-    /// Sends or drops; `false` when it is known not to arrive.
-    fn send(&mut self, message: Message) -> bool;
+    /// Sends a message, best effort. Returns `false` if it is known to be undeliverable.
+    fn send(&mut self, message: RaftMessage) -> bool;
 
-    /// Sends a snapshot in the background, and settles it when it arrived.
+    /// Sends a snapshot in the background and calls [`SnapshotDelivery::complete`] on success.
     fn send_snapshot(&mut self, snapshot: SnapshotDelivery);
 
-    /// The slowest round trip to another member, as far as it is known.
+    /// Returns the highest known round-trip time to another member.
     fn slowest_round_trip(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// Raft on one member. Made with [`Driver::open`], turned by [`Driver::run`].
-#[expect(missing_debug_implementations, reason = "raft-rs's node has none")]
+/// The Raft node of one member. Create it with [`Driver::open`] and drive it with [`Driver::run`].
+#[expect(missing_debug_implementations, reason = "`RawNode` does not implement `Debug`")]
 pub struct Driver<O> {
     options: DriverOptions,
     node: RawNode<MemoryLog>,
@@ -136,66 +139,70 @@ pub struct Driver<O> {
     snapshots: SnapshotMaker,
     outbound: O,
     state: State,
-    witness: Option<Witness>,
-    /// When this turn began: the only clock there is.
+    observer: Option<ApplyObserver>,
+    /// Start time of the current turn; the driver's only clock.
     now: Instant,
     next_tick: Instant,
-    deliveries: Deliveries,
-    /// Snapshots shown to Raft in this turn, and who wants to know what came of them.
-    arrived: Vec<(State, oneshot::Sender<Result<(), SnapshotRefusal>>)>,
-    proposals: Intake<Proposal>,
-    reads: Intake<Read>,
+    deliveries: SnapshotDeliveries,
+    /// Snapshots passed to Raft in this turn, each with the channel for its result.
+    received_snapshots: Vec<(State, oneshot::Sender<Result<(), SnapshotRejection>>)>,
+    proposals: BatchQueue<Proposal>,
+    reads: BatchQueue<ReadRequest>,
     lease: ReadLease,
-    /// Reads that wait for the next turn, to see whether the lease has outlasted their beginning.
+    /// Lease reads held until the next turn, which checks that the lease was valid after they
+    /// arrived.
     leased: Vec<ReadReply>,
-    waiters: Waiters,
-    news: CommitNews,
-    thrift: Thrift,
-    inbox: Receiver<Input>,
-    /// What ended the wait for the next turn.
-    woken_by: Option<Input>,
-    inbox_tx: Sender<Input>,
+    waiters: PendingRequests,
+    commit_broadcast: CommitBroadcast,
+    thrifty: ThriftySender,
+    inbox: Receiver<DriverInput>,
+    /// The input that woke the driver, handled first in the next turn.
+    woken_by: Option<DriverInput>,
+    inbox_tx: Sender<DriverInput>,
     state_tx: watch::Sender<Arc<State>>,
-    status_tx: watch::Sender<Status>,
-    progress_tx: watch::Sender<Vec<Progress>>,
+    status_tx: watch::Sender<RaftStatus>,
+    progress_tx: watch::Sender<Vec<MemberProgress>>,
     metrics: Arc<RaftMetrics>,
-    story: Story,
+    status_log: StatusLog,
     started: Instant,
-    leader_heard: Instant,
-    /// When each member of the group was heard last.
-    heard: BTreeMap<MemberId, Instant>,
-    /// The last message that was refused, and whose; told once.
-    refused: Option<(MemberId, MessageRefusal)>,
+    leader_last_seen: Instant,
+    /// Time of the last message from each member.
+    last_seen: BTreeMap<MemberId, Instant>,
+    /// Sender and reason of the last rejected message, to avoid repeating the log line.
+    last_rejection: Option<(MemberId, MessageRejection)>,
     tick: Duration,
     ticks: u64,
     stop: Arc<AtomicBool>,
-    /// When a driver that stops ends, if the lead is not taken over before.
-    ends_at: Option<Instant>,
+    /// During shutdown, the deadline for the leadership transfer.
+    stop_deadline: Option<Instant>,
 }
 
-/// Why a driver cannot start or go on.
+/// A fatal error of the Raft driver.
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("cannot read the snapshot in the log")]
+    #[error("cannot decode the stored Raft snapshot")]
     Snapshot(#[source] RecordError),
-    /// Its bytes are as they were proposed.
-    #[error("entry {index} is of a newer release; install it on this member")]
+    /// An intact entry holds a command that this release cannot decode.
+    #[error("cannot apply log entry {index}: it was written by a newer release; upgrade this member")]
     Entry { index: LogIndex, source: DecodeCommandError },
-    #[error("raft cannot go on: {0}")]
+    #[error("fatal Raft error: {0}")]
     Raft(String),
 }
 
 impl<O: Outbound> Driver<O> {
-    /// Opens the log, restores the state and joins the group as whoever the log says it is. It is to
-    /// [run](Self::run) on `pair`, which writes the log.
+    /// Loads the log, restores the state and applies the committed entries.
+    ///
+    /// # Errors
+    /// [`DriverError`] if the log or the snapshot cannot be read, or raft-rs rejects the
+    /// configuration.
     pub fn open(
         pair: &Pair,
         options: DriverOptions,
         store: Box<dyn LogStore>,
         outbound: O,
-    ) -> Result<(Self, Handle), DriverError> {
+    ) -> Result<(Self, RaftHandle), DriverError> {
         Self::open_with(Some(pair.clone()), Instant::now(), options, store, outbound, None)
     }
 
@@ -205,10 +212,10 @@ impl<O: Outbound> Driver<O> {
         options: DriverOptions,
         mut store: Box<dyn LogStore>,
         outbound: O,
-        witness: Option<Witness>,
-    ) -> Result<(Self, Handle), DriverError> {
+        observer: Option<ApplyObserver>,
+    ) -> Result<(Self, RaftHandle), DriverError> {
         let loaded = store.load()?;
-        let state = loaded.snapshot.open().map_err(DriverError::Snapshot)?;
+        let state = loaded.snapshot.decode().map_err(DriverError::Snapshot)?;
         let memory = MemoryLog::new(&loaded);
         let config = raft_config(&options, &memory);
         let node = RawNode::new(&config, memory, &logger::logger())
@@ -217,14 +224,14 @@ impl<O: Outbound> Driver<O> {
         let ((proposals_tx, proposals), (reads_tx, reads)) =
             (channel(INBOX_MAX), channel(INBOX_MAX));
         let metrics = Arc::new(RaftMetrics::default());
-        let hands = if pair.is_some() { Hands::Threads } else { Hands::Callers };
-        let snapshots = SnapshotMaker::new(&loaded, store.snapshots(), hands);
+        let mode = if pair.is_some() { ExecutionMode::Background } else { ExecutionMode::Inline };
+        let snapshots = SnapshotMaker::new(&loaded, store.snapshots(), mode);
         let log = LogWriter::new(store, pair, Arc::clone(&metrics), inbox_tx.clone());
         let (state_tx, state_rx) = watch::channel(Arc::new(state.clone()));
-        let (status_tx, status) = watch::channel(Status::idle(options.member, now));
+        let (status_tx, status) = watch::channel(RaftStatus::idle(options.member, now));
         let (progress_tx, progress) = watch::channel(Vec::new());
         let stop = Arc::new(AtomicBool::new(false));
-        let handle = Handle {
+        let handle = RaftHandle {
             inbox: inbox_tx.clone(),
             proposals: proposals_tx,
             reads: reads_tx,
@@ -235,7 +242,7 @@ impl<O: Outbound> Driver<O> {
             metrics: Arc::clone(&metrics),
         };
         let mut driver = Self {
-            waiters: Waiters::new(options.nonce),
+            waiters: PendingRequests::new(options.nonce),
             lease: ReadLease::new(now, options.read_lease),
             leased: Vec::new(),
             now,
@@ -249,13 +256,13 @@ impl<O: Outbound> Driver<O> {
             snapshots,
             outbound,
             state,
-            witness,
-            deliveries: Deliveries::default(),
-            arrived: Vec::new(),
-            proposals: Intake::new(proposals),
-            reads: Intake::new(reads),
-            news: CommitNews::default(),
-            thrift: Thrift::default(),
+            observer,
+            deliveries: SnapshotDeliveries::default(),
+            received_snapshots: Vec::new(),
+            proposals: BatchQueue::new(proposals),
+            reads: BatchQueue::new(reads),
+            commit_broadcast: CommitBroadcast::default(),
+            thrifty: ThriftySender::default(),
             inbox,
             woken_by: None,
             inbox_tx,
@@ -263,33 +270,38 @@ impl<O: Outbound> Driver<O> {
             status_tx,
             progress_tx,
             metrics,
-            story: Story::begin(now),
+            status_log: StatusLog::new(now),
             started: now,
-            leader_heard: now,
-            heard: BTreeMap::new(),
-            refused: None,
+            leader_last_seen: now,
+            last_seen: BTreeMap::new(),
+            last_rejection: None,
             stop,
-            ends_at: None,
+            stop_deadline: None,
         };
-        // What was committed before the start is applied first: it may hold who votes.
+        // Apply the committed entries first, because they may change the set of voters.
         driver.handle_ready()?;
-        driver.stand_if_alone();
+        driver.campaign_if_sole_voter();
         Ok((driver, handle))
     }
 
-    /// Runs until told to stop, or until the disk fails. It holds up its thread while it applies entries, and until
-    /// a leader's snapshot or a change of members is on the disk.
+    /// Runs the driver until it is stopped. Blocks its thread while it applies entries, and while
+    /// it persists a received snapshot or a membership change.
+    ///
+    /// # Errors
+    /// [`DriverError`] if the disk fails or a committed entry cannot be applied.
     pub async fn run(mut self) -> Result<(), DriverError> {
-        let end = self.keep_turning().await;
-        // To let go of the log waits for the disk, which may hang; goodbyes have to leave meanwhile.
+        let end = self.event_loop().await;
+        // Dropping the log waits for the disk, which may hang. This thread must stay free to close
+        // the sessions.
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
         end
     }
 
-    async fn keep_turning(&mut self) -> Result<(), DriverError> {
+    async fn event_loop(&mut self) -> Result<(), DriverError> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         while let Some(next) = self.turn(Instant::now())? {
-            // A turn too early does no harm, and setting a timer may take a system call.
+            // Only move the timer earlier: an early turn is harmless, and a reset may cost a system
+            // call.
             if timer.is_elapsed() || next < timer.deadline().into_std() {
                 timer.as_mut().reset(next.into());
             }
@@ -304,40 +316,46 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Does all that there is to do at `now`. The next turn is due when something comes in, and at the
-    /// latest when this says; `None` when the driver has ended.
+    /// Runs one iteration of the driver at time `now`.
+    ///
+    /// Returns the deadline for the next call, or `None` once the driver has stopped. Call it
+    /// earlier when an input arrives.
+    ///
+    /// # Errors
+    /// [`DriverError`] if the disk fails or a committed entry cannot be applied.
     pub fn turn(&mut self, now: Instant) -> Result<Option<Instant>, DriverError> {
         self.now = now;
         self.lease.handle_now(now);
         self.take_inputs()?;
-        self.settle_deliveries();
-        if self.ends_at.is_none() && self.stop.load(Ordering::Relaxed) {
+        self.report_snapshot_results();
+        if self.stop_deadline.is_none() && self.stop.load(Ordering::Relaxed) {
             self.begin_stop();
         }
         if now >= self.next_tick {
             self.tick();
-            // A stall must not turn into a burst of ticks: they would end in an election.
+            // Skip missed ticks, because a burst of them after a stall would trigger an election.
             self.next_tick = now.max(self.next_tick + self.tick);
         }
         self.handle_persisted()?;
         self.begin_rounds();
-        if self.news.poll_due(now) && self.leads() {
-            // Heartbeats say less to those that have yet to acknowledge the newest entries.
+        if self.commit_broadcast.poll_due(now) && self.is_leader() {
+            // Send appends, because a heartbeat caps the commit index at the follower's match
+            // index.
             self.node.raft.bcast_append();
         }
         self.handle_ready()?;
-        self.thrift.poll_due(now).into_iter().for_each(|message| self.transmit(message));
-        self.answer_arrived();
+        self.thrifty.poll_due(now).into_iter().for_each(|message| self.transmit(message));
+        self.respond_to_snapshots();
         if self.is_done() {
-            self.waiters.abandon(&ProposeRefusal::Stopping);
+            self.waiters.fail_all(&ProposeRejection::Stopping);
             return Ok(None);
         }
-        self.note_ended_rounds();
+        self.reopen_idle_queues();
         let due = [
             self.proposals.poll_timeout(now),
             self.reads.poll_timeout(now),
-            self.news.poll_timeout(),
-            self.thrift.poll_timeout(),
+            self.commit_broadcast.poll_timeout(),
+            self.thrifty.poll_timeout(),
             (!self.leased.is_empty()).then_some(now),
         ];
         Ok(due.into_iter().flatten().chain([self.next_tick]).min())
@@ -345,20 +363,20 @@ impl<O: Outbound> Driver<O> {
 
     fn tick(&mut self) {
         let voters = &self.node.store().configuration().voters;
-        let patience = Patience::of(self.options.member, voters, self.options.election_ticks);
-        let patience = patience.ticks_in(Term(self.node.raft.term), self.options.nonce);
-        self.node.raft.set_randomized_election_timeout(patience);
+        let timeout = ElectionTimeout::of(self.options.member, voters, self.options.election_ticks);
+        let timeout = timeout.ticks_in(Term(self.node.raft.term), self.options.nonce);
+        self.node.raft.set_randomized_election_timeout(timeout);
         self.node.tick();
-        self.yield_if_stuck();
-        self.waiters.forget_given_up();
+        self.step_down_if_disk_stalled();
+        self.waiters.drop_cancelled_reads();
         self.ticks += 1;
-        if self.ticks.is_multiple_of(TICKS_PER_LOOK) {
+        if self.ticks.is_multiple_of(TICKS_PER_RTT_CHECK) {
             self.tick = pace::tick(self.options.tick, self.outbound.slowest_round_trip());
         }
     }
 
-    /// The only voter needs not wait for anybody.
-    fn stand_if_alone(&mut self) {
+    /// Starts an election immediately if this member is the only voter.
+    fn campaign_if_sole_voter(&mut self) {
         let voters = &self.node.store().configuration().voters;
         if voters.as_slice() == [self.options.member.0] {
             let _ = self.node.campaign();
@@ -374,49 +392,49 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    fn handle_input(&mut self, input: Input) -> Result<(), DriverError> {
+    fn handle_input(&mut self, input: DriverInput) -> Result<(), DriverError> {
         match input {
-            Input::Message(message) => self.handle_message(message),
-            Input::Snapshot { message, state, body, done } => {
+            DriverInput::Message(message) => self.handle_message(message),
+            DriverInput::Snapshot { message, state, body, done } => {
                 self.handle_snapshot(message, state, body, done);
             }
-            Input::ChangeMembership(change) => self.change_membership(change),
-            Input::TransferLead(to) => self.transfer_lead(to),
-            Input::SnapshotMade(made) => self.keep_snapshot(made)?,
-            Input::CopyLog(reply) => self.copy_log(reply),
-            Input::Wake => {}
-            Input::Crowd => self.proposals.open(),
+            DriverInput::ChangeMembership(change) => self.change_membership(change),
+            DriverInput::TransferLeadership(to) => self.transfer_leadership(to),
+            DriverInput::SnapshotMade(made) => self.finish_snapshot(made)?,
+            DriverInput::CopyLog(reply) => self.copy_log(reply),
+            DriverInput::Wake => {}
+            DriverInput::LargeBatch => self.proposals.open(),
         }
         Ok(())
     }
 
-    fn handle_message(&mut self, message: Message) {
-        // A follower's raft-rs would pass it on in the sender's name.
-        if message.kind == Kind::ReadIndex && !self.leads() {
+    fn handle_message(&mut self, message: RaftMessage) {
+        // On a follower, raft-rs would forward the request under the original sender's ID.
+        if message.kind == RaftMessageKind::ReadIndex && !self.is_leader() {
             return;
         }
         let (from, kind) = (message.from, message.kind);
         match self.incoming().message(message) {
-            Ok(question) if kind == Kind::ReadIndex => self.answer_read(question),
+            Ok(request) if kind == RaftMessageKind::ReadIndex => self.handle_read_index(request),
             Ok(message) => self.step(message),
-            Err(refusal) => self.refuse(from, refusal),
+            Err(rejection) => self.log_rejection(from, rejection),
         }
     }
 
-    /// Only a snapshot that reads is shown to Raft: once accepted there is no way back.
+    /// Validates a received snapshot before passing it to Raft, which cannot undo accepting it.
     fn handle_snapshot(
         &mut self,
-        message: Message,
+        message: RaftMessage,
         state: Bytes,
         body: Result<Box<State>, RecordError>,
-        done: oneshot::Sender<Result<(), SnapshotRefusal>>,
+        done: oneshot::Sender<Result<(), SnapshotRejection>>,
     ) {
         let from = message.from;
         let message = match self.incoming().snapshot(message, state) {
             Ok(message) => message,
-            Err(refusal) => {
-                self.refuse(from, refusal);
-                let _ = done.send(Err(SnapshotRefusal::Unusable(refusal.to_string())));
+            Err(rejection) => {
+                self.log_rejection(from, rejection);
+                let _ = done.send(Err(SnapshotRejection::Unusable(rejection.to_string())));
                 return;
             }
         };
@@ -424,14 +442,14 @@ impl<O: Outbound> Driver<O> {
         let unusable = match body {
             Ok(body) if body.applied() == index => {
                 self.step(message);
-                self.arrived.push((*body, done));
+                self.received_snapshots.push((*body, done));
                 return;
             }
-            Ok(body) => format!("a snapshot of {} that says it is of {index}", body.applied()),
-            Err(error) => format!("a snapshot that cannot be read: {error}"),
+            Ok(body) => format!("snapshot contains the state at index {} but claims index {index}", body.applied()),
+            Err(error) => format!("cannot decode snapshot: {error}"),
         };
-        tracing::warn!(%from, "refused {unusable}");
-        let _ = done.send(Err(SnapshotRefusal::Unusable(unusable)));
+        tracing::warn!(%from, "rejected Raft snapshot: {unusable}");
+        let _ = done.send(Err(SnapshotRejection::Unusable(unusable)));
     }
 
     fn incoming(&self) -> Incoming {
@@ -443,22 +461,22 @@ impl<O: Outbound> Driver<O> {
 
     fn step(&mut self, message: eraftpb::Message) {
         let from = message.from;
-        self.heard.insert(MemberId(from), self.now);
+        self.last_seen.insert(MemberId(from), self.now);
         if self.node.raft.leader_id == from {
-            self.leader_heard = self.now;
+            self.leader_last_seen = self.now;
         }
         if !self.lease.admit(self.node.raft.term, &message) {
             return;
         }
         if self.is_awaited(&message) {
-            self.thrift.handle_in_time(&message);
+            self.thrifty.handle_timely_response(&message);
         }
         if let Err(error) = self.node.step(message) {
-            tracing::debug!(%from, %error, "raft message passed over");
+            tracing::debug!(%from, %error, "ignored Raft message");
         }
     }
 
-    /// Whether a message answers a round that is still under way.
+    /// Returns whether `message` responds to an append or read round that has no quorum yet.
     fn is_awaited(&self, message: &eraftpb::Message) -> bool {
         let raft = &self.node.raft;
         match message.get_msg_type() {
@@ -472,37 +490,40 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    fn refuse(&mut self, from: MemberId, refusal: MessageRefusal) {
-        if self.refused.replace((from, refusal)) != Some((from, refusal)) {
-            tracing::warn!(%from, "refused {refusal}");
+    fn log_rejection(&mut self, from: MemberId, rejection: MessageRejection) {
+        if self.last_rejection.replace((from, rejection)) != Some((from, rejection)) {
+            tracing::warn!(%from, "rejected Raft message: {rejection}");
         }
     }
 
-    /// Tells the senders of snapshots what came of them. What was taken is durable by now.
-    fn answer_arrived(&mut self) {
+    /// Reports the result of each received snapshot to its sender. Accepted snapshots are already
+    /// durable.
+    fn respond_to_snapshots(&mut self) {
         let committed = LogIndex(self.node.raft.raft_log.committed);
-        for (body, done) in self.arrived.drain(..) {
-            let passed_over = || SnapshotRefusal::Unusable("a snapshot of no use here".to_owned());
+        for (body, done) in self.received_snapshots.drain(..) {
+            let ignored = || SnapshotRejection::Unusable("Raft ignored the snapshot".to_owned());
             let _ =
-                done.send(if committed >= body.applied() { Ok(()) } else { Err(passed_over()) });
+                done.send(if committed >= body.applied() { Ok(()) } else { Err(ignored()) });
         }
     }
 
-    fn settle_deliveries(&mut self) {
+    fn report_snapshot_results(&mut self) {
         for (to, status) in self.deliveries.take_ended(self.now) {
             self.node.report_snapshot(to.0, status);
         }
     }
 
-    /// Not before an entry of this term is committed: only then is the last configuration known. And
-    /// not before the last change is over: whoever asks may not have heard yet that it is made.
+    /// Proposes a membership change, or ignores it if that is unsafe or redundant.
+    ///
+    /// The latest configuration is known only after an entry of the current term has committed. The
+    /// previous change must also have finished, because the caller may be repeating it.
     fn change_membership(&mut self, change: MembershipChange) {
         let raft = &self.node.raft;
         let is_changing = raft.has_pending_conf() || self.is_joint();
-        if !self.leads() || !raft.commit_to_current_term() || is_changing {
+        if !self.is_leader() || !raft.commit_to_current_term() || is_changing {
             return;
         }
-        if change.is_made(self.node.store().configuration()) {
+        if change.is_applied(self.node.store().configuration()) {
             return;
         }
         if let Err(error) = self.node.propose_conf_change(change.encode(), change.to_raft()) {
@@ -510,49 +531,50 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Only a leader can: a follower's raft-rs would pass it on in another's name.
-    fn transfer_lead(&mut self, to: MemberId) {
-        if self.leads() {
+    /// Transfers leadership. Ignored on a follower, where raft-rs would forward it under another
+    /// member's ID.
+    fn transfer_leadership(&mut self, to: MemberId) {
+        if self.is_leader() {
             self.node.transfer_leader(to.0);
         }
     }
 
-    /// A leader that somebody can follow goes on until that one leads, but not for long.
+    /// Starts the shutdown. A leader with an eligible successor first tries to transfer leadership.
     fn begin_stop(&mut self) {
-        self.ends_at =
-            Some(match membership::heir(&self.state, self.options.member, &self.progress()) {
-                Some(heir) => {
-                    self.node.transfer_leader(heir.0);
-                    self.now + HAND_OVER_MAX
+        self.stop_deadline =
+            Some(match membership::successor(&self.state, self.options.member, &self.progress()) {
+                Some(successor) => {
+                    self.node.transfer_leader(successor.0);
+                    self.now + LEADERSHIP_TRANSFER_TIMEOUT
                 }
                 None => self.now,
             });
     }
 
-    /// With a disk that hangs a leader needs all of a majority beside itself, and cannot change who the members are. It
-    /// still sends heartbeats, so nobody else would lead.
-    fn yield_if_stuck(&mut self) {
-        let is_stuck = |since| self.now.saturating_duration_since(since) >= DISK_PATIENCE;
+    /// Transfers leadership if the WAL disk hangs. Such a leader needs a full quorum of followers
+    /// and cannot change the membership, yet its heartbeats prevent an election.
+    fn step_down_if_disk_stalled(&mut self) {
+        let is_stuck = |since| self.now.saturating_duration_since(since) >= DISK_STALL_TIMEOUT;
         let is_handing_over = self.node.raft.lead_transferee.is_some();
-        if !self.leads() || is_handing_over || !self.in_flight.waits_since().is_some_and(is_stuck) {
+        if !self.is_leader() || is_handing_over || !self.in_flight.oldest_write_at().is_some_and(is_stuck) {
             return;
         }
-        if let Some(heir) = membership::heir(&self.state, self.options.member, &self.progress()) {
-            tracing::error!(%heir, "the disk of this member's log hangs: another member is to lead");
-            self.node.transfer_leader(heir.0);
+        if let Some(successor) = membership::successor(&self.state, self.options.member, &self.progress()) {
+            tracing::error!(%successor, "WAL disk is stalled; transferring leadership");
+            self.node.transfer_leader(successor.0);
         }
     }
 
     fn is_done(&self) -> bool {
-        self.ends_at.is_some_and(|at| !self.leads() || self.now >= at)
+        self.stop_deadline.is_some_and(|at| !self.is_leader() || self.now >= at)
     }
 
-    /// Whether members are just being exchanged, and both the old voters and the new ones decide.
+    /// Returns whether the group is in a joint configuration.
     fn is_joint(&self) -> bool {
         !self.node.store().configuration().voters_outgoing.is_empty()
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -562,13 +584,13 @@ impl<O: Outbound> Driver<O> {
 }
 
 fn raft_config(options: &DriverOptions, memory: &MemoryLog) -> Config {
-    // The driver chooses from it, tick by tick.
-    let patience = Patience::whole(options.election_ticks);
+    // The driver picks the actual election timeout from this range on every tick.
+    let timeout = ElectionTimeout::full_range(options.election_ticks);
     Config {
         id: options.member.0,
         election_tick: options.election_ticks,
-        min_election_tick: patience.min_ticks,
-        max_election_tick: patience.max_ticks,
+        min_election_tick: timeout.min_ticks,
+        max_election_tick: timeout.max_ticks,
         heartbeat_tick: options.heartbeat_ticks,
         applied: memory.snapshot_index().0,
         max_size_per_msg: APPEND_BYTES_MAX,
@@ -578,7 +600,7 @@ fn raft_config(options: &DriverOptions, memory: &MemoryLog) -> Config {
         check_quorum: true,
         pre_vote: true,
         read_only_option: ReadOnlyOption::Safe,
-        // `CommitNews` says when.
+        // `CommitBroadcast` decides when to send the commit index.
         skip_bcast_commit: true,
         ..Config::default()
     }

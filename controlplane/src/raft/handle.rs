@@ -1,17 +1,17 @@
-//! How the rest of a member talks to its driver.
+//! The handle through which the rest of the member uses the Raft driver.
 //!
-//! Everything goes through bounded queues. At their bound messages are dropped, as a network would,
-//! and requests are refused as busy; what must not get lost does not go this way.
+//! All queues are bounded. When one is full, Raft messages are dropped and requests are rejected as
+//! busy. Signals that must not be lost bypass the queues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::membership::{self, Progress, Step};
+use novacron_controlplane_core::membership::{self, MemberProgress, MembershipStep};
 use novacron_protocol::codec::CodecError;
 use novacron_protocol::record::RecordError;
-use novacron_protocol::wire::raft::{Entry, Message};
+use novacron_protocol::wire::raft::{RaftEntry, RaftMessage};
 use novacron_protocol::{LogIndex, MemberId};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
@@ -19,225 +19,242 @@ use tokio::sync::{oneshot, watch};
 
 use super::configuration::MembershipChange;
 use super::metrics::RaftMetrics;
-use super::proposals::{ProposeRefusal, ProposeReply, ReadRefusal, ReadReply};
+use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply};
 use super::store::{StoreError, StoredSnapshot};
-use crate::cluster::{Status, Written};
+use crate::cluster::{RaftStatus, WriteResult};
 
-/// Commands that cost about as much as the round that takes them along.
-const CROWD: usize = 24;
+/// Number of commands that cost about as much as one Raft round, and so justify their own.
+const LARGE_BATCH: usize = 24;
 
-/// Why a snapshot from another member was not taken.
+/// Why a snapshot from another member was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotRefusal {
-    /// Send it again later.
-    #[error("this member has too much to do")]
+pub enum SnapshotRejection {
+    /// The driver's inbox is full. Retry later.
+    #[error("this member is overloaded")]
     Busy,
-    /// Send it again when it runs again.
+    /// The member is shutting down. Retry after it restarts.
     #[error("this member is stopping")]
     Stopping,
-    /// The same again would be refused again.
+    /// The snapshot is invalid or obsolete. Retrying will not help.
     #[error("{0}")]
     Unusable(String),
 }
 
 #[derive(Debug)]
-pub(super) enum Input {
-    Message(Message),
+pub(super) enum DriverInput {
+    Message(RaftMessage),
     Snapshot {
-        message: Message,
+        message: RaftMessage,
         state: Bytes,
-        /// The same as a value: to decode it takes longer than Raft may stand still.
+        /// `state`, decoded by the caller because decoding would block the driver for too long.
         body: Result<Box<State>, RecordError>,
-        done: oneshot::Sender<Result<(), SnapshotRefusal>>,
+        done: oneshot::Sender<Result<(), SnapshotRejection>>,
     },
     ChangeMembership(MembershipChange),
-    TransferLead(MemberId),
-    SnapshotMade(Result<StoredSnapshot, SnapshotFault>),
+    TransferLeadership(MemberId),
+    SnapshotMade(Result<StoredSnapshot, SnapshotJobError>),
     CopyLog(oneshot::Sender<Result<LogCopy, CodecError>>),
-    /// Look at the log: there is progress.
+    /// Triggers a turn, for example after a WAL fsync.
     Wake,
-    /// So many commands have come at once that they are not to wait for the round under way.
-    Crowd,
+    /// A large batch is queued and should not wait for the current round.
+    LargeBatch,
 }
 
-/// Encoded commands that somebody waits for.
+/// Encoded commands and the channel for their results.
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub(super) commands: Vec<Vec<u8>>,
     pub(super) reply: ProposeReply,
 }
 
-/// A read that waits for its index.
+/// A request for the index of a linearizable read.
 #[derive(Debug)]
-pub(super) struct Read {
-    pub(super) proof: Proof,
+pub(super) struct ReadRequest {
+    pub(super) proof: LeadershipProof,
     pub(super) reply: ReadReply,
 }
 
-/// What has to show that the leader still leads.
+/// How the leader must confirm its leadership for a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Proof {
-    Majority,
-    /// Also its lease, if it has one.
-    Any,
+pub(super) enum LeadershipProof {
+    Quorum,
+    /// A valid read lease, or else a quorum.
+    LeaseOrQuorum,
 }
 
-/// The log as a member has applied it: its newest snapshot, the entries after that, and the state
-/// that they lead to.
+/// A consistent copy of a member's log: the latest snapshot, the applied entries after it, and the
+/// resulting state.
 #[derive(Debug)]
 pub struct LogCopy {
     pub snapshot: StoredSnapshot,
-    pub entries: Vec<Entry>,
+    pub entries: Vec<RaftEntry>,
     pub state: State,
 }
 
-/// Why a snapshot of this member's own could not be made.
+/// Why creating a local snapshot failed.
 #[derive(Debug)]
-pub(super) enum SnapshotFault {
+pub(super) enum SnapshotJobError {
     State(CodecError),
     Disk(StoreError),
 }
 
-/// Talks to a driver. Cheap to clone.
+/// Handle to a Raft driver. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Handle {
-    pub(super) inbox: Sender<Input>,
+pub struct RaftHandle {
+    pub(super) inbox: Sender<DriverInput>,
     pub(super) proposals: Sender<Proposal>,
-    pub(super) reads: Sender<Read>,
+    pub(super) reads: Sender<ReadRequest>,
     pub(super) stop: Arc<AtomicBool>,
     pub(super) state: watch::Receiver<Arc<State>>,
-    pub(super) status: watch::Receiver<Status>,
-    pub(super) progress: watch::Receiver<Vec<Progress>>,
+    pub(super) status: watch::Receiver<RaftStatus>,
+    pub(super) progress: watch::Receiver<Vec<MemberProgress>>,
     pub(super) metrics: Arc<RaftMetrics>,
 }
 
-impl Handle {
-    /// A message from another member. Dropped when the driver is behind, as a network would.
-    pub fn handle_message(&self, message: Message) {
-        let _ = self.inbox.try_send(Input::Message(message));
+impl RaftHandle {
+    /// Delivers a message from another member. It is dropped if the driver's inbox is full.
+    pub fn handle_message(&self, message: RaftMessage) {
+        let _ = self.inbox.try_send(DriverInput::Message(message));
     }
 
-    /// A snapshot from the leader; done once it is durable.
+    /// Delivers a snapshot from the leader and waits until it is durable.
+    ///
+    /// # Errors
+    /// [`SnapshotRejection`] if the snapshot was not installed.
     pub async fn handle_snapshot(
         &self,
-        message: Message,
+        message: RaftMessage,
         state: Bytes,
-    ) -> Result<(), SnapshotRefusal> {
+    ) -> Result<(), SnapshotRejection> {
         let body = State::from_snapshot(&state).map(Box::new);
-        let input = |done| Input::Snapshot { message, state, body, done };
-        Self::ask(&self.inbox, input, SnapshotRefusal::Busy, SnapshotRefusal::Stopping).await
+        let input = |done| DriverInput::Snapshot { message, state, body, done };
+        Self::request(&self.inbox, input, SnapshotRejection::Busy, SnapshotRejection::Stopping).await
     }
 
-    /// Proposes an encoded [`novacron_controlplane_core::Envelope`] and waits until it is applied
-    /// here.
-    pub async fn propose(&self, command: Vec<u8>) -> Result<Written, ProposeRefusal> {
-        self.propose_all(vec![command]).await.pop().expect("each command has an answer")
+    /// Proposes an encoded [`novacron_controlplane_core::Envelope`] and waits until this member has
+    /// applied it.
+    ///
+    /// # Errors
+    /// [`ProposeRejection`], whose variants say whether the command may still commit.
+    pub async fn propose(&self, command: Vec<u8>) -> Result<WriteResult, ProposeRejection> {
+        self.propose_all(vec![command]).await.pop().expect("each command has a result")
     }
 
-    /// The same for many at once; gives as many answers, in their order.
+    /// Proposes several commands together and returns their results in order.
     pub async fn propose_all(
         &self,
         commands: Vec<Vec<u8>>,
-    ) -> Vec<Result<Written, ProposeRefusal>> {
-        let (count, (reply, answers)) = (commands.len(), oneshot::channel());
-        let refusal = match self.proposals.try_send(Proposal { commands, reply }) {
-            Err(TrySendError::Full(_)) => ProposeRefusal::Busy,
-            Ok(()) | Err(TrySendError::Closed(_)) => ProposeRefusal::Stopping,
+    ) -> Vec<Result<WriteResult, ProposeRejection>> {
+        let (count, (reply, results)) = (commands.len(), oneshot::channel());
+        let rejection = match self.proposals.try_send(Proposal { commands, reply }) {
+            Err(TrySendError::Full(_)) => ProposeRejection::Busy,
+            Ok(()) | Err(TrySendError::Closed(_)) => ProposeRejection::Stopping,
         };
-        if count >= CROWD {
-            let _ = self.inbox.try_send(Input::Crowd);
+        if count >= LARGE_BATCH {
+            let _ = self.inbox.try_send(DriverInput::LargeBatch);
         }
-        answers.await.unwrap_or_else(|_| vec![Err(refusal); count])
+        results.await.unwrap_or_else(|_| vec![Err(rejection); count])
     }
 
-    /// The index that a linearizable read must wait for. May never be answered when messages get
-    /// lost: ask again after a while.
-    pub async fn read_index(&self) -> Result<LogIndex, ReadRefusal> {
-        self.read(Proof::Any).await
+    /// Returns the index that a linearizable read must wait for. Never completes if a message is
+    /// lost, so call it with a timeout.
+    ///
+    /// # Errors
+    /// [`ReadRejection`] if no leader is known, or this member is overloaded or stopping.
+    pub async fn read_index(&self) -> Result<LogIndex, ReadRejection> {
+        self.read(LeadershipProof::LeaseOrQuorum).await
     }
 
-    /// The same by a majority that is asked now, whatever clocks do.
-    pub async fn confirmed_index(&self) -> Result<LogIndex, ReadRefusal> {
-        self.read(Proof::Majority).await
+    /// Like [`Self::read_index`], but always confirms with a quorum, so it does not depend on
+    /// clocks.
+    ///
+    /// # Errors
+    /// As for [`Self::read_index`].
+    pub async fn confirmed_index(&self) -> Result<LogIndex, ReadRejection> {
+        self.read(LeadershipProof::Quorum).await
     }
 
-    async fn read(&self, proof: Proof) -> Result<LogIndex, ReadRefusal> {
-        Self::ask(
+    async fn read(&self, proof: LeadershipProof) -> Result<LogIndex, ReadRejection> {
+        Self::request(
             &self.reads,
-            |reply| Read { proof, reply },
-            ReadRefusal::Busy,
-            ReadRefusal::Stopping,
+            |reply| ReadRequest { proof, reply },
+            ReadRejection::Busy,
+            ReadRejection::Stopping,
         )
         .await
     }
 
-    /// Puts something to the driver and waits for its answer: `busy` when `queue` is full, `stopping`
-    /// when the driver ends.
-    async fn ask<I, T, E>(
+    /// Sends a request to the driver and awaits the response. Fails with `busy` if `queue` is full
+    /// and with `stopping` if the driver has stopped.
+    async fn request<I, T, E>(
         queue: &Sender<I>,
         input: impl FnOnce(oneshot::Sender<Result<T, E>>) -> I,
         busy: E,
         stopping: E,
     ) -> Result<T, E> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         match queue.try_send(input(reply)) {
-            Ok(()) => answer.await.unwrap_or(Err(stopping)),
+            Ok(()) => response.await.unwrap_or(Err(stopping)),
             Err(TrySendError::Full(_)) => Err(busy),
             Err(TrySendError::Closed(_)) => Err(stopping),
         }
     }
 
-    /// What a backup is made of, all of one instant. `None` when the driver is busy or has ended.
+    /// Returns a consistent copy of the log for a backup, or `None` if the driver is busy or
+    /// stopped.
     pub async fn copy_log(&self) -> Option<Result<LogCopy, CodecError>> {
         let (reply, copy) = oneshot::channel();
-        self.inbox.try_send(Input::CopyLog(reply)).ok()?;
+        self.inbox.try_send(DriverInput::CopyLog(reply)).ok()?;
         copy.await.ok()
     }
 
-    /// Proposes a change of the Raft group; its effect shows in the state.
+    /// Proposes a membership change, best effort. Watch the state for the result.
     pub fn change_membership(&self, change: MembershipChange) {
-        let _ = self.inbox.try_send(Input::ChangeMembership(change));
+        let _ = self.inbox.try_send(DriverInput::ChangeMembership(change));
     }
 
-    /// On the leader: asks for the next change that brings the Raft group in line with `state`.
+    /// On the leader, proposes the next change that reconciles the Raft group with the members in
+    /// `state`.
     pub fn step_membership(&self, state: &State) {
         let own = self.status.borrow().member;
         let step = membership::next_step(state, own, &self.progress.borrow());
         self.change_membership(match step {
             None => return,
-            Some(Step::TransferLead(id)) => return self.transfer_lead(id),
-            Some(Step::AddLearner(id)) => MembershipChange::AddLearner(id),
-            Some(Step::Promote(id)) => MembershipChange::Promote(id),
-            Some(Step::Replace { old, new }) => MembershipChange::Replace { old, new },
-            Some(Step::Remove(id)) => MembershipChange::Remove(id),
+            Some(MembershipStep::TransferLeadership(id)) => return self.transfer_leadership(id),
+            Some(MembershipStep::AddLearner(id)) => MembershipChange::AddLearner(id),
+            Some(MembershipStep::Promote(id)) => MembershipChange::Promote(id),
+            Some(MembershipStep::Replace { old, new }) => MembershipChange::Replace { old, new },
+            Some(MembershipStep::Remove(id)) => MembershipChange::Remove(id),
         });
     }
 
-    pub fn transfer_lead(&self, to: MemberId) {
-        let _ = self.inbox.try_send(Input::TransferLead(to));
+    /// Starts a leadership transfer to `to`, best effort. Ignored on a follower.
+    pub fn transfer_leadership(&self, to: MemberId) {
+        let _ = self.inbox.try_send(DriverInput::TransferLeadership(to));
     }
 
-    /// Asks the driver to hand over the lead and end. Returns at once, and is heard however full
-    /// the inbox is.
+    /// Tells the driver to transfer leadership and stop. Returns immediately, and works even if the
+    /// inbox is full.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// The applied state, after every batch.
+    /// Watches the applied state, which is updated after every batch.
     pub fn state(&self) -> watch::Receiver<Arc<State>> {
         self.state.clone()
     }
 
-    pub fn status(&self) -> watch::Receiver<Status> {
+    /// Watches the Raft status. Watchers are notified on leadership changes only.
+    pub fn status(&self) -> watch::Receiver<RaftStatus> {
         self.status.clone()
     }
 
-    /// On the leader: every member of the Raft group, itself included. Empty elsewhere.
-    pub fn progress(&self) -> watch::Receiver<Vec<Progress>> {
+    /// Watches the replication progress of all members, including the leader. Empty on a follower.
+    pub fn progress(&self) -> watch::Receiver<Vec<MemberProgress>> {
         self.progress.clone()
     }
 
-    /// Figures of the driver and its log.
+    /// Returns the metrics of the driver and its WAL.
     pub fn metrics(&self) -> &RaftMetrics {
         &self.metrics
     }

@@ -1,88 +1,88 @@
-//! What another member may say to this one.
+//! Validates Raft messages from other members.
 //!
-//! raft-rs trusts its peers: some messages that no honest member sends would end the process, or
-//! leave a log with holes. Messages become raft-rs's here and nowhere else, by functions that refuse
-//! those. Lies that are well formed are another matter: Raft is not made to bear them.
+//! raft-rs trusts its peers: a malformed message can panic it or leave gaps in the log. This module
+//! is the only place where network messages become raft-rs types. It does not defend against
+//! well-formed Byzantine messages.
 
 use bytes::Bytes;
 use novacron_protocol::limits::MEMBERS_MAX;
-use novacron_protocol::wire::raft::{Configuration, Kind, Message, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftMessageKind, RaftMessage, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb::{self, MessageType};
 
 use super::convert;
 
-/// Highest term that is taken, so that they never run out. Those of a restored cluster begin at
-/// microseconds since 1970, some 2^51, and its newcomers' at 0: how far ahead one is says nothing.
+/// Highest accepted term, which rules out overflow. The limit is absolute because a restored
+/// cluster starts near term 2^51 (microseconds since 1970) while joining members start at 0.
 const TERM_MAX: Term = Term(1 << 60);
-/// Members in one configuration: on top of those of the state, some that are on their way out.
+/// Maximum number of members in a configuration, allowing for members that are being removed.
 const CONFIGURED_MAX: usize = 2 * MEMBERS_MAX;
 
-/// Whom a message reaches, as far as it decides what may reach it.
+/// Validates messages against this member's ID and log.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Receiver {
+pub(super) struct MessageValidator {
     pub(super) member: MemberId,
-    /// Last entry of its log, durable or not.
+    /// Last index of this member's log, durable or not.
     pub(super) last: LogIndex,
 }
 
-/// A message that no honest member sends.
+/// A Raft message that no correct member would send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a {kind:?} message that {why}")]
-pub(super) struct MessageRefusal {
-    kind: Kind,
+#[error("{kind:?} message {why}")]
+pub(super) struct MessageRejection {
+    kind: RaftMessageKind,
     why: &'static str,
 }
 
-impl Receiver {
-    /// A message from another member that is no snapshot.
-    pub(super) fn message(&self, message: Message) -> Result<eraftpb::Message, MessageRefusal> {
+impl MessageValidator {
+    /// Validates and converts a message other than a snapshot.
+    pub(super) fn message(&self, message: RaftMessage) -> Result<eraftpb::Message, MessageRejection> {
         let kind = message.kind;
-        let refuse = |why| MessageRefusal { kind, why };
-        ensure(message.snapshot.is_none(), "brings a snapshot without its body").map_err(refuse)?;
-        self.check(&message).map_err(refuse)?;
+        let reject = |why| MessageRejection { kind, why };
+        ensure(message.snapshot.is_none(), "has snapshot metadata without its body").map_err(reject)?;
+        self.check(&message).map_err(reject)?;
         let Some(raft_kind) = kind_from_wire(kind) else {
-            return Err(refuse("does not come over the network"));
+            return Err(reject("is not allowed over the network"));
         };
         Ok(message_from_wire(message, raft_kind))
     }
 
-    /// A snapshot from another member, with the body that travelled beside its message.
+    /// Validates and converts a snapshot message together with its separately transferred `state`.
     pub(super) fn snapshot(
         &self,
-        message: Message,
+        message: RaftMessage,
         state: Bytes,
-    ) -> Result<eraftpb::Message, MessageRefusal> {
+    ) -> Result<eraftpb::Message, MessageRejection> {
         let kind = message.kind;
-        let refuse = |why| MessageRefusal { kind, why };
-        ensure(kind == Kind::Snapshot, "is no snapshot but brings one").map_err(refuse)?;
-        self.check(&message).map_err(refuse)?;
+        let reject = |why| MessageRejection { kind, why };
+        ensure(kind == RaftMessageKind::Snapshot, "has unexpected snapshot data").map_err(reject)?;
+        self.check(&message).map_err(reject)?;
         let Some(meta) = message.snapshot.clone() else {
-            return Err(refuse("does not say where it stands"));
+            return Err(reject("has no snapshot metadata"));
         };
-        check_snapshot(&meta, message.term).map_err(refuse)?;
+        check_snapshot(&meta, message.term).map_err(reject)?;
         let mut out = message_from_wire(message, MessageType::MsgSnapshot);
         out.set_snapshot(convert::snapshot_from_wire(&meta, state));
         Ok(out)
     }
 
-    fn check(&self, message: &Message) -> Result<(), &'static str> {
-        let Message { kind, to, from, term, .. } = *message;
+    fn check(&self, message: &RaftMessage) -> Result<(), &'static str> {
+        let RaftMessage { kind, to, from, term, .. } = *message;
         ensure(to == self.member, "is for another member")?;
-        ensure(from != self.member && from != MemberId(0), "is from no other member")?;
-        ensure(term <= TERM_MAX, "is of an absurd term")?;
-        // To raft-rs, a message without a term is one of its own.
-        ensure((term == Term(0)) == (kind == Kind::ReadIndex), "lacks its term, or has one")?;
+        ensure(from != self.member && from != MemberId(0), "has an invalid sender")?;
+        ensure(term <= TERM_MAX, "has an excessive term")?;
+        // raft-rs treats a message with term 0 as local.
+        ensure((term == Term(0)) == (kind == RaftMessageKind::ReadIndex), "has a missing or unexpected term")?;
         let is_plain = message.request_snapshot == LogIndex(0) && message.priority == 0;
-        ensure(is_plain, "asks for what this program never does")?;
+        ensure(is_plain, "uses an unsupported Raft feature")?;
         match kind {
-            Kind::Append => check_entries(message),
-            Kind::AppendResponse => {
+            RaftMessageKind::Append => check_entries(message),
+            RaftMessageKind::AppendResponse => {
                 let is_known = message.reject_hint <= message.index && message.index <= self.last;
-                ensure(is_known, "is about entries that do not exist")
+                ensure(is_known, "refers to entries that do not exist")
             }
-            Kind::Heartbeat => ensure(message.commit <= self.last, "commits what is not here"),
-            Kind::ReadIndex => ensure(message.entries.len() == 1, "asks for no read, or several"),
+            RaftMessageKind::Heartbeat => ensure(message.commit <= self.last, "commits beyond the end of the log"),
+            RaftMessageKind::ReadIndex => ensure(message.entries.len() == 1, "must contain exactly one read"),
             _ => Ok(()),
         }
     }
@@ -92,40 +92,41 @@ fn ensure(holds: bool, why: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(why) }
 }
 
-/// Entries follow the one the message builds on: index by index, in terms that never go back.
-fn check_entries(message: &Message) -> Result<(), &'static str> {
+/// Checks that the entries have consecutive indices and non-decreasing terms.
+fn check_entries(message: &RaftMessage) -> Result<(), &'static str> {
     let (mut index, mut term) = (message.index, message.log_term);
-    ensure((index == LogIndex(0)) == (term == Term(0)), "builds on no entry")?;
+    ensure((index == LogIndex(0)) == (term == Term(0)), "has an invalid previous entry")?;
     for entry in &message.entries {
         ensure(index.0.checked_add(1) == Some(entry.index.0), "has entries with gaps")?;
-        ensure(term <= entry.term && entry.term <= message.term, "has entries of wrong terms")?;
+        ensure(term <= entry.term && entry.term <= message.term, "has entries with wrong terms")?;
         (index, term) = (entry.index, entry.term);
     }
     Ok(())
 }
 
 fn check_snapshot(meta: &SnapshotMeta, term: Term) -> Result<(), &'static str> {
-    let stands = meta.index > LogIndex(0) && meta.term > Term(0) && meta.term <= term;
-    ensure(stands, "stands nowhere in the log")?;
+    let is_valid = meta.index > LogIndex(0) && meta.term > Term(0) && meta.term <= term;
+    ensure(is_valid, "has an invalid snapshot position")?;
     check_configuration(&meta.configuration)
 }
 
-/// No snapshot is made while members are being exchanged, so a configuration is never joint.
-fn check_configuration(configuration: &Configuration) -> Result<(), &'static str> {
-    let Configuration { voters, learners, voters_outgoing, learners_next, auto_leave } =
+/// Validates a snapshot's configuration. It is never joint, because members do not snapshot in that
+/// state.
+fn check_configuration(configuration: &RaftConfiguration) -> Result<(), &'static str> {
+    let RaftConfiguration { voters, learners, voters_outgoing, learners_next, auto_leave } =
         configuration;
     let is_joint = *auto_leave || !voters_outgoing.is_empty() || !learners_next.is_empty();
-    ensure(!is_joint, "is of a joint configuration")?;
+    ensure(!is_joint, "has a joint configuration")?;
     let count = voters.len() + learners.len();
-    ensure(!voters.is_empty() && count <= CONFIGURED_MAX, "is of too few or too many members")?;
+    ensure(!voters.is_empty() && count <= CONFIGURED_MAX, "has too few or too many members")?;
     let mut ids: Vec<MemberId> = voters.iter().chain(learners).copied().collect();
     ids.sort_unstable();
     ids.dedup();
-    ensure(ids.len() == count && ids[0] != MemberId(0), "names a member twice, or nobody")
+    ensure(ids.len() == count && ids[0] != MemberId(0), "lists a member twice or with ID 0")
 }
 
-/// Everything of `message` but its snapshot.
-fn message_from_wire(message: Message, kind: MessageType) -> eraftpb::Message {
+/// Converts all fields of `message` except the snapshot.
+fn message_from_wire(message: RaftMessage, kind: MessageType) -> eraftpb::Message {
     let mut out = eraftpb::Message::default();
     out.set_msg_type(kind);
     out.to = message.to.0;
@@ -144,46 +145,46 @@ fn message_from_wire(message: Message, kind: MessageType) -> eraftpb::Message {
     out
 }
 
-/// Only what one member sends another: the rest is how a member talks to its own raft-rs. A
-/// forwarded proposal would make raft-rs parse protobuf from the network.
-fn kind_from_wire(kind: Kind) -> Option<MessageType> {
+/// Maps the message kinds that members exchange, and returns `None` for local ones. Forwarded
+/// proposals are excluded because raft-rs would parse protobuf from them.
+fn kind_from_wire(kind: RaftMessageKind) -> Option<MessageType> {
     use MessageType as M;
     Some(match kind {
-        Kind::Append => M::MsgAppend,
-        Kind::AppendResponse => M::MsgAppendResponse,
-        Kind::RequestVote => M::MsgRequestVote,
-        Kind::RequestVoteResponse => M::MsgRequestVoteResponse,
-        Kind::Heartbeat => M::MsgHeartbeat,
-        Kind::HeartbeatResponse => M::MsgHeartbeatResponse,
-        Kind::TimeoutNow => M::MsgTimeoutNow,
-        Kind::ReadIndex => M::MsgReadIndex,
-        Kind::ReadIndexResponse => M::MsgReadIndexResp,
-        Kind::RequestPreVote => M::MsgRequestPreVote,
-        Kind::RequestPreVoteResponse => M::MsgRequestPreVoteResponse,
-        Kind::Hup
-        | Kind::Beat
-        | Kind::Propose
-        | Kind::Snapshot
-        | Kind::Unreachable
-        | Kind::SnapStatus
-        | Kind::CheckQuorum
-        | Kind::TransferLeader => return None,
+        RaftMessageKind::Append => M::MsgAppend,
+        RaftMessageKind::AppendResponse => M::MsgAppendResponse,
+        RaftMessageKind::RequestVote => M::MsgRequestVote,
+        RaftMessageKind::RequestVoteResponse => M::MsgRequestVoteResponse,
+        RaftMessageKind::Heartbeat => M::MsgHeartbeat,
+        RaftMessageKind::HeartbeatResponse => M::MsgHeartbeatResponse,
+        RaftMessageKind::TimeoutNow => M::MsgTimeoutNow,
+        RaftMessageKind::ReadIndex => M::MsgReadIndex,
+        RaftMessageKind::ReadIndexResponse => M::MsgReadIndexResp,
+        RaftMessageKind::RequestPreVote => M::MsgRequestPreVote,
+        RaftMessageKind::RequestPreVoteResponse => M::MsgRequestPreVoteResponse,
+        RaftMessageKind::Hup
+        | RaftMessageKind::Beat
+        | RaftMessageKind::Propose
+        | RaftMessageKind::Snapshot
+        | RaftMessageKind::Unreachable
+        | RaftMessageKind::SnapStatus
+        | RaftMessageKind::CheckQuorum
+        | RaftMessageKind::TransferLeader => return None,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::wire::raft::{Entry, EntryKind};
+    use novacron_protocol::wire::raft::{RaftEntry, EntryKind};
 
-    const RECEIVER: Receiver = Receiver { member: MemberId(1), last: LogIndex(10) };
+    const VALIDATOR: MessageValidator = MessageValidator { member: MemberId(1), last: LogIndex(10) };
 
-    fn message(kind: Kind) -> Message {
-        Message {
+    fn message(kind: RaftMessageKind) -> RaftMessage {
+        RaftMessage {
             kind,
             to: MemberId(1),
             from: MemberId(2),
-            term: if kind == Kind::ReadIndex { Term(0) } else { Term(3) },
+            term: if kind == RaftMessageKind::ReadIndex { Term(0) } else { Term(3) },
             log_term: Term(2),
             index: LogIndex(10),
             entries: vec![],
@@ -198,8 +199,8 @@ mod tests {
         }
     }
 
-    fn entry(index: u64, term: u64) -> Entry {
-        Entry {
+    fn entry(index: u64, term: u64) -> RaftEntry {
+        RaftEntry {
             kind: EntryKind::Normal,
             term: Term(term),
             index: LogIndex(index),
@@ -208,84 +209,84 @@ mod tests {
         }
     }
 
-    fn append(entries: Vec<Entry>) -> Message {
-        Message { entries, ..message(Kind::Append) }
+    fn append(entries: Vec<RaftEntry>) -> RaftMessage {
+        RaftMessage { entries, ..message(RaftMessageKind::Append) }
     }
 
-    fn snapshot(voters: &[u64], learners: &[u64]) -> Message {
+    fn snapshot(voters: &[u64], learners: &[u64]) -> RaftMessage {
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-        let configuration = Configuration {
+        let configuration = RaftConfiguration {
             voters: ids(voters),
             learners: ids(learners),
-            ..Configuration::default()
+            ..RaftConfiguration::default()
         };
         let meta = SnapshotMeta { index: LogIndex(20), term: Term(3), configuration };
-        Message { snapshot: Some(meta), ..message(Kind::Snapshot) }
+        RaftMessage { snapshot: Some(meta), ..message(RaftMessageKind::Snapshot) }
     }
 
     #[test]
-    fn what_members_say_passes() {
-        use Kind as K;
-        let said = [
+    fn valid_messages_are_accepted() {
+        use RaftMessageKind as K;
+        let valid = [
             message(K::RequestVote),
             message(K::RequestPreVoteResponse),
             message(K::Heartbeat),
             message(K::TimeoutNow),
-            Message { reject: true, reject_hint: LogIndex(4), ..message(K::AppendResponse) },
+            RaftMessage { reject: true, reject_hint: LogIndex(4), ..message(K::AppendResponse) },
             append(vec![]),
             append(vec![entry(11, 2), entry(12, 3)]),
-            Message { index: LogIndex(0), log_term: Term(0), ..append(vec![entry(1, 1)]) },
-            Message { term: TERM_MAX, ..message(K::RequestVote) },
-            Message { entries: vec![entry(0, 0)], ..message(K::ReadIndex) },
+            RaftMessage { index: LogIndex(0), log_term: Term(0), ..append(vec![entry(1, 1)]) },
+            RaftMessage { term: TERM_MAX, ..message(K::RequestVote) },
+            RaftMessage { entries: vec![entry(0, 0)], ..message(K::ReadIndex) },
         ];
-        for message in said {
+        for message in valid {
             let kind = message.kind;
-            assert!(RECEIVER.message(message).is_ok(), "{kind:?}");
+            assert!(VALIDATOR.message(message).is_ok(), "{kind:?}");
         }
         let state = Bytes::from_static(b"state");
-        let taken = RECEIVER.snapshot(snapshot(&[2, 3], &[1]), state.clone()).unwrap();
+        let taken = VALIDATOR.snapshot(snapshot(&[2, 3], &[1]), state.clone()).unwrap();
         assert_eq!(taken.get_snapshot().data, state);
     }
 
     #[test]
-    fn what_no_member_says_is_refused() {
-        use Kind as K;
+    fn malformed_messages_are_rejected() {
+        use RaftMessageKind as K;
         let far = Term(TERM_MAX.0 + 1);
         let hostile = [
-            ("another member", Message { to: MemberId(2), ..message(K::Heartbeat) }),
-            ("no other member", Message { from: MemberId(1), ..message(K::Heartbeat) }),
-            ("no other member", Message { from: MemberId(0), ..message(K::Heartbeat) }),
-            ("absurd term", Message { term: far, ..message(K::RequestVote) }),
-            ("lacks its term", Message { term: Term(0), ..message(K::Heartbeat) }),
-            ("never does", Message { priority: -1, ..message(K::RequestPreVote) }),
-            ("never does", Message { request_snapshot: LogIndex(5), ..message(K::AppendResponse) }),
-            ("without its body", Message { kind: K::Append, ..snapshot(&[1], &[]) }),
+            ("another member", RaftMessage { to: MemberId(2), ..message(K::Heartbeat) }),
+            ("invalid sender", RaftMessage { from: MemberId(1), ..message(K::Heartbeat) }),
+            ("invalid sender", RaftMessage { from: MemberId(0), ..message(K::Heartbeat) }),
+            ("excessive term", RaftMessage { term: far, ..message(K::RequestVote) }),
+            ("unexpected term", RaftMessage { term: Term(0), ..message(K::Heartbeat) }),
+            ("unsupported", RaftMessage { priority: -1, ..message(K::RequestPreVote) }),
+            ("unsupported", RaftMessage { request_snapshot: LogIndex(5), ..message(K::AppendResponse) }),
+            ("without its body", RaftMessage { kind: K::Append, ..snapshot(&[1], &[]) }),
             ("without its body", snapshot(&[1], &[])),
-            ("not come over", message(K::Snapshot)),
-            ("not come over", message(K::Hup)),
-            ("not come over", message(K::Propose)),
-            ("not come over", message(K::TransferLeader)),
-            ("commits what", Message { commit: LogIndex(11), ..message(K::Heartbeat) }),
-            ("do not exist", Message { index: LogIndex(11), ..message(K::AppendResponse) }),
-            ("do not exist", Message { reject_hint: LogIndex(11), ..message(K::AppendResponse) }),
+            ("not allowed", message(K::Snapshot)),
+            ("not allowed", message(K::Hup)),
+            ("not allowed", message(K::Propose)),
+            ("not allowed", message(K::TransferLeader)),
+            ("commits beyond", RaftMessage { commit: LogIndex(11), ..message(K::Heartbeat) }),
+            ("do not exist", RaftMessage { index: LogIndex(11), ..message(K::AppendResponse) }),
+            ("do not exist", RaftMessage { reject_hint: LogIndex(11), ..message(K::AppendResponse) }),
             ("gaps", append(vec![entry(12, 3)])),
             ("gaps", append(vec![entry(11, 3), entry(11, 3)])),
-            ("gaps", Message { index: LogIndex(u64::MAX), ..append(vec![entry(0, 3)]) }),
+            ("gaps", RaftMessage { index: LogIndex(u64::MAX), ..append(vec![entry(0, 3)]) }),
             ("wrong terms", append(vec![entry(11, 1)])),
             ("wrong terms", append(vec![entry(11, 4)])),
-            ("builds on no", Message { log_term: Term(0), ..append(vec![entry(11, 3)]) }),
-            ("no read, or several", message(K::ReadIndex)),
+            ("previous entry", RaftMessage { log_term: Term(0), ..append(vec![entry(11, 3)]) }),
+            ("exactly one read", message(K::ReadIndex)),
         ];
         for (why, message) in hostile {
             let text = format!("{message:?}");
-            let refusal = RECEIVER.message(message).unwrap_err().why;
-            assert!(refusal.contains(why), "{refusal:?} for {text}");
+            let rejection = VALIDATOR.message(message).unwrap_err().why;
+            assert!(rejection.contains(why), "{rejection:?} for {text}");
         }
     }
 
     #[test]
-    fn a_snapshot_that_raft_could_not_restore_is_refused() {
-        let standing = |index, term| {
+    fn malformed_snapshots_are_rejected() {
+        let snapshot_at = |index, term| {
             let mut message = snapshot(&[1, 2], &[]);
             let meta = message.snapshot.as_mut().unwrap();
             (meta.index, meta.term) = (LogIndex(index), Term(term));
@@ -295,20 +296,20 @@ mod tests {
         joint.snapshot.as_mut().unwrap().configuration.voters_outgoing = vec![MemberId(1)];
         let many: Vec<u64> = (1..=1 + CONFIGURED_MAX as u64).collect();
         let hostile = [
-            ("no snapshot", append(vec![])),
-            ("where it stands", message(Kind::Snapshot)),
-            ("stands nowhere", standing(0, 3)),
-            ("stands nowhere", standing(20, 0)),
-            ("stands nowhere", standing(20, 4)),
+            ("unexpected snapshot", append(vec![])),
+            ("no snapshot metadata", message(RaftMessageKind::Snapshot)),
+            ("position", snapshot_at(0, 3)),
+            ("position", snapshot_at(20, 0)),
+            ("position", snapshot_at(20, 4)),
             ("joint", joint),
             ("too few", snapshot(&[], &[1])),
             ("too many", snapshot(&many, &[])),
             ("twice", snapshot(&[1, 2], &[2])),
-            ("nobody", snapshot(&[0, 1], &[])),
+            ("ID 0", snapshot(&[0, 1], &[])),
         ];
         for (why, message) in hostile {
-            let refusal = RECEIVER.snapshot(message, Bytes::new()).unwrap_err().why;
-            assert!(refusal.contains(why), "{refusal:?} instead of {why:?}");
+            let rejection = VALIDATOR.snapshot(message, Bytes::new()).unwrap_err().why;
+            assert!(rejection.contains(why), "{rejection:?} instead of {why:?}");
         }
     }
 }

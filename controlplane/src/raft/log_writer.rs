@@ -15,43 +15,43 @@ use raft::eraftpb;
 use tokio::sync::mpsc::Sender;
 
 use super::convert;
-use super::handle::Input;
+use super::handle::DriverInput;
 use super::metrics::RaftMetrics;
 use super::pair::Pair;
 use super::store::{HardState, LogStore, StoreError, StoredSnapshot};
 
-/// A sync that an operator should hear of: writes wait for it.
+/// Fsyncs slower than this are logged, because they delay writes.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// Takes work for the log, and knows how far it got.
+/// Queues WAL writes and tracks which are durable.
 #[derive(Debug)]
 pub(super) struct LogWriter {
-    shared: Arc<Shared>,
+    shared: Arc<WriterShared>,
     pair: Option<Pair>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    /// Locked for as long as jobs are done; `None` after a failure, and after the end.
+struct WriterShared {
+    /// Locked while jobs run. `None` after a failure or after the writer is dropped.
     store: Mutex<Option<Box<dyn LogStore>>>,
-    ledger: Mutex<Ledger>,
+    queue: Mutex<WriteQueue>,
     metrics: Arc<RaftMetrics>,
-    /// The driver's, which is woken when an errand has made progress.
-    inbox_tx: Sender<Input>,
+    /// The driver's inbox, used to wake it after a background fsync.
+    inbox_tx: Sender<DriverInput>,
 }
 
 #[derive(Debug, Default)]
-struct Ledger {
-    waiting: Vec<Job>,
-    /// An errand is under way, and will find what waits.
-    has_errand: bool,
-    /// The highest number given to [`LogWriter::append`] of which everything is on disk.
+struct WriteQueue {
+    waiting: Vec<WriteJob>,
+    /// Whether a background task is draining the queue.
+    is_draining: bool,
+    /// Highest number passed to [`LogWriter::append`] that is durable.
     persisted: u64,
     failure: Option<StoreError>,
 }
 
 #[derive(Debug)]
-enum Job {
+enum WriteJob {
     Append { number: u64, entries: Vec<eraftpb::Entry>, hard_state: Option<HardState> },
     Compact { meta: SnapshotMeta, cut: LogIndex },
     Install { snapshot: StoredSnapshot, hard_state: HardState },
@@ -64,142 +64,142 @@ impl LogWriter {
         store: Box<dyn LogStore>,
         pair: Option<Pair>,
         metrics: Arc<RaftMetrics>,
-        inbox_tx: Sender<Input>,
+        inbox_tx: Sender<DriverInput>,
     ) -> Self {
-        let (store, ledger) = (Mutex::new(Some(store)), Mutex::default());
-        Self { shared: Arc::new(Shared { store, ledger, metrics, inbox_tx }), pair }
+        let (store, queue) = (Mutex::new(Some(store)), Mutex::default());
+        Self { shared: Arc::new(WriterShared { store, queue, metrics, inbox_tx }), pair }
     }
 
-    /// Whether jobs wait for [`Self::work`].
-    pub(super) fn waits(&self) -> bool {
-        !lock(&self.shared.ledger).waiting.is_empty()
+    /// Returns whether jobs are queued.
+    pub(super) fn has_queued_jobs(&self) -> bool {
+        !lock(&self.shared.queue).waiting.is_empty()
     }
 
-    /// Returns when all jobs that were given are done. Their failure is found with the next look at the progress.
-    pub(super) fn work(&self) {
-        self.shared.work();
+    /// Runs all queued jobs on this thread. A failure is reported by [`Self::progress`].
+    pub(super) fn run_jobs(&self) {
+        self.shared.run_jobs();
     }
 
-    /// Writes entries and hard state; `number` counts up.
+    /// Queues entries and a hard state. `number` must increase with each call.
     pub(super) fn append(
         &self,
         number: u64,
         entries: Vec<eraftpb::Entry>,
         hard_state: Option<HardState>,
     ) {
-        self.give(Job::Append { number, entries, hard_state });
+        self.submit(WriteJob::Append { number, entries, hard_state });
     }
 
     pub(super) fn compact(&self, meta: SnapshotMeta, cut: LogIndex) {
-        self.give(Job::Compact { meta, cut });
+        self.submit(WriteJob::Compact { meta, cut });
     }
 
-    /// Replaces everything by a snapshot; returns when it is durable.
+    /// Replaces the log with a snapshot and blocks until that is durable.
     pub(super) fn install(
         &self,
         snapshot: StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError> {
-        self.wait_for(Job::Install { snapshot, hard_state })
+        self.wait_for(WriteJob::Install { snapshot, hard_state })
     }
 
-    /// Returns when everything given so far, and this hard state, is durable.
+    /// Blocks until all queued jobs and `hard_state` are durable.
     pub(super) fn flush(&self, hard_state: HardState) -> Result<(), StoreError> {
-        self.wait_for(Job::Flush { hard_state })
+        self.wait_for(WriteJob::Flush { hard_state })
     }
 
-    /// The highest number of which everything is durable; fails once the disk has failed.
+    /// Returns the highest durable append number, or the disk error.
     pub(super) fn progress(&self) -> Result<u64, StoreError> {
-        let mut ledger = lock(&self.shared.ledger);
-        ledger.failure.take().map_or(Ok(ledger.persisted), Err)
+        let mut queue = lock(&self.shared.queue);
+        queue.failure.take().map_or(Ok(queue.persisted), Err)
     }
 
-    fn give(&self, job: Job) {
-        let mut ledger = lock(&self.shared.ledger);
-        ledger.waiting.push(job);
+    fn submit(&self, job: WriteJob) {
+        let mut queue = lock(&self.shared.queue);
+        queue.waiting.push(job);
         if let Some(pair) = &self.pair
-            && !std::mem::replace(&mut ledger.has_errand, true)
+            && !std::mem::replace(&mut queue.is_draining, true)
         {
             let shared = Arc::clone(&self.shared);
-            pair.send(move || shared.work_off());
+            pair.send(move || shared.drain());
         }
     }
 
-    fn wait_for(&self, job: Job) -> Result<(), StoreError> {
-        self.give(job);
-        self.work();
+    fn wait_for(&self, job: WriteJob) -> Result<(), StoreError> {
+        self.submit(job);
+        self.run_jobs();
         self.progress().map(drop)
     }
 }
 
 impl Drop for LogWriter {
-    /// Lets go of the log. What threads were given is written before.
+    /// Closes the log, after finishing the jobs queued for the background.
     fn drop(&mut self) {
         if self.pair.is_some() {
-            self.work();
+            self.run_jobs();
         }
         *lock(&self.shared.store) = None;
     }
 }
 
-impl Shared {
-    /// Works until nothing waits.
-    fn work_off(&self) {
+impl WriterShared {
+    /// Runs jobs until the queue is empty.
+    fn drain(&self) {
         let mut has_more = true;
         while has_more {
-            self.work();
-            let mut ledger = lock(&self.ledger);
-            has_more = !ledger.waiting.is_empty();
-            ledger.has_errand = has_more;
-            drop(ledger);
-            // A full inbox wakes the driver as well, and it looks at the log every turn.
-            let _ = self.inbox_tx.try_send(Input::Wake);
+            self.run_jobs();
+            let mut queue = lock(&self.queue);
+            has_more = !queue.waiting.is_empty();
+            queue.is_draining = has_more;
+            drop(queue);
+            // If the inbox is full the driver wakes anyway, and it polls the log every turn.
+            let _ = self.inbox_tx.try_send(DriverInput::Wake);
         }
     }
 
-    /// Does all jobs that wait, in one sync.
-    fn work(&self) {
-        let mut place = lock(&self.store);
-        let jobs = std::mem::take(&mut lock(&self.ledger).waiting);
-        if jobs.is_empty() && place.is_some() {
+    /// Runs all queued jobs with a single fsync.
+    fn run_jobs(&self) {
+        let mut slot = lock(&self.store);
+        let jobs = std::mem::take(&mut lock(&self.queue).waiting);
+        if jobs.is_empty() && slot.is_some() {
             return;
         }
-        let failed = || StoreError::Failed("it has failed before".to_owned());
-        let written = place.take().ok_or_else(failed).and_then(|mut store| {
+        let failed = || StoreError::Failed("an earlier write failed".to_owned());
+        let written = slot.take().ok_or_else(failed).and_then(|mut store| {
             let number = self.write(&mut *store, jobs)?;
-            *place = Some(store);
+            *slot = Some(store);
             Ok(number)
         });
-        let mut ledger = lock(&self.ledger);
+        let mut queue = lock(&self.queue);
         match written {
-            Ok(number) => ledger.persisted = number.unwrap_or(ledger.persisted),
-            Err(failure) => _ = ledger.failure.get_or_insert(failure),
+            Ok(number) => queue.persisted = number.unwrap_or(queue.persisted),
+            Err(failure) => _ = queue.failure.get_or_insert(failure),
         }
     }
 
-    /// Gives the last number among `jobs`.
-    fn write(&self, store: &mut dyn LogStore, jobs: Vec<Job>) -> Result<Option<u64>, StoreError> {
+    /// Writes and fsyncs `jobs`, and returns the last append number among them.
+    fn write(&self, store: &mut dyn LogStore, jobs: Vec<WriteJob>) -> Result<Option<u64>, StoreError> {
         let mut last = None;
         for job in jobs {
             match job {
-                Job::Append { number, entries, hard_state } => {
+                WriteJob::Append { number, entries, hard_state } => {
                     let entries: Vec<_> = entries.into_iter().map(convert::entry_to_wire).collect();
                     store.append(&entries, hard_state);
                     last = Some(number);
                 }
-                Job::Compact { meta, cut } => store.compact(&meta, cut),
-                Job::Install { snapshot, hard_state } => {
+                WriteJob::Compact { meta, cut } => store.compact(&meta, cut),
+                WriteJob::Install { snapshot, hard_state } => {
                     store.install_snapshot(&snapshot, hard_state)?;
                 }
-                Job::Flush { hard_state } => store.append(&[], Some(hard_state)),
+                WriteJob::Flush { hard_state } => store.append(&[], Some(hard_state)),
             }
         }
-        let began = Instant::now();
+        let started = Instant::now();
         store.sync()?;
-        let took = began.elapsed();
+        let took = started.elapsed();
         self.metrics.syncs.observe(took);
         if took >= SLOW_SYNC {
-            tracing::warn!(took_ms = took.as_millis() as u64, "the disk is slow to sync the log");
+            tracing::warn!(took_ms = took.as_millis() as u64, "slow WAL fsync");
         }
         Ok(last)
     }

@@ -1,16 +1,16 @@
-//! raft-rs logs through slog; this hands its records to tracing.
+//! Forwards raft-rs's `slog` records to `tracing`.
 
 use slog::{Drain, Level, OwnedKVList, Record};
 
-/// A slog logger that ends in tracing. Raft's own chatter is debug; what an operator needs to know
-/// of an election is logged by the driver.
+/// Returns the logger for raft-rs. Its info records are demoted to debug, because the driver logs
+/// elections itself.
 pub(super) fn logger() -> slog::Logger {
-    slog::Logger::root(Tracing.fuse(), slog::o!())
+    slog::Logger::root(TracingDrain.fuse(), slog::o!())
 }
 
-struct Tracing;
+struct TracingDrain;
 
-impl Drain for Tracing {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = slog::Never;
 

@@ -1,9 +1,9 @@
-//! The newest vote once more, in a small file beside the log.
+//! A backup copy of the Raft hard state, used to detect a truncated WAL.
 //!
-//! A log whose end is gone (a file that somebody put back from an older copy, a disk that lied about
-//! a sync) looks like one that always ended there, and a member that votes with it can elect a leader
-//! that lacks what was committed. The mark says what the log must hold at least. It is written after
-//! the log, at each new vote and each snapshot: rare enough that its own syncs cost nothing.
+//! A WAL that lost its tail (a file restored from an old copy, a disk that ignored an fsync) looks
+//! valid, but a member voting with it could elect a leader that lacks committed entries. This file
+//! records a lower bound for the WAL's contents. It is written after the WAL on each new vote and
+//! snapshot, so its fsyncs are rare.
 
 use std::io;
 use std::sync::Arc;
@@ -12,67 +12,67 @@ use novacron_protocol::LogIndex;
 use novacron_protocol::record::{self, RecordError};
 
 use super::disk::{self, Disk};
-use super::store::{HardState, Loaded};
+use super::store::{HardState, LoadedLog};
 
-/// Newest format of the mark this build writes and reads.
+/// Format version of the hard state backup.
 const FORMAT: u16 = 1;
 pub(super) const NAME: &str = "mark";
 
-/// The mark of one log.
+/// The hard state backup file of one WAL.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct HardStateBackup {
     disk: Arc<dyn Disk>,
-    /// What is on disk; a default one is not.
-    kept: HardState,
+    /// The value on disk, or the default before the first read or write.
+    saved: HardState,
 }
 
-/// A mark that does not say what the log must hold.
+/// Why the hard state backup cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum MarkError {
-    #[error("the mark beside it: {0}")]
+pub(super) enum HardStateBackupError {
+    #[error("cannot read the hard state backup (file `mark`): {0}")]
     File(#[from] io::Error),
-    #[error("the mark beside it: {0}")]
+    #[error("cannot decode the hard state backup (file `mark`): {0}")]
     Record(#[from] RecordError),
 }
 
-impl Mark {
+impl HardStateBackup {
     pub(super) fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, kept: HardState::default() }
+        Self { disk, saved: HardState::default() }
     }
 
-    pub(super) fn read(&mut self) -> Result<(), MarkError> {
-        self.kept = record::open(FORMAT, &self.disk.read(NAME)?)?;
+    pub(super) fn read(&mut self) -> Result<(), HardStateBackupError> {
+        self.saved = record::decode(FORMAT, &self.disk.read(NAME)?)?;
         Ok(())
     }
 
-    /// Whether a log with this hard state must be marked.
+    /// Returns whether the term or vote of `hard_state` differs from the saved one.
     pub(super) fn is_behind(&self, hard_state: HardState) -> bool {
-        (hard_state.term, hard_state.vote) != (self.kept.term, self.kept.vote)
+        (hard_state.term, hard_state.vote) != (self.saved.term, self.saved.vote)
     }
 
-    /// Makes it durable that the log holds `hard_state` and every entry up to its commit index.
-    pub(super) fn keep(&mut self, hard_state: HardState) -> io::Result<()> {
-        let bytes = record::seal(FORMAT, &hard_state).map_err(io::Error::other)?;
+    /// Durably records that the WAL holds `hard_state` and every entry up to its commit index.
+    pub(super) fn save(&mut self, hard_state: HardState) -> io::Result<()> {
+        let bytes = record::encode(FORMAT, &hard_state).map_err(io::Error::other)?;
         disk::replace(&*self.disk, NAME, &[&bytes])?;
-        self.kept = hard_state;
+        self.saved = hard_state;
         Ok(())
     }
 
-    /// Keeps that every entry up to `commit` is in the log.
-    pub(super) fn keep_commit(&mut self, commit: LogIndex) -> io::Result<()> {
-        self.keep(HardState { commit: commit.max(self.kept.commit), ..self.kept })
+    /// Durably records that the WAL holds every entry up to `commit`.
+    pub(super) fn save_commit(&mut self, commit: LogIndex) -> io::Result<()> {
+        self.save(HardState { commit: commit.max(self.saved.commit), ..self.saved })
     }
 
-    /// What of `loaded` is not as it was when the mark was made, if anything.
-    pub(super) fn missing(&self, loaded: &Loaded) -> Option<String> {
-        let (kept, found) = (self.kept, loaded.hard_state);
+    /// Describes the data that `loaded` has lost since the backup was saved, if any.
+    pub(super) fn missing(&self, loaded: &LoadedLog) -> Option<String> {
+        let (saved, found) = (self.saved, loaded.hard_state);
         let last = loaded.entries.last().map_or(loaded.snapshot.meta.index, |entry| entry.index);
         let vote_is_lost =
-            found.term == kept.term && kept.vote.is_some() && found.vote != kept.vote;
-        if found.term < kept.term || vote_is_lost {
-            Some(format!("its newest vote, of term {}, is missing", kept.term))
-        } else if last < kept.commit {
-            Some(format!("entries up to {}: the log ends at {last}", kept.commit))
+            found.term == saved.term && saved.vote.is_some() && found.vote != saved.vote;
+        if found.term < saved.term || vote_is_lost {
+            Some(format!("the latest vote, of term {}, is missing", saved.term))
+        } else if last < saved.commit {
+            Some(format!("expected entries up to {} but the log ends at {last}", saved.commit))
         } else {
             None
         }

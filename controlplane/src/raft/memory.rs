@@ -1,8 +1,8 @@
-//! The log as raft-rs reads it: in memory, so that reading can never fail.
+//! The in-memory log that raft-rs reads.
 //!
-//! raft-rs panics when a read of its storage fails, so nothing is read from disk while it runs. What
-//! is here is durable, or on its way to the disk: Raft itself keeps the two apart. In a burst of writes only the log's end is here, and the
-//! snapshot does not reach up to it: who is further behind waits for a new one.
+//! raft-rs panics on a storage read error, so the disk is read only at startup. Entries here are
+//! durable or being written. During a write burst, entries newer than the snapshot may be evicted;
+//! a follower that needs them waits for a new snapshot.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,35 +12,36 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::convert;
-use super::store::{Loaded, StoredSnapshot};
+use super::store::{LoadedLog, StoredSnapshot};
 
-/// In one turn: to free all that are due would hold it up.
-const FORGOTTEN_AT_ONCE: usize = 1_024;
+/// Maximum entries evicted per turn, because freeing many at once would stall the driver.
+const EVICTIONS_PER_TURN_MAX: usize = 1_024;
 
 pub(super) struct MemoryLog {
     hard_state: HardState,
-    /// The newest snapshot: what a follower that needs an older entry is sent.
+    /// The latest snapshot, sent to followers that need compacted entries.
     snapshot: StoredSnapshot,
-    /// Index and term before the first entry kept.
+    /// Index and term of the entry preceding `entries`.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// What the entries weigh, and what those weigh that are forgotten though no snapshot has them.
+    /// Approximate size of `entries`.
     bytes: u64,
-    forgotten_bytes: u64,
-    /// The configuration as of what is applied.
+    /// Approximate size of the evicted entries that no snapshot covers yet.
+    evicted_bytes: u64,
+    /// The configuration at the applied index.
     configuration: ConfState,
     /// A member needs a snapshot that does not exist yet.
     snapshot_wanted: Cell<bool>,
 }
 
 impl MemoryLog {
-    pub(super) fn new(loaded: &Loaded) -> Self {
+    pub(super) fn new(loaded: &LoadedLog) -> Self {
         let meta = &loaded.snapshot.meta;
         let entries: VecDeque<Entry> =
             loaded.entries.iter().cloned().map(convert::entry_from_wire).collect();
         Self {
-            bytes: entries.iter().map(weight).sum(),
-            forgotten_bytes: 0,
+            bytes: entries.iter().map(entry_bytes).sum(),
+            evicted_bytes: 0,
             hard_state: convert::hard_state_from_wire(loaded.hard_state),
             snapshot: loaded.snapshot.clone(),
             base: (meta.index.0, meta.term.0),
@@ -50,7 +51,7 @@ impl MemoryLog {
         }
     }
 
-    /// Whether a newer snapshot is asked for; asking once is enough.
+    /// Returns and clears the request for a newer snapshot.
     pub(super) fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.take()
     }
@@ -63,14 +64,14 @@ impl MemoryLog {
         self.hard_state = state;
     }
 
-    /// What the entries weigh.
+    /// Returns the approximate size of the entries in memory.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The same with those that only the disk has.
+    /// Returns the approximate size of the entries, including those evicted from memory.
     pub(super) fn bytes_on_disk(&self) -> u64 {
-        self.bytes + self.forgotten_bytes
+        self.bytes + self.evicted_bytes
     }
 
     pub(super) fn configuration(&self) -> &ConfState {
@@ -85,25 +86,25 @@ impl MemoryLog {
         self.snapshot.meta.index
     }
 
-    /// The index before the first entry that is here.
+    /// Returns the index preceding the first entry in memory.
     pub(super) fn base(&self) -> LogIndex {
         LogIndex(self.base.0)
     }
 
-    /// Appends, replacing what conflicts.
+    /// Appends entries, overwriting any at the same or higher indices.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let keep = self.count_up_to(LogIndex(first.index.saturating_sub(1)));
-        self.bytes -= self.entries.drain(keep..).map(|entry| weight(&entry)).sum::<u64>();
-        self.bytes += entries.iter().map(weight).sum::<u64>();
+        self.bytes -= self.entries.drain(keep..).map(|entry| entry_bytes(&entry)).sum::<u64>();
+        self.bytes += entries.iter().map(entry_bytes).sum::<u64>();
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Takes the place of everything that a snapshot from the leader covers.
+    /// Replaces the log with a snapshot from the leader.
     pub(super) fn install(&mut self, snapshot: StoredSnapshot) {
         let meta = &snapshot.meta;
         self.entries.clear();
-        (self.bytes, self.forgotten_bytes) = (0, 0);
+        (self.bytes, self.evicted_bytes) = (0, 0);
         self.base = (meta.index.0, meta.term.0);
         self.configuration = convert::configuration_from_wire(&meta.configuration);
         self.hard_state.commit = self.hard_state.commit.max(meta.index.0);
@@ -111,55 +112,58 @@ impl MemoryLog {
         self.snapshot = snapshot;
     }
 
-    /// Notes a snapshot of our own, and lets go of entries up to and including `index`. What is no longer
-    /// needed is given back: to free it takes milliseconds, which are for others to spend.
+    /// Records a local snapshot and removes entries up to and including `index`. Returns the
+    /// removed data, so that the caller can free it off the driver's thread; that takes
+    /// milliseconds.
     pub(super) fn compact(
         &mut self,
         snapshot: StoredSnapshot,
         index: LogIndex,
     ) -> impl Send + 'static + use<> {
         self.snapshot_wanted.set(false);
-        self.forgotten_bytes = 0;
-        // It will be as long again, and would be copied each time that it doubles.
-        let mut kept = VecDeque::with_capacity(self.entries.len());
-        kept.extend(self.entries.drain(self.count_up_to(index)..));
-        let cut = std::mem::replace(&mut self.entries, kept);
-        self.bytes -= cut.iter().map(weight).sum::<u64>();
+        self.evicted_bytes = 0;
+        // Preallocate: the log will grow to this length again, and each doubling copies it.
+        let mut retained = VecDeque::with_capacity(self.entries.len());
+        retained.extend(self.entries.drain(self.count_up_to(index)..));
+        let cut = std::mem::replace(&mut self.entries, retained);
+        self.bytes -= cut.iter().map(entry_bytes).sum::<u64>();
         if let Some(last) = cut.back() {
             self.base = (last.index, last.term);
         }
         (std::mem::replace(&mut self.snapshot, snapshot), cut)
     }
 
-    /// Lets go of applied entries up to and including `index` without a snapshot, [`FORGOTTEN_AT_ONCE`] at most.
-    pub(super) fn forget(&mut self, index: LogIndex) {
-        let count = self.count_up_to(index).min(FORGOTTEN_AT_ONCE);
+    /// Evicts applied entries up to and including `index` without a snapshot, at most
+    /// [`EVICTIONS_PER_TURN_MAX`].
+    pub(super) fn evict(&mut self, index: LogIndex) {
+        let count = self.count_up_to(index).min(EVICTIONS_PER_TURN_MAX);
         for entry in self.entries.drain(..count) {
             self.base = (entry.index, entry.term);
-            self.bytes -= weight(&entry);
-            self.forgotten_bytes += weight(&entry);
+            self.bytes -= entry_bytes(&entry);
+            self.evicted_bytes += entry_bytes(&entry);
         }
     }
 
-    /// The newest snapshot and the entries after it, up to `last`; `None` when some of them are forgotten.
+    /// Returns the latest snapshot and the entries after it up to `last`, or `None` if some were
+    /// evicted.
     pub(super) fn after_snapshot(&self, last: LogIndex) -> Option<(StoredSnapshot, Vec<Entry>)> {
         let entries = || self.between(self.snapshot.meta.index, last).cloned().collect();
         self.follows_snapshot().then(|| (self.snapshot.clone(), entries()))
     }
 
-    /// The entries after `before`, up to and including `last`, as far as they are here.
+    /// Returns the in-memory entries after `before`, up to and including `last`.
     pub(super) fn between(&self, before: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
         let end = self.count_up_to(last);
         self.entries.range(self.count_up_to(before).min(end)..end)
     }
 
-    /// How many are here up to and including `index`.
+    /// Counts the in-memory entries up to and including `index`.
     fn count_up_to(&self, index: LogIndex) -> usize {
         let count = usize::try_from(index.0.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         count.min(self.entries.len())
     }
 
-    /// Whether all entries after the snapshot are here.
+    /// Returns whether all entries after the snapshot are in memory.
     pub(super) fn follows_snapshot(&self) -> bool {
         self.base.0 <= self.snapshot.meta.index.0
     }
@@ -189,7 +193,7 @@ impl Storage for MemoryLog {
         let mut used = 0_u64;
         let within = |entry: &&Entry| {
             let first = used == 0;
-            used += weight(entry);
+            used += entry_bytes(entry);
             first || used <= budget
         };
         Ok(wanted.take_while(within).cloned().collect())
@@ -214,9 +218,8 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// With its body, so that a message always has the one that it speaks of. A member takes no
-    /// snapshot from before it was in the group, and has no use for one after which entries are missing: a newer one
-    /// is asked for.
+    /// Returns the snapshot with its data, so that metadata and data always match. Requests a newer
+    /// one if it predates the recipient's membership or the entries after it were evicted.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let StoredSnapshot { meta, state } = &self.snapshot;
         let configuration = &meta.configuration;
@@ -233,7 +236,7 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Bytes of an entry with what is around its content, about.
-fn weight(entry: &Entry) -> u64 {
+/// Approximate size of an entry, including overhead.
+fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len() + 64) as u64
 }

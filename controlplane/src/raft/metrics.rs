@@ -1,4 +1,4 @@
-//! What Raft can be asked about itself, without asking its thread.
+//! Raft metrics, readable from any thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,29 +9,29 @@ const BOUNDS_US: [u64; 14] = [
     1_000_000, 5_000_000,
 ];
 
-/// Figures of one member's Raft. Counters count from the start of the process.
+/// Raft metrics of one member. Counters start at zero with the process.
 #[derive(Debug, Default)]
 pub struct RaftMetrics {
-    /// From a proposal's arrival to its being applied, on the leader.
+    /// Time from receiving a proposal to applying it, on the leader.
     pub commits: Durations,
-    /// One write and sync of the log.
+    /// Duration of a WAL write and its fsync.
     pub syncs: Durations,
-    /// Making and keeping a snapshot, off the Raft thread.
+    /// Time to encode and save a snapshot in the background.
     pub snapshots: Durations,
-    /// How long each snapshot held up the Raft thread: to begin it, and to make it count.
+    /// Time for which starting or finishing a snapshot blocked the Raft thread.
     pub snapshot_pauses: Durations,
-    /// Elections this member stood for.
+    /// Elections that this member started.
     pub elections: Counter,
-    /// Changes of who leads, as this member saw them.
+    /// Leader changes observed by this member.
     pub leader_changes: Counter,
-    /// Proposals and reads that were refused because too many waited.
-    pub refused: Counter,
-    /// When the newest snapshot of this life was kept: seconds since the driver began, and one.
+    /// Proposals and reads rejected because too many were pending.
+    pub rejected: Counter,
+    /// Seconds from driver start to the latest snapshot, plus one; zero if there is none.
     snapshot_at: AtomicU64,
 }
 
 impl RaftMetrics {
-    /// When the newest snapshot was kept, in seconds since the process began, if it has made one.
+    /// Returns the time of this process's latest snapshot, in seconds since the driver started.
     pub fn snapshot_at_s(&self) -> Option<u64> {
         self.snapshot_at.load(Ordering::Relaxed).checked_sub(1)
     }

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 /// After an errand that took longer, tasks do not wait for the next.
 const SHORT: Duration = Duration::from_millis(1);
 /// How long tasks wait for one that turns out long: a tick of Raft's, and a fifteenth of what begins an election.
-const PATIENCE: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_millis(10);
 
 type Errand = Box<dyn FnOnce() + Send>;
 
@@ -102,7 +102,7 @@ impl Post {
                 return errands_rx;
             }
             // It looks by itself: to be told of each errand would cost what they save.
-            let pause = if left.is_zero() { PATIENCE } else { left };
+            let pause = if left.is_zero() { TIMEOUT } else { left };
             (watch, _) =
                 self.relief.wait_timeout(watch, pause).unwrap_or_else(PoisonError::into_inner);
         }
@@ -112,7 +112,7 @@ impl Post {
         let mut watch = self.lock();
         let may_wait = watch.last.is_some_and(|last| last.lets_tasks_wait(now));
         watch.errands_rx = Some(errands_rx);
-        watch.due = if may_wait { now + PATIENCE } else { now };
+        watch.due = if may_wait { now + TIMEOUT } else { now };
         drop(watch);
         if !may_wait {
             self.relief.notify_one();

@@ -1,17 +1,17 @@
-//! The log in files of our own: segments of sectors, written forward only.
+//! The Raft write-ahead log (WAL): append-only segment files of checksummed sectors.
 //!
 //! ```text
-//! 0000000007.segment  | beginning | batch 1 | batch 2 | ... | blank |    one write, one sync each
-//! 0000000008.segment  | beginning | batch 1 | ...
-//! spare-1             zeros, or an old segment: what the next one is made of
+//! 0000000007.segment  | header | batch 1 | batch 2 | ... | blank |    one fsync per batch
+//! 0000000008.segment  | header | batch 1 | ...
+//! spare-1             preallocated or recycled file for the next segment
 //! 0000...412-3.snapshot, mark
 //! ```
-//! What is appended is staged, and becomes durable with the next [`LogStore::sync`]: one write and
-//! one `fdatasync` into space that is allocated already. Nothing that was synced is written again, so
-//! a power cut can only tear the last write, which nobody was promised. Entries are cut off by a
-//! record, never by going back; segments that a snapshot covers are removed, oldest first.
+//! Appended records are buffered and become durable with the next [`LogStore::sync`]: one write and
+//! one `fdatasync` into preallocated space. Synced sectors are never modified, so
+//! power loss can tear only the last, unacknowledged write. Truncation is itself a
+//! record. Segments that a snapshot covers are removed, oldest first.
 //!
-//! A write that fails, or a sync, ends the store: a retried sync may lie.
+//! A failed write or fsync is final, because a retried fsync can report success after data was lost.
 
 mod record;
 mod recovery;
@@ -27,82 +27,94 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use novacron_protocol::LogIndex;
-use novacron_protocol::wire::raft::{Entry, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftEntry, SnapshotMeta};
 
-use self::record::{Place, Standing};
+use self::record::{LogPosition, WalSummary};
 pub use self::sector::SECTOR_BYTES;
-use self::snapshots::{SnapshotFiles, place_of};
-use self::spares::Spares;
-use self::writing::Writing;
-use super::disk::{Directory, Disk};
-use super::mark::{Mark, MarkError};
-use super::store::{HardState, Loaded, LogStore, SnapshotStore, StoreError, StoredSnapshot};
+use self::snapshots::{SnapshotFiles, position_of};
+use self::spares::SparePool;
+use self::writing::SegmentWriter;
+use super::disk::{LockedDirectory, Disk};
+use super::mark::{HardStateBackup, HardStateBackupError};
+use super::store::{HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot};
 use novacron_protocol::record::RecordError;
 
-/// Sizes of a log's parts.
+/// Segment and batch sizes of a WAL.
 #[derive(Debug, Clone, Copy)]
 pub struct LogSizes {
-    /// Sectors of a segment.
+    /// Number of sectors per segment.
     pub segment_sectors: u32,
-    /// Bytes of records in one write; more are written one after the other. Far below a segment.
+    /// Maximum size of the records in one write; more are split into several. Must be much smaller
+    /// than a segment.
     pub batch_bytes: usize,
 }
 
-/// Segments of 16 MiB hold some 50,000 small entries; two or three are in use, eight in a burst of writes.
+/// A 16 MiB segment holds about 50,000 small entries. Two or three are normally in use, eight
+/// during a write burst.
 const SIZES: LogSizes = LogSizes { segment_sectors: 32_768, batch_bytes: 4 << 20 };
 
-/// What all parts of a log share.
+/// Disk access shared by all parts of the WAL.
 #[derive(Debug)]
-struct Files {
+struct WalFiles {
     disk: Arc<dyn Disk>,
     sizes: LogSizes,
-    spares: Spares,
+    spares: SparePool,
 }
 
-/// A [`LogStore`] in a directory of its own.
+/// A [`LogStore`] backed by a directory of segment files.
 #[derive(Debug)]
 pub struct SegmentStore {
     path: PathBuf,
-    files: Files,
+    files: WalFiles,
     snapshots: SnapshotFiles,
-    mark: Mark,
-    life: Life,
+    backup: HardStateBackup,
+    state: WalState,
 }
 
 #[derive(Debug)]
-enum Life {
-    /// Not read yet.
+enum WalState {
+    /// The WAL has not been loaded yet.
     Closed,
-    Open(Box<Writing>),
+    Open(Box<SegmentWriter>),
     /// A write or a sync failed.
     Failed(String),
 }
 
 impl SegmentStore {
-    /// Makes the log that a member begins with. Only a log made so can be opened: one that is gone
-    /// is not taken for a new one, because its member may have voted.
+    /// Creates the WAL of a new member. [`Self::open`] never creates one, because a member whose
+    /// WAL is missing may already have voted.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the directory cannot be locked or written.
     pub fn create(
         path: &Path,
         snapshot: &StoredSnapshot,
         hard_state: HardState,
     ) -> Result<Self, StoreError> {
-        let disk = Directory::open(path).map_err(|error| unavailable(path, &error))?;
-        let spares = Spares::in_background;
-        let mut store = Self::on(Arc::new(disk), path, SIZES, spares);
-        store.begin(rand::random(), snapshot, hard_state)?;
+        let disk = LockedDirectory::open(path).map_err(|error| unavailable(path, &error))?;
+        let spares = SparePool::in_background;
+        let mut store = Self::with_disk(Arc::new(disk), path, SIZES, spares);
+        store.initialize(rand::random(), snapshot, hard_state)?;
         Ok(store)
     }
 
-    /// Opens the log in `path`.
+    /// Opens and locks the existing WAL in `path`.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if it is missing, [`StoreError::Unavailable`] if it cannot be
+    /// locked.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         if !path.exists() {
-            return Err(StoreError::Corrupt { path: path.to_owned(), what: "it is gone".into() });
+            return Err(StoreError::Corrupt { path: path.to_owned(), detail: "the directory is missing".into() });
         }
-        let disk = Directory::open(path).map_err(|error| unavailable(path, &error))?;
-        Ok(Self::on(Arc::new(disk), path, SIZES, Spares::in_background))
+        let disk = LockedDirectory::open(path).map_err(|error| unavailable(path, &error))?;
+        Ok(Self::with_disk(Arc::new(disk), path, SIZES, SparePool::in_background))
     }
 
-    /// [`Self::create`] on any disk. `log` tells this log from others.
+    /// Like [`Self::create`], on any [`Disk`]. `log` is a unique ID for this WAL.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`] if a write fails.
     pub fn create_on(
         disk: Arc<dyn Disk>,
         sizes: LogSizes,
@@ -111,125 +123,126 @@ impl SegmentStore {
         hard_state: HardState,
     ) -> Result<Self, StoreError> {
         let mut store = Self::open_on(disk, sizes);
-        store.begin(log, snapshot, hard_state)?;
+        store.initialize(log, snapshot, hard_state)?;
         Ok(store)
     }
 
-    /// [`Self::open`] on any disk. It has no threads: whoever calls it does all of the work.
+    /// Like [`Self::open`], on any [`Disk`] and without background threads.
     pub fn open_on(disk: Arc<dyn Disk>, sizes: LogSizes) -> Self {
-        Self::on(disk, Path::new("log"), sizes, Spares::on_the_spot)
+        Self::with_disk(disk, Path::new("log"), sizes, SparePool::inline)
     }
 
-    fn on(
+    fn with_disk(
         disk: Arc<dyn Disk>,
         path: &Path,
         sizes: LogSizes,
-        spares: fn(Arc<dyn Disk>, u32) -> Spares,
+        spares: fn(Arc<dyn Disk>, u32) -> SparePool,
     ) -> Self {
         let spares = spares(Arc::clone(&disk), sizes.segment_sectors);
         Self {
             path: path.to_owned(),
             snapshots: SnapshotFiles::new(Arc::clone(&disk)),
-            mark: Mark::new(Arc::clone(&disk)),
-            files: Files { disk, sizes, spares },
-            life: Life::Closed,
+            backup: HardStateBackup::new(Arc::clone(&disk)),
+            files: WalFiles { disk, sizes, spares },
+            state: WalState::Closed,
         }
     }
 
-    /// Writes what a log begins with; the segment comes last, because with it there is a log.
-    fn begin(
+    /// Writes the initial files. The segment goes last, because its presence marks the WAL as
+    /// complete.
+    fn initialize(
         &mut self,
         log: u64,
         snapshot: &StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError> {
-        let place = place_of(snapshot);
-        let standing = Standing { last: place.index, hard_state, snapshot: place };
-        let begun = (|| {
+        let position = position_of(snapshot);
+        let summary = WalSummary { last: position.index, hard_state, snapshot: position };
+        let created = (|| {
             self.snapshots.write(snapshot)?;
-            self.mark.keep(hard_state)?;
-            Writing::begin(&self.files, log, standing)
+            self.backup.save(hard_state)?;
+            SegmentWriter::create(&self.files, log, summary)
         })();
-        let writing = begun.map_err(|error: io::Error| StoreError::Failed(error.to_string()))?;
-        self.life = Life::Open(Box::new(writing));
+        let writer = created.map_err(|error: io::Error| StoreError::Failed(error.to_string()))?;
+        self.state = WalState::Open(Box::new(writer));
         Ok(())
     }
 
-    fn read_mark(&mut self) -> Result<(), StoreError> {
-        self.mark.read().map_err(|error| match error {
-            MarkError::Record(RecordError::Version { .. }) => {
+    fn read_hard_state_backup(&mut self) -> Result<(), StoreError> {
+        self.backup.read().map_err(|error| match error {
+            HardStateBackupError::Record(RecordError::Version { .. }) => {
                 StoreError::TooNew { path: self.path.clone(), detail: error.to_string() }
             }
-            MarkError::File(ref cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
-                let detail = format!("{error}; give it to the user that the member runs as");
+            HardStateBackupError::File(ref cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
+                let detail = format!("{error}; change its owner to the user that runs the member");
                 StoreError::Unavailable { path: self.path.clone(), detail }
             }
-            other => StoreError::Corrupt { path: self.path.clone(), what: other.to_string() },
+            other => StoreError::Corrupt { path: self.path.clone(), detail: other.to_string() },
         })
     }
 
-    /// Does `work` on an open log; when it fails, nothing is written any more.
+    /// Runs `work` on the open WAL. A failure disables all further writes.
     fn write(
         &mut self,
-        work: impl FnOnce(&mut Writing, &Files, &SnapshotFiles, &mut Mark) -> io::Result<()>,
+        work: impl FnOnce(&mut SegmentWriter, &WalFiles, &SnapshotFiles, &mut HardStateBackup) -> io::Result<()>,
     ) -> Result<(), StoreError> {
-        let why = match &mut self.life {
-            Life::Open(writing) => {
-                match work(writing, &self.files, &self.snapshots, &mut self.mark) {
+        let why = match &mut self.state {
+            WalState::Open(writer) => {
+                match work(writer, &self.files, &self.snapshots, &mut self.backup) {
                     Ok(()) => return Ok(()),
                     Err(error) => error.to_string(),
                 }
             }
-            Life::Failed(why) => why.clone(),
-            Life::Closed => unreachable!("a log is read before it is written"),
+            WalState::Failed(why) => why.clone(),
+            WalState::Closed => unreachable!("the WAL is loaded before it is written"),
         };
-        self.life = Life::Failed(why.clone());
+        self.state = WalState::Failed(why.clone());
         Err(StoreError::Failed(why))
     }
 }
 
 impl LogStore for SegmentStore {
-    fn load(&mut self) -> Result<Loaded, StoreError> {
-        self.read_mark()?;
+    fn load(&mut self) -> Result<LoadedLog, StoreError> {
+        self.read_hard_state_backup()?;
         let recovered = recovery::recover(&self.files, &self.path)?;
-        let corrupt = |what| StoreError::Corrupt { path: self.path.clone(), what };
-        let place = recovered.standing.snapshot;
+        let corrupt = |detail| StoreError::Corrupt { path: self.path.clone(), detail };
+        let position = recovered.summary.snapshot;
         let snapshot = self
             .snapshots
-            .load(place)
-            .map_err(|damage| corrupt(format!("{}: {damage}", snapshots::file_name(place))))?;
-        let hard_state = recovered.standing.hard_state;
-        let (writing, entries) = recovered.into_writing(&self.files).map_err(|error| {
+            .load(position)
+            .map_err(|damage| corrupt(format!("{}: {damage}", snapshots::file_name(position))))?;
+        let hard_state = recovered.summary.hard_state;
+        let (writer, entries) = recovered.into_writer(&self.files).map_err(|error| {
             StoreError::Unavailable { path: self.path.clone(), detail: error.to_string() }
         })?;
         #[cfg(feature = "planted")]
         let entries = lose_last_write(hard_state, entries);
-        let loaded = Loaded::assemble(hard_state, snapshot, entries).map_err(corrupt)?;
-        if let Some(what) = self.mark.missing(&loaded) {
+        let loaded = LoadedLog::assemble(hard_state, snapshot, entries).map_err(corrupt)?;
+        if let Some(what) = self.backup.missing(&loaded) {
             return Err(corrupt(what));
         }
-        self.snapshots.remove_others(place);
-        self.life = Life::Open(Box::new(writing));
+        self.snapshots.remove_others(position);
+        self.state = WalState::Open(Box::new(writer));
         Ok(loaded)
     }
 
-    fn append(&mut self, entries: &[Entry], hard_state: Option<HardState>) {
-        if let Life::Open(writing) = &mut self.life {
-            writing.stage(entries, hard_state, self.files.sizes);
+    fn append(&mut self, entries: &[RaftEntry], hard_state: Option<HardState>) {
+        if let WalState::Open(writer) = &mut self.state {
+            writer.stage(entries, hard_state, self.files.sizes);
         }
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
-        self.write(|writing, files, _, mark| {
-            let cut = writing.sync(files)?;
-            let standing = writing.standing();
-            if mark.is_behind(standing.hard_state) {
-                mark.keep(standing.hard_state)?;
+        self.write(|writer, files, _, backup| {
+            let cut = writer.sync(files)?;
+            let summary = writer.summary();
+            if backup.is_behind(summary.hard_state) {
+                backup.save(summary.hard_state)?;
             }
             if let Some(cut) = cut {
-                mark.keep_commit(standing.snapshot.index)?;
-                files.spares.remove_snapshots_before(standing.snapshot);
-                writing.retire(files, cut);
+                backup.save_commit(summary.snapshot.index)?;
+                files.spares.remove_snapshots_before(summary.snapshot);
+                writer.retire(files, cut);
             }
             Ok(())
         })
@@ -240,9 +253,9 @@ impl LogStore for SegmentStore {
         snapshot: &StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError> {
-        self.write(|writing, files, snapshots, _| {
+        self.write(|writer, files, snapshots, _| {
             snapshots.write(snapshot)?;
-            writing.stage_installed(place_of(snapshot), hard_state, files.sizes);
+            writer.stage_installed(position_of(snapshot), hard_state, files.sizes);
             Ok(())
         })?;
         self.sync()
@@ -253,17 +266,17 @@ impl LogStore for SegmentStore {
     }
 
     fn compact(&mut self, snapshot: &SnapshotMeta, cut: LogIndex) {
-        if let Life::Open(writing) = &mut self.life {
-            let place = Place { index: snapshot.index, term: snapshot.term };
-            writing.stage_kept(place, cut, self.files.sizes);
+        if let WalState::Open(writer) = &mut self.state {
+            let position = LogPosition { index: snapshot.index, term: snapshot.term };
+            writer.stage_snapshot(position, cut, self.files.sizes);
         }
     }
 }
 
 #[cfg(feature = "planted")]
-fn lose_last_write(hard_state: HardState, mut entries: Vec<Entry>) -> Vec<Entry> {
-    use novacron_protocol::planted::{self, Bug};
-    if planted::is(Bug::TruncateCommitted) {
+fn lose_last_write(hard_state: HardState, mut entries: Vec<RaftEntry>) -> Vec<RaftEntry> {
+    use novacron_protocol::planted::{self, InjectedBug};
+    if planted::is_injected(InjectedBug::TruncateCommitted) {
         entries.pop_if(|last| last.index > hard_state.commit);
     }
     entries

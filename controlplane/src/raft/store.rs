@@ -1,8 +1,7 @@
-//! What Raft must find again after a power cut, behind one small trait.
+//! The interface to Raft's durable storage.
 //!
-//! What is appended is staged; one sync makes all of it durable, and whoever drives the store says
-//! nothing of it before. A store never repairs silently: anything damaged is refused by name, with
-//! what the operator can do.
+//! Appends are buffered until a sync, and must not be acknowledged before it. A store never repairs
+//! corruption silently: it reports the damaged file and how to recover.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use novacron_controlplane_core::command::DecodeCommandError;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_protocol::codec::CodecError;
 use novacron_protocol::record::RecordError;
-use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term};
 
 /// A member's term, vote and commit index.
@@ -23,30 +22,36 @@ pub struct HardState {
     pub commit: LogIndex,
 }
 
-/// A snapshot of the state with where it stands in the log.
+/// A snapshot of the state and its position in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoredSnapshot {
     pub meta: SnapshotMeta,
-    /// A sealed record of the state; empty when the member has none yet.
+    /// The encoded, checksummed state. Empty on a member that has not received one yet.
     pub state: Bytes,
 }
 
 impl StoredSnapshot {
-    /// What a log begins with in which `voter` decides alone.
-    pub fn alone(
+    /// Returns the initial snapshot and hard state of a group whose only voter is `voter`.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the state cannot be encoded.
+    pub fn single_voter(
         state: &State,
         voter: MemberId,
         term: Term,
     ) -> Result<(Self, HardState), CodecError> {
         let index = state.applied();
-        let configuration = Configuration { voters: vec![voter], ..Configuration::default() };
+        let configuration = RaftConfiguration { voters: vec![voter], ..RaftConfiguration::default() };
         let meta = SnapshotMeta { index, term, configuration };
         let snapshot = Self { meta, state: state.to_snapshot()?.into() };
         Ok((snapshot, HardState { term, vote: None, commit: index }))
     }
 
-    /// The state that it holds; that of a new member when it has none yet.
-    pub fn open(&self) -> Result<State, RecordError> {
+    /// Decodes the state. An empty snapshot yields the default state.
+    ///
+    /// # Errors
+    /// [`RecordError`] if the snapshot is corrupt or has an unsupported format.
+    pub fn decode(&self) -> Result<State, RecordError> {
         match &self.state[..] {
             [] => Ok(State::default()),
             bytes => State::from_snapshot(bytes),
@@ -54,40 +59,45 @@ impl StoredSnapshot {
     }
 }
 
-/// Applies an entry of a group that is no more: who voted there does not matter.
-pub fn replay_entry(state: &mut State, entry: &Entry) -> Result<(), DecodeCommandError> {
+/// Applies a log entry during offline recovery, skipping membership changes.
+///
+/// # Errors
+/// [`DecodeCommandError`] if the entry's command cannot be decoded.
+pub fn replay_entry(state: &mut State, entry: &RaftEntry) -> Result<(), DecodeCommandError> {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         state.advance(entry.index);
         return Ok(());
     }
     let envelope = Envelope::decode(&entry.data)?;
-    // What was refused then is refused now.
+    // Applying is deterministic, so a command rejected here was also rejected originally.
     let _ = state.apply(entry.index, &envelope);
     Ok(())
 }
 
-/// Everything a store holds.
+/// The complete contents of a [`LogStore`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedLog {
     pub hard_state: HardState,
     pub snapshot: StoredSnapshot,
     /// Entries after the snapshot, without gaps.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<RaftEntry>,
 }
 
-impl Loaded {
-    /// Puts the parts together; what contradicts itself is refused by name. Entries that the
-    /// snapshot covers are left out, and what it covers counts as committed: a commit index alone
-    /// is not flushed.
+impl LoadedLog {
+    /// Validates and combines the parts of a log. Entries covered by the snapshot are dropped and
+    /// count as committed, because the stored commit index may lag.
+    ///
+    /// # Errors
+    /// A description of the inconsistency, such as a gap or a decreasing term.
     pub fn assemble(
         mut hard_state: HardState,
         snapshot: StoredSnapshot,
-        mut entries: Vec<Entry>,
+        mut entries: Vec<RaftEntry>,
     ) -> Result<Self, String> {
         let base = snapshot.meta.index;
         if let Some(first) = entries.first().filter(|first| first.index > base.next()) {
             let last_missing = first.index.0 - 1;
-            return Err(format!("entries {} to {last_missing}: missing", base.next()));
+            return Err(format!("entries {} to {last_missing} are missing", base.next()));
         }
         for pair in entries.windows(2) {
             let [before, entry] = pair else { continue };
@@ -95,7 +105,7 @@ impl Loaded {
                 return Err(format!("entry {}: entries before it are missing", entry.index));
             }
             if entry.term < before.term {
-                return Err(format!("entry {}: its term goes back", entry.index));
+                return Err(format!("entry {} has a lower term than its predecessor", entry.index));
             }
         }
         entries.retain(|entry| entry.index > base);
@@ -106,11 +116,11 @@ impl Loaded {
         hard_state.commit = hard_state.commit.max(base);
         if hard_state.commit > last {
             let commit = hard_state.commit;
-            return Err(format!("entries up to {commit}: the log ends at {last}"));
+            return Err(format!("the commit index is {commit} but the log ends at {last}"));
         }
         if hard_state.term < term {
             let own = hard_state.term;
-            return Err(format!("the hard state: term {own} is behind the log's {term}"));
+            return Err(format!("hard state term {own} is lower than the log's term {term}"));
         }
         Ok(Self { hard_state, snapshot, entries })
     }
@@ -119,54 +129,66 @@ impl Loaded {
 /// Why a log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk did not do what it was told. The member must stop: a retried sync may lie.
-    #[error("cannot write the log: {0}")]
+    /// A write or fsync failed. The member must stop, because a retried fsync can hide data loss.
+    #[error("cannot write the Raft log: {0}")]
     Failed(String),
-    /// What is on disk is not what was written.
+    /// The log on disk is corrupt or incomplete.
     #[error(
-        "the log in {} is damaged ({what}); this member must not vote with it. Stop it. If other \
-         members run, move its data directory away and have it join again (`novacron member add \
-         --replace NAME`). If it is the only member, its log is all there is: \
-         `novacron-controlplane restore` makes a new one from a backup",
+        "the Raft log in {} is damaged ({what}); this member must not vote with it. If other \
+         members are running, move its data directory away and rejoin it (`novacron member \
+         add --replace NAME`). If it is the only member, restore it from a backup with \
+         `novacron-controlplane restore`",
         path.display()
     )]
-    Corrupt { path: PathBuf, what: String },
-    /// A newer release wrote it.
-    #[error("cannot read the log in {}: {detail}", path.display())]
+    Corrupt { path: PathBuf, detail: String },
+    /// The log was written by a newer release.
+    #[error("cannot read the Raft log in {}: {detail}", path.display())]
     TooNew { path: PathBuf, detail: String },
-    #[error("cannot open the log in {}: {detail}", path.display())]
+    #[error("cannot open the Raft log in {}: {detail}", path.display())]
     Unavailable { path: PathBuf, detail: String },
 }
 
 /// A durable log. Used by one thread at a time.
 pub trait LogStore: Send + std::fmt::Debug {
-    /// Everything that was kept, verified. Called once, before anything else.
-    fn load(&mut self) -> Result<Loaded, StoreError>;
+    /// Reads and verifies the whole log. Must be called once, before any other method.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the log is unreadable, corrupt or too new.
+    fn load(&mut self) -> Result<LoadedLog, StoreError>;
 
-    /// Stages `entries`, and `hard_state` when given, for the next [`Self::sync`]. Entries from the
-    /// first of `entries` on that were kept before are replaced.
-    fn append(&mut self, entries: &[Entry], hard_state: Option<HardState>);
+    /// Buffers `entries` and `hard_state` for the next [`Self::sync`]. Existing entries at the same
+    /// or higher indices are replaced.
+    fn append(&mut self, entries: &[RaftEntry], hard_state: Option<HardState>);
 
-    /// Has everything staged on disk when it returns.
+    /// Makes all buffered changes durable.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`] on a disk error, after which the store is unusable.
     fn sync(&mut self) -> Result<(), StoreError>;
 
-    /// Replaces everything by a snapshot from the leader, durably.
+    /// Durably replaces the log with a snapshot from the leader.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`] on a disk error.
     fn install_snapshot(
         &mut self,
         snapshot: &StoredSnapshot,
         hard_state: HardState,
     ) -> Result<(), StoreError>;
 
-    /// Where snapshots of the member's own making are kept: they take long, so on another thread.
+    /// Returns the store for local snapshots, which are saved on another thread.
     fn snapshots(&self) -> Arc<dyn SnapshotStore>;
 
-    /// Stages that the snapshot, which is kept, counts from now on, and that entries up to and
-    /// including `cut` may be dropped.
+    /// Makes an already saved snapshot the current one and allows entries up to and including `cut`
+    /// to be removed. Takes effect with the next [`Self::sync`].
     fn compact(&mut self, snapshot: &SnapshotMeta, cut: LogIndex);
 }
 
-/// Keeps snapshots beside the log.
+/// Stores snapshot files for a [`LogStore`].
 pub trait SnapshotStore: Send + Sync + std::fmt::Debug {
-    /// Has the snapshot on disk when it returns. It counts only from [`LogStore::compact`] on.
+    /// Saves a snapshot durably. It becomes current only with [`LogStore::compact`].
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`] on a disk error.
     fn save(&self, snapshot: &StoredSnapshot) -> Result<(), StoreError>;
 }

@@ -1,16 +1,16 @@
-//! A few batches packed by column: each number as its difference to the one before, in as many
-//! bytes as it needs. What does not change takes one byte.
+//! Columnar compression of metric batches with delta and varint encoding. An unchanged value takes
+//! one byte.
 
 use std::mem::size_of;
 
-use novacron_protocol::wire::telemetry::{Batch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
 use novacron_protocol::{Timestamp, VmId};
 
-/// Batches of one host, oldest first.
+/// Compressed batches of one host, oldest first.
 #[derive(Debug)]
-pub(super) struct Block {
+pub(super) struct SampleBlock {
     pub(super) last: Timestamp,
-    /// VM samples in it.
+    /// Number of VM samples in the block.
     pub(super) samples: usize,
     batches: usize,
     vms: Box<[VmId]>,
@@ -20,16 +20,17 @@ pub(super) struct Block {
 const HOST_COLUMNS: usize = 8;
 const VM_COLUMNS: usize = 6;
 
-impl Block {
-    /// Packs batches in order of time; `None` when there are none. VMs are in order in each.
-    pub(super) fn pack(batches: &[Batch]) -> Option<Self> {
+impl SampleBlock {
+    /// Compresses batches that are sorted by time, each with its VMs sorted by id. Returns `None`
+    /// if there are none.
+    pub(super) fn pack(batches: &[SampleBatch]) -> Option<Self> {
         let last = batches.last()?.at;
         let mut vms: Vec<VmId> =
             batches.iter().flat_map(|batch| &batch.vms).map(|sample| sample.vm).collect();
         let samples = vms.len();
         vms.sort_unstable();
         vms.dedup();
-        let mut packer = Packer::default();
+        let mut packer = BlockEncoder::default();
         packer.column(batches.iter().map(|batch| batch.at.0));
         for column in 0..HOST_COLUMNS {
             packer.column(batches.iter().map(|batch| host_row(&batch.host)[column]));
@@ -46,35 +47,35 @@ impl Block {
         })
     }
 
-    pub(super) fn unpack(&self) -> Vec<Batch> {
-        let mut unpacker = Unpacker { bytes: &self.packed };
+    pub(super) fn unpack(&self) -> Vec<SampleBatch> {
+        let mut unpacker = BlockDecoder { bytes: &self.packed };
         let at = unpacker.column(self.batches);
         let columns: [Vec<u64>; HOST_COLUMNS] =
             std::array::from_fn(|_| unpacker.column(self.batches));
-        let batch = |row: usize| Batch {
+        let batch = |row: usize| SampleBatch {
             at: Timestamp(at[row]),
             host: host_sample(std::array::from_fn(|column| columns[column][row])),
             vms: Vec::new(),
         };
-        let mut batches: Vec<Batch> = (0..self.batches).map(batch).collect();
+        let mut batches: Vec<SampleBatch> = (0..self.batches).map(batch).collect();
         for vm in &self.vms {
             unpacker.vm(*vm, &mut batches);
         }
         batches
     }
 
-    /// Memory that it takes.
+    /// Returns the block's memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Self>() + self.packed.len() + self.vms.len() * size_of::<VmId>()
     }
 }
 
 #[derive(Debug, Default)]
-struct Packer {
+struct BlockEncoder {
     bytes: Vec<u8>,
 }
 
-impl Packer {
+impl BlockEncoder {
     fn column(&mut self, values: impl Iterator<Item = u64>) {
         let mut before = 0_u64;
         for value in values {
@@ -83,9 +84,9 @@ impl Packer {
         }
     }
 
-    /// Which batches have the VM, then its columns.
-    fn vm(&mut self, vm: VmId, batches: &[Batch]) {
-        let find = |batch: &Batch| {
+    /// Writes a bitmap of the batches that contain `vm`, then the VM's columns.
+    fn vm(&mut self, vm: VmId, batches: &[SampleBatch]) {
+        let find = |batch: &SampleBatch| {
             let at = batch.vms.binary_search_by_key(&vm, |sample| sample.vm).ok()?;
             Some(vm_row(&batch.vms[at]))
         };
@@ -99,7 +100,7 @@ impl Packer {
         }
     }
 
-    /// Zigzag, then seven bits to a byte: small differences of either sign take one byte.
+    /// Writes a zigzag varint, so that small differences of either sign take one byte.
     fn difference(&mut self, difference: i64) {
         let mut rest = (difference << 1 ^ difference >> 63).cast_unsigned();
         while rest >= 0x80 {
@@ -110,13 +111,13 @@ impl Packer {
     }
 }
 
-/// Reads what [`Packer`] wrote in this process; it never sees bytes from outside.
+/// Decodes blocks written by [`BlockEncoder`] in this process. Not for untrusted input.
 #[derive(Debug)]
-struct Unpacker<'a> {
+struct BlockDecoder<'a> {
     bytes: &'a [u8],
 }
 
-impl Unpacker<'_> {
+impl BlockDecoder<'_> {
     fn byte(&mut self) -> u8 {
         let (first, rest) = self.bytes.split_first().expect("a block is unpacked as it was packed");
         self.bytes = rest;
@@ -133,7 +134,7 @@ impl Unpacker<'_> {
             .collect()
     }
 
-    fn vm(&mut self, vm: VmId, batches: &mut [Batch]) {
+    fn vm(&mut self, vm: VmId, batches: &mut [SampleBatch]) {
         let bits: Vec<u8> = (0..batches.len().div_ceil(8)).map(|_| self.byte()).collect();
         let present = |at: &usize| bits[at / 8] >> (at % 8) & 1 == 1;
         let rows: Vec<usize> = (0..batches.len()).filter(present).collect();
@@ -235,8 +236,8 @@ mod tests {
         fn batches()(
             times in prop::collection::btree_set(any::<u64>(), 1..20),
             parts in prop::collection::vec((host(), vms()), 20),
-        ) -> Vec<Batch> {
-            let batch = |(at, (host, vms))| Batch { at: Timestamp(at), host, vms };
+        ) -> Vec<SampleBatch> {
+            let batch = |(at, (host, vms))| SampleBatch { at: Timestamp(at), host, vms };
             times.into_iter().zip(parts).map(batch).collect()
         }
     }
@@ -246,8 +247,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_is_packed_is_what_is_unpacked(batches in batches()) {
-            let block = Block::pack(&batches).unwrap();
+        fn block_round_trips(batches in batches()) {
+            let block = SampleBlock::pack(&batches).unwrap();
             prop_assert_eq!(block.last, batches.last().unwrap().at);
             prop_assert_eq!(block.unpack(), batches);
         }

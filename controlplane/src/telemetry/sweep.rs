@@ -1,15 +1,15 @@
-//! Forgets the samples of hosts that are gone or silent.
+//! Periodically evicts expired samples and those of removed hosts.
 
 use std::time::Duration;
 
 use super::MetricStore;
-use crate::cluster::Cluster;
+use crate::cluster::ClusterHandle;
 
-/// How often. What it frees is small against an hour of samples.
+/// Sweep interval, short compared with the one-hour retention.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Keeps the store to hosts that the state knows. Runs until it is dropped.
-pub async fn sweep(metrics: MetricStore, cluster: Cluster) {
+/// Sweeps the metric store until the future is dropped.
+pub async fn sweep(metrics: MetricStore, cluster: ClusterHandle) {
     let mut ticks = tokio::time::interval(INTERVAL);
     loop {
         ticks.tick().await;

@@ -1,7 +1,7 @@
-//! How much is kept, for how long, and what it costs.
+//! Tests of metric retention and memory use.
 
 use novacron_protocol::VmId;
-use novacron_protocol::wire::call::Response;
+use novacron_protocol::wire::call::CallResponse;
 use novacron_protocol::wire::telemetry::{HostSample, VmSample};
 use uuid::Uuid;
 
@@ -11,8 +11,8 @@ fn host(n: u128) -> HostId {
     HostId::from_uuid(Uuid::from_u128(n))
 }
 
-/// A batch whose figures wander as real ones do.
-fn batch(at: u64, vms: u128) -> Batch {
+/// Builds a batch whose values vary like real measurements.
+fn batch(at: u64, vms: u128) -> SampleBatch {
     let wander =
         |salt: u64, span: u64| at.wrapping_mul(2_654_435_761).wrapping_add(salt * 40_503) % span;
     let vm = |n: u128| VmSample {
@@ -24,7 +24,7 @@ fn batch(at: u64, vms: u128) -> Batch {
         net_rx_bytes_per_s: wander(n as u64 + 3, 1_000_000),
         net_tx_bytes_per_s: wander(n as u64 + 4, 1_000_000),
     };
-    Batch { at: Timestamp(at), host: HostSample::default(), vms: (0..vms).map(vm).collect() }
+    SampleBatch { at: Timestamp(at), host: HostSample::default(), vms: (0..vms).map(vm).collect() }
 }
 
 fn store_and_now() -> (MetricStore, u64) {
@@ -48,9 +48,9 @@ fn an_hour_of_a_hundred_hosts_with_ten_vms_takes_under_12_mib() {
 }
 
 #[test]
-fn what_is_older_than_an_hour_is_not_given_and_in_time_forgotten() {
+fn expired_samples_are_not_returned() {
     let (store, now) = store_and_now();
-    store.push(host(1), batch(now - KEPT.0 - 60_000, 1));
+    store.push(host(1), batch(now - RETENTION.0 - 60_000, 1));
     store.push(host(1), batch(now - 1_000, 1));
     let times = |since| -> Vec<u64> {
         let held = store.range(host(1), Timestamp(since)).unwrap();
@@ -62,7 +62,7 @@ fn what_is_older_than_an_hour_is_not_given_and_in_time_forgotten() {
 }
 
 #[test]
-fn late_batches_find_their_place_and_repeats_change_nothing() {
+fn late_batches_are_ordered_and_duplicates_ignored() {
     let (store, now) = store_and_now();
     for back in [3_000, 1_000, 2_000, 3_000, 1_000] {
         store.push(host(1), batch(now - back, 1));
@@ -73,7 +73,7 @@ fn late_batches_find_their_place_and_repeats_change_nothing() {
 }
 
 #[test]
-fn a_clock_far_ahead_does_not_push_out_what_is_held() {
+fn future_timestamp_does_not_evict_samples() {
     let (store, now) = store_and_now();
     store.push(host(1), batch(now - 1_000, 1));
     store.push(host(1), batch(u64::MAX, 1));
@@ -83,7 +83,7 @@ fn a_clock_far_ahead_does_not_push_out_what_is_held() {
 }
 
 #[test]
-fn hosts_that_are_gone_leave_nothing() {
+fn removed_hosts_free_their_memory() {
     let (store, now) = store_and_now();
     store.push(host(1), batch(now, 10));
     store.push(host(2), batch(now, 10));
@@ -96,21 +96,21 @@ fn hosts_that_are_gone_leave_nothing() {
 }
 
 #[test]
-fn a_large_answer_is_thinned_and_keeps_the_newest() {
+fn large_range_is_downsampled_and_keeps_the_newest() {
     let (store, now) = store_and_now();
     for step in (0..200_u64).rev() {
         store.push(host(1), batch(now - step * 10_000, 1_000));
     }
     let held = store.range(host(1), Timestamp(0)).unwrap();
     let samples: usize = held.batches.iter().map(|batch| batch.vms.len()).sum();
-    assert!(samples <= ANSWER_SAMPLES_MAX + 1_000, "{samples}");
+    assert!(samples <= RESPONSE_SAMPLES_MAX + 1_000, "{samples}");
     assert_eq!(held.batches.last().unwrap().at, Timestamp(now));
-    let frame = novacron_protocol::codec::encode(&Response::Metrics(Some(held))).unwrap();
+    let frame = novacron_protocol::codec::encode(&CallResponse::Metrics(Some(held))).unwrap();
     assert!(frame.len() <= novacron_protocol::limits::FRAME_BYTES_MAX);
 }
 
 #[test]
-fn a_host_that_floods_keeps_to_its_bound() {
+fn samples_per_host_are_bounded() {
     let (store, now) = store_and_now();
     for step in 0..5_000_u64 {
         store.push(host(1), batch(now - 5_000 + step, 3));
@@ -121,8 +121,8 @@ fn a_host_that_floods_keeps_to_its_bound() {
 }
 
 #[test]
-fn the_bound_of_all_memory_costs_the_host_that_pushes() {
-    let mut inner = Inner { hosts: BTreeMap::new(), bytes: BYTES_MAX };
+fn memory_limit_evicts_from_the_sending_host() {
+    let mut inner = SeriesByHost { hosts: BTreeMap::new(), bytes: BYTES_MAX };
     for step in 0..40 {
         inner.push(host(1), batch(1_000 + step, 10), Timestamp(0));
         assert!(inner.bytes <= BYTES_MAX);

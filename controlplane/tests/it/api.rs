@@ -1,4 +1,4 @@
-//! The admin API as clients meet it: a member of one, its real log, real TLS, real HTTP.
+//! Integration tests of the API against a single member with a real WAL, TLS and HTTP.
 
 mod access;
 mod backup;

@@ -1,21 +1,22 @@
-//! Members as processes: who votes changes under steady writes, and one goes on alone.
+//! Tests of membership changes and recovery with real member processes.
 
 mod fixture;
 
 use std::time::Duration;
 
-use fixture::{Fleet, Load, Write, eventually, writes_done};
+use fixture::{MemberFleet, WriteLoad, AckedWrite, eventually, writes_done};
 use serde_json::json;
 
-/// Writes a second; `NOVACRON_WRITES=500` for more. CI has little to give.
+/// Returns the write rate. The default suits CI; set `NOVACRON_WRITES=500` for more load.
 fn writes_per_second() -> u64 {
     std::env::var("NOVACRON_WRITES").map_or(100, |text| text.parse().unwrap())
 }
 
-/// Fails unless every acknowledged write was done once; says how long none was acknowledged at most.
-fn check(fleet: &Fleet, written: &[Write]) {
+/// Asserts that every acknowledged write was applied exactly once, and prints the longest gap
+/// between writes.
+fn check(fleet: &MemberFleet, written: &[AckedWrite]) {
     let (done, kept_after) = writes_done(&fleet.client);
-    let is_kept = |write: &&Write| write.index > kept_after;
+    let is_kept = |write: &&AckedWrite| write.index > kept_after;
     let wrong: Vec<_> = written
         .iter()
         .filter(is_kept)
@@ -32,9 +33,9 @@ fn check(fleet: &Fleet, written: &[Write]) {
 }
 
 #[test]
-fn members_come_go_and_are_all_replaced_under_writes_of_which_none_fails() {
-    let mut fleet = Fleet::begin();
-    let load = Load::start(&fleet.client, writes_per_second());
+fn no_write_fails_while_members_are_added_removed_and_replaced() {
+    let mut fleet = MemberFleet::begin();
+    let load = WriteLoad::start(&fleet.client, writes_per_second());
     for number in 2..=5 {
         fleet.add(number, None);
     }
@@ -50,53 +51,53 @@ fn members_come_go_and_are_all_replaced_under_writes_of_which_none_fails() {
 }
 
 #[test]
-fn the_lead_changes_hands_when_asked_and_no_request_fails() {
-    let mut fleet = Fleet::begin();
+fn no_request_fails_during_leadership_transfer() {
+    let mut fleet = MemberFleet::begin();
     fleet.add(2, None);
     fleet.add(3, None);
-    let before = fleet.client.detours.load(std::sync::atomic::Ordering::Relaxed);
-    let load = Load::start(&fleet.client, writes_per_second());
+    let before = fleet.client.retries.load(std::sync::atomic::Ordering::Relaxed);
+    let load = WriteLoad::start(&fleet.client, writes_per_second());
     let mut took = Vec::new();
     for to in [Some(2), Some(3), None, None, Some(1)] {
         let to = to.map(|number| fleet.id_of(number).unwrap());
-        let done = fleet.client.call("POST", "/cluster/lead", Some(&json!({ "to": to })));
+        let done = fleet.client.call("POST", "/cluster/leadership", Some(&json!({ "to": to })));
         assert!(to.is_none_or(|to| done["to"]["id"] == to), "{done}");
         took.push(done["took_ms"].as_u64().unwrap());
-        eventually("all members to know it", || {
+        eventually("the new leader to be known", || {
             let leads = |one: &serde_json::Value| one["id"] == done["to"]["id"];
             fleet.members_seen().iter().find(|one| leads(one))?["leader"].as_bool()?.then_some(())
         });
     }
     let written = load.stop();
-    let detours = fleet.client.detours.load(std::sync::atomic::Ordering::Relaxed) - before;
+    let retries = fleet.client.retries.load(std::sync::atomic::Ordering::Relaxed) - before;
     println!("handed over after {took:?} ms");
-    assert_eq!(detours, 0, "requests that a member did not answer well at the first try");
+    assert_eq!(retries, 0, "requests that needed a retry");
     check(&fleet, &written);
 }
 
 #[test]
-fn one_goes_on_alone_and_the_old_majority_ends_as_soon_as_it_is_back() {
-    let mut fleet = Fleet::begin();
+fn old_majority_exits_after_forced_recovery() {
+    let mut fleet = MemberFleet::begin();
     fleet.add(2, None);
     fleet.add(3, None);
     let user = |name: &str| json!({ "name": name, "role": "viewer" });
     fleet.client.call("POST", "/users", Some(&user("ann")));
-    let recover = |fleet: &Fleet, more: &[&str]| {
+    let recover = |fleet: &MemberFleet, more: &[&str]| {
         let output = fleet.run(1, &[&["recover"], more].concat());
         let text = [output.stdout, output.stderr].concat();
         (output.status.success(), String::from_utf8(text).unwrap())
     };
     const CONFIRMED: [&str; 2] = ["--accept-data-loss-in", "lab"];
     let (done, text) = recover(&fleet, &CONFIRMED);
-    assert!(!done && text.contains("which has to be stopped"), "{text}");
+    assert!(!done && text.contains("the member must be stopped"), "{text}");
     fleet.kill(1);
     fleet.client.remove(fleet.api(1));
     let (done, text) = recover(&fleet, &CONFIRMED);
-    assert!(!done && text.contains("m2 answers at") && text.contains("m3 answers at"), "{text}");
+    assert!(!done && text.contains("m2 is reachable") && text.contains("m3 is reachable"), "{text}");
     fleet.kill(2);
     fleet.kill(3);
     let (done, text) = recover(&fleet, &[]);
-    assert!(done && text.contains("Nothing is changed."), "{text}");
+    assert!(done && text.contains("No changes were made."), "{text}");
     let (done, text) = recover(&fleet, &["--accept-data-loss-in", "lob"]);
     assert!(!done && text.contains("the cluster is called lab, not lob"), "{text}");
     let (done, text) = recover(&fleet, &CONFIRMED);
@@ -105,12 +106,12 @@ fn one_goes_on_alone_and_the_old_majority_ends_as_soon_as_it_is_back() {
     fleet.start(1);
     fleet.client.only(fleet.api(1));
     fleet.client.call("POST", "/users", Some(&user("bob")));
-    // They are a majority of the group that they remember.
+    // These two members form a quorum of the old configuration.
     for number in [2, 3] {
         fleet.start(number);
     }
     for number in [2, 3] {
-        let status = fleet.wait_for_end(number);
+        let status = fleet.wait_for_exit(number);
         assert_eq!(status.code(), Some(77), "{}", fleet.log_of(number));
         let again = fleet.run(number, &["run"]);
         let text = String::from_utf8(again.stderr).unwrap();
@@ -129,24 +130,24 @@ fn one_goes_on_alone_and_the_old_majority_ends_as_soon_as_it_is_back() {
 }
 
 #[test]
-fn a_cluster_that_came_back_from_a_backup_lets_members_in() {
-    let mut fleet = Fleet::begin();
+fn members_can_join_a_restored_cluster() {
+    let mut fleet = MemberFleet::begin();
     fleet.client.call("POST", "/users", Some(&json!({ "name": "ann", "role": "viewer" })));
     let (backup, key) = fleet.back_up(1);
     fleet.kill(1);
     fleet.restore(2, &backup, &key);
     fleet.add(3, None);
     fleet.add(4, None);
-    // Both newcomers are needed for a majority without the restored one.
+    // Without the restored member, a quorum needs both new members.
     fleet.kill(2);
     fleet.client.remove(fleet.api(2));
     fleet.client.call("POST", "/users", Some(&json!({ "name": "bob", "role": "viewer" })));
 }
 
 #[test]
-fn a_member_fetches_again_what_was_damaged_on_its_disk() {
-    let mut fleet = Fleet::begin();
-    // Waits until it serves.
+fn member_refetches_damaged_blobs() {
+    let mut fleet = MemberFleet::begin();
+    // Wait until the member serves requests.
     fleet.client.call("GET", "/images", None);
     let blobs = fleet.client.import("tiny");
     fleet.add(2, None);
@@ -156,11 +157,11 @@ fn a_member_fetches_again_what_was_damaged_on_its_disk() {
     });
     fleet.kill(2);
     for blob in blobs {
-        // What does not match its digest is removed where that is noticed.
+        // Simulate corruption: a blob with a wrong digest is deleted when it is read.
         std::fs::remove_file(fleet.blob(2, blob)).unwrap();
     }
     fleet.start(2);
-    eventually("m2 to have all of it again", || {
+    eventually("m2 to refetch all blobs", || {
         blobs.iter().all(|blob| fleet.blob(2, *blob).exists()).then_some(())
     });
 }

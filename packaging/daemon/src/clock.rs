@@ -1,17 +1,18 @@
-//! The only place of the daemons that reads clocks of the machine.
+//! Access to the system clocks. No other daemon module reads them.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use novacron_protocol::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 
-/// A monotonic clock that started with the process, and the wall clock for people.
+/// A monotonic clock that starts with the process, plus access to wall-clock time.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     started: Instant,
 }
 
-/// Time since the machine booted, the time included that it slept. All its processes agree on it.
+/// Returns the time since boot, including suspend (`CLOCK_BOOTTIME`). It is the same for all
+/// processes.
 pub fn since_boot() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }
@@ -21,12 +22,12 @@ impl Clock {
         Self { started: Instant::now() }
     }
 
-    /// Time since the start; never goes back.
+    /// Returns the monotonic time since the clock was created.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// The wall clock. Only for people and for deadlines in minutes.
+    /// Returns the wall-clock time. Use it only for display and for deadlines of minutes or more.
     #[expect(clippy::disallowed_methods, reason = "this is the clock module")]
     pub fn timestamp(&self) -> Timestamp {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

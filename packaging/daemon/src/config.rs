@@ -1,21 +1,21 @@
-//! Configuration: a TOML file, then `*.toml` in the directory beside it that is named after it
-//! (`agent.d` for `agent.toml`), by name, then the environment.
+//! Layered configuration loading.
 //!
-//! Later sources override single keys of earlier ones. `NOVACRON_RAFT__TICK_MS=20` sets `tick_ms` of
-//! `[raft]`. A key that nobody knows is an error, not a surprise.
+//! Sources are read in order: a TOML file, the `*.toml` drop-ins in its directory (`agent.d` for
+//! `agent.toml`) sorted by name, and the environment. Later sources override individual keys;
+//! `NOVACRON_RAFT__TICK_MS=20` sets `tick_ms` in `[raft]`. Unknown keys are errors.
 
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-/// Prefix of variables that override keys.
+/// Prefix of environment variables that override configuration keys.
 const PREFIX: &str = "NOVACRON_";
-/// Variables with that prefix that are not keys of a configuration.
+/// `NOVACRON_*` environment variables that are not configuration keys.
 const OTHER_VARIABLES: [&str; 4] =
     ["NOVACRON_LOG", "NOVACRON_CONFIG", "NOVACRON_TOKEN", "NOVACRON_BACKUP_PASSPHRASE"];
 
-/// A configuration that cannot be used, with the source that is to blame.
+/// Error loading a configuration, with the path of the offending file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read {path}: {source}")]
@@ -27,6 +27,9 @@ pub enum ConfigError {
 }
 
 /// Loads the configuration at `path`, with `variables` as the environment.
+///
+/// # Errors
+/// If a file is unreadable or not valid TOML, or the merged configuration does not match `T`.
 pub fn load<T: DeserializeOwned>(
     path: &Path,
     variables: impl IntoIterator<Item = (String, String)>,
@@ -55,8 +58,8 @@ fn read(path: &Path) -> Result<Table, ConfigError> {
     })
 }
 
-/// The files that override single keys of `path`, sorted by name. Each daemon has a directory of
-/// its own: one does not know the keys of the other.
+/// Returns the drop-in files of `path`, sorted by name. Each daemon has its own directory, because
+/// it rejects the other's keys.
 fn fragments(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     let dir = path.with_extension("d");
     let entries = match std::fs::read_dir(&dir) {
@@ -95,7 +98,7 @@ fn keys_of(variable: &str) -> Option<Vec<String>> {
     Some(keys.split("__").map(str::to_owned).collect())
 }
 
-/// A TOML value if it reads as one, else the text itself: `8` is a number, `edge-1` a string.
+/// Parses a TOML value, falling back to a string: `8` is a number and `edge-1` a string.
 fn parse_value(text: &str) -> Value {
     let document: Result<Table, _> = format!("value = {text}").parse();
     let parsed = document.ok().and_then(|mut table| table.remove("value"));

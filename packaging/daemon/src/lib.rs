@@ -1,4 +1,4 @@
-//! What both daemons share: configuration, clock, logging, talking to systemd.
+//! Support code shared by both daemons: configuration, clock, logging and systemd integration.
 
 pub mod clock;
 pub mod config;

@@ -4,8 +4,8 @@ use std::io::IsTerminal as _;
 
 use tracing_subscriber::EnvFilter;
 
-/// Starts logging. `NOVACRON_LOG` says what: `info` (the default), `debug`, or per module as in
-/// `info,novacron_transport=debug`.
+/// Initializes logging. `NOVACRON_LOG` sets the filter: `info` (the default), `debug`, or per
+/// module as in `info,novacron_transport=debug`.
 pub fn start() {
     let filter = EnvFilter::try_from_env("NOVACRON_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let terminal = std::io::stderr().is_terminal();
@@ -14,7 +14,7 @@ pub fn start() {
         .with_writer(std::io::stderr)
         .with_ansi(terminal)
         .with_target(false);
-    // systemd's journal has times of its own.
+    // journald adds its own timestamps.
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         builder.without_time().init();
     } else {

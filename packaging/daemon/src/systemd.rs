@@ -1,4 +1,4 @@
-//! `Type=notify` and the watchdog. Without systemd all of it does nothing.
+//! systemd readiness (`Type=notify`) and watchdog notifications. Without systemd they are no-ops.
 
 use std::future::Future;
 use std::time::Duration;
@@ -6,13 +6,14 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Tells systemd that the daemon serves.
+/// Notifies systemd that the daemon is ready.
 pub fn ready(status: &str) {
     notify(&[NotifyState::Ready, NotifyState::Status(status)]);
 }
 
-/// Whether systemd itself started this process, and so looks after its companions too. Other variables of
-/// a service are handed down to whatever it starts, a container's whole system included.
+/// Returns whether systemd started this process directly, and therefore also manages its companion
+/// services. It checks the PID because child processes, even whole containers, inherit systemd's
+/// variables.
 pub fn is_service() -> bool {
     let started = std::env::var("SYSTEMD_EXEC_PID").ok().and_then(|pid| pid.parse().ok());
     started == Some(std::process::id())
@@ -27,8 +28,8 @@ pub fn alive() {
     notify(&[NotifyState::Watchdog]);
 }
 
-/// Feeds the watchdog for as long as `alive` answers in time; for ever, so run it beside the rest.
-/// A daemon that hangs is restarted by systemd.
+/// Feeds the systemd watchdog while `alive` completes in time, so that a hung daemon is restarted.
+/// Never returns.
 pub async fn feed_watchdog<F>(mut alive: impl FnMut() -> F)
 where
     F: Future<Output = ()>,
@@ -60,6 +61,6 @@ pub async fn stop_requested() {
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "systemd was not told");
+        tracing::debug!(%error, "cannot notify systemd");
     }
 }

@@ -1,27 +1,28 @@
-//! What a disk says of itself in its first bytes.
+//! Parser for the qcow2 header.
 
 use std::ops::RangeInclusive;
 
-use crate::{MAGIC, Unfit};
+use crate::{MAGIC, InvalidDisk};
 
-/// Of version 3 up to its incompatible features; version 2 has 72 bytes.
+/// Length of a version 3 header through `incompatible_features`. A version 2 header has 72 bytes.
 pub(crate) const LEN: u64 = 80;
 const CLUSTER_BITS: RangeInclusive<u64> = 9..=21;
-/// Incompatible features: the data is in another file; entries of L2 tables have a second half.
+/// Incompatible feature bit: the data is in an external file.
 const EXTERNAL_DATA: u64 = 1 << 2;
+/// Incompatible feature bit: L2 entries have a subcluster bitmap.
 const EXTENDED_L2: u64 = 1 << 4;
 
-/// Of a disk that needs no other file, and no key.
+/// Header of a self-contained, unencrypted qcow2 disk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) virtual_size: u64,
     pub(crate) cluster_bits: u64,
-    pub(crate) has_halves: bool,
+    pub(crate) extended_l2: bool,
     pub(crate) l1: Extent,
     pub(crate) refcounts: Extent,
 }
 
-/// Bytes of the file.
+/// A byte range of the qcow2 file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub(crate) at: u64,
@@ -29,28 +30,28 @@ pub(crate) struct Extent {
 }
 
 impl Header {
-    pub(crate) fn parse(head: &[u8]) -> Result<Self, Unfit> {
-        let number = |at: usize, len: usize| -> Result<u64, Unfit> {
-            let bytes = head.get(at..at + len).ok_or(Unfit::ShortHeader)?;
+    pub(crate) fn parse(head: &[u8]) -> Result<Self, InvalidDisk> {
+        let number = |at: usize, len: usize| -> Result<u64, InvalidDisk> {
+            let bytes = head.get(at..at + len).ok_or(InvalidDisk::ShortHeader)?;
             Ok(bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte)))
         };
-        let unless = |is_unfit: bool, unfit| if is_unfit { Err(unfit) } else { Ok(()) };
-        unless(!head.starts_with(MAGIC), Unfit::NotQcow2)?;
+        let fail_if = |is_invalid: bool, error| if is_invalid { Err(error) } else { Ok(()) };
+        fail_if(!head.starts_with(MAGIC), InvalidDisk::NotQcow2)?;
         let features = match number(4, 4)? {
             2 => 0,
             3 => number(72, 8)?,
-            _ => return Err(Unfit::Version),
+            _ => return Err(InvalidDisk::Version),
         };
-        unless(number(8, 8)? != 0 || number(16, 4)? != 0, Unfit::BackingFile)?;
-        unless(number(32, 4)? != 0, Unfit::Encrypted)?;
-        unless(features & EXTERNAL_DATA != 0, Unfit::ExternalData)?;
+        fail_if(number(8, 8)? != 0 || number(16, 4)? != 0, InvalidDisk::BackingFile)?;
+        fail_if(number(32, 4)? != 0, InvalidDisk::Encrypted)?;
+        fail_if(features & EXTERNAL_DATA != 0, InvalidDisk::ExternalData)?;
         let (cluster_bits, virtual_size) = (number(20, 4)?, number(24, 8)?);
-        unless(virtual_size == 0, Unfit::Empty)?;
-        unless(!CLUSTER_BITS.contains(&cluster_bits), Unfit::Damaged)?;
+        fail_if(virtual_size == 0, InvalidDisk::Empty)?;
+        fail_if(!CLUSTER_BITS.contains(&cluster_bits), InvalidDisk::Damaged)?;
         Ok(Self {
             virtual_size,
             cluster_bits,
-            has_halves: features & EXTENDED_L2 != 0,
+            extended_l2: features & EXTENDED_L2 != 0,
             l1: Extent { at: number(40, 8)?, len: number(36, 4)? * 8 },
             refcounts: Extent { at: number(48, 8)?, len: number(56, 4)? << cluster_bits },
         })
@@ -74,29 +75,29 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_say_what_a_guest_sees() {
+    fn virtual_size_is_read_from_both_versions() {
         for head in [&header(3), &header(2)[..72], &with(2, 79, 4)] {
             assert_eq!(Header::parse(head).map(|header| header.virtual_size), Ok(16 << 20));
         }
     }
 
     #[test]
-    fn a_disk_that_is_not_whole_in_itself_is_unfit() {
-        for (head, unfit) in [
-            (with(3, 0, 0), Unfit::NotQcow2),
-            (with(3, 15, 1), Unfit::BackingFile),
-            (with(3, 19, 1), Unfit::BackingFile),
-            (with(2, 35, 1), Unfit::Encrypted),
-            (with(3, 79, 4), Unfit::ExternalData),
-            (with(3, 28, 0), Unfit::Empty),
-            (with(3, 23, 64), Unfit::Damaged),
-            (header(1), Unfit::Version),
-            (header(4), Unfit::Version),
-            (header(3)[..79].to_vec(), Unfit::ShortHeader),
-            (header(2)[..20].to_vec(), Unfit::ShortHeader),
-            (MAGIC.to_vec(), Unfit::ShortHeader),
+    fn invalid_or_dependent_disks_are_rejected() {
+        for (head, error) in [
+            (with(3, 0, 0), InvalidDisk::NotQcow2),
+            (with(3, 15, 1), InvalidDisk::BackingFile),
+            (with(3, 19, 1), InvalidDisk::BackingFile),
+            (with(2, 35, 1), InvalidDisk::Encrypted),
+            (with(3, 79, 4), InvalidDisk::ExternalData),
+            (with(3, 28, 0), InvalidDisk::Empty),
+            (with(3, 23, 64), InvalidDisk::Damaged),
+            (header(1), InvalidDisk::Version),
+            (header(4), InvalidDisk::Version),
+            (header(3)[..79].to_vec(), InvalidDisk::ShortHeader),
+            (header(2)[..20].to_vec(), InvalidDisk::ShortHeader),
+            (MAGIC.to_vec(), InvalidDisk::ShortHeader),
         ] {
-            assert_eq!(Header::parse(&head), Err(unfit));
+            assert_eq!(Header::parse(&head), Err(error));
         }
     }
 }

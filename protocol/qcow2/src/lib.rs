@@ -1,8 +1,8 @@
-//! Whether a qcow2 disk can be an image: the command asks before it uploads one, and a member before it takes one.
+//! Validates qcow2 disks for use as images. The CLI checks before an upload, and a member after it.
 //!
-//! The format is that of `docs/interop/qcow2.txt` of QEMU. A disk that refers to another file is unfit, for QEMU would open
-//! that file on the host, whatever it is there. So is one that was cut off: it has a whole header, and breaks under its
-//! guests.
+//! The format is specified in QEMU's `docs/interop/qcow2.txt`. A disk that refers to another file
+//! is rejected, because QEMU would open that path on the host. A truncated disk is also rejected,
+//! because it would fail only once a guest reads the missing part.
 
 mod header;
 mod tables;
@@ -11,12 +11,12 @@ use novacron_protocol::ByteCount;
 
 use header::Header;
 
-/// What a qcow2 disk begins with.
+/// The first bytes of a qcow2 file.
 pub const MAGIC: &[u8] = b"QFI\xfb";
 
-/// Why a disk cannot be an image. Its text follows the disk's name.
+/// Why a disk cannot be used as an image. Callers prefix the message with the disk's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidDisk {
     #[error("is not qcow2")]
     NotQcow2,
     #[error("is a qcow disk of a version other than 2 and 3")]
@@ -33,39 +33,42 @@ pub enum Unfit {
     Empty,
     #[error("has qcow2 tables that are damaged")]
     Damaged,
-    #[error("is truncated: at least {missing} are missing behind its {len}")]
+    #[error("is truncated: at least {missing} are missing after its {len}")]
     Truncated { len: ByteCount, missing: ByteCount },
 }
 
-/// Why [`inspect`] gives no size.
+/// Error returned by [`inspect`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Error<E> {
-    Unfit(Unfit),
-    /// What its reader said.
+pub enum InspectError<E> {
+    InvalidDisk(InvalidDisk),
+    /// The `read_at` callback failed.
     Read(E),
 }
 
-impl<E> From<Unfit> for Error<E> {
-    fn from(unfit: Unfit) -> Self {
-        Self::Unfit(unfit)
+impl<E> From<InvalidDisk> for InspectError<E> {
+    fn from(invalid: InvalidDisk) -> Self {
+        Self::InvalidDisk(invalid)
     }
 }
 
-/// The size that a guest sees of the disk in a file of `len` bytes.
+/// Validates a qcow2 file of `len` bytes and returns the disk's virtual size.
 ///
-/// `read_at` fills a buffer from an offset. It is asked for nothing beyond `len`, for at most 32 MiB at once and little more
-/// than `len` in all, and after the first three times in ascending order.
+/// `read_at` fills a buffer from an offset. Reads stay within `len`, are at most 32 MiB each and
+/// total little more than `len`. After the first three, they are in ascending order.
+///
+/// # Errors
+/// If a read fails, or the disk is malformed, truncated, encrypted or refers to another file.
 pub fn inspect<E>(
     len: u64,
     mut read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
-) -> Result<ByteCount, Error<E>> {
+) -> Result<ByteCount, InspectError<E>> {
     let mut head = vec![0; len.min(header::LEN) as usize];
-    read_at(0, &mut head).map_err(Error::Read)?;
+    read_at(0, &mut head).map_err(InspectError::Read)?;
     let header = Header::parse(&head)?;
-    match tables::needed(&header, len, read_at)?.saturating_sub(len) {
+    match tables::required_len(&header, len, read_at)?.saturating_sub(len) {
         0 => Ok(ByteCount(header.virtual_size)),
         missing => {
-            Err(Unfit::Truncated { len: ByteCount(len), missing: ByteCount(missing) }.into())
+            Err(InvalidDisk::Truncated { len: ByteCount(len), missing: ByteCount(missing) }.into())
         }
     }
 }

@@ -1,104 +1,106 @@
-//! How long the file of a disk has to be.
+//! Computes the minimum length of a qcow2 file, to detect truncation.
 //!
-//! The tables of a disk name all that its file has, so it reaches at least behind the last of that. One table is read at a
-//! time, and no more in all than the file has.
+//! The file must contain every cluster that its refcount, L1 and L2 tables reference. Tables are
+//! read one at a time, and their total size is bounded by the file size.
 
 use crate::header::{Extent, Header};
-use crate::{Error, Unfit};
+use crate::{InspectError, InvalidDisk};
 
-/// Of the shortest header.
+/// Length of the shortest qcow2 header (version 2).
 const LEN_MIN: u64 = 72;
-/// QEMU opens no disk with a larger table.
+/// Maximum table size that QEMU accepts.
 const TABLE_BYTES_MAX: u64 = 32 << 20;
-/// Of an entry: where in the file that is which it names.
+/// Mask of the file offset in a table entry.
 const OFFSET: u64 = (1 << 56) - (1 << 9);
 const IS_COMPRESSED: u64 = 1 << 62;
-/// A cluster of zeros, whatever is in the file for it.
+/// L2 entry flag: the cluster reads as zeros, regardless of the file content.
 const IS_ZERO: u64 = 1;
-/// What the length of a compressed cluster is counted in; it may end within the last of them.
+/// Unit of a compressed cluster's length. The data may end inside the last sector.
 const SECTOR: u64 = 512;
 
-/// The least length of the file that begins with `header`, and has `file_len` bytes.
-pub(crate) fn needed<E>(
+/// Returns the minimum length that the tables require of a file that has `file_len` bytes.
+pub(crate) fn required_len<E>(
     header: &Header,
     file_len: u64,
     read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
-) -> Result<u64, Error<E>> {
-    let mut disk = Disk { header, read_at, file_len, unread: file_len, needed: LEN_MIN };
+) -> Result<u64, InspectError<E>> {
+    let mut disk = TableScanner { header, read_at, file_len, unread: file_len, required_len: LEN_MIN };
     let cluster = disk.cluster();
     for block in disk.table(header.refcounts)? {
-        disk.need(block & OFFSET, if block == 0 { 0 } else { cluster });
+        disk.require(block & OFFSET, if block == 0 { 0 } else { cluster });
     }
-    let seen_by_table = cluster / if header.has_halves { 16 } else { 8 } * cluster;
+    let bytes_per_l2_table = cluster / if header.extended_l2 { 16 } else { 8 } * cluster;
     let entries = disk.table(header.l1)?.into_iter().zip(0..);
     let mut tables: Vec<_> =
-        entries.map(|(entry, at)| (entry & OFFSET, at * seen_by_table)).collect();
+        entries.map(|(entry, at)| (entry & OFFSET, at * bytes_per_l2_table)).collect();
     tables.retain(|(at, _)| *at != 0);
-    // As they lie in the file: a reader may have to fetch much for each jump.
+    // Read the L2 tables in file order, because seeks can be expensive for the reader.
     tables.sort_unstable();
     for (at, guest_at) in tables {
-        disk.need_all_of(at, guest_at)?;
+        disk.scan_l2_table(at, guest_at)?;
     }
-    Ok(disk.needed)
+    Ok(disk.required_len)
 }
 
-struct Disk<'a, R> {
+struct TableScanner<'a, R> {
     header: &'a Header,
     read_at: R,
     file_len: u64,
-    /// Bytes of tables that there can still be, as no two of them overlap.
+    /// Remaining budget for table bytes. Valid tables do not overlap, so they cannot exceed the
+    /// file size.
     unread: u64,
-    /// The least length of the file, by what was read so far.
-    needed: u64,
+    /// Minimum file length according to the tables read so far.
+    required_len: u64,
 }
 
-impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> Disk<'_, R> {
+impl<E, R: FnMut(u64, &mut [u8]) -> Result<(), E>> TableScanner<'_, R> {
     fn cluster(&self) -> u64 {
         1 << self.header.cluster_bits
     }
 
-    fn need(&mut self, at: u64, len: u64) {
-        self.needed = self.needed.max(at.saturating_add(len));
+    fn require(&mut self, at: u64, len: u64) {
+        self.required_len = self.required_len.max(at.saturating_add(len));
     }
 
-    /// Entries of a table, as far as the file has them.
-    fn table(&mut self, Extent { at, len }: Extent) -> Result<Vec<u64>, Error<E>> {
-        self.need(at, len);
-        let there = len.min(self.file_len.saturating_sub(at));
-        self.unread = self.unread.checked_sub(there).ok_or(Unfit::Damaged)?;
+    /// Reads the entries of a table that lie within the file.
+    fn table(&mut self, Extent { at, len }: Extent) -> Result<Vec<u64>, InspectError<E>> {
+        self.require(at, len);
+        let available = len.min(self.file_len.saturating_sub(at));
+        self.unread = self.unread.checked_sub(available).ok_or(InvalidDisk::Damaged)?;
         if len > TABLE_BYTES_MAX {
-            return Err(Unfit::Damaged.into());
+            return Err(InvalidDisk::Damaged.into());
         }
-        let mut content = vec![0; usize::try_from(there).expect("32 MiB fit")];
-        if there > 0 {
-            (self.read_at)(at, &mut content).map_err(Error::Read)?;
+        let mut content = vec![0; usize::try_from(available).expect("32 MiB fit")];
+        if available > 0 {
+            (self.read_at)(at, &mut content).map_err(InspectError::Read)?;
         }
         let (entries, _) = content.as_chunks();
         Ok(entries.iter().map(|entry| u64::from_be_bytes(*entry)).collect())
     }
 
-    /// Needs the L2 table at `at` and the clusters that it names, which the guest sees from `guest_at` on.
-    fn need_all_of(&mut self, at: u64, mut guest_at: u64) -> Result<(), Error<E>> {
+    /// Accounts for the L2 table at offset `at` and its clusters, which start at guest offset
+    /// `guest_at`.
+    fn scan_l2_table(&mut self, at: u64, mut guest_at: u64) -> Result<(), InspectError<E>> {
         let cluster = self.cluster();
         let entries = self.table(Extent { at, len: cluster })?;
-        for entry in entries.chunks(if self.header.has_halves { 2 } else { 1 }) {
-            // The last cluster may be in the file only as far as the guest sees it.
-            let seen = self.header.virtual_size.saturating_sub(guest_at).min(cluster);
+        for entry in entries.chunks(if self.header.extended_l2 { 2 } else { 1 }) {
+            // The last cluster needs to be stored only up to the virtual size.
+            let visible = self.header.virtual_size.saturating_sub(guest_at).min(cluster);
             guest_at += cluster;
             match *entry {
                 [entry, ..] if entry & IS_COMPRESSED != 0 => {
                     let len_at = 62 - (self.header.cluster_bits - 8);
                     let sectors = (entry & (IS_COMPRESSED - 1)) >> len_at;
                     let first = (entry & ((1 << len_at) - 1)) / SECTOR;
-                    self.need((first + sectors) * SECTOR, 1);
+                    self.require((first + sectors) * SECTOR, 1);
                 }
                 [entry, parts] if entry & OFFSET != 0 => {
-                    // A bit for each of the 32 parts that is there.
+                    // The low 32 bits mark the allocated subclusters.
                     let parts = u64::from(u32::BITS - (parts as u32).leading_zeros());
-                    self.need(entry & OFFSET, seen.min(parts * cluster / 32));
+                    self.require(entry & OFFSET, visible.min(parts * cluster / 32));
                 }
                 [entry] if entry & OFFSET != 0 && entry & IS_ZERO == 0 => {
-                    self.need(entry & OFFSET, seen);
+                    self.require(entry & OFFSET, visible);
                 }
                 _ => {}
             }
@@ -113,9 +115,9 @@ mod tests {
     use std::fs;
     use std::process::Command;
 
-    /// The least length of a file with that content.
-    fn needed_of(content: &[u8]) -> Result<u64, Error<()>> {
-        needed(&Header::parse(content)?, content.len() as u64, |at, buffer| {
+    /// Returns the minimum length of the qcow2 file in `content`.
+    fn required_len_of(content: &[u8]) -> Result<u64, InspectError<()>> {
+        required_len(&Header::parse(content)?, content.len() as u64, |at, buffer| {
             buffer.copy_from_slice(&content[at as usize..][..buffer.len()]);
             Ok(())
         })
@@ -138,24 +140,24 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_needs_all_that_its_tables_name_wherever_it_was_cut() {
+    fn truncation_is_detected_at_every_offset() {
         let (disk, end) = (disk(), 6 * 512 + 700 - 512);
         for len in end..=disk.len() {
-            assert_eq!(needed_of(&disk[..len]).unwrap(), end as u64, "{len}");
+            assert_eq!(required_len_of(&disk[..len]).unwrap(), end as u64, "{len}");
         }
         for len in 80..end {
-            assert!(needed_of(&disk[..len]).unwrap() > len as u64, "{len}");
+            assert!(required_len_of(&disk[..len]).unwrap() > len as u64, "{len}");
         }
     }
 
     #[test]
-    fn tables_that_make_no_sense_end_soon_and_never_in_a_panic() {
+    fn corrupt_tables_neither_hang_nor_panic() {
         let whole = disk();
         for at in 0..whole.len() {
             for byte in [1, 0x80, 0xff] {
                 let mut damaged = whole.clone();
                 damaged[at] = byte;
-                let _ = needed_of(&damaged);
+                let _ = required_len_of(&damaged);
             }
         }
         let mut twice = whole;
@@ -163,18 +165,18 @@ mod tests {
         for at in (3 * 512..4 * 512).step_by(8) {
             twice.copy_within(3 * 512..3 * 512 + 8, at);
         }
-        assert_eq!(needed_of(&twice), Err(Unfit::Damaged.into()));
+        assert_eq!(required_len_of(&twice), Err(InvalidDisk::Damaged.into()));
     }
 
     #[test]
-    fn whatever_qemu_writes_is_whole_and_no_longer_is_when_cut() {
+    fn qemu_images_pass_unless_truncated() {
         if Command::new("qemu-img").arg("--version").output().is_err() {
-            eprintln!("qemu-img is not installed: nothing to prove");
+            eprintln!("skipped: qemu-img is not installed");
             return;
         }
         let dir = tempfile::tempdir().unwrap();
         let (raw, disk) = (dir.path().join("raw"), dir.path().join("disk"));
-        // Of an odd size, with a hole, and half of it can be compressed.
+        // Use content with an odd size, a hole and a compressible half.
         let noise = (0..1_000_001_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 23) as u8);
         let mut content = vec![0; 3 << 20];
         content.extend(noise);
@@ -196,10 +198,10 @@ mod tests {
             command.args(options.contains("compression").then_some("-c"));
             assert!(command.args([&raw, &disk]).status().unwrap().success(), "{options}");
             let whole = fs::read(&disk).unwrap();
-            assert!(needed_of(&whole).unwrap() <= whole.len() as u64, "{options}");
+            assert!(required_len_of(&whole).unwrap() <= whole.len() as u64, "{options}");
             for percent in [10, 60, 80] {
                 let cut = &whole[..whole.len() / 100 * percent];
-                assert!(needed_of(cut).unwrap() > cut.len() as u64, "{options} {percent}");
+                assert!(required_len_of(cut).unwrap() > cut.len() as u64, "{options} {percent}");
             }
         }
     }

@@ -1,37 +1,37 @@
-//! Blobs: chunks and manifests of images, named by the digest of their content.
+//! Blobs: content-addressed image chunks and manifests.
 //!
-//! `PUT /blobs/{digest}` takes the content as zstd frames, at most
-//! [`crate::limits::BLOB_BYTES_MAX`] of them.
+//! `PUT /blobs/{digest}` accepts the content as zstd frames of at most
+//! [`crate::limits::BLOB_BYTES_MAX`] bytes in total.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{ByteCount, Digest};
 
-/// `POST /blobs/missing`: which of these does the member lack?
+/// Request body of `POST /blobs/missing`, which lists the blobs that a member lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MissingBlobs {
-    /// At most [`BLOBS_ASKED_MAX`].
+    /// Digests to look up, at most [`BLOB_QUERY_DIGESTS_MAX`].
     pub digests: Vec<Digest>,
 }
 
-/// The answer: in the order asked, each once.
+/// Digests of the missing blobs, in request order and without duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct MissingBlobsAnswer {
+pub struct MissingBlobsResponse {
     pub missing: Vec<Digest>,
 }
 
-/// `201` to `PUT /blobs/{digest}`; `200` when it was there already.
+/// Response to `PUT /blobs/{digest}`: status 201, or 200 if the blob already existed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlobStored {
     pub digest: Digest,
-    /// Bytes it takes as it is stored, compressed.
+    /// Compressed size on disk.
     pub size: ByteCount,
 }
 
-/// Most digests in one [`MissingBlobs`]; more are refused: 10,000 of them are 670 kB of JSON,
-/// within the limit of a body.
-pub const BLOBS_ASKED_MAX: usize = 10_000;
+/// Maximum number of digests in a [`MissingBlobs`] request. 10,000 digests are 670 kB of JSON,
+/// which fits the body size limit.
+pub const BLOB_QUERY_DIGESTS_MAX: usize = 10_000;

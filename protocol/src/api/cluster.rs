@@ -1,4 +1,4 @@
-//! The cluster as one member sees it.
+//! Cluster status as seen by one member.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,39 +6,39 @@ use crate::api::member::MemberRef;
 use crate::api::time::UtcTime;
 use crate::{ClusterId, LogIndex, Name, Term};
 
-/// `GET /cluster`.
+/// Response to `GET /cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterView {
     pub id: ClusterId,
     pub name: Name,
     pub created_at: UtcTime,
-    /// `null` while there is none, as far as the answering member knows.
+    /// The Raft leader; `null` if the responding member knows of none.
     pub leader: Option<MemberRef>,
     pub term: Term,
-    /// The member that answers; what follows is about its log.
+    /// The responding member. `committed` and `applied` refer to its Raft log.
     pub member: MemberRef,
     pub committed: LogIndex,
     pub applied: LogIndex,
     pub counts: ClusterCounts,
-    /// Release of the answering member.
+    /// Software version of the responding member.
     pub version: String,
-    /// `null` from a member of a release that does not tell.
+    /// Protocol versions of the cluster and of the responding member.
     #[serde(default)]
     pub protocol: Option<ProtocolVersions>,
 }
 
-/// How far an upgrade is: what a release brings is refused while `cluster` is below `member`.
+/// Progress of a rolling upgrade. New features are rejected while `cluster` is below `member`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProtocolVersions {
-    /// The version that all members are known to speak.
+    /// Protocol version that all members support.
     pub cluster: u16,
-    /// The newest that the answering member speaks.
+    /// Newest protocol version that the responding member supports.
     pub member: u16,
 }
 
-/// How many there are of each.
+/// Number of objects of each kind in the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterCounts {
@@ -52,10 +52,10 @@ pub struct ClusterCounts {
     pub operations_open: u32,
 }
 
-/// `GET /health` and `GET /health/ready`.
+/// Response to `GET /health` and `GET /health/ready`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Health {
-    /// `ok`.
+pub struct HealthStatus {
+    /// Always `ok`; an unhealthy member responds with an error.
     pub status: String,
 }

@@ -1,4 +1,4 @@
-//! Hosts that are emptied.
+//! Draining a host: migrating all its VMs to other hosts.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,20 +7,21 @@ use crate::api::host::{HostRef, HostView};
 use crate::api::operation::OperationView;
 use crate::api::vm::VmRef;
 
-/// `POST /hosts/{host}/drain`; an empty body takes the defaults.
+/// Request body of `POST /hosts/{host}/drain`. An empty body selects the defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainHost {
-    /// Why, for people; 1 to 1,024 bytes without control characters.
+    /// Human-readable reason for the drain: 1 to 1,024 bytes without control characters.
     #[serde(default)]
     pub reason: Option<String>,
-    /// VMs that may be on their way at once, 1 to 16. `null`: 1 to 4, the quicker each arrives the more.
+    /// Number of concurrent migrations, 1 to 16. With `null` it adapts between 1 and 4, rising when
+    /// migrations finish quickly.
     #[serde(default)]
     pub parallel: Option<u32>,
 }
 
-/// A drain that is under way.
+/// Response when a drain has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainAccepted {
@@ -28,38 +29,39 @@ pub struct DrainAccepted {
     pub host: HostView,
 }
 
-/// What a drain would do now.
+/// Result of a drain dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainPlan {
-    /// Each VM that the host has anything of, in the order in which they go.
+    /// All VMs with data on the host, in migration order.
     pub vms: Vec<PlannedVm>,
-    /// Names of its volumes, which stay.
+    /// Names of the host's detached volumes, which a drain does not move.
     pub volumes: Vec<Name>,
 }
 
+/// The planned drain action for one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PlannedVm {
     pub vm: VmRef,
-    pub outlook: VmOutlook,
-    /// The host that it goes to.
+    pub action: DrainAction,
+    /// Destination host.
     pub to: Option<HostRef>,
-    /// What it waits for, or why it stays.
+    /// Why the VM's migration is deferred or blocked.
     pub reason: Option<String>,
 }
 
-/// What becomes of a VM whose host is drained.
+/// How a drain handles a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum VmOutlook {
-    /// It goes to another host while it runs.
+pub enum DrainAction {
+    /// The VM is live-migrated.
     Live,
-    /// It is off, and its disks go to another host.
+    /// The VM is stopped, and its disks are copied to another host.
     Cold,
-    /// It goes as soon as something else has ended.
+    /// The VM is migrated after another operation finishes.
     Later,
-    /// It cannot go before somebody does something about it.
+    /// The VM cannot be migrated until an operator intervenes.
     Stays,
 }

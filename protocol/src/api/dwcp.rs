@@ -1,4 +1,4 @@
-//! The transport's sessions of one member.
+//! Statistics of a member's DWCP transport sessions.
 
 use std::net::SocketAddr;
 
@@ -6,30 +6,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::MemberId;
 
-/// `GET /dwcp/status`.
+/// Response to `GET /dwcp/status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DwcpStatus {
-    /// The member that answers; the sessions are its.
+    /// The responding member, whose sessions are listed.
     pub member: MemberId,
     pub sessions: Vec<DwcpSession>,
 }
 
+/// Statistics of one transport session.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DwcpSession {
-    /// `member` or `host`.
+    /// Kind of the peer: `member` or `host`.
     pub peer_kind: String,
     pub peer_id: String,
     pub peer_name: Option<String>,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub remote_address: SocketAddr,
-    /// How this member's packets travel: `udp`, or `tcp` where UDP is blocked.
-    pub way: String,
-    /// Protocol version the two agreed on.
+    /// Transport of the outgoing packets: `udp`, or `tcp` where UDP is blocked.
+    pub transport: String,
+    /// Negotiated protocol version.
     pub version: u16,
     pub rtt_us: u64,
-    /// The round trip without queues; 0 before it was measured.
+    /// Minimum round-trip time, without queueing delay; 0 until measured.
     pub rtt_min_us: u64,
     /// Largest packet, without IP and UDP headers.
     pub mtu_bytes: u16,
@@ -37,46 +38,46 @@ pub struct DwcpSession {
     pub received_bytes: u64,
     pub sent_packets: u64,
     pub lost_packets: u64,
-    /// Lost of a million packets sent.
+    /// Packet loss in parts per million.
     pub loss_ppm: u64,
-    /// Bytes before compression for each that travelled compressed, in both directions; absent before
-    /// there were any.
+    /// Ratio of uncompressed to compressed bytes in both directions; `null` until data has been
+    /// compressed.
     pub compression_ratio: Option<f64>,
     pub congestion_window_bytes: u64,
-    /// What the congestion control takes this session's share of the path for; 0 before it knows.
+    /// The congestion controller's bandwidth estimate for this session; 0 until measured.
     pub bandwidth_bps: u64,
-    /// What leaves while there is enough to send.
+    /// Send rate while the session is not application-limited.
     pub pacing_rate_bps: u64,
-    /// Most that this member may send, by the caps that the host's operator has set.
+    /// Bandwidth cap configured on the host, if any.
     pub rate_max_bps: Option<u64>,
-    /// What left in the last second, headers and repetitions not counted.
+    /// Payload rate over the last second, excluding headers and retransmissions.
     pub goodput_bps: u64,
-    /// What the path will carry for this session, one and five seconds ahead.
+    /// Bandwidth predictions for one and five seconds ahead.
     pub predictions: Vec<DwcpPrediction>,
-    /// What the congestion control is doing, in one word.
+    /// Name of the congestion controller's current phase.
     pub congestion: String,
-    /// The same with its reason.
+    /// Explanation of the congestion controller's current phase.
     pub congestion_reason: String,
-    /// Streams that this member writes.
+    /// Number of outgoing streams.
     pub streams: u64,
-    /// Most urgent first.
+    /// Traffic classes, highest priority first.
     pub classes: Vec<DwcpClass>,
 }
 
-/// What a path will carry.
+/// Predicted bandwidth of a network path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DwcpPrediction {
     pub ahead_s: u64,
     pub bandwidth_bps: u64,
-    /// One outcome in ten lies below.
+    /// 10th percentile of the prediction.
     pub low_bps: u64,
-    /// One outcome in ten lies above; absent when nothing is known of it.
+    /// 90th percentile of the prediction; `null` if unknown.
     pub high_bps: Option<u64>,
     pub reason: String,
 }
 
-/// One traffic class of a session, in the member's direction.
+/// Send statistics of one traffic class of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DwcpClass {
@@ -84,10 +85,10 @@ pub struct DwcpClass {
     pub sent_bytes: u64,
     /// Bytes that wait to be sent.
     pub queued_bytes: u64,
-    /// Bytes that it will most likely get of the next second.
+    /// Bytes that the class is expected to be allowed to send in the next second.
     pub allocated_bytes: u64,
-    /// Why it was last allowed to send.
+    /// Why the stream scheduler last selected this class.
     pub sent_because: Option<String>,
-    /// What keeps it from sending now.
+    /// Why this class is not sending at the moment.
     pub held_because: String,
 }

@@ -1,50 +1,50 @@
-//! Events: facts in the log, also the audit record.
+//! Cluster events, which also serve as the audit log.
 //!
-//! `GET /events` gives a page as JSON, or with `Accept: text/event-stream` a stream of
-//! server-sent events: `id` is [`EventView::index`], `event` is [`EventView::kind`], `data` is an
-//! [`EventView`]. All events of one index but the last are sent without `id`, so that a reader
-//! which resumes with `Last-Event-ID` misses none.
+//! `GET /events` returns a JSON page or, with `Accept: text/event-stream`, server-sent events: `id`
+//! is [`EventView::index`], `event` is [`EventView::kind`] and `data` is an [`EventView`]. Only the
+//! last event of a log index carries an `id`, so a client that resumes with `Last-Event-ID` misses
+//! no event.
 
 use serde::{Deserialize, Serialize};
 
 use crate::LogIndex;
 use crate::api::time::UtcTime;
 
-/// A page of events, oldest first. Never ends inside one log entry, so it may hold a few more
-/// than asked for.
+/// A page of events, oldest first. Events of one log entry are never split, so a page can exceed
+/// the requested limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventPage {
     pub items: Vec<EventView>,
-    /// Pass it as `after` for what comes next.
+    /// Value of the `after` parameter for the next page.
     pub resume_after: LogIndex,
-    /// Whether there is more already.
+    /// Whether more events are available.
     pub more: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventView {
-    /// The log entry that caused it.
+    /// Index of the Raft log entry that caused the event.
     pub index: LogIndex,
-    /// Distinguishes events of one entry, from 0.
+    /// Position among the events of the same log entry, starting at 0.
     pub ordinal: u32,
     pub at: UtcTime,
-    /// A stable name, `object.what-happened`, such as `vm.created` or `access.refused`.
+    /// Stable event name of the form `object.verb`, such as `vm.created`.
     pub kind: String,
     pub object: ObjectView,
-    /// Who did it: `system`, `user NAME`, `host ID`, ...
+    /// Initiator of the event, such as `system`, `user NAME` or `host ID`.
     pub actor: String,
-    /// A sentence for people.
+    /// Human-readable description.
     pub message: String,
 }
 
-/// What an event is about.
+/// The object that an event refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ObjectView {
-    /// `cluster`, `member`, `host`, `vm`, `image`, `token`, `user` or `operation`.
+    /// Object kind: `cluster`, `member`, `host`, `vm`, `image`, `token`, `user` or `operation`.
     pub kind: String,
-    /// `null` for the cluster.
+    /// Object id; `null` for the cluster itself.
     pub id: Option<String>,
 }

@@ -1,25 +1,25 @@
-//! Whether the fleet looks after lost hosts by itself.
+//! The cluster-wide switch for automatic failover (HA).
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::UtcTime;
 
-/// `GET /ha`.
+/// Response to `GET /ha`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HaView {
     /// Whether VMs with `ha: restart` are started elsewhere when their host is lost.
     pub armed: bool,
-    /// Why not, and since when; `null` while it is armed.
+    /// Why failover was disarmed; `null` while it is armed.
     pub reason: Option<String>,
     pub since: Option<UtcTime>,
 }
 
-/// `POST /ha/disarm`.
+/// Request body of `POST /ha/disarm`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DisarmHa {
-    /// Why, for people; 1 to 1,024 bytes without control characters.
+    /// Human-readable reason for disarming: 1 to 1,024 bytes without control characters.
     pub reason: String,
 }

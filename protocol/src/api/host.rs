@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::api::time::UtcTime;
-use crate::domain::ForeignDisk;
+use crate::domain::UnmanagedDisk;
 use crate::host::Connectivity;
 use crate::vm::VmState;
 use crate::{ByteCount, HostId, Labels, LogIndex, Name, OperationId, VcpuCount, VmId};
 
-/// A host by id and name.
+/// Reference to a host by id and name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostRef {
@@ -16,79 +16,79 @@ pub struct HostRef {
     pub name: Name,
 }
 
-/// `POST /hosts/{host}/cordon`.
+/// Request body of `POST /hosts/{host}/cordon`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CordonHost {
-    /// Why, for people; 1 to 1,024 bytes without control characters.
+    /// Human-readable reason for the cordon: 1 to 1,024 bytes without control characters.
     pub reason: String,
 }
 
-/// `POST /hosts/{host}/confirm-down`.
+/// Request body of `POST /hosts/{host}/confirm-down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConfirmDown {
-    /// Which of its VMs are started anew on other hosts, from their images: the disks stay behind,
-    /// and are removed should the host come back.
+    /// The VMs to recreate from their images on other hosts. Their old disks are deleted if the
+    /// failed host reconnects.
     #[serde(default)]
     pub vms: LostVms,
 }
 
-/// VMs of a host that is down.
+/// Selects the VMs to restart after their host has failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum LostVms {
-    /// Those with `ha: restart`.
+    /// Only VMs with `ha: restart`.
     #[default]
     Protected,
     All,
 }
 
-/// A domain of a host's hypervisor that is no VM of this cluster.
+/// A libvirt domain that this cluster does not manage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DomainView {
-    /// Its UUID.
+    /// UUID of the domain.
     pub id: VmId,
-    /// As its hypervisor has it: any text.
+    /// Domain name in libvirt; arbitrary text.
     pub name: String,
     pub state: VmState,
     pub cpus: VcpuCount,
     pub memory: ByteCount,
-    pub disks: Vec<ForeignDisk>,
-    /// All that keeps it from being adopted as a VM; empty when nothing does.
-    pub obstacles: Vec<String>,
+    pub disks: Vec<UnmanagedDisk>,
+    /// Reasons why the domain cannot be adopted; empty if it can.
+    pub blockers: Vec<String>,
 }
 
-/// `POST /hosts/{host}/domains/{domain}/adopt`.
+/// Request body of `POST /hosts/{host}/domains/{domain}/adopt`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AdoptDomain {
-    /// What the VM is called; as the domain when not given.
+    /// Name of the new VM. Defaults to the domain name.
     #[serde(default)]
     pub name: Option<Name>,
 }
 
-/// Amounts of what VMs use of a host.
+/// Amounts of CPU, memory and disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Resources {
+pub struct ResourceAmounts {
     /// Virtual CPUs.
     pub cpus: VcpuCount,
     pub memory: ByteCount,
     pub disk: ByteCount,
 }
 
-/// A directory of a host's for VMs' disks.
+/// A storage pool: a directory for VM disks on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PoolView {
     pub name: Name,
-    /// What placement may hand out of its file system; other pools may be on the same.
+    /// Allocatable size of the pool's file system, which other pools may share.
     pub capacity: ByteCount,
     pub free: ByteCount,
 }
@@ -100,26 +100,27 @@ pub struct HostView {
     pub name: Name,
     pub connectivity: Connectivity,
     pub connectivity_since: UtcTime,
-    /// Why nothing new is placed here; `null` when it takes VMs.
+    /// Why the host is cordoned; `null` if it accepts new VMs.
     pub cordon: Option<String>,
-    /// `null` until its agent first connects, as are the next two.
+    /// Version of the agent. Like `hypervisor` and `capacity`, `null` until the agent first
+    /// connects.
     pub agent_version: Option<String>,
     pub hypervisor: Option<String>,
-    /// The operation that sends its VMs to other hosts, while there is one.
+    /// The drain operation in progress, if any.
     #[serde(default)]
     pub drain: Option<OperationId>,
-    /// What placement may hand out.
-    pub capacity: Option<Resources>,
-    /// What the VMs placed here may use together.
-    pub allocated: Resources,
-    pub free: Resources,
-    /// Further places for disks, by name.
+    /// Resources that the scheduler may allocate.
+    pub capacity: Option<ResourceAmounts>,
+    /// Total resources allocated to the host's VMs.
+    pub allocated: ResourceAmounts,
+    pub free: ResourceAmounts,
+    /// The host's named storage pools.
     #[serde(default)]
     pub pools: Vec<PoolView>,
     pub labels: Labels,
-    /// VMs placed here.
+    /// Number of VMs placed on the host.
     pub vms: u32,
     pub joined_at: UtcTime,
-    /// The log index of its last change; also the header `ETag`, in quotes.
+    /// Log index of the host's last change; also sent, quoted, as the `ETag` header.
     pub etag: LogIndex,
 }

@@ -1,7 +1,7 @@
-//! Images.
+//! VM images.
 //!
-//! An import uploads every chunk and then the manifest as blobs (`/blobs`), all to one member, and
-//! names the result with `POST /images` there.
+//! An import uploads all chunks and then the manifest to one member (`/blobs`), and registers the
+//! image there with `POST /images`.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,13 +10,13 @@ use crate::api::time::UtcTime;
 use crate::image::ImageFile;
 use crate::{ByteCount, Digest, ImageId, LogIndex, MemberId, Name};
 
-/// `POST /images`.
+/// Request body of `POST /images`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateImage {
     pub name: Name,
-    /// Digest of the manifest's blob, uploaded before.
+    /// Digest of the manifest blob, which must already be uploaded.
     pub manifest: Digest,
 }
 
@@ -25,26 +25,26 @@ pub struct CreateImage {
 pub struct ImageView {
     pub id: ImageId,
     pub name: Name,
-    /// Bytes of its files together.
+    /// Total size of the image's files.
     pub size: ByteCount,
     pub files: Vec<ImageFile>,
     /// Kernel command line of a direct boot; empty without a kernel.
     pub cmdline: String,
-    /// Members that have every blob of it.
+    /// Members that store all blobs of the image.
     pub holders: Vec<MemberId>,
-    /// Whether a majority of the voters hold it.
+    /// Whether a quorum of voters stores the image.
     pub safe: bool,
     pub created_at: UtcTime,
-    /// The log index of its last change; also the header `ETag`, in quotes.
+    /// Log index of the image's last change; also sent, quoted, as the `ETag` header.
     pub etag: LogIndex,
 }
 
-/// `202` to `POST /images`: it can be used; the operation ends when a majority of the members
-/// hold it.
+/// Response to `POST /images`. The image is usable at once; the operation finishes when a quorum of
+/// members stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageAccepted {
     pub operation: OperationView,
-    /// `null` when it is gone already.
+    /// `null` if the image has already been deleted.
     pub image: Option<ImageView>,
 }

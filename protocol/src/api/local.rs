@@ -1,18 +1,18 @@
-//! What may be asked on a host itself, when no member can be: through its agent's socket, one line of
-//! JSON there and one back.
+//! Protocol of the agent's local admin socket, for use when the control plane is unreachable. A
+//! request and its response are one line of JSON each.
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::vm::StopVm;
-use crate::vm::{Target, VmState};
+use crate::vm::{TargetState, VmState};
 use crate::{Name, VmId};
 
-/// A question or an order. VMs are called by id or name.
+/// A request to the agent's admin socket. `vm` is a VM id or name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum LocalRequest {
     List,
-    /// Answered once it is accepted.
+    /// Starts a VM. The agent responds as soon as it accepts the request.
     Start {
         vm: String,
     },
@@ -20,44 +20,44 @@ pub enum LocalRequest {
         vm: String,
         how: StopVm,
     },
-    /// Have the guest stay in memory and not execute.
+    /// Suspends the guest's vCPUs.
     Pause {
         vm: String,
     },
-    /// Let it go on, whoever has paused it.
+    /// Resumes the guest, regardless of how it was paused.
     Resume {
         vm: String,
     },
-    /// Answered once it is done.
+    /// Resets the guest. The agent responds when the reset is done.
     Reset {
         vm: String,
     },
-    /// The newest part of the serial console.
+    /// Reads the tail of the serial console log.
     Console {
         vm: String,
         bytes_max: u32,
     },
 }
 
-/// The agent's answer.
+/// A response from the agent's admin socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum LocalAnswer {
+pub enum LocalResponse {
     Vms(Vec<LocalVm>),
-    /// Text as far as it is text.
+    /// Console output, lossily converted to UTF-8.
     Console(String),
-    Refused(String),
+    Rejected(String),
 }
 
-/// A VM as its agent has it.
+/// The agent's view of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalVm {
     pub id: VmId,
     pub name: Name,
     pub state: VmState,
-    pub target: Target,
-    /// Whether `target` was ordered here, and the members do not know yet.
-    pub ordered_here: bool,
-    /// Why it is not where it should be; empty otherwise.
+    pub target: TargetState,
+    /// Whether `target` is a local override that the control plane has not accepted yet.
+    pub overridden: bool,
+    /// Why the VM has not reached its target state; empty otherwise.
     pub reason: String,
 }

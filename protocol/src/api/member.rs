@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::UtcTime;
 use crate::{MemberId, Millis, Name};
 
-/// A member by id and name.
+/// Reference to a member by id and name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberRef {
@@ -21,7 +21,7 @@ pub struct MemberView {
     pub id: MemberId,
     pub name: Name,
     pub role: MemberRole,
-    /// Whether the answering member knows it as the leader.
+    /// Whether the responding member considers this member the leader.
     pub leader: bool,
     /// QUIC address, for members and agents.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
@@ -30,60 +30,59 @@ pub struct MemberView {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub api_address: SocketAddr,
     pub joined_at: UtcTime,
-    /// Since when the leader does not hear it.
+    /// When the member became unreachable from the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub silent_since: Option<UtcTime>,
-    /// Whose vote it takes over once it has caught up.
+    pub unreachable_since: Option<UtcTime>,
+    /// The voter that this member replaces once it has caught up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<MemberId>,
 }
 
-/// `POST /cluster/lead`.
+/// Request body of `POST /cluster/leadership`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct TransferLead {
-    /// Who is to lead; whoever is most even with the leader when nobody is named.
+pub struct TransferLeadership {
+    /// The new leader. Defaults to the voter with the most up-to-date log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<MemberId>,
 }
 
-/// `200` to `POST /cluster/lead`.
+/// Response to `POST /cluster/leadership`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct LeadTransferred {
+pub struct LeadershipTransferred {
     pub from: MemberRef,
     pub to: MemberRef,
-    /// From the request to the new leader, as the answering member saw it.
+    /// Duration of the leadership transfer, measured by the responding member.
     pub took_ms: Millis,
 }
 
-/// `GET` and `PUT /cluster/autopilot`: what the leader may do with dead members by itself.
+/// Settings for the automatic removal of dead members (`GET` and `PUT /cluster/autopilot`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Autopilot {
-    /// Members that are silent for so long, 1 minute to 1 year, are taken out, as long as three voters
-    /// are left; `null` leaves that to people.
+pub struct AutopilotSettings {
+    /// Removes members that are unreachable for this long (1 minute to 1 year), provided that three
+    /// voters remain. `null` disables automatic removal.
     pub remove_dead_after_ms: Option<Millis>,
 }
 
-/// Shortest and longest silence after which members may be taken out. Within a minute a machine is
-/// started again.
+/// Minimum of `remove_dead_after_ms`, long enough for a machine to reboot.
 pub const DEAD_AFTER_MIN: Millis = Millis(60_000);
 pub const DEAD_AFTER_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 
-/// A member's part in Raft, in lifecycle order.
+/// A member's Raft role, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MemberRole {
-    /// Let in; not in the Raft group yet.
+    /// Admitted to the cluster, but not yet in the Raft group.
     Joining,
-    /// Receives the log, does not vote.
+    /// Replicates the Raft log without voting.
     Learner,
     Voter,
-    /// On its way out.
+    /// Being removed from the Raft group.
     Leaving,
 }
 

@@ -1,4 +1,4 @@
-//! The last hour of samples of a host or a VM.
+//! Host and VM metrics of the last hour.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,12 +7,12 @@ use crate::api::time::UtcTime;
 use crate::api::vm::VmRef;
 use crate::wire::telemetry::HostSample;
 
-/// `GET /hosts/{host}/metrics`.
+/// Response to `GET /hosts/{host}/metrics`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostMetricsView {
     pub host: HostRef,
-    /// Oldest first. Empty when no member has any.
+    /// Samples, oldest first; empty if no member has any.
     pub samples: Vec<HostPoint>,
 }
 
@@ -24,12 +24,12 @@ pub struct HostPoint {
     pub sample: HostSample,
 }
 
-/// `GET /vms/{vm}/metrics`.
+/// Response to `GET /vms/{vm}/metrics`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmMetricsView {
     pub vm: VmRef,
-    /// Oldest first. Empty when no member has any.
+    /// Samples, oldest first; empty if no member has any.
     pub samples: Vec<VmPoint>,
 }
 
@@ -38,7 +38,7 @@ pub struct VmMetricsView {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmPoint {
     pub at: UtcTime,
-    /// Thousandths of one host processor; a busy 2-CPU VM has 2000.
+    /// CPU usage in thousandths of a host CPU; 2000 for a busy VM with 2 vCPUs.
     pub cpu_milli: u32,
     pub memory_bytes: u64,
     pub disk_read_bytes_per_s: u64,

@@ -1,75 +1,76 @@
-//! VMs that change their host.
+//! VM migration requests and status.
 
 use serde::{Deserialize, Serialize};
 
 use crate::api::host::HostRef;
 use crate::migration::{MigrationForecast, MigrationProgress};
 
-/// `POST /vms/{vm}/migrate`; an empty body leaves the choice to placement.
+/// Request body of `POST /vms/{vm}/migrate`. With an empty body the scheduler chooses the
+/// destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MigrateVm {
-    /// Id or name of the host that it goes to.
+    /// Id or name of the destination host.
     #[serde(default)]
     pub to: Option<String>,
-    /// Its guest may be slowed down as much as it takes. Without that the migration fails when the guest writes
-    /// to its memory several times as fast as the link carries it.
+    /// Allows unlimited throttling of the guest's vCPUs. Without it, the migration fails if the
+    /// guest's dirty rate is several times the link bandwidth.
     #[serde(default)]
-    pub slow_guest: bool,
+    pub auto_converge: bool,
 }
 
-/// `200` to `POST /vms/{vm}/migrate?dry_run=true`: what it would take now. The VM is where it was.
+/// Response to `POST /vms/{vm}/migrate?dry_run=true`: an estimate of the migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MigrationPlan {
     pub from: HostRef,
     pub to: HostRef,
-    /// As at its beginning. What disks and memory shrink to on their way is not known, so it would take that long at
-    /// most.
+    /// Initial progress figures. They ignore compression, so the estimated duration is an upper
+    /// bound.
     pub progress: MigrationProgress,
-    /// `null` when the guest would never arrive.
+    /// Estimated duration and downtime; `null` if the migration would not converge.
     pub forecast: Option<MigrationForecast>,
-    /// The guest writes to its memory several times as fast as the link carries it: it only leaves with
-    /// `slow_guest`.
-    pub outruns_link: bool,
+    /// Whether the guest's dirty rate is several times the link bandwidth, so that the migration
+    /// needs `auto_converge`.
+    pub non_convergent: bool,
 }
 
-/// A VM's way from one host to another.
+/// Status of a migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MigrationView {
     pub from: HostRef,
     pub to: HostRef,
     pub phase: MigrationPhase,
-    /// `null` before the guest is being sent, and after.
+    /// Transfer progress; `null` before and after the transfer.
     pub progress: Option<MigrationProgress>,
-    /// What follows from that; `null` while too little is known.
+    /// Estimated remaining time and downtime; `null` until enough has been measured.
     pub forecast: Option<MigrationForecast>,
 }
 
-/// How far a migration is, in order.
+/// Phases of a migration, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum MigrationPhase {
-    /// The VM runs on its old host and is being sent.
-    Moving,
-    /// It was called off, and the old host says soon whether that was in time.
-    Recalled,
-    /// The VM is its new host's, which has not said yet that it runs there.
-    Landing,
-    /// The VM is where it should be; what another host had of it is being removed.
-    Clearing,
+    /// The VM runs on the source while its disks and memory are copied.
+    Transferring,
+    /// Cancellation was requested, and the source has not reported the outcome yet.
+    Cancelling,
+    /// The destination owns the VM but has not reported it running yet.
+    Switchover,
+    /// The leftover copy of the VM is being removed from the other host.
+    Cleanup,
 }
 
 impl MigrationPhase {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Moving => "moving",
-            Self::Recalled => "recalled",
-            Self::Landing => "landing",
-            Self::Clearing => "clearing",
+            Self::Transferring => "transferring",
+            Self::Cancelling => "cancelling",
+            Self::Switchover => "switchover",
+            Self::Cleanup => "cleanup",
         }
     }
 }

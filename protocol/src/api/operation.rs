@@ -1,34 +1,34 @@
-//! Operations: long-running requests, each of which ends.
+//! Operations: long-running requests with a deadline.
 
 use serde::{Deserialize, Serialize};
 
 use crate::OperationId;
 use crate::api::time::UtcTime;
 
-/// The longest `wait_ms` of `GET /operations/{id}`; a longer one is shortened. Below the 60 s
-/// after which many proxies give up on a silent answer.
+/// Upper bound applied to `wait_ms` of `GET /operations/{id}`. It is below the 60 s idle timeout of
+/// many proxies.
 pub const WAIT_MS_MAX: u64 = 30_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OperationView {
     pub id: OperationId,
-    /// What is done, as in `create-vm`, `take-snapshot` or `import-image`.
+    /// Operation kind, such as `create-vm`, `take-snapshot` or `import-image`.
     pub kind: String,
     pub subject: SubjectView,
-    /// Who asked for it.
+    /// Initiator of the operation.
     pub actor: String,
     pub status: OperationStatus,
-    /// Why it failed or was cancelled; while it runs, what it waits for.
+    /// Why the operation failed, was cancelled or is still waiting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     pub created_at: UtcTime,
-    /// When it fails unless it has ended before.
+    /// Time at which the operation fails if it is still running.
     pub deadline: UtcTime,
     pub finished_at: Option<UtcTime>,
 }
 
-/// An operation by id and kind.
+/// Reference to an operation by id and kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OperationRef {
@@ -36,18 +36,18 @@ pub struct OperationRef {
     pub kind: String,
 }
 
-/// What an operation is about.
+/// The object that an operation acts on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubjectView {
-    /// `vm`, `image` or `host`.
+    /// Object kind: `vm`, `image` or `host`.
     pub kind: String,
     pub id: String,
-    /// `null` once it is gone.
+    /// Object name; `null` once the object is deleted.
     pub name: Option<String>,
 }
 
-/// How an operation is doing, in lifecycle order.
+/// Status of an operation, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -1,4 +1,4 @@
-//! Lists, a page at a time.
+//! Pagination of list responses.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Page<T> {
     pub items: Vec<T>,
-    /// Pass it as `page_token` for what comes next; absent on the last page. Opaque.
+    /// Opaque `page_token` value for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page_token: Option<String>,
 }
 
 impl<T> Page<T> {
-    /// A list that is whole on one page.
-    pub fn whole(items: Vec<T>) -> Self {
+    /// Returns a single page that holds the complete list.
+    pub fn single(items: Vec<T>) -> Self {
         Self { items, next_page_token: None }
     }
 }

@@ -1,7 +1,7 @@
-//! The text that a list hands out for its next page: base64 of a checksum and the last item's id.
+//! Pagination tokens: base64 of a checksum and the id of the page's last item.
 //!
-//! It is opaque to clients. The checksum is no signature: a token gives no rights, the checksum only
-//! tells a token of this very list from any other text.
+//! Tokens are opaque to clients and grant no rights. The checksum is not a signature; it only
+//! detects tokens that belong to another list.
 
 use std::str::FromStr;
 
@@ -10,27 +10,27 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::Digest;
 
-const CHECK_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 8;
 
-/// The token for what comes after `id` in `list`, which names the list with its filters.
-pub fn seal(list: &str, id: &str) -> String {
-    let mut bytes = check(list, id).to_vec();
+/// Returns the token for the page after `id`. `list` identifies the list and its filters.
+pub fn encode(list: &str, id: &str) -> String {
+    let mut bytes = checksum(list, id).to_vec();
     bytes.extend(id.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// The id in a token; `None` for one that `list` never gave out.
-pub fn open<I: FromStr>(list: &str, token: &str) -> Option<I> {
+/// Extracts the id from a token, or returns `None` if the token was not issued for `list`.
+pub fn decode<I: FromStr>(list: &str, token: &str) -> Option<I> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
-    let (found, id) = bytes.split_first_chunk::<CHECK_BYTES>()?;
+    let (found, id) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
     let id = std::str::from_utf8(id).ok()?;
-    if *found != check(list, id) {
+    if *found != checksum(list, id) {
         return None;
     }
     id.parse().ok()
 }
 
-fn check(list: &str, id: &str) -> [u8; CHECK_BYTES] {
+fn checksum(list: &str, id: &str) -> [u8; CHECKSUM_BYTES] {
     let digest = Digest::of(format!("novacron page 1\0{list}\0{id}").as_bytes());
     *digest.0.first_chunk().expect("a digest has 32 bytes")
 }
@@ -43,16 +43,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_opens_in_its_own_list_only(list in ".{0,20}", other in ".{0,20}", id: u64) {
-            let token = seal(&list, &id.to_string());
-            prop_assert_eq!(open::<MemberId>(&list, &token), Some(MemberId(id)));
-            prop_assert!(list == other || open::<MemberId>(&other, &token).is_none());
+        fn token_is_valid_only_for_its_own_list(list in ".{0,20}", other in ".{0,20}", id: u64) {
+            let token = encode(&list, &id.to_string());
+            prop_assert_eq!(decode::<MemberId>(&list, &token), Some(MemberId(id)));
+            prop_assert!(list == other || decode::<MemberId>(&other, &token).is_none());
         }
 
         #[test]
         fn hostile_tokens_never_panic(token in "\\PC{0,60}", bytes: Vec<u8>) {
-            prop_assert!(open::<MemberId>("members", &token).is_none());
-            let _ = open::<MemberId>("members", &URL_SAFE_NO_PAD.encode(bytes));
+            prop_assert!(decode::<MemberId>("members", &token).is_none());
+            let _ = decode::<MemberId>("members", &URL_SAFE_NO_PAD.encode(bytes));
         }
     }
 }

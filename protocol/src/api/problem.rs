@@ -1,4 +1,4 @@
-//! What every failed request is answered with: problem details (RFC 9457).
+//! Error responses in the problem details format (RFC 9457).
 
 use serde::{Deserialize, Serialize};
 
@@ -7,46 +7,46 @@ use crate::{ByteCount, LogIndex};
 /// Media type of a [`Problem`].
 pub const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 
-/// Why a request was not done.
+/// Body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Problem {
-    /// `urn:novacron:problem:<code>`.
+    /// Problem type URI: `urn:novacron:problem:<code>`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The code in words; the same for every problem of this code.
+    /// Short summary, identical for all problems with the same code.
     pub title: String,
-    /// The HTTP status of the answer.
+    /// HTTP status code of the response.
     pub status: u16,
-    /// What went wrong this time, a sentence fragment for people.
+    /// Human-readable description of this occurrence.
     pub detail: String,
-    /// Stable name of the problem, for programs; see [`ProblemCode`].
+    /// Stable, machine-readable problem name; see [`ProblemCode`].
     pub code: String,
-    /// Names the request in the member's log; also in the header `X-Request-Id`.
+    /// Identifies the request in the member's log; also sent as the `X-Request-Id` header.
     pub request_id: String,
-    /// What to do about it.
+    /// Suggested way to fix the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The fields that are wrong, when the request's content is.
+    /// Validation errors of individual request fields.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
-    /// With `events-forgotten`: the index to resume from after reading the present state.
+    /// For `events-expired`: the index to resume from after reloading the current state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<LogIndex>,
     /// With `blobs-missing`: how many blobs are still to be uploaded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<u64>,
-    /// With `body-too-large`: the most that is taken.
+    /// For `body-too-large`: the maximum body size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<ByteCount>,
 }
 
-/// One thing wrong with a request's content.
+/// A validation error of one request field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
-    /// JSON pointer (RFC 6901) into the body; for others a query parameter or header:
-    /// `?limit`, `If-Match`.
+    /// JSON pointer (RFC 6901) into the body, or a query parameter (`?limit`) or header
+    /// (`If-Match`).
     pub pointer: String,
     pub message: String,
 }
@@ -66,7 +66,7 @@ macro_rules! codes {
                 match self { $(Self::$name => $code,)* }
             }
 
-            /// HTTP status of an answer with this code.
+            /// HTTP status of a response with this code.
             pub const fn status(self) -> u16 {
                 match self { $(Self::$name => $status,)* }
             }
@@ -83,39 +83,39 @@ codes! {
     MalformedJson = "malformed-json", 400, "The body is not JSON";
     /// Fields are missing, unknown, of a wrong type or out of bounds.
     InvalidRequest = "invalid-request", 422, "The request has invalid fields";
-    /// A parameter of the path or query.
+    /// A path or query parameter is invalid.
     InvalidParameter = "invalid-parameter", 400, "A parameter is invalid";
-    InvalidPageToken = "invalid-page-token", 400, "The page token is not one of this list's";
-    /// A header, such as `If-Match` or `Idempotency-Key`.
+    InvalidPageToken = "invalid-page-token", 400, "The page token does not belong to this list";
+    /// A header, such as `If-Match` or `Idempotency-Key`, is invalid.
     InvalidHeader = "invalid-header", 400, "A header is invalid";
-    InvalidBlob = "invalid-blob", 422, "The blob is not what its digest says";
+    InvalidBlob = "invalid-blob", 422, "The blob does not match its digest";
     Unauthenticated = "unauthenticated", 401, "A valid bearer token is needed";
     Forbidden = "forbidden", 403, "The user's role does not allow this";
-    NotFound = "not-found", 404, "There is no such thing";
+    NotFound = "not-found", 404, "The resource does not exist";
     NoSuchRoute = "no-such-route", 404, "The API has no such path";
-    MethodNotAllowed = "method-not-allowed", 405, "The path does not take this method";
+    MethodNotAllowed = "method-not-allowed", 405, "The path does not support this method";
     RequestTimeout = "request-timeout", 408, "The body did not arrive in time";
-    Conflict = "conflict", 409, "The thing's state does not allow this";
-    NameTaken = "name-taken", 409, "The name is taken";
-    /// An image whose blobs are not all uploaded to this member.
+    Conflict = "conflict", 409, "The resource's current state does not allow this request";
+    NameTaken = "name-taken", 409, "The name is already in use";
+    /// Some blobs of an image have not been uploaded to this member.
     BlobsMissing = "blobs-missing", 409, "Blobs of the image are missing";
-    Infeasible = "infeasible", 409, "No host can take it";
-    /// The events asked for are no longer kept.
-    EventsForgotten = "events-forgotten", 410, "The events are no longer kept";
-    PreconditionFailed = "precondition-failed", 412, "It changed since it was read";
+    Infeasible = "infeasible", 409, "No host can run the VM";
+    /// The requested events are no longer retained.
+    EventsExpired = "events-expired", 410, "The events are no longer retained";
+    PreconditionFailed = "precondition-failed", 412, "The resource changed since it was read";
     BodyTooLarge = "body-too-large", 413, "The body is too large";
-    UnsupportedMediaType = "unsupported-media-type", 415, "The body's media type is not taken";
+    UnsupportedMediaType = "unsupported-media-type", 415, "The body's media type is not supported";
     IdempotencyKeyReused = "idempotency-key-reused", 422, "The idempotency key was used before";
     TooManyRequests = "too-many-requests", 429, "Too many requests";
-    Internal = "internal", 500, "A fault of this member";
-    /// A host or a peer gave no usable answer.
-    BadAnswer = "bad-answer", 502, "Another process gave no usable answer";
-    Unavailable = "unavailable", 503, "The cluster cannot answer now";
+    Internal = "internal", 500, "Internal server error";
+    /// A host or another member sent an invalid response.
+    BadGateway = "bad-gateway", 502, "A host or another member sent an invalid response";
+    Unavailable = "unavailable", 503, "The cluster is temporarily unavailable";
     /// This member has no session with the host or member that is needed.
-    NotConnected = "not-connected", 503, "The other process is not connected to this member";
+    NotConnected = "not-connected", 503, "The required host or member is not connected to this member";
     NotLeader = "not-leader", 503, "This member is not the leader";
     NotReady = "not-ready", 503, "This member is not ready";
-    LimitReached = "limit-reached", 409, "A bound of the system is reached";
+    LimitReached = "limit-reached", 409, "A system limit has been reached";
     StorageFull = "storage-full", 507, "This member's disk is full";
 }
 
@@ -136,7 +136,7 @@ impl Problem {
         }
     }
 
-    /// Whether it is of this code. A code this build does not know is none of its codes.
+    /// Returns whether the problem has the given code.
     pub fn is(&self, code: ProblemCode) -> bool {
         self.code == code.as_str()
     }
@@ -147,7 +147,7 @@ impl Problem {
         self
     }
 
-    /// Names a field that is wrong.
+    /// Adds a validation error for the field at `pointer`.
     #[must_use]
     pub fn on(mut self, pointer: impl Into<String>, message: impl Into<String>) -> Self {
         self.errors.push(FieldError { pointer: pointer.into(), message: message.into() });

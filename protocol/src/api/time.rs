@@ -1,4 +1,4 @@
-//! Moments as people and JSON write them: RFC 3339 in UTC.
+//! Timestamps in RFC 3339 format, in UTC.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::Timestamp;
 
-/// A moment, written `2025-03-01T12:30:05.250Z` (RFC 3339 section 5.6), always in UTC and always
+/// A timestamp formatted as `2025-03-01T12:30:05.250Z` (RFC 3339 section 5.6), always in UTC and
 /// with milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
@@ -18,9 +18,9 @@ use crate::Timestamp;
 )]
 pub struct UtcTime(pub Timestamp);
 
-/// Text that is not such a moment.
+/// Error parsing a [`UtcTime`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a time in UTC: write it like 2025-03-01T12:30:05Z")]
+#[error("invalid UTC timestamp `{0}`: expected a value such as 2025-03-01T12:30:05Z")]
 pub struct TimeError(String);
 
 const DAY_MS: u64 = 86_400_000;
@@ -147,7 +147,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_moments_print_as_the_calendar_has_them() {
+    fn known_timestamps_format_correctly() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn days_that_do_not_exist_and_other_zones_are_refused() {
+    fn invalid_dates_and_other_zones_are_rejected() {
         for bad in [
             "",
             "2025-02-29T00:00:00Z",
@@ -185,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_moment_reads_back(ms in 0..=LAST_MS) {
+        fn timestamps_round_trip(ms in 0..=LAST_MS) {
             let time = UtcTime(Timestamp(ms));
             prop_assert_eq!(time.to_string().parse(), Ok(time));
         }

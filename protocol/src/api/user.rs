@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::time::UtcTime;
 use crate::{Name, UserId};
 
-/// `POST /users`.
+/// Request body of `POST /users`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -14,16 +14,16 @@ pub struct CreateUser {
     pub role: UserRole,
 }
 
-/// Roles, each including the one before.
+/// User roles. Each role includes the permissions of the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum UserRole {
-    /// Reads everything but secrets.
+    /// May read everything except secrets.
     Viewer,
-    /// Runs VMs and images, cordons hosts.
+    /// May manage VMs and images and cordon hosts.
     Operator,
-    /// Users, tokens, members, removal of hosts.
+    /// May manage users, tokens and members and remove hosts.
     Admin,
 }
 
@@ -43,12 +43,12 @@ impl std::fmt::Display for UserRole {
     }
 }
 
-/// `201` to `POST /users`. The only time the bearer token is shown.
+/// Response to `POST /users`, the only response that contains the bearer token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserCreated {
     pub user: UserView,
-    /// For the header `Authorization: Bearer`.
+    /// Token for the `Authorization: Bearer` header.
     pub token: String,
 }
 

@@ -7,28 +7,28 @@ use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::api::time::UtcTime;
 use crate::limits::STOP_GRACE_MAX;
-use crate::vm::{Effect, StopMode, Target, VmSpec, VmState};
+use crate::vm::{ChangeEffect, StopMode, TargetState, VmSpec, VmState};
 use crate::{LogIndex, Millis, Name, VmId};
 
-/// `POST /vms`.
+/// Request body of `POST /vms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVm {
     pub name: Name,
     pub spec: VmSpec,
-    /// Whether it is started once it is placed.
+    /// Whether to start the VM after placement.
     #[serde(default)]
     pub start: StartChoice,
 }
 
-/// `POST /vms/{vm}/clone`.
+/// Request body of `POST /vms/{vm}/clone`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloneVm {
     pub name: Name,
-    /// Whether the new VM is started once its disks are there.
+    /// Whether to start the clone once its disks are copied.
     #[serde(default)]
     pub start: StartChoice,
 }
@@ -43,7 +43,7 @@ pub enum StartChoice {
     LeaveStopped,
 }
 
-/// `POST /vms/{vm}/stop` and `/restart`; an empty body is the default.
+/// Request body of `POST /vms/{vm}/stop` and `/restart`. An empty body selects the defaults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -57,7 +57,10 @@ pub struct StopVm {
 }
 
 impl StopVm {
-    /// What it means, or what is wrong with `within_ms`.
+    /// Converts the request to a [`StopMode`].
+    ///
+    /// # Errors
+    /// If `within_ms` exceeds [`STOP_GRACE_MAX`] or is combined with a forced stop.
     pub fn stop_mode(self) -> Result<StopMode, String> {
         match (self.mode, self.within_ms) {
             (StopChoice::Graceful, None) => Ok(StopMode::Graceful),
@@ -66,24 +69,24 @@ impl StopVm {
             }
             (StopChoice::Graceful, Some(grace)) => Ok(StopMode::Within(grace)),
             (StopChoice::Force, None) => Ok(StopMode::Force),
-            (StopChoice::Force, Some(_)) => Err("force does not wait".to_owned()),
+            (StopChoice::Force, Some(_)) => Err("cannot be combined with a forced stop".to_owned()),
         }
     }
 }
 
-/// How a VM is brought to a halt.
+/// How to stop a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum StopChoice {
-    /// By its power button; by force when that does not help in time.
+    /// Requests an ACPI shutdown, and forces the VM off after the grace period.
     #[default]
     Graceful,
-    /// At once, as if the cord were pulled.
+    /// Forces the VM off immediately.
     Force,
 }
 
-/// `POST /vms/{vm}/snapshots`.
+/// Request body of `POST /vms/{vm}/snapshots`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -91,18 +94,18 @@ pub struct TakeSnapshot {
     pub name: Name,
 }
 
-/// A state of a VM's disks that was kept, and of its memory if it ran.
+/// A snapshot of a VM's disks and, if the VM was running, its memory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SnapshotView {
-    /// As the hypervisor has it: somebody may have taken it there.
+    /// Snapshot name in libvirt; arbitrary text, because snapshots can be created outside NovaCron.
     pub name: String,
     pub taken_at: UtcTime,
-    /// What the VM did, in the hypervisor's word.
+    /// The libvirt domain state at the time of the snapshot.
     pub state: String,
 }
 
-/// A VM by id and name.
+/// Reference to a VM by id and name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmRef {
@@ -110,87 +113,88 @@ pub struct VmRef {
     pub name: Name,
 }
 
-/// A VM: what it should be, where, and what was last seen of it.
+/// A VM with its spec, placement and last observed state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmView {
     pub id: VmId,
     pub name: Name,
     pub spec: VmSpec,
-    pub target: Target,
-    /// Where it is placed; `null` while it waits for a host.
+    pub target: TargetState,
+    /// The VM's host; `null` until the VM is placed.
     pub host: Option<HostRef>,
     pub observed: ObservedView,
-    /// All of the above in one word, for tables.
+    /// One-word summary of target, placement and observed state.
     pub state: VmStatus,
-    /// Whether its guest runs with something else than `spec` says, which a restart would change.
+    /// Whether some changes to `spec` take effect only after a restart.
     #[serde(default)]
     pub needs_restart: bool,
-    /// What the guest could not take while it runs.
+    /// Why a change could not be applied to the running guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_reason: Option<String>,
-    /// The open operation on it, if any.
+    /// The operation in progress on the VM, if any.
     pub operation: Option<OperationRef>,
-    /// Its way to another host, while it has one.
+    /// The migration in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationView>,
-    /// The copy of its disks on another host, where it has one or should.
+    /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,
     pub created_at: UtcTime,
-    /// The log index of its last change; also the header `ETag`, in quotes.
+    /// Log index of the VM's last change; also sent, quoted, as the `ETag` header.
     pub etag: LogIndex,
 }
 
-/// A copy of a VM's disks on another host, from which it begins when its own is lost.
+/// A replica of a VM's disks on another host, used for failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReplicaView {
-    /// Where it is, or will be; `null` while no host can keep it.
+    /// The replica host; `null` while no host can store the replica.
     pub host: Option<HostRef>,
-    /// When the disks were as they are there; `null` before the first whole copy.
+    /// Point in time that the replica reflects; `null` until the first full copy completes.
     pub at: Option<UtcTime>,
-    /// Why there is none, or none that is newer.
+    /// Why the replica is missing or out of date.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
-/// What is known of a VM now. Never a guess: silence makes it unknown, not stopped.
+/// The last reported state of a VM. A VM on an unreachable host is unknown, never assumed stopped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum ObservedView {
-    /// Not placed, or its host has not spoken of it yet.
+    /// The VM is not placed, or its host has not reported it yet.
     Absent,
     Known {
         state: VmState,
         at: UtcTime,
-        /// Why it is failed or still preparing, or what somebody else has changed of it.
+        /// Why the VM has failed or is still preparing, or how its domain has drifted from the
+        /// spec.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// Its host is not heard since then; it was last seen in `last`.
+    /// The VM's host is unreachable; `last` is the last reported state.
     Unknown { since: UtcTime, last: Option<VmState> },
 }
 
-/// A VM in one word, in lifecycle order.
+/// One-word summary of a VM's status, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VmStatus {
-    /// Waits for a host that can take it.
+    /// Waiting for a suitable host.
     Pending,
-    /// Given to a host that has not begun yet.
+    /// Assigned to a host that has not started preparing the VM.
     Placed,
     Preparing,
     Stopped,
     Running,
     Paused,
     Stopping,
-    /// Its last step was refused; the observed reason says why.
+    /// The agent's last step failed; `observed.reason` has the error.
     Failed,
     Deleting,
-    /// Its host is not heard.
+    /// The VM's host is unreachable.
     Unknown,
 }
 
@@ -230,81 +234,81 @@ impl std::fmt::Display for VmStatus {
     }
 }
 
-/// `202` to a change of a VM: it is under way.
+/// Response (202) to an asynchronous VM request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmAccepted {
     pub operation: OperationView,
-    /// `null` when it is gone already.
+    /// `null` if the VM has already been deleted.
     pub vm: Option<VmView>,
 }
 
-/// `200` to `POST /vms?dry_run=true`: what would happen now. Nothing changed.
+/// Response to `POST /vms?dry_run=true`: the placement that the VM would get.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmDryRun {
-    /// Where it would go; `null` when it would wait for a host.
+    /// The chosen host; `null` if the VM would stay pending.
     pub host: Option<HostRef>,
-    pub explanation: Explanation,
+    pub explanation: PlacementExplanation,
 }
 
-/// `200` to `PUT /vms/{vm}/spec?dry_run=true`: what would change. Nothing did.
+/// Response to a dry run of a spec update: the fields that would change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmPlan {
     pub changes: Vec<SpecChange>,
 }
 
-/// One field of a spec that differs.
+/// A changed field of a spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SpecChange {
-    /// Its path in the spec: `networks/0/vlan`.
+    /// Path of the field in the spec, such as `networks/0/vlan`.
     pub field: String,
-    /// As text, or as JSON what is no text; `null` where there is nothing.
+    /// Old value, as JSON unless it is a string; `null` if unset.
     pub from: Option<String>,
     pub to: Option<String>,
-    pub effect: Effect,
+    pub effect: ChangeEffect,
 }
 
-/// Why a VM is where it is: reasons for and against each host.
+/// Explanation of a placement decision, with an evaluation of each host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Explanation {
-    /// Where the VM is; `null` while it waits.
+pub struct PlacementExplanation {
+    /// The VM's host; `null` while the VM is pending.
     pub placed_on: Option<HostRef>,
-    /// The whole in a sentence.
+    /// One-sentence summary of the decision.
     pub summary: String,
-    /// Best host first; at most `limit` of them.
-    pub hosts: Vec<HostVerdict>,
-    /// Hosts that could take it and hosts that could not, all counted.
+    /// Up to `limit` evaluated hosts, best first.
+    pub hosts: Vec<HostEvaluation>,
+    /// Number of hosts that can run the VM, regardless of `limit`.
     pub feasible: u32,
     pub infeasible: u32,
 }
 
-/// What is to be said of one host.
+/// The scheduler's evaluation of one host for a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct HostVerdict {
+pub struct HostEvaluation {
     pub host: HostRef,
-    /// How well it suits, 0 to 1000; `null` when it cannot take the VM.
+    /// Placement score from 0 to 1000; `null` if the host cannot run the VM.
     pub score: Option<u32>,
-    /// The verdict as a sentence.
-    pub sentence: String,
-    /// What the score is made of; empty when it cannot take the VM.
+    /// One-sentence summary of the evaluation.
+    pub summary: String,
+    /// Components of the score; empty if the host cannot run the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<ScorePart>,
-    /// Every reason why it cannot take the VM.
+    /// All reasons why the host cannot run the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub against: Vec<String>,
+    pub filter_reasons: Vec<String>,
 }
 
-/// One reason for a host.
+/// One weighted component of a placement score.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScorePart {
     pub name: String,
-    /// 0 to 1000.
+    /// Score of this component, from 0 to 1000.
     pub permille: u32,
     pub weight: u32,
     pub text: String,

@@ -1,4 +1,4 @@
-//! Disks that no VM has.
+//! Volumes: disks that are not attached to a VM.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,41 +6,41 @@ use crate::api::host::HostRef;
 use crate::api::vm::VmRef;
 use crate::{ByteCount, Name, VolumeId};
 
-/// A disk that no VM has, on the host where it was left.
+/// A detached disk on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeView {
     pub id: VolumeId,
-    /// What it was made with, or the VM and the disk that it was. Others may have the same.
+    /// Name given at creation, or derived from the former VM and disk. Not necessarily unique.
     pub name: Name,
-    /// As a guest sees it.
+    /// Virtual size of the disk.
     pub size: ByteCount,
-    /// One of the host's pools; `null` is beside the VMs' files.
+    /// Storage pool; `null` for the host's default location.
     pub pool: Option<Name>,
     pub host: HostRef,
-    /// The VM that gets it when it is next started.
+    /// The VM that attaches this volume at its next start.
     pub vm: Option<VmRef>,
 }
 
-/// `POST /volumes`.
+/// Request body of `POST /volumes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVolume {
     pub name: Name,
     pub size: ByteCount,
-    /// Id or name of the host that keeps it.
+    /// Id or name of the host that stores the volume.
     pub host: String,
-    /// One of that host's pools.
+    /// Storage pool on that host.
     #[serde(default)]
     pub pool: Option<Name>,
 }
 
-/// `POST /volumes/{volume}/resize`.
+/// Request body of `POST /volumes/{volume}/resize`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResizeVolume {
-    /// It only grows.
+    /// New size. Volumes cannot shrink.
     pub size: ByteCount,
 }

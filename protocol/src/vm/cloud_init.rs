@@ -1,4 +1,4 @@
-//! What a guest is told at its first boot, by cloud-init and whatever else reads a NoCloud seed.
+//! First-boot configuration, passed to cloud-init as a NoCloud seed.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -6,66 +6,67 @@ use serde::{Deserialize, Serialize};
 use crate::Name;
 use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
 
-/// The seed of a guest. Whoever may read the VM reads this too: no place for a secret.
+/// A VM's cloud-init settings. Any user with read access to the VM can see them, so do not include
+/// secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloudInit {
-    /// `None` is the VM's name.
+    /// Host name of the guest. Defaults to the VM name.
     pub hostname: Option<Name>,
     /// Lines of `authorized_keys` for the image's default user.
     pub ssh_keys: Vec<String>,
-    /// What cloud-init calls user-data: a `#cloud-config`, a script, or another kind it knows.
+    /// cloud-init user-data: a `#cloud-config` document, a script or another supported format.
     pub user_data: Option<String>,
-    /// What cloud-init calls network-config, version 1 or 2; `None` is DHCP.
+    /// cloud-init network-config, version 1 or 2. Defaults to DHCP.
     pub network_config: Option<String>,
 }
 
 impl CloudInit {
-    /// The first field that cannot be, with why.
+    /// Returns the path and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(String, String)> {
-        let refuse = |field: &str, message: String| Some((field.to_owned(), message));
+        let invalid = |field: &str, message: String| Some((field.to_owned(), message));
         if self.ssh_keys.len() > SSH_KEYS_MAX {
-            return refuse("ssh_keys", format!("at most {SSH_KEYS_MAX} keys"));
+            return invalid("ssh_keys", format!("must have at most {SSH_KEYS_MAX} keys"));
         }
         for (at, key) in self.ssh_keys.iter().enumerate() {
             if !is_ssh_key(key) {
                 let message = "must be a line like `ssh-ed25519 AAAA... name`";
-                return refuse(&format!("ssh_keys/{at}"), message.to_owned());
+                return invalid(&format!("ssh_keys/{at}"), message.to_owned());
             }
         }
         if let Some(text) = &self.user_data
-            && !KINDS.iter().any(|kind| text.starts_with(kind))
+            && !USER_DATA_PREFIXES.iter().any(|kind| text.starts_with(kind))
         {
-            let message = "must begin with `#cloud-config`, `#!` or another mark of cloud-init's";
-            return refuse("user_data", message.to_owned());
+            let message = "must begin with `#cloud-config`, `#!` or another cloud-init header";
+            return invalid("user_data", message.to_owned());
         }
         let texts = [("user_data", &self.user_data), ("network_config", &self.network_config)];
         for (field, text) in texts {
             if text.as_ref().is_some_and(|text| text.contains('\0')) {
-                return refuse(field, "must be text".to_owned());
+                return invalid(field, "must not contain NUL characters".to_owned());
             }
         }
         let len = self.encoded_len_max();
         if len > CLOUD_INIT_BYTES_MAX {
-            let message = format!("all of it has at most {CLOUD_INIT_BYTES_MAX} bytes, not {len}");
-            return refuse("user_data", message);
+            let message = format!("cloud-init data must total at most {CLOUD_INIT_BYTES_MAX} bytes, not {len}");
+            return invalid("user_data", message);
         }
         None
     }
 
     pub(super) fn encoded_len_max(&self) -> usize {
-        /// Of a text's length and of a choice.
-        const HEAD: usize = 6;
-        let text = |text: &Option<String>| HEAD + text.as_ref().map_or(0, String::len);
-        let keys: usize = self.ssh_keys.iter().map(|key| HEAD + key.len()).sum();
+        /// Encoding overhead per string or list.
+        const OVERHEAD: usize = 6;
+        let text = |text: &Option<String>| OVERHEAD + text.as_ref().map_or(0, String::len);
+        let keys: usize = self.ssh_keys.iter().map(|key| OVERHEAD + key.len()).sum();
         let name = self.hostname.as_ref().map_or(0, |name| name.as_str().len());
-        2 * HEAD + name + keys + text(&self.user_data) + text(&self.network_config)
+        2 * OVERHEAD + name + keys + text(&self.user_data) + text(&self.network_config)
     }
 }
 
-/// What user-data may begin with: `#` of all its own marks, or MIME's headers.
-const KINDS: [&str; 3] = ["#", "Content-Type:", "MIME-Version:"];
+/// Valid prefixes of user-data: `#`, which starts all cloud-init headers, or a MIME header.
+const USER_DATA_PREFIXES: [&str; 3] = ["#", "Content-Type:", "MIME-Version:"];
 
 fn is_ssh_key(key: &str) -> bool {
     let mut words = key.split(' ').filter(|word| !word.is_empty());
@@ -90,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_that_cloud_init_would_pass_over_in_silence_is_refused() {
+    fn data_that_cloud_init_would_ignore_is_rejected() {
         let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5 ann@desk";
         assert_eq!(with(|seed| seed.ssh_keys = vec![key.to_owned()]), None);
         assert_eq!(with(|seed| seed.user_data = Some("#cloud-config\n{}".to_owned())), None);

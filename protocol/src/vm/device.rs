@@ -1,4 +1,4 @@
-//! The parts a VM is put together from: firmware, disks, network cards.
+//! Virtual hardware of a VM: firmware, display, disks and NICs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, NAME_LEN_MAX, VLAN_MAX};
 use crate::{ByteCount, Digest, Name, VmId, VolumeId};
 
-/// The name of something that a host has already: a bridge, a libvirt network, a CPU model. 1 to 63
-/// letters, digits, `.`, `_` and `-`, a letter or digit first.
+/// Name of a host-defined object such as a bridge, libvirt network or CPU model: 1 to 63 letters,
+/// digits, `.`, `_` and `-`, starting with a letter or digit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"))]
 pub struct LocalName(String);
 
-/// Text that cannot be such a name.
+/// Error parsing a [`LocalName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "must have 1 to {NAME_LEN_MAX} letters, digits, `.`, `_` or `-`, a letter or digit first, not {0:?}"
@@ -72,35 +72,35 @@ impl<C> Decode<C> for LocalName {
 }
 bincode::impl_borrow_decode!(LocalName);
 
-/// What starts the guest's boot loader.
+/// Boot firmware of a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Firmware {
-    /// As the machine type has it: a BIOS on x86, UEFI on ARM.
+    /// The machine type's default: BIOS on x86, UEFI on ARM.
     #[default]
     Default,
     /// UEFI without secure boot.
     Uefi,
 }
 
-/// What shows the guest's picture.
+/// Graphical display of a VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum Display {
-    /// Nothing: the serial console is all there is.
+pub enum DisplayKind {
+    /// No graphics; only the serial console.
     #[default]
     None,
     Vnc,
 }
 
-/// How a guest reaches a disk.
+/// The bus through which a disk is attached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DiskBus {
-    /// The fastest; the guest needs a driver, which every Linux has.
+    /// virtio-blk, the fastest bus. Needs a guest driver, which Linux includes.
     #[default]
     Virtio,
     Scsi,
@@ -108,7 +108,7 @@ pub enum DiskBus {
     Sata,
 }
 
-/// What the host's cache may hold back of a disk, as QEMU names it.
+/// QEMU cache mode of a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -118,38 +118,38 @@ pub enum DiskCache {
     None,
     Writethrough,
     Directsync,
-    /// Ignores the guest's flushes: for disks that may be lost.
+    /// Ignores the guest's flushes. Use only for disposable disks.
     Unsafe,
 }
 
-/// How a disk is attached, and where it is kept.
+/// Bus, cache mode and storage pool of a disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct DiskPlace {
+pub struct DiskOptions {
     pub bus: DiskBus,
     pub cache: DiskCache,
-    /// One of the pools that hosts name in `agent.toml`; `None` is beside the VM's other files.
+    /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
     pub pool: Option<Name>,
 }
 
-/// A disk beside the root disk.
+/// An additional disk of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DataDisk {
-    /// Its first 20 characters are the disk's serial number, and unique in its VM: Linux has it as
-    /// `/dev/disk/by-id/virtio-NAME`.
+    /// Name of the disk. The first 20 characters are its serial number and must be unique in the
+    /// VM. Linux shows the disk as `/dev/disk/by-id/virtio-NAME`.
     pub name: Name,
     pub size: ByteCount,
     #[serde(default)]
     pub bus: DiskBus,
     #[serde(default)]
     pub cache: DiskCache,
-    /// As [`DiskPlace::pool`].
+    /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
     #[serde(default)]
     pub pool: Option<Name>,
-    /// The volume that it was before it was attached; it was empty without one.
+    /// An existing volume to attach. Without one, the disk starts empty.
     #[serde(default)]
     pub volume: Option<VolumeId>,
 }
@@ -160,43 +160,43 @@ pub fn serial_of(name: &Name) -> &str {
     &text[..text.len().min(DISK_SERIAL_LEN_MAX)]
 }
 
-/// What a network card is to the guest.
+/// Device model of a NIC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum CardModel {
+pub enum NicModel {
     #[default]
     Virtio,
     /// For guests without virtio drivers.
     E1000e,
 }
 
-/// A network card. Without `bridge` and `network` it is on the host's default network.
+/// A NIC. Without `bridge` or `network` it connects to the host's default network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NetworkCard {
-    /// A bridge of the host.
+pub struct Nic {
+    /// Host bridge to connect to.
     pub bridge: Option<LocalName>,
-    /// A network that libvirt has on the host.
+    /// libvirt network to connect to.
     pub network: Option<LocalName>,
-    /// The card's VLAN, 1 to 4094.
+    /// VLAN id, 1 to 4094.
     pub vlan: Option<u16>,
-    /// `None` is one that is made of the VM's id, and stays.
+    /// MAC address. Defaults to a stable address derived from the VM id.
     pub mac: Option<MacAddress>,
-    pub model: CardModel,
+    pub model: NicModel,
 }
 
-impl NetworkCard {
-    /// The first field that cannot be, with why.
+impl Nic {
+    /// Returns the name and error message of the first invalid field.
     pub(super) fn error(&self) -> Option<(&'static str, String)> {
         if self.bridge.is_some() && self.network.is_some() {
-            return Some(("network", "a card is on a bridge or on a network, not both".to_owned()));
+            return Some(("network", "a NIC can have a bridge or a network, not both".to_owned()));
         }
         if let Some(bridge) = &self.bridge
             && bridge.as_str().len() > INTERFACE_NAME_LEN_MAX
         {
-            let message = format!("a bridge has at most {INTERFACE_NAME_LEN_MAX} characters");
+            let message = format!("a bridge name must have at most {INTERFACE_NAME_LEN_MAX} characters");
             return Some(("bridge", message));
         }
         match self.vlan {
@@ -211,7 +211,7 @@ impl NetworkCard {
     }
 }
 
-/// The address of a network card: `52:54:00:12:34:56`, never a group's, nor one with `fe` in front.
+/// A unicast MAC address such as `52:54:00:12:34:56`. The prefix `fe` is reserved by libvirt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(
@@ -221,53 +221,54 @@ impl NetworkCard {
 )]
 pub struct MacAddress([u8; 6]);
 
-/// Text or bytes that are no address of a card.
+/// Error parsing a [`MacAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("must be the address of one card, like 52:54:00:12:34:56, not {0:?}")]
+#[error("must be a unicast MAC address such as 52:54:00:12:34:56, not {0:?}")]
 pub struct MacAddressError(String);
 
 impl MacAddress {
-    /// That of card `at` of `vm`, when nobody chose one: always the same, and locally administered
-    /// (IEEE 802). 40 bits of it are free: among 50,000 VMs two meet with odds of 1 in 900.
-    pub fn of_card(vm: VmId, at: usize) -> Self {
+    /// Derives the default MAC address of NIC `index` of `vm`. It is stable and locally
+    /// administered (IEEE 802). With 40 hashed bits, the chance of a collision among 50,000 VMs is
+    /// 1 in 900.
+    pub fn for_nic(vm: VmId, index: usize) -> Self {
         let mut seed = vm.as_bytes().to_vec();
-        seed.extend((at as u64).to_le_bytes());
+        seed.extend((index as u64).to_le_bytes());
         let [first, second, third, fourth, fifth, ..] = Digest::of(&seed).0;
-        Self([LOCAL, first, second, third, fourth, fifth])
+        Self([LOCAL_PREFIX, first, second, third, fourth, fifth])
     }
 
-    fn of_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {
+    fn from_bytes(bytes: [u8; 6]) -> Result<Self, MacAddressError> {
         let address = Self(bytes);
-        let is_group = bytes[0] & GROUP != 0;
-        match is_group || bytes[0] == RESERVED || bytes == [0; 6] {
+        let is_multicast = bytes[0] & MULTICAST_BIT != 0;
+        match is_multicast || bytes[0] == TAP_PREFIX || bytes == [0; 6] {
             true => Err(MacAddressError(address.to_string())),
             false => Ok(address),
         }
     }
 }
 
-const GROUP: u8 = 0b01;
-/// What QEMU's own addresses begin with, too; its second bit makes it a local one.
-const LOCAL: u8 = 0x52;
-/// libvirt gives the host's end of a card the guest's address with this in front.
-const RESERVED: u8 = 0xfe;
+const MULTICAST_BIT: u8 = 0b01;
+/// First byte of generated MAC addresses, as in QEMU. It has the locally administered bit set.
+const LOCAL_PREFIX: u8 = 0x52;
+/// First byte of the MAC addresses that libvirt assigns to host-side tap devices.
+const TAP_PREFIX: u8 = 0xfe;
 
 impl FromStr for MacAddress {
     type Err = MacAddressError;
 
     fn from_str(text: &str) -> Result<Self, MacAddressError> {
-        let refuse = || MacAddressError(text.chars().take(32).collect());
+        let invalid = || MacAddressError(text.chars().take(32).collect());
         let mut bytes = [0; 6];
         let mut pairs = text.split(':');
         for byte in &mut bytes {
-            let pair = pairs.next().ok_or_else(refuse)?;
+            let pair = pairs.next().ok_or_else(invalid)?;
             let is_pair = pair.len() == 2 && pair.bytes().all(|b| b.is_ascii_hexdigit());
-            *byte = u8::from_str_radix(pair, 16).ok().filter(|_| is_pair).ok_or_else(refuse)?;
+            *byte = u8::from_str_radix(pair, 16).ok().filter(|_| is_pair).ok_or_else(invalid)?;
         }
         if pairs.next().is_some() {
-            return Err(refuse());
+            return Err(invalid());
         }
-        Self::of_bytes(bytes)
+        Self::from_bytes(bytes)
     }
 }
 
@@ -300,7 +301,7 @@ impl From<MacAddress> for String {
 
 impl<C> Decode<C> for MacAddress {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        Self::of_bytes(<[u8; 6]>::decode(decoder)?)
+        Self::from_bytes(<[u8; 6]>::decode(decoder)?)
             .map_err(|error| DecodeError::OtherString(error.to_string()))
     }
 }
@@ -312,7 +313,7 @@ mod tests {
     use uuid::Uuid;
 
     #[test]
-    fn names_of_things_on_a_host_lead_to_no_other_place() {
+    fn local_names_reject_path_and_xml_characters() {
         for good in ["br0", "Skylake-Server", "pc-q35-7.2", "486", &"x".repeat(63)] {
             assert!(good.parse::<LocalName>().is_ok(), "{good}");
         }
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_has_an_address_of_its_own() {
+    fn mac_address_must_be_unicast_and_unreserved() {
         let text = "52:54:00:ab:cd:ef";
         assert_eq!(text.parse::<MacAddress>().unwrap().to_string(), text);
         let bad = ["", "52:54:00:ab:cd", "52:54:00:ab:cd:ef:00", "52:54:00:ab:cd:+f", "5254:00:ab"];
@@ -334,12 +335,12 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_chose_stays_and_is_a_valid_one() {
+    fn default_mac_address_is_stable_and_valid() {
         let vm = |id| VmId::from_uuid(Uuid::from_u128(id));
         for id in 0..200 {
-            let address = MacAddress::of_card(vm(id), 0);
-            assert_eq!(address, MacAddress::of_card(vm(id), 0));
-            assert_ne!(address, MacAddress::of_card(vm(id), 1));
+            let address = MacAddress::for_nic(vm(id), 0);
+            assert_eq!(address, MacAddress::for_nic(vm(id), 0));
+            assert_ne!(address, MacAddress::for_nic(vm(id), 1));
             assert_eq!(address.to_string().parse(), Ok(address));
         }
     }

@@ -1,4 +1,4 @@
-//! How a VM is treated when the machines around it fail, or somebody meddles with it.
+//! VM policies for network partitions, host failure and drift.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,64 +8,64 @@ use serde::{Deserialize, Serialize};
 
 use crate::Millis;
 use crate::limits::STOP_AFTER_MIN;
-use crate::unit::SpanError;
+use crate::unit::DurationError;
 
-/// What a host does with a running VM while its agent hears no member. Written `keep`,
-/// `stop-after 10m` or `fence`.
+/// How a host treats a running VM while the control plane is unreachable: `keep`, `stop-after 10m`
+/// or `fence`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum OnDisconnect {
-    /// It runs on.
+    /// The VM keeps running.
     #[default]
     Keep,
-    /// It is stopped once nobody was heard for so long.
+    /// The VM is stopped after the control plane has been unreachable for this long.
     StopAfter(Millis),
-    /// It is forced off before another host may start it.
+    /// The VM is forced off before another host may start it.
     Fence,
 }
 
-/// What becomes of a VM whose host is lost.
+/// Failover policy for a VM whose host fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum HaPolicy {
-    /// It waits for its host.
+    /// The VM is not restarted on another host.
     #[default]
     None,
-    /// It is started on another host, once the lost one cannot run it any more: from the last copy of its
-    /// disks if it has `replicate`, and else with a disk made anew from its image, for VMs that keep what
-    /// matters elsewhere. It runs only while its host hears the members.
+    /// The VM restarts on another host once the failed host's lease has expired. It uses the disk
+    /// replica if `replicate` is set, and otherwise fresh disks from its image. The VM runs only
+    /// while its host can reach the control plane.
     Restart,
 }
 
-/// What becomes of a VM that was started, stopped, paused or resumed on its host, as with `virsh`, or whose guest has
-/// powered itself off.
+/// Policy for power state changes made outside NovaCron, such as with `virsh` or by a guest
+/// shutdown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum OnDrift {
-    /// It is made again what it should be.
+    /// The agent restores the VM's target state.
     #[default]
     Reconcile,
-    /// That is what it should be from then on. A crash is nobody's wish.
+    /// The observed state becomes the target state. A crashed guest is still restarted.
     Adopt,
 }
 
-/// Text that is no such policy.
+/// Error parsing an [`OnDisconnect`] policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OnDisconnectError {
-    #[error("must be `keep`, `fence` or `stop-after` with a span, as in `stop-after 10m`")]
+    #[error("must be `keep`, `fence` or `stop-after` with a duration, as in `stop-after 10m`")]
     Unknown,
     #[error(transparent)]
-    Span(#[from] SpanError),
+    InvalidDuration(#[from] DurationError),
 }
 
 impl OnDisconnect {
-    /// What is wrong with its span.
+    /// Returns a validation message if the `stop-after` delay is too short.
     pub(super) fn error(self) -> Option<String> {
         match self {
             Self::StopAfter(span) if span < STOP_AFTER_MIN => {
-                Some(format!("a VM can be stopped after {STOP_AFTER_MIN} at the earliest"))
+                Some(format!("the stop-after delay must be at least {STOP_AFTER_MIN}"))
             }
             _ => None,
         }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_happens_when_nobody_is_heard_reads_back_as_it_is_written() {
+    fn disconnect_policy_round_trips() {
         for text in ["keep", "fence", "stop-after 10m", "stop-after 90s"] {
             assert_eq!(text.parse::<OnDisconnect>().unwrap().to_string(), text);
         }

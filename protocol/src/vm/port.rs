@@ -1,27 +1,27 @@
-//! Where one can talk to a guest.
+//! Interactive consoles of a guest.
 
 use bincode::{Decode, Encode};
 
-/// What somebody looks at and types into.
+/// The type of an interactive console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub enum Port {
-    /// The first serial line: a terminal's bytes.
+pub enum ConsoleKind {
+    /// The guest's first serial port.
     Serial,
     /// The screen, keyboard and mouse: the RFB protocol (RFC 6143).
     Vnc,
 }
 
-impl Port {
-    /// As in sentences.
+impl ConsoleKind {
+    /// Returns the console's name for use in messages.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Serial => "serial console",
-            Self::Vnc => "screen",
+            Self::Vnc => "VNC console",
         }
     }
 }
 
-impl std::fmt::Display for Port {
+impl std::fmt::Display for ConsoleKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.pad(self.as_str())
     }

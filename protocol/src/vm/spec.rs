@@ -1,115 +1,119 @@
-//! What the user asks of a VM. Everything placement and the agent need, nothing about where it runs.
+//! The VM spec: the user's description of a VM, independent of its host.
 
 use serde::{Deserialize, Serialize};
 
 use super::cloud_init::CloudInit;
-use super::device::{DataDisk, DiskPlace, Display, Firmware, LocalName, NetworkCard, serial_of};
+use super::device::{DataDisk, DiskOptions, DisplayKind, Firmware, LocalName, Nic, serial_of};
 use super::policy::{HaPolicy, OnDisconnect, OnDrift};
 use crate::limits::{
     DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, VCPUS_MAX, VCPUS_MIN,
 };
-use crate::replica::Every;
+use crate::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, VcpuCount};
 
 mod encoding;
 
-/// What a VM should have and how it should be treated. All but the first three has a default.
+/// Hardware and policies of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmSpec {
+    /// Number of vCPUs.
     pub cpus: VcpuCount,
+    /// Memory size.
     pub memory: ByteCount,
-    /// What it boots from. A VM keeps its image. All zeros is none: it boots from the first of its `disks`,
-    /// as one that was adopted does.
+    /// The image to boot from; cannot be changed. An adopted VM has none and boots from the first
+    /// of its `disks`.
     pub image: ImageId,
-    /// Size of the root disk as the guest sees it; `None` is the size of the image's disk. Must
-    /// not be smaller than that. Ignored by an image without a disk.
+    /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
+    /// Ignored if the image has no disk.
     #[serde(default)]
     pub disk: Option<ByteCount>,
-    /// What the VM itself is called by: for selection, and for spreading.
+    /// Labels of the VM, used by selectors and to spread VMs across hosts.
     #[serde(default)]
     pub labels: Labels,
     /// Labels that a host must carry to run this VM.
     #[serde(default)]
     pub host_labels: Labels,
-    /// Virtual CPUs that it can grow to while it runs; `None` is `cpus`.
+    /// Maximum number of vCPUs for hotplug. Defaults to `cpus`.
     #[serde(default)]
     pub cpus_max: Option<VcpuCount>,
-    /// Memory that it can grow to while it runs, and that its host keeps free for it; `None` is `memory`.
+    /// Maximum memory for ballooning, all of which is reserved on the host. Defaults to `memory`.
     #[serde(default)]
     pub memory_max: Option<ByteCount>,
-    /// A CPU model that the hypervisor knows, such as `Skylake-Server`; `None` is the host's own.
+    /// QEMU CPU model, such as `Skylake-Server`. Defaults to the host's CPU.
     #[serde(default)]
     pub cpu_model: Option<LocalName>,
-    /// A machine type that the hypervisor knows; `None` is its newest `q35` (`virt` on ARM).
+    /// QEMU machine type. Defaults to the newest `q35` (`virt` on ARM).
     #[serde(default)]
     pub machine: Option<LocalName>,
     #[serde(default)]
     pub firmware: Firmware,
     #[serde(default)]
-    pub display: Display,
-    /// How the root disk is attached, and where it is kept.
+    pub display: DisplayKind,
+    /// Bus, cache mode and storage pool of the root disk.
     #[serde(default)]
-    pub root: DiskPlace,
-    /// Further disks. One that is taken out of this list is detached, and is a volume from then on.
+    pub root: DiskOptions,
+    /// Data disks. A disk removed from this list is detached and becomes a volume.
     #[serde(default)]
     pub disks: Vec<DataDisk>,
-    /// Network cards; one on the host's default network when not given.
-    #[serde(default = "one_card")]
-    pub networks: Vec<NetworkCard>,
+    /// NICs. Defaults to one NIC on the host's default network.
+    #[serde(default = "one_nic")]
+    pub networks: Vec<Nic>,
     #[serde(default)]
     pub cloud_init: CloudInit,
-    /// An image with a raw disk that is put into the VM's CD drive.
+    /// A raw disk image to insert into the CD-ROM drive.
     #[serde(default)]
     pub iso: Option<ImageId>,
-    /// Who goes first where not all fit, 0 to 100; higher is first.
+    /// Scheduling priority from 0 to 100. Higher priorities are placed first when capacity is
+    /// short.
     #[serde(default)]
     pub priority: u8,
-    /// What its host does with it while no member is heard.
+    /// How the host treats the VM while the control plane is unreachable: `keep`, `stop-after
+    /// DURATION` or `fence`.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
     pub on_disconnect: OnDisconnect,
-    /// What becomes of it when somebody on its host starts, stops, pauses or resumes it.
+    /// How to handle power state changes made outside NovaCron.
     #[serde(default)]
     pub on_drift: OnDrift,
-    /// What becomes of it when its host is lost.
+    /// Whether the VM restarts on another host when its host fails.
     #[serde(default)]
     pub ha: HaPolicy,
-    /// How often its disks are copied, as they are at one moment, to another host. When its own is lost, it begins
-    /// there from the last copy, and nowhere else.
+    /// Interval at which point-in-time copies of the disks are sent to another host. On failover
+    /// the VM starts only on that host, from the latest replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
-    pub replicate: Option<Every>,
+    pub replicate: Option<ReplicationInterval>,
 }
 
-fn one_card() -> Vec<NetworkCard> {
-    vec![NetworkCard::default()]
+fn one_nic() -> Vec<Nic> {
+    vec![Nic::default()]
 }
 
-/// A field of a spec that cannot be.
+/// A validation error of one spec field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpecError {
-    /// Its path, as `networks/0/vlan`.
+    /// Path of the field, such as `networks/0/vlan`.
     pub field: String,
     pub message: String,
 }
 
-/// When a changed field of a spec begins to count.
+/// When a change to a spec field takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub enum Effect {
-    /// At once; the guest notices nothing.
+pub enum ChangeEffect {
+    /// Immediately, without affecting the guest.
     Now,
-    /// At once where the guest and its hypervisor can, and else when the VM is next started.
+    /// Immediately if guest and hypervisor support it, otherwise at the next start.
     Live,
     /// When the VM is next started.
     NextStart,
 }
 
 impl VmSpec {
-    /// A VM of that size with every default.
+    /// Creates a spec with defaults for all other fields.
     pub fn new(cpus: VcpuCount, memory: ByteCount, image: ImageId) -> Self {
         Self {
             cpus,
@@ -123,10 +127,10 @@ impl VmSpec {
             cpu_model: None,
             machine: None,
             firmware: Firmware::default(),
-            display: Display::default(),
-            root: DiskPlace::default(),
+            display: DisplayKind::default(),
+            root: DiskOptions::default(),
             disks: Vec::new(),
-            networks: one_card(),
+            networks: one_nic(),
             cloud_init: CloudInit::default(),
             iso: None,
             priority: 0,
@@ -137,9 +141,9 @@ impl VmSpec {
         }
     }
 
-    /// Every field that is out of its bounds, not only the first.
+    /// Validates the spec and returns all errors.
     pub fn errors(&self) -> Vec<SpecError> {
-        let mut errors = Errors::default();
+        let mut errors = SpecErrors::default();
         errors.range("cpus", self.cpus, VcpuCount(VCPUS_MIN), VcpuCount(VCPUS_MAX));
         if let Some(max) = self.cpus_max {
             errors.range("cpus_max", max, self.cpus, VcpuCount(VCPUS_MAX));
@@ -160,63 +164,63 @@ impl VmSpec {
         if let Some(message) = self.on_disconnect.error() {
             errors.push("on_disconnect", message);
         }
-        if let Some(message) = self.replicate.and_then(Every::error) {
+        if let Some(message) = self.replicate.and_then(ReplicationInterval::error) {
             errors.push("replicate", message);
         }
         if self.replicate.is_some() && self.image == ImageId::NONE {
             let message =
-                "is not for a VM that was adopted: its disks are where somebody else made them";
+                "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message.to_owned());
         }
         errors.0
     }
 
-    fn disk_errors(&self, errors: &mut Errors) {
+    fn disk_errors(&self, errors: &mut SpecErrors) {
         if self.disks.len() > DISKS_MAX {
-            errors.push("disks", format!("a VM has at most {DISKS_MAX} data disks"));
+            errors.push("disks", format!("a VM can have at most {DISKS_MAX} data disks"));
         }
         for (at, disk) in self.disks.iter().enumerate() {
             errors.range(&format!("disks/{at}/size"), disk.size, ByteCount::mib(1), DISK_MAX);
             let serial = serial_of(&disk.name);
             if self.disks[..at].iter().any(|other| serial_of(&other.name) == serial) {
-                let text = format!("another disk is {serial}, as far as guests see names");
+                let text = format!("another disk has the same serial number, {serial}");
                 errors.push(&format!("disks/{at}/name"), text);
             }
             let same = |other: &DataDisk| disk.volume.is_some() && other.volume == disk.volume;
             if self.disks[..at].iter().any(same) {
-                errors.push(&format!("disks/{at}/volume"), "another disk has it".to_owned());
+                errors.push(&format!("disks/{at}/volume"), "another disk already uses this volume".to_owned());
             }
         }
     }
 
-    fn network_errors(&self, errors: &mut Errors) {
+    fn network_errors(&self, errors: &mut SpecErrors) {
         if self.networks.len() > NETWORKS_MAX {
-            errors.push("networks", format!("a VM has at most {NETWORKS_MAX} network cards"));
+            errors.push("networks", format!("a VM can have at most {NETWORKS_MAX} NICs"));
         }
-        for (at, card) in self.networks.iter().enumerate() {
-            if let Some((field, message)) = card.error() {
+        for (at, nic) in self.networks.iter().enumerate() {
+            if let Some((field, message)) = nic.error() {
                 errors.push(&format!("networks/{at}/{field}"), message);
             }
-            let same = |other: &NetworkCard| card.mac.is_some() && other.mac == card.mac;
+            let same = |other: &Nic| nic.mac.is_some() && other.mac == nic.mac;
             if self.networks[..at].iter().any(same) {
-                errors.push(&format!("networks/{at}/mac"), "another card has it".to_owned());
+                errors.push(&format!("networks/{at}/mac"), "another NIC already uses this MAC address".to_owned());
             }
         }
     }
 
-    /// All that its guest may come to have of its host's memory while it runs. Whoever counts memory counts this:
-    /// a balloon can always be let out.
+    /// Returns the most memory that the guest can use. Capacity accounting uses this value, because
+    /// the balloon can deflate at any time.
     pub fn memory_limit(&self) -> ByteCount {
         self.memory_max.map_or(self.memory, |max| max.max(self.memory))
     }
 
-    /// The same for another VM, without what only one may have.
+    /// Returns the spec for a clone, without host name, MAC addresses and volume references.
     #[must_use]
     pub fn for_clone(&self) -> Self {
         let mut spec = self.clone();
         spec.cloud_init.hostname = None;
-        for card in &mut spec.networks {
-            card.mac = None;
+        for nic in &mut spec.networks {
+            nic.mac = None;
         }
         for disk in &mut spec.disks {
             disk.volume = None;
@@ -224,24 +228,25 @@ impl VmSpec {
         spec
     }
 
-    /// When a change of `field`, or of something in it, begins to count.
-    pub fn effect_of(field: &str) -> Effect {
+    /// Returns when a change to the field at path `field` takes effect.
+    pub fn effect_of(field: &str) -> ChangeEffect {
         match field.split('/').next().unwrap_or_default() {
             "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"
-            | "replicate" => Effect::Now,
-            "cpus" | "memory" | "disk" | "disks" => Effect::Live,
-            _ => Effect::NextStart,
+            | "replicate" => ChangeEffect::Now,
+            "cpus" | "memory" | "disk" | "disks" => ChangeEffect::Live,
+            _ => ChangeEffect::NextStart,
         }
     }
 
-    /// Whether it has more than a guest that was started with `before` can get while it runs.
-    pub fn outgrows(&self, before: &Self) -> bool {
+    /// Returns whether this spec exceeds the hotplug limits of a guest started with `before`.
+    pub fn exceeds_hotplug_limits(&self, before: &Self) -> bool {
         self.cpus > before.cpus_max.unwrap_or(before.cpus) || self.memory > before.memory_limit()
     }
 
-    /// The latest that a change from `before` to this begins to count; `None` when they are the same.
-    pub fn effect_since(&self, before: &Self) -> Option<Effect> {
-        // The same fields as in `effect_of`; any other counts from the next start on.
+    /// Returns when all changes since `before` will have taken effect, or `None` if the specs are
+    /// equal.
+    pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
+        // These field lists must match `effect_of`. All other fields take effect at the next start.
         let Self { labels, host_labels, priority, on_disconnect, on_drift, ha, replicate, .. } =
             before.clone();
         let policies = Self { on_disconnect, on_drift, ha, replicate, ..self.clone() };
@@ -249,10 +254,10 @@ impl VmSpec {
         let Self { cpus, memory, disk, disks, .. } = before.clone();
         match () {
             () if self == before => None,
-            () if as_before == *before => Some(Effect::Now),
-            () if self.outgrows(before) => Some(Effect::NextStart),
-            () if Self { cpus, memory, disk, disks, ..as_before } == *before => Some(Effect::Live),
-            () => Some(Effect::NextStart),
+            () if as_before == *before => Some(ChangeEffect::Now),
+            () if self.exceeds_hotplug_limits(before) => Some(ChangeEffect::NextStart),
+            () if Self { cpus, memory, disk, disks, ..as_before } == *before => Some(ChangeEffect::Live),
+            () => Some(ChangeEffect::NextStart),
         }
     }
 
@@ -268,11 +273,11 @@ impl VmSpec {
     }
 }
 
-/// Errors as they are found.
+/// Collects the validation errors of a spec.
 #[derive(Default)]
-struct Errors(Vec<SpecError>);
+struct SpecErrors(Vec<SpecError>);
 
-impl Errors {
+impl SpecErrors {
     fn push(&mut self, field: &str, message: String) {
         self.0.push(SpecError { field: field.to_owned(), message });
     }
@@ -290,7 +295,7 @@ mod tests {
     use crate::{Digest, VolumeId};
 
     #[test]
-    fn a_clone_has_no_name_and_no_address_of_its_source() {
+    fn clone_drops_hostname_and_mac_addresses() {
         let mut spec = VmSpec::new(VcpuCount(1), ByteCount::gib(1), ImageId(Digest::of(b"")));
         let plain = spec.clone();
         spec.cloud_init.hostname = Some("www".parse().unwrap());
@@ -299,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_that_a_guest_could_not_tell_apart_are_refused() {
+    fn duplicate_disk_serials_and_volumes_are_rejected() {
         let disk = |name: &str| DataDisk {
             name: name.parse().unwrap(),
             size: ByteCount::gib(1),

@@ -1,65 +1,68 @@
-//! Between an agent and the members, after the hello.
+//! Messages between an agent and the members after the handshake.
 
 use bincode::{Decode, Encode};
 
 use crate::codec::{self, CodecError};
 use crate::host::{HostInventory, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, FRAME_BYTES_MAX, REPLICA_TROUBLE_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
+    CAP_MIN, FRAME_BYTES_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
     VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
-use crate::migration::Verdict;
-use crate::replica::{ObservedReplica, ReplicaNews};
-use crate::vm::{DesiredSet, LocalOrder, ObservedVm};
+use crate::migration::MigrationOutcome;
+use crate::replica::{ObservedReplica, ReplicaStatus};
+use crate::vm::{DesiredSet, LocalOverride, ObservedVm};
 use crate::wire::join::MemberAddress;
-use crate::wire::telemetry::Batch;
+use crate::wire::telemetry::SampleBatch;
 use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
 
-/// From an agent to a member.
+/// A message from an agent to a member.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum FromAgent {
-    /// Class `lease`, every heartbeat interval, to the leader.
+    /// Sent to the leader at every heartbeat interval, in class `lease`.
     Heartbeat(Heartbeat),
-    /// Class `command`: after connecting to a new leader, and when it changed.
+    /// Sent to each new leader and on every change, in class `command`.
     Inventory(HostInventory),
-    /// Class `command`: after connecting to a new leader, and when it changed. Always the whole.
-    Report(Report),
-    /// Class `telemetry`.
-    Telemetry(Batch),
-    /// Class `telemetry`, from version 2 on: a batch as differences to those before it on the same
-    /// session. Its form is that of `novacron-hde`'s `telemetry`.
-    CodedTelemetry(Vec<u8>),
-    /// Class `command`: most that the member may send to this host over this session from now on.
+    /// The state of all VMs, sent to each new leader and on every change, in class `command`.
+    Report(HostReport),
+    /// An uncompressed batch of samples, in class `telemetry`.
+    Telemetry(SampleBatch),
+    /// A telemetry batch, delta-encoded by `novacron-hde` against earlier batches of the session.
+    CompressedTelemetry(Vec<u8>),
+    /// Sets the bandwidth cap for the member's traffic to this host on this session.
     RateMax(Option<Bitrate>),
-    /// Class `command`, like a report and after it: all replicas that the host's set names, sorted by VM.
+    /// Status of all replicas in the desired set, sorted by VM id. Sent after a report, in class
+    /// `command`.
     Replicas(Vec<ObservedReplica>),
 }
 
-/// Words of an agent that it must not say.
+/// Error decoding or validating an agent's message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FromAgentError {
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("a report of {0} VMs; a host has at most {VMS_PER_HOST_MAX}")]
+    #[error("report lists {0} VMs; the limit is {VMS_PER_HOST_MAX}")]
     TooManyVms(usize),
-    #[error("a report that is not sorted, or names a VM twice")]
+    #[error("report is not sorted or lists a VM twice")]
     Unsorted,
-    #[error("a rate of {0}; below {CAP_MIN} no lease would get through")]
+    #[error("bandwidth cap {0} is below the minimum of {CAP_MIN}")]
     RateTooLow(Bitrate),
-    #[error("{0} volumes; a host keeps at most {VOLUMES_PER_HOST_MAX}")]
+    #[error("inventory lists {0} volumes; the limit is {VOLUMES_PER_HOST_MAX}")]
     TooManyVolumes(usize),
-    #[error("{0} copies of disks; a host sends or keeps fewer")]
+    #[error("report lists {0} replicas, more than a host can have")]
     TooManyReplicas(usize),
-    #[error("a text of {0} bytes; at most {TEXT_LEN_MAX} are kept")]
+    #[error("text field has {0} bytes; the limit is {TEXT_LEN_MAX}")]
     TextTooLong(usize),
 }
 
 impl FromAgent {
-    /// Reads and checks a frame: what passes can be kept in the replicated state as it is.
-    pub fn open(bytes: &[u8]) -> Result<Self, FromAgentError> {
+    /// Decodes and validates a frame. The result is safe to store in the replicated state.
+    ///
+    /// # Errors
+    /// If the frame is malformed, a list is unsorted, or a field exceeds its limit.
+    pub fn from_frame(bytes: &[u8]) -> Result<Self, FromAgentError> {
         let message: Self = codec::decode(bytes, FRAME_BYTES_MAX)?;
         match &message {
-            Self::Heartbeat(_) | Self::Telemetry(_) | Self::CodedTelemetry(_) => {}
+            Self::Heartbeat(_) | Self::Telemetry(_) | Self::CompressedTelemetry(_) => {}
             Self::Inventory(inventory) => {
                 check_text(&inventory.agent_version)?;
                 check_text(&inventory.hypervisor)?;
@@ -80,22 +83,22 @@ impl FromAgent {
     }
 }
 
-impl Report {
+impl HostReport {
     fn check(&self) -> Result<(), FromAgentError> {
-        let len = self.vms.len().max(self.orders.len());
+        let len = self.vms.len().max(self.overrides.len());
         if len > VMS_PER_HOST_MAX {
             return Err(FromAgentError::TooManyVms(len));
         }
-        let is_sorted = self.orders.is_sorted_by(|a, b| a.0 < b.0);
+        let is_sorted = self.overrides.is_sorted_by(|a, b| a.0 < b.0);
         if !is_sorted || !self.vms.is_sorted_by(|a, b| a.id < b.id) {
             return Err(FromAgentError::Unsorted);
         }
         self.vms.iter().try_for_each(|vm| {
             check_text(&vm.reason)?;
-            check_text(&vm.errand_failure)?;
-            match &vm.verdict {
-                Some(Verdict::Stayed { reason, .. }) => check_text(reason),
-                Some(Verdict::Left { .. }) | None => Ok(()),
+            check_text(&vm.action_failure)?;
+            match &vm.migration_outcome {
+                Some(MigrationOutcome::Aborted { reason, .. }) => check_text(reason),
+                Some(MigrationOutcome::Completed { .. }) | None => Ok(()),
             }
         })
     }
@@ -108,8 +111,8 @@ fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
     if !replicas.is_sorted_by(|a, b| a.vm < b.vm) {
         return Err(FromAgentError::Unsorted);
     }
-    let long = replicas.iter().find_map(|replica| match &replica.news {
-        ReplicaNews::Sent(text) if text.len() > REPLICA_TROUBLE_LEN_MAX => Some(text.len()),
+    let long = replicas.iter().find_map(|replica| match &replica.status {
+        ReplicaStatus::Sender(text) if text.len() > REPLICA_ERROR_LEN_MAX => Some(text.len()),
         _ => None,
     });
     long.map_or(Ok(()), |len| Err(FromAgentError::TextTooLong(len)))
@@ -121,37 +124,38 @@ fn check_text(text: &str) -> Result<(), FromAgentError> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct Heartbeat {
-    /// When it was sent, on the agent's own clock; means nothing to anybody else.
+    /// Send time on the agent's monotonic clock. Members only echo it.
     pub sent: Millis,
-    /// The generation that the agent has on disk.
+    /// Generation of the desired set in the agent's journal.
     pub generation: Generation,
     pub hypervisor: HypervisorHealth,
     pub summary: HostSummary,
 }
 
-/// All VMs of the desired set as the agent sees them.
+/// The observed state of all VMs in a host's desired set.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Report {
-    /// The generation that the agent has on disk and acts on.
+pub struct HostReport {
+    /// Generation of the desired set that the agent has journaled and acts on.
     pub generation: Generation,
-    /// Sorted by id.
+    /// Observed VMs, sorted by id.
     pub vms: Vec<ObservedVm>,
-    /// What somebody on the host asked of them instead, sorted by id.
-    pub orders: Vec<(VmId, LocalOrder)>,
+    /// Active local overrides, sorted by VM id.
+    pub overrides: Vec<(VmId, LocalOverride)>,
 }
 
-/// From a member to an agent.
+/// A message from a member to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum ToAgent {
-    /// Class `command`: who leads, as far as the sender knows; sent at connect and on change.
+    /// The leader as known to the sender. Sent on connect and on change, in class `command`.
     Leadership { term: Term, leader: Option<MemberId> },
-    /// Class `command`: the members to keep connections to; sent at connect and on change.
+    /// The members that the agent should connect to. Sent on connect and on change, in class
+    /// `command`.
     Members(Vec<MemberAddress>),
-    /// Class `command`, from the leader: what this host should have, signed with the cluster CA's key
-    /// over [`DesiredSet::sealed_text`].
-    Desired { set: DesiredSet, seal: Vec<u8> },
-    /// Class `lease`, from the leader: the answer to the heartbeat that was sent then. A
-    /// [`lease`](crate::lease) counts from there.
+    /// The host's desired set, signed with the cluster CA's key. Sent by the leader, in class
+    /// `command`.
+    Desired { set: DesiredSet, signature: Vec<u8> },
+    /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
+    /// [`lease`](crate::lease) from that time.
     Lease { sent: Millis },
 }
 
@@ -170,13 +174,13 @@ mod tests {
             ..ObservedVm::new(VmId::from_uuid(Uuid::from_u128(id)), Generation(1), VmState::Failed)
         };
         let vms = vms.into_iter().map(seen).collect();
-        let report = Report { generation: Generation(1), vms, orders: Vec::new() };
-        FromAgent::open(&codec::encode(&FromAgent::Report(report)).unwrap())
+        let report = HostReport { generation: Generation(1), vms, overrides: Vec::new() };
+        FromAgent::from_frame(&codec::encode(&FromAgent::Report(report)).unwrap())
     }
 
     #[test]
-    fn an_agent_cannot_silence_a_member() {
-        let open = |rate| FromAgent::open(&codec::encode(&FromAgent::RateMax(rate)).unwrap());
+    fn bandwidth_cap_below_the_minimum_is_rejected() {
+        let open = |rate| FromAgent::from_frame(&codec::encode(&FromAgent::RateMax(rate)).unwrap());
         assert!(open(None).is_ok() && open(Some(CAP_MIN)).is_ok());
         let low = Bitrate(CAP_MIN.0 - 1);
         assert_eq!(open(Some(low)), Err(FromAgentError::RateTooLow(low)));
@@ -200,7 +204,7 @@ mod tests {
                 address: None,
                 volumes: vec![volume.clone(); volumes],
             };
-            FromAgent::open(&codec::encode(&FromAgent::Inventory(inventory)).unwrap())
+            FromAgent::from_frame(&codec::encode(&FromAgent::Inventory(inventory)).unwrap())
         };
         assert!(open(VOLUMES_PER_HOST_MAX).is_ok());
         let many = VOLUMES_PER_HOST_MAX + 1;
@@ -208,17 +212,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_copies_is_sorted_and_bounded() {
+    fn replica_report_must_be_sorted_and_bounded() {
         let open = |replicas: Vec<(u128, usize)>| {
-            let said = replicas.into_iter().map(|(vm, len)| ObservedReplica {
+            let observed = replicas.into_iter().map(|(vm, len)| ObservedReplica {
                 vm: VmId::from_uuid(Uuid::from_u128(vm)),
-                news: ReplicaNews::Sent("x".repeat(len)),
+                status: ReplicaStatus::Sender("x".repeat(len)),
             });
-            FromAgent::open(&codec::encode(&FromAgent::Replicas(said.collect())).unwrap())
+            FromAgent::from_frame(&codec::encode(&FromAgent::Replicas(observed.collect())).unwrap())
         };
-        assert!(open(vec![(1, 0), (2, REPLICA_TROUBLE_LEN_MAX)]).is_ok());
+        assert!(open(vec![(1, 0), (2, REPLICA_ERROR_LEN_MAX)]).is_ok());
         assert_eq!(open(vec![(2, 0), (1, 0)]), Err(FromAgentError::Unsorted));
-        let long = REPLICA_TROUBLE_LEN_MAX + 1;
+        let long = REPLICA_ERROR_LEN_MAX + 1;
         assert_eq!(open(vec![(1, long)]), Err(FromAgentError::TextTooLong(long)));
         let many = VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX + 1;
         let all = open((0..many as u128).map(|vm| (vm, 0)).collect());

@@ -1,122 +1,125 @@
-//! One question and one answer on a stream of their own.
+//! RPCs: one request and one response on a dedicated stream.
 //!
-//! The first frame is a [`Request`], the answer a [`Response`]. Raw bytes up to the stream's end
-//! follow an [`Request::InstallSnapshot`], a [`Request::ReplicaFile`], a [`Response::Blob`], a
-//! [`Response::CodedBlob`], a [`Response::Keepsake`] and a [`Response::Picture`].
+//! The caller sends a [`CallRequest`] frame and receives a [`CallResponse`] frame. Where a variant
+//! says that data follows, raw bytes follow the frame until the stream ends.
 
 use bincode::{Decode, Encode};
 
-use crate::domain::ForeignDomain;
+use crate::domain::UnmanagedDomain;
 use crate::host::HostInventory;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
-use crate::migration::{Departure, MigrationProgress, MigrationSocket};
+use crate::migration::{MigrationTarget, MigrationProgress, MigrationSocket};
 use crate::replica::ReplicaFile;
-use crate::vm::{DesiredSet, GuestIdentity, Port, Snapshot, VmState};
-use crate::volume::VolumeOrder;
+use crate::vm::{DesiredSet, GuestIdentity, ConsoleKind, VmSnapshot, VmState};
+use crate::volume::VolumeRequest;
 use crate::wire::telemetry::HostMetrics;
 use crate::{ByteCount, Digest, HostId, LogIndex, MemberId, Millis, Name, Timestamp, VmId};
 
+/// An RPC request. "Source" and "destination" are the two agents of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Request {
-    /// To a member: a new certificate for the caller's key request (PKCS #10 DER).
+pub enum CallRequest {
+    /// Asks a member for a new certificate for a signing request (PKCS #10 DER).
     RenewCertificate { csr: Vec<u8> },
-    /// To a member: one blob of an image, for agents and for members that lack it.
+    /// Fetches an image blob from a member.
     Blob { digest: Digest },
-    /// To the leader, from a member: propose encoded commands and wait until all are applied.
+    /// Forwards encoded commands to the leader and waits until all are applied.
     Propose { commands: Vec<Vec<u8>> },
-    /// To a member: its last hour of metrics of a host.
+    /// Fetches up to an hour of a host's metrics from a member.
     Metrics { host: HostId, since: Timestamp },
-    /// To an agent: the newest part of a VM's serial console.
+    /// Fetches the tail of a VM's serial console log from its agent.
     ConsoleTail { vm: VmId, bytes_max: u32 },
-    /// To a member, from the leader: a Raft snapshot message. What follows is its state, of `state_len` bytes and this
-    /// digest, `from` there on.
+    /// Sends a Raft snapshot from the leader to a member. The state has `state_len` bytes with the
+    /// given digest, and follows from offset `from`.
     InstallSnapshot {
-        message: Box<super::raft::Message>,
+        message: Box<super::raft::RaftMessage>,
         state_len: u64,
         digest: Digest,
         from: u64,
     },
-    /// To a member, from version 2 on: as [`Self::Blob`], for a caller that has something like it.
-    /// `signature` is that of `novacron-hde`'s `delta`; the answer is a blob in either form.
-    CodedBlob { digest: Digest, signature: Vec<u8> },
-    /// To the leader, from a member: hand over the lead, to whoever is most even with it when nobody
-    /// is named. Answered when that is under way.
-    TransferLead { to: Option<MemberId> },
-    /// To an agent, from that of the host which the VM leaves: make room for it.
-    Arrive { vm: VmId, attempt: u32, room: u128 },
-    /// To the same: raw bytes both ways with one of its hypervisor's sockets.
+    /// Fetches a blob as a delta against similar data, described by a `novacron-hde` `signature`.
+    /// The member may respond with the full blob instead.
+    DeltaBlob { digest: Digest, signature: Vec<u8> },
+    /// Asks the leader to transfer leadership to `to`, or else to the most up-to-date voter.
+    /// Responds once the transfer has started.
+    TransferLeadership { to: Option<MemberId> },
+    /// Asks the migration destination to prepare disks and sockets for a VM.
+    PrepareMigration { vm: VmId, attempt: u32, socket_dir_id: u128 },
+    /// Opens a tunnel to one of the destination hypervisor's migration sockets.
     MigrationSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
-    /// To the same: the guest has ended there, all of it is here. It is this host's from now on.
-    TakeOver { vm: VmId, attempt: u32 },
-    /// To the same: the newest part of what the guest wrote to its console there follows.
+    /// Confirms to the destination that the source domain has stopped and that it now owns the VM.
+    ConfirmMigration { vm: VmId, attempt: u32 },
+    /// Sends the tail of the serial console log to the migration destination. The log follows.
     ConsoleHistory { vm: VmId, attempt: u32 },
-    /// To an agent, from a member: how far the migration of a VM is that leaves it.
+    /// Fetches the progress of a migration from its source agent.
     Migration { vm: VmId },
-    /// To an agent, from a leader whose state came from a backup: what the host was told last.
-    Held,
-    /// To an agent: the snapshots that a VM has.
+    /// Fetches an agent's desired set and VM states, to resync the control plane after a restore.
+    HostState,
+    /// Lists a VM's snapshots on its agent.
     Snapshots { vm: VmId },
-    /// To an agent: raw bytes both ways with a guest's console or screen.
-    Console { vm: VmId, port: Port },
-    /// To an agent: make, grow or delete a disk that no VM has.
-    Volume(VolumeOrder),
-    /// To an agent, from that of the host which the VM leaves: what was kept of it when it was there before.
-    Keepsake { vm: VmId, attempt: u32 },
-    /// To the same: as [`Self::MigrationSocket`], for a stream that refers to the keepsake.
-    AbridgedSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
-    /// To a member: which of these VMs there still are.
-    Existing { vms: Vec<VmId> },
-    /// To an agent: a picture of a guest's screen.
+    /// Opens a bidirectional stream to a guest's serial or VNC console.
+    Console { vm: VmId, port: ConsoleKind },
+    /// Asks an agent to create, grow or delete a volume.
+    Volume(VolumeRequest),
+    /// Fetches the signature of the destination's migration cache for a VM that ran there before.
+    MigrationCache { vm: VmId, attempt: u32 },
+    /// Like [`Self::MigrationSocket`], for a stream deduplicated against the migration cache.
+    DeduplicatedSocket { vm: VmId, attempt: u32, socket: MigrationSocket },
+    /// Asks a member which of these VMs still exist.
+    ExistingVms { vms: Vec<VmId> },
+    /// Fetches a screenshot of a guest's display from its agent.
     Screenshot { vm: VmId },
-    /// To an agent: all domains of its hypervisor but the `known` ones.
+    /// Lists the libvirt domains of an agent, except the `known` ones.
     Domains { known: Vec<VmId> },
-    /// To an agent: have the disks of a foreign domain ready for a VM `name` that it is about to be. The
-    /// answer is that domain alone; nothing changes for it.
+    /// Asks an agent to prepare an unmanaged domain's disks for adoption as VM `name`. Responds
+    /// with that domain, which is not modified.
     Adopt { vm: VmId, name: Name },
-    /// To an agent: what a guest says of itself.
+    /// Fetches the host name, OS and addresses reported by a VM's guest agent.
     Guest { vm: VmId },
-    /// To an agent, from that of the host which the VM leaves: the variables of its UEFI follow.
+    /// Sends a VM's UEFI NVRAM to the migration destination. The content follows.
     Nvram { vm: VmId, attempt: u32 },
-    /// To a member, from the agent of the host which the VM leaves: whether its guest may be slowed down as much as
-    /// it takes.
-    MaySlow { vm: VmId },
-    /// To an agent, from a member: how the migration of a VM there would stand at its beginning.
-    Survey { vm: VmId, to: Departure },
-    /// To an agent, from that of another host: bytes that are worth nothing follow. How fast they come is the point.
-    Noise,
-    /// To an agent, from that of the host which the VM leaves: again and again, how many bytes of its memory the
-    /// hypervisor has taken in, as a big-endian `u64`.
-    Taken { vm: VmId, attempt: u32 },
-    /// To the same: answered once all of the guest is there, paused, and its hypervisor expects nothing more.
-    Arrived { vm: VmId, attempt: u32 },
-    /// To a member, from the leader: how much of a snapshot's state has come there already.
-    SnapshotPart { digest: Digest },
-    /// To an agent that keeps the replica of a VM, from that of the VM's host: how old it is.
+    /// Asks a member whether a VM's migration may throttle the guest without limit.
+    AutoConvergeAllowed { vm: VmId },
+    /// Asks the source agent to measure the initial progress figures for a migration dry run.
+    ProbeMigration { vm: VmId, to: MigrationTarget },
+    /// Measures the bandwidth between two agents. Filler bytes follow.
+    BandwidthProbe,
+    /// Subscribes to the number of memory bytes that the destination hypervisor has read, as a
+    /// stream of big-endian `u64`.
+    MemoryConsumed { vm: VmId, attempt: u32 },
+    /// Waits until the destination hypervisor has received the complete, paused guest.
+    AwaitTransfer { vm: VmId, attempt: u32 },
+    /// Asks a member how many bytes of a Raft snapshot it already has, to resume the transfer.
+    SnapshotOffset { digest: Digest },
+    /// Asks a replica host for the age of its replica of a VM.
     Replica { vm: VmId },
-    /// To the same: what it has that may be like `file`, which has `len` bytes by now. A signature is the answer.
+    /// Asks a replica host for the delta signature of its copy of `file`, which now has `len`
+    /// bytes.
     ReplicaBase { vm: VmId, file: ReplicaFile, len: ByteCount },
-    /// To the same: a stream of `novacron-hde`'s `delta` follows, which stands for `file`.
+    /// Sends `file` to a replica host. A `novacron-hde` delta stream follows.
     ReplicaFile { vm: VmId, file: ReplicaFile, len: ByteCount, digest: Digest },
-    /// To the same: these files are the VM's disks as they were `at` that moment. Those that were not sent since the
-    /// last whole copy are as they are there.
-    ReplicaWhole { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
-    /// As [`Self::Taken`], of what goes through [`MigrationSocket::Multifd`] of this number.
-    MultifdTaken { vm: VmId, attempt: u32, number: u8 },
-    /// After [`Self::Keepsake`]: a channel with the hash of each page that is added at the keepsake's end, 8 bytes big-endian.
-    Supplement { vm: VmId, attempt: u32 },
+    /// Commits `files` as the replica of the VM's disks at time `at`. Files not sent since the last
+    /// commit are unchanged.
+    CommitReplica { vm: VmId, at: Timestamp, files: Vec<ReplicaFile> },
+    /// Like [`Self::MemoryConsumed`], for the multifd channel `number`.
+    MultifdConsumed { vm: VmId, attempt: u32, number: u8 },
+    /// Subscribes to the hashes (8 bytes, big-endian) of pages appended to the migration cache
+    /// after [`Self::MigrationCache`].
+    CacheExtension { vm: VmId, attempt: u32 },
 }
 
-/// What a host has for a VM that comes to it.
+/// Whether a migration destination is ready to receive a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Arrival {
-    /// Empty disks that stand on the VM's image. Names of places for files, and their paths here.
+pub enum DestinationStatus {
+    /// Empty disks backed by the VM's image exist. Maps each storage location's name to its path on
+    /// the destination.
     Ready(Vec<(String, String)>),
-    /// It is making room: ask again soon.
-    NotYet,
+    /// The destination is still preparing; the source should retry shortly.
+    Preparing,
 }
 
+/// The response to a [`CallRequest`].
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub enum Response {
+pub enum CallResponse {
     Certificate {
         certificate: Vec<u8>,
     },
@@ -124,90 +127,93 @@ pub enum Response {
     Blob {
         stored_len: u64,
     },
-    /// What came of each command, in their order.
-    Proposed(Vec<Proposed>),
+    /// The result of each forwarded command, in request order.
+    Proposed(Vec<ProposalResult>),
     Metrics(Option<HostMetrics>),
     Console(Vec<u8>),
     Done,
-    Refused(CallRefusal),
-    /// A stream of `novacron-hde` follows, which stands for the blob's content.
-    CodedBlob {
-        coded_len: u64,
+    Rejected(CallRejection),
+    /// The blob's content follows as a `novacron-hde` delta stream.
+    DeltaBlob {
+        delta_len: u64,
     },
-    Arrival(Arrival),
+    DestinationStatus(DestinationStatus),
     Migration(Option<MigrationProgress>),
-    Held(Box<Held>),
-    Snapshots(Vec<Snapshot>),
-    /// A signature of `novacron-hde`'s `delta` follows: of a keepsake, or of a replica's file.
-    Keepsake {
+    HostState(Box<HostState>),
+    Snapshots(Vec<VmSnapshot>),
+    /// The `novacron-hde` delta signature of a migration cache or replica file follows.
+    DeltaSignature {
         signature_len: u64,
     },
-    Existing(Vec<VmId>),
-    /// A PNG follows.
-    Picture,
-    Domains(Vec<ForeignDomain>),
+    ExistingVms(Vec<VmId>),
+    /// The screenshot follows as a PNG.
+    Screenshot,
+    Domains(Vec<UnmanagedDomain>),
     Guest(GuestIdentity),
-    MaySlow(bool),
-    SnapshotPart {
+    AutoConvergeAllowed(bool),
+    SnapshotOffset {
         len: u64,
     },
-    /// So long ago the whole copy of a VM's disks came; `None` without one.
+    /// Time since the replica was last committed; `None` if there is no complete replica.
     Replica {
         age: Option<Millis>,
     },
 }
 
-/// What came of a command that was passed on to the leader.
+/// Result of a command that was forwarded to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum Proposed {
-    /// It is applied; the outcome is encoded.
+pub enum ProposalResult {
+    /// The command was applied at `index`; `outcome` is its encoded result.
     Applied {
         index: LogIndex,
         outcome: Vec<u8>,
     },
-    Refused(CallRefusal),
+    Rejected(CallRejection),
 }
 
-/// All that a host holds: its desired set as it is on its disk, and what became of it.
+/// A host's inventory, journaled desired set and VM states, used to resync after a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Held {
+pub struct HostState {
     pub inventory: HostInventory,
     pub desired: DesiredSet,
-    /// What each VM of the set does, in the same order.
+    /// Observed state of each VM in `desired`, in the same order.
     pub states: Vec<VmState>,
 }
 
-/// An answer that contradicts itself.
+/// Error validating a [`HostState`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a host holds a set that is not sorted, too large, or without its states")]
-pub struct HeldError;
+#[error("the host's desired set is unsorted, too large, invalid or lacks VM states")]
+pub struct HostStateError;
 
-impl Held {
-    /// Checks what an agent says: what passes can be kept in the replicated state as it is.
-    pub fn check(&self) -> Result<(), HeldError> {
+impl HostState {
+    /// Validates the agent's data so that it is safe to store in the replicated state.
+    ///
+    /// # Errors
+    /// If a list is unsorted or too long, a spec is invalid, or `states` does not match the VMs.
+    pub fn check(&self) -> Result<(), HostStateError> {
         let vms = &self.desired.vms;
-        let is_set = vms.len() <= VMS_PER_HOST_MAX && vms.is_sorted_by(|a, b| a.id < b.id);
+        let is_bounded = vms.len() <= VMS_PER_HOST_MAX && vms.is_sorted_by(|a, b| a.id < b.id);
         let replicas = self.desired.replicas.len();
-        let is_set = is_set && replicas <= VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX;
-        let is_sound = vms.iter().all(|vm| vm.spec.errors().is_empty());
-        if is_set && is_sound && vms.len() == self.states.len() { Ok(()) } else { Err(HeldError) }
+        let is_bounded = is_bounded && replicas <= VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX;
+        let specs_valid = vms.iter().all(|vm| vm.spec.errors().is_empty());
+        if is_bounded && specs_valid && vms.len() == self.states.len() { Ok(()) } else { Err(HostStateError) }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
-pub enum CallRefusal {
-    /// Ask that member, or any other one after a while when it is not known.
+pub enum CallRejection {
+    /// The caller should retry at `leader`, or later at any member if the leader is unknown.
     #[error("not the leader")]
     NotLeader { leader: Option<MemberId> },
     #[error("not found: {0}")]
     NotFound(String),
     #[error("not allowed: {0}")]
     Forbidden(String),
-    #[error("cannot answer now: {0}")]
+    #[error("temporarily unavailable: {0}")]
     Unavailable(String),
     #[error("{0}")]
     Rejected(String),
-    /// More waits already than can be served soon. Nothing was done.
-    #[error("too much is under way")]
+    /// The callee is overloaded and did not process the request.
+    #[error("too many requests in progress")]
     Busy,
 }

@@ -1,4 +1,4 @@
-//! Traffic classes: what is more urgent than what.
+//! Traffic classes, which determine send priority.
 
 use std::fmt;
 
@@ -6,20 +6,20 @@ use bincode::{Decode, Encode};
 
 /// A traffic class, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub enum Class {
-    /// Heartbeats, leases, Raft: late is the same as lost.
+pub enum TrafficClass {
+    /// Latency-critical traffic: heartbeats, leases and Raft.
     Lease,
-    /// Desired state, reports, requests.
+    /// Desired sets, reports and RPCs.
     Command,
     Event,
     Console,
     Telemetry,
     Migration,
-    /// Images, snapshots, backups.
+    /// Bulk transfers: images, snapshots and backups.
     Bulk,
 }
 
-impl Class {
+impl TrafficClass {
     pub const ALL: [Self; 7] = [
         Self::Lease,
         Self::Command,
@@ -30,7 +30,8 @@ impl Class {
         Self::Bulk,
     ];
 
-    /// Whether it goes before all that is shared out among the others.
+    /// Returns whether the class has strict priority over the classes that share the remaining
+    /// bandwidth.
     pub const fn is_urgent(self) -> bool {
         matches!(self, Self::Lease | Self::Command)
     }
@@ -48,7 +49,7 @@ impl Class {
     }
 }
 
-impl fmt::Display for Class {
+impl fmt::Display for TrafficClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }

@@ -1,14 +1,14 @@
-//! The first frame in each direction of every session.
+//! The session handshake: the first frame in each direction.
 //!
-//! `Hello` keeps its place and its first two fields for all time, so that a peer of any version
-//! can be told why it is refused.
+//! The first two fields of [`Hello`] never change, so a peer of any version can learn why it was
+//! rejected.
 
 use bincode::{Decode, Encode};
 
 use crate::version::{Version, VersionRange};
 use crate::{ClusterId, HostId, MemberId};
 
-/// Who a certificate says its bearer is.
+/// The node identity in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Peer {
     Member(MemberId),
@@ -24,37 +24,37 @@ impl std::fmt::Display for Peer {
     }
 }
 
-/// Sent by the side that dialled.
+/// The first message of a session, sent by the connecting side.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Hello {
     pub versions: VersionRange,
     pub cluster: ClusterId,
-    /// Release, for people: `novacron-agent 0.1.0`.
+    /// Software name and version for display, such as `novacron-agent 0.1.0`.
     pub software: String,
 }
 
-/// The other side's answer.
+/// The accepting side's response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum HelloAnswer {
+pub enum HelloResponse {
     Welcome { version: Version, software: String },
-    Refused(HelloRefusal),
+    Rejected(HelloRejection),
 }
 
-/// Shows a renewed certificate on a live session: one frame on a stream of its own. The session's
-/// deadline moves to the new certificate's end.
+/// Presents a renewed certificate on an open session, as one frame on its own stream. The session
+/// then lasts until the new certificate expires.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateUpdate {
-    /// DER, for the same peer as before.
+    /// The new certificate (DER), which must have the same identity as the old one.
     pub certificate: Vec<u8>,
-    /// By the certificate's key, over keying material exported from this session's TLS, which
-    /// binds it to this session and side.
+    /// Signature by the certificate's key over exported TLS keying material, which binds it to this
+    /// session and side.
     pub signature: Vec<u8>,
 }
 
-/// Why a session was refused. Also the reason in the connection's close.
+/// Why a session was rejected; also used as the QUIC close reason.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
-pub enum HelloRefusal {
-    #[error("no common protocol version: peer speaks {0}; upgrade the older side")]
+pub enum HelloRejection {
+    #[error("no common protocol version: peer supports {0}; upgrade the older side")]
     Version(VersionRange),
     #[error("peer belongs to another cluster ({0})")]
     WrongCluster(ClusterId),

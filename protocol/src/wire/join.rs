@@ -1,4 +1,4 @@
-//! How a machine with a token becomes one with a certificate.
+//! The join exchange, in which a node trades a join token for a certificate.
 
 use std::net::SocketAddr;
 
@@ -7,37 +7,36 @@ use bincode::{Decode, Encode};
 use crate::join_token::{JoinRole, Secret};
 use crate::{ClusterId, HostId, MemberId, Name, TokenId};
 
-/// Asks to be let in. Sending it again with the same key and token is harmless: the answer names
-/// the same id.
+/// A request to join the cluster. Idempotent: a retry with the same key and token gets the same id.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinRequest {
     pub token: TokenId,
     pub secret: Secret,
     pub role: JoinRole,
-    /// PKCS #10 request (DER), signed by the newcomer's own key. Only its key is used.
+    /// Certificate signing request (PKCS #10 DER). Only its public key is used.
     pub csr: Vec<u8>,
     pub name: Name,
-    /// Where a new member will be reached; `None` for a host.
+    /// Listen addresses of a joining member; `None` for a host.
     pub member: Option<MemberAddresses>,
 }
 
-/// Where a member listens.
+/// The listen addresses of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberAddresses {
-    /// QUIC, for members and agents.
+    /// QUIC address, for members and agents.
     pub cluster: SocketAddr,
-    /// HTTPS, for clients.
+    /// HTTPS address, for API clients.
     pub api: SocketAddr,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum JoinAnswer {
+pub enum JoinResponse {
     Host(HostWelcome),
     Member(MemberWelcome),
-    Refused(JoinRefusal),
+    Rejected(JoinRejection),
 }
 
-/// Identity and directions for a new host.
+/// Identity, certificates and member addresses for a new host.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HostWelcome {
     pub cluster: ClusterId,
@@ -49,7 +48,7 @@ pub struct HostWelcome {
     pub members: Vec<MemberAddress>,
 }
 
-/// Identity and directions for a new member; it starts as a learner.
+/// Identity, certificates and member addresses for a new member, which starts as a learner.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct MemberWelcome {
     pub cluster: ClusterId,
@@ -71,7 +70,7 @@ impl std::fmt::Debug for MemberWelcome {
     }
 }
 
-/// A member and where to dial it.
+/// A member's id and QUIC address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberAddress {
     pub id: MemberId,
@@ -79,12 +78,12 @@ pub struct MemberAddress {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
-pub enum JoinRefusal {
-    #[error("this cluster knows no such token, or its secret is wrong")]
+pub enum JoinRejection {
+    #[error("unknown join token or wrong secret")]
     UnknownToken,
-    #[error("the token expired; make a new one with `novacron token create`")]
+    #[error("the token expired; create a new one with `novacron token create`")]
     Expired,
-    #[error("the token has no uses left; make a new one with `novacron token create`")]
+    #[error("the token has no uses left; create a new one with `novacron token create`")]
     UsedUp,
     #[error("the token is for another role")]
     WrongRole,
@@ -92,6 +91,6 @@ pub enum JoinRefusal {
     BadRequest(String),
     #[error("{0}")]
     Rejected(String),
-    #[error("the cluster cannot answer now ({0}); try again")]
+    #[error("the cluster is temporarily unavailable ({0}); try again")]
     Unavailable(String),
 }

@@ -1,12 +1,13 @@
-//! Between members, beside calls.
+//! One-way messages between members.
 
 use bincode::{Decode, Encode};
 
-use crate::wire::raft::Message;
+use crate::wire::raft::RaftMessage;
 
-/// From a member to a member, class `lease`.
+/// A message between members, in class `lease`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FromMember {
-    /// A Raft message that fits a frame. Snapshots go by [`super::call::Request::InstallSnapshot`].
-    Raft(Message),
+    /// A Raft message that fits in a frame. Snapshots use
+    /// [`super::call::CallRequest::InstallSnapshot`].
+    Raft(RaftMessage),
 }

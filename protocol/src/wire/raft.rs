@@ -1,16 +1,16 @@
-//! Raft messages in our own bounded encoding.
+//! Raft messages in a bounded bincode encoding.
 //!
-//! raft-rs brings a protobuf parser that must never see bytes from the network
-//! (RUSTSEC-2024-0437), so every field that raft-rs uses is mirrored here and converted by the
-//! driver. Snapshot bodies travel apart, on a bulk stream.
+//! The protobuf parser of raft-rs must never see bytes from the network (RUSTSEC-2024-0437), so
+//! every field that raft-rs uses is mirrored here and converted by the driver. Snapshot data is
+//! sent separately on a bulk stream.
 
 use bincode::{Decode, Encode};
 
 use crate::{LogIndex, MemberId, Term};
 
-/// `eraftpb::MessageType`, in its numbering.
+/// Mirror of `eraftpb::MessageType`, with the same numbering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-pub enum Kind {
+pub enum RaftMessageKind {
     Hup,
     Beat,
     Propose,
@@ -32,7 +32,7 @@ pub enum Kind {
     RequestPreVoteResponse,
 }
 
-/// `eraftpb::EntryType`, in its numbering.
+/// Mirror of `eraftpb::EntryType`, with the same numbering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum EntryKind {
     Normal,
@@ -40,9 +40,9 @@ pub enum EntryKind {
     ConfChangeV2,
 }
 
-/// One entry of the log.
+/// An entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Entry {
+pub struct RaftEntry {
     pub kind: EntryKind,
     pub term: Term,
     pub index: LogIndex,
@@ -52,7 +52,7 @@ pub struct Entry {
 
 /// Voters and learners, with the outgoing half of a joint configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Configuration {
+pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub voters_outgoing: Vec<MemberId>,
@@ -60,24 +60,24 @@ pub struct Configuration {
     pub auto_leave: bool,
 }
 
-/// What a snapshot is of.
+/// The log position and membership that a Raft snapshot covers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SnapshotMeta {
     pub index: LogIndex,
     pub term: Term,
-    pub configuration: Configuration,
+    pub configuration: RaftConfiguration,
 }
 
 /// `eraftpb::Message` without the fields that raft-rs deprecated.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Message {
-    pub kind: Kind,
+pub struct RaftMessage {
+    pub kind: RaftMessageKind,
     pub to: MemberId,
     pub from: MemberId,
     pub term: Term,
     pub log_term: Term,
     pub index: LogIndex,
-    pub entries: Vec<Entry>,
+    pub entries: Vec<RaftEntry>,
     pub commit: LogIndex,
     pub commit_term: Term,
     pub snapshot: Option<SnapshotMeta>,

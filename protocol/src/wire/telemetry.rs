@@ -1,4 +1,4 @@
-//! Samples of hosts and VMs, as columns.
+//! Metric samples of hosts and VMs.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -7,10 +7,10 @@ use crate::{Timestamp, VmId};
 
 /// The samples of one interval. Rates are over that interval.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
-pub struct Batch {
+pub struct SampleBatch {
     pub at: Timestamp,
     pub host: HostSample,
-    /// Sorted by id.
+    /// VM samples, sorted by VM id.
     pub vms: Vec<VmSample>,
 }
 
@@ -32,7 +32,7 @@ pub struct HostSample {
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct VmSample {
     pub vm: VmId,
-    /// Thousandths of one host processor; a busy 2-CPU VM has 2000.
+    /// CPU usage in thousandths of a host CPU; 2000 for a busy VM with 2 vCPUs.
     pub cpu_milli: u32,
     pub memory_bytes: u64,
     pub disk_read_bytes_per_s: u64,
@@ -41,8 +41,8 @@ pub struct VmSample {
     pub net_tx_bytes_per_s: u64,
 }
 
-/// What one member holds of one host, oldest first.
+/// The sample batches that a member has stored for one host, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct HostMetrics {
-    pub batches: Vec<Batch>,
+    pub batches: Vec<SampleBatch>,
 }

@@ -1,25 +1,25 @@
-//! Any value of every message, within the bounds its types set.
+//! proptest strategies that generate arbitrary protocol messages.
 
 use std::net::{IpAddr, SocketAddr};
 
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::image::{Chunk, FileRole, ImageBoot, ImageFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile};
 use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
-use novacron_protocol::replica::{DesiredReplica, Every};
+use novacron_protocol::replica::{DesiredReplica, ReplicationInterval};
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
-    CardModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskPlace, Errand,
-    ErrandTask, LocalName, MacAddress, NetworkCard, ObservedVm, StopMode, Target, VmSpec, VmState,
+    NicModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions, OneShotAction,
+    OneShotKind, LocalName, MacAddress, Nic, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::volume::Volume;
-use novacron_protocol::wire::agent::{FromAgent, Heartbeat, Report, ToAgent};
-use novacron_protocol::wire::call::{CallRefusal, Proposed, Request, Response};
-use novacron_protocol::wire::hello::{Hello, HelloAnswer, HelloRefusal};
+use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
+use novacron_protocol::wire::call::{CallRejection, ProposalResult, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::{Hello, HelloResponse, HelloRejection};
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinAnswer, JoinRefusal, JoinRequest, MemberAddress, MemberAddresses,
+    HostWelcome, JoinResponse, JoinRejection, JoinRequest, MemberAddress, MemberAddresses,
 };
-use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, Message, SnapshotMeta};
-use novacron_protocol::wire::telemetry::{Batch, HostMetrics, HostSample, VmSample};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessage, SnapshotMeta};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics, HostSample, VmSample};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
     Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
@@ -37,7 +37,7 @@ fn id<T: std::fmt::Debug>(make: fn(Uuid) -> T) -> impl Strategy<Value = T> {
 }
 
 fn number<T: std::fmt::Debug>(make: fn(u64) -> T) -> impl Strategy<Value = T> {
-    // Small ones, the edges of bincode's variable-length integers, and everything else.
+    // Mix small numbers, the size boundaries of bincode's varints, and arbitrary numbers.
     let edges = select(vec![0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_0000, u64::MAX]);
     prop_oneof![0_u64..300, edges, any::<u64>()].prop_map(make)
 }
@@ -98,14 +98,14 @@ pub(crate) fn hello() -> impl Strategy<Value = Hello> {
     })
 }
 
-pub(crate) fn hello_answer() -> impl Strategy<Value = HelloAnswer> {
+pub(crate) fn hello_response() -> impl Strategy<Value = HelloResponse> {
     prop_oneof![
-        (any::<u16>(), text()).prop_map(|(version, software)| HelloAnswer::Welcome {
+        (any::<u16>(), text()).prop_map(|(version, software)| HelloResponse::Welcome {
             version: Version(version),
             software
         }),
-        versions().prop_map(|range| HelloAnswer::Refused(HelloRefusal::Version(range))),
-        id(ClusterId::from_uuid).prop_map(|c| HelloAnswer::Refused(HelloRefusal::WrongCluster(c))),
+        versions().prop_map(|range| HelloResponse::Rejected(HelloRejection::Version(range))),
+        id(ClusterId::from_uuid).prop_map(|c| HelloResponse::Rejected(HelloRejection::WrongCluster(c))),
     ]
 }
 
@@ -124,15 +124,15 @@ pub(crate) fn join_request() -> impl Strategy<Value = JoinRequest> {
     )
 }
 
-pub(crate) fn join_answer() -> impl Strategy<Value = JoinAnswer> {
+pub(crate) fn join_response() -> impl Strategy<Value = JoinResponse> {
     let ids = (id(ClusterId::from_uuid), id(HostId::from_uuid));
     let welcome = (ids, bytes(), bytes(), members()).prop_map(
         |((cluster, host), certificate, ca, members)| {
-            JoinAnswer::Host(HostWelcome { cluster, host, certificate, ca, members })
+            JoinResponse::Host(HostWelcome { cluster, host, certificate, ca, members })
         },
     );
-    let refused = text().prop_map(|why| JoinAnswer::Refused(JoinRefusal::Rejected(why)));
-    prop_oneof![welcome, refused, one_of(samples::join_answer())]
+    let rejected = text().prop_map(|why| JoinResponse::Rejected(JoinRejection::Rejected(why)));
+    prop_oneof![welcome, rejected, one_of(samples::join_response())]
 }
 
 pub(crate) fn join_token() -> impl Strategy<Value = JoinToken> {
@@ -197,27 +197,27 @@ fn heartbeat() -> impl Strategy<Value = Heartbeat> {
 
 fn observed() -> impl Strategy<Value = ObservedVm> {
     let state = one_of(samples::vm_state());
-    let verdict = option::of(one_of(samples::verdict()));
+    let outcome = option::of(one_of(samples::outcome()));
     let revisions = (number(Generation), number(Generation));
     let counts = (any::<u32>(), any::<u32>());
-    let kept = (verdict, any::<bool>());
-    (id(VmId::from_uuid), revisions, state, counts, (text(), text()), kept).prop_map(
+    let outcomes = (outcome, any::<bool>());
+    (id(VmId::from_uuid), revisions, state, counts, (text(), text()), outcomes).prop_map(
         |(
             id,
             (revision, defined),
             state,
-            (restarts, errands),
-            (reason, errand_failure),
-            (verdict, has_snapshots),
+            (restarts, actions),
+            (reason, action_failure),
+            (outcome, has_snapshots),
         ): (_, _, VmState, _, _, _)| ObservedVm {
             id,
             revision,
             state,
             restarts,
             reason,
-            verdict,
-            errands,
-            errand_failure,
+            migration_outcome: outcome,
+            actions,
+            action_failure,
             defined,
             has_snapshots,
         },
@@ -229,10 +229,10 @@ pub(crate) fn from_agent() -> impl Strategy<Value = FromAgent> {
         heartbeat().prop_map(FromAgent::Heartbeat),
         inventory().prop_map(FromAgent::Inventory),
         (number(Generation), vec(observed(), 0..5)).prop_map(
-            |(generation, vms)| FromAgent::Report(Report { generation, vms, orders: Vec::new() })
+            |(generation, vms)| FromAgent::Report(HostReport { generation, vms, overrides: Vec::new() })
         ),
         batch().prop_map(FromAgent::Telemetry),
-        vec(any::<u8>(), 0..40).prop_map(FromAgent::CodedTelemetry),
+        vec(any::<u8>(), 0..40).prop_map(FromAgent::CompressedTelemetry),
         option::of(any::<u64>().prop_map(Bitrate)).prop_map(FromAgent::RateMax),
         one_of(samples::from_agent()),
     ]
@@ -244,7 +244,7 @@ pub(crate) fn to_agent() -> impl Strategy<Value = ToAgent> {
             .prop_map(|(term, leader)| ToAgent::Leadership { term, leader }),
         members().prop_map(ToAgent::Members),
         (desired_set(), vec(any::<u8>(), 0..80))
-            .prop_map(|(set, seal)| ToAgent::Desired { set, seal }),
+            .prop_map(|(set, signature)| ToAgent::Desired { set, signature }),
         number(Millis).prop_map(|sent| ToAgent::Lease { sent }),
     ]
 }
@@ -268,15 +268,15 @@ fn data_disk() -> impl Strategy<Value = DataDisk> {
     )
 }
 
-fn network_card() -> impl Strategy<Value = NetworkCard> {
+fn nic() -> impl Strategy<Value = Nic> {
     let links = (option::of(local_name()), option::of(local_name()));
     let vlan = option::of(any::<u16>());
-    (links, vlan, option::of(id(VmId::from_uuid)), one_of(samples::card_model())).prop_map(
-        |((bridge, network), vlan, vm, model): (_, _, Option<VmId>, CardModel)| NetworkCard {
+    (links, vlan, option::of(id(VmId::from_uuid)), one_of(samples::nic_model())).prop_map(
+        |((bridge, network), vlan, vm, model): (_, _, Option<VmId>, NicModel)| Nic {
             bridge,
             network,
             vlan,
-            mac: vm.map(|vm| MacAddress::of_card(vm, 0)),
+            mac: vm.map(|vm| MacAddress::for_nic(vm, 0)),
             model,
         },
     )
@@ -293,19 +293,19 @@ fn cloud_init() -> impl Strategy<Value = CloudInit> {
     )
 }
 
-/// Every field varies: the base is only there for what is left out on purpose.
+/// Generates VM specs, including invalid ones.
 fn spec() -> impl Strategy<Value = VmSpec> {
     let some = || option::of(number(ByteCount));
     let sizes = (any::<u32>(), number(ByteCount), some(), some());
     let images = (digest(), option::of(digest()));
     let machine = (option::of(any::<u32>()), option::of(local_name()), option::of(local_name()));
-    let looks = (one_of(samples::firmware()), one_of(samples::display()));
-    let devices = (data_disk(), vec(data_disk(), 0..3), vec(network_card(), 0..3), cloud_init());
-    let every = option::of(number(Millis).prop_map(Every));
+    let platform = (one_of(samples::firmware()), one_of(samples::display()));
+    let devices = (data_disk(), vec(data_disk(), 0..3), vec(nic(), 0..3), cloud_init());
+    let every = option::of(number(Millis).prop_map(ReplicationInterval));
     let on_drift = one_of(samples::vm_spec()).prop_map(|spec| spec.on_drift);
     let policies =
         (any::<u8>(), one_of(samples::on_disconnect()), one_of(samples::ha()), every, on_drift);
-    ((sizes, images, machine), (labels(), labels()), looks, devices, policies).prop_map(
+    ((sizes, images, machine), (labels(), labels()), platform, devices, policies).prop_map(
         |(
             (sizes, images, machine),
             (labels, host_labels),
@@ -327,7 +327,7 @@ fn spec() -> impl Strategy<Value = VmSpec> {
                 machine: machine.2,
                 firmware,
                 display,
-                root: DiskPlace { bus: root.bus, cache: root.cache, pool: root.pool },
+                root: DiskOptions { bus: root.bus, cache: root.cache, pool: root.pool },
                 disks,
                 networks,
                 cloud_init,
@@ -359,10 +359,10 @@ fn boot() -> impl Strategy<Value = ImageBoot> {
 pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
     let modes = (one_of(samples::target()), one_of(samples::stop_mode()));
     let numbers = (number(Generation), any::<u32>());
-    let errand = (any::<u32>(), one_of(samples::errand()))
-        .prop_map(|(number, task): (_, ErrandTask)| Errand { number, task });
+    let action = (any::<u32>(), one_of(samples::action()))
+        .prop_map(|(number, kind): (_, OneShotKind)| OneShotAction { number, kind });
     let boots = (boot(), option::of(boot()), one_of(samples::disk_origin()));
-    let events = (one_of(samples::motion()), option::of(errand), one_of(samples::keeps()));
+    let events = (one_of(samples::migration_role()), option::of(action), one_of(samples::keeps()));
     let vm = (id(VmId::from_uuid), name(), modes, numbers, spec(), (boots, events)).prop_map(
         |(
             id,
@@ -370,8 +370,8 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             (target, stop_mode),
             (revision, restarts),
             spec,
-            ((boot, iso, origin), (motion, errand, keeps)),
-        ): (_, _, (Target, StopMode), _, _, _)| DesiredVm {
+            ((boot, iso, origin), (migration_role, action, retention)),
+        ): (_, _, (TargetState, StopMode), _, _, _)| DesiredVm {
             id,
             name,
             revision,
@@ -381,68 +381,68 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             spec,
             boot,
             iso,
-            motion,
-            errand,
+            migration_role,
+            action,
             origin,
-            keeps,
+            retention,
         },
     );
     let replica = (id(VmId::from_uuid), one_of(samples::replica_part()))
-        .prop_map(|(vm, part)| DesiredReplica { vm, part });
+        .prop_map(|(vm, side)| DesiredReplica { vm, side });
     (number(Generation), any::<bool>(), vec(vm, 0..3), vec(replica, 0..3)).prop_map(
         |(generation, disarmed, vms, replicas)| DesiredSet { generation, disarmed, vms, replicas },
     )
 }
 
-pub(crate) fn request() -> impl Strategy<Value = Request> {
+pub(crate) fn request() -> impl Strategy<Value = CallRequest> {
     prop_oneof![
-        bytes().prop_map(|csr| Request::RenewCertificate { csr }),
-        digest().prop_map(|digest| Request::Blob { digest }),
+        bytes().prop_map(|csr| CallRequest::RenewCertificate { csr }),
+        digest().prop_map(|digest| CallRequest::Blob { digest }),
         (digest(), bytes())
-            .prop_map(|(digest, signature)| Request::CodedBlob { digest, signature }),
-        vec(bytes(), 0..4).prop_map(|commands| Request::Propose { commands }),
-        option::of(number(MemberId)).prop_map(|to| Request::TransferLead { to }),
+            .prop_map(|(digest, signature)| CallRequest::DeltaBlob { digest, signature }),
+        vec(bytes(), 0..4).prop_map(|commands| CallRequest::Propose { commands }),
+        option::of(number(MemberId)).prop_map(|to| CallRequest::TransferLeadership { to }),
         (id(HostId::from_uuid), number(Timestamp))
-            .prop_map(|(host, since)| Request::Metrics { host, since }),
+            .prop_map(|(host, since)| CallRequest::Metrics { host, since }),
         (id(VmId::from_uuid), any::<u32>())
-            .prop_map(|(vm, bytes_max)| Request::ConsoleTail { vm, bytes_max }),
+            .prop_map(|(vm, bytes_max)| CallRequest::ConsoleTail { vm, bytes_max }),
         (message(), any::<u64>(), digest(), any::<u64>()).prop_map(
-            |(message, state_len, digest, from)| Request::InstallSnapshot {
+            |(message, state_len, digest, from)| CallRequest::InstallSnapshot {
                 message: Box::new(message),
                 state_len,
                 digest,
                 from
             }
         ),
-        digest().prop_map(|digest| Request::SnapshotPart { digest }),
+        digest().prop_map(|digest| CallRequest::SnapshotOffset { digest }),
     ]
 }
 
-fn proposed() -> impl Strategy<Value = Proposed> {
+fn proposed() -> impl Strategy<Value = ProposalResult> {
     prop_oneof![
         (number(LogIndex), bytes())
-            .prop_map(|(index, outcome)| Proposed::Applied { index, outcome }),
-        text().prop_map(|why| Proposed::Refused(CallRefusal::Rejected(why))),
+            .prop_map(|(index, outcome)| ProposalResult::Applied { index, outcome }),
+        text().prop_map(|why| ProposalResult::Rejected(CallRejection::Rejected(why))),
     ]
 }
 
-pub(crate) fn response() -> impl Strategy<Value = Response> {
+pub(crate) fn response() -> impl Strategy<Value = CallResponse> {
     prop_oneof![
-        bytes().prop_map(|certificate| Response::Certificate { certificate }),
-        any::<u64>().prop_map(|stored_len| Response::Blob { stored_len }),
-        any::<u64>().prop_map(|coded_len| Response::CodedBlob { coded_len }),
-        vec(proposed(), 0..4).prop_map(Response::Proposed),
-        option::of(metrics()).prop_map(Response::Metrics),
-        bytes().prop_map(Response::Console),
-        text().prop_map(|why| Response::Refused(CallRefusal::Rejected(why))),
+        bytes().prop_map(|certificate| CallResponse::Certificate { certificate }),
+        any::<u64>().prop_map(|stored_len| CallResponse::Blob { stored_len }),
+        any::<u64>().prop_map(|delta_len| CallResponse::DeltaBlob { delta_len }),
+        vec(proposed(), 0..4).prop_map(CallResponse::Proposed),
+        option::of(metrics()).prop_map(CallResponse::Metrics),
+        bytes().prop_map(CallResponse::Console),
+        text().prop_map(|why| CallResponse::Rejected(CallRejection::Rejected(why))),
         one_of(samples::response()),
     ]
 }
 
-fn entry() -> impl Strategy<Value = Entry> {
+fn entry() -> impl Strategy<Value = RaftEntry> {
     let kind = one_of(samples::entry_kind());
     (kind, number(Term), number(LogIndex), bytes(), bytes()).prop_map(
-        |(kind, term, index, data, context): (EntryKind, _, _, _, _)| Entry {
+        |(kind, term, index, data, context): (EntryKind, _, _, _, _)| RaftEntry {
             kind,
             term,
             index,
@@ -457,13 +457,13 @@ fn snapshot_meta() -> impl Strategy<Value = SnapshotMeta> {
     let lists = (ids(), ids(), ids(), ids(), any::<bool>());
     let configuration =
         lists.prop_map(|(voters, learners, voters_outgoing, learners_next, auto_leave)| {
-            Configuration { voters, learners, voters_outgoing, learners_next, auto_leave }
+            RaftConfiguration { voters, learners, voters_outgoing, learners_next, auto_leave }
         });
     (number(LogIndex), number(Term), configuration)
         .prop_map(|(index, term, configuration)| SnapshotMeta { index, term, configuration })
 }
 
-pub(crate) fn message() -> impl Strategy<Value = Message> {
+pub(crate) fn message() -> impl Strategy<Value = RaftMessage> {
     let ends = (one_of(samples::raft_kind()), number(MemberId), number(MemberId));
     let terms = (number(Term), number(Term), number(Term));
     let indexes = (number(LogIndex), number(LogIndex), number(LogIndex), number(LogIndex));
@@ -475,7 +475,7 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
             (index, commit, request_snapshot, reject_hint),
             (entries, snapshot, context),
             (reject, priority),
-        )| Message {
+        )| RaftMessage {
             kind,
             to,
             from,
@@ -495,7 +495,7 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
     )
 }
 
-fn batch() -> impl Strategy<Value = Batch> {
+fn batch() -> impl Strategy<Value = SampleBatch> {
     let host = (any::<u16>(), any::<u32>(), any::<[u64; 6]>()).prop_map(
         |(cpu_busy_permille, load1_milli, [a, b, c, d, e, f])| HostSample {
             cpu_busy_permille,
@@ -519,14 +519,14 @@ fn batch() -> impl Strategy<Value = Batch> {
             net_tx_bytes_per_s: e,
         },
     );
-    (number(Timestamp), host, vec(vm, 0..4)).prop_map(|(at, host, vms)| Batch { at, host, vms })
+    (number(Timestamp), host, vec(vm, 0..4)).prop_map(|(at, host, vms)| SampleBatch { at, host, vms })
 }
 
 pub(crate) fn metrics() -> impl Strategy<Value = HostMetrics> {
     vec(batch(), 0..4).prop_map(|batches| HostMetrics { batches })
 }
 
-/// Any chunk, for manifests whose chunks need not add up.
-pub(crate) fn chunk() -> impl Strategy<Value = Chunk> {
-    (digest(), any::<u32>()).prop_map(|(digest, len)| Chunk { digest, len })
+/// Generates chunks of arbitrary length, for manifests that may be inconsistent.
+pub(crate) fn chunk() -> impl Strategy<Value = ImageChunk> {
+    (digest(), any::<u32>()).prop_map(|(digest, len)| ImageChunk { digest, len })
 }

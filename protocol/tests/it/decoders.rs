@@ -1,6 +1,5 @@
-//! Every decoder against what it must survive: cuts, additions, flipped bits, noise, and length
-//! prefixes that promise more than there is. None may panic, and what one accepts it must also be
-//! able to say.
+//! Feeds every decoder truncated, extended, corrupted and random input. No decoder may panic, and
+//! every accepted value must round-trip.
 
 use std::fmt::Debug;
 
@@ -8,16 +7,16 @@ use bincode::{Decode, Encode};
 use bytes::BytesMut;
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::frame::{FrameDecoder, put_frame};
-use novacron_protocol::image::{FileRole, ImageFile, Manifest, ManifestError, ManifestFile};
+use novacron_protocol::image::{FileRole, ImageFile, ImageManifest, ManifestError, ManifestFile};
 use novacron_protocol::join_token::JoinToken;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_protocol::wire::call::{Request, Response};
-use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloAnswer};
-use novacron_protocol::wire::join::{JoinAnswer, JoinRequest};
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
+use novacron_protocol::wire::join::{JoinResponse, JoinRequest};
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::HostMetrics;
 use novacron_protocol::{ByteCount, Digest, record};
 use proptest::collection::vec;
@@ -26,12 +25,12 @@ use proptest::sample::Index;
 
 use crate::{arbitrary, samples};
 
-/// A decoder, its limit, and honest bytes for it.
+/// A decoder under test, with its size limit and valid encodings.
 struct Decoder {
     name: &'static str,
     max: usize,
-    honest: Vec<Vec<u8>>,
-    /// Decodes; what it takes must encode, and decode to the same once more.
+    valid: Vec<Vec<u8>>,
+    /// Decodes the input and asserts that an accepted value round-trips.
     decode: fn(&[u8], usize) -> Result<(), CodecError>,
 }
 
@@ -40,8 +39,8 @@ impl Decoder {
     where
         T: Encode + Decode<()> + PartialEq + Debug,
     {
-        let honest = samples.iter().map(|(_, value)| codec::encode(value).unwrap()).collect();
-        Self { name, max, honest, decode: reopen::<T> }
+        let valid = samples.iter().map(|(_, value)| codec::encode(value).unwrap()).collect();
+        Self { name, max, valid, decode: decode_and_round_trip::<T> }
     }
 
     fn try_on(&self, bytes: &[u8]) -> Result<(), CodecError> {
@@ -49,56 +48,56 @@ impl Decoder {
     }
 }
 
-fn reopen<T: Encode + Decode<()> + PartialEq + Debug>(
+fn decode_and_round_trip<T: Encode + Decode<()> + PartialEq + Debug>(
     bytes: &[u8],
     max: usize,
 ) -> Result<(), CodecError> {
     let value: T = codec::decode(bytes, max)?;
-    let again = codec::encode(&value).expect("what was decoded can be encoded");
+    let again = codec::encode(&value).expect("a decoded value can be encoded");
     assert_eq!(codec::decode::<T>(&again, max).as_ref(), Ok(&value));
     Ok(())
 }
 
-/// Every type that is decoded from what a peer sent, with the limit that its reader uses.
+/// Returns the decoder and size limit of every message type that a peer can send.
 fn decoders() -> Vec<Decoder> {
     let (small, large) = (HELLO_BYTES_MAX, FRAME_BYTES_MAX);
     vec![
         Decoder::of::<Hello>("hello", small, samples::hello()),
-        Decoder::of::<HelloAnswer>("hello answer", small, samples::hello_answer()),
+        Decoder::of::<HelloResponse>("hello answer", small, samples::hello_response()),
         Decoder::of::<CertificateUpdate>("update", small, samples::certificate_update()),
         Decoder::of::<JoinRequest>("join request", small, samples::join_request()),
-        Decoder::of::<JoinAnswer>("join answer", small, samples::join_answer()),
+        Decoder::of::<JoinResponse>("join answer", small, samples::join_response()),
         Decoder::of::<FromAgent>("from agent", large, samples::from_agent()),
         Decoder::of::<ToAgent>("to agent", large, samples::to_agent()),
         Decoder::of::<DesiredSet>("desired set", large, samples::desired()),
-        Decoder::of::<Request>("request", large, samples::request()),
-        Decoder::of::<Response>("response", large, samples::response()),
+        Decoder::of::<CallRequest>("request", large, samples::request()),
+        Decoder::of::<CallResponse>("response", large, samples::response()),
         Decoder::of::<FromMember>("from member", large, samples::from_member()),
         Decoder::of::<HostMetrics>("metrics", large, samples::telemetry()),
     ]
 }
 
 #[test]
-fn every_cut_and_every_addition_is_refused() {
+fn truncated_and_extended_input_is_rejected() {
     for decoder in decoders() {
-        for honest in &decoder.honest {
-            assert_eq!(decoder.try_on(honest), Ok(()), "{}", decoder.name);
-            for cut in 0..honest.len() {
-                let error = decoder.try_on(&honest[..cut]);
-                let refused = matches!(error, Err(CodecError::Malformed { .. }));
-                assert!(refused, "{} cut at {cut}: {error:?}", decoder.name);
+        for valid in &decoder.valid {
+            assert_eq!(decoder.try_on(valid), Ok(()), "{}", decoder.name);
+            for cut in 0..valid.len() {
+                let error = decoder.try_on(&valid[..cut]);
+                let rejected = matches!(error, Err(CodecError::Malformed { .. }));
+                assert!(rejected, "{} cut at {cut}: {error:?}", decoder.name);
             }
-            let mut longer = honest.clone();
+            let mut longer = valid.clone();
             longer.push(0);
             let error = decoder.try_on(&longer);
-            let refused = matches!(error, Err(CodecError::Trailing { count: 1, .. }));
-            assert!(refused, "{} with a byte more: {error:?}", decoder.name);
+            let rejected = matches!(error, Err(CodecError::Trailing { count: 1, .. }));
+            assert!(rejected, "{} with a byte more: {error:?}", decoder.name);
         }
     }
 }
 
 #[test]
-fn bytes_over_the_limit_are_refused_before_they_are_read() {
+fn bytes_over_the_limit_are_rejected_before_they_are_read() {
     for decoder in decoders() {
         let len = decoder.max + 1;
         let error = decoder.try_on(&vec![0; len]);
@@ -106,18 +105,19 @@ fn bytes_over_the_limit_are_refused_before_they_are_read() {
     }
 }
 
-/// Each byte in turn becomes the largest length prefix there is.
+/// Replaces each byte in turn with the largest possible length prefix.
 #[test]
-fn a_length_prefix_that_lies_is_refused() {
+fn huge_length_prefix_never_panics() {
     for decoder in decoders() {
-        for honest in &decoder.honest {
-            for at in 0..honest.len() {
-                let mut lying = honest[..at].to_vec();
-                lying.push(253);
-                lying.extend(u64::MAX.to_le_bytes());
-                lying.extend(&honest[at + 1..]);
-                // Some bytes are not lengths: then it is a number, or a byte too many.
-                let _ = decoder.try_on(&lying);
+        for valid in &decoder.valid {
+            for at in 0..valid.len() {
+                let mut inflated = valid[..at].to_vec();
+                inflated.push(253);
+                inflated.extend(u64::MAX.to_le_bytes());
+                inflated.extend(&valid[at + 1..]);
+                // The input may still be valid if the replaced byte was a number rather than a
+                // length.
+                let _ = decoder.try_on(&inflated);
             }
         }
     }
@@ -130,7 +130,7 @@ proptest! {
         flips in vec((any::<Index>(), 1_u8..=255), 1..6),
     ) {
         for decoder in decoders() {
-            let mut bytes = decoder.honest[at.index(decoder.honest.len())].clone();
+            let mut bytes = decoder.valid[at.index(decoder.valid.len())].clone();
             for (at, mask) in &flips {
                 let at = at.index(bytes.len());
                 bytes[at] ^= mask;
@@ -144,20 +144,20 @@ proptest! {
         for decoder in decoders() {
             let _ = decoder.try_on(&noise);
         }
-        let _ = Manifest::open(&noise);
-        let _ = record::open::<DesiredSet>(u16::MAX, &noise);
+        let _ = ImageManifest::from_blob(&noise);
+        let _ = record::decode::<DesiredSet>(u16::MAX, &noise);
         let _ = codec::decode_prefix::<Hello>(&noise, HELLO_BYTES_MAX);
     }
 
-    /// Behind a valid checksum, as a writer that is broken or hostile could leave it.
+    /// A buggy or hostile writer can produce a valid checksum over a malformed payload.
     #[test]
     fn noise_in_a_valid_record_never_panics(noise in vec(any::<u8>(), 0..600)) {
-        let sealed = record::seal(1, &Raw(noise)).unwrap();
-        let _ = record::open::<DesiredSet>(1, &sealed);
+        let encoded = record::encode(1, &Raw(noise)).unwrap();
+        let _ = record::decode::<DesiredSet>(1, &encoded);
     }
 }
 
-/// Bytes that encode as themselves.
+/// Bytes that are encoded without a length prefix.
 struct Raw(Vec<u8>);
 
 impl Encode for Raw {
@@ -170,7 +170,7 @@ impl Encode for Raw {
     }
 }
 
-macro_rules! gives_back {
+macro_rules! round_trips {
     ($($test:ident: $type:ty = $strategy:expr;)+) => {
         proptest! {$(
             #[test]
@@ -182,28 +182,28 @@ macro_rules! gives_back {
     };
 }
 
-gives_back! {
+round_trips! {
     any_hello_comes_back: Hello = arbitrary::hello();
-    any_hello_answer_comes_back: HelloAnswer = arbitrary::hello_answer();
+    any_hello_response_comes_back: HelloResponse = arbitrary::hello_response();
     any_join_request_comes_back: JoinRequest = arbitrary::join_request();
-    any_join_answer_comes_back: JoinAnswer = arbitrary::join_answer();
+    any_join_response_comes_back: JoinResponse = arbitrary::join_response();
     any_word_of_an_agent_comes_back: FromAgent = arbitrary::from_agent();
     any_word_to_an_agent_comes_back: ToAgent = arbitrary::to_agent();
     any_desired_set_comes_back: DesiredSet = arbitrary::desired_set();
-    any_request_comes_back: Request = arbitrary::request();
-    any_response_comes_back: Response = arbitrary::response();
-    any_raft_message_comes_back: Message = arbitrary::message();
+    any_request_comes_back: CallRequest = arbitrary::request();
+    any_response_comes_back: CallResponse = arbitrary::response();
+    any_raft_message_comes_back: RaftMessage = arbitrary::message();
     any_metrics_come_back: HostMetrics = arbitrary::metrics();
 }
 
 proptest! {
     #[test]
-    fn any_join_token_comes_back_from_its_text(token in arbitrary::join_token()) {
+    fn join_token_round_trips(token in arbitrary::join_token()) {
         prop_assert_eq!(token.to_string().parse(), Ok(token));
     }
 
     #[test]
-    fn a_join_token_with_another_character_is_another_token_or_none(
+    fn modified_join_token_is_rejected_or_canonical(
         token in arbitrary::join_token(),
         at in any::<Index>(),
         character in any::<char>(),
@@ -218,16 +218,16 @@ proptest! {
     }
 
     #[test]
-    fn a_record_gives_back_what_was_sealed(
+    fn record_round_trips(
         set in arbitrary::desired_set(),
         version in 0_u16..9,
     ) {
-        let sealed = record::seal(version, &set).unwrap();
-        prop_assert_eq!(record::open::<DesiredSet>(8, &sealed), Ok(set));
+        let encoded = record::encode(version, &set).unwrap();
+        prop_assert_eq!(record::decode::<DesiredSet>(8, &encoded), Ok(set));
     }
 
     #[test]
-    fn a_manifest_whose_chunks_do_not_add_up_is_refused(
+    fn a_manifest_whose_chunks_do_not_add_up_is_rejected(
         chunks in vec(arbitrary::chunk(), 0..4),
         size in any::<u64>(),
     ) {
@@ -239,18 +239,18 @@ proptest! {
             size: ByteCount(size),
             virtual_size: ByteCount(size),
         };
-        let manifest = Manifest {
+        let manifest = ImageManifest {
             files: vec![ManifestFile { file, chunks }],
             cmdline: String::new(),
         };
-        let opened = Manifest::open(&codec::encode(&manifest).unwrap());
+        let opened = ImageManifest::from_blob(&codec::encode(&manifest).unwrap());
         if total != size || size == 0 {
             prop_assert!(matches!(opened, Err(ManifestError::Chunks { .. })), "{:?}", opened);
         }
     }
 
     #[test]
-    fn frames_of_noise_end_in_frames_or_a_refusal(noise in vec(any::<u8>(), 0..600)) {
+    fn random_bytes_yield_frames_or_an_error(noise in vec(any::<u8>(), 0..600)) {
         let mut decoder = FrameDecoder::new(HELLO_BYTES_MAX);
         let mut again = BytesMut::new();
         decoder.push(&noise);
@@ -262,9 +262,9 @@ proptest! {
 }
 
 proptest! {
-    /// Placement counts with it: otherwise a host's desired set may not fit a frame.
+    /// Placement relies on these bounds to keep a host's desired set within one frame.
     #[test]
-    fn no_description_of_a_vm_is_longer_than_it_says(set in arbitrary::desired_set()) {
+    fn encoded_size_bounds_hold(set in arbitrary::desired_set()) {
         for vm in &set.vms {
             let spec = codec::encode(&vm.spec).unwrap().len();
             prop_assert!(spec <= vm.spec.encoded_len_max(), "{} < {spec}", vm.spec.encoded_len_max());

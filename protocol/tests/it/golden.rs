@@ -1,8 +1,7 @@
-//! The bytes of every message, kept in `snapshots/`.
+//! Golden encodings of all messages, stored in `snapshots/`.
 //!
-//! A difference here is a difference on the wire: peers of another release no longer understand
-//! it. Add variants and messages at the end; for anything else raise the protocol's generation
-//! (`version.rs`). CONTRIBUTING.md says how new bytes are accepted.
+//! The bytes are frozen at each release: changing released bytes breaks older peers. Append new
+//! variants, and change the ALPN name (`version.rs`) for an incompatible change.
 
 use std::fmt::Write as _;
 
@@ -13,7 +12,7 @@ use novacron_protocol::{codec, frame, record};
 
 use crate::samples::{self, Samples};
 
-/// One line for each sample, after proving that its bytes give it back.
+/// Asserts that each sample round-trips, and returns one line of hex per sample.
 fn bytes_of<T: Encode + Decode<()> + PartialEq + std::fmt::Debug>(
     family: &str,
     samples: Samples<T>,
@@ -32,13 +31,13 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_hello_has_not_changed() {
+fn hello_encoding_is_stable() {
     insta::assert_snapshot!(
         "hello",
         [
             bytes_of("hello", samples::hello()),
-            bytes_of("answer", samples::hello_answer()),
-            bytes_of("refusal", samples::hello_refusal()),
+            bytes_of("answer", samples::hello_response()),
+            bytes_of("refusal", samples::hello_rejection()),
             bytes_of("peer", samples::peer()),
             bytes_of("update", samples::certificate_update()),
         ]
@@ -47,20 +46,20 @@ fn the_hello_has_not_changed() {
 }
 
 #[test]
-fn joining_has_not_changed() {
+fn join_encoding_is_stable() {
     insta::assert_snapshot!(
         "join",
         [
             bytes_of("request", samples::join_request()),
-            bytes_of("answer", samples::join_answer()),
-            bytes_of("refusal", samples::join_refusal()),
+            bytes_of("answer", samples::join_response()),
+            bytes_of("refusal", samples::join_rejection()),
         ]
         .concat()
     );
 }
 
 #[test]
-fn what_agents_and_members_say_has_not_changed() {
+fn agent_message_encoding_is_stable() {
     insta::assert_snapshot!(
         "agent",
         [
@@ -72,17 +71,17 @@ fn what_agents_and_members_say_has_not_changed() {
             bytes_of("stop-mode", samples::stop_mode()),
             bytes_of("file-role", samples::file_role()),
             bytes_of("desired", samples::desired()),
-            bytes_of("errand", samples::errand()),
+            bytes_of("errand", samples::action()),
             bytes_of("firmware", samples::firmware()),
             bytes_of("display", samples::display()),
             bytes_of("disk-bus", samples::disk_bus()),
             bytes_of("disk-cache", samples::disk_cache()),
-            bytes_of("card-model", samples::card_model()),
+            bytes_of("card-model", samples::nic_model()),
             bytes_of("on-disconnect", samples::on_disconnect()),
             bytes_of("ha", samples::ha()),
-            bytes_of("motion", samples::motion()),
+            bytes_of("motion", samples::migration_role()),
             bytes_of("keeps", samples::keeps()),
-            bytes_of("verdict", samples::verdict()),
+            bytes_of("verdict", samples::outcome()),
             bytes_of("vm-spec", samples::vm_spec()),
             bytes_of("disk-origin", samples::disk_origin()),
             bytes_of("replica-part", samples::replica_part()),
@@ -93,13 +92,13 @@ fn what_agents_and_members_say_has_not_changed() {
 }
 
 #[test]
-fn calls_have_not_changed() {
+fn rpc_encoding_is_stable() {
     insta::assert_snapshot!(
         "call",
         [
             bytes_of("request", samples::request()),
             bytes_of("response", samples::response()),
-            bytes_of("refusal", samples::call_refusal()),
+            bytes_of("refusal", samples::call_rejection()),
             bytes_of("migration-socket", samples::migration_socket()),
             bytes_of("arrival", samples::arrival()),
             bytes_of("volume-order", samples::volume_order()),
@@ -110,7 +109,7 @@ fn calls_have_not_changed() {
 }
 
 #[test]
-fn what_members_say_to_each_other_has_not_changed() {
+fn member_message_encoding_is_stable() {
     insta::assert_snapshot!(
         "member",
         [
@@ -124,7 +123,7 @@ fn what_members_say_to_each_other_has_not_changed() {
 }
 
 #[test]
-fn telemetry_and_classes_have_not_changed() {
+fn telemetry_encoding_is_stable() {
     insta::assert_snapshot!(
         "telemetry",
         [bytes_of("metrics", samples::telemetry()), bytes_of("class", samples::class())].concat()
@@ -132,33 +131,33 @@ fn telemetry_and_classes_have_not_changed() {
 }
 
 #[test]
-fn the_text_of_a_join_token_has_not_changed() {
+fn join_token_format_is_stable() {
     let lines: Vec<String> =
         samples::join_token().iter().map(|(name, token)| format!("{name}: {token}")).collect();
     insta::assert_snapshot!("join_token", lines.join("\n"));
 }
 
 #[test]
-fn the_name_of_an_image_has_not_changed() {
+fn image_id_is_stable() {
     let (_, manifest) = samples::manifest().remove(0);
-    let (id, bytes) = manifest.seal().unwrap();
+    let (id, bytes) = manifest.to_blob().unwrap();
     insta::assert_snapshot!("manifest", format!("id: {id}\nbytes: {}", hex(&bytes)));
 }
 
 #[test]
-fn the_envelopes_of_streams_and_disks_have_not_changed() {
+fn frame_and_record_envelopes_are_stable() {
     let mut framed = BytesMut::new();
     frame::put_frame(&mut framed, b"novacron", HELLO_BYTES_MAX).unwrap();
-    let sealed = record::seal(0x0102, &"novacron".to_owned()).unwrap();
+    let encoded = record::encode(0x0102, &"novacron".to_owned()).unwrap();
     insta::assert_snapshot!(
         "envelopes",
-        format!("frame: {}\nrecord: {}", hex(&framed), hex(&sealed))
+        format!("frame: {}\nrecord: {}", hex(&framed), hex(&encoded))
     );
 }
 
-/// The hello of a peer from the far future: only its first two fields are promised.
+/// Only the first two fields of a future version's `Hello` are guaranteed to be readable.
 #[test]
-fn a_hello_with_more_fields_than_we_know_still_tells_its_versions() {
+fn hello_with_unknown_fields_still_yields_its_versions() {
     let (_, hello) = samples::hello().remove(0);
     let mut bytes = codec::encode(&hello).unwrap();
     bytes.extend([0xFF; 40]);

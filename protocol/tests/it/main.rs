@@ -1,7 +1,7 @@
-//! The protocol against its own past, and against hostile bytes.
+//! Compatibility and robustness tests of the protocol encodings.
 //!
-//! [`samples`] has one value of every variant, [`golden`] keeps their bytes, [`arbitrary`] draws any
-//! value, and [`decoders`] feeds every decoder what it must survive.
+//! [`samples`] has one value of every variant, [`golden`] checks their bytes, [`arbitrary`]
+//! generates random values, and [`decoders`] tests the decoders with hostile input.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -1,46 +1,46 @@
-//! One value of every variant of every message, under a name.
+//! One named sample of every variant of every message.
 //!
-//! [`samples!`] turns its lines into a `match` without a wildcard: a new variant or field does not
-//! compile until it has a line here, and with it golden bytes.
+//! [`samples!`] expands to a `match` without a wildcard, so a new variant does not compile until it
+//! has a sample, and thereby golden bytes.
 
 use std::net::SocketAddr;
 
-use novacron_protocol::domain::{ForeignDisk, ForeignDomain};
+use novacron_protocol::domain::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::image::{Chunk, FileRole, ImageBoot, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::migration::{
-    Departure, MigrationProgress, MigrationSocket, Motion, Verdict,
+    MigrationTarget, MigrationProgress, MigrationSocket, MigrationRole, MigrationOutcome,
 };
 use novacron_protocol::replica::{
-    DesiredReplica, Every, ObservedReplica, ReplicaFile, ReplicaNews, ReplicaPart, ReplicaRole,
+    DesiredReplica, ReplicationInterval, ObservedReplica, ReplicaFile, ReplicaStatus, ReplicationSide, ReplicaFileRole,
 };
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
-    CardModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOrigin,
-    DiskPlace, Display, Errand, ErrandTask, Firmware, GuestIdentity, HaPolicy, Keeps, LocalName,
-    LocalOrder, NetworkCard, ObservedVm, OnDisconnect, OnDrift, Port, Snapshot, StopMode, Target,
+    NicModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOrigin,
+    DiskOptions, DisplayKind, OneShotAction, OneShotKind, Firmware, GuestIdentity, HaPolicy, DiskRetention, LocalName,
+    LocalOverride, Nic, ObservedVm, OnDisconnect, OnDrift, ConsoleKind, VmSnapshot, StopMode, TargetState,
     VmSpec, VmState,
 };
-use novacron_protocol::volume::{Volume, VolumeOrder};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::agent::{FromAgent, Heartbeat, Report, ToAgent};
-use novacron_protocol::wire::call::{Arrival, CallRefusal, Held, Proposed, Request, Response};
-use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloAnswer, HelloRefusal, Peer};
+use novacron_protocol::volume::{Volume, VolumeRequest};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
+use novacron_protocol::wire::call::{DestinationStatus, CallRejection, HostState, ProposalResult, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse, HelloRejection, Peer};
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinAnswer, JoinRefusal, JoinRequest, MemberAddress, MemberAddresses,
+    HostWelcome, JoinResponse, JoinRejection, JoinRequest, MemberAddress, MemberAddresses,
     MemberWelcome,
 };
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, Kind, Message, SnapshotMeta};
-use novacron_protocol::wire::telemetry::{Batch, HostMetrics, HostSample, VmSample};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessageKind, RaftMessage, SnapshotMeta};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics, HostSample, VmSample};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
     Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
 };
 use uuid::Uuid;
 
-/// Values under their names.
+/// Sample values with their names.
 pub(crate) type Samples<T> = Vec<(&'static str, T)>;
 
 macro_rules! samples {
@@ -51,21 +51,21 @@ macro_rules! samples {
             };
             let all: Samples<$type> = vec![$(($name, $value),)+];
             for (name, value) in &all {
-                assert_eq!(name_of(value), *name, "a sample stands under another's name");
+                assert_eq!(name_of(value), *name, "sample does not match its pattern");
             }
             all
         }
     };
 }
 
-samples!(class: Class {
-    "lease": Class::Lease => Class::Lease,
-    "command": Class::Command => Class::Command,
-    "event": Class::Event => Class::Event,
-    "console": Class::Console => Class::Console,
-    "telemetry": Class::Telemetry => Class::Telemetry,
-    "migration": Class::Migration => Class::Migration,
-    "bulk": Class::Bulk => Class::Bulk,
+samples!(class: TrafficClass {
+    "lease": TrafficClass::Lease => TrafficClass::Lease,
+    "command": TrafficClass::Command => TrafficClass::Command,
+    "event": TrafficClass::Event => TrafficClass::Event,
+    "console": TrafficClass::Console => TrafficClass::Console,
+    "telemetry": TrafficClass::Telemetry => TrafficClass::Telemetry,
+    "migration": TrafficClass::Migration => TrafficClass::Migration,
+    "bulk": TrafficClass::Bulk => TrafficClass::Bulk,
 });
 
 samples!(peer: Peer {
@@ -81,18 +81,18 @@ samples!(hello: Hello {
     },
 });
 
-samples!(hello_answer: HelloAnswer {
-    "welcome": HelloAnswer::Welcome { version: _, software: _ } => HelloAnswer::Welcome {
+samples!(hello_response: HelloResponse {
+    "welcome": HelloResponse::Welcome { version: _, software: _ } => HelloResponse::Welcome {
         version: Version(1),
         software: "novacron-controlplane 0.1.0".to_owned(),
     },
-    "refused": HelloAnswer::Refused(_) => HelloAnswer::Refused(HelloRefusal::Revoked),
+    "refused": HelloResponse::Rejected(_) => HelloResponse::Rejected(HelloRejection::Revoked),
 });
 
-samples!(hello_refusal: HelloRefusal {
-    "version": HelloRefusal::Version(_) => HelloRefusal::Version(versions()),
-    "wrong-cluster": HelloRefusal::WrongCluster(_) => HelloRefusal::WrongCluster(cluster()),
-    "revoked": HelloRefusal::Revoked => HelloRefusal::Revoked,
+samples!(hello_rejection: HelloRejection {
+    "version": HelloRejection::Version(_) => HelloRejection::Version(versions()),
+    "wrong-cluster": HelloRejection::WrongCluster(_) => HelloRejection::WrongCluster(cluster()),
+    "revoked": HelloRejection::Revoked => HelloRejection::Revoked,
 });
 
 samples!(certificate_update: CertificateUpdate {
@@ -109,19 +109,19 @@ samples!(join_request: JoinRequest {
         join_request_of(JoinRole::Member, Some(addresses())),
 });
 
-samples!(join_answer: JoinAnswer {
-    "host": JoinAnswer::Host(HostWelcome {
+samples!(join_response: JoinResponse {
+    "host": JoinResponse::Host(HostWelcome {
         cluster: _, host: _, certificate: _, ca: _, members: _
-    }) => JoinAnswer::Host(HostWelcome {
+    }) => JoinResponse::Host(HostWelcome {
         cluster: cluster(),
         host: host(),
         certificate: vec![1, 2],
         ca: vec![3, 4],
         members: members(),
     }),
-    "member": JoinAnswer::Member(MemberWelcome {
+    "member": JoinResponse::Member(MemberWelcome {
         cluster: _, member: _, certificate: _, ca: _, ca_key: _, members: _
-    }) => JoinAnswer::Member(MemberWelcome {
+    }) => JoinResponse::Member(MemberWelcome {
         cluster: cluster(),
         member: MemberId(2),
         certificate: vec![1, 2],
@@ -129,17 +129,17 @@ samples!(join_answer: JoinAnswer {
         ca_key: vec![5, 6],
         members: members(),
     }),
-    "refused": JoinAnswer::Refused(_) => JoinAnswer::Refused(JoinRefusal::Expired),
+    "refused": JoinResponse::Rejected(_) => JoinResponse::Rejected(JoinRejection::Expired),
 });
 
-samples!(join_refusal: JoinRefusal {
-    "unknown-token": JoinRefusal::UnknownToken => JoinRefusal::UnknownToken,
-    "expired": JoinRefusal::Expired => JoinRefusal::Expired,
-    "used-up": JoinRefusal::UsedUp => JoinRefusal::UsedUp,
-    "wrong-role": JoinRefusal::WrongRole => JoinRefusal::WrongRole,
-    "bad-request": JoinRefusal::BadRequest(_) => JoinRefusal::BadRequest("no key".to_owned()),
-    "rejected": JoinRefusal::Rejected(_) => JoinRefusal::Rejected("name taken".to_owned()),
-    "unavailable": JoinRefusal::Unavailable(_) => JoinRefusal::Unavailable("no leader".to_owned()),
+samples!(join_rejection: JoinRejection {
+    "unknown-token": JoinRejection::UnknownToken => JoinRejection::UnknownToken,
+    "expired": JoinRejection::Expired => JoinRejection::Expired,
+    "used-up": JoinRejection::UsedUp => JoinRejection::UsedUp,
+    "wrong-role": JoinRejection::WrongRole => JoinRejection::WrongRole,
+    "bad-request": JoinRejection::BadRequest(_) => JoinRejection::BadRequest("no key".to_owned()),
+    "rejected": JoinRejection::Rejected(_) => JoinRejection::Rejected("name taken".to_owned()),
+    "unavailable": JoinRejection::Unavailable(_) => JoinRejection::Unavailable("no leader".to_owned()),
 });
 
 samples!(from_agent: FromAgent {
@@ -158,18 +158,18 @@ samples!(from_agent: FromAgent {
             },
         }),
     "inventory": FromAgent::Inventory(_) => FromAgent::Inventory(inventory()),
-    "report": FromAgent::Report(Report {
-        generation: _, vms: _, orders: _
-    }) => FromAgent::Report(Report {
+    "report": FromAgent::Report(HostReport {
+        generation: _, vms: _, overrides: _
+    }) => FromAgent::Report(HostReport {
         generation: Generation(7),
         vms: vec![observed(VmState::Running, ""), observed(VmState::Failed, "no such image")],
-        orders: vec![(vm(), order())],
+        overrides: vec![(vm(), local_override())],
     }),
     "telemetry": FromAgent::Telemetry(_) => FromAgent::Telemetry(batch()),
-    "coded-telemetry": FromAgent::CodedTelemetry(_) => FromAgent::CodedTelemetry(vec![0, 1, 2, 3]),
+    "coded-telemetry": FromAgent::CompressedTelemetry(_) => FromAgent::CompressedTelemetry(vec![0, 1, 2, 3]),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
-        replica_news().into_iter().map(|(_, news)| ObservedReplica { vm: vm(), news }).collect()
+        replica_news().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
     ),
 });
 
@@ -179,8 +179,8 @@ samples!(to_agent: ToAgent {
         leader: Some(MemberId(1)),
     },
     "members": ToAgent::Members(_) => ToAgent::Members(members()),
-    "desired": ToAgent::Desired { set: _, seal: _ } =>
-        ToAgent::Desired { set: desired_set(), seal: vec![0x30, 0x45] },
+    "desired": ToAgent::Desired { set: _, signature: _ } =>
+        ToAgent::Desired { set: desired_set(), signature: vec![0x30, 0x45] },
     "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
 });
 
@@ -199,21 +199,21 @@ samples!(vm_state: VmState {
     "failed": VmState::Failed => VmState::Failed,
 });
 
-samples!(target: Target {
-    "running": Target::Running => Target::Running,
-    "stopped": Target::Stopped => Target::Stopped,
-    "absent": Target::Absent => Target::Absent,
-    "paused": Target::Paused => Target::Paused,
+samples!(target: TargetState {
+    "running": TargetState::Running => TargetState::Running,
+    "stopped": TargetState::Stopped => TargetState::Stopped,
+    "absent": TargetState::Absent => TargetState::Absent,
+    "paused": TargetState::Paused => TargetState::Paused,
 });
 
-samples!(errand: ErrandTask {
-    "resume": ErrandTask::Resume => ErrandTask::Resume,
-    "reset": ErrandTask::Reset => ErrandTask::Reset,
-    "take-snapshot": ErrandTask::TakeSnapshot(_) => ErrandTask::TakeSnapshot(name("before")),
-    "revert": ErrandTask::Revert(_) => ErrandTask::Revert(name("before")),
-    "delete-snapshot": ErrandTask::DeleteSnapshot(_) =>
-        ErrandTask::DeleteSnapshot(name("before")),
-    "adjust": ErrandTask::Adjust { whole: _ } => ErrandTask::Adjust { whole: true },
+samples!(action: OneShotKind {
+    "resume": OneShotKind::Resume => OneShotKind::Resume,
+    "reset": OneShotKind::Reset => OneShotKind::Reset,
+    "take-snapshot": OneShotKind::TakeSnapshot(_) => OneShotKind::TakeSnapshot(name("before")),
+    "revert": OneShotKind::Revert(_) => OneShotKind::Revert(name("before")),
+    "delete-snapshot": OneShotKind::DeleteSnapshot(_) =>
+        OneShotKind::DeleteSnapshot(name("before")),
+    "adjust": OneShotKind::LiveUpdate { complete: _ } => OneShotKind::LiveUpdate { complete: true },
 });
 
 samples!(stop_mode: StopMode {
@@ -227,9 +227,9 @@ samples!(firmware: Firmware {
     "uefi": Firmware::Uefi => Firmware::Uefi,
 });
 
-samples!(display: Display {
-    "none": Display::None => Display::None,
-    "vnc": Display::Vnc => Display::Vnc,
+samples!(display: DisplayKind {
+    "none": DisplayKind::None => DisplayKind::None,
+    "vnc": DisplayKind::Vnc => DisplayKind::Vnc,
 });
 
 samples!(disk_bus: DiskBus {
@@ -246,9 +246,9 @@ samples!(disk_cache: DiskCache {
     "unsafe": DiskCache::Unsafe => DiskCache::Unsafe,
 });
 
-samples!(card_model: CardModel {
-    "virtio": CardModel::Virtio => CardModel::Virtio,
-    "e1000e": CardModel::E1000e => CardModel::E1000e,
+samples!(nic_model: NicModel {
+    "virtio": NicModel::Virtio => NicModel::Virtio,
+    "e1000e": NicModel::E1000e => NicModel::E1000e,
 });
 
 samples!(on_disconnect: OnDisconnect {
@@ -269,21 +269,21 @@ samples!(file_role: FileRole {
     "initrd": FileRole::Initrd => FileRole::Initrd,
 });
 
-samples!(motion: Motion {
-    "here": Motion::Here => Motion::Here,
-    "leaving": Motion::Leaving(Departure { attempt: _, to: _, address: _ }) =>
-        Motion::Leaving(departure()),
-    "recalled": Motion::Recalled(_) => Motion::Recalled(departure()),
-    "arriving": Motion::Arriving { attempt: _, from: _ } =>
-        Motion::Arriving { attempt: 3, from: host() },
-    "landed": Motion::Landed => Motion::Landed,
-    "given": Motion::Given(_) => Motion::Given(departure()),
+samples!(migration_role: MigrationRole {
+    "here": MigrationRole::Resident => MigrationRole::Resident,
+    "leaving": MigrationRole::Source(MigrationTarget { attempt: _, to: _, address: _ }) =>
+        MigrationRole::Source(migration_target()),
+    "recalled": MigrationRole::Cancelling(_) => MigrationRole::Cancelling(migration_target()),
+    "arriving": MigrationRole::Destination { attempt: _, from: _ } =>
+        MigrationRole::Destination { attempt: 3, from: host() },
+    "landed": MigrationRole::Received => MigrationRole::Received,
+    "given": MigrationRole::HandedOver(_) => MigrationRole::HandedOver(migration_target()),
 });
 
-samples!(verdict: Verdict {
-    "stayed": Verdict::Stayed { attempt: _, reason: _ } =>
-        Verdict::Stayed { attempt: 3, reason: "the link broke".to_owned() },
-    "left": Verdict::Left { attempt: _ } => Verdict::Left { attempt: 3 },
+samples!(outcome: MigrationOutcome {
+    "stayed": MigrationOutcome::Aborted { attempt: _, reason: _ } =>
+        MigrationOutcome::Aborted { attempt: 3, reason: "the link broke".to_owned() },
+    "left": MigrationOutcome::Completed { attempt: _ } => MigrationOutcome::Completed { attempt: 3 },
 });
 
 samples!(desired: DesiredSet {
@@ -294,7 +294,7 @@ samples!(desired: DesiredSet {
         vms: Vec::new(),
         replicas: replica_part()
             .into_iter()
-            .map(|(_, part)| DesiredReplica { vm: vm(), part })
+            .map(|(_, side)| DesiredReplica { vm: vm(), side })
             .collect(),
     },
 });
@@ -305,21 +305,21 @@ samples!(disk_origin: DiskOrigin {
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
 });
 
-samples!(replica_part: ReplicaPart {
-    "sent": ReplicaPart::Sent { to: _, address: _ } =>
-        ReplicaPart::Sent { to: host(), address: address("192.0.2.7:7412") },
-    "kept": ReplicaPart::Kept { from: _ } => ReplicaPart::Kept { from: Some(host()) },
+samples!(replica_part: ReplicationSide {
+    "sent": ReplicationSide::Sender { to: _, address: _ } =>
+        ReplicationSide::Sender { to: host(), address: address("192.0.2.7:7412") },
+    "kept": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
 });
 
-samples!(replica_news: ReplicaNews {
-    "kept": ReplicaNews::Kept(_) => ReplicaNews::Kept(Some(Timestamp(1_700_000_000_000))),
-    "sent": ReplicaNews::Sent(_) => ReplicaNews::Sent("no room".to_owned()),
+samples!(replica_news: ReplicaStatus {
+    "kept": ReplicaStatus::Receiver(_) => ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
+    "sent": ReplicaStatus::Sender(_) => ReplicaStatus::Sender("no room".to_owned()),
 });
 
-samples!(replica_role: ReplicaRole {
-    "root": ReplicaRole::Root => ReplicaRole::Root,
-    "data": ReplicaRole::Data(_) => ReplicaRole::Data(name("data")),
-    "nvram": ReplicaRole::Nvram => ReplicaRole::Nvram,
+samples!(replica_role: ReplicaFileRole {
+    "root": ReplicaFileRole::Root => ReplicaFileRole::Root,
+    "data": ReplicaFileRole::Data(_) => ReplicaFileRole::Data(name("data")),
+    "nvram": ReplicaFileRole::Nvram => ReplicaFileRole::Nvram,
 });
 
 samples!(vm_spec: VmSpec {
@@ -330,7 +330,7 @@ samples!(vm_spec: VmSpec {
         ..spec()
     },
     "replicate": VmSpec { replicate: Some(_), .. } => VmSpec {
-        replicate: Some(Every(Millis(900_000))),
+        replicate: Some(ReplicationInterval(Millis(900_000))),
         ..spec()
     },
     "on-drift": VmSpec { on_drift: OnDrift::Adopt, .. } => VmSpec {
@@ -339,91 +339,91 @@ samples!(vm_spec: VmSpec {
     },
 });
 
-samples!(request: Request {
-    "renew-certificate": Request::RenewCertificate { csr: _ } =>
-        Request::RenewCertificate { csr: vec![0x30, 0x81] },
-    "blob": Request::Blob { digest: _ } => Request::Blob { digest: digest() },
-    "propose": Request::Propose { commands: _ } =>
-        Request::Propose { commands: vec![vec![1, 2, 3], vec![4]] },
-    "metrics": Request::Metrics { host: _, since: _ } =>
-        Request::Metrics { host: host(), since: Timestamp(1_700_000_000_000) },
-    "console-tail": Request::ConsoleTail { vm: _, bytes_max: _ } =>
-        Request::ConsoleTail { vm: vm(), bytes_max: 65_536 },
-    "install-snapshot": Request::InstallSnapshot { message: _, state_len: _, digest: _, from: _ } =>
-        Request::InstallSnapshot {
-            message: Box::new(raft_message(Kind::Snapshot)),
+samples!(request: CallRequest {
+    "renew-certificate": CallRequest::RenewCertificate { csr: _ } =>
+        CallRequest::RenewCertificate { csr: vec![0x30, 0x81] },
+    "blob": CallRequest::Blob { digest: _ } => CallRequest::Blob { digest: digest() },
+    "propose": CallRequest::Propose { commands: _ } =>
+        CallRequest::Propose { commands: vec![vec![1, 2, 3], vec![4]] },
+    "metrics": CallRequest::Metrics { host: _, since: _ } =>
+        CallRequest::Metrics { host: host(), since: Timestamp(1_700_000_000_000) },
+    "console-tail": CallRequest::ConsoleTail { vm: _, bytes_max: _ } =>
+        CallRequest::ConsoleTail { vm: vm(), bytes_max: 65_536 },
+    "install-snapshot": CallRequest::InstallSnapshot { message: _, state_len: _, digest: _, from: _ } =>
+        CallRequest::InstallSnapshot {
+            message: Box::new(raft_message(RaftMessageKind::Snapshot)),
             state_len: 1 << 20,
             digest: digest(),
             from: 1 << 10,
         },
-    "coded-blob": Request::CodedBlob { digest: _, signature: _ } =>
-        Request::CodedBlob { digest: digest(), signature: vec![1, 0, 2] },
-    "transfer-lead": Request::TransferLead { to: _ } =>
-        Request::TransferLead { to: Some(MemberId(2)) },
-    "arrive": Request::Arrive { vm: _, attempt: _, room: _ } =>
-        Request::Arrive { vm: vm(), attempt: 3, room: 0xF0 },
-    "migration-socket": Request::MigrationSocket { vm: _, attempt: _, socket: _ } =>
-        Request::MigrationSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Memory },
-    "take-over": Request::TakeOver { vm: _, attempt: _ } =>
-        Request::TakeOver { vm: vm(), attempt: 3 },
-    "console-history": Request::ConsoleHistory { vm: _, attempt: _ } =>
-        Request::ConsoleHistory { vm: vm(), attempt: 3 },
-    "migration": Request::Migration { vm: _ } => Request::Migration { vm: vm() },
-    "held": Request::Held => Request::Held,
-    "snapshots": Request::Snapshots { vm: _ } => Request::Snapshots { vm: vm() },
-    "console": Request::Console { vm: _, port: _ } =>
-        Request::Console { vm: vm(), port: Port::Vnc },
-    "volume": Request::Volume(_) => Request::Volume(VolumeOrder::Create(volume())),
-    "keepsake": Request::Keepsake { vm: _, attempt: _ } =>
-        Request::Keepsake { vm: vm(), attempt: 3 },
-    "abridged-socket": Request::AbridgedSocket { vm: _, attempt: _, socket: _ } =>
-        Request::AbridgedSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Disks },
-    "existing": Request::Existing { vms: _ } => Request::Existing { vms: vec![vm()] },
-    "screenshot": Request::Screenshot { vm: _ } => Request::Screenshot { vm: vm() },
-    "domains": Request::Domains { known: _ } => Request::Domains { known: vec![vm()] },
-    "adopt": Request::Adopt { vm: _, name: _ } =>
-        Request::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
-    "guest": Request::Guest { vm: _ } => Request::Guest { vm: vm() },
-    "nvram": Request::Nvram { vm: _, attempt: _ } => Request::Nvram { vm: vm(), attempt: 3 },
-    "may-slow": Request::MaySlow { vm: _ } => Request::MaySlow { vm: vm() },
-    "survey": Request::Survey { vm: _, to: _ } =>
-        Request::Survey { vm: vm(), to: departure() },
-    "noise": Request::Noise => Request::Noise,
-    "arrived": Request::Arrived { vm: _, attempt: _ } => Request::Arrived { vm: vm(), attempt: 3 },
-    "snapshot-part": Request::SnapshotPart { digest: _ } => Request::SnapshotPart { digest: digest() },
-    "taken": Request::Taken { vm: _, attempt: _ } => Request::Taken { vm: vm(), attempt: 3 },
-    "replica": Request::Replica { vm: _ } => Request::Replica { vm: vm() },
-    "replica-base": Request::ReplicaBase { vm: _, file: _, len: _ } =>
-        Request::ReplicaBase { vm: vm(), file: replica_file(), len: ByteCount::gib(1) },
-    "replica-file": Request::ReplicaFile { vm: _, file: _, len: _, digest: _ } =>
-        Request::ReplicaFile {
+    "coded-blob": CallRequest::DeltaBlob { digest: _, signature: _ } =>
+        CallRequest::DeltaBlob { digest: digest(), signature: vec![1, 0, 2] },
+    "transfer-lead": CallRequest::TransferLeadership { to: _ } =>
+        CallRequest::TransferLeadership { to: Some(MemberId(2)) },
+    "arrive": CallRequest::PrepareMigration { vm: _, attempt: _, socket_dir_id: _ } =>
+        CallRequest::PrepareMigration { vm: vm(), attempt: 3, socket_dir_id: 0xF0 },
+    "migration-socket": CallRequest::MigrationSocket { vm: _, attempt: _, socket: _ } =>
+        CallRequest::MigrationSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Memory },
+    "take-over": CallRequest::ConfirmMigration { vm: _, attempt: _ } =>
+        CallRequest::ConfirmMigration { vm: vm(), attempt: 3 },
+    "console-history": CallRequest::ConsoleHistory { vm: _, attempt: _ } =>
+        CallRequest::ConsoleHistory { vm: vm(), attempt: 3 },
+    "migration": CallRequest::Migration { vm: _ } => CallRequest::Migration { vm: vm() },
+    "held": CallRequest::HostState => CallRequest::HostState,
+    "snapshots": CallRequest::Snapshots { vm: _ } => CallRequest::Snapshots { vm: vm() },
+    "console": CallRequest::Console { vm: _, port: _ } =>
+        CallRequest::Console { vm: vm(), port: ConsoleKind::Vnc },
+    "volume": CallRequest::Volume(_) => CallRequest::Volume(VolumeRequest::Create(volume())),
+    "keepsake": CallRequest::MigrationCache { vm: _, attempt: _ } =>
+        CallRequest::MigrationCache { vm: vm(), attempt: 3 },
+    "abridged-socket": CallRequest::DeduplicatedSocket { vm: _, attempt: _, socket: _ } =>
+        CallRequest::DeduplicatedSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Disks },
+    "existing": CallRequest::ExistingVms { vms: _ } => CallRequest::ExistingVms { vms: vec![vm()] },
+    "screenshot": CallRequest::Screenshot { vm: _ } => CallRequest::Screenshot { vm: vm() },
+    "domains": CallRequest::Domains { known: _ } => CallRequest::Domains { known: vec![vm()] },
+    "adopt": CallRequest::Adopt { vm: _, name: _ } =>
+        CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
+    "guest": CallRequest::Guest { vm: _ } => CallRequest::Guest { vm: vm() },
+    "nvram": CallRequest::Nvram { vm: _, attempt: _ } => CallRequest::Nvram { vm: vm(), attempt: 3 },
+    "may-slow": CallRequest::AutoConvergeAllowed { vm: _ } => CallRequest::AutoConvergeAllowed { vm: vm() },
+    "survey": CallRequest::ProbeMigration { vm: _, to: _ } =>
+        CallRequest::ProbeMigration { vm: vm(), to: migration_target() },
+    "noise": CallRequest::BandwidthProbe => CallRequest::BandwidthProbe,
+    "arrived": CallRequest::AwaitTransfer { vm: _, attempt: _ } => CallRequest::AwaitTransfer { vm: vm(), attempt: 3 },
+    "snapshot-part": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
+    "taken": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
+    "replica": CallRequest::Replica { vm: _ } => CallRequest::Replica { vm: vm() },
+    "replica-base": CallRequest::ReplicaBase { vm: _, file: _, len: _ } =>
+        CallRequest::ReplicaBase { vm: vm(), file: replica_file(), len: ByteCount::gib(1) },
+    "replica-file": CallRequest::ReplicaFile { vm: _, file: _, len: _, digest: _ } =>
+        CallRequest::ReplicaFile {
             vm: vm(),
             file: replica_file(),
             len: ByteCount::gib(1),
             digest: digest(),
         },
-    "replica-whole": Request::ReplicaWhole { vm: _, at: _, files: _ } => Request::ReplicaWhole {
+    "replica-whole": CallRequest::CommitReplica { vm: _, at: _, files: _ } => CallRequest::CommitReplica {
         vm: vm(),
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
     },
-    "multifd-taken": Request::MultifdTaken { vm: _, attempt: _, number: _ } =>
-        Request::MultifdTaken { vm: vm(), attempt: 3, number: 2 },
-    "supplement": Request::Supplement { vm: _, attempt: _ } =>
-        Request::Supplement { vm: vm(), attempt: 3 },
+    "multifd-taken": CallRequest::MultifdConsumed { vm: _, attempt: _, number: _ } =>
+        CallRequest::MultifdConsumed { vm: vm(), attempt: 3, number: 2 },
+    "supplement": CallRequest::CacheExtension { vm: _, attempt: _ } =>
+        CallRequest::CacheExtension { vm: vm(), attempt: 3 },
 });
 
-samples!(volume_order: VolumeOrder {
-    "create": VolumeOrder::Create(_) => VolumeOrder::Create(volume()),
-    "grow": VolumeOrder::Grow { id: _, size: _ } =>
-        VolumeOrder::Grow { id: volume().id, size: ByteCount::gib(2) },
-    "delete": VolumeOrder::Delete { id: _ } => VolumeOrder::Delete { id: volume().id },
+samples!(volume_order: VolumeRequest {
+    "create": VolumeRequest::Create(_) => VolumeRequest::Create(volume()),
+    "grow": VolumeRequest::Grow { id: _, size: _ } =>
+        VolumeRequest::Grow { id: volume().id, size: ByteCount::gib(2) },
+    "delete": VolumeRequest::Delete { id: _ } => VolumeRequest::Delete { id: volume().id },
 });
 
-samples!(keeps: Keeps {
-    "nothing": Keeps::Nothing => Keeps::Nothing,
-    "volumes": Keeps::Volumes => Keeps::Volumes,
-    "all": Keeps::All => Keeps::All,
+samples!(keeps: DiskRetention {
+    "nothing": DiskRetention::DetachedOnly => DiskRetention::DetachedOnly,
+    "volumes": DiskRetention::Volumes => DiskRetention::Volumes,
+    "all": DiskRetention::All => DiskRetention::All,
 });
 
 samples!(migration_socket: MigrationSocket {
@@ -433,29 +433,29 @@ samples!(migration_socket: MigrationSocket {
     "multifd": MigrationSocket::Multifd(_) => MigrationSocket::Multifd(2),
 });
 
-samples!(arrival: Arrival {
-    "ready": Arrival::Ready(_) =>
-        Arrival::Ready(vec![("vm".to_owned(), "/var/lib/novacron/agent/vms/a".to_owned())]),
-    "not-yet": Arrival::NotYet => Arrival::NotYet,
+samples!(arrival: DestinationStatus {
+    "ready": DestinationStatus::Ready(_) =>
+        DestinationStatus::Ready(vec![("vm".to_owned(), "/var/lib/novacron/agent/vms/a".to_owned())]),
+    "not-yet": DestinationStatus::Preparing => DestinationStatus::Preparing,
 });
 
-samples!(response: Response {
-    "certificate": Response::Certificate { certificate: _ } =>
-        Response::Certificate { certificate: vec![0x30, 0x82] },
-    "blob": Response::Blob { stored_len: _ } => Response::Blob { stored_len: 300 },
-    "proposed": Response::Proposed(_) => Response::Proposed(vec![
-        Proposed::Applied { index: LogIndex(42), outcome: vec![0] },
-        Proposed::Refused(CallRefusal::Busy),
+samples!(response: CallResponse {
+    "certificate": CallResponse::Certificate { certificate: _ } =>
+        CallResponse::Certificate { certificate: vec![0x30, 0x82] },
+    "blob": CallResponse::Blob { stored_len: _ } => CallResponse::Blob { stored_len: 300 },
+    "proposed": CallResponse::Proposed(_) => CallResponse::Proposed(vec![
+        ProposalResult::Applied { index: LogIndex(42), outcome: vec![0] },
+        ProposalResult::Rejected(CallRejection::Busy),
     ]),
-    "metrics": Response::Metrics(_) =>
-        Response::Metrics(Some(HostMetrics { batches: vec![batch()] })),
-    "console": Response::Console(_) => Response::Console(b"login: ".to_vec()),
-    "done": Response::Done => Response::Done,
-    "refused": Response::Refused(_) =>
-        Response::Refused(CallRefusal::NotFound("vm".to_owned())),
-    "coded-blob": Response::CodedBlob { coded_len: _ } => Response::CodedBlob { coded_len: 300 },
-    "arrival": Response::Arrival(_) => Response::Arrival(Arrival::NotYet),
-    "migration": Response::Migration(_) => Response::Migration(Some(MigrationProgress {
+    "metrics": CallResponse::Metrics(_) =>
+        CallResponse::Metrics(Some(HostMetrics { batches: vec![batch()] })),
+    "console": CallResponse::Console(_) => CallResponse::Console(b"login: ".to_vec()),
+    "done": CallResponse::Done => CallResponse::Done,
+    "refused": CallResponse::Rejected(_) =>
+        CallResponse::Rejected(CallRejection::NotFound("vm".to_owned())),
+    "coded-blob": CallResponse::DeltaBlob { delta_len: _ } => CallResponse::DeltaBlob { delta_len: 300 },
+    "arrival": CallResponse::DestinationStatus(_) => CallResponse::DestinationStatus(DestinationStatus::Preparing),
+    "migration": CallResponse::Migration(_) => CallResponse::Migration(Some(MigrationProgress {
         elapsed: Millis(2_000),
         disk_total: ByteCount::gib(1),
         disk_left: ByteCount::ZERO,
@@ -467,72 +467,72 @@ samples!(response: Response {
         rounds: 3,
         downtime_expected: Millis(80),
     })),
-    "held": Response::Held(_) => Response::Held(Box::new(Held {
+    "held": CallResponse::HostState(_) => CallResponse::HostState(Box::new(HostState {
         inventory: inventory(),
         desired: desired_set(),
         states: vec![VmState::Running],
     })),
-    "snapshots": Response::Snapshots(_) => Response::Snapshots(vec![Snapshot {
+    "snapshots": CallResponse::Snapshots(_) => CallResponse::Snapshots(vec![VmSnapshot {
         name: "before".to_owned(),
         taken_at: Timestamp(1_700_000_000_000),
         state: "running".to_owned(),
     }]),
-    "keepsake": Response::Keepsake { signature_len: _ } => Response::Keepsake { signature_len: 300 },
-    "existing": Response::Existing(_) => Response::Existing(vec![vm()]),
-    "picture": Response::Picture => Response::Picture,
-    "domains": Response::Domains(_) => Response::Domains(vec![ForeignDomain {
+    "keepsake": CallResponse::DeltaSignature { signature_len: _ } => CallResponse::DeltaSignature { signature_len: 300 },
+    "existing": CallResponse::ExistingVms(_) => CallResponse::ExistingVms(vec![vm()]),
+    "picture": CallResponse::Screenshot => CallResponse::Screenshot,
+    "domains": CallResponse::Domains(_) => CallResponse::Domains(vec![UnmanagedDomain {
         id: vm(),
         name: "Old One".to_owned(),
         state: VmState::Running,
         cpus: VcpuCount(2),
         memory: ByteCount::gib(1),
-        disks: vec![ForeignDisk { device: "vda".to_owned(), file: "/srv/old.qcow2".to_owned() }],
+        disks: vec![UnmanagedDisk { device: "vda".to_owned(), file: "/srv/old.qcow2".to_owned() }],
         adoption: Err(vec!["a sound card".to_owned()]),
     }]),
-    "guest": Response::Guest(_) => Response::Guest(GuestIdentity {
+    "guest": CallResponse::Guest(_) => CallResponse::Guest(GuestIdentity {
         hostname: Some("web".to_owned()),
         os: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }),
-    "may-slow": Response::MaySlow(_) => Response::MaySlow(true),
-    "snapshot-part": Response::SnapshotPart { len: _ } => Response::SnapshotPart { len: 1 << 10 },
-    "replica": Response::Replica { age: _ } => Response::Replica { age: Some(Millis(60_000)) },
+    "may-slow": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
+    "snapshot-part": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
+    "replica": CallResponse::Replica { age: _ } => CallResponse::Replica { age: Some(Millis(60_000)) },
 });
 
-samples!(call_refusal: CallRefusal {
-    "not-leader": CallRefusal::NotLeader { leader: _ } =>
-        CallRefusal::NotLeader { leader: Some(MemberId(2)) },
-    "not-found": CallRefusal::NotFound(_) => CallRefusal::NotFound("blob".to_owned()),
-    "forbidden": CallRefusal::Forbidden(_) => CallRefusal::Forbidden("hosts only".to_owned()),
-    "unavailable": CallRefusal::Unavailable(_) => CallRefusal::Unavailable("busy".to_owned()),
-    "rejected": CallRefusal::Rejected(_) => CallRefusal::Rejected("too long".to_owned()),
-    "busy": CallRefusal::Busy => CallRefusal::Busy,
+samples!(call_rejection: CallRejection {
+    "not-leader": CallRejection::NotLeader { leader: _ } =>
+        CallRejection::NotLeader { leader: Some(MemberId(2)) },
+    "not-found": CallRejection::NotFound(_) => CallRejection::NotFound("blob".to_owned()),
+    "forbidden": CallRejection::Forbidden(_) => CallRejection::Forbidden("hosts only".to_owned()),
+    "unavailable": CallRejection::Unavailable(_) => CallRejection::Unavailable("busy".to_owned()),
+    "rejected": CallRejection::Rejected(_) => CallRejection::Rejected("too long".to_owned()),
+    "busy": CallRejection::Busy => CallRejection::Busy,
 });
 
 samples!(from_member: FromMember {
-    "raft": FromMember::Raft(_) => FromMember::Raft(raft_message(Kind::Append)),
+    "raft": FromMember::Raft(_) => FromMember::Raft(raft_message(RaftMessageKind::Append)),
 });
 
-samples!(raft_kind: Kind {
-    "hup": Kind::Hup => Kind::Hup,
-    "beat": Kind::Beat => Kind::Beat,
-    "propose": Kind::Propose => Kind::Propose,
-    "append": Kind::Append => Kind::Append,
-    "append-response": Kind::AppendResponse => Kind::AppendResponse,
-    "request-vote": Kind::RequestVote => Kind::RequestVote,
-    "request-vote-response": Kind::RequestVoteResponse => Kind::RequestVoteResponse,
-    "snapshot": Kind::Snapshot => Kind::Snapshot,
-    "heartbeat": Kind::Heartbeat => Kind::Heartbeat,
-    "heartbeat-response": Kind::HeartbeatResponse => Kind::HeartbeatResponse,
-    "unreachable": Kind::Unreachable => Kind::Unreachable,
-    "snap-status": Kind::SnapStatus => Kind::SnapStatus,
-    "check-quorum": Kind::CheckQuorum => Kind::CheckQuorum,
-    "transfer-leader": Kind::TransferLeader => Kind::TransferLeader,
-    "timeout-now": Kind::TimeoutNow => Kind::TimeoutNow,
-    "read-index": Kind::ReadIndex => Kind::ReadIndex,
-    "read-index-response": Kind::ReadIndexResponse => Kind::ReadIndexResponse,
-    "request-pre-vote": Kind::RequestPreVote => Kind::RequestPreVote,
-    "request-pre-vote-response": Kind::RequestPreVoteResponse => Kind::RequestPreVoteResponse,
+samples!(raft_kind: RaftMessageKind {
+    "hup": RaftMessageKind::Hup => RaftMessageKind::Hup,
+    "beat": RaftMessageKind::Beat => RaftMessageKind::Beat,
+    "propose": RaftMessageKind::Propose => RaftMessageKind::Propose,
+    "append": RaftMessageKind::Append => RaftMessageKind::Append,
+    "append-response": RaftMessageKind::AppendResponse => RaftMessageKind::AppendResponse,
+    "request-vote": RaftMessageKind::RequestVote => RaftMessageKind::RequestVote,
+    "request-vote-response": RaftMessageKind::RequestVoteResponse => RaftMessageKind::RequestVoteResponse,
+    "snapshot": RaftMessageKind::Snapshot => RaftMessageKind::Snapshot,
+    "heartbeat": RaftMessageKind::Heartbeat => RaftMessageKind::Heartbeat,
+    "heartbeat-response": RaftMessageKind::HeartbeatResponse => RaftMessageKind::HeartbeatResponse,
+    "unreachable": RaftMessageKind::Unreachable => RaftMessageKind::Unreachable,
+    "snap-status": RaftMessageKind::SnapStatus => RaftMessageKind::SnapStatus,
+    "check-quorum": RaftMessageKind::CheckQuorum => RaftMessageKind::CheckQuorum,
+    "transfer-leader": RaftMessageKind::TransferLeader => RaftMessageKind::TransferLeader,
+    "timeout-now": RaftMessageKind::TimeoutNow => RaftMessageKind::TimeoutNow,
+    "read-index": RaftMessageKind::ReadIndex => RaftMessageKind::ReadIndex,
+    "read-index-response": RaftMessageKind::ReadIndexResponse => RaftMessageKind::ReadIndexResponse,
+    "request-pre-vote": RaftMessageKind::RequestPreVote => RaftMessageKind::RequestPreVote,
+    "request-pre-vote-response": RaftMessageKind::RequestPreVoteResponse => RaftMessageKind::RequestPreVoteResponse,
 });
 
 samples!(entry_kind: EntryKind {
@@ -541,12 +541,12 @@ samples!(entry_kind: EntryKind {
     "conf-change-v2": EntryKind::ConfChangeV2 => EntryKind::ConfChangeV2,
 });
 
-samples!(raft: Message {
-    "message": Message {
+samples!(raft: RaftMessage {
+    "message": RaftMessage {
         kind: _, to: _, from: _, term: _, log_term: _, index: _, entries: _, commit: _,
         commit_term: _, snapshot: _, request_snapshot: _, reject: _, reject_hint: _, context: _,
         priority: _,
-    } => raft_message(Kind::Append),
+    } => raft_message(RaftMessageKind::Append),
 });
 
 samples!(telemetry: HostMetrics {
@@ -560,8 +560,8 @@ samples!(join_token: JoinToken {
     "member": JoinToken { role: JoinRole::Member, .. } => token_of(JoinRole::Member),
 });
 
-samples!(manifest: Manifest {
-    "kernel-and-initrd": Manifest { files: _, cmdline: _ } => Manifest {
+samples!(manifest: ImageManifest {
+    "kernel-and-initrd": ImageManifest { files: _, cmdline: _ } => ImageManifest {
         files: vec![file_of(FileRole::Kernel, 0, 3), file_of(FileRole::Initrd, 0, 5)],
         cmdline: "console=ttyS0".to_owned(),
     },
@@ -666,11 +666,11 @@ fn file_of(role: FileRole, virtual_size: u64, size: u32) -> ManifestFile {
             size: size_bytes,
             virtual_size: ByteCount(virtual_size),
         },
-        chunks: vec![Chunk { digest: digest(), len: size }],
+        chunks: vec![ImageChunk { digest: digest(), len: size }],
     }
 }
 
-/// A spec with every field of the first release filled, each with a value of its own.
+/// Returns a spec whose fields have distinct, non-default values.
 fn spec() -> VmSpec {
     VmSpec {
         cpus: VcpuCount(2),
@@ -684,8 +684,8 @@ fn spec() -> VmSpec {
         cpu_model: Some(local_name("EPYC")),
         machine: Some(local_name("q35")),
         firmware: Firmware::Uefi,
-        display: Display::Vnc,
-        root: DiskPlace { bus: DiskBus::Scsi, cache: DiskCache::None, pool: Some(name("fast")) },
+        display: DisplayKind::Vnc,
+        root: DiskOptions { bus: DiskBus::Scsi, cache: DiskCache::None, pool: Some(name("fast")) },
         disks: vec![DataDisk {
             name: name("data"),
             size: ByteCount::gib(20),
@@ -694,12 +694,12 @@ fn spec() -> VmSpec {
             pool: None,
             volume: Some(volume().id),
         }],
-        networks: vec![NetworkCard {
+        networks: vec![Nic {
             bridge: Some(local_name("br0")),
             network: None,
             vlan: Some(12),
             mac: Some("52:54:00:12:34:56".parse().unwrap()),
-            model: CardModel::E1000e,
+            model: NicModel::E1000e,
         }],
         cloud_init: CloudInit {
             hostname: Some(name("www")),
@@ -730,27 +730,27 @@ fn desired_set() -> DesiredSet {
         id: vm(),
         name: name("web1"),
         revision: Generation(5),
-        target: Target::Running,
+        target: TargetState::Running,
         stop_mode: StopMode::Graceful,
         restarts: 1,
         spec: spec(),
         iso: Some(boot.clone()),
         boot,
-        motion: Motion::Here,
-        errand: Some(Errand { number: 3, task: ErrandTask::Reset }),
+        migration_role: MigrationRole::Resident,
+        action: Some(OneShotAction { number: 3, kind: OneShotKind::Reset }),
         origin: DiskOrigin::Vm(vm()),
-        keeps: Keeps::All,
+        retention: DiskRetention::All,
     };
     DesiredSet { generation: Generation(7), disarmed: false, vms: vec![vm], replicas: Vec::new() }
 }
 
 fn replica_file() -> ReplicaFile {
-    ReplicaFile { role: ReplicaRole::Data(name("data")), pool: Some(name("fast")) }
+    ReplicaFile { role: ReplicaFileRole::Data(name("data")), pool: Some(name("fast")) }
 }
 
-fn order() -> LocalOrder {
+fn local_override() -> LocalOverride {
     let revision = Generation(5);
-    LocalOrder { target: Target::Stopped, stop_mode: StopMode::Graceful, revision }
+    LocalOverride { target: TargetState::Stopped, stop_mode: StopMode::Graceful, revision }
 }
 
 fn observed(state: VmState, reason: &str) -> ObservedVm {
@@ -760,19 +760,19 @@ fn observed(state: VmState, reason: &str) -> ObservedVm {
         state,
         restarts: 1,
         reason: reason.to_owned(),
-        errands: 3,
-        errand_failure: "no disk".to_owned(),
+        actions: 3,
+        action_failure: "no disk".to_owned(),
         defined: Generation(4),
-        verdict: None,
+        migration_outcome: None,
         has_snapshots: true,
     }
 }
 
-fn departure() -> Departure {
-    Departure { attempt: 3, to: host(), address: address("192.0.2.7:7412") }
+fn migration_target() -> MigrationTarget {
+    MigrationTarget { attempt: 3, to: host(), address: address("192.0.2.7:7412") }
 }
 
-fn batch() -> Batch {
+fn batch() -> SampleBatch {
     let host = HostSample {
         cpu_busy_permille: 125,
         load1_milli: 900,
@@ -792,20 +792,20 @@ fn batch() -> Batch {
         net_rx_bytes_per_s: 250,
         net_tx_bytes_per_s: 251,
     };
-    Batch { at: Timestamp(1_700_000_000_000), host, vms: vec![vm] }
+    SampleBatch { at: Timestamp(1_700_000_000_000), host, vms: vec![vm] }
 }
 
-/// A message with every field filled, each with a value of its own.
-pub(crate) fn raft_message(kind: Kind) -> Message {
+/// Returns a Raft message with a distinct value in every field.
+pub(crate) fn raft_message(kind: RaftMessageKind) -> RaftMessage {
     let ids = |ids: [u64; 2]| ids.map(MemberId).to_vec();
-    Message {
+    RaftMessage {
         kind,
         to: MemberId(1),
         from: MemberId(2),
         term: Term(3),
         log_term: Term(4),
         index: LogIndex(5),
-        entries: vec![Entry {
+        entries: vec![RaftEntry {
             kind: EntryKind::Normal,
             term: Term(6),
             index: LogIndex(7),
@@ -817,7 +817,7 @@ pub(crate) fn raft_message(kind: Kind) -> Message {
         snapshot: Some(SnapshotMeta {
             index: LogIndex(12),
             term: Term(13),
-            configuration: Configuration {
+            configuration: RaftConfiguration {
                 voters: ids([14, 15]),
                 learners: ids([16, 17]),
                 voters_outgoing: ids([18, 19]),

@@ -1,7 +1,6 @@
-//! What every fuzz target does with the bytes it is given.
+//! Helpers shared by the fuzz targets in `targets/`.
 //!
-//! A target is a few lines in `targets/`. It fails by panicking: when a decoder does, or when a
-//! decoder takes bytes that it cannot say again.
+//! A target fails if a decoder panics or accepts a value that does not round-trip.
 
 use std::fmt::Debug;
 
@@ -9,21 +8,19 @@ use bincode::{Decode, Encode};
 use novacron_protocol::codec;
 use novacron_protocol::record;
 
-/// Decodes a `T` as a reader with the limit `max` does; what it takes must encode, and decode to
-/// the same value.
+/// Decodes a `T` of at most `max` bytes, and asserts that an accepted value round-trips.
 pub fn reopen<T: Encode + Decode<()> + PartialEq + Debug>(bytes: &[u8], max: usize) {
     let Ok(value) = codec::decode::<T>(bytes, max) else { return };
-    let again = codec::encode(&value).expect("what was decoded can be encoded");
+    let again = codec::encode(&value).expect("a decoded value can be encoded");
     assert_eq!(codec::decode::<T>(&again, max), Ok(value));
 }
 
-/// `payload` as a record of `version` with the checksum that belongs to it, so that the fuzzer
-/// gets behind the checksum, which it could never guess.
+/// Wraps `payload` in a record with a valid checksum, which the fuzzer could not guess.
 pub fn sealed(version: u16, payload: &[u8]) -> Vec<u8> {
     record::seal(version, &Raw(payload)).expect("a fuzzer's input is short")
 }
 
-/// Bytes that encode as themselves.
+/// Bytes that are encoded without a length prefix.
 struct Raw<'a>(&'a [u8]);
 
 impl Encode for Raw<'_> {

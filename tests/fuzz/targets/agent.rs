@@ -1,4 +1,4 @@
-//! Frames between an agent and the members.
+//! Fuzzes the messages between agents and members.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The archive in a backup, behind its encryption.
+//! Fuzzes the decrypted archive of a backup.
 
 #![no_main]
 

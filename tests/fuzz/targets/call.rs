@@ -1,4 +1,4 @@
-//! Questions and answers on streams of their own.
+//! Fuzzes RPC requests and responses.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Commands as the log and the members carry them; one that decodes is applied, twice.
+//! Fuzzes Raft commands. Each command that decodes is applied twice.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! A byte stream cut into frames, arriving in two pieces.
+//! Fuzzes the frame decoder with a stream that arrives in two parts.
 
 #![no_main]
 
@@ -14,7 +14,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     for piece in [head, tail] {
         decoder.push(piece);
         while let Ok(Some(frame)) = decoder.poll_frame() {
-            put_frame(&mut again, &frame, HELLO_BYTES_MAX).expect("it came out of a frame");
+            put_frame(&mut again, &frame, HELLO_BYTES_MAX).expect("a decoded frame is within the limit");
         }
     }
     assert!(stream.starts_with(&again));

@@ -1,16 +1,16 @@
-//! Coded streams, abridged ones, signatures of a base, and coded samples. The first byte says which, and in which
-//! pieces a stream comes.
+//! Fuzzes the HDE decoders: compressed, delta and deduplicated streams, signatures and telemetry.
+//! The first byte selects the decoder and the chunk size.
 
 #![no_main]
 
 use bytes::Bytes;
-use novacron_hde::delta::{DeltaReceiver, PAGE_BYTES, Restorer, Signature};
-use novacron_hde::limits::PART_BYTES_MAX;
+use novacron_hde::delta::{DeltaReceiver, PAGE_BYTES, DedupDecoder, BaseSignature};
+use novacron_hde::limits::DEDUP_FRAME_BYTES_MAX;
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
-use novacron_hde::{Piece, Receiver};
+use novacron_hde::{DecodedPiece, Receiver};
 use novacron_protocol::Digest;
 
-/// Content that a stream may stand for.
+/// Maximum decompressed size of a stream.
 const CONTENT_MAX: u64 = 1 << 20;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
@@ -20,7 +20,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         0 => stream(bytes, part),
         1 => delta(bytes, part),
         2 => signature(bytes),
-        3 => abridged(bytes, part),
+        3 => deduplicated(bytes, part),
         _ => samples(bytes, part),
     }
 });
@@ -32,7 +32,7 @@ fn stream(bytes: &[u8], part: usize) {
         receiver.push(Bytes::copy_from_slice(part));
         loop {
             match receiver.poll() {
-                Ok(Some(Piece::Copy { .. })) => panic!("there is no base"),
+                Ok(Some(DecodedPiece::Copy { .. })) => panic!("there is no base"),
                 Ok(Some(piece)) => len += piece.content_len() as u64,
                 Ok(None) => break,
                 Err(_) => return,
@@ -52,21 +52,21 @@ fn delta(bytes: &[u8], part: usize) {
         receiver.push(Bytes::copy_from_slice(part));
         while let Ok(Some(_)) = receiver.poll() {}
     }
-    assert!(receiver.finish().is_err(), "nothing has that digest");
+    assert!(receiver.finish().is_err(), "no content has an all-zero digest");
 }
 
-fn abridged(bytes: &[u8], part: usize) {
-    let mut restorer = Restorer::new(Bytes::from_static(&[7; 3 * PAGE_BYTES]));
+fn deduplicated(bytes: &[u8], part: usize) {
+    let mut restorer = DedupDecoder::new(Bytes::from_static(&[7; 3 * PAGE_BYTES]));
     for part in bytes.chunks(part) {
         restorer.push(Bytes::copy_from_slice(part));
         while let Ok(Some(content)) = restorer.poll() {
-            assert!(content.len() <= PART_BYTES_MAX, "{} bytes", content.len());
+            assert!(content.len() <= DEDUP_FRAME_BYTES_MAX, "{} bytes", content.len());
         }
     }
 }
 
 fn signature(bytes: &[u8]) {
-    if let Ok(signature) = Signature::decode(bytes) {
+    if let Ok(signature) = BaseSignature::decode(bytes) {
         assert_eq!(signature.encode(), bytes);
     }
 }
@@ -76,7 +76,7 @@ fn samples(bytes: &[u8], part: usize) {
     for message in bytes.chunks(part.max(4)) {
         let Ok(batch) = decoder.decode(message) else { continue };
         let mut encoder = BatchEncoder::default();
-        let again = encoder.encode(&batch).expect("what was decoded can be said");
+        let again = encoder.encode(&batch).expect("a decoded batch can be encoded");
         assert_eq!(BatchDecoder::default().decode(&again), Ok(batch));
     }
 }

@@ -1,4 +1,4 @@
-//! The text that people paste.
+//! Fuzzes the join token parser.
 
 #![no_main]
 

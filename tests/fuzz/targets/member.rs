@@ -1,4 +1,4 @@
-//! Frames between members: raft messages in our own encoding.
+//! Fuzzes the Raft messages between members.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Where a page of a list begins, as clients hand it back.
+//! Fuzzes pagination tokens.
 
 #![no_main]
 
@@ -10,7 +10,7 @@ const LIST: &str = "vms?host=h1";
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let _ = open::<VmId>(LIST, text);
-    // Behind a checksum that fits, which no fuzzer guesses.
+    // Add a valid checksum, which the fuzzer could not guess.
     if let Some(id) = open::<VmId>(LIST, &seal(LIST, text)) {
         assert_eq!(open(LIST, &seal(LIST, &id.to_string())), Some(id));
     }

@@ -1,4 +1,4 @@
-//! Records of logs and journals, with and without a checksum that fits.
+//! Fuzzes WAL and journal records, with and without a valid checksum.
 
 #![no_main]
 

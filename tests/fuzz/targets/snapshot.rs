@@ -1,4 +1,4 @@
-//! The replicated state as a snapshot, behind a checksum that fits.
+//! Fuzzes state snapshots, with and without a valid checksum.
 
 #![no_main]
 
@@ -14,8 +14,8 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-/// What was read is written and read again.
+/// Asserts that a decoded state round-trips.
 fn check(state: &State) {
-    let again = State::from_snapshot(&state.to_snapshot().expect("it fitted")).expect("ours opens");
+    let again = State::from_snapshot(&state.to_snapshot().expect("encodes")).expect("decodes");
     assert_eq!(again.to_snapshot(), state.to_snapshot());
 }

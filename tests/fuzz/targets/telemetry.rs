@@ -1,4 +1,4 @@
-//! Samples as columns.
+//! Fuzzes telemetry batches.
 
 #![no_main]
 

@@ -1,18 +1,18 @@
-//! Many seeds, on all processors.
+//! Runs many seeds in parallel on all CPUs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 
-use crate::case::{Case, Limits};
+use crate::case::{TestCase, CaseLimits};
 use crate::run::{Failure, run};
-use crate::story::Story;
-use crate::world::Summary;
+use crate::story::TraceLog;
+use crate::world::RunSummary;
 
-/// What a case came to.
-pub type Outcome = (Case, Result<Summary, Failure>);
+/// A test case with its result.
+pub type CaseResult = (TestCase, Result<RunSummary, Failure>);
 
-/// Runs `seeds` of them from `first` on, and hands each outcome to `judge` as it comes.
-pub fn run_seeds(first: u64, seeds: u64, limits: &Limits, mut judge: impl FnMut(Outcome)) {
+/// Runs `seeds` consecutive seeds from `first`, and passes each result to `on_result`.
+pub fn run_seeds(first: u64, seeds: u64, limits: &CaseLimits, mut on_result: impl FnMut(CaseResult)) {
     let next = AtomicU64::new(first);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -22,18 +22,18 @@ pub fn run_seeds(first: u64, seeds: u64, limits: &Limits, mut judge: impl FnMut(
             scope.spawn(move || work(next, first + seeds, limits, &outcomes_tx));
         }
         drop(outcomes_tx);
-        outcomes.into_iter().for_each(&mut judge);
+        outcomes.into_iter().for_each(&mut on_result);
     });
 }
 
-fn work(next: &AtomicU64, end: u64, limits: &Limits, outcomes_tx: &Sender<Outcome>) {
+fn work(next: &AtomicU64, end: u64, limits: &CaseLimits, outcomes_tx: &Sender<CaseResult>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
         if seed >= end {
             return;
         }
-        let case = Case::new(seed, limits);
-        let result = run(&case, Story::default());
+        let case = TestCase::new(seed, limits);
+        let result = run(&case, TraceLog::default());
         if outcomes_tx.send((case, result)).is_err() {
             return;
         }

@@ -1,5 +1,4 @@
-//! What must hold, judged from outside: by what members say to each other and to their disks, by the
-//! states they show, and by what clients were told.
+//! Invariant checks. They observe Raft messages, disk writes, applied states and client responses.
 
 mod fleet;
 mod logs;
@@ -10,21 +9,21 @@ mod states;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use novacron_controlplane::cluster::Status;
+use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane_core::State;
-use novacron_protocol::wire::raft::{Kind, Message};
+use novacron_protocol::wire::raft::{RaftMessageKind, RaftMessage};
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
-pub use self::fleet::Fleet;
-use self::logs::Logs;
-pub use self::machines::Machines;
-pub use self::register::{Act, Answer, Deed, History};
-use self::states::States;
-use crate::recorder::Note;
+pub use self::fleet::FleetChecks;
+use self::logs::LogChecks;
+pub use self::machines::HostChecks;
+pub use self::register::{RegisterOp, RegisterResult, RequestRecord, History};
+use self::states::StateChecks;
+use crate::recorder::LogWrite;
 
-/// A promise of the control plane.
+/// A guarantee of the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rule {
+pub enum Invariant {
     OneLeaderPerTerm,
     OneVotePerTerm,
     LogsMatch,
@@ -35,28 +34,28 @@ pub enum Rule {
     VotersHaveCaughtUp,
     HostsAreNotOverbooked,
     VmsRunOnce,
-    LeasesDoNotMeet,
+    LeasesDoNotOverlap,
     LostHostsAreReplaced,
     GenerationsGrow,
-    NothingIsHaltedUnasked,
+    NoUnrequestedStop,
     OperationsEnd,
     MembersCanRead,
     MembersStart,
-    MembersRunOn,
-    CalmBringsAgreement,
+    MembersKeepRunning,
+    Convergence,
     NoPanic,
 }
 
-/// A promise that was broken.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    pub rule: Rule,
+    pub invariant: Invariant,
     pub detail: String,
 }
 
-impl Rule {
-    pub fn broken(self, detail: impl Into<String>) -> Violation {
-        Violation { rule: self, detail: detail.into() }
+impl Invariant {
+    pub fn violated(self, detail: impl Into<String>) -> Violation {
+        Violation { invariant: self, detail: detail.into() }
     }
 
     const fn as_str(self) -> &'static str {
@@ -64,47 +63,47 @@ impl Rule {
             Self::OneLeaderPerTerm => "a term has one leader",
             Self::OneVotePerTerm => "a member votes once in a term",
             Self::LogsMatch => {
-                "logs that have an entry of one term in one place are the same up to it"
+                "logs with the same term at an index are identical up to it"
             }
-            Self::CommittedStays => "what is committed stays as it is",
+            Self::CommittedStays => "committed entries never change",
             Self::StatesAreEqual => "all members have the same state at the same index",
-            Self::AcknowledgedIsKept => "what was acknowledged is in the log",
-            Self::Linearizable => "clients see one history",
+            Self::AcknowledgedIsKept => "acknowledged writes are in the log",
+            Self::Linearizable => "client requests are linearizable",
             Self::VotersHaveCaughtUp => "a member votes once it has caught up",
             Self::HostsAreNotOverbooked => "VMs go to hosts that can take them",
             Self::VmsRunOnce => "a VM runs on one host",
-            Self::LeasesDoNotMeet => "a VM is under one lease at a time",
-            Self::LostHostsAreReplaced => "protected VMs of a lost host go to one that has room",
+            Self::LeasesDoNotOverlap => "a VM is under one lease at a time",
+            Self::LostHostsAreReplaced => "protected VMs of a lost host fail over if there is capacity",
             Self::GenerationsGrow => "generations never go back",
-            Self::NothingIsHaltedUnasked => "no VM is halted that nobody wanted halted",
+            Self::NoUnrequestedStop => "no VM is stopped without a request",
             Self::OperationsEnd => "every accepted operation ends",
-            Self::MembersCanRead => "no member has to apply what is newer than its release",
-            Self::MembersStart => "a member starts from whatever a power cut left",
-            Self::MembersRunOn => "a member ends only when its disk fails",
-            Self::CalmBringsAgreement => {
+            Self::MembersCanRead => "no member applies a command newer than its release",
+            Self::MembersStart => "a member restarts after any power cut",
+            Self::MembersKeepRunning => "a member exits only when its disk fails",
+            Self::Convergence => {
                 "when faults end, all members agree and every request ends"
             }
-            Self::NoPanic => "nothing panics",
+            Self::NoPanic => "no code panics",
         }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule.as_str(), self.detail)
+        write!(f, "{}: {}", self.invariant.as_str(), self.detail)
     }
 }
 
-/// All that is checked while a run goes on.
+/// The state of all invariant checks during a run.
 #[derive(Debug)]
 pub struct Checks {
     leaders: BTreeMap<Term, MemberId>,
     grants: BTreeMap<(MemberId, Term), MemberId>,
-    logs: Logs,
-    states: States,
+    logs: LogChecks,
+    states: StateChecks,
     pub history: History,
-    pub fleet: Fleet,
-    pub machines: Machines,
+    pub fleet: FleetChecks,
+    pub machines: HostChecks,
 }
 
 impl Checks {
@@ -112,32 +111,32 @@ impl Checks {
         Self {
             leaders: BTreeMap::new(),
             grants: BTreeMap::new(),
-            logs: Logs::new(members),
-            states: States::default(),
+            logs: LogChecks::new(members),
+            states: StateChecks::default(),
             history: History::default(),
-            fleet: Fleet::default(),
-            machines: Machines::default(),
+            fleet: FleetChecks::default(),
+            machines: HostChecks::default(),
         }
     }
 
-    /// What a member sends another.
-    pub fn see_message(&mut self, message: &Message) -> Result<(), Violation> {
-        if message.kind != Kind::RequestVoteResponse || message.reject {
+    /// Checks a Raft message for a double vote.
+    pub fn observe_message(&mut self, message: &RaftMessage) -> Result<(), Violation> {
+        if message.kind != RaftMessageKind::RequestVoteResponse || message.reject {
             return Ok(());
         }
-        let Message { from, to, term, .. } = *message;
+        let RaftMessage { from, to, term, .. } = *message;
         let before = *self.grants.entry((from, term)).or_insert(to);
         if before == to {
             return Ok(());
         }
         let detail = format!("in term {term}, member {from} votes for {before} and for {to}");
-        Err(Rule::OneVotePerTerm.broken(detail))
+        Err(Invariant::OneVotePerTerm.violated(detail))
     }
 
-    /// What the member at `place` says of itself.
-    pub fn see_status(&mut self, place: usize, status: &Status) -> Result<(), Violation> {
-        self.logs.see_term(place, status.term);
-        if !status.leads() {
+    /// Checks a member's status for a second leader in its term.
+    pub fn observe_status(&mut self, place: usize, status: &RaftStatus) -> Result<(), Violation> {
+        self.logs.observe_term(place, status.term);
+        if !status.is_leader() {
             return Ok(());
         }
         let leader = *self.leaders.entry(status.term).or_insert(status.member);
@@ -145,37 +144,38 @@ impl Checks {
             return Ok(());
         }
         let detail = format!("{leader} and {} lead in term {}", status.member, status.term);
-        Err(Rule::OneLeaderPerTerm.broken(detail))
+        Err(Invariant::OneLeaderPerTerm.violated(detail))
     }
 
-    /// What the log of the member at `place` was told.
-    pub fn see_notes(&mut self, place: usize, notes: Vec<Note>) -> Result<(), Violation> {
-        notes.into_iter().try_for_each(|note| self.logs.see(place, note))
+    /// Checks the writes to a member's log.
+    pub fn observe_notes(&mut self, place: usize, notes: Vec<LogWrite>) -> Result<(), Violation> {
+        notes.into_iter().try_for_each(|note| self.logs.observe(place, note))
     }
 
-    /// The state of the member at `place` after an entry of the term `entry`, or after a snapshot.
-    pub fn see_state(
+    /// Checks a member's state after an entry of term `entry`, or after a snapshot if that is
+    /// `None`.
+    pub fn observe_state(
         &mut self,
         place: usize,
         state: &State,
         entry: Option<Term>,
     ) -> Result<(), Violation> {
-        self.logs.see_applied(place, state.applied(), entry)?;
+        self.logs.observe_applied(place, state.applied(), entry)?;
         for voter in self.fleet.new_voters(state) {
             self.logs.check_voter(voter, state.applied())?;
         }
-        self.fleet.see_state(state)?;
-        self.states.see(place, state)
+        self.fleet.observe_state(state)?;
+        self.states.observe(place, state)
     }
 
-    /// The run is over, after a long calm; this is the state of all members.
+    /// Runs the final checks on the converged `state`.
     pub fn conclude(&self, state: &State) -> Result<(), Violation> {
         self.fleet.check_ended(state)?;
         self.history.check()
     }
 
-    /// A client was told that its request was done by the entry at `index`.
-    pub fn see_acknowledged(&self, index: LogIndex, key: RequestId) -> Result<(), Violation> {
+    /// Checks that an acknowledged request is the committed entry at `index`.
+    pub fn observe_acknowledged(&self, index: LogIndex, key: RequestId) -> Result<(), Violation> {
         self.logs.check_acknowledged(index, key)
     }
 }

@@ -1,215 +1,215 @@
-//! A client of the API: asks any member, tries again elsewhere with the same request key, and notes what
-//! it was told. What it wants is up to its mind.
+//! A simulated API client. It retries on random members with the same idempotency key and records
+//! the responses.
 
 mod fleet;
 mod names;
 
 use std::time::Duration;
 
-use novacron_controlplane::cluster::Written;
+use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::{Digest, OperationId, RequestId, Timestamp, VmId};
 
-use self::fleet::Fleet;
-use self::names::Names;
-use crate::case::Case;
-use crate::checks::{Act, Deed};
-use crate::dice::Dice;
+use self::fleet::FleetWorkload;
+use self::names::NameWorkload;
+use crate::case::TestCase;
+use crate::checks::{RegisterOp, RequestRecord};
+use crate::dice::SimRng;
 
-/// What a client asks a member.
+/// A request to a member.
 #[derive(Debug, Clone)]
-pub enum Ask {
-    /// To have this done.
+pub enum Send {
+    /// Proposes a command.
     Write(Box<Envelope>),
-    /// For the state, with everything in it that was acknowledged before.
+    /// A linearizable read of the state.
     Read,
 }
 
-/// What a member answers.
+/// A member's response.
 #[derive(Debug, Clone)]
-pub enum Reply {
-    Written(Written),
+pub enum ClientReply {
+    Written(WriteResult),
     State(Box<State>),
-    /// Not done: not all members are upgraded.
+    /// Rejected because the command is newer than the cluster version.
     TooNew,
-    /// Perhaps done, perhaps not.
+    /// The outcome is unknown.
     Unavailable,
 }
 
-/// What a client wants to come of its request.
+/// The purpose of a request, for the checks.
 #[derive(Debug, Clone)]
-pub enum Wish {
-    /// Something with a name that others want as well.
-    Name { name: String, act: Act },
-    /// Something with VMs or hosts.
+pub enum ClientIntent {
+    /// An operation on a contended user name.
+    Name { name: String, op: RegisterOp },
+    /// A request about VMs or hosts.
     Fleet {
         operation: Option<OperationId>,
-        /// A VM that may be halted for it.
+        /// A VM that the request may stop.
         halts: Option<VmId>,
     },
 }
 
 /// How long a client waits for a member before it asks another.
-const TRY: Duration = Duration::from_millis(1_500);
-/// How long it goes on with one request. Longer than most faults last.
-const PATIENCE: Duration = Duration::from_secs(45);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time after which a client gives up on a request. Longer than most faults.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(45);
 /// Longest pause between requests of a burst.
 const BURST_PAUSE: Duration = Duration::from_millis(5);
-/// Clients often wait for the same moment: what they want then meets.
-const RUSH_EVERY_S: u64 = 2;
-/// Longest pause before it asks again where there was no leader.
+/// Clients often align requests to multiples of this interval, to create contention.
+const SYNC_INTERVAL_S: u64 = 2;
+/// Maximum delay before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// One client, which does one thing at a time.
+/// A client with at most one request in flight.
 #[derive(Debug)]
 pub struct Client {
-    place: usize,
-    dice: Dice,
-    mind: Mind,
-    /// Counts its requests; answers to older ones are passed over.
+    node: usize,
+    rng: SimRng,
+    workload: Workload,
+    /// Number of the current request. Replies to older ones are ignored.
     pub request: u64,
-    /// Counts its turns; only the newest that was planned counts.
+    /// Number of the latest scheduled wake-up. Older ones are ignored.
     pub turn: u64,
-    doing: Option<Doing>,
-    /// Pauses between two requests are up to this, but for bursts.
+    pending: Option<PendingRequest>,
+    /// Maximum pause between requests outside of bursts.
     pause: Duration,
 }
 
 #[derive(Debug)]
-enum Mind {
-    Names(Names),
-    Fleet(Fleet),
+enum Workload {
+    Names(NameWorkload),
+    Fleet(FleetWorkload),
 }
 
 #[derive(Debug)]
-struct Doing {
-    wish: Wish,
-    ask: Ask,
+struct PendingRequest {
+    intent: ClientIntent,
+    payload: Send,
     key: RequestId,
-    begun: Duration,
+    started: Duration,
 }
 
-/// What a client does when it is its turn.
+/// A client's next step.
 #[derive(Debug)]
-pub enum Move {
-    /// Ask that member, and come back when there is no answer by then.
-    Ask { member: usize, ask: Ask, until: Duration },
-    /// Nothing any more.
-    Rest,
-    /// It gave up.
-    GiveUp { name: String, deed: Deed },
+pub enum ClientStep {
+    /// Sends a request to `member`, with a retry at `until`.
+    Send { member: usize, payload: Send, until: Duration },
+    /// The client has finished.
+    Stop,
+    /// The request timed out.
+    GiveUp { name: String, record: RequestRecord },
 }
 
-/// What a client was told at last.
+/// A request with its final response.
 #[derive(Debug)]
-pub struct Told {
-    pub wish: Wish,
-    /// For wishes about names.
-    pub deed: Option<Deed>,
-    /// Of a write: where it is in the log.
-    pub written: Option<(Written, RequestId)>,
+pub struct CompletedRequest {
+    pub intent: ClientIntent,
+    /// The history record of an operation on a name.
+    pub record: Option<RequestRecord>,
+    /// The result and idempotency key of a write.
+    pub written: Option<(WriteResult, RequestId)>,
 }
 
 impl Client {
-    /// Every other client works with VMs.
-    pub fn new(place: usize, case: &Case, mut dice: Dice) -> Self {
-        let pause = Duration::from_secs([2, 5, 10][dice.index(3)]);
-        let mind = match place % 2 {
-            0 => Mind::Names(Names::default()),
-            _ => Mind::Fleet(Fleet::new(place, case)),
+    /// Creates a client. Even-numbered clients contend for names; odd-numbered ones manage VMs.
+    pub fn new(node: usize, case: &TestCase, mut rng: SimRng) -> Self {
+        let pause = Duration::from_secs([2, 5, 10][rng.index(3)]);
+        let workload = match node % 2 {
+            0 => Workload::Names(NameWorkload::default()),
+            _ => Workload::Fleet(FleetWorkload::new(node, case)),
         };
-        Self { place, dice, mind, request: 0, turn: 0, doing: None, pause }
+        Self { node, rng, workload, request: 0, turn: 0, pending: None, pause }
     }
 
     pub fn is_idle(&self) -> bool {
-        self.doing.is_none()
+        self.pending.is_none()
     }
 
-    /// What it wants now.
-    pub fn wish(&self) -> Option<&Wish> {
-        self.doing.as_ref().map(|doing| &doing.wish)
+    /// The purpose of the request in flight.
+    pub fn intent(&self) -> Option<&ClientIntent> {
+        self.pending.as_ref().map(|pending| &pending.intent)
     }
 
-    /// Goes on with its request, or thinks of one. After `last` it begins none.
-    pub fn poll(&mut self, now: Duration, members: usize, last: Duration) -> Move {
+    /// Retries the pending request or starts a new one. No request starts after `last`.
+    pub fn poll(&mut self, now: Duration, members: usize, last: Duration) -> ClientStep {
         self.turn += 1;
-        if self.doing.is_none() {
+        if self.pending.is_none() {
             if now >= last {
-                return Move::Rest;
+                return ClientStep::Stop;
             }
             self.request += 1;
-            self.doing = Some(self.think(now));
+            self.pending = Some(self.next_request(now));
         }
-        let doing = self.doing.as_ref().expect("it was just thought of");
-        if now >= doing.begun + PATIENCE
-            && let Some(Doing { wish: Wish::Name { name, act }, begun, .. }) =
-                self.doing.take_if(is_of_names)
+        let pending = self.pending.as_ref().expect("a request was just created");
+        if now >= pending.started + REQUEST_TIMEOUT
+            && let Some(PendingRequest { intent: ClientIntent::Name { name, op }, started, .. }) =
+                self.pending.take_if(is_name_request)
         {
-            return Move::GiveUp { name, deed: Deed { client: self.place, begun, act, end: None } };
+            return ClientStep::GiveUp { name, record: RequestRecord { client: self.node, started, op, end: None } };
         }
-        let ask = self.doing.as_ref().expect("it goes on with it").ask.clone();
-        Move::Ask { member: self.dice.index(members), ask, until: now + TRY }
+        let payload = self.pending.as_ref().expect("the request is still pending").payload.clone();
+        ClientStep::Send { member: self.rng.index(members), payload, until: now + ATTEMPT_TIMEOUT }
     }
 
-    /// Takes an answer to its present request, which may be that it has to go on asking; and when its
-    /// next turn is.
-    pub fn handle_reply(&mut self, now: Duration, reply: Reply) -> (Option<Told>, Duration) {
+    /// Handles a reply. Returns the completed request, unless it needs a retry, and the next
+    /// wake-up time.
+    pub fn handle_reply(&mut self, now: Duration, reply: ClientReply) -> (Option<CompletedRequest>, Duration) {
         self.turn += 1;
-        let told = self.take_reply(now, reply);
-        let (from, pause) = match (&told, self.dice.below(4)) {
+        let completed = self.take_reply(now, reply);
+        let (from, pause) = match (&completed, self.rng.below(4)) {
             (None, _) => (now, RETRY_PAUSE),
             (_, 0) => (now, BURST_PAUSE),
             (_, 1) => (
-                Duration::from_secs(now.as_secs() / RUSH_EVERY_S * RUSH_EVERY_S + RUSH_EVERY_S),
+                Duration::from_secs(now.as_secs() / SYNC_INTERVAL_S * SYNC_INTERVAL_S + SYNC_INTERVAL_S),
                 BURST_PAUSE,
             ),
             _ => (now, self.pause),
         };
-        (told, from + self.dice.duration(Duration::from_millis(1)..pause))
+        (completed, from + self.rng.duration(Duration::from_millis(1)..pause))
     }
 
-    fn take_reply(&mut self, now: Duration, reply: Reply) -> Option<Told> {
-        if matches!(reply, Reply::Unavailable) {
+    fn take_reply(&mut self, now: Duration, reply: ClientReply) -> Option<CompletedRequest> {
+        if matches!(reply, ClientReply::Unavailable) {
             return None;
         }
-        let Doing { wish, key, begun, .. } = self.doing.take()?;
-        let deed = match (&mut self.mind, &wish) {
-            (Mind::Names(names), Wish::Name { name, act }) => {
-                let end = Some((now, names.learn(name, *act, &reply)));
-                Some(Deed { client: self.place, begun, act: *act, end })
+        let PendingRequest { intent, key, started, .. } = self.pending.take()?;
+        let record = match (&mut self.workload, &intent) {
+            (Workload::Names(names), ClientIntent::Name { name, op }) => {
+                let end = Some((now, names.handle_reply(name, *op, &reply)));
+                Some(RequestRecord { client: self.node, started, op: *op, end })
             }
-            (Mind::Fleet(fleet), _) => {
-                fleet.learn(&reply);
+            (Workload::Fleet(fleet), _) => {
+                fleet.handle_reply(&reply);
                 None
             }
             _ => None,
         };
         let written = match reply {
-            Reply::Written(written) => Some((written, key)),
+            ClientReply::Written(written) => Some((written, key)),
             _ => None,
         };
-        Some(Told { wish, deed, written })
+        Some(CompletedRequest { intent, record, written })
     }
 
-    fn think(&mut self, now: Duration) -> Doing {
-        let (wish, command) = match &mut self.mind {
-            Mind::Names(names) => names.think(now, &mut self.dice),
-            Mind::Fleet(fleet) => fleet.think(&mut self.dice),
+    fn next_request(&mut self, now: Duration) -> PendingRequest {
+        let (intent, command) = match &mut self.workload {
+            Workload::Names(names) => names.next_request(now, &mut self.rng),
+            Workload::Fleet(fleet) => fleet.next_request(&mut self.rng),
         };
-        let key = RequestId::from_uuid(self.dice.uuid());
-        let ask = command.map_or(Ask::Read, |command| ask_for(command, key));
-        Doing { wish, ask, key, begun: now }
+        let key = RequestId::from_uuid(self.rng.uuid());
+        let payload = command.map_or(Send::Read, |command| write_request(command, key));
+        PendingRequest { intent, payload, key, started: now }
     }
 }
 
-/// Somebody who waits for an operation to begin never gives up.
-fn is_of_names(doing: &mut Doing) -> bool {
-    matches!(doing.wish, Wish::Name { .. })
+/// Only requests for names time out. Requests about VMs are retried until they get a response.
+fn is_name_request(pending: &mut PendingRequest) -> bool {
+    matches!(pending.intent, ClientIntent::Name { .. })
 }
 
-/// The member stamps the time.
-fn ask_for(command: Command, key: RequestId) -> Ask {
+/// Wraps a command in an envelope. The receiving member sets the timestamp.
+fn write_request(command: Command, key: RequestId) -> Send {
     let envelope = Envelope::from_actor(Timestamp(0), Actor::System, command);
-    Ask::Write(Box::new(envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) })))
+    Send::Write(Box::new(envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) })))
 }

@@ -1,52 +1,52 @@
-//! The clocks of one machine, which are never quite right.
+//! The clocks of a simulated machine.
 //!
-//! All times of the simulation are durations since its start. A machine's own clock goes at a rate of
-//! its own and never back; its wall clock jumps as well.
+//! Simulation times are durations since the start. A machine's monotonic clock drifts, and its wall
+//! clock can also jump.
 
 use std::time::Duration;
 
 use novacron_protocol::Timestamp;
 
-/// The wall clock of an honest machine when the simulation starts.
-const BEGINNING: Timestamp = Timestamp(1_800_000_000_000);
+/// The true wall-clock time at the start of the simulation.
+const START_TIME: Timestamp = Timestamp(1_800_000_000_000);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
-    /// When the rate changed last, and what the clock showed then.
+    /// Simulation time of the last rate change.
     since: Duration,
-    shown: Duration,
+    reading: Duration,
     rate_permille: u32,
     wall_ahead_ms: i64,
 }
 
 impl Clock {
     pub fn new() -> Self {
-        let (since, shown) = (Duration::ZERO, Duration::ZERO);
-        Self { since, shown, rate_permille: 1000, wall_ahead_ms: 0 }
+        let (since, reading) = (Duration::ZERO, Duration::ZERO);
+        Self { since, reading, rate_permille: 1000, wall_ahead_ms: 0 }
     }
 
-    /// What it shows at `now`.
+    /// The monotonic reading at simulation time `now`.
     pub fn read(&self, now: Duration) -> Duration {
-        self.shown + (now - self.since) * self.rate_permille / 1000
+        self.reading + (now - self.since) * self.rate_permille / 1000
     }
 
-    /// When it will show `shown`.
-    pub fn when(&self, shown: Duration) -> Duration {
-        let left = shown.saturating_sub(self.shown);
+    /// The simulation time at which the clock reaches `reading`.
+    pub fn when(&self, reading: Duration) -> Duration {
+        let left = reading.saturating_sub(self.reading);
         self.since + left * 1000 / self.rate_permille + Duration::from_nanos(1)
     }
 
     pub fn timestamp(&self, now: Duration) -> Timestamp {
         let ms = self.read(now).as_millis() as u64;
-        Timestamp((BEGINNING.0 + ms).saturating_add_signed(self.wall_ahead_ms))
+        Timestamp((START_TIME.0 + ms).saturating_add_signed(self.wall_ahead_ms))
     }
 
     pub fn set_rate(&mut self, now: Duration, permille: u32) {
-        (self.shown, self.since) = (self.read(now), now);
+        (self.reading, self.since) = (self.read(now), now);
         self.rate_permille = permille;
     }
 
-    /// Sets how far the wall clock is ahead of the truth.
+    /// Sets the offset of the wall clock.
     pub fn set_wall(&mut self, ahead_ms: i64) {
         self.wall_ahead_ms = ahead_ms;
     }
@@ -63,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_shows_what_it_was_asked_for_when_it_said_so() {
+    fn when_is_the_inverse_of_read() {
         let mut clock = Clock::new();
         let second = Duration::from_secs(1);
         clock.set_rate(second, 1_103);
         clock.set_rate(second * 3, 907);
         for ms in [3_207, 4_000, 99_999] {
-            let shown = Duration::from_millis(ms);
-            let when = clock.when(shown);
-            assert!(clock.read(when) >= shown, "{ms}");
-            assert!(clock.read(when) < shown + Duration::from_micros(1), "{ms}");
+            let reading = Duration::from_millis(ms);
+            let when = clock.when(reading);
+            assert!(clock.read(when) >= reading, "{ms}");
+            assert!(clock.read(when) < reading + Duration::from_micros(1), "{ms}");
         }
     }
 }

@@ -1,25 +1,25 @@
-//! Random numbers that a seed decides (SplitMix64, Steele, Lea, Flood 2014).
+//! Seeded random numbers.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-/// A stream of numbers without an end.
+/// A deterministic random number generator.
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct SimRng(u64);
 
-impl Dice {
+impl SimRng {
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A stream of its own: what one part of the world draws changes nothing for the others.
+    /// Creates an independent generator, so that one component's draws do not affect the others.
     pub fn fork(&mut self) -> Self {
-        Self(self.roll())
+        Self(self.next_u64())
     }
 
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -29,7 +29,7 @@ impl Dice {
 
     /// A number below `bound`, which is not 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.roll() % bound
+        self.next_u64() % bound
     }
 
     pub fn within(&mut self, range: Range<u64>) -> u64 {
@@ -44,13 +44,13 @@ impl Dice {
         self.below(len as u64) as usize
     }
 
-    /// Somewhere between the two, down to the microsecond.
+    /// A random duration in `range`, with microsecond resolution.
     pub fn duration(&mut self, range: Range<Duration>) -> Duration {
         let us = |duration: Duration| duration.as_micros() as u64;
         Duration::from_micros(self.within(us(range.start)..us(range.end).max(us(range.start) + 1)))
     }
 
     pub fn uuid(&mut self) -> Uuid {
-        Uuid::from_u64_pair(self.roll(), self.roll())
+        Uuid::from_u64_pair(self.next_u64(), self.next_u64())
     }
 }

@@ -1,8 +1,7 @@
-//! A disk in memory that loses, tears and reorders what was not synced, fills up, and dies in the
-//! middle of a write.
+//! An in-memory disk that loses, tears and reorders unsynced writes, fills up, and fails mid-write.
 //!
-//! The rules are the weakest that POSIX and disks give: of what was not synced, each sector of each
-//! write and each change of a name may have happened or not, in any combination. A sector is whole.
+//! It gives only the weakest POSIX guarantees: after a power cut, any subset of unsynced sectors
+//! and directory changes may have persisted. Sector writes are atomic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use novacron_controlplane::raft::{Disk, DiskFile, SECTOR_BYTES};
 
-use crate::dice::Dice;
+use crate::dice::SimRng;
 
-/// What a power cut leaves of what was not synced.
+/// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leftover {
+pub enum SurvivingWrites {
     Nothing,
     Everything,
     Some,
@@ -29,19 +28,19 @@ type FileId = u64;
 #[derive(Debug, Default)]
 struct Files {
     contents: BTreeMap<FileId, Content>,
-    made: FileId,
+    last_id: FileId,
     names: BTreeMap<String, FileId>,
     durable_names: BTreeMap<String, FileId>,
-    unsynced_names: Vec<Change>,
+    unsynced_names: Vec<DirectoryChange>,
     is_full: bool,
-    /// Something did not fit since the last start.
-    lacked_room: bool,
-    /// Changes until the power goes.
+    /// Whether a write has failed for lack of space.
+    was_full: bool,
+    /// Number of disk operations left before the scheduled power cut.
     changes_left: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
-enum Change {
+enum DirectoryChange {
     Name { name: String, file: FileId },
     Rename { from: String, to: String, file: FileId },
     Remove { name: String },
@@ -56,12 +55,12 @@ struct Content {
 }
 
 impl SimDisk {
-    /// The power goes at the change after `changes` more.
+    /// Schedules a power cut after `changes` more disk operations.
     pub fn die_after(&self, changes: u64) {
         self.lock().changes_left = Some(changes);
     }
 
-    /// Whether the power went in the middle of something.
+    /// Whether the scheduled power cut has happened.
     pub fn is_dead(&self) -> bool {
         self.lock().changes_left == Some(0)
     }
@@ -70,30 +69,30 @@ impl SimDisk {
         self.lock().is_full = is_full;
     }
 
-    /// Whether something did not fit since this was asked last.
-    pub fn take_lacked_room(&self) -> bool {
-        std::mem::take(&mut self.lock().lacked_room)
+    /// Whether a write has failed for lack of space since the last call.
+    pub fn take_was_full(&self) -> bool {
+        std::mem::take(&mut self.lock().was_full)
     }
 
-    /// The power does not go after all.
-    pub fn spare(&self) {
+    /// Cancels a scheduled power cut.
+    pub fn cancel_power_cut(&self) {
         self.lock().changes_left = None;
     }
 
-    /// What is found when the power is back.
-    pub fn cut_power(&self, leftover: Leftover, dice: &mut Dice) {
+    /// Simulates a power cut, which discards unsynced writes as `leftover` specifies.
+    pub fn cut_power(&self, leftover: SurvivingWrites, rng: &mut SimRng) {
         let mut files = self.lock();
-        let mut stays = || match leftover {
-            Leftover::Nothing => false,
-            Leftover::Everything => true,
-            Leftover::Some => dice.chance(500),
+        let mut survives = || match leftover {
+            SurvivingWrites::Nothing => false,
+            SurvivingWrites::Everything => true,
+            SurvivingWrites::Some => rng.chance(500),
         };
         for content in files.contents.values_mut() {
-            content.cut_power(&mut stays);
+            content.cut_power(&mut survives);
         }
         let mut names = std::mem::take(&mut files.durable_names);
         for change in std::mem::take(&mut files.unsynced_names) {
-            if stays() {
+            if survives() {
                 change.apply(&mut names);
             }
         }
@@ -119,7 +118,7 @@ impl SimDisk {
 }
 
 impl Files {
-    fn change_names(&mut self, change: Change) {
+    fn change_names(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
     }
@@ -128,8 +127,8 @@ impl Files {
         self.names.get(name).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn check_room(&mut self) -> io::Result<()> {
-        self.lacked_room |= self.is_full;
+    fn check_space(&mut self) -> io::Result<()> {
+        self.was_full |= self.is_full;
         if self.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
@@ -145,14 +144,14 @@ impl Files {
 }
 
 impl Content {
-    fn cut_power(&mut self, stays: &mut impl FnMut() -> bool) {
+    fn cut_power(&mut self, survives: &mut impl FnMut() -> bool) {
         for (offset, bytes) in std::mem::take(&mut self.unsynced) {
             let end = offset + bytes.len();
             let mut at = offset;
             while at < end {
-                // To the end of the sector that this byte is in.
+                // Each sector survives or is lost independently.
                 let until = ((at / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
-                if stays() {
+                if survives() {
                     write(&mut self.durable, at, &bytes[at - offset..until - offset]);
                 }
                 at = until;
@@ -170,7 +169,7 @@ fn write(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     content[offset..end].copy_from_slice(bytes);
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, FileId>) {
         match self {
             Self::Name { name, file } => drop(names.insert(name.clone(), *file)),
@@ -188,10 +187,10 @@ impl Change {
 impl Disk for SimDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = self.change(|files| {
-            files.check_room()?;
-            files.made += 1;
-            let file = files.made;
-            files.change_names(Change::Name { name: name.to_owned(), file });
+            files.check_space()?;
+            files.last_id += 1;
+            let file = files.last_id;
+            files.change_names(DirectoryChange::Name { name: name.to_owned(), file });
             Ok(file)
         })?;
         Ok(Box::new(SimFile { disk: self.clone(), file }))
@@ -216,7 +215,7 @@ impl Disk for SimDisk {
         self.change(|files| {
             let file = files.find(from)?;
             let (from, to) = (from.to_owned(), to.to_owned());
-            files.change_names(Change::Rename { from, to, file });
+            files.change_names(DirectoryChange::Rename { from, to, file });
             Ok(())
         })
     }
@@ -224,12 +223,12 @@ impl Disk for SimDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.change(|files| {
             files.find(name)?;
-            files.change_names(Change::Remove { name: name.to_owned() });
+            files.change_names(DirectoryChange::Remove { name: name.to_owned() });
             Ok(())
         })
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         self.change(|files| {
             files.durable_names = files.names.clone();
             files.unsynced_names.clear();
@@ -250,7 +249,7 @@ impl DiskFile for SimFile {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         self.disk.change(|files| {
             if files.content(self.file).now.len() < offset + bytes.len() {
-                files.check_room()?;
+                files.check_space()?;
             }
             let content = files.content(self.file);
             write(&mut content.now, offset, bytes);
@@ -274,33 +273,33 @@ impl DiskFile for SimFile {
 mod tests {
     use super::*;
 
-    fn after(leftover: Leftover) -> Vec<u8> {
+    fn after(leftover: SurvivingWrites) -> Vec<u8> {
         let disk = SimDisk::default();
         let mut file = disk.create("log").unwrap();
         file.write_at(0, &[1; 2 * SECTOR_BYTES]).unwrap();
         file.sync().unwrap();
-        disk.sync_names().unwrap();
+        disk.sync_dir().unwrap();
         file.write_at(0, &[2; 2 * SECTOR_BYTES]).unwrap();
         disk.create("later").unwrap();
-        disk.cut_power(leftover, &mut Dice::new(3));
-        assert_eq!(disk.names().unwrap().len(), if leftover == Leftover::Nothing { 1 } else { 2 });
+        disk.cut_power(leftover, &mut SimRng::new(3));
+        assert_eq!(disk.names().unwrap().len(), if leftover == SurvivingWrites::Nothing { 1 } else { 2 });
         disk.read("log").unwrap()
     }
 
     #[test]
-    fn a_power_cut_takes_what_was_not_synced_by_sectors() {
-        assert_eq!(after(Leftover::Nothing), [1; 2 * SECTOR_BYTES]);
-        assert_eq!(after(Leftover::Everything), [2; 2 * SECTOR_BYTES]);
+    fn power_cut_can_lose_unsynced_writes() {
+        assert_eq!(after(SurvivingWrites::Nothing), [1; 2 * SECTOR_BYTES]);
+        assert_eq!(after(SurvivingWrites::Everything), [2; 2 * SECTOR_BYTES]);
     }
 
     #[test]
-    fn a_disk_dies_in_the_middle_of_a_write_and_takes_nothing_more() {
+    fn disk_rejects_operations_after_a_power_cut() {
         let disk = SimDisk::default();
         let mut file = disk.create("log").unwrap();
         disk.die_after(1);
         file.write_at(0, &[1; 10]).unwrap();
         assert!(file.sync().is_err() && disk.is_dead());
-        disk.cut_power(Leftover::Everything, &mut Dice::new(1));
+        disk.cut_power(SurvivingWrites::Everything, &mut SimRng::new(1));
         assert_eq!(disk.read("log").unwrap(), [1; 10]);
     }
 }

@@ -1,17 +1,17 @@
-//! The proof that the control plane keeps its promises: members, hosts and clients in one process and in
-//! virtual time, with every fault there is, decided by one seed.
+//! Deterministic simulation of the control plane: members, hosts and clients in one process and in
+//! virtual time, with faults generated from one seed.
 //!
 //! ```text
-//!  seed --> case (who there is, what goes wrong) --> world: the next event, and what follows from it
+//!  seed --> case (nodes and faults) --> world: the event loop
 //!
 //!  clients ==network== members: driver, log, state, leader's loops ==sessions== hosts: agent's core
-//!                        |    '--> disk that loses what is not synced                  '--> hypervisor
+//!                        |    '--> disk that loses unsynced writes                     '--> hypervisor
 //!                        v
-//!                      checks: what must hold, judged from outside
+//!                      checks: invariants, observed from outside
 //! ```
-//! What runs is the product: raft-rs under `novacron_controlplane::raft::Driver`, its log of segments,
-//! `State::apply`, the leader's loops, `novacron_agent_core::Host`. Simulated are only the ends of the
-//! world: time, network, disks, power, hypervisors.
+//! The production code under test is raft-rs under `novacron_controlplane::raft::Driver`, its WAL,
+//! `State::apply`, the leader's loops, `novacron_agent_core::Host`. Only the environment is
+//! simulated: time, network, disks, power, hypervisors.
 
 pub mod agenda;
 pub mod batch;

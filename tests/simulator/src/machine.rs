@@ -1,7 +1,6 @@
-//! A hypervisor host: the product's agent core, its journal, and a hypervisor that is a plain value.
+//! A simulated host: the real agent core, its journal and an in-memory hypervisor.
 //!
-//! The agent's process comes and goes; journal, guard and domains stay, and so does a call to the
-//! hypervisor that was under way.
+//! The journal, the fencer, the domains and hypervisor calls in progress survive agent restarts.
 
 mod guard;
 mod hypervisor;
@@ -9,51 +8,51 @@ mod reporter;
 
 use std::time::Duration;
 
-use novacron_agent_core::{Action, Host, Journal, Outcome, Persist, Task};
+use novacron_agent_core::{HostAction, HostReconciler, JournalState, TaskOutcome, JournalUpdate, VmTask};
 use novacron_protocol::host::{HostCapacity, HostInventory};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{ByteCount, Generation, HostId, Labels, MemberId, VcpuCount, VmId};
 
-use self::guard::Guard;
+use self::guard::Fencer;
 use self::hypervisor::Hypervisor;
 use self::reporter::Reporter;
-use crate::dice::Dice;
+use crate::dice::SimRng;
 use crate::origin;
 
 #[derive(Debug)]
 pub struct Machine {
     pub id: HostId,
     inventory: HostInventory,
-    journal: Journal,
+    journal: JournalState,
     pub hypervisor: Hypervisor,
-    guard: Guard,
-    dice: Dice,
-    /// Counts the lives of its agent, and its turns.
-    pub lives: u32,
+    fencer: Fencer,
+    rng: SimRng,
+    /// Number of times that the agent has started.
+    pub incarnation: u32,
     pub turns: u64,
-    /// What was begun in this life or before ended with the power.
-    fell_in: u32,
-    /// Its power never comes back.
+    /// The incarnation during the last power cut. Work started up to then is dropped.
+    power_cut_in: u32,
+    /// Whether the host is permanently off.
     is_lost: bool,
     agent: Option<Agent>,
 }
 
 #[derive(Debug)]
 struct Agent {
-    core: Host,
+    core: HostReconciler,
     reporter: Reporter,
-    /// On its way into the journal.
-    writing: Option<Persist>,
+    /// The journal write in progress.
+    writing: Option<JournalUpdate>,
 }
 
-/// Something that the agent has begun.
+/// Asynchronous work started by an agent.
 #[derive(Debug)]
-pub enum Work {
+pub enum AgentWork {
     Persist,
-    Look,
+    Poll,
     Task {
         vm: VmId,
-        task: Task,
+        task: VmTask,
     },
     /// A guest reacts to its power button.
     PowerOff {
@@ -62,28 +61,27 @@ pub enum Work {
     },
 }
 
-/// What one turn of an agent led to.
+/// The output of one iteration of an agent's event loop.
 #[derive(Debug, Default)]
-pub struct Turn {
-    /// What it has begun, and how long each takes.
-    pub begun: Vec<(Duration, Work)>,
-    /// What it says, to which member.
-    pub words: Vec<(usize, FromAgent)>,
-    /// When its next is due, if nothing happens.
+pub struct AgentTurn {
+    /// Newly started work, with its duration.
+    pub started: Vec<(Duration, AgentWork)>,
+    /// Outgoing messages, each with the index of the receiving member.
+    pub messages: Vec<(usize, FromAgent)>,
+    /// Time of the agent's next timer.
     pub next: Duration,
 }
 
 impl Machine {
-    pub fn new(place: usize, mut dice: Dice) -> Self {
-        // Room for a few VMs: placement has to choose, and sometimes finds no host, also for those of a
-        // lost one.
+    pub fn new(node: usize, mut rng: SimRng) -> Self {
+        // Hosts are small, so that placement and failover sometimes find no capacity.
         let capacity = HostCapacity {
-            cpus: VcpuCount(4 + 2 * dice.below(6) as u32),
-            memory: ByteCount::gib(4 + dice.below(12)),
+            cpus: VcpuCount(4 + 2 * rng.below(6) as u32),
+            memory: ByteCount::gib(4 + rng.below(12)),
             disk: ByteCount::tib(1),
         };
         let inventory = HostInventory {
-            name: origin::host_name(place),
+            name: origin::host_name(node),
             address: None,
             volumes: Vec::new(),
             agent_version: "simulated".to_owned(),
@@ -92,15 +90,15 @@ impl Machine {
             labels: Labels::default(),
         };
         Self {
-            id: origin::host_id(place),
+            id: origin::host_id(node),
             inventory,
-            journal: Journal::default(),
+            journal: JournalState::default(),
             hypervisor: Hypervisor::default(),
-            guard: Guard::default(),
-            dice,
-            lives: 0,
+            fencer: Fencer::default(),
+            rng,
+            incarnation: 0,
             turns: 0,
-            fell_in: 0,
+            power_cut_in: 0,
             is_lost: false,
             agent: None,
         }
@@ -110,48 +108,49 @@ impl Machine {
         self.agent.is_some()
     }
 
-    /// Whether its agent is not there, and can be started.
+    /// Whether the agent is stopped and the host is not permanently lost.
     pub fn can_start(&self) -> bool {
         self.agent.is_none() && !self.is_lost
     }
 
     /// Starts the agent.
     pub fn start(&mut self, now: Duration) {
-        self.lives += 1;
-        let mut core = Host::new(now, self.journal.clone());
-        core.await_word(now);
-        if let Some(answered) = self.guard.answered() {
-            core.handle_lease(now, answered);
+        self.incarnation += 1;
+        let mut core = HostReconciler::new(now, self.journal.clone());
+        core.await_desired_set(now);
+        if let Some(lease_start) = self.fencer.lease_start() {
+            core.handle_lease(now, lease_start);
         }
-        self.guard.note(&core);
+        self.fencer.update(&core);
         self.agent = Some(Agent { core, reporter: Reporter::default(), writing: None });
     }
 
-    /// The agent's process ends; VMs run on. What it was writing is in its journal or not.
+    /// Kills the agent and leaves its VMs running. A journal write in progress may or may not
+    /// persist.
     pub fn stop(&mut self) {
         let writing = self.agent.take().and_then(|agent| agent.writing);
-        if let Some(change) = writing.filter(|_| self.dice.chance(500)) {
+        if let Some(change) = writing.filter(|_| self.rng.chance(500)) {
             self.journal.apply(&change);
         }
     }
 
-    /// The power goes, and with it all that runs.
-    pub fn fall(&mut self) {
+    /// Cuts the power, which stops the agent and all VMs.
+    pub fn cut_power(&mut self) {
         self.stop();
-        self.fell_in = self.lives;
+        self.power_cut_in = self.incarnation;
         self.hypervisor.power_off_all();
-        self.guard.handle_power_lost();
+        self.fencer.handle_power_lost();
     }
 
-    /// The same for good.
+    /// Cuts the power permanently.
     pub fn lose(&mut self) {
-        self.fall();
+        self.cut_power();
         self.is_lost = true;
     }
 
-    /// The guard looks; says whether it had to kill something.
-    pub fn guard(&mut self, now: Duration) -> bool {
-        let overdue = self.guard.overdue(now).filter(|vm| self.hypervisor.is_on(*vm));
+    /// Runs the fencer once. Returns whether it killed a VM.
+    pub fn fence(&mut self, now: Duration) -> bool {
+        let overdue = self.fencer.overdue(now).filter(|vm| self.hypervisor.is_on(*vm));
         let overdue: Vec<VmId> = overdue.collect();
         for vm in &overdue {
             self.power_off(now, *vm, self.hypervisor.boot(*vm));
@@ -161,12 +160,12 @@ impl Machine {
 
     /// Protected VMs that the host may run, and until when.
     pub fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
-        self.guard.leases()
+        self.fencer.leases()
     }
 
-    /// Whether the end of a lease, or that the VM went elsewhere, is a reason to halt it.
+    /// Whether lease expiry or a failover justifies stopping `vm`.
     pub fn may_halt(&self, now: Duration, vm: VmId) -> bool {
-        self.guard.may_halt(now, vm)
+        self.fencer.may_halt(now, vm)
     }
 
     /// The generation that the agent acts on, if it runs.
@@ -174,15 +173,15 @@ impl Machine {
         self.agent.as_ref().map(|agent| agent.core.generation())
     }
 
-    /// A member says something.
-    pub fn hear(&mut self, now: Duration, word: ToAgent) {
+    /// Delivers a message from a member.
+    pub fn receive(&mut self, now: Duration, message: ToAgent) {
         let Some(agent) = &mut self.agent else { return };
-        match word {
-            ToAgent::Leadership { term, leader } => agent.reporter.hear_leadership(term, leader),
-            // One that was overtaken is refused.
+        match message {
+            ToAgent::Leadership { term, leader } => agent.reporter.receive_leadership(term, leader),
+            // The agent rejects a stale set.
             ToAgent::Desired { set, .. } => drop(agent.core.handle_desired(now, set)),
             ToAgent::Lease { sent } => {
-                self.guard.renew(sent.into());
+                self.fencer.renew(sent.into());
                 agent.core.handle_lease(now, sent.into());
             }
             ToAgent::Members(_) => {}
@@ -195,89 +194,90 @@ impl Machine {
         }
     }
 
-    /// Does all that there is to do at `now`. `session` numbers the sessions with members.
-    pub fn turn(&mut self, now: Duration, session: impl Fn(MemberId) -> Option<u64>) -> Turn {
+    /// Runs one iteration of the agent's event loop. `session` returns the id of the session with a
+    /// member.
+    pub fn turn(&mut self, now: Duration, session: impl Fn(MemberId) -> Option<u64>) -> AgentTurn {
         self.turns += 1;
-        let mut turn = Turn { next: Duration::MAX, ..Turn::default() };
+        let mut turn = AgentTurn { next: Duration::MAX, ..AgentTurn::default() };
         let Some(agent) = &mut self.agent else { return turn };
         if agent.core.poll_timeout().is_some_and(|at| at <= now) {
             agent.core.handle_timeout(now);
         }
         while let Some(action) = agent.core.poll_action() {
-            let (most, work) = match action {
-                Action::Persist(change) => {
+            let (max_ms, work) = match action {
+                HostAction::WriteJournal(change) => {
                     agent.writing = Some(change);
-                    (20, Work::Persist)
+                    (20, AgentWork::Persist)
                 }
-                Action::Observe => (50, Work::Look),
-                Action::Perform { vm, task } => {
-                    let most = if matches!(task, Task::Prepare(_)) { 3_000 } else { 500 };
-                    (most, Work::Task { vm, task })
+                HostAction::Observe => (50, AgentWork::Poll),
+                HostAction::Perform { vm, task } => {
+                    let max_ms = if matches!(task, VmTask::Prepare(_)) { 3_000 } else { 500 };
+                    (max_ms, AgentWork::Task { vm, task })
                 }
-                // A preparation may always come to its end first.
-                Action::Abandon { .. } => continue,
+                // Cancellation is best-effort, so ignoring it is valid.
+                HostAction::Abandon { .. } => continue,
             };
-            let takes = self.dice.duration(Duration::from_millis(1)..Duration::from_millis(most));
-            turn.begun.push((takes, work));
+            let takes = self.rng.duration(Duration::from_millis(1)..Duration::from_millis(max_ms));
+            turn.started.push((takes, work));
         }
-        agent.reporter.tell(now, &agent.core, &self.inventory, session, &mut turn.words);
+        agent.reporter.poll(now, &agent.core, &self.inventory, session, &mut turn.messages);
         let timeout = agent.core.poll_timeout().unwrap_or(Duration::MAX);
-        turn.next = timeout.min(agent.reporter.beats_at());
+        turn.next = timeout.min(agent.reporter.next_heartbeat());
         turn
     }
 
-    /// Something that the agent began in the life `begun_in` has come to its end. If that life is over,
-    /// it may still have had its effect, but nobody hears of it.
-    pub fn finish(&mut self, now: Duration, begun_in: u32, work: Work) -> Option<(Duration, Work)> {
-        if begun_in <= self.fell_in {
+    /// Completes work of the incarnation `started_in`. If that process has died, the work may still
+    /// take effect, but its result is not delivered.
+    pub fn finish(&mut self, now: Duration, started_in: u32, work: AgentWork) -> Option<(Duration, AgentWork)> {
+        if started_in <= self.power_cut_in {
             return None;
         }
-        let is_heard = self.agent.is_some() && self.lives == begun_in;
-        if !is_heard && matches!(work, Work::Task { .. }) && self.dice.chance(500) {
+        let is_same_process = self.agent.is_some() && self.incarnation == started_in;
+        if !is_same_process && matches!(work, AgentWork::Task { .. }) && self.rng.chance(500) {
             return None;
         }
         let mut follows = None;
-        let agent = self.agent.as_mut().filter(|_| is_heard);
+        let agent = self.agent.as_mut().filter(|_| is_same_process);
         match work {
-            Work::Persist => {
+            AgentWork::Persist => {
                 if let Some(agent) = agent
                     && let Some(change) = agent.writing.take()
                 {
                     self.journal.apply(&change);
                     agent.core.handle_persisted(now);
-                    self.guard.note(&agent.core);
+                    self.fencer.update(&agent.core);
                 }
             }
-            Work::Look => {
+            AgentWork::Poll => {
                 if let Some(agent) = agent {
                     match self.hypervisor.domains() {
                         Some(domains) => agent.core.handle_observed(now, &domains),
-                        None => agent.core.handle_unobserved(now),
+                        None => agent.core.handle_observe_failed(now),
                     }
                 }
             }
-            Work::Task { vm, task } => {
-                let outcome = self.hypervisor.carry_out(vm, &task);
-                if matches!(task, Task::Shutdown) && outcome == Outcome::Done {
+            AgentWork::Task { vm, task } => {
+                let outcome = self.hypervisor.execute(vm, &task);
+                if matches!(task, VmTask::Shutdown) && outcome == TaskOutcome::Done {
                     // Some guests never react.
-                    let reacts = self.dice.chance(850);
-                    let after = self.dice.duration(Duration::from_millis(300)..POWER_OFF_MAX);
+                    let reacts = self.rng.chance(850);
+                    let after = self.rng.duration(Duration::from_millis(300)..POWER_OFF_MAX);
                     let boot = self.hypervisor.boot(vm);
-                    follows = reacts.then_some((after, Work::PowerOff { vm, boot }));
+                    follows = reacts.then_some((after, AgentWork::PowerOff { vm, boot }));
                 }
                 if let Some(agent) = agent {
                     agent.core.handle_task_done(now, vm, outcome);
                 }
             }
-            Work::PowerOff { vm, boot } => self.power_off(now, vm, boot),
+            AgentWork::PowerOff { vm, boot } => self.power_off(now, vm, boot),
         }
         follows
     }
 
-    /// A guest goes off, whoever did that. Events of domains may get lost.
+    /// Powers a guest off. The domain event is sometimes lost.
     fn power_off(&mut self, now: Duration, vm: VmId, boot: u64) {
         self.hypervisor.power_off(vm, boot);
-        if self.dice.chance(900)
+        if self.rng.chance(900)
             && let Some(agent) = &mut self.agent
         {
             agent.core.handle_domain_event(now, vm);
@@ -285,5 +285,5 @@ impl Machine {
     }
 }
 
-/// Slow guests take longer than the grace that they are given.
+/// Maximum guest shutdown time. It exceeds the agent's grace period.
 const POWER_OFF_MAX: Duration = Duration::from_secs(14);

@@ -1,4 +1,4 @@
-//! Runs seeds, and tells of those that break a promise how to see it again.
+//! Runs simulation seeds and prints how to reproduce each failure.
 
 use std::io::Write as _;
 use std::num::ParseIntError;
@@ -8,40 +8,40 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use novacron_simulator::batch::run_seeds;
-use novacron_simulator::case::{Case, Limits};
+use novacron_simulator::case::{TestCase, CaseLimits};
 use novacron_simulator::run::{Failure, run};
 use novacron_simulator::shrink::shrink;
-use novacron_simulator::story::Story;
-use novacron_simulator::world::Summary;
+use novacron_simulator::story::TraceLog;
+use novacron_simulator::world::RunSummary;
 
-/// How long a smaller case is looked for.
+/// Time budget for shrinking a failed test case.
 const SHRINKING: Duration = Duration::from_secs(60);
 
-/// Runs the control plane in virtual time under faults, and checks what it promises
+/// Simulate the control plane under faults and check its invariants
 #[derive(Debug, Parser)]
 struct Options {
-    /// How many seeds to run
+    /// Run this many seeds
     #[arg(long, default_value_t = 200)]
     seeds: u64,
-    /// Run this seed alone, and tell what happened last
+    /// Run only this seed
     #[arg(long)]
     seed: Option<u64>,
-    /// Virtual seconds of a run
+    /// Simulate this many seconds per seed
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Clients, instead of as many as the seed says
+    /// Override the number of clients
     #[arg(long)]
     clients: Option<usize>,
-    /// Which of the seed's faults to keep: all, none, or numbers like 3,7
+    /// Keep these faults of the seed: all, none, or numbers like 3,7
     #[arg(long, default_value = "all")]
-    faults: Kept,
+    faults: FaultSelection,
 }
 
 /// Faults to keep.
 #[derive(Debug, Clone)]
-struct Kept(Option<Vec<usize>>);
+struct FaultSelection(Option<Vec<usize>>);
 
-impl FromStr for Kept {
+impl FromStr for FaultSelection {
     type Err = ParseIntError;
 
     fn from_str(text: &str) -> Result<Self, ParseIntError> {
@@ -57,20 +57,20 @@ impl FromStr for Kept {
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let limits = Limits {
+    let limits = CaseLimits {
         length: Duration::from_secs(options.seconds),
         clients: options.clients,
         faults: options.faults.0,
     };
     let (first, seeds) = match options.seed {
         Some(seed) => (seed, 1),
-        // Small enough to be typed.
+        // A 32-bit seed is short enough to type.
         None => (u64::from(rand::random::<u32>()), options.seeds),
     };
-    let began = Instant::now();
-    let (total, failed) = run_and_tell(first, seeds, &limits);
-    let took = began.elapsed().as_secs_f64();
-    let Summary { events, entries, requests, partitions, failovers, .. } = total;
+    let started = Instant::now();
+    let (total, failed) = run_and_report(first, seeds, &limits);
+    let took = started.elapsed().as_secs_f64();
+    let RunSummary { events, entries, requests, partitions, failovers, .. } = total;
     println!("seeds {first} to {}, {} s each, in {took:.1} s", first + seeds - 1, options.seconds);
     println!("{events} events, {entries} entries, {requests} requests");
     println!("{partitions} partitions, {failovers} failovers");
@@ -78,9 +78,9 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs them all; the first failure is told whole.
-fn run_and_tell(first: u64, seeds: u64, limits: &Limits) -> (Summary, u64) {
-    let (mut total, mut failed) = (Summary::default(), 0);
+/// Runs all seeds. The first failure is shrunk and printed with its trace.
+fn run_and_report(first: u64, seeds: u64, limits: &CaseLimits) -> (RunSummary, u64) {
+    let (mut total, mut failed) = (RunSummary::default(), 0);
     run_seeds(first, seeds, limits, |(case, result)| match result {
         Ok(summary) => {
             total.events += summary.events;
@@ -91,32 +91,32 @@ fn run_and_tell(first: u64, seeds: u64, limits: &Limits) -> (Summary, u64) {
         }
         Err(failure) => {
             failed += 1;
-            tell(&case, &failure, failed == 1);
+            report_failure(&case, &failure, failed == 1);
         }
     });
     (total, failed)
 }
 
-fn tell(case: &Case, failure: &Failure, is_first: bool) {
+fn report_failure(case: &TestCase, failure: &Failure, is_first: bool) {
     let at = failure.at.as_secs_f64();
-    println!("\nseed {} broke a promise after {at:.6} s\n  {}", case.seed, failure.violation);
-    println!("  again: {case}");
+    println!("\nseed {} violated an invariant after {at:.6} s\n  {}", case.seed, failure.violation);
+    println!("  reproduce: {case}");
     if !is_first {
         return;
     }
     let _ = std::io::stdout().flush();
     let smaller = shrink(case, failure, SHRINKING);
-    let shown = match run(&smaller, Story::told()) {
+    let shown = match run(&smaller, TraceLog::enabled()) {
         Err(failure) => failure,
-        // Some bugs are a matter of chance even with a seed.
+        // A nondeterministic bug may not reproduce.
         Ok(_) => failure.clone(),
     };
     println!("  smaller: {smaller}");
     for fault in &smaller.faults {
         println!("    fault {fault}");
     }
-    println!("  what happened last:");
-    for line in &shown.story {
+    println!("  last events:");
+    for line in &shown.trace_log {
         println!("  {line}");
     }
     println!("  {}", shown.violation);

@@ -1,5 +1,4 @@
-//! A member: the product's driver on the product's log on a disk that lies, with the clocks of its
-//! machine.
+//! A simulated member: the real Raft driver and WAL, with a faulty disk and drifting clocks.
 
 mod calls;
 mod lead;
@@ -8,112 +7,115 @@ mod outbox;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use novacron_controlplane::cluster::Status;
+use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane::raft::{
-    Driver, DriverError, DriverOptions, Handle, LogSizes, SegmentStore, SnapshotDelivery,
+    Driver, DriverError, DriverOptions, RaftHandle, LogSizes, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane_core::State;
 use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{MemberId, Term};
 
-use self::calls::Calls;
-pub use self::calls::{Caller, Heard};
-use self::lead::Lead;
-pub use self::lead::{Connected, Led, Peers};
-use self::outbox::{Outbox, Sent};
-use crate::client::Reply;
+use self::calls::PendingCalls;
+pub use self::calls::{Caller, Admission};
+use self::lead::LeaderTerm;
+pub use self::lead::{AgentSession, LeaderOutput, Peers};
+use self::outbox::{Outbox, SentMessages};
+use crate::client::ClientReply;
 use crate::clock::Clock;
-use crate::dice::Dice;
+use crate::dice::SimRng;
 use crate::disk::SimDisk;
-use crate::recorder::{Note, Notes, Recorder};
+use crate::recorder::{LogWrite, LogWrites, Recorder};
 
-/// What outlives a member's process: its machine.
+/// A member's machine, which outlives its process.
 #[derive(Debug)]
 pub struct Member {
-    pub place: usize,
+    pub node: usize,
     pub disk: SimDisk,
     pub clock: Clock,
-    pub notes: Notes,
-    /// The newest version of the release that is installed.
-    pub speaks: Version,
+    pub notes: LogWrites,
+    /// The newest protocol version that the installed release supports.
+    pub version: Version,
     options: DriverOptions,
     sizes: LogSizes,
-    dice: Dice,
-    /// Its process stands still until then.
+    rng: SimRng,
+    /// The process is suspended until this time.
     pub paused_until: Duration,
-    /// Counts the lives of its process.
-    pub lives: u32,
-    pub life: Option<Life>,
+    /// Number of times that the process has started.
+    pub incarnation: u32,
+    pub process: Option<MemberProcess>,
 }
 
-/// A process that runs.
-pub struct Life {
+/// A running member process.
+pub struct MemberProcess {
     driver: Driver<Outbox>,
-    pub handle: Handle,
+    pub handle: RaftHandle,
     outbox: Outbox,
-    states: Arc<Mutex<Vec<Shown>>>,
-    pub calls: Calls,
-    /// When it is turned next.
+    states: Arc<Mutex<Vec<AppliedState>>>,
+    pub calls: PendingCalls,
+    /// Time of the next driver iteration.
     pub due: Duration,
-    /// What it does beside answering, while it leads.
-    lead: Option<Lead>,
-    /// Words of agents that wait until it is known who leads.
-    words: Vec<(Connected, FromAgent)>,
-    /// Who leads, as agents were told last.
-    briefing: (Term, Option<MemberId>),
-    /// The log is being written, or a snapshot made.
+    /// The leader's controllers, while this member is leader.
+    lead: Option<LeaderTerm>,
+    /// Agent messages buffered until the leader is known.
+    messages: Vec<(AgentSession, FromAgent)>,
+    /// The term and leader last announced to agents.
+    leadership_message: (Term, Option<MemberId>),
+    /// Whether a WAL write is in progress.
     is_writing: bool,
-    is_making: bool,
+    is_snapshotting: bool,
 }
 
-/// What one turn of a member led to.
+/// The output of one driver iteration.
 #[derive(Debug)]
-pub struct Turn {
-    /// When the next is due; `None` when it has ended.
+pub struct MemberTurn {
+    /// Time of the next iteration, or `None` if the driver has stopped.
     pub next: Option<Duration>,
-    pub sent: Sent,
-    pub replies: Vec<(Caller, Reply)>,
-    /// Snapshots that it has taken.
+    pub sent: SentMessages,
+    pub replies: Vec<(Caller, ClientReply)>,
+    /// Snapshots that the member has installed.
     pub installed: Vec<SnapshotDelivery>,
 }
 
 /// A state, and the term of the entry that led to it; `None` for that of a snapshot.
-type Shown = (State, Option<Term>);
+type AppliedState = (State, Option<Term>);
 
 impl Member {
-    pub fn new(place: usize, options: DriverOptions, sizes: LogSizes, dice: Dice) -> Self {
+    pub fn new(node: usize, options: DriverOptions, sizes: LogSizes, rng: SimRng) -> Self {
         Self {
-            place,
+            node,
             disk: SimDisk::default(),
             clock: Clock::new(),
-            notes: Notes::default(),
-            speaks: SUPPORTED.newest,
+            notes: LogWrites::default(),
+            version: SUPPORTED.newest,
             options,
             sizes,
-            dice,
+            rng,
             paused_until: Duration::ZERO,
-            lives: 0,
-            life: None,
+            incarnation: 0,
+            process: None,
         }
     }
 
     /// Starts the process; `epoch` is the instant at which the simulation began.
+    ///
+    /// # Errors
+    /// If the driver cannot load the WAL.
     pub fn start(&mut self, now: Duration, epoch: Instant) -> Result<(), DriverError> {
-        self.lives += 1;
+        self.incarnation += 1;
         let store = SegmentStore::open_on(Arc::new(self.disk.clone()), self.sizes);
         let store = Box::new(Recorder::new(store, self.notes.clone()));
-        let options = DriverOptions { nonce: self.dice.roll(), ..self.options.clone() };
-        let (outbox, states) = (Outbox::default(), Arc::<Mutex<Vec<Shown>>>::default());
+        let options = DriverOptions { nonce: self.rng.next_u64(), ..self.options.clone() };
+        let (outbox, states) = (Outbox::default(), Arc::<Mutex<Vec<AppliedState>>>::default());
         let shown = Arc::clone(&states);
         let witness = Box::new(move |state: &State, entry| {
             shown.lock().unwrap_or_else(PoisonError::into_inner).push((state.clone(), entry));
         });
         let local = epoch + self.clock.read(now);
         let (driver, handle) =
-            Driver::open_by_hand(local, options, store, outbox.clone(), witness)?;
-        let calls = Calls::default();
-        self.life = Some(Life {
+            Driver::open_manual(local, options, store, outbox.clone(), witness)?;
+        let calls = PendingCalls::default();
+        self.process = Some(MemberProcess {
             driver,
             handle,
             outbox,
@@ -121,96 +123,99 @@ impl Member {
             calls,
             due: Duration::MAX,
             lead: None,
-            words: Vec::new(),
-            briefing: (Term(0), None),
+            messages: Vec::new(),
+            leadership_message: (Term(0), None),
             is_writing: false,
-            is_making: false,
+            is_snapshotting: false,
         });
         Ok(())
     }
 
-    /// Turns the driver of a process that runs.
-    pub fn turn(&mut self, now: Duration, epoch: Instant) -> Result<Turn, DriverError> {
-        let life = self.life.as_mut().expect("only what runs is turned");
-        let next = life.driver.turn(epoch + self.clock.read(now))?;
+    /// Runs one driver iteration.
+    ///
+    /// # Errors
+    /// If the driver fails, for example on a disk error.
+    pub fn turn(&mut self, now: Duration, epoch: Instant) -> Result<MemberTurn, DriverError> {
+        let process = self.process.as_mut().expect("the process is running");
+        let next = process.driver.turn(epoch + self.clock.read(now))?;
         let next = next.map(|next| self.clock.when(next.duration_since(epoch)));
         let mut turn =
-            Turn { next, sent: life.outbox.take(), replies: Vec::new(), installed: Vec::new() };
-        life.calls.poll(now, &life.handle, &mut turn);
+            MemberTurn { next, sent: process.outbox.take(), replies: Vec::new(), installed: Vec::new() };
+        process.calls.poll(now, &process.handle, &mut turn);
         Ok(turn)
     }
 
-    pub fn take_notes(&self) -> Vec<Note> {
+    pub fn take_notes(&self) -> Vec<LogWrite> {
         self.notes.take()
     }
 
-    /// Does what a leader does beside answering, if it leads.
-    pub fn lead(&mut self, now: Duration, peers: Peers<'_>) -> Led {
+    /// Runs the leader's controllers, if this member is leader.
+    pub fn lead(&mut self, now: Duration, peers: Peers<'_>) -> LeaderOutput {
         let (local, at) = (self.clock.read(now), self.clock.timestamp(now));
-        let Some(life) = &mut self.life else { return Led::default() };
-        let status = *life.handle.status().borrow();
+        let Some(process) = &mut self.process else { return LeaderOutput::default() };
+        let status = *process.handle.status().borrow();
         if !status.ready {
-            life.lead = None;
-            if status.leader.is_some() && !status.leads() {
-                life.words.clear();
+            process.lead = None;
+            if status.leader.is_some() && !status.is_leader() {
+                process.messages.clear();
             }
-            return Led::default();
+            return LeaderOutput::default();
         }
-        let lead = life.lead.take().filter(|lead| lead.term() == status.term);
-        let lead = life.lead.insert(lead.unwrap_or_else(|| Lead::new(status.term, local)));
-        for (from, word) in life.words.drain(..) {
-            lead.hear(local, from, word);
+        let lead = process.lead.take().filter(|lead| lead.term() == status.term);
+        let lead = process.lead.insert(lead.unwrap_or_else(|| LeaderTerm::new(status.term, local)));
+        for (from, message) in process.messages.drain(..) {
+            lead.receive(local, from, message);
         }
-        lead.step(local, at, &life.handle, peers)
+        lead.step(local, at, &process.handle, peers)
     }
 
-    /// What it says of itself, if it runs.
-    pub fn status(&self) -> Option<Status> {
-        self.life.as_ref().map(|life| *life.handle.status().borrow())
+    /// The member's Raft status, if its process is running.
+    pub fn status(&self) -> Option<RaftStatus> {
+        self.process.as_ref().map(|process| *process.handle.status().borrow())
     }
 
     pub fn state(&self) -> Option<State> {
-        self.life.as_ref().map(|life| State::clone(&life.handle.state().borrow()))
+        self.process.as_ref().map(|process| State::clone(&process.handle.state().borrow()))
     }
 }
 
-impl Life {
-    pub fn take_states(&self) -> Vec<Shown> {
+impl MemberProcess {
+    pub fn take_states(&self) -> Vec<AppliedState> {
         std::mem::take(&mut *self.states.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// An agent says something.
-    pub fn hear_agent(&mut self, from: Connected, word: FromAgent) {
-        self.words.push((from, word));
+    /// Queues a message from an agent.
+    pub fn receive_agent(&mut self, from: AgentSession, message: FromAgent) {
+        self.messages.push((from, message));
     }
 
-    /// Who leads, as agents are told.
-    pub fn briefing(&self) -> ToAgent {
+    /// The message that announces the current leader to agents.
+    pub fn leadership_message(&self) -> ToAgent {
         let status = *self.handle.status().borrow();
         ToAgent::Leadership { term: status.term, leader: status.leader }
     }
 
-    /// Whether [`Self::briefing`] is another one since this was asked last.
-    pub fn take_news(&mut self) -> bool {
+    /// Whether the term or leader has changed since the last call.
+    pub fn take_leadership_change(&mut self) -> bool {
         let status = *self.handle.status().borrow();
-        let before = std::mem::replace(&mut self.briefing, (status.term, status.leader));
-        before != self.briefing
+        let before = std::mem::replace(&mut self.leadership_message, (status.term, status.leader));
+        before != self.leadership_message
     }
 
     pub fn set_round_trip(&self, round_trip: Duration) {
         self.outbox.set_round_trip(round_trip);
     }
 
-    /// Whether the disk has something to do that it has not begun.
+    /// Starts a WAL write if one is needed and none is in progress. Returns whether it did.
     pub fn begins_writing(&mut self) -> bool {
         let begins = !self.is_writing && self.driver.has_log_work();
         self.is_writing |= begins;
         begins
     }
 
-    pub fn begins_making(&mut self) -> bool {
-        let begins = !self.is_making && self.driver.has_snapshot_work();
-        self.is_making |= begins;
+    pub fn begins_snapshot(&mut self) -> bool {
+        let begins = !self.is_snapshotting && self.driver.has_snapshot_work();
+        self.is_snapshotting |= begins;
         begins
     }
 
@@ -220,12 +225,12 @@ impl Life {
     }
 
     pub fn make_snapshot(&mut self) {
-        self.is_making = false;
+        self.is_snapshotting = false;
         self.driver.make_snapshot();
     }
 }
 
-impl std::fmt::Debug for Life {
+impl std::fmt::Debug for MemberProcess {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Life").field("due", &self.due).finish_non_exhaustive()
     }

@@ -1,12 +1,12 @@
-//! Ways between nodes: each message takes its own time, and gets lost, doubled or held up as the faults
-//! of the moment want it.
+//! The simulated network, which delays, drops and duplicates messages according to the active
+//! faults.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::dice::Dice;
+use crate::dice::SimRng;
 
-/// Somebody who sends and receives.
+/// A network endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Node {
     Member(usize),
@@ -16,81 +16,81 @@ pub enum Node {
 
 #[derive(Debug)]
 pub struct Network {
-    dice: Dice,
-    /// How long a message takes on a good day.
-    travel: Range<Duration>,
-    weather: Weather,
+    rng: SimRng,
+    /// One-way latency without faults.
+    latency: Range<Duration>,
+    conditions: NetworkConditions,
 }
 
-/// What the faults of the moment do to messages.
+/// The combined effect of the active faults on the network.
 #[derive(Debug, Clone, Default)]
-pub struct Weather {
-    /// Members whom no other member hears, and those who hear no other.
-    pub unheard: Vec<usize>,
-    pub deaf: Vec<usize>,
-    /// Machines that do not reach a member, or any.
-    pub apart: Vec<(usize, Option<usize>)>,
+pub struct NetworkConditions {
+    /// Members whose messages to other members are dropped.
+    pub outbound_blocked: Vec<usize>,
+    pub inbound_blocked: Vec<usize>,
+    /// Hosts partitioned from one member, or from all if it is `None`.
+    pub partitioned_hosts: Vec<(usize, Option<usize>)>,
     pub lost_permille: u64,
     pub doubled_permille: u64,
     pub late: Duration,
-    /// Members whom machines hear so much later.
+    /// Extra delay of messages from a member to hosts.
     pub late_to_hosts: Vec<(usize, Duration)>,
 }
 
 impl Network {
-    pub fn new(mut dice: Dice) -> Self {
-        // From members in one rack to members in several cities.
-        let reach = [300, 2_000, 2_000, 15_000][dice.index(4)];
-        let travel = Duration::from_micros(reach / 3)..Duration::from_micros(reach);
-        Self { dice, travel, weather: Weather::default() }
+    pub fn new(mut rng: SimRng) -> Self {
+        // Latencies range from a single rack to several cities.
+        let reach = [300, 2_000, 2_000, 15_000][rng.index(4)];
+        let latency = Duration::from_micros(reach / 3)..Duration::from_micros(reach);
+        Self { rng, latency, conditions: NetworkConditions::default() }
     }
 
-    pub fn set_weather(&mut self, weather: Weather) {
-        self.weather = weather;
+    pub fn set_conditions(&mut self, conditions: NetworkConditions) {
+        self.conditions = conditions;
     }
 
     /// A round trip, as members measure it.
     pub fn round_trip(&self) -> Duration {
-        self.travel.end * 2 + self.weather.late
+        self.latency.end * 2 + self.conditions.late
     }
 
     pub fn is_open(&self, from: Node, to: Node) -> bool {
         match (from, to) {
             (Node::Member(from), Node::Member(to)) => {
-                !self.weather.unheard.contains(&from) && !self.weather.deaf.contains(&to)
+                !self.conditions.outbound_blocked.contains(&from) && !self.conditions.inbound_blocked.contains(&to)
             }
             (Node::Machine(machine), Node::Member(member))
             | (Node::Member(member), Node::Machine(machine)) => {
                 let is_cut = |(other, from): &(usize, Option<usize>)| {
                     *other == machine && from.is_none_or(|from| from == member)
                 };
-                !self.weather.apart.iter().any(is_cut)
+                !self.conditions.partitioned_hosts.iter().any(is_cut)
             }
             _ => true,
         }
     }
 
-    /// How long each copy of a message takes that is sent now; none when it gets lost.
+    /// Returns the delay of each delivered copy of a message: zero, one or two.
     pub fn send(&mut self, from: Node, to: Node) -> [Option<Duration>; 2] {
-        if !self.is_open(from, to) || self.dice.chance(self.weather.lost_permille) {
+        if !self.is_open(from, to) || self.rng.chance(self.conditions.lost_permille) {
             return [None, None];
         }
-        let doubled = self.dice.chance(self.weather.doubled_permille);
-        [Some(self.travel_time()), doubled.then(|| self.travel_time())]
+        let doubled = self.rng.chance(self.conditions.doubled_permille);
+        [Some(self.delay()), doubled.then(|| self.delay())]
     }
 
-    /// How long it takes until a machine hears what `member` says now.
-    pub fn travel_time_down(&mut self, member: usize) -> Duration {
-        let late = self.weather.late_to_hosts.iter().filter(|(from, _)| *from == member);
+    /// The delay of a message from `member` to a host.
+    pub fn delay_to_host(&mut self, member: usize) -> Duration {
+        let late = self.conditions.late_to_hosts.iter().filter(|(from, _)| *from == member);
         let late = late.map(|(_, late)| *late).max().unwrap_or_default();
-        self.travel_time() + late
+        self.delay() + late
     }
 
-    pub fn travel_time(&mut self) -> Duration {
-        let late = match self.weather.late {
+    pub fn delay(&mut self) -> Duration {
+        let late = match self.conditions.late {
             Duration::ZERO => Duration::ZERO,
-            late => self.dice.duration(Duration::ZERO..late),
+            late => self.rng.duration(Duration::ZERO..late),
         };
-        self.dice.duration(self.travel.clone()) + late
+        self.rng.duration(self.latency.clone()) + late
     }
 }

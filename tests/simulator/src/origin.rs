@@ -1,5 +1,4 @@
-//! What a cluster begins with: its first member alone, the others let in but not in the Raft group yet,
-//! hosts whose agents have not spoken, and an image.
+//! The initial cluster state: one voter, the other members joining, registered hosts and one image.
 
 use novacron_controlplane::raft::{HardState, StoredSnapshot};
 use novacron_controlplane_core::command::{NewImage, NewMember, NewToken, NewUser, Redemption};
@@ -16,13 +15,13 @@ use uuid::Uuid;
 
 const SECRET: Digest = Digest([1; 32]);
 
-/// The log that the first of `members` begins with.
+/// The snapshot and hard state with which the first member starts.
 pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardState) {
     let mut state = State::default();
     let mut apply = |command| {
         let index = state.applied().next();
         let applied = state.apply(index, &Envelope::system(Timestamp(1), command));
-        applied.expect("nothing stands against it");
+        applied.expect("bootstrap commands are valid");
     };
     apply(initialise());
     apply(Command::CreateImage(image()));
@@ -38,19 +37,19 @@ pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardStat
         let host = HostId::from_uuid(Uuid::nil());
         apply(redeem(JoinRole::Member, number, name, host, Some(addresses(number))));
     }
-    for place in 0..hosts {
-        let number = u8::try_from(100 + place).expect("there are a few hosts");
-        apply(redeem(JoinRole::Host, number, host_name(place), host_id(place), None));
+    for node in 0..hosts {
+        let number = u8::try_from(100 + node).expect("there are a few hosts");
+        apply(redeem(JoinRole::Host, number, host_name(node), host_id(node), None));
     }
-    StoredSnapshot::alone(&state, MemberId(1), Term(1)).expect("it is small")
+    StoredSnapshot::single_voter(&state, MemberId(1), Term(1)).expect("the initial state is small")
 }
 
-pub fn host_id(place: usize) -> HostId {
-    HostId::from_uuid(Uuid::from_u128(place as u128 + 1))
+pub fn host_id(node: usize) -> HostId {
+    HostId::from_uuid(Uuid::from_u128(node as u128 + 1))
 }
 
-pub fn host_name(place: usize) -> Name {
-    format!("h{}", place + 1).parse().expect("it is a name")
+pub fn host_name(node: usize) -> Name {
+    format!("h{}", node + 1).parse().expect("it is a name")
 }
 
 pub fn image_id() -> ImageId {

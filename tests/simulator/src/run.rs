@@ -1,57 +1,60 @@
-//! One case, run to its end or to what it breaks; a panic is a broken promise too.
+//! Runs one test case. A panic counts as an invariant violation.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
-use crate::case::Case;
-use crate::checks::{Rule, Violation};
-use crate::story::Story;
-use crate::world::{Summary, World};
+use crate::case::TestCase;
+use crate::checks::{Invariant, Violation};
+use crate::story::TraceLog;
+use crate::world::{RunSummary, World};
 
-/// A promise that was broken, and when.
+/// An invariant violation and its simulation time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     pub violation: Violation,
     pub at: Duration,
-    /// What happened last, if it was told.
-    pub story: Vec<String>,
+    /// The last events before the failure, if tracing was enabled.
+    pub trace_log: Vec<String>,
 }
 
 thread_local! {
-    /// The last panic of a thread that simulates; `None` on others.
+    /// The last panic message of a simulation thread. `None` on other threads.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Runs `case`. With [`Story::told`] a failure comes with what led to it.
-pub fn run(case: &Case, story: Story) -> Result<Summary, Failure> {
+/// Runs `case`. Pass [`TraceLog::enabled`] to record the events before a failure.
+///
+/// # Errors
+/// The first invariant violation.
+pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> {
     static HOOK: Once = Once::new();
-    HOOK.call_once(keep_panics);
+    HOOK.call_once(capture_panics);
     PANIC.set(Some(String::new()));
-    let mut world = World::new(case.clone(), story);
+    let mut world = World::new(case.clone(), trace_log);
     let ended = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
     let panicked = PANIC.take().unwrap_or_default();
     let violation = match ended {
         Ok(Ok(summary)) => return Ok(summary),
         Ok(Err(violation)) => violation,
-        Err(_) => Rule::NoPanic.broken(panicked),
+        Err(_) => Invariant::NoPanic.violated(panicked),
     };
-    Err(Failure { violation, at: world.now(), story: world.into_story() })
+    Err(Failure { violation, at: world.now(), trace_log: world.into_trace_log() })
 }
 
-/// Has panics of simulated programs kept, and those of others reported as ever.
-fn keep_panics() {
+/// Installs a hook that captures panics on simulation threads and prints all others.
+fn capture_panics() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        let is_kept = PANIC.with_borrow_mut(|panic| match panic {
+        let is_captured = PANIC.with_borrow_mut(|panic| match panic {
             Some(text) => {
                 *text = info.to_string();
                 true
             }
             None => false,
         });
-        if !is_kept {
+        if !is_captured {
             report(info);
         }
     }));

@@ -1,65 +1,65 @@
-//! Sessions between agents and members: what is said arrives once and in order, however late, or the
-//! session ends and both sides know.
+//! Sessions between agents and members. Messages arrive once and in order, or both sides see the
+//! session close.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 
-/// A session through which nothing gets for so long is over, as with QUIC's idle timeout.
+/// Idle timeout of a blocked session, as in QUIC.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// How often what does not get through is sent again.
+/// Retransmission interval of a blocked session.
 const RESEND_EVERY: Duration = Duration::from_millis(200);
 
-/// An agent's machine and a member, by their places.
-pub type Pair = (usize, usize);
+/// The indexes of a host and a member.
+pub type SessionKey = (usize, usize);
 
 #[derive(Debug, Default)]
 pub struct Sessions {
-    live: BTreeMap<Pair, Session>,
-    made: u64,
+    live: BTreeMap<SessionKey, Session>,
+    opened: u64,
 }
 
-/// One session; numbers are never used again.
+/// A session with a unique number.
 #[derive(Debug)]
 pub struct Session {
     pub number: u64,
-    pub up: Way<FromAgent>,
-    pub down: Way<ToAgent>,
+    pub up: Channel<FromAgent>,
+    pub down: Channel<ToAgent>,
 }
 
 /// One direction of a session.
 #[derive(Debug)]
-pub struct Way<T> {
+pub struct Channel<T> {
     waiting: VecDeque<(Duration, T)>,
     blocked_since: Option<Duration>,
 }
 
-/// What a look at a way came to.
+/// The result of polling a channel.
 #[derive(Debug)]
-pub enum Flow<T> {
+pub enum Delivery<T> {
     Arrives(Vec<T>),
-    /// Nothing gets through; look again then.
+    /// The link is down. Poll again at the given time.
     Blocked(Duration),
     Broken,
 }
 
 impl Sessions {
-    pub fn open(&mut self, pair: Pair) {
-        self.made += 1;
-        let session = Session { number: self.made, up: Way::new(), down: Way::new() };
+    pub fn open(&mut self, pair: SessionKey) {
+        self.opened += 1;
+        let session = Session { number: self.opened, up: Channel::new(), down: Channel::new() };
         self.live.insert(pair, session);
     }
 
-    pub fn close(&mut self, pair: Pair) -> bool {
+    pub fn close(&mut self, pair: SessionKey) -> bool {
         self.live.remove(&pair).is_some()
     }
 
-    pub fn number(&self, pair: Pair) -> Option<u64> {
+    pub fn number(&self, pair: SessionKey) -> Option<u64> {
         self.live.get(&pair).map(|session| session.number)
     }
 
-    pub fn get(&mut self, pair: Pair) -> Option<&mut Session> {
+    pub fn get(&mut self, pair: SessionKey) -> Option<&mut Session> {
         self.live.get_mut(&pair)
     }
 
@@ -70,30 +70,31 @@ impl Sessions {
     }
 }
 
-impl<T> Way<T> {
+impl<T> Channel<T> {
     fn new() -> Self {
         Self { waiting: VecDeque::new(), blocked_since: None }
     }
 
-    /// Sends what would arrive at `at`, and says when it does: after all that was sent before.
-    pub fn push(&mut self, at: Duration, word: T) -> Duration {
+    /// Queues a message for delivery at `at`, or after all earlier messages. Returns the delivery
+    /// time.
+    pub fn push(&mut self, at: Duration, message: T) -> Duration {
         let at = self.waiting.back().map_or(at, |(last, _)| at.max(*last));
-        self.waiting.push_back((at, word));
+        self.waiting.push_back((at, message));
         at
     }
 
-    /// What arrives at `now`, if anything gets through.
-    pub fn poll(&mut self, now: Duration, is_open: bool) -> Flow<T> {
+    /// Delivers the messages that are due, if the link is up.
+    pub fn poll(&mut self, now: Duration, is_open: bool) -> Delivery<T> {
         if self.waiting.front().is_none_or(|(at, _)| *at > now) {
-            return Flow::Arrives(Vec::new());
+            return Delivery::Arrives(Vec::new());
         }
         if !is_open {
             let since = *self.blocked_since.get_or_insert(now);
             let is_over = now - since >= IDLE_MAX;
-            return if is_over { Flow::Broken } else { Flow::Blocked(now + RESEND_EVERY) };
+            return if is_over { Delivery::Broken } else { Delivery::Blocked(now + RESEND_EVERY) };
         }
         self.blocked_since = None;
         let due = self.waiting.iter().take_while(|(at, _)| *at <= now).count();
-        Flow::Arrives(self.waiting.drain(..due).map(|(_, word)| word).collect())
+        Delivery::Arrives(self.waiting.drain(..due).map(|(_, message)| message).collect())
     }
 }

@@ -1,18 +1,18 @@
-//! A smaller case that breaks the same promise: a shorter run, fewer faults, fewer clients.
+//! Shrinks a failed test case to a shorter run with fewer faults and clients.
 
 use std::time::{Duration, Instant};
 
-use crate::case::Case;
-use crate::checks::Rule;
+use crate::case::TestCase;
+use crate::checks::Invariant;
 use crate::run::{Failure, run};
-use crate::story::Story;
+use crate::story::TraceLog;
 
-/// Shrinks `case`, which failed with `failure`, for as long as `patience` lasts.
-pub fn shrink(case: &Case, failure: &Failure, patience: Duration) -> Case {
+/// Searches for up to `budget` for a smaller case that violates the same invariant.
+pub fn shrink(case: &TestCase, failure: &Failure, budget: Duration) -> TestCase {
     let mut search = Search {
-        rule: failure.violation.rule,
+        rule: failure.violation.invariant,
         best: case.clone(),
-        until: Instant::now() + patience,
+        until: Instant::now() + budget,
     };
     search.shorten(failure.at);
     search.drop_faults();
@@ -21,19 +21,19 @@ pub fn shrink(case: &Case, failure: &Failure, patience: Duration) -> Case {
 }
 
 struct Search {
-    rule: Rule,
-    best: Case,
+    rule: Invariant,
+    best: TestCase,
     until: Instant,
 }
 
 impl Search {
-    /// Takes `case` for the best if it fails in the same way.
-    fn try_case(&mut self, case: Case) -> bool {
+    /// Keeps `case` as the smallest so far if it violates the same invariant.
+    fn try_case(&mut self, case: TestCase) -> bool {
         if Instant::now() >= self.until || case == self.best {
             return false;
         }
         let fails =
-            run(&case, Story::default()).is_err_and(|failure| failure.violation.rule == self.rule);
+            run(&case, TraceLog::default()).is_err_and(|failure| failure.violation.invariant == self.rule);
         if fails {
             self.best = case;
         }
@@ -41,7 +41,7 @@ impl Search {
     }
 
     fn shorten(&mut self, failed_at: Duration) {
-        // A calm end follows in any case.
+        // Every run includes the warm-up and the quiet period.
         let shortest = self.best.with_length(Duration::ZERO).length;
         if self.try_case(self.best.with_length(failed_at + shortest)) {
             return;
@@ -55,7 +55,7 @@ impl Search {
         while size > 0 {
             let mut at = 0;
             while at < self.best.faults.len() {
-                let mut smaller = Case { is_altered: true, ..self.best.clone() };
+                let mut smaller = TestCase { is_altered: true, ..self.best.clone() };
                 smaller.faults.drain(at..(at + size).min(smaller.faults.len()));
                 if !self.try_case(smaller) {
                     at += size;
@@ -68,7 +68,7 @@ impl Search {
     fn drop_clients(&mut self) {
         while self.best.clients > 1 {
             let clients = self.best.clients - 1;
-            let fewer = Case { clients, is_altered: true, ..self.best.clone() };
+            let fewer = TestCase { clients, is_altered: true, ..self.best.clone() };
             if !self.try_case(fewer) {
                 return;
             }

@@ -1,22 +1,22 @@
-//! What happened last, told only when somebody wants to know: a run that failed is run again for it.
+//! A log of the last simulation events. It is enabled only when a failed case is rerun.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Lines kept.
+/// Maximum number of lines kept.
 const LINES_MAX: usize = 60;
 
 #[derive(Debug, Default)]
-pub struct Story {
+pub struct TraceLog {
     lines: Option<VecDeque<String>>,
 }
 
-impl Story {
-    pub fn told() -> Self {
+impl TraceLog {
+    pub fn enabled() -> Self {
         Self { lines: Some(VecDeque::new()) }
     }
 
-    pub fn tell(&mut self, now: Duration, line: impl FnOnce() -> String) {
+    pub fn record(&mut self, now: Duration, line: impl FnOnce() -> String) {
         let Some(lines) = &mut self.lines else { return };
         if lines.len() == LINES_MAX {
             lines.pop_front();

@@ -1,7 +1,5 @@
-//! The loop of a simulation: the next thing that is to happen, and what follows from it.
-//!
-//! Everything runs on one thread, in the order of virtual time, and only the seed decides: the same
-//! case runs the same way again.
+//! The simulation's event loop. It runs on one thread in virtual time, so a seed always produces
+//! the same run.
 
 mod clients;
 mod faults;
@@ -11,38 +9,38 @@ mod members;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::SnapshotDelivery;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 
-use crate::agenda::Agenda;
-use crate::case::Case;
-use crate::checks::{Checks, Rule, Violation};
-use crate::client::{Ask, Client, Reply};
-use crate::dice::Dice;
-use crate::machine::{Machine, Work};
+use crate::agenda::EventQueue;
+use crate::case::TestCase;
+use crate::checks::{Checks, Invariant, Violation};
+use crate::client::{Send, Client, ClientReply};
+use crate::dice::SimRng;
+use crate::machine::{Machine, AgentWork};
 use crate::member::{Caller, Member};
 use crate::network::{Network, Node};
-use crate::sessions::{Pair, Sessions};
-use crate::story::Story;
+use crate::sessions::{SessionKey, Sessions};
+use crate::story::TraceLog;
 
-/// A world in which one case happens.
+/// All simulated nodes and checks of one test case.
 #[derive(Debug)]
 pub struct World {
-    case: Case,
-    /// Stands for the beginning where instants are wanted. Only differences matter.
+    case: TestCase,
+    /// The `Instant` that represents simulation time zero.
     epoch: Instant,
     now: Duration,
-    agenda: Agenda<Event>,
-    dice: Dice,
+    queue: EventQueue<Event>,
+    rng: SimRng,
     network: Network,
     members: Vec<Member>,
     machines: Vec<Machine>,
     sessions: Sessions,
     clients: Vec<Client>,
-    /// Faults that last, each with the member that it has struck.
+    /// Active faults, each with the member that it affects.
     active: Vec<(usize, usize)>,
     checks: Checks,
-    story: Story,
-    /// Tells apart runs that went another way.
+    trace_log: TraceLog,
+    /// A hash of all event times, for detecting nondeterminism.
     trace: u64,
     events: u64,
 }
@@ -50,43 +48,43 @@ pub struct World {
 #[derive(Debug)]
 enum Event {
     Turn(usize),
-    /// The disk has come to what a member, in that life, wants written.
+    /// A member's WAL write completes.
     Write {
         member: usize,
-        life: u32,
+        incarnation: u32,
     },
     MakeSnapshot {
         member: usize,
-        life: u32,
+        incarnation: u32,
     },
     Start(usize),
-    Arrive(Box<Parcel>),
+    Arrive(Box<Packet>),
     StartAgent(usize),
-    /// The guard of a machine looks at its leases.
-    Guard(usize),
-    /// An agent's time has come, unless it had another turn since.
+    /// A host's fencer checks its leases.
+    Fence(usize),
+    /// An agent's timer fires. Ignored if the agent has run since it was set.
     Agent {
         machine: usize,
         turn: u64,
     },
-    /// What an agent began, in that life, comes to its end.
+    /// An agent's asynchronous work completes.
     Done {
         machine: usize,
-        life: u32,
-        work: Work,
+        incarnation: u32,
+        work: AgentWork,
     },
-    /// An agent, in that life, dials a member.
+    /// An agent connects to a member.
     Dial {
-        pair: Pair,
-        life: u32,
+        pair: SessionKey,
+        incarnation: u32,
         attempt: u32,
     },
-    /// Something said on that session arrives.
-    Flow {
-        pair: Pair,
+    /// Messages on a session are due.
+    Deliver {
+        pair: SessionKey,
         session: u64,
     },
-    /// A client has thought, or waited long enough.
+    /// A client's pause or timeout ends.
     Client {
         client: usize,
         turn: u64,
@@ -96,29 +94,29 @@ enum Event {
 }
 
 #[derive(Debug)]
-struct Parcel {
+struct Packet {
     from: Node,
     to: Node,
-    load: Load,
+    payload: Payload,
 }
 
 #[derive(Debug)]
-enum Load {
-    Raft(Message),
+enum Payload {
+    Raft(RaftMessage),
     Snapshot(SnapshotDelivery),
-    /// The sender of a snapshot hears that it arrived.
+    /// Acknowledges a snapshot to its sender.
     Installed(SnapshotDelivery),
-    Ask(Caller, Ask),
-    Reply(Caller, Reply),
+    Request(Caller, Send),
+    Reply(Caller, ClientReply),
 }
 
-/// What a run that kept all promises amounted to.
+/// Statistics of a successful run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct RunSummary {
     pub events: u64,
     /// Entries that were committed.
     pub entries: u64,
-    /// Raft's last one: each leader had its own.
+    /// The final Raft term.
     pub term: u64,
     pub requests: u64,
     pub partitions: u64,
@@ -127,50 +125,53 @@ pub struct Summary {
 }
 
 impl World {
-    pub fn new(case: Case, story: Story) -> Self {
-        let mut dice = Dice::new(case.seed ^ 0x5EED);
-        let network = Network::new(dice.fork());
-        let members = members::found(&case, &mut dice);
-        let client = |place| Client::new(place, &case, dice.fork());
+    pub fn new(case: TestCase, trace_log: TraceLog) -> Self {
+        let mut rng = SimRng::new(case.seed ^ 0x5EED);
+        let network = Network::new(rng.fork());
+        let members = members::create(&case, &mut rng);
+        let client = |node| Client::new(node, &case, rng.fork());
         let clients = (0..case.clients).map(client).collect();
-        let machines = (0..case.hosts).map(|place| Machine::new(place, dice.fork())).collect();
-        let mut agenda = Agenda::default();
-        for place in 0..case.members {
-            agenda.plan(Duration::from_millis(place as u64), Event::Start(place));
+        let machines = (0..case.hosts).map(|node| Machine::new(node, rng.fork())).collect();
+        let mut queue = EventQueue::default();
+        for node in 0..case.members {
+            queue.schedule(Duration::from_millis(node as u64), Event::Start(node));
         }
         for machine in 0..case.hosts {
-            agenda.plan(Duration::from_millis(500), Event::StartAgent(machine));
-            agenda.plan(Duration::from_millis(500), Event::Guard(machine));
+            queue.schedule(Duration::from_millis(500), Event::StartAgent(machine));
+            queue.schedule(Duration::from_millis(500), Event::Fence(machine));
         }
         for client in 0..case.clients {
-            agenda.plan(Duration::from_secs(1), Event::Client { client, turn: 0 });
+            queue.schedule(Duration::from_secs(1), Event::Client { client, turn: 0 });
         }
         for (number, fault) in case.faults.iter().enumerate() {
-            agenda.plan(fault.at, Event::FaultBegins(number));
-            agenda.plan(fault.until, Event::FaultEnds(number));
+            queue.schedule(fault.at, Event::FaultBegins(number));
+            queue.schedule(fault.until, Event::FaultEnds(number));
         }
         Self {
             checks: Checks::new(case.members),
             case,
             epoch: Instant::now(),
             now: Duration::ZERO,
-            agenda,
-            dice,
+            queue,
+            rng,
             network,
             members,
             machines,
             sessions: Sessions::default(),
             clients,
             active: Vec::new(),
-            story,
+            trace_log,
             trace: 0,
             events: 0,
         }
     }
 
-    /// Runs to the end, or to the first broken promise.
-    pub fn run(&mut self) -> Result<Summary, Violation> {
-        while let Some((at, event)) = self.agenda.pop() {
+    /// Runs the test case to its end.
+    ///
+    /// # Errors
+    /// The first invariant violation.
+    pub fn run(&mut self) -> Result<RunSummary, Violation> {
+        while let Some((at, event)) = self.queue.pop() {
             if at > self.case.length {
                 break;
             }
@@ -186,19 +187,19 @@ impl World {
         self.now
     }
 
-    pub fn into_story(self) -> Vec<String> {
-        self.story.into_lines()
+    pub fn into_trace_log(self) -> Vec<String> {
+        self.trace_log.into_lines()
     }
 
     fn handle(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Turn(member) => self.turn(member),
-            Event::Write { member, life } => self.write_log(member, life),
-            Event::MakeSnapshot { member, life } => self.make_snapshot(member, life),
+            Event::Write { member, incarnation } => self.write_log(member, incarnation),
+            Event::MakeSnapshot { member, incarnation } => self.make_snapshot(member, incarnation),
             Event::Start(member) => self.start(member),
-            Event::Arrive(parcel) => self.arrive(*parcel),
+            Event::Arrive(packet) => self.arrive(*packet),
             Event::StartAgent(machine) => self.start_agent(machine),
-            Event::Guard(machine) => self.guard(machine),
+            Event::Fence(machine) => self.fence(machine),
             Event::Agent { machine, turn } => {
                 if self.machines[machine].turns == turn {
                     self.turn_agent(machine)
@@ -206,12 +207,12 @@ impl World {
                     Ok(())
                 }
             }
-            Event::Done { machine, life, work } => self.finish(machine, life, work),
-            Event::Dial { pair, life, attempt } => self.dial(pair, life, attempt),
-            Event::Flow { pair, session } => self.flow(pair, session),
+            Event::Done { machine, incarnation, work } => self.finish(machine, incarnation, work),
+            Event::Dial { pair, incarnation, attempt } => self.dial(pair, incarnation, attempt),
+            Event::Deliver { pair, session } => self.deliver(pair, session),
             Event::Client { client, turn } => {
                 if self.clients[client].turn == turn {
-                    self.move_client(client);
+                    self.step_client(client);
                 }
                 Ok(())
             }
@@ -220,35 +221,35 @@ impl World {
         }
     }
 
-    fn send(&mut self, from: Node, to: Node, load: Load) {
+    fn send(&mut self, from: Node, to: Node, payload: Payload) {
         let [first, second] = self.network.send(from, to);
-        if let (Some(travels), Some(load)) = (second, load.copy()) {
-            let parcel = Parcel { from, to, load };
-            self.agenda.plan(self.now + travels, Event::Arrive(Box::new(parcel)));
+        if let (Some(delay), Some(payload)) = (second, payload.copy()) {
+            let packet = Packet { from, to, payload };
+            self.queue.schedule(self.now + delay, Event::Arrive(Box::new(packet)));
         }
-        if let Some(travels) = first {
-            let parcel = Parcel { from, to, load };
-            self.agenda.plan(self.now + travels, Event::Arrive(Box::new(parcel)));
+        if let Some(delay) = first {
+            let packet = Packet { from, to, payload };
+            self.queue.schedule(self.now + delay, Event::Arrive(Box::new(packet)));
         }
     }
 
-    fn arrive(&mut self, Parcel { from, to, load }: Parcel) -> Result<(), Violation> {
-        match (to, load) {
-            (Node::Member(member), load) if self.network.is_open(from, to) => {
-                self.hear(member, load);
+    fn arrive(&mut self, Packet { from, to, payload }: Packet) -> Result<(), Violation> {
+        match (to, payload) {
+            (Node::Member(member), payload) if self.network.is_open(from, to) => {
+                self.receive(member, payload);
                 Ok(())
             }
-            (Node::Client(client), Load::Reply(caller, reply)) => {
-                self.tell_client(client, caller, reply)
+            (Node::Client(client), Payload::Reply(caller, reply)) => {
+                self.reply_to_client(client, caller, reply)
             }
             _ => Ok(()),
         }
     }
 
-    /// Faults are over for a while: everybody is there, agrees, and has had an answer.
-    fn conclude(&mut self) -> Result<Summary, Violation> {
+    /// Checks that all members run and agree, and that all clients have their responses.
+    fn conclude(&mut self) -> Result<RunSummary, Violation> {
         let states: Vec<_> = self.members.iter().map(Member::state).collect();
-        let broken = |detail: String| Err(Rule::CalmBringsAgreement.broken(detail));
+        let broken = |detail: String| Err(Invariant::Convergence.violated(detail));
         let Some(states) = states.into_iter().collect::<Option<Vec<_>>>() else {
             return broken("not all members run".to_owned());
         };
@@ -257,13 +258,13 @@ impl World {
             return broken(format!("one member is at {one}, another at {other}"));
         }
         if states.iter().any(|state| *state != states[0]) {
-            return Err(Rule::StatesAreEqual.broken("members differ at the end"));
+            return Err(Invariant::StatesAreEqual.violated("members differ at the end"));
         }
         if let Some(client) = self.clients.iter().position(|client| !client.is_idle()) {
             return broken(format!("client {} still waits for an answer", client + 1));
         }
         self.checks.conclude(&states[0])?;
-        Ok(Summary {
+        Ok(RunSummary {
             events: self.events,
             entries: states[0].applied().0,
             term: self
@@ -281,12 +282,12 @@ impl World {
     }
 }
 
-impl Load {
-    /// Another of the same, of what can come twice.
+impl Payload {
+    /// Duplicates the payload, unless it is part of a snapshot transfer.
     fn copy(&self) -> Option<Self> {
         match self {
             Self::Raft(message) => Some(Self::Raft(message.clone())),
-            Self::Ask(caller, ask) => Some(Self::Ask(*caller, ask.clone())),
+            Self::Request(caller, ask) => Some(Self::Request(*caller, ask.clone())),
             Self::Reply(caller, reply) => Some(Self::Reply(*caller, reply.clone())),
             Self::Snapshot(_) | Self::Installed(_) => None,
         }

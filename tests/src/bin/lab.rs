@@ -1,4 +1,4 @@
-//! `novacron-lab`: the demo, and labs by hand.
+//! `novacron-lab`: runs the demo, and starts and stops test fleets.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,7 @@ use novacron_tests::lab::hypervisor::Driver;
 use novacron_tests::lab::privilege::{self, Privilege};
 use novacron_tests::lab::{Lab, Plan, binaries, interrupt, is_lab_name, link_ends, teardown};
 
-/// A NovaCron fleet on one machine, for show and for tests
+/// Run a NovaCron fleet on one machine, for demos and tests
 #[derive(Parser)]
 #[command(name = "novacron-lab", version)]
 struct Args {
@@ -21,7 +21,7 @@ struct Args {
 enum Command {
     /// Run the demo
     Demo {
-        /// Take everything down at the end
+        /// Tear the fleet down at the end
         #[arg(long)]
         once: bool,
     },
@@ -33,15 +33,15 @@ enum Command {
         members: u8,
         #[arg(long, default_value_t = 3)]
         hosts: u8,
-        /// The hypervisor on each host; the best that works here when it is not given
+        /// Select the hypervisor [default: qemu if installed, else test]
         #[arg(long, value_enum)]
         driver: Option<DriverName>,
     },
-    /// Take a fleet down, whoever started it
+    /// Tear a fleet down
     Down {
         #[arg(default_value = "lab")]
         name: String,
-        /// Every lab on this machine, and what killed ones left behind
+        /// Tear down all labs, including leftovers of killed processes
         #[arg(long)]
         all: bool,
     },
@@ -57,8 +57,8 @@ enum DriverName {
 fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        // Ctrl-C speaks for itself.
-        Err(_) if interrupt::is_interrupted() => interrupt::wait_for_the_end(),
+        // The signal handler reports the interruption and exits.
+        Err(_) if interrupt::is_interrupted() => interrupt::wait_for_exit(),
         Err(error) => {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
@@ -81,13 +81,13 @@ fn run() -> Result<()> {
             link_ends::sweep()?;
             for name in teardown::existing()? {
                 teardown::down(&name)?;
-                println!("lab {name} is gone");
+                println!("lab {name} is removed");
             }
             demo::down()
         }
         Command::Down { name, .. } if name == demo::NAME => demo::down(),
         Command::Down { name, .. } if is_lab_name(&name) => teardown::down(&name),
-        Command::Down { name, .. } => bail!("{name:?} cannot be the name of a lab"),
+        Command::Down { name, .. } => bail!("invalid lab name {name:?}"),
     }
 }
 
@@ -98,11 +98,11 @@ fn up(name: String, members: u8, hosts: u8, driver: Option<DriverName>) -> Resul
         Some(DriverName::Sim) => Driver::Simulated,
         None => Driver::best(),
     };
-    let door = binaries::target_dir()?.join("lab").join(format!("novacron-{name}"));
+    let wrapper = binaries::target_dir()?.join("lab").join(format!("novacron-{name}"));
     let mut lab = Lab::lay_out(Plan { name, members, hosts, driver })?;
     lab.start()?;
-    lab.cli().write_wrapper(&door)?;
+    lab.cli().write_wrapper(&wrapper)?;
     lab.leave_running();
-    println!("{}", door.display());
+    println!("{}", wrapper.display());
     Ok(())
 }

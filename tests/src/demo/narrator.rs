@@ -1,6 +1,6 @@
-//! How the demo speaks: one line a step, with the time it took, and the tables in between.
+//! Demo output: one line per step with its duration, and command output in between.
 //!
-//! On a terminal the line of the step under way ticks; elsewhere only finished steps are printed.
+//! On a terminal the current step shows a running timer. Otherwise only finished steps are printed.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 
 use crate::lab::interrupt;
 
-/// Prints the demo's story to standard output.
+/// Prints the demo's progress to stdout.
 #[derive(Debug)]
 pub struct Narrator {
     is_terminal: bool,
     step: Option<Step>,
-    /// Whether the last thing said was a table, which wants air around it.
+    /// Whether a table was printed last and needs a blank line after it.
     is_after_table: bool,
 }
 
-/// The step under way.
+/// The step in progress.
 #[derive(Debug)]
 struct Step {
     label: String,
-    begun: Instant,
+    started: Instant,
     ticker: Option<(Sender<String>, JoinHandle<()>)>,
 }
 
@@ -38,56 +38,56 @@ impl Narrator {
     }
 
     pub fn title(&mut self, text: &str) {
-        self.say(&format!("\n{} {text}\n", self.strong("NovaCron")));
+        self.print(&format!("\n{} {text}\n", self.strong("NovaCron")));
     }
 
     pub fn note(&mut self, text: &str) {
-        self.say(&format!("  ! {text}\n"));
+        self.print(&format!("  ! {text}\n"));
     }
 
-    /// Begins a step; `doing` says what happens now.
+    /// Starts a step with the status text `doing`.
     pub fn step(&mut self, label: &str, doing: &str) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let ticker = self.is_terminal.then(|| {
             let (doing_tx, doing_rx) = mpsc::channel();
             let (label, doing) = (label.to_owned(), doing.to_owned());
-            (doing_tx, thread::spawn(move || tick(&label, doing, begun, &doing_rx)))
+            (doing_tx, thread::spawn(move || tick(&label, doing, started, &doing_rx)))
         });
-        self.step = Some(Step { label: label.to_owned(), begun, ticker });
+        self.step = Some(Step { label: label.to_owned(), started, ticker });
     }
 
-    /// Says what the step under way has come to.
+    /// Updates the status text of the current step.
     pub fn progress(&mut self, doing: &str) {
         if let Some(Step { ticker: Some((doing_tx, _)), .. }) = &self.step {
-            // The ticker may be gone only when the step is.
+            // The ticker thread lives as long as the step.
             let _ = doing_tx.send(doing.to_owned());
         }
     }
 
-    /// Ends the step with what was done.
-    pub fn done(&mut self, what: &str) {
+    /// Finishes the current step with a summary.
+    pub fn done(&mut self, summary: &str) {
         let Some(step) = self.step.take() else { return };
-        let took = self.faint(&format!("{:.1} s", step.begun.elapsed().as_secs_f64()));
+        let took = self.faint(&format!("{:.1} s", step.started.elapsed().as_secs_f64()));
         let label = step.label.clone();
         step.end();
         if std::mem::take(&mut self.is_after_table) {
-            self.say("");
+            self.print("");
         }
         let mark = if self.is_terminal { "\x1b[32m✓\x1b[0m" } else { "✓" };
-        self.say(&format!("  {mark} {label:<10} {what}  {took}"));
+        self.print(&format!("  {mark} {label:<10} {summary}  {took}"));
     }
 
-    /// A command and what it answered.
-    pub fn shows(&mut self, command: &str, answer: &str) {
-        self.say(&format!("\n    {}", self.strong(&format!("$ {command}"))));
-        for line in answer.trim_end().lines() {
-            self.say(&format!("    {line}"));
+    /// Prints a command and its output.
+    pub fn shows(&mut self, command: &str, response: &str) {
+        self.print(&format!("\n    {}", self.strong(&format!("$ {command}"))));
+        for line in response.trim_end().lines() {
+            self.print(&format!("    {line}"));
         }
         self.is_after_table = true;
     }
 
     pub fn closing(&mut self, text: &str) {
-        self.say(&format!("\n{text}\n"));
+        self.print(&format!("\n{text}\n"));
     }
 
     fn strong(&self, text: &str) -> String {
@@ -98,9 +98,9 @@ impl Narrator {
         if self.is_terminal { format!("\x1b[2m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    fn say(&self, text: &str) {
+    fn print(&self, text: &str) {
         let mut out = io::stdout().lock();
-        // A reader that has closed the pipe misses the story, not the demo.
+        // Keep running if stdout is closed.
         let _ = writeln!(out, "{text}").and_then(|()| out.flush());
     }
 }
@@ -121,16 +121,16 @@ impl Drop for Narrator {
             let label = step.label.clone();
             step.end();
             if !interrupt::is_interrupted() {
-                self.say(&format!("  ✗ {label}"));
+                self.print(&format!("  ✗ {label}"));
             }
         }
     }
 }
 
-fn tick(label: &str, mut doing: String, begun: Instant, doing_rx: &mpsc::Receiver<String>) {
+fn tick(label: &str, mut doing: String, started: Instant, doing_rx: &mpsc::Receiver<String>) {
     let mut out = io::stdout();
     loop {
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let line = format!("\r\x1b[K  · {label:<10} {doing}  \x1b[2m{seconds:.1} s\x1b[0m");
         let _ = write!(out, "{line}").and_then(|()| out.flush());
         match doing_rx.recv_timeout(TICK) {
@@ -142,5 +142,5 @@ fn tick(label: &str, mut doing: String, begun: Instant, doing_rx: &mpsc::Receive
     let _ = write!(out, "\r\x1b[K").and_then(|()| out.flush());
 }
 
-/// Often enough to look alive.
+/// Refresh interval of the timer.
 const TICK: Duration = Duration::from_millis(100);

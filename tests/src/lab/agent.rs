@@ -18,7 +18,7 @@ pub const BOOT_DISK: &str = "disk.qcow2";
 /// One host.
 #[derive(Debug)]
 pub struct Host {
-    /// Counted from 1.
+    /// Host number, starting at 1.
     pub number: u8,
     pub space: HostNamespace,
     /// Only where the lab's driver is QEMU.
@@ -30,7 +30,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Makes the host's mounts and the agent's configuration; nothing runs yet.
+    /// Creates the host's mounts and agent configuration, without starting any daemon.
     pub fn prepare(
         number: u8,
         lab_dir: &Path,
@@ -68,7 +68,7 @@ impl Host {
         self.join_with(&[token])
     }
 
-    /// Lets an agent in that has joined before.
+    /// Rejoins an agent that was enrolled before.
     pub fn join_again(&self, token: &str) -> Result<()> {
         self.join_with(&["--again", token])
     }
@@ -83,23 +83,23 @@ impl Host {
         Ok(())
     }
 
-    /// Adds a line to the agent's configuration, and starts it anew.
+    /// Appends a line to the agent's configuration and restarts the agent.
     pub fn configure(&mut self, line: &str) -> Result<()> {
         fs::write(&self.config, format!("{}{line}\n", fs::read_to_string(&self.config)?))?;
         self.agent.kill()?;
         self.agent.start()
     }
 
-    /// Takes the machine's power: guests, libvirtd and agent are gone at once.
+    /// Simulates power loss by killing the guests, libvirtd and the agent.
     pub fn power_off(&mut self) -> Result<()> {
         self.space.kill_all()?;
         self.agent.kill()?;
-        // A lease is of one boot of the machine, and the real one has not booted.
+        // A lease is tied to the boot ID, which a simulated reboot does not change.
         let _ = fs::remove_file(self.data.join("lease.bin"));
         self.libvirtd.as_mut().map_or(Ok(()), Libvirtd::kill)
     }
 
-    /// Boots it again: libvirtd, then the agent.
+    /// Restarts libvirtd and the agent after [`Self::power_off`].
     pub fn power_on(&mut self) -> Result<()> {
         self.start_libvirtd()?;
         self.agent.start()
@@ -109,17 +109,17 @@ impl Host {
         host_name(self.number)
     }
 
-    /// Domains on this host, asked of libvirt itself.
+    /// Lists the host's domains directly from libvirt.
     pub fn domains(&self) -> Result<Vec<Domain>> {
         hypervisor::domains(&self.space)
     }
 
-    /// What the agent keeps: identity, journal, images, disks.
+    /// Returns the agent's data directory.
     pub fn data(&self) -> &Path {
         &self.data
     }
 
-    /// Where the agent has the files of VM `uuid`, or would have them.
+    /// Returns the agent's directory for VM `uuid`, which may not exist.
     pub fn vm_dir(&self, uuid: &str) -> PathBuf {
         self.data.join("vms").join(uuid)
     }
@@ -148,8 +148,7 @@ impl Host {
         bail!("no file on {} holds the console of {uuid}", self.name())
     }
 
-    /// Files and directories on this host, libvirt's log aside, whose name contains `needle`:
-    /// what a VM left.
+    /// Finds files and directories whose name contains `needle`, to detect leftovers of a VM.
     pub fn files_about(&self, needle: &str) -> Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         let mut dirs = vec![self.space.dir().to_owned()];
@@ -157,7 +156,7 @@ impl Host {
             let Ok(entries) = fs::read_dir(&dir) else { continue };
             for entry in entries {
                 let entry = entry?;
-                // libvirt keeps a log for each domain that ever was; that is its own business.
+                // libvirt never deletes its per-domain logs.
                 if entry.path() == self.space.dir().join("log") {
                     continue;
                 }
@@ -180,8 +179,8 @@ pub fn host_token(cli: &Cli) -> Result<String> {
     Ok(cli.run(&["token", "create", "--role", "host"])?.trim().to_owned())
 }
 
-/// A token with which `host` comes back.
-pub fn returning_host_token(cli: &Cli, host: &str) -> Result<String> {
+/// Creates a token with which `host` can rejoin.
+pub fn rejoin_token(cli: &Cli, host: &str) -> Result<String> {
     let args = ["token", "create", "--role", "host", "--host", host];
     Ok(cli.run(&args)?.trim().to_owned())
 }
@@ -192,8 +191,8 @@ pub fn host_name(number: u8) -> String {
 
 fn agent_config(number: u8, data: &Path, hypervisor: (Driver, Acceleration)) -> String {
     let (driver, acceleration) = hypervisor;
-    // Samples every 2 s: whoever watches the demo does not wait 10 s for the first. Tiny guests are idle, and
-    // many of them share a processor.
+    // Sample every 2 s, so that the demo shows metrics early. Overcommit CPUs, because test guests
+    // are mostly idle.
     format!(
         "name = \"{}\"\n\
          data_dir = \"{}\"\n\

@@ -1,4 +1,4 @@
-//! The programs under test, and where their build lies.
+//! Locates and builds the binaries under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,13 +13,15 @@ pub struct Binaries {
     pub member: PathBuf,
     pub agent: PathBuf,
     pub cli: PathBuf,
-    /// Cargo's target directory: caches and the demo's door are kept under it.
+    /// Cargo's target directory, which also holds the lab's caches and CLI wrappers.
     pub target: PathBuf,
 }
 
 impl Binaries {
-    /// The binaries of the build that this program belongs to, brought up to date first unless
-    /// `NOVACRON_BIN_DIR` names a directory that has them.
+    /// Uses the binaries in `NOVACRON_BIN_DIR` if set, else builds them with the current profile.
+    ///
+    /// # Errors
+    /// If the build fails or a binary is missing.
     pub fn obtain() -> Result<Self> {
         let (target, profile) = build_dirs()?;
         let dir = match env::var_os("NOVACRON_BIN_DIR") {
@@ -67,7 +69,7 @@ pub fn target_dir() -> Result<PathBuf> {
     build_dirs().map(|(target, _)| target)
 }
 
-/// Target directory and profile of the program that runs now.
+/// Returns the target directory and profile of the current executable.
 fn build_dirs() -> Result<(PathBuf, String)> {
     let exe = env::current_exe()?;
     let mut dir = exe.parent().context("a program is in a directory")?;

@@ -1,4 +1,4 @@
-//! The operator's command, run inside the lab.
+//! Runs the `novacron` CLI inside the lab.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -16,7 +16,7 @@ pub struct Cli {
     entry: Vec<String>,
     binary: PathBuf,
     context: PathBuf,
-    /// Instead of those in the context.
+    /// Overrides the endpoints of the context file.
     endpoint: Option<String>,
 }
 
@@ -30,13 +30,13 @@ impl Cli {
         }
     }
 
-    /// The same, asking one member only.
+    /// Returns a CLI that uses only `endpoint`.
     #[must_use]
     pub fn via(&self, endpoint: &str) -> Self {
         Self { endpoint: Some(endpoint.to_owned()), ..self.clone() }
     }
 
-    /// The command for `args`, to be run by the caller. It ends by itself after [`CALL_LIMIT`].
+    /// Builds the command for `args`, with a timeout of [`CALL_LIMIT`].
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("timeout");
         process::without_our_variables(&mut command);
@@ -53,27 +53,27 @@ impl Cli {
     pub fn run(&self, args: &[&str]) -> Result<String> {
         let output = self.output(args)?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("novacron {}: {}: {}", args.join(" "), output.status, said.trim());
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            bail!("novacron {}: {}: {}", args.join(" "), output.status, stderr.trim());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Whatever a call came to.
+    /// Runs the CLI and returns its output, regardless of the exit status.
     pub fn output(&self, args: &[&str]) -> Result<Output> {
         let mut command = self.command(args);
         command.stdin(std::process::Stdio::null());
         command.output().with_context(|| format!("start novacron {}", args.join(" ")))
     }
 
-    /// A call's `-o json`, parsed.
+    /// Runs the CLI with `-o json` and parses the output.
     pub fn json<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T> {
         let text = self.run(&[args, &["-o", "json"]].concat())?;
         serde_json::from_str(&text)
-            .with_context(|| format!("read what novacron {} said: {text}", args.join(" ")))
+            .with_context(|| format!("parse the output of novacron {}: {text}", args.join(" ")))
     }
 
-    /// A script that lets a person outside call this command: `path vm list`.
+    /// Writes a shell script that runs this CLI from outside the lab.
     pub fn write_wrapper(&self, path: &Path) -> Result<()> {
         use std::os::unix::fs::PermissionsExt;
         let words = self.entry.iter().map(String::as_str).collect::<Vec<_>>().join(" ");
@@ -93,5 +93,5 @@ impl Cli {
     }
 }
 
-/// Nothing that a test asks for takes longer than this; a call that hangs is a failure.
+/// Timeout of one CLI call, so that a hang fails the test.
 const CALL_LIMIT: Duration = Duration::from_secs(120);

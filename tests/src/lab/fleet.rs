@@ -1,4 +1,4 @@
-//! What the control plane says of the fleet, as values that a test can compare.
+//! Typed access to the cluster's state for tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +20,7 @@ use super::guest::{self, Guest};
 use super::network::member_address;
 use crate::wait;
 
-/// The fleet, asked through the operator's command.
+/// Queries and changes the cluster through the CLI.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     pub cli: Cli,
@@ -35,7 +35,7 @@ impl Fleet {
         self.cli.json(&["cluster", "status"])
     }
 
-    /// Name of the leader, as the member that answers knows it.
+    /// Returns the name of the current leader.
     pub fn leader(&self) -> Result<String> {
         let leader = self.status()?.leader.context("no member leads")?;
         Ok(leader.name.to_string())
@@ -47,8 +47,8 @@ impl Fleet {
         Self { cli: self.cli.via(&endpoint(number)) }
     }
 
-    /// Who leads in each term that any of `members` is in, by their own word. More than one leader
-    /// in a term is a broken Raft.
+    /// Returns the leaders that `members` report, by term. Two leaders in one term violate Raft's
+    /// safety.
     pub fn leaders(&self, members: &[u8]) -> BTreeMap<u64, BTreeSet<String>> {
         let mut leaders: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
         for status in members.iter().filter_map(|&number| self.via(number).status().ok()) {
@@ -99,12 +99,12 @@ impl Fleet {
         self.cli.run(&["image", "import", image, "--disk", &disk]).map(drop)
     }
 
-    /// A Linux that works all over its disk, and on some of its memory.
+    /// Imports a Linux guest that continuously writes and verifies its disk and part of its memory.
     pub fn import_worker(&self, image: &str, guest: &Guest) -> Result<()> {
         self.import_with_disk(image, guest, guest::AT_WORK)
     }
 
-    /// A Linux with a blank disk, and `more` on its kernel's command line.
+    /// Imports a Linux guest with a blank disk and `more` appended to its kernel command line.
     pub fn import_with_disk(&self, image: &str, guest: &Guest, more: &str) -> Result<()> {
         let (kernel, initrd) = (guest.kernel.to_string_lossy(), guest.initrd.to_string_lossy());
         let disk = guest.blank.to_string_lossy();
@@ -121,7 +121,7 @@ impl Fleet {
             .map(drop)
     }
 
-    /// Asks for the same and waits for the acknowledgement only.
+    /// Like [`Self::create`], but returns once the request is accepted.
     pub fn create_detached(&self, vm: &str, image: &str) -> Result<()> {
         let flags = [SMALL.as_slice(), &["--detach"]].concat();
         self.cli
@@ -129,8 +129,8 @@ impl Fleet {
             .map(drop)
     }
 
-    /// Waits until every member votes, all name the same leader, and every host's agent is
-    /// connected and has said what the host can take.
+    /// Waits until all members are voters and agree on the leader, and all hosts are connected and
+    /// have reported their capacity.
     pub fn wait_complete(&self, members: u8, hosts: u8, limit: Duration) -> Result<()> {
         let all: Vec<u8> = (1..=members).collect();
         wait::for_true("the fleet to be complete", limit, || {
@@ -156,7 +156,7 @@ impl Fleet {
         })
     }
 
-    /// Waits until the guest in `vm` has printed its own marker; gives the console up to then.
+    /// Waits for the guest's boot marker and returns the console output so far.
     pub fn wait_booted(&self, vm: &str, limit: Duration) -> Result<String> {
         let uuid = self.vm(vm)?.id.to_string();
         wait::until(&format!("the boot marker of {vm}"), limit, || {
@@ -165,12 +165,12 @@ impl Fleet {
     }
 
     fn list<T: DeserializeOwned>(&self, args: &[&str]) -> Result<Vec<T>> {
-        let mut answer: Value = self.cli.json(args)?;
+        let mut response: Value = self.cli.json(args)?;
         // A list may come bare or as a page.
-        if let Some(items) = answer.get_mut("items") {
-            answer = items.take();
+        if let Some(items) = response.get_mut("items") {
+            response = items.take();
         }
-        serde_json::from_value(answer).with_context(|| format!("read novacron {}", args.join(" ")))
+        serde_json::from_value(response).with_context(|| format!("read novacron {}", args.join(" ")))
     }
 }
 
@@ -178,7 +178,7 @@ fn endpoint(member: u8) -> String {
     format!("https://{}:7411", member_address(member))
 }
 
-/// Writes `made`, the context that `init` left, to `context` with every member as an endpoint.
+/// Copies the context file written by `init`, listing every member as an endpoint.
 pub fn write_context(made: &Path, context: &Path, members: u8) -> Result<()> {
     let mut table: toml::Table = fs::read_to_string(made)?.parse().context("read admin.toml")?;
     let endpoints = (1..=members).map(|member| toml::Value::from(endpoint(member))).collect();
@@ -189,7 +189,7 @@ pub fn write_context(made: &Path, context: &Path, members: u8) -> Result<()> {
     Ok(())
 }
 
-/// As much as a member hands out: hours of ticks.
+/// The largest console tail that the API returns, in bytes.
 const CONSOLE_TAIL: &str = "262144";
-/// What the tiny guest needs: 96 MiB boot, 128 leave room.
+/// Memory option for the test guest, which needs 96 MiB to boot.
 pub const SMALL: [&str; 2] = ["--memory", "128MiB"];

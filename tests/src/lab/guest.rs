@@ -1,8 +1,7 @@
-//! Two tiny guests: a Linux that boots in 3 s under emulation, and a 1 MiB disk.
+//! Minimal test guests: a Linux that boots in 3 s under emulation, and a 1 MiB bootable disk.
 //!
-//! The Linux is Debian's cloud kernel, unpacked and not installed, with an initrd of busybox and
-//! a few kernel modules. The disk is a boot sector of our own. Both say on the serial console that
-//! they are up, and go on saying that they live.
+//! The Linux guest is Debian's cloud kernel with a busybox initrd. The disk has a hand-written boot
+//! sector. Both print a boot marker and then a heartbeat on the serial console.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -23,34 +22,35 @@ pub struct Guest {
     pub blank: PathBuf,
 }
 
-/// What every Linux guest prints once, followed by a space and the VM's UUID.
+/// Console marker printed once per boot, followed by the VM's UUID.
 pub const READY: &str = "NOVACRON GUEST READY";
-/// What it prints every second, followed by a number that counts up.
+/// Console marker printed every second, followed by a counter.
 pub const TICK: &str = "NOVACRON TICK";
-/// What a guest that works prints after each round, followed by a number that counts up.
+/// Console marker printed after each workload round, followed by a counter.
 pub const WORKED: &str = "NOVACRON WORKED";
-/// What it prints when it has the noise in its memory that it was told to have.
+/// Console marker: the guest has filled the requested memory with random data.
 pub const FILLED: &str = "NOVACRON FILLED";
-/// What it prints when its memory or its disk is not as it wrote it.
+/// Console marker: the workload found corrupt memory or disk data.
 pub const DAMAGED: &str = "NOVACRON DAMAGED";
-/// What it prints when its power button was pressed.
+/// Console marker: the ACPI power button was pressed.
 pub const STOPPING: &str = "NOVACRON GUEST STOPPING";
-/// What it prints before that when its agent was asked to power it off.
+/// Console marker: the guest agent received a shutdown request.
 pub const ASKED: &str = "NOVACRON GUEST ASKED";
-/// What it prints when its agent was asked to freeze its file systems, and to thaw them.
+/// Console marker: the guest agent received a file system freeze request.
 pub const FROZEN: &str = "NOVACRON GUEST FROZEN";
 pub const THAWED: &str = "NOVACRON GUEST THAWED";
-/// What it prints of its seed: its host name and keys follow.
+/// Console marker followed by the host name and keys from the cloud-init seed.
 pub const SEED: &str = "NOVACRON SEED";
-/// What the disk prints when it was booted from; a dot each second follows.
+/// Boot marker of the disk guest, followed by one dot per second.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
-/// An emulated kernel that waits for a processor among twenty others takes its timer for broken, if it checks that.
+/// Kernel command line. `no_timer_check` avoids a false timer failure when emulated CPUs are
+/// starved.
 pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check";
-/// Added to that, it has the guest work on its disk and 24 MiB of its memory.
+/// Kernel argument that starts the workload on the disk and 24 MiB of memory.
 pub const AT_WORK: &str = "work=24";
 
 impl Guest {
-    /// The guest from `cache`, built first when it is missing or was built differently.
+    /// Returns the guest files in `cache`, rebuilding them if they are missing or outdated.
     pub fn obtain(cache: &Path) -> Result<Self> {
         fs::create_dir_all(cache)?;
         let _turn = process::lock(&cache.join("lock"))?;
@@ -87,13 +87,13 @@ pub fn newest_tick(console: &str) -> Option<u64> {
     whole.lines().rev().find_map(|line| line.trim().strip_prefix(TICK)?.trim().parse().ok())
 }
 
-/// How often a guest that works has read back what it wrote.
+/// Returns the number of workload rounds that the guest has verified.
 pub fn worked(console: &str) -> u64 {
     let number = |line: &str| line.trim().strip_prefix(WORKED)?.trim().parse().ok();
     console.lines().rev().find_map(number).unwrap_or(0)
 }
 
-/// How often the guest called `uuid` has come up on this console.
+/// Counts the boot markers of VM `uuid` in the console output.
 pub fn boots(console: &str, uuid: &str) -> usize {
     let marker = format!("{READY} {uuid} ");
     console.lines().filter(|line| line.contains(&marker)).count()
@@ -107,7 +107,7 @@ fn build(work: &Path, guest: &Guest) -> Result<()> {
     Ok(())
 }
 
-/// Downloads the kernel's package and takes `vmlinuz` out; gives the directory of its modules.
+/// Downloads the kernel package, extracts `vmlinuz` and returns the module directory.
 fn unpack_kernel(work: &Path, vmlinuz: &Path) -> Result<PathBuf> {
     let package = match kernel_package() {
         Ok(package) => package,
@@ -156,7 +156,7 @@ fn build_initrd(work: &Path, modules: &Path, initrd: &Path) -> Result<()> {
             fs::copy(found, root.join("lib").join(module))?;
         }
     }
-    // The file name is the event that busybox's acpid hears from the power button.
+    // busybox acpid runs `PWRF/00000080` when the power button is pressed.
     for (path, text) in [
         ("init", INIT),
         ("bin/work", WORK),
@@ -184,8 +184,8 @@ fn find(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     Ok(found.lines().next().map(PathBuf::from))
 }
 
-/// A raw disk whose boot sector prints [`DISK_READY`] on the first serial port, then a dot each
-/// second. It has no power button: stopping it takes force.
+/// Builds a raw disk whose boot sector prints [`DISK_READY`] and then one dot per second. It
+/// ignores ACPI shutdown.
 fn boot_disk() -> Vec<u8> {
     const CODE: [u8; 36] = [
         0x31, 0xc0, // xor ax, ax
@@ -214,7 +214,8 @@ fn boot_disk() -> Vec<u8> {
     disk
 }
 
-/// A CD that boots the same: no file system, only the boot record and catalogue of El Torito 1.0.
+/// Builds a CD image with the same boot sector: an El Torito 1.0 boot record and catalogue, without
+/// a file system.
 pub fn boot_cd() -> Vec<u8> {
     const SECTOR: usize = 2048;
     let mut cd = vec![0; 32 * SECTOR];
@@ -224,7 +225,7 @@ pub fn boot_cd() -> Vec<u8> {
     // The record says that the catalogue is in sector 18.
     put(17, 0, b"\0CD001\x01EL TORITO SPECIFICATION");
     put(17, 0x47, &[18]);
-    // Its header, whose words add up to zero; then: boot one sector of 512 bytes from sector 19.
+    // Validation entry (its words sum to zero), then the boot entry: 512 bytes from sector 19.
     put(18, 0, &[1]);
     put(18, 0x1c, &[0xaa, 0x55, 0x55, 0xaa]);
     put(18, 0x20, &[0x88, 0, 0, 0, 0, 0, 1, 0, 19]);
@@ -233,8 +234,8 @@ pub fn boot_cd() -> Vec<u8> {
 }
 
 const BLANK_BYTES: u64 = 32 << 20;
-/// For the power button, for disks, for the balloon, for the guest's agent, and for the seed. Those for SCSI,
-/// networks and a watchdog, the last nine, are loaded by who needs them.
+/// Kernel modules in the initrd. The last nine (SCSI, network, watchdog) are loaded only by tests
+/// that need them.
 const MODULES: [&str; 21] = [
     "button",
     "evdev",

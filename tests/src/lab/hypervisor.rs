@@ -1,6 +1,5 @@
-//! One libvirtd with its QEMU on a host of the lab, and what it says when asked directly.
-//!
-//! The tests compare what NovaCron tells with what `virsh` sees here, past every layer of ours.
+//! Per-host libvirtd instances, and direct `virsh` queries that let tests verify NovaCron's reports
+//! independently.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,9 +18,9 @@ use crate::wait;
 /// The hypervisor that the lab's agents drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Driver {
-    /// A libvirtd and QEMU of its own for each host.
+    /// A separate libvirtd with QEMU on each host.
     Qemu,
-    /// The hypervisor inside libvirt's client library: no guest runs, the API is real.
+    /// libvirt's built-in test driver, which has the real API but runs no guests.
     LibvirtTest,
     /// The agent's simulated driver.
     Simulated,
@@ -36,10 +35,10 @@ impl Driver {
         if installed { Self::Qemu } else { Self::LibvirtTest }
     }
 
-    /// What an agent is told in its configuration.
+    /// Returns the `hypervisor` value for the agent's configuration.
     pub fn uri(self) -> &'static str {
         match self {
-            // Its own daemon: `/run` is the host's own.
+            // Each host has a private `/run`, so this reaches its own libvirtd.
             Self::Qemu => "qemu:///system",
             Self::LibvirtTest => "test:///default",
             Self::Simulated => "sim://?cpus=16&memory=64GiB&disk=1TiB",
@@ -47,17 +46,17 @@ impl Driver {
     }
 }
 
-/// How guests are run.
+/// QEMU accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceleration {
     Kvm,
-    /// QEMU's own emulation: any machine can do it.
+    /// Software emulation, which works on any machine.
     Tcg,
 }
 
 impl Acceleration {
-    /// KVM where a guest really boots with it. The answer is kept in `cache`: where KVM hangs,
-    /// finding that out takes [`KVM_BOOT_LIMIT`].
+    /// Selects KVM if a guest boots with it. The result is cached, because a hanging probe takes
+    /// [`KVM_BOOT_LIMIT`].
     pub fn probe(guest: &Guest, cache: &Path) -> Result<Self> {
         if !Path::new("/dev/kvm").exists() {
             return Ok(Self::Tcg);
@@ -76,7 +75,7 @@ impl Acceleration {
         Ok(found)
     }
 
-    /// As the agent's configuration calls it.
+    /// Returns the `acceleration` value for the agent's configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Kvm => "kvm",
@@ -85,8 +84,8 @@ impl Acceleration {
     }
 }
 
-/// A `/dev/kvm` that opens, and even one that runs a few instructions, is no proof: seen with
-/// nested virtualisation in software, where a kernel hangs before its first line.
+/// Boots a real kernel, because under nested virtualization `/dev/kvm` can open and still hang
+/// guests.
 fn boots_with_kvm(guest: &Guest, cache: &Path) -> Result<bool> {
     let console = cache.join("kvm-console.log");
     let _ = fs::remove_file(&console);
@@ -130,7 +129,7 @@ pub struct Libvirtd {
 }
 
 impl Libvirtd {
-    /// Configures and starts it. `number` makes the host's UUID, which must differ between hosts.
+    /// Configures and starts libvirtd. `number` gives the host a unique UUID.
     pub fn start_on(space: &HostNamespace, number: u8) -> Result<Self> {
         reaper::start();
         let etc = space.dir().join("etc");
@@ -166,13 +165,13 @@ impl Libvirtd {
     }
 
     fn wait_ready(&mut self, space: &HostNamespace) -> Result<()> {
-        let what = format!("libvirtd in {} to answer", space.net.name());
-        wait::for_true(&what, READY_LIMIT, || {
+        let description = format!("libvirtd in {} to answer", space.net.name());
+        wait::for_true(&description, READY_LIMIT, || {
             self.daemon.expect_running()?;
             domains(space).map(|_| true)
         })?;
-        // What QEMU can do is learnt on the first question, for seconds, and then kept in the cache
-        // that all hosts share. An agent would wait for it, and its host take no VM meanwhile.
+        // Warm libvirt's QEMU capability cache, which takes seconds and would otherwise delay the
+        // agent.
         virsh(space, &["domcapabilities", "--virttype", "qemu"]).map(drop)
     }
 }
@@ -201,14 +200,14 @@ pub fn qemu_pids(space: &HostNamespace) -> Result<Vec<i32>> {
     Ok(space.net.pids()?.into_iter().filter(is_qemu).collect())
 }
 
-/// How many QEMU processes run the VM `uuid`, on whichever host of this machine.
+/// Counts the QEMU processes for VM `uuid` across all lab hosts.
 pub fn copies(uuid: &str) -> Result<usize> {
     let mut copies = 0;
     for entry in fs::read_dir("/proc")? {
         let path = entry?.path();
         let is_process =
             path.file_name().is_some_and(|name| name.as_encoded_bytes()[0].is_ascii_digit());
-        // It may have ended since it was listed.
+        // The process may have exited since it was listed.
         let command =
             if is_process { fs::read(path.join("cmdline")).unwrap_or_default() } else { continue };
         let mut words = command.split(|byte| *byte == 0);
@@ -219,7 +218,7 @@ pub fn copies(uuid: &str) -> Result<usize> {
     Ok(copies)
 }
 
-/// What virsh says to `args`, as somebody on the host would ask.
+/// Runs `virsh` on the host and returns its output.
 pub fn virsh(space: &HostNamespace, args: &[&str]) -> Result<String> {
     let all = [&["-q", "-c", Driver::Qemu.uri()], args].concat();
     process::output(&mut space.command("virsh", &all)?)
@@ -232,7 +231,7 @@ pub fn qemu_version() -> Result<String> {
     Ok(version.trim_end_matches(['(', ',']).to_owned())
 }
 
-/// Other hosts may call it over TCP, as those do that migrate by libvirt alone.
+/// Enables TCP, for comparison with plain libvirt migrations.
 fn libvirtd_conf(number: u8) -> String {
     format!(
         "host_uuid = \"00000000-0000-4000-8000-0000000000{number:02x}\"\n\
@@ -244,8 +243,8 @@ fn libvirtd_conf(number: u8) -> String {
 
 const QEMU: &str = "qemu-system-x86_64";
 
-/// One user, no labels, no control groups: the hosts share one machine's kernel files, and a
-/// killed libvirtd must leave nothing behind. Certificates for `virsh migrate --tls` lie beside this file.
+/// Disables security labels and cgroups, because hosts share one kernel and a killed libvirtd must
+/// not leak state. Certificates for `virsh migrate --tls` go in `/etc/libvirt`.
 const QEMU_CONF: &str = "\
 user = \"root\"
 migrate_tls_x509_cert_dir = \"/etc/libvirt\"

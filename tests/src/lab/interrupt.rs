@@ -1,8 +1,7 @@
-//! Ctrl-C and SIGTERM: the lab is taken down before the program ends.
+//! Removes labs on Ctrl-C or SIGTERM.
 //!
-//! A thread of its own waits for the signal, so the main thread may be anywhere. From the moment
-//! of the signal no new process is started ([`check`]); what was just being started is found in
-//! its namespace by the teardown.
+//! A dedicated thread waits for the signal. After it arrives, [`check`] prevents new processes from
+//! starting; teardown finds any racing process through its namespace.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -15,7 +14,7 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 static LABS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static WATCHER: OnceLock<()> = OnceLock::new();
 
-/// Has `lab` taken down if this program is interrupted from now on.
+/// Registers `lab` for teardown on interruption.
 pub fn guard(lab: &str) {
     WATCHER.get_or_init(|| {
         thread::spawn(watch);
@@ -36,13 +35,13 @@ pub fn check() -> Result<()> {
     Ok(())
 }
 
-/// Whether the program is on its way out.
+/// Whether a termination signal was received.
 pub fn is_interrupted() -> bool {
     INTERRUPTED.load(Ordering::SeqCst)
 }
 
-/// Waits for the thread that takes the labs down; it ends the program.
-pub fn wait_for_the_end() -> ! {
+/// Blocks until the signal thread has removed the labs and exited the process.
+pub fn wait_for_exit() -> ! {
     loop {
         thread::park();
     }
@@ -58,11 +57,11 @@ fn watch() {
         .build()
         .expect("a runtime without workers needs only memory and an epoll descriptor");
     let code = runtime.block_on(async {
-        let hear = |kind| signal(kind).expect("these signals can be handled");
+        let listen = |kind| signal(kind).expect("these signals can be handled");
         let (mut interrupt, mut terminate, mut hangup) = (
-            hear(SignalKind::interrupt()),
-            hear(SignalKind::terminate()),
-            hear(SignalKind::hangup()),
+            listen(SignalKind::interrupt()),
+            listen(SignalKind::terminate()),
+            listen(SignalKind::hangup()),
         );
         tokio::select! {
             _ = interrupt.recv() => 130,

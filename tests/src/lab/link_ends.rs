@@ -1,7 +1,7 @@
-//! The namespaces at the ends of emulated links.
+//! Network namespaces at the ends of emulated links.
 //!
-//! Their names have their maker's pid in them. A program that was killed leaves them behind, with all that runs there; the
-//! next one that makes a link sweeps them, and so does `novacron-lab down --all`.
+//! Names include the creator's PID, so that leftovers of a killed process can be found. They are
+//! removed when the next link is created, or by `novacron-lab down --all`.
 
 use std::path::Path;
 use std::process;
@@ -12,15 +12,15 @@ use super::namespace::NetNamespace;
 
 const PREFIX: &str = "nclink-";
 
-/// Of both ends of this program's link `number`.
+/// Returns the names of both namespaces of this process's link `number`.
 pub fn names(number: u32) -> [String; 2] {
     ["a", "b"].map(|end| format!("{PREFIX}{}-{number}{end}", process::id()))
 }
 
-/// Removes what programs left behind that are no more.
+/// Removes link namespaces whose creator has exited.
 pub fn sweep() -> Result<()> {
     let is_orphan = |name: &str| {
-        maker_of(name).is_some_and(|maker| !Path::new("/proc").join(maker.to_string()).exists())
+        creator_pid(name).is_some_and(|maker| !Path::new("/proc").join(maker.to_string()).exists())
     };
     for namespace in NetNamespace::existing(is_orphan)? {
         namespace.remove().with_context(|| format!("remove namespace {}", namespace.name()))?;
@@ -28,8 +28,8 @@ pub fn sweep() -> Result<()> {
     Ok(())
 }
 
-/// The pid in a namespace's name, if it is one of ours.
-fn maker_of(namespace: &str) -> Option<u32> {
+/// Parses the creator's PID from the name of a link namespace.
+fn creator_pid(namespace: &str) -> Option<u32> {
     let (pid, rest) = namespace.strip_prefix(PREFIX)?.split_once('-')?;
     let number = rest.strip_suffix(['a', 'b'])?;
     number.parse::<u32>().ok()?;
@@ -41,10 +41,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_names_its_maker_and_foreign_ones_do_not() {
-        assert_eq!(names(7).map(|name| maker_of(&name)), [Some(process::id()); 2]);
+    fn only_link_namespaces_have_a_creator_pid() {
+        assert_eq!(names(7).map(|name| creator_pid(&name)), [Some(process::id()); 2]);
         for foreign in ["nclink-", "nclink-x-0a", "nclink-7-a", "nclink-7-0c", "nc-demo", "7-0a"] {
-            assert_eq!(maker_of(foreign), None, "{foreign}");
+            assert_eq!(creator_pid(foreign), None, "{foreign}");
         }
     }
 }

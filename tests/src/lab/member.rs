@@ -14,7 +14,7 @@ use super::process::{self, Daemon};
 /// One member: its configuration, its data and its process.
 #[derive(Debug)]
 pub struct Member {
-    /// 1 for the one that made the cluster.
+    /// Member number. Member 1 initializes the cluster.
     pub number: u8,
     config: PathBuf,
     data: PathBuf,
@@ -24,7 +24,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Writes the configuration; nothing runs yet.
+    /// Writes the member's configuration without starting it.
     pub fn prepare(
         number: u8,
         lab_dir: &Path,
@@ -53,12 +53,12 @@ impl Member {
         self.setup(&["join", token]).map(drop)
     }
 
-    /// Loses all that the member has.
-    pub fn lose(&self) -> Result<()> {
+    /// Deletes the member's data directory.
+    pub fn wipe(&self) -> Result<()> {
         fs::remove_dir_all(&self.data).context("remove a member's data")
     }
 
-    /// Makes the first member anew, from a backup; gives what the command said.
+    /// Restores this member from a backup and returns the command's output.
     pub fn restore(&self, backup: &Path, args: &[&str]) -> Result<String> {
         self.setup(&[&["restore", &text(backup)], args].concat())
     }

@@ -1,8 +1,7 @@
-//! Network namespaces, and the private mounts of a host.
+//! Network and mount namespaces of lab hosts.
 //!
-//! Whatever runs in a namespace of the lab belongs to the lab: the kernel knows every process in
-//! it, whoever started it and whatever became of its parents. So teardown needs no pid files and
-//! cannot mistake a reused pid for one of ours.
+//! Teardown asks the kernel for the processes in each namespace, so it needs no PID files and
+//! cannot hit a reused PID.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -50,7 +49,7 @@ impl NetNamespace {
         &self.name
     }
 
-    /// How a program is started in this namespace; it keeps its pid.
+    /// Returns the command prefix that runs a program in this namespace without forking.
     pub fn entry(&self) -> Vec<String> {
         vec!["nsenter".to_owned(), format!("--net={NETNS_DIR}/{}", self.name), "--".to_owned()]
     }
@@ -62,13 +61,13 @@ impl NetNamespace {
         process::run("ip", &all)
     }
 
-    /// Every process whose network this is.
+    /// Lists the processes in this namespace.
     pub fn pids(&self) -> Result<Vec<i32>> {
         let listed = process::run("ip", &["netns", "pids", &self.name])?;
         listed.split_whitespace().map(|pid| pid.parse().context("parse a pid")).collect()
     }
 
-    /// Kills whatever runs in it, then removes it. Idempotent.
+    /// Kills all processes in the namespace and removes it. Idempotent.
     pub fn remove(&self) -> Result<()> {
         let exists = || Path::new(NETNS_DIR).join(&self.name).exists();
         if !exists() {
@@ -76,11 +75,11 @@ impl NetNamespace {
         }
         let removed =
             self.kill_all(None).and_then(|()| process::run("ip", &["netns", "del", &self.name]));
-        // Somebody else may have been faster.
+        // Another process may have removed the namespace concurrently.
         if exists() { removed.map(drop) } else { Ok(()) }
     }
 
-    /// Kills all that runs there, but for one process.
+    /// Kills all processes in the namespace except `spared`.
     fn kill_all(&self, spared: Option<i32>) -> Result<()> {
         let others = || -> Result<Vec<i32>> {
             Ok(self.pids()?.into_iter().filter(|pid| Some(*pid) != spared).collect())
@@ -91,7 +90,7 @@ impl NetNamespace {
                 return Ok(());
             }
             for pid in pids.into_iter().filter_map(Pid::from_raw) {
-                // It may have ended since it was listed; that is what we want.
+                // The process may already have exited.
                 let _ = kill_process(pid, Signal::KILL);
             }
             thread::sleep(Duration::from_millis(20));
@@ -100,8 +99,8 @@ impl NetNamespace {
     }
 }
 
-/// A machine of the lab: a network namespace and a mount namespace in which `/run` and libvirt's
-/// directories are its own. A sleeping process holds the mounts while daemons come and go.
+/// A lab host's network and mount namespaces, with private `/run` and libvirt directories. A
+/// sleeping process keeps the mounts alive across daemon restarts.
 #[derive(Debug)]
 pub struct HostNamespace {
     pub net: NetNamespace,
@@ -110,19 +109,19 @@ pub struct HostNamespace {
 }
 
 impl HostNamespace {
-    /// Makes the private directories under `dir` and mounts them. `cache` is shared by all hosts:
-    /// libvirt keeps there what it learnt about QEMU's binaries, 8 s of probing otherwise.
+    /// Creates and mounts the private directories under `dir`. All hosts share libvirt's capability
+    /// `cache`, which saves 8 s of probing each.
     pub fn create(net: NetNamespace, dir: &Path, cache: &Path) -> Result<Self> {
         for (private, public) in PRIVATE_DIRS {
             fs::create_dir_all(dir.join(private))?;
             fs::create_dir_all(public).with_context(|| format!("make {public}"))?;
         }
-        // Where libvirt notes who has a console; `/var/lock` leads there.
+        // libvirt stores console locks in `/var/lock`, which links to `/run/lock`.
         fs::create_dir_all(dir.join("run/lock"))?;
         fs::create_dir_all(cache)?;
         let cached = "/var/cache/libvirt";
         fs::create_dir_all(cached)?;
-        // Other namespaces' handles are not this host's to hold on to.
+        // Unmount inherited namespace handles, which would keep other namespaces alive.
         let mut script = format!("set -e; umount {NETNS_DIR}/* 2>/dev/null || true; ");
         for (private, public) in PRIVATE_DIRS {
             script += &format!("mount --bind {} {public}; ", quoted(&dir.join(private))?);
@@ -141,7 +140,7 @@ impl HostNamespace {
         Ok(Self { net, dir: dir.to_owned(), holder })
     }
 
-    /// How a program is started on this host; it keeps its pid.
+    /// Returns the command prefix that runs a program on this host without forking.
     pub fn entry(&self) -> Result<Vec<String>> {
         let pid = self.holder.pid().context("the host's mounts are gone")?;
         let target = format!("--target={pid}");
@@ -156,19 +155,19 @@ impl HostNamespace {
         Ok(command)
     }
 
-    /// Runs `script` on this host, up to the first command that fails, and gives what it prints.
+    /// Runs `script` with `sh -e` on this host and returns its output.
     pub fn shell(&self, script: &str) -> Result<String> {
         process::output(&mut self.command("sh", &["-ec", script])?)
     }
 
-    /// Has `/sys` tell of this host's network interfaces, and no longer of the real machine's.
+    /// Remounts parts of `/sys` to show this host's network interfaces.
     pub fn show_own_interfaces(&self) -> Result<()> {
         let script = "mkdir /run/sys; mount -t sysfs sysfs /run/sys
             for it in class/net devices/virtual/net; do mount --bind /run/sys/$it /sys/$it; done";
         self.shell(script).map(drop)
     }
 
-    /// Kills everything that runs on this host, as if its power were gone. Its mounts stay.
+    /// Kills all processes on this host but keeps its mounts.
     pub fn kill_all(&self) -> Result<()> {
         self.net.kill_all(self.holder.pid().and_then(|pid| i32::try_from(pid).ok()))
     }
@@ -198,5 +197,5 @@ const PRIVATE_DIRS: [(&str, &str); 4] = [
 ];
 /// Mounting takes milliseconds; a machine busy with a build may need longer.
 const MOUNT_LIMIT: Duration = Duration::from_secs(10);
-/// SIGKILL takes effect within milliseconds, but a QEMU writing to a slow disk ends late: 10 s.
+/// Allows 10 s in total, because a QEMU blocked on a slow disk is slow to die.
 const KILL_ROUNDS: usize = 500;

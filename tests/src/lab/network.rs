@@ -1,7 +1,7 @@
-//! The lab's network: one bridge, members on it, each host behind a cable of its own.
+//! The lab's network: one bridge with the members' addresses, and a veth pair to each host.
 //!
-//! Everything is inside the lab's namespaces, so two labs may use the same addresses and nothing
-//! of it is seen by the machine around them.
+//! All interfaces are inside the lab's namespaces, so labs can reuse addresses and do not affect
+//! the machine.
 
 use std::net::Ipv4Addr;
 
@@ -26,7 +26,7 @@ impl Network {
         Ok(Self { net })
     }
 
-    /// Makes the namespace of host `host` and plugs its cable into the bridge.
+    /// Creates the host's namespace and connects it to the bridge.
     pub fn attach_host(&self, lab: &str, host: u8) -> Result<NetNamespace> {
         let net = NetNamespace::create(&host_namespace_name(lab, host))?;
         let port = port(host);
@@ -38,12 +38,12 @@ impl Network {
         Ok(net)
     }
 
-    /// Pulls the host's cable: no packet gets in or out.
+    /// Partitions the host by taking its link down.
     pub fn cut(&self, host: u8) -> Result<()> {
         self.net.ip(&["link", "set", &port(host), "down"]).map(drop)
     }
 
-    /// Plugs the cable in again.
+    /// Brings the host's link back up.
     pub fn heal(&self, host: u8) -> Result<()> {
         self.net.ip(&["link", "set", &port(host), "up"]).map(drop)
     }
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_names_its_lab_and_foreign_ones_do_not() {
+    fn only_lab_namespaces_map_to_a_lab() {
         assert_eq!(lab_of(&namespace_name("demo")), Some("demo"));
         assert_eq!(lab_of(&host_namespace_name("demo", 3)), Some("demo"));
         for foreign in ["demo", "nc-", "nc-demo-x", "nc-demo-h", "nc-de.mo", "cni-demo", "nc-D"] {

@@ -1,4 +1,4 @@
-//! Root: namespaces, mounts and libvirtd need it.
+//! Acquires root, which namespaces, mounts and libvirtd require.
 
 use std::env;
 use std::process::Command;
@@ -7,13 +7,13 @@ use anyhow::{Context, Result, bail};
 
 use super::process;
 
-/// Whether the caller is the one to do the work.
+/// Whether this process continues as root or has delegated its work.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Privilege {
     /// This process is root.
     Root,
-    /// A child under `sudo` did all of it and succeeded.
+    /// The program was re-run under `sudo` and succeeded.
     Delegated,
 }
 
@@ -44,7 +44,7 @@ pub fn acquire_for_test(name: &str) -> Result<Privilege> {
     acquire(&["--exact", name, "--nocapture"])
 }
 
-/// Hands what root made under `target/` back to the user who called `sudo`.
+/// Changes the owner of `path` back to the user that invoked `sudo`.
 pub fn give_back(path: &std::path::Path) {
     if let (Ok(user), Ok(group)) = (env::var("SUDO_UID"), env::var("SUDO_GID")) {
         let path = path.to_string_lossy();

@@ -1,8 +1,7 @@
-//! Daemons that the lab starts, kills and starts again.
+//! Daemon processes managed by the lab.
 //!
-//! A daemon lives in a session of its own, so that neither Ctrl-C nor a closed terminal reaches
-//! it, and outlives the program that started it: the demo leaves its fleet running. Teardown does
-//! not rely on these handles; it asks the kernel who is in a namespace.
+//! Each daemon runs in its own session, so it survives Ctrl-C and the exit of its parent. Teardown
+//! finds processes through namespaces rather than these handles.
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -16,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::interrupt;
 use crate::wait;
 
-/// How a daemon is started, and the one that runs now.
+/// A restartable daemon process.
 #[derive(Debug)]
 pub struct Daemon {
     name: String,
@@ -65,7 +64,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// The `kill -9` of every story about failure. Returns once the process is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         child.kill().with_context(|| format!("kill {}", self.name))?;
@@ -73,7 +72,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Asks it to end and waits for that.
+    /// Sends SIGTERM and waits up to `grace` for the process to exit.
     pub fn stop(&mut self, grace: Duration) -> Result<()> {
         self.signal(Signal::TERM)?;
         wait::for_true(&format!("{} to stop", self.name), grace, || Ok(!self.is_running()))
@@ -94,7 +93,7 @@ impl Daemon {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Reaps it if it has ended by itself.
+    /// Returns whether the process is alive, reaping it if not.
     pub fn is_running(&mut self) -> bool {
         let running = match self.child.as_mut() {
             Some(child) => matches!(child.try_wait(), Ok(None)),
@@ -114,7 +113,7 @@ impl Daemon {
         bail!("{} has ended; its log {} ends with:\n{}", self.name, self.log.display(), self.tail())
     }
 
-    /// The newest part of its log.
+    /// Returns the end of the daemon's log.
     pub fn tail(&self) -> String {
         tail(&self.log, LOG_TAIL_BYTES).unwrap_or_default()
     }
@@ -139,8 +138,7 @@ pub fn tail(path: &Path, bytes: u64) -> Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Keeps the variables that steer the tests from the programs under test, which take theirs from
-/// the same family.
+/// Removes `NOVACRON_*` variables, so that test settings do not configure the programs under test.
 pub fn without_our_variables(command: &mut Command) -> &mut Command {
     let ours = std::env::vars_os().map(|(key, _)| key);
     for key in ours.filter(|key| key.to_string_lossy().starts_with("NOVACRON_")) {
@@ -158,13 +156,16 @@ pub fn lock(path: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Runs a command to its end; gives its standard output, or fails with what it said.
+/// Runs a command and returns its stdout.
+///
+/// # Errors
+/// If it cannot start or exits unsuccessfully. The error includes its stderr.
 pub fn output(command: &mut Command) -> Result<String> {
     let shown = format!("{command:?}");
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("start {shown}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{shown}: {}: {}", output.status, said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{shown}: {}: {}", output.status, stderr.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -1,8 +1,8 @@
-//! Reaps guests that have ended.
+//! Reaps exited QEMU processes.
 //!
-//! QEMU leaves its libvirtd, and whoever is the machine's first process inherits it. In a container or a small virtual
-//! machine that may be a program which looks for its dead every other second. libvirt waits for that, and so would
-//! each migration, with its guest standing still.
+//! QEMU daemonizes and is normally reaped by PID 1, which in a container may poll only every two
+//! seconds. libvirt waits for the process to disappear, so that delay would add to migration
+//! downtime.
 
 use std::sync::Once;
 use std::time::Duration;
@@ -12,21 +12,22 @@ use rustix::process::{
     Pid, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, waitid, waitpid,
 };
 
-/// While others that have ended wait for whoever started them. Short beside all that is measured of a guest.
+/// Poll interval while other zombies await their own parent thread. Short compared with measured
+/// downtimes.
 const PAUSE: Duration = Duration::from_millis(5);
-/// As the kernel has it, which cuts names.
+/// Prefix of QEMU's process name, which the kernel truncates.
 const QEMU: &str = "qemu-system";
 
-/// Has this process inherit guests from now on, for as long as it lives.
+/// Makes this process a child subreaper and starts the reaping thread.
 pub(super) fn start() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         if set_child_subreaper(Some(getpid())).is_ok() {
             thread::spawn(|| {
                 loop {
-                    // Sleeps until something ends, and leaves it to be waited for.
+                    // Block until any child exits, without reaping it.
                     let _ = waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-                    // What is still alive stays.
+                    // `NOHANG` skips guests that are still running.
                     for pid in guests() {
                         let _ = waitpid(Some(pid), WaitOptions::NOHANG);
                     }
@@ -37,7 +38,7 @@ pub(super) fn start() {
     });
 }
 
-/// Those that libvirt has started, each of which has a session of its own: somebody else waits for the others.
+/// Lists child QEMU processes started by libvirt, recognized by their separate session.
 fn guests() -> Vec<Pid> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let children = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
@@ -53,8 +54,8 @@ fn guests() -> Vec<Pid> {
     ids.filter_map(|id| id.parse().ok()).filter_map(Pid::from_raw).collect()
 }
 
-/// Of a process in `/proc`. In a container our own session may be 0, which stands for one outside; `getsid` of rustix
-/// takes that for impossible.
+/// Reads a process's name and session ID from `/proc`. rustix's `getsid` cannot return session 0,
+/// which occurs in containers.
 fn name_and_session(process: &str) -> Option<(String, u32)> {
     // "4711 (qemu-system-x86) S parent group session ..."
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;

@@ -1,7 +1,7 @@
-//! Taking labs down: complete, idempotent, and possible from any program at any time.
+//! Idempotent removal of labs.
 //!
-//! What there is to remove is read from the kernel and the file system, never from memory: the
-//! program that built the lab may be long gone.
+//! Resources are discovered from the kernel and the file system, because the process that created
+//! the lab may have exited.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ pub fn state_dir(lab: &str) -> PathBuf {
     Path::new(STATE_ROOT).join(lab)
 }
 
-/// Makes the lab's directory. Another lab's teardown may take the root away in between: again then.
+/// Creates the lab's directory, retrying if another lab's teardown removes the parent concurrently.
 pub(super) fn make_state_dir(lab: &str) -> Result<()> {
     let dir = state_dir(lab);
     let made = (0..3)
@@ -31,7 +31,7 @@ pub(super) fn make_state_dir(lab: &str) -> Result<()> {
 
 /// Removes every trace of `lab`: processes, namespaces, mounts, files.
 pub fn down(lab: &str) -> Result<()> {
-    // Hosts come after `nc-<lab>` in order; they go first, as their cables end in it.
+    // Remove host namespaces first, because their veth peers are in `nc-<lab>`.
     let mut namespaces = NetNamespace::existing(|name| network::lab_of(name) == Some(lab))?;
     namespaces.reverse();
     for namespace in &namespaces {
@@ -43,7 +43,7 @@ pub fn down(lab: &str) -> Result<()> {
         }
         _ => Ok(()),
     }?;
-    // The last lab takes the root with it; another one keeps it.
+    // Succeeds only for the last lab, when the directory is empty.
     let _ = fs::remove_dir(STATE_ROOT);
     Ok(())
 }

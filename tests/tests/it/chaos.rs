@@ -1,5 +1,5 @@
-//! Acceptance 3: random requests while the leader, a follower, an agent or a libvirtd is killed
-//! at a random moment. `NOVACRON_ROUNDS` says how many rounds, `NOVACRON_SEED` replays a run.
+//! Sends random requests while the leader, a follower, an agent or a libvirtd is killed.
+//! `NOVACRON_ROUNDS` sets the number of rounds and `NOVACRON_SEED` replays a run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use std::{env, thread};
 use anyhow::{Context, Result, bail};
 use novacron_protocol::api::operation::OperationStatus;
 use novacron_protocol::api::vm::VmStatus;
-use novacron_tests::chaos::{self, Answer, Findings, Found, Model, Request, Round, Verb, Victim};
+use novacron_tests::chaos::{self, RequestOutcome, ObservedFleet, ObservedVm, Model, VmRequest, Round, Verb, Victim};
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::hypervisor::Driver;
@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 #[test]
-fn nothing_acknowledged_is_lost_or_done_twice_under_kills() -> Result<()> {
+fn acknowledged_requests_apply_exactly_once_under_kills() -> Result<()> {
     let name = "nothing_acknowledged_is_lost_or_done_twice_under_kills";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -38,45 +38,45 @@ fn nothing_acknowledged_is_lost_or_done_twice_under_kills() -> Result<()> {
     let mut model = Model::default();
     for number in 1..=rounds {
         let round = Round::draw(&mut rng, &model, usize::from(HOSTS));
-        let begun = Instant::now();
-        play(&mut lab, &round, &mut model)?;
+        let started = Instant::now();
+        run_round(&mut lab, &round, &mut model)?;
         let replay = format!("replay with NOVACRON_SEED={seed} NOVACRON_ROUNDS={number}");
         settle(&lab, &fleet, &mut model, before)
-            .with_context(|| format!("round {number}: {}; {replay}", shown(&round)))?;
-        let took = begun.elapsed().as_secs_f64();
-        println!("round {number:>2}: {}; settled after {took:.1} s", shown(&round));
+            .with_context(|| format!("round {number}: {}; {replay}", describe(&round)))?;
+        let took = started.elapsed().as_secs_f64();
+        println!("round {number:>2}: {}; settled after {took:.1} s", describe(&round));
     }
     println!("chaos: {} acknowledged, {} without answer", model.acknowledged(), model.lost());
     assert!(model.acknowledged() > model.lost(), "most requests should be answered");
     lab.take_down()
 }
 
-/// Sends the round's requests, kills meanwhile, and starts again what was killed.
-fn play(lab: &mut Lab, round: &Round, model: &mut Model) -> Result<()> {
+/// Sends the round's requests concurrently while killing and restarting its victim.
+fn run_round(lab: &mut Lab, round: &Round, model: &mut Model) -> Result<()> {
     let cli = lab.cli();
-    let answers = thread::scope(|scope| -> Result<Vec<Answer>> {
-        let asked: Vec<_> =
-            round.requests.iter().map(|request| scope.spawn(|| ask(&cli, request))).collect();
+    let responses = thread::scope(|scope| -> Result<Vec<RequestOutcome>> {
+        let clients: Vec<_> =
+            round.requests.iter().map(|request| scope.spawn(|| send(&cli, request))).collect();
         thread::sleep(round.kill_after);
         let killed = kill(lab, round.victim)?;
-        let on_two_hosts = chaos::twice(&domains(lab));
+        let on_two_hosts = chaos::duplicate_domains(&domains(lab));
         thread::sleep(round.dead_for);
-        revive(lab, killed)?;
+        restart(lab, killed)?;
         if !on_two_hosts.is_empty() {
             bail!("{}", on_two_hosts.join("\n"));
         }
-        Ok(asked.into_iter().map(|thread| thread.join().unwrap_or(Answer::Lost)).collect())
+        Ok(clients.into_iter().map(|thread| thread.join().unwrap_or(RequestOutcome::Lost)).collect())
     })?;
-    for (request, answer) in round.requests.iter().zip(answers) {
-        model.record(request, answer);
+    for (request, response) in round.requests.iter().zip(responses) {
+        model.record(request, response);
     }
     Ok(())
 }
 
-fn ask(cli: &Cli, request: &Request) -> Answer {
+fn send(cli: &Cli, request: &VmRequest) -> RequestOutcome {
     let vm = request.vm.as_str();
     let create = [&["vm", "create", vm, "--image", IMAGE], SMALL.as_slice()].concat();
-    let args = match request.verb {
+    let args = match request.command {
         Verb::Create => create,
         Verb::Start => vec!["vm", "start", vm],
         Verb::Stop => vec!["vm", "stop", vm],
@@ -85,15 +85,15 @@ fn ask(cli: &Cli, request: &Request) -> Answer {
         Verb::Delete => vec!["vm", "delete", vm],
     };
     match cli.run(&[args.as_slice(), &["--detach"]].concat()) {
-        Ok(_) => Answer::Acknowledged,
+        Ok(_) => RequestOutcome::Acknowledged,
         Err(error) => {
             println!("  {request}: {error:#}");
-            Answer::Lost
+            RequestOutcome::Lost
         }
     }
 }
 
-/// What has to be started again.
+/// Process that was killed, by member or host index.
 enum Killed {
     Member(usize),
     Agent(usize),
@@ -104,7 +104,7 @@ fn kill(lab: &mut Lab, victim: Victim) -> Result<Killed> {
     let at_role = |lab: &Lab, is_leader: bool| -> Result<usize> {
         let leader = wait::until("a leader", LIMIT, || Ok(Some(lab.fleet().leader()?)))?;
         let found = lab.members.iter().position(|m| (m.name() == leader) == is_leader);
-        found.context("the leader is one of ours")
+        found.context("leader is not a lab member")
     };
     match victim {
         Victim::Leader | Victim::Follower => {
@@ -117,13 +117,13 @@ fn kill(lab: &mut Lab, victim: Victim) -> Result<Killed> {
             Ok(Killed::Agent(at))
         }
         Victim::Libvirtd(at) => {
-            lab.hosts[at].libvirtd.as_mut().context("it runs")?.kill()?;
+            lab.hosts[at].libvirtd.as_mut().context("libvirtd is not running")?.kill()?;
             Ok(Killed::Libvirtd(at))
         }
     }
 }
 
-fn revive(lab: &mut Lab, killed: Killed) -> Result<()> {
+fn restart(lab: &mut Lab, killed: Killed) -> Result<()> {
     match killed {
         Killed::Member(at) => lab.members[at].daemon.start(),
         Killed::Agent(at) => lab.hosts[at].agent.start(),
@@ -131,12 +131,12 @@ fn revive(lab: &mut Lab, killed: Killed) -> Result<()> {
     }
 }
 
-/// Waits until nothing is wrong any more, and fails with what still is. What must never be, a
-/// request done twice or a VM on two hosts, does not go away by waiting.
+/// Waits until the fleet matches the model. Safety violations, such as a duplicated request,
+/// persist and cause a timeout.
 fn settle(lab: &Lab, fleet: &Fleet, model: &mut Model, operations_before: usize) -> Result<()> {
-    let settled = wait::until("the fleet to be as asked", LIMIT, || {
+    let settled = wait::until("the fleet to match the model", LIMIT, || {
         let mut judge = model.clone();
-        let wrong = judge.judge(&look(lab, fleet, operations_before)?);
+        let wrong = judge.check(&observe(lab, fleet, operations_before)?);
         if wrong.is_empty() { Ok(Some(judge)) } else { bail!("\n{}", wrong.join("\n")) }
     })?;
     *model = settled;
@@ -149,7 +149,7 @@ fn wait_idle(fleet: &Fleet) -> Result<()> {
     })
 }
 
-fn look(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Findings> {
+fn observe(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<ObservedFleet> {
     let mut vms = BTreeMap::new();
     for vm in fleet.vms()? {
         let uuid = vm.id.to_string();
@@ -157,11 +157,11 @@ fn look(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Findings> 
         let boots = console.map(|console| guest::boots(&console, &uuid));
         let boots = boots.and_then(|boots| u32::try_from(boots).ok());
         let is_running = vm.state == VmStatus::Running;
-        vms.insert(vm.name.to_string(), Found { uuid, is_running, boots });
+        vms.insert(vm.name.to_string(), ObservedVm { uuid, is_running, boots });
     }
     let (ended, open): (Vec<_>, Vec<_>) =
         fleet.operations()?.into_iter().partition(|op| op.status != OperationStatus::Running);
-    Ok(Findings {
+    Ok(ObservedFleet {
         vms,
         domains: domains(lab),
         operations_ended: ended.len().saturating_sub(operations_before),
@@ -170,7 +170,7 @@ fn look(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Findings> 
     })
 }
 
-/// Domains by host, from libvirt itself; a host whose libvirtd is dead right now shows none.
+/// Lists each host's libvirt domains. A host whose libvirtd is down has an empty list.
 fn domains(lab: &Lab) -> Vec<BTreeMap<String, bool>> {
     let of_host = |host: &novacron_tests::lab::agent::Host| {
         let domains = host.domains().unwrap_or_default();
@@ -179,7 +179,7 @@ fn domains(lab: &Lab) -> Vec<BTreeMap<String, bool>> {
     lab.hosts.iter().map(of_host).collect()
 }
 
-fn shown(round: &Round) -> String {
+fn describe(round: &Round) -> String {
     let requests: Vec<String> = round.requests.iter().map(ToString::to_string).collect();
     format!("{}; {:?} dies at {:?}", requests.join(", "), round.victim, round.kill_after)
 }
@@ -193,6 +193,5 @@ fn number(variable: &str) -> Result<Option<u64>> {
 
 const IMAGE: &str = "tiny";
 const HOSTS: u8 = 3;
-/// Longer than an election, an agent's reconnect and a guest that does not hear its power button,
-/// one after the other, on a machine that also builds.
+/// Covers an election, an agent reconnect and an ACPI shutdown timeout on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(90);

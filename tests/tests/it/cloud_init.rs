@@ -1,5 +1,6 @@
-//! A Debian with its own cloud-init takes its name and key from the seed that our agents make. It boots for
-//! minutes under emulation, so that `make cloud-init-test` runs it and `make test` does not.
+//! Checks that Debian's cloud-init applies the hostname and SSH key from the agent's seed image.
+//! Booting takes minutes under emulation, so `make cloud-init-test` runs this and `make test` does
+//! not.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,9 +13,9 @@ use novacron_tests::lab::{Lab, Plan, process};
 use novacron_tests::wait;
 
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample ann@desk";
-/// What the guest says after cloud-init; its name and keys follow.
-const TOLD: &str = "NOVACRON CLOUD-INIT";
-/// 2 to 4 minutes on an idle core.
+/// Console marker that the guest prints after cloud-init, followed by its hostname and keys.
+const MARKER: &str = "NOVACRON CLOUD-INIT";
+/// Boot timeout. Booting takes 2 to 4 minutes on an idle core.
 const BOOT: Duration = Duration::from_secs(20 * 60);
 const BUILD: &str = "tests/scripts/debian-guest.sh";
 
@@ -38,14 +39,14 @@ fn a_debian_takes_its_name_and_key_from_our_seed() -> Result<()> {
     let key = key.to_string_lossy();
     let size = ["--memory", "512MiB", "--cpus", "2", "--ssh-key", &key];
     fleet.cli.run(&[&["vm", "create", "www", "--image", "debian"], size.as_slice()].concat())?;
-    let told = format!("{TOLD} www {KEY}");
-    wait::for_true("cloud-init to tell the guest who it is", BOOT, || {
-        Ok(fleet.console("www")?.contains(&told))
+    let expected = format!("{MARKER} www {KEY}");
+    wait::for_true("cloud-init to apply the hostname and key", BOOT, || {
+        Ok(fleet.console("www")?.contains(&expected))
     })?;
     lab.take_down()
 }
 
-/// The guest's files, made first where they are not there or were made differently.
+/// Returns the directory of the Debian image, rebuilding it if the build script has changed.
 fn obtain() -> Result<PathBuf> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let (script, dir) = (sources.join(BUILD), sources.join("target/lab/debian"));

@@ -1,5 +1,5 @@
-//! A host that was away for longer than its certificate lives, or lost its disk, comes back as the
-//! host that it was, with a token of its own.
+//! A host whose certificate expired or whose disk was lost rejoins under its old ID with a rejoin
+//! token.
 
 use std::fs;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 
 #[test]
-fn a_host_comes_back_under_its_id_with_a_token_of_its_own() -> Result<()> {
+fn host_rejoins_under_its_old_id() -> Result<()> {
     if acquire_for_test("a_host_comes_back_under_its_id_with_a_token_of_its_own")?
         == Privilege::Delegated
     {
@@ -29,21 +29,21 @@ fn a_host_comes_back_under_its_id_with_a_token_of_its_own() -> Result<()> {
     let identity = lab.hosts[0].data().join("identity.pem");
     let first = fs::read(&identity)?;
     let other = agent::host_token(&lab.cli())?;
-    let refused = lab.hosts[0].join_again(&other).err().context("any token would do")?;
-    ensure!(format!("{refused:#}").contains("--host h1"), "no word on what to do: {refused:#}");
-    ensure!(fs::read(&identity)? == first, "the identity changed all the same");
+    let refused = lab.hosts[0].join_again(&other).err().context("an ordinary join token was accepted")?;
+    ensure!(format!("{refused:#}").contains("--host h1"), "error lacks the rejoin hint: {refused:#}");
+    ensure!(fs::read(&identity)? == first, "a rejected join changed the identity");
 
-    let token = agent::returning_host_token(&lab.cli(), "h1")?;
+    let token = agent::rejoin_token(&lab.cli(), "h1")?;
     lab.hosts[0].join_again(&token)?;
     ensure!(fs::read(&identity)? != first, "the certificate is the old one");
     lab.hosts[0].agent.start()?;
     wait_for(&lab, Connectivity::Connected)?;
     ensure!(fleet.host("h1")?.id == before.id && fleet.hosts()?.len() == 2);
 
-    // With its disk lost it joins as if for the first time, and is itself all the same.
+    // After losing its data directory, the host joins from scratch and still keeps its ID.
     switch_off(&mut lab)?;
     fs::remove_dir_all(lab.hosts[0].data())?;
-    let token = agent::returning_host_token(&lab.cli(), "h1")?;
+    let token = agent::rejoin_token(&lab.cli(), "h1")?;
     lab.hosts[0].join(&token)?;
     lab.hosts[0].agent.start()?;
     wait_for(&lab, Connectivity::Connected)?;

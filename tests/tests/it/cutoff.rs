@@ -1,6 +1,5 @@
-//! Acceptance 4: a host whose cable is pulled. Its VMs run on, it reads `disconnected` and never
-//! `down`, and 5 s after the cable is back what is observed equals what is desired.
-//! `NOVACRON_CUTOFF_S` says how long the cable is out: 20 s unless told otherwise.
+//! A partitioned host keeps its VMs running, is reported as `disconnected` and never `down`, and
+//! converges after the partition heals. `NOVACRON_CUTOFF_S` sets the partition's minimum duration.
 
 use std::env;
 use std::time::{Duration, Instant};
@@ -16,7 +15,7 @@ use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 #[test]
-fn a_cut_off_host_keeps_its_vms_and_catches_up_within_five_seconds() -> Result<()> {
+fn partitioned_host_keeps_its_vms_and_catches_up() -> Result<()> {
     let name = "a_cut_off_host_keeps_its_vms_and_catches_up_within_five_seconds";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -39,16 +38,16 @@ fn a_cut_off_host_keeps_its_vms_and_catches_up_within_five_seconds() -> Result<(
     let qemu = hypervisor::qemu_pids(&host.space)?;
     let uuid = fleet.vm(KEPT)?.id.to_string();
     let console = host.console_file(&uuid)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     lab.network.cut(1)?;
 
-    // The host is told from a dead one, and what it runs is not guessed.
+    // The host is not declared dead, and the state of its VMs is reported as unknown.
     wait::for_true("h1 to be disconnected", LIMIT, || {
         let seen = fleet.host("h1")?.connectivity;
         assert_ne!(seen, Connectivity::Down);
         Ok(seen == Connectivity::Disconnected)
     })?;
-    let noticed = begun.elapsed();
+    let noticed = started.elapsed();
     let kept = fleet.vm(KEPT)?;
     assert_eq!(kept.state, VmStatus::Unknown);
     let unknown =
@@ -56,21 +55,21 @@ fn a_cut_off_host_keeps_its_vms_and_catches_up_within_five_seconds() -> Result<(
     assert!(unknown, "{:?}", kept.observed);
     assert_eq!(fleet.host("h2")?.connectivity, Connectivity::Connected);
 
-    // The fleet takes orders for it and goes on elsewhere.
+    // Requests for the host's VMs are accepted, and new VMs are placed on other hosts.
     fleet.cli.run(&["vm", "stop", "--force", STOPPED, "--detach"])?;
     fleet.cli.run(&["vm", "delete", DELETED, "--detach"])?;
     fleet.create("elsewhere", "tiny")?;
-    assert_eq!(fleet.vm("elsewhere")?.host.context("it is placed")?.name.as_str(), "h2");
+    assert_eq!(fleet.vm("elsewhere")?.host.context("VM has no host")?.name.as_str(), "h2");
 
-    // Its guests have not noticed, to the end of the cut.
+    // The guests keep running for the whole partition.
     let ticks = || -> Result<_> { Ok(guest::newest_tick(&std::fs::read_to_string(&console)?)) };
     let mut last = ticks()?;
-    while begun.elapsed() < cut_for {
+    while started.elapsed() < cut_for {
         wait::for_true("the next tick of a cut-off guest", LIMIT, || Ok(ticks()? > last))?;
         last = ticks()?;
         assert_eq!(fleet.host("h1")?.connectivity, Connectivity::Disconnected);
     }
-    assert_eq!(hypervisor::qemu_pids(&host.space)?, qemu, "a QEMU came or went");
+    assert_eq!(hypervisor::qemu_pids(&host.space)?, qemu, "the set of QEMU processes changed");
 
     lab.network.heal(1)?;
     let healed = Instant::now();
@@ -85,7 +84,7 @@ fn a_cut_off_host_keeps_its_vms_and_catches_up_within_five_seconds() -> Result<(
     lab.take_down()
 }
 
-/// What is observed equals what is desired, by the control plane's word and by libvirt's.
+/// Whether both the control plane and libvirt report the desired state.
 fn is_settled(lab: &Lab, fleet: &Fleet) -> Result<bool> {
     let states: Vec<(String, VmStatus)> =
         fleet.vms()?.into_iter().map(|vm| (vm.name.to_string(), vm.state)).collect();
@@ -105,6 +104,6 @@ const KEPT: &str = "kept";
 const STOPPED: &str = "stopped";
 const DELETED: &str = "deleted";
 const SMALL: [&str; 2] = ["--memory", "128MiB"];
-/// What the acceptance asks for.
+/// Target time to converge after the partition heals.
 const CATCH_UP: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
-//! A host is emptied of many guests that run, and none of them notices.
-//! `NOVACRON_GUESTS` says how many: 4 unless told otherwise.
+//! Draining a host migrates all its guests without interruption. `NOVACRON_GUESTS` sets their
+//! number.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -14,7 +14,7 @@ use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 #[test]
-fn a_host_is_emptied_and_no_guest_notices() -> Result<()> {
+fn drain_migrates_all_guests_without_restart() -> Result<()> {
     let name = "a_host_is_emptied_and_no_guest_notices";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -43,15 +43,15 @@ fn a_host_is_emptied_and_no_guest_notices() -> Result<()> {
         fleet.cli.run(&["host", "uncordon", away])?;
     }
 
-    // What cannot leave is named with its reason, and nothing was begun.
-    let refused = fleet.cli.run(&["host", "drain", "h1"]).err().context("it began")?;
+    // The drain is rejected without side effects, and the error lists the blocked VMs with reasons.
+    let refused = fleet.cli.run(&["host", "drain", "h1"]).err().context("drain was not rejected")?;
     let refused = format!("{refused:#}");
     for expected in
         [&format!("2 of {} VM(s) cannot leave h1", vms.len()), "rack", pinned[0], pinned[1]]
     {
-        ensure!(refused.contains(expected), "{refused}: nothing of {expected}");
+        ensure!(refused.contains(expected), "{refused}: missing {expected}");
     }
-    ensure!(fleet.host("h1")?.cordon.is_none() && on(&fleet, "h1")? == vms.len());
+    ensure!(fleet.host("h1")?.cordon.is_none() && vm_count(&fleet, "h1")? == vms.len());
     for vm in pinned {
         fleet.cli.run(&["vm", "delete", vm])?;
     }
@@ -64,11 +64,11 @@ fn a_host_is_emptied_and_no_guest_notices() -> Result<()> {
     wait::for_true("the host to be empty", DRAIN_LIMIT, || {
         let vms = fleet.vms()?.into_iter().filter(|vm| vm.state != VmStatus::Running);
         down.extend(vms.map(|vm| format!("{} {}", vm.name, vm.state)));
-        Ok(on(&fleet, "h1")? == 0)
+        Ok(vm_count(&fleet, "h1")? == 0)
     })?;
-    ensure!(down.is_empty(), "not all ran all the time: {down:?}");
+    ensure!(down.is_empty(), "VMs left the running state: {down:?}");
     println!("{guests} guests left their host in {:.1?}, {PARALLEL} at a time", began.elapsed());
-    // The last one is removed once it is known to run elsewhere.
+    // The source removes the last domain only after the migration is confirmed.
     wait::for_true("no copy to be left", DRAIN_LIMIT, || {
         Ok(lab.host("h1")?.domains()?.is_empty())
     })?;
@@ -77,18 +77,18 @@ fn a_host_is_emptied_and_no_guest_notices() -> Result<()> {
             Ok(newest_tick(&fleet, vm) > then)
         })?;
         let boots = guest::boots(&fleet.console(vm.name.as_str())?, &vm.id.to_string());
-        ensure!(boots <= 1, "{} was started anew", vm.name);
+        ensure!(boots <= 1, "{} was restarted", vm.name);
     }
     lab.take_down()
 }
 
-/// How many VMs are on a host.
-fn on(fleet: &Fleet, host: &str) -> Result<usize> {
+/// Counts the VMs placed on `host`.
+fn vm_count(fleet: &Fleet, host: &str) -> Result<usize> {
     let is_there = |vm: &VmView| vm.host.as_ref().is_some_and(|it| it.name.as_str() == host);
     Ok(fleet.vms()?.iter().filter(|vm| is_there(vm)).count())
 }
 
-/// `None` as long as there is no console.
+/// Returns the guest's latest heartbeat number, or `None` if it has no console output yet.
 fn newest_tick(fleet: &Fleet, vm: &VmView) -> Option<u64> {
     guest::newest_tick(&fleet.console(vm.name.as_str()).ok()?)
 }

@@ -1,6 +1,5 @@
-//! A VM with `ha: restart` and what can befall its host: no power, no cable, an agent that is killed or
-//! hangs while the cable is out. It runs again on another host, and never on two at once.
-//! `NOVACRON_FAILOVERS` says how often: 4 times, each way once, unless told otherwise.
+//! A VM with `ha: restart` fails over after power loss or a partition, even if the agent crashes or
+//! hangs, and never runs twice. `NOVACRON_FAILOVERS` sets the number of rounds.
 
 use std::env;
 use std::sync::Arc;
@@ -19,19 +18,19 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 use rustix::process::Signal;
 
-/// What happens to the host that the VM is on.
+/// Fault injected into the VM's host.
 #[derive(Debug, Clone, Copy)]
-enum Loss {
+enum HostFault {
     Power,
-    Cable,
-    /// The agent is killed and cannot come back; only the guard is left.
-    AgentAndCable,
-    /// The agent hangs.
-    FrozenAgentAndCable,
+    Partition,
+    /// The agent is dead, so the fencer has to stop the VM.
+    AgentCrashAndPartition,
+    /// The agent is stopped with SIGSTOP.
+    AgentHangAndPartition,
 }
 
 #[test]
-fn a_protected_vm_outlives_its_host_and_never_runs_twice() -> Result<()> {
+fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
     let name = "a_protected_vm_outlives_its_host_and_never_runs_twice";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -47,46 +46,46 @@ fn a_protected_vm_outlives_its_host_and_never_runs_twice() -> Result<()> {
     let protected = [&["vm", "create", VM, "--image", "tiny", "--ha"], &SMALL[..]];
     fleet.cli.run(&protected.concat())?;
     fleet.wait_booted(VM, LIMIT)?;
-    let watch = Watch::start(fleet.vm(VM)?.id.to_string());
+    let watch = CopyMonitor::start(fleet.vm(VM)?.id.to_string());
 
-    let losses =
-        [Loss::Power, Loss::AgentAndCable, Loss::FrozenAgentAndCable, Loss::Cable].into_iter();
-    for loss in losses.cycle().take(rounds) {
-        let from = fleet.vm(VM)?.host.context("it runs somewhere")?.name.to_string();
+    let faults =
+        [HostFault::Power, HostFault::AgentCrashAndPartition, HostFault::AgentHangAndPartition, HostFault::Partition].into_iter();
+    for fault in faults.cycle().take(rounds) {
+        let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
         let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
-        let begun = Instant::now();
-        inflict(&mut lab, at, loss)?;
+        let started = Instant::now();
+        inject(&mut lab, at, fault)?;
         let moved = wait::until("the VM to run elsewhere", LIMIT, || {
             let vm = fleet.vm(VM)?;
             let elsewhere = vm.host.as_ref().is_some_and(|host| host.name.as_str() != from);
-            Ok((elsewhere && vm.state == VmStatus::Running).then(|| begun.elapsed()))
+            Ok((elsewhere && vm.state == VmStatus::Running).then(|| started.elapsed()))
         })?;
-        println!("{loss:?} on {from}: it ran elsewhere after {moved:.1?}");
+        println!("{fault:?} on {from}: it ran elsewhere after {moved:.1?}");
         watch.check()?;
-        relieve(&mut lab, at, loss)?;
+        repair(&mut lab, at, fault)?;
         wait::for_true("the old copy to be gone", LIMIT, || {
             let is_back = fleet.host(&from)?.connectivity == Connectivity::Connected;
             Ok(is_back && lab.hosts[at].domains()?.is_empty())
         })?;
         watch.check()?;
     }
-    by_the_operators_word(&mut lab)?;
+    confirm_down_while_disarmed(&mut lab)?;
     watch.end()?;
     lab.take_down()
 }
 
-/// While HA is disarmed silence moves nothing, and the word of somebody who knows does.
-fn by_the_operators_word(lab: &mut Lab) -> Result<()> {
+/// While HA is disarmed, a VM fails over only after `host confirm-down`.
+fn confirm_down_while_disarmed(lab: &mut Lab) -> Result<()> {
     let fleet = lab.fleet();
     let host =
-        || Ok::<_, anyhow::Error>(fleet.vm(VM)?.host.context("it has one")?.name.to_string());
+        || Ok::<_, anyhow::Error>(fleet.vm(VM)?.host.context("VM has no host")?.name.to_string());
     let from = host()?;
     let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
     fleet.cli.run(&["ha", "disarm"])?;
-    inflict(lab, at, Loss::Power)?;
+    inject(lab, at, HostFault::Power)?;
     let lost = Instant::now();
     wait::for_true("more than a lease to pass", LIMIT, || Ok(lost.elapsed() > FAILED_OVER))?;
-    ensure!((host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown), "it was given up");
+    ensure!((host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown), "VM failed over while HA was disarmed");
     fleet.cli.run(&["host", "confirm-down", &from])?;
     wait::for_true("the VM to run elsewhere", LIMIT, || {
         Ok(host()? != from && fleet.vm(VM)?.state == VmStatus::Running)
@@ -94,54 +93,54 @@ fn by_the_operators_word(lab: &mut Lab) -> Result<()> {
     fleet.cli.run(&["ha", "arm"]).map(drop)
 }
 
-fn inflict(lab: &mut Lab, at: usize, loss: Loss) -> Result<()> {
+fn inject(lab: &mut Lab, at: usize, fault: HostFault) -> Result<()> {
     let host = &mut lab.hosts[at];
-    match loss {
-        Loss::Power => host.power_off()?,
-        Loss::Cable => {}
-        Loss::AgentAndCable => host.agent.kill()?,
-        Loss::FrozenAgentAndCable => host.agent.signal(Signal::STOP)?,
+    match fault {
+        HostFault::Power => host.power_off()?,
+        HostFault::Partition => {}
+        HostFault::AgentCrashAndPartition => host.agent.kill()?,
+        HostFault::AgentHangAndPartition => host.agent.signal(Signal::STOP)?,
     }
     lab.network.cut(host.number)
 }
 
-fn relieve(lab: &mut Lab, at: usize, loss: Loss) -> Result<()> {
+fn repair(lab: &mut Lab, at: usize, fault: HostFault) -> Result<()> {
     let host = &mut lab.hosts[at];
     lab.network.heal(host.number)?;
-    match loss {
-        Loss::Power => host.power_on(),
-        Loss::Cable => Ok(()),
-        Loss::AgentAndCable => host.agent.start(),
-        Loss::FrozenAgentAndCable => host.agent.signal(Signal::CONT),
+    match fault {
+        HostFault::Power => host.power_on(),
+        HostFault::Partition => Ok(()),
+        HostFault::AgentCrashAndPartition => host.agent.start(),
+        HostFault::AgentHangAndPartition => host.agent.signal(Signal::CONT),
     }
 }
 
-/// Counts the QEMU processes of one VM, all the time.
-struct Watch {
-    most: Arc<AtomicUsize>,
+/// Background thread that tracks the maximum number of QEMU processes of one VM.
+struct CopyMonitor {
+    max_copies: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<()>>,
 }
 
-impl Watch {
+impl CopyMonitor {
     fn start(uuid: String) -> Self {
-        let (most, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let (max_copies, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let thread = thread::spawn({
-            let (most, stop) = (Arc::clone(&most), Arc::clone(&stop));
+            let (max_copies, stop) = (Arc::clone(&max_copies), Arc::clone(&stop));
             move || {
                 while !stop.load(Ordering::Relaxed) {
-                    most.fetch_max(hypervisor::copies(&uuid)?, Ordering::Relaxed);
+                    max_copies.fetch_max(hypervisor::copies(&uuid)?, Ordering::Relaxed);
                     thread::sleep(Duration::from_millis(20));
                 }
                 Ok(())
             }
         });
-        Self { most, stop, thread }
+        Self { max_copies, stop, thread }
     }
 
     fn check(&self) -> Result<()> {
-        ensure!(!self.thread.is_finished(), "nobody counts any more");
-        ensure!(self.most.load(Ordering::Relaxed) == 1, "the VM ran twice at the same time");
+        ensure!(!self.thread.is_finished(), "monitor thread has exited");
+        ensure!(self.max_copies.load(Ordering::Relaxed) == 1, "the VM ran twice at the same time");
         Ok(())
     }
 
@@ -153,6 +152,6 @@ impl Watch {
 }
 
 const VM: &str = "web";
-/// By then an armed fleet has started the VM elsewhere.
-const FAILED_OVER: Duration = lease::OVER_AFTER.saturating_add(Duration::from_secs(10));
+/// Time by which an armed cluster would have restarted the VM on another host.
+const FAILED_OVER: Duration = lease::EXPIRED_AFTER.saturating_add(Duration::from_secs(10));
 const LIMIT: Duration = Duration::from_secs(120);

@@ -1,4 +1,4 @@
-//! The disk of a host runs full under a guest at work: people are told, and nothing is lost.
+//! When a host's disk fills up, the guest pauses, the cause is reported, and no data is lost.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use novacron_tests::lab::{Lab, Plan, guest, process};
 use novacron_tests::wait;
 
 #[test]
-fn a_guest_waits_for_room_on_a_full_disk_and_loses_nothing() -> Result<()> {
+fn guest_pauses_on_full_disk_without_data_loss() -> Result<()> {
     let name = "a_guest_waits_for_room_on_a_full_disk_and_loses_nothing";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -34,23 +34,23 @@ fn a_guest_waits_for_room_on_a_full_disk_and_loses_nothing() -> Result<()> {
     let shown = fleet.cli.run(&["vm", "show", VM])?;
     ensure!(shown.contains("disk is full"), "{shown}");
     for verb in [&["vm", "clone", VM, "clone"][..], &["vm", "snapshot", "create", VM, "snapshot"]] {
-        let refusal = fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
-        ensure!(format!("{refusal:#}").contains(&vms), "it does not say what is full: {refusal:#}");
+        let rejection = fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
+        ensure!(format!("{rejection:#}").contains(&vms), "error does not name the full directory: {rejection:#}");
     }
-    wait::for_true("nothing to be left of the clone", LIMIT, || Ok(fleet.vms()?.len() == 1))?;
+    wait::for_true("the failed clone to be removed", LIMIT, || Ok(fleet.vms()?.len() == 1))?;
     ensure!(fleet.cli.json::<Vec<SnapshotView>>(&["vm", "snapshot", "list", VM])?.is_empty());
 
     sh("mount -o remount,size=4g $0")?;
     let before = worked()?;
     fleet.cli.run(&["vm", "resume", VM])?;
-    wait::for_true("the guest to read back what it wrote", LIMIT, || {
+    wait::for_true("the guest to verify its disk", LIMIT, || {
         Ok(worked()? > 2 * before + 4)
     })?;
     let console = fleet.console(VM)?;
     ensure!(!console.contains(guest::DAMAGED), "{console}");
-    ensure!(guest::boots(&console, &fleet.vm(VM)?.id.to_string()) == 1, "it was started anew");
+    ensure!(guest::boots(&console, &fleet.vm(VM)?.id.to_string()) == 1, "guest was restarted");
     fleet.cli.run(&["vm", "stop", VM, "--force"])?;
-    wait::for_true("the members to know the room that there is now", LIMIT, || {
+    wait::for_true("the host to report its new disk capacity", LIMIT, || {
         Ok(fleet.host("h1")?.capacity.is_some_and(|it| (2 << 30..4 << 30).contains(&it.disk.0)))
     })?;
     lab.take_down()

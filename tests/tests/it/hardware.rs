@@ -1,5 +1,4 @@
-//! What a spec can ask for beyond a tiny guest's needs, on real QEMU: the guest finds all of it, and takes it along to
-//! another host.
+//! Tests firmware, CPU model, disks, pools and NICs on real QEMU, before and after migration.
 
 use std::fs;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use novacron_tests::wait;
 const VM: &str = "outfit";
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// Host N is 10.0.0.N on `br0`, 10.0.1.N on its libvirt's network, and 10.0.2.N on its default, which is another bridge
-/// on each.
+/// Host N has 10.0.0.N on `br0`, 10.0.1.N on the libvirt network, and 10.0.2.N on its default
+/// bridge, whose name differs per host.
 const SPEC: &str = r#"
 name = "outfit"
 image = "tiny"
@@ -52,7 +51,7 @@ done &
 "#;
 
 #[test]
-fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
+fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
     let name = "a_guest_finds_the_hardware_of_its_spec_and_takes_it_along";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -65,34 +64,34 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     fs::write(&cd, guest::boot_cd())?;
     fleet.cli.run(&["image", "import", "cd", "--disk", &cd.to_string_lossy()])?;
 
-    equip(&fleet, &mut lab.hosts[0])?;
+    configure_host(&fleet, &mut lab.hosts[0])?;
     lab.create_vm(SPEC)?;
-    let found = |what: &str| {
-        wait::for_true(&format!("the guest to find {what}"), LIMIT, || {
-            Ok(fleet.console(VM)?.contains(&format!("FOUND {what}")))
+    let found = |marker: &str| {
+        wait::for_true(&format!("the guest to find {marker}"), LIMIT, || {
+            Ok(fleet.console(VM)?.contains(&format!("FOUND {marker}")))
         })
     };
     let disks = ["data of 6144 sectors", "a SCSI disk of 10240 sectors", "h1 with vda vdb sda"];
     ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
 
-    let refusal = fleet.cli.run(&["vm", "migrate", VM]).err().context("h2 has none of that")?;
+    let rejection = fleet.cli.run(&["vm", "migrate", VM]).err().context("migration to an unsuitable host was accepted")?;
     for lack in ["no bridge br0", "no network lan", "no pool fast"] {
-        ensure!(format!("{refusal:#}").contains(lack), "{refusal:#}");
+        ensure!(format!("{rejection:#}").contains(lack), "{rejection:#}");
     }
-    equip(&fleet, &mut lab.hosts[1])?;
+    configure_host(&fleet, &mut lab.hosts[1])?;
     fleet.cli.run(&["vm", "migrate", VM])?;
     found("h2 with vda vdb sda")?;
     let id = fleet.vm(VM)?.id.to_string();
     let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
     ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
 
-    // Its console has come along, with the first boot on it.
+    // The console log moved with the VM, so it includes the first boot.
     let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
-    wait::for_true("what it wrote on the first host", LIMIT, || Ok(boots()? == 1))?;
+    wait::for_true("the console log from the source host", LIMIT, || Ok(boots()? == 1))?;
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
     wait::for_true("a boot there", LIMIT, || Ok(boots()? == 2))?;
     fleet.cli.run(&["vm", "delete", VM])?;
-    wait::for_true("nothing to be left of it", LIMIT, || {
+    wait::for_true("the VM's files to be removed", LIMIT, || {
         Ok(lab.hosts[0].files_about(&id)?.is_empty() && lab.hosts[1].files_about(&id)?.is_empty())
     })?;
 
@@ -102,7 +101,7 @@ fn a_guest_finds_the_hardware_of_its_spec_and_takes_it_along() -> Result<()> {
     lab.take_down()
 }
 
-/// As one that is to be installed does.
+/// A VM with an empty disk boots from its ISO, as for an OS installation.
 fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["image", "import", "empty", "--disk", &lab.guest.blank.to_string_lossy()])?;
     let spec = "name = 'new'\nimage = 'empty'\nmemory = '128MiB'\ncpus_max = 2\niso = 'cd'\n\
@@ -113,23 +112,23 @@ fn boots_from_its_cd(lab: &Lab, fleet: &Fleet) -> Result<()> {
     })
 }
 
-/// While it runs where QEMU can, and else the operator is told.
+/// SCSI disks are hot-plugged. For SATA disks, the CLI reports that a restart is needed.
 fn takes_disks_of_other_buses(fleet: &Fleet) -> Result<()> {
     for (bus, waits) in [("scsi", false), ("sata", true)] {
-        let said =
+        let output =
             fleet.cli.run(&["vm", "disk", "attach", "new", bus, "--size", "1MiB", "--bus", bus])?;
-        assert_eq!(fleet.vm("new")?.needs_restart, waits, "{said}");
-        assert_eq!(said.contains("from its next start on: disks"), waits, "{said}");
+        assert_eq!(fleet.vm("new")?.needs_restart, waits, "{output}");
+        assert_eq!(output.contains("from its next start on: disks"), waits, "{output}");
     }
     Ok(())
 }
 
-/// None is taken that cannot be reverted to, none is half reverted to, and each can be deleted.
+/// After hardware changes, unsafe snapshots and reverts are rejected, and deletion still works.
 fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     let run = |line: &str| fleet.cli.run(&line.split(' ').collect::<Vec<_>>());
     let refused = |line: &str, why: &str| {
-        let refusal = run(line).err().with_context(|| format!("{line} was done"))?;
-        ensure!(format!("{refusal:#}").contains(why), "{refusal:#}");
+        let rejection = run(line).err().with_context(|| format!("{line} was done"))?;
+        ensure!(format!("{rejection:#}").contains(why), "{rejection:#}");
         Ok(())
     };
     run("vm stop new --force")?;
@@ -152,13 +151,13 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
 }
 
 /// Gives a host the bridges, the network and the pool of [`SPEC`].
-fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
+fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     host.space.show_own_interfaces()?;
     let default = format!("own{}", host.number);
-    for (card, bridge) in ["br0", "br1", &default].into_iter().enumerate() {
+    for (nic, bridge) in ["br0", "br1", &default].into_iter().enumerate() {
         let net = &host.space.net;
         net.ip(&["link", "add", bridge, "up", "type", "bridge"])?;
-        net.ip(&["address", "add", &format!("10.0.{card}.{}/24", host.number), "dev", bridge])?;
+        net.ip(&["address", "add", &format!("10.0.{nic}.{}/24", host.number), "dev", bridge])?;
     }
     let (lan, pool) = (host.space.dir().join("lan.xml"), host.space.dir().join("fast"));
     let xml = "<network><name>lan</name><forward mode='bridge'/><bridge name='br1'/></network>";
@@ -166,7 +165,7 @@ fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
     virsh(&host.space, &["net-define", &lan.to_string_lossy()])?;
     fs::create_dir(&pool)?;
     host.configure(&format!("bridge = '{default}'\npools = {{ fast = '{}' }}", pool.display()))?;
-    wait::for_true("the host to tell what it has", LIMIT, || {
+    wait::for_true("the host to report its bridge, network and pool", LIMIT, || {
         let shown = fleet.cli.run(&["host", "show", &host.name()])?;
         Ok(["br0", "lan", "fast"].iter().all(|it| shown.contains(it)))
     })

@@ -1,4 +1,4 @@
-//! The laboratory itself: what every other end-to-end test relies on.
+//! Tests of the lab harness that the other end-to-end tests use.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -38,9 +38,9 @@ fn a_guest_boots_survives_its_libvirtd_and_is_gone_with_the_lab() -> Result<()> 
     assert!(domains[0].is_running && domains[0].uuid == UUID, "{domains:?}");
     assert_eq!(lab.hosts[1].domains()?, []);
 
-    // Killed and started again, libvirtd finds its guest, which has not noticed.
+    // A restarted libvirtd reattaches to its guest, which keeps running.
     let host = &mut lab.hosts[0];
-    host.libvirtd.as_mut().context("it runs")?.kill()?;
+    host.libvirtd.as_mut().context("libvirtd is not running")?.kill()?;
     let before = guest::newest_tick(&read()?);
     host.start_libvirtd()?;
     assert_eq!(host.domains()?, domains);
@@ -48,12 +48,12 @@ fn a_guest_boots_survives_its_libvirtd_and_is_gone_with_the_lab() -> Result<()> 
     wait::for_true("the next tick", BOOT, || Ok(next(guest::newest_tick(&read()?))))?;
     assert_eq!(guest::boots(&read()?, UUID), 1);
 
-    // It hears its power button.
+    // The guest handles ACPI shutdown.
     virsh(&host.space, &["shutdown", UUID])?;
     wait::for_true("the guest to be off", BOOT, || Ok(host.domains()?.is_empty()))?;
     assert!(read()?.contains(guest::STOPPING));
 
-    // And with one still running the whole lab goes, QEMU and all.
+    // Teardown also kills guests that are still running.
     virsh(&host.space, &["create", &xml.to_string_lossy()])?;
     let qemu = hypervisor::qemu_pids(&host.space)?;
     assert_eq!(qemu.len(), 1);
@@ -65,7 +65,7 @@ fn a_guest_boots_survives_its_libvirtd_and_is_gone_with_the_lab() -> Result<()> 
 }
 
 #[test]
-fn a_cut_cable_carries_nothing_until_it_is_healed() -> Result<()> {
+fn partition_blocks_traffic_until_healed() -> Result<()> {
     if acquire_for_test("a_cut_cable_carries_nothing_until_it_is_healed")? == Privilege::Delegated {
         return Ok(());
     }
@@ -77,11 +77,11 @@ fn a_cut_cable_carries_nothing_until_it_is_healed() -> Result<()> {
     let address = network::member_address(1);
     let mut listener = Command::new(&listen[0]).args(&listen[1..]).spawn()?;
     let space = &lab.hosts[0].space;
-    wait::for_true("the cable to carry", BOOT, || Ok(answers(space, address)))?;
+    wait::for_true("the link to come up", BOOT, || Ok(is_reachable(space, address)))?;
     lab.network.cut(1)?;
-    assert!(!answers(space, address), "a cut cable carried a connection");
+    assert!(!is_reachable(space, address), "a connection crossed the partition");
     lab.network.heal(1)?;
-    wait::for_true("the healed cable to carry", BOOT, || Ok(answers(space, address)))?;
+    wait::for_true("the partition to heal", BOOT, || Ok(is_reachable(space, address)))?;
     listener.kill()?;
     listener.wait()?;
     lab.take_down()
@@ -92,11 +92,11 @@ fn lay_out(name: &str, driver: Driver) -> Result<Lab> {
 }
 
 /// Whether the listener at `address` answers this host within a second.
-fn answers(space: &HostNamespace, address: Ipv4Addr) -> bool {
+fn is_reachable(space: &HostNamespace, address: Ipv4Addr) -> bool {
     let call = format!("echo ping | timeout 1 busybox nc -w 1 {address} 7000");
-    let answer =
+    let response =
         space.command("sh", &["-c", &call]).and_then(|mut call| process::output(&mut call));
-    answer.is_ok_and(|text| text.trim() == "pong")
+    response.is_ok_and(|text| text.trim() == "pong")
 }
 
 fn virsh(space: &HostNamespace, args: &[&str]) -> Result<String> {

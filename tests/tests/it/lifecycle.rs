@@ -1,5 +1,4 @@
-//! Acceptance 2: real guests on several hosts boot, stop, restart and are deleted, and nothing is
-//! left of them.
+//! Boots, stops, restarts and deletes real guests on several hosts, and checks for leftover files.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +34,7 @@ fn guests_boot_stop_restart_and_are_deleted_without_a_trace() -> Result<()> {
     delete(&lab, &fleet)?;
 
     lab.take_down()?;
-    assert!(!teardown::existing()?.contains(LAB), "the lab left something");
+    assert!(!teardown::existing()?.contains(LAB), "teardown left lab state behind");
     let left = namespace::NetNamespace::existing(|name| network::lab_of(name) == Some(LAB))?;
     assert_eq!(left, []);
     Ok(())
@@ -74,11 +73,11 @@ fn stop_and_start(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let stopped = fleet.vm(vm)?;
     assert_eq!(stopped.state, VmStatus::Stopped);
     assert!(!is_running(lab.host(&host_of(&stopped)?)?, &stopped)?);
-    assert!(fleet.console(vm)?.contains(guest::STOPPING), "it was not asked politely");
+    assert!(fleet.console(vm)?.contains(guest::STOPPING), "guest was not shut down gracefully");
     fleet.cli.run(&["vm", "start", vm])?;
     wait::for_true("the second boot", BOOT, || Ok(boots(fleet, vm)? == 2))?;
 
-    // The boot sector hears no power button.
+    // The boot-sector guest does not handle ACPI shutdown.
     fleet.cli.run(&["vm", "stop", "--force", DISK])?;
     assert_eq!(fleet.vm(DISK)?.state, VmStatus::Stopped);
     Ok(())
@@ -89,7 +88,7 @@ fn restart(fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "restart", vm])?;
     assert_eq!(fleet.vm(vm)?.state, VmStatus::Running);
     wait::for_true("the second boot", BOOT, || Ok(boots(fleet, vm)? == 2))?;
-    assert_eq!(boots(fleet, other)?, 1, "nobody touched {other}");
+    assert_eq!(boots(fleet, other)?, 1, "{other} was restarted");
     Ok(())
 }
 
@@ -125,7 +124,7 @@ fn host_of(vm: &VmView) -> Result<String> {
     Ok(host.name.to_string())
 }
 
-/// Whether libvirt on `host` runs it.
+/// Whether libvirt on `host` reports `vm` as running.
 fn is_running(host: &Host, vm: &VmView) -> Result<bool> {
     let uuid = vm.id.to_string();
     Ok(host.domains()?.iter().any(|domain| domain.uuid == uuid && domain.is_running))

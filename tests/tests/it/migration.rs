@@ -1,5 +1,5 @@
-//! Live migration on real libvirt and QEMU: a guest that works on its memory and its disk goes to and
-//! fro and never notices. `NOVACRON_MIGRATIONS` says how often: 4 times unless told otherwise.
+//! Live migration on real libvirt and QEMU, with guests that verify their memory and disk contents.
+//! `NOVACRON_MIGRATIONS` sets the number of repeated migrations.
 
 use std::env;
 use std::fs;
@@ -20,11 +20,11 @@ use novacron_tests::wait;
 use serde_json::Value;
 
 const VM: &str = "mover";
-/// A VM that is off.
+/// Name of the stopped VM used for offline migration.
 const OFF: &str = "sleeper";
 
 #[test]
-fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
+fn repeated_migration_preserves_memory_and_disk() -> Result<()> {
     let name = "a_working_guest_migrates_to_and_fro_and_loses_nothing";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -43,7 +43,7 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
         let vm = fleet.vm(VM)?;
         ensure!(host_of(&vm)? != from, "migration {round} ended on the same host");
         assert_runs_once(&lab, &vm)?;
-        // The console is one, though two hosts wrote it; what the first wrote comes last.
+        // The console log combines output from both hosts. The source's part arrives last.
         let console = wait::until("the console of both hosts", LIMIT, || {
             let console = fleet.console(VM)?;
             let ticks = ticks(&console);
@@ -53,11 +53,11 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
         assert!(!console.contains(guest::DAMAGED), "{console}");
         let ticks = ticks(&console);
         gaps += ticks.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
-        last_tick = *ticks.last().context("it ticks")?;
+        last_tick = *ticks.last().context("console has no ticks")?;
     }
     assert_eq!(gaps, 0, "a tick was lost");
     let uuid = fleet.vm(VM)?.id.to_string();
-    assert!(guest::boots(&fleet.console(VM)?, &uuid) <= 1, "the guest was started anew");
+    assert!(guest::boots(&fleet.console(VM)?, &uuid) <= 1, "guest was restarted");
     let worked = worked(&fleet.console(VM)?);
     wait_worked(&fleet, worked + 2)?;
 
@@ -67,10 +67,10 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
         .collect();
     println!("MB sent by h1, then by h2: {}", sent.join(", "));
     let mut downtimes = logged(&lab, "downtime_ms=")?;
-    println!("ms that it stood still, in the same order: {downtimes:?}");
+    println!("downtime in ms, in the same order: {downtimes:?}");
     ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
     println!(
-        "ms that it stood still before, while its disk set out: {:?}",
+        "pause in ms while disk mirrors started: {:?}",
         logged(&lab, "held_ms=")?
     );
     downtimes.sort_unstable();
@@ -86,15 +86,15 @@ fn a_working_guest_migrates_to_and_fro_and_loses_nothing() -> Result<()> {
     fleet.cli.run(&["vm", "delete", VM])?;
     for host in &lab.hosts {
         assert_eq!(host.domains()?, [], "{}", host.name());
-        // The host that it was on before hears of it later.
-        wait::for_true(&format!("{} to have nothing of the VM", host.name()), LIMIT, || {
+        // The previous host deletes its migration cache entry asynchronously.
+        wait::for_true(&format!("{} to remove the VM's files", host.name()), LIMIT, || {
             Ok(host.files_about(&uuid)?.is_empty())
         })?;
     }
     lab.take_down()
 }
 
-/// Two hosts and a guest at work. The second sends memory through several connections.
+/// Starts two hosts and a guest that writes to memory and disk. The second host uses multifd.
 fn working(name: &str, disk_mib: u64) -> Result<Lab> {
     let plan = Plan { name: name.to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     let mut lab = Lab::for_test(plan)?;
@@ -109,7 +109,8 @@ fn working(name: &str, disk_mib: u64) -> Result<Lab> {
     Ok(lab)
 }
 
-/// A host is emptied of a guest that runs and of one that is off: one runs on, the other has its data.
+/// Drains a host with a running and a stopped VM. The first keeps running and the second keeps its
+/// data.
 fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.import_disk("sector", &lab.guest)?;
     fleet.cli.run(&["vm", "create", OFF, "--image", "sector", "--memory", "64MiB", "--stopped"])?;
@@ -127,16 +128,16 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
         process::output(&mut host.space.command("qemu-io", &args)?)
     };
     io(&from, "write -P 90 512k 64k")?;
-    wait::for_true("what is left of earlier moves to be gone", LIMIT, || {
+    wait::for_true("earlier migrations to finish cleanup", LIMIT, || {
         Ok(fleet.vms()?.iter().all(|vm| vm.migration.is_none()))
     })?;
     let (ticks, boots) = (newest_tick(fleet)?, fleet.console(VM)?.matches(guest::READY).count());
 
     let plan = fleet.cli.run(&["host", "drain", &from, "--dry-run"])?;
     ensure!(plan.contains("while it runs") && plan.contains("it is off"), "{plan}");
-    assert_eq!(fleet.host(&from)?.cordon, None, "a plan changes nothing");
-    let said = fleet.cli.run(&["host", "maintenance", &from])?;
-    ensure!(said.contains(&format!("{from} has no VMs")), "{said}");
+    assert_eq!(fleet.host(&from)?.cordon, None, "a dry run must not cordon the host");
+    let output = fleet.cli.run(&["host", "maintenance", &from])?;
+    ensure!(output.contains(&format!("{from} has no VMs")), "{output}");
     let (host, running, off) = (fleet.host(&from)?, fleet.vm(VM)?, fleet.vm(OFF)?);
     assert_eq!((host.vms, host.cordon.as_deref()), (0, Some("maintenance")));
     assert_runs_once(lab, &running)?;
@@ -145,17 +146,17 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let read = io(&host_of(&off)?, "read -P 90 512k 64k")?;
     ensure!(!read.contains("failed"), "{read}");
     wait::for_true("the guest to tick on", LIMIT, || Ok(newest_tick(fleet)? > ticks))?;
-    assert_eq!(fleet.console(VM)?.matches(guest::READY).count(), boots, "it was started anew");
+    assert_eq!(fleet.console(VM)?.matches(guest::READY).count(), boots, "guest was restarted");
 
-    // Nothing can leave now, for the only other host takes no VMs.
-    let refused = fleet.cli.run(&["host", "drain", &host_of(&off)?]).err().context("it began")?;
+    // Draining is rejected, because the only other host is in maintenance.
+    let refused = fleet.cli.run(&["host", "drain", &host_of(&off)?]).err().context("drain was not rejected")?;
     ensure!(format!("{refused:#}").contains("2 of 2 VM(s) cannot leave"), "{refused:#}");
     fleet.cli.run(&["host", "maintenance", &from, "--end"])?;
     assert_eq!(fleet.host(&from)?.cordon, None);
     fleet.cli.run(&["vm", "delete", OFF]).map(drop)
 }
 
-/// Writes tens of megabytes a second to its memory.
+/// User data that dirties tens of megabytes of memory per second.
 const BUSY: &str = "#!/bin/sh
 for file in a b; do dd if=/dev/urandom of=/$file bs=1M count=24 2>/dev/null; done
 while :; do cat /a /b >/c; cat /b /a >/c; done &
@@ -163,48 +164,48 @@ echo NOVACRON BUSY
 ";
 
 #[test]
-fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<()> {
+fn non_convergent_migration_requires_auto_converge() -> Result<()> {
     let name = "a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    let plan = Plan { name: "outrun".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    let plan = Plan { name: "converge".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     let lab = Lab::for_test(plan)?;
     let fleet = lab.fleet();
     fleet.import_linux("tiny", &lab.guest)?;
     let script = lab.dir().join("busy");
     fs::write(&script, BUSY)?;
     let script = script.to_string_lossy();
-    let what = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
-    fleet.cli.run(&[&["vm", "create", VM], what.as_slice()].concat())?;
+    let options = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
+    fleet.cli.run(&[&["vm", "create", VM], options.as_slice()].concat())?;
     wait::for_true("the guest to be busy", LIMIT, || Ok(fleet.console(VM)?.contains("BUSY")))?;
 
     let from = host_of(&fleet.vm(VM)?)?;
-    narrow(&lab, &from, 8)?;
+    limit_bandwidth(&lab, &from, 8)?;
     let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
     println!("{plan}");
-    ensure!(plan.contains("--slow-guest"), "{plan}");
+    ensure!(plan.contains("--auto-converge"), "{plan}");
     let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
     let link = plan.progress.bandwidth;
-    ensure!((Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link), "it is taken to carry {link}");
-    let refused = fleet.cli.run(&["vm", "migrate", VM]).err().context("it was sent")?;
+    ensure!((Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link), "estimated bandwidth is {link}");
+    let refused = fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
     println!("{refused:#}");
-    ensure!(format!("{refused:#}").contains("--slow-guest"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
     wait_settled(&fleet, VM)?;
     let stayed = fleet.vm(VM)?;
     ensure!(host_of(&stayed)? == from);
     assert_runs_once(&lab, &stayed)?;
 
     let send = || {
-        fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
+        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
         wait::until("a forecast", LIMIT, || {
             Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
         })
     };
     send()?;
-    call_off(&lab, &fleet)?;
+    cancel_migration(&lab, &fleet)?;
     println!("{}", send()?);
-    widen(&lab, &from)?;
+    remove_bandwidth_limit(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     let moved = fleet.vm(VM)?;
     ensure!(host_of(&moved)? != from);
@@ -213,49 +214,49 @@ fn a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down() -> Result<
 }
 
 #[test]
-fn a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives() -> Result<()> {
+fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
     let name = "a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
-    // A full one takes 34 s on this link.
+    // Copying the full disk takes 34 s on this link.
     let disk_mib = 64;
     let mut lab = working("mirror", disk_mib)?;
     let fleet = lab.fleet();
     let from = host_of(&fleet.vm(VM)?)?;
-    narrow(&lab, &from, 16)?;
-    let send_until = |what: &str, is_so: fn(MigrationProgress) -> bool| {
-        fleet.cli.run(&["vm", "migrate", VM, "--slow-guest", "--detach"])?;
-        wait::for_true(what, 2 * LIMIT, || {
-            Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(is_so))
+    limit_bandwidth(&lab, &from, 16)?;
+    let send_until = |description: &str, condition: fn(MigrationProgress) -> bool| {
+        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+        wait::for_true(description, 2 * LIMIT, || {
+            Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(condition))
         })
     };
-    send_until("its disk to set out", |progress| progress.disk_total.0 > 0)?;
-    call_off(&lab, &fleet)?;
-    // Its writes wait for the other host by then, and must not do so for ever.
-    send_until("it to be well on its way", |progress| progress.elapsed.0 > 6_000)?;
-    strike(&mut lab, usize::from(from == "h1"), Victim::Cable)?;
+    send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
+    cancel_migration(&lab, &fleet)?;
+    // The mirror is write-blocking by then, so a partition must not stall guest writes forever.
+    send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
+    inject_fault(&mut lab, usize::from(from == "h1"), MigrationFault::Partition)?;
     wait_settled(&fleet, VM)?;
     wait_worked(&fleet, worked(&fleet.console(VM)?) + 1)?;
 
-    send_until("its memory to follow its disk", |progress| progress.memory_sent.0 > 0)?;
-    widen(&lab, &from)?;
+    send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
+    remove_bandwidth_limit(&lab, &from)?;
     wait_settled(&fleet, VM)?;
     let to = host_of(&fleet.vm(VM)?)?;
     ensure!(to != from);
-    // On its way back its memory is made of pages that have just come for its disk.
-    narrow(&lab, &to, 100)?;
-    fleet.cli.run(&["vm", "migrate", VM, "--slow-guest"])?;
+    // On the return migration, memory pages are deduplicated against the disk data just sent.
+    limit_bandwidth(&lab, &to, 100)?;
+    fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
     wait_settled(&fleet, VM)?;
     ensure!(host_of(&fleet.vm(VM)?)? == from);
-    // By then it has read all of its disk.
+    // After this many rounds the guest has verified its whole disk.
     wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
     let console = fleet.console(VM)?;
     ensure!(!console.contains(guest::DAMAGED), "{console}");
     lab.take_down()
 }
 
-/// Writes to one new cluster of its disk after the other.
+/// User data that writes to consecutive unallocated disk clusters.
 const APPENDS: &str = "#!/bin/sh
 while dd if=/bin/busybox of=/dev/vda bs=4k count=1 seek=$((16 * at)) oflag=direct conv=notrunc 2>/dev/null; do
     at=$((at + 1))
@@ -264,7 +265,7 @@ echo NOVACRON APPENDS
 ";
 
 #[test]
-fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Result<()> {
+fn writes_during_disk_copy_startup_are_not_lost() -> Result<()> {
     let name = "what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -285,10 +286,11 @@ fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Res
         process::output(host.space.command(program, args)?.arg(disk))
     };
     let info: Value = serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
-    let image = info["backing-filename"].as_str().context("it stands on its image")?;
+    let image = info["backing-filename"].as_str().context("disk has no backing file")?;
     let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
     for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
-        // A disk with thousands of tables takes as long to be looked through as one of terabytes.
+        // Small clusters create thousands of L2 tables, so the initial scan is as slow as for a
+        // multi-terabyte disk.
         on_disk(
             VM,
             "qemu-img",
@@ -310,8 +312,9 @@ fn what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy() -> Res
     lab.take_down()
 }
 
-/// Cancels the migration under way: the guest runs on where it was, and the other host has no domain left.
-fn call_off(lab: &Lab, fleet: &Fleet) -> Result<()> {
+/// Cancels the migration and checks that the guest keeps running on the source and the destination
+/// has no domain.
+fn cancel_migration(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
     let (uuid, home) = (vm.id.to_string(), host_of(&vm)?);
     let boots = guest::boots(&fleet.console(VM)?, &uuid);
@@ -319,26 +322,26 @@ fn call_off(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&[
         "operation",
         "cancel",
-        &vm.operation.context("it is on its way")?.id.to_string(),
+        &vm.operation.context("no migration in progress")?.id.to_string(),
     ])?;
     wait_settled(fleet, VM)?;
-    println!("called off in {:.1?}", began.elapsed());
+    println!("cancelled in {:.1?}", began.elapsed());
     for host in &lab.hosts {
         let runs: Vec<bool> = host.domains()?.iter().map(|domain| domain.is_running).collect();
         ensure!(runs == vec![true; usize::from(host.name() == home)], "{}: {runs:?}", host.name());
     }
     let tick = newest_tick(fleet)?;
     wait::for_true("the guest to tick on", LIMIT, || Ok(newest_tick(fleet)? > tick))?;
-    ensure!(guest::boots(&fleet.console(VM)?, &uuid) <= boots, "it was started anew");
+    ensure!(guest::boots(&fleet.console(VM)?, &uuid) <= boots, "guest was restarted");
     Ok(())
 }
 
-/// Lets `host` send no more than so many Mbit/s.
-fn narrow(lab: &Lab, host: &str, mbit: u32) -> Result<()> {
+/// Limits the egress bandwidth of `host`, in Mbit/s.
+fn limit_bandwidth(lab: &Lab, host: &str, mbit: u32) -> Result<()> {
     tc(lab, host, &format!("qdisc add dev eth0 root tbf rate {mbit}mbit burst 128k latency 50ms"))
 }
 
-fn widen(lab: &Lab, host: &str) -> Result<()> {
+fn remove_bandwidth_limit(lab: &Lab, host: &str) -> Result<()> {
     tc(lab, host, "qdisc del dev eth0 root")
 }
 
@@ -351,18 +354,18 @@ fn newest_tick(fleet: &Fleet) -> Result<u64> {
     Ok(guest::newest_tick(&fleet.console(VM)?).unwrap_or_default())
 }
 
-/// The old host removes what it had for a moment after the VM has left it.
+/// Waits for the previous migration's cleanup, then migrates the VM.
 fn migrate(fleet: &Fleet) -> Result<()> {
     wait_settled(fleet, VM)?;
     fleet.cli.run(&["vm", "migrate", VM]).map(drop)
 }
 
 fn assert_runs_once(lab: &Lab, vm: &VmView) -> Result<()> {
-    ensure!(runs_at_home_only(lab, vm)?, "{} runs elsewhere or nowhere: {vm:?}", vm.name);
+    ensure!(runs_only_on_its_host(lab, vm)?, "{} runs elsewhere or nowhere: {vm:?}", vm.name);
     Ok(())
 }
 
-fn runs_at_home_only(lab: &Lab, vm: &VmView) -> Result<bool> {
+fn runs_only_on_its_host(lab: &Lab, vm: &VmView) -> Result<bool> {
     let (uuid, home) = (vm.id.to_string(), host_of(vm)?);
     for host in &lab.hosts {
         let runs = host.domains()?.iter().any(|domain| domain.uuid == uuid && domain.is_running);
@@ -374,10 +377,10 @@ fn runs_at_home_only(lab: &Lab, vm: &VmView) -> Result<bool> {
 }
 
 fn host_of(vm: &VmView) -> Result<String> {
-    Ok(vm.host.as_ref().context("it has a host")?.name.to_string())
+    Ok(vm.host.as_ref().context("VM has no host")?.name.to_string())
 }
 
-/// Numbers of all whole lines of ticks, in order.
+/// Parses the numbers of all complete tick lines, in order.
 fn ticks(console: &str) -> Vec<u64> {
     let whole = console.rsplit_once('\n').map_or("", |(whole, _)| whole);
     // The newest part of a console may begin in the middle of a line.
@@ -391,7 +394,7 @@ fn wait_worked(fleet: &Fleet, rounds: u64) -> Result<()> {
     })
 }
 
-/// What the agents say of each migration, one host after the other: `field` is a name with its `=`.
+/// Collects the values of a log field from each agent in turn. `field` includes the `=`.
 fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
     let mut found = Vec::new();
     for host in &lab.hosts {
@@ -402,12 +405,12 @@ fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
     Ok(found)
 }
 
-/// An emulated guest on a machine that builds meanwhile is slow.
+/// Generous timeout for an emulated guest on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// A link that breaks while a disk travels costs what had not arrived, and no more.
+/// After a partition interrupts a disk transfer, a retry sends only the missing data.
 #[test]
-fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Result<()> {
+fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
     let name = "what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -420,7 +423,7 @@ fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Resul
     wait_settled(&fleet, OFF)?;
     let vm = fleet.vm(OFF)?;
     let (from, uuid) = (host_of(&vm)?, vm.id.to_string());
-    let (here, there) = match from == "h1" {
+    let (origin, destination) = match from == "h1" {
         true => (&lab.hosts[0], &lab.hosts[1]),
         false => (&lab.hosts[1], &lab.hosts[0]),
     };
@@ -428,60 +431,60 @@ fn what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice() -> Resul
     let source = fs::File::open("/dev/urandom")?;
     std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
     let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
-    let file = here.boot_disk(&uuid);
+    let file = origin.boot_disk(&uuid);
     let args = ["-c", &command, &file.to_string_lossy()];
-    process::output(&mut here.space.command("qemu-io", &args)?)?;
+    process::output(&mut origin.space.command("qemu-io", &args)?)?;
 
     fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
     let has_half = || {
-        let arrived = fs::metadata(there.boot_disk(&uuid)).map_or(0, |file| file.len());
+        let arrived = fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
         Ok(arrived > NOISE_BYTES / 2)
     };
     wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
-    lab.network.cut(there.number)?;
-    wait::for_true("the migration to break off", LIMIT, || Ok(fleet.vm(OFF)?.operation.is_none()))?;
-    lab.network.heal(there.number)?;
+    lab.network.cut(destination.number)?;
+    wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(OFF)?.operation.is_none()))?;
+    lab.network.heal(destination.number)?;
     wait_settled(&fleet, OFF)?;
     fleet.wait_complete(1, 2, LIMIT)?;
     ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(&lab, "sent_bytes=")?.is_empty());
-    wait::for_true("what came to be kept", LIMIT, || {
-        Ok(there.data().join("keepsakes").join(&uuid).exists())
+    wait::for_true("the received data to be cached", LIMIT, || {
+        Ok(destination.data().join("migration-cache").join(&uuid).exists())
     })?;
 
     fleet.cli.run(&["vm", "migrate", OFF])?;
     let sent = logged(&lab, "sent_bytes=")?;
     println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
     ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
-    let file = there.boot_disk(&uuid);
+    let file = destination.boot_disk(&uuid);
     let (noise, copy) = (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
     let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
-    process::output(&mut there.space.command("qemu-img", &convert)?)?;
+    process::output(&mut destination.space.command("qemu-img", &convert)?)?;
     let compare =
         ["--ignore-initial", "0:1048576", "--bytes", &NOISE_BYTES.to_string(), &noise, &copy];
-    process::output(&mut there.space.command("cmp", &compare)?)?;
+    process::output(&mut destination.space.command("cmp", &compare)?)?;
     lab.take_down()
 }
 
 const NOISE_BYTES: u64 = 256 << 20;
 
-/// What dies in the middle of a migration.
+/// Component that fails during a migration.
 #[derive(Debug, Clone, Copy)]
-enum Victim {
+enum MigrationFault {
     Agent,
     Libvirtd,
-    Cable,
+    Partition,
 }
 
-/// `NOVACRON_KILLS` says how often: each thing once on each side unless told otherwise.
+/// `NOVACRON_KILLS` sets the number of faults. The default injects each fault once on each side.
 #[test]
-fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
+fn exactly_one_copy_survives_faults_during_migration() -> Result<()> {
     let name = "whatever_dies_during_a_migration_one_copy_runs_on";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
     }
     let mut lab = working("movekill", 256)?;
     let fleet = lab.fleet();
-    let victims = [Victim::Agent, Victim::Libvirtd, Victim::Cable];
+    let victims = [MigrationFault::Agent, MigrationFault::Libvirtd, MigrationFault::Partition];
     let kills: u32 = env::var("NOVACRON_KILLS").map_or(Ok(6), |text| text.parse())?;
     let began = Instant::now();
     migrate(&fleet)?;
@@ -493,7 +496,7 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
         let at = if kill / 3 % 2 == 0 { from } else { 1 - from };
         wait_settled(&fleet, VM)?;
         fleet.wait_complete(1, 2, LIMIT)?;
-        // A hypervisor that dies of the last kill may do so only now.
+        // Retry, because QEMU may crash late as a result of the previous fault.
         wait::until("the VM to be sent", LIMIT, || {
             Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
         })?;
@@ -502,12 +505,12 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
         while Instant::now() < until {
             assert_never_twice(&lab)?;
         }
-        strike(&mut lab, at, victim)?;
+        inject_fault(&mut lab, at, victim)?;
         wait_settled(&fleet, VM)?;
-        // A hypervisor that dies of it, as QEMU may when it loses a disk's connection, has its guest started anew.
+        // QEMU may crash when it loses an NBD connection. The agent then restarts the guest.
         let vm = wait::until("one copy to run", LIMIT, || {
             let vm = fleet.vm(VM)?;
-            Ok(runs_at_home_only(&lab, &vm)?.then_some(vm))
+            Ok(runs_only_on_its_host(&lab, &vm)?.then_some(vm))
         })?;
         moved += u32::from(host_of(&vm)? != lab.hosts[from].name());
         let console = fleet.console(VM)?;
@@ -518,29 +521,29 @@ fn whatever_dies_during_a_migration_one_copy_runs_on() -> Result<()> {
     let uuid = fleet.vm(VM)?.id.to_string();
     let boots = guest::boots(&fleet.console(VM)?, &uuid);
     println!("{kills} kills, {moved} migrations done all the same, {boots} boots in the console");
-    // The guest reads through QEMU, which would not miss a file that was taken from under it.
+    // Check the file itself, because a running QEMU would not notice that its disk was unlinked.
     fleet.cli.run(&["vm", "stop", VM, "--force"])?;
     let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
     let disk = home.boot_disk(&uuid);
     process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
-    ensure!(fs::metadata(&disk)?.len() > 1 << 20, "nothing that the guest wrote is on its disk");
+    ensure!(fs::metadata(&disk)?.len() > 1 << 20, "disk lacks the guest's writes");
     lab.take_down()
 }
 
-/// Kills it, and brings it back.
-fn strike(lab: &mut Lab, at: usize, victim: Victim) -> Result<()> {
+/// Injects a fault into host `at` and then repairs it.
+fn inject_fault(lab: &mut Lab, at: usize, victim: MigrationFault) -> Result<()> {
     let number = lab.hosts[at].number;
     match victim {
-        Victim::Agent => {
+        MigrationFault::Agent => {
             lab.hosts[at].agent.kill()?;
             assert_never_twice(lab)?;
             lab.hosts[at].agent.start()
         }
-        Victim::Libvirtd => {
-            lab.hosts[at].libvirtd.as_mut().context("it runs")?.kill()?;
+        MigrationFault::Libvirtd => {
+            lab.hosts[at].libvirtd.as_mut().context("libvirtd is not running")?.kill()?;
             lab.hosts[at].start_libvirtd()
         }
-        Victim::Cable => {
+        MigrationFault::Partition => {
             lab.network.cut(number)?;
             let until = Instant::now() + CUT;
             while Instant::now() < until {
@@ -551,25 +554,26 @@ fn strike(lab: &mut Lab, at: usize, victim: Victim) -> Result<()> {
     }
 }
 
-/// The VM is somewhere, and nothing of it is on its way.
+/// Waits until the VM has no migration or operation in progress.
 fn wait_settled(fleet: &Fleet, vm: &str) -> Result<()> {
     wait::for_true("the VM to be on one host only", LIMIT, || {
         Ok(fleet.vm(vm).is_ok_and(|vm| vm.migration.is_none() && vm.operation.is_none()))
     })
 }
 
-/// Asks both hypervisors at the same moment, as far as two questions can be.
+/// Fails if both hosts run a guest at the same time.
 fn assert_never_twice(lab: &Lab) -> Result<()> {
     let runs = |host: &novacron_tests::lab::agent::Host| -> Result<bool> {
         let list = ["-q", "-c", "qemu:///system", "list", "--state-running", "--uuid"];
         let listed = novacron_tests::lab::process::output(&mut host.space.command("virsh", &list)?);
         Ok(listed.is_ok_and(|text| !text.trim().is_empty()))
     };
-    // What runs on the second after it ran on the first may have gone there in between.
+    // Query the first host again, because the guest may have migrated between the first two
+    // queries.
     let twice = runs(&lab.hosts[0])? && runs(&lab.hosts[1])? && runs(&lab.hosts[0])?;
     ensure!(!twice, "two copies run");
     Ok(())
 }
 
-/// Longer than a session lives without a word.
+/// Partition duration, longer than the session idle timeout.
 const CUT: Duration = Duration::from_secs(12);

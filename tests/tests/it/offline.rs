@@ -1,12 +1,12 @@
-//! A host that boots while its site is cut off: what should run runs, its operator can stop and start
-//! VMs on the spot, and the members take that over when they are back.
+//! A host that boots while partitioned restarts its VMs and accepts local overrides, which the
+//! control plane adopts after reconnecting.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::Target;
+use novacron_protocol::vm::TargetState;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
@@ -16,7 +16,7 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 
 #[test]
-fn a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_there() -> Result<()>
+fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()>
 {
     let name = "a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_there";
     if acquire_for_test(name)? == Privilege::Delegated {
@@ -40,11 +40,11 @@ fn a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_
     lab.hosts[0].start_libvirtd()?;
     let booted = Instant::now();
     lab.hosts[0].agent.start()?;
-    wait::for_true("what should run to run", LIMIT, || {
+    wait::for_true("the VMs without HA to start", LIMIT, || {
         Ok(hypervisor::copies(&kept)? == 1 && hypervisor::copies(&spare)? == 1)
     })?;
     println!("after a boot without a network VMs run again after {:.1?}", booted.elapsed());
-    ensure!(hypervisor::copies(&moved)? == 0, "a VM that may run elsewhere was started");
+    ensure!(hypervisor::copies(&moved)? == 0, "an HA VM started without a lease");
 
     let stopped = locally(&lab, &lab.hosts[0], &["vm", "stop", "spare", "--force"])?;
     ensure!(stopped.contains("spare will be stopped"), "{stopped}");
@@ -53,9 +53,9 @@ fn a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_
     ensure!(listed.contains("stopped (ordered here)"), "{listed}");
 
     lab.network.heal(1)?;
-    wait::for_true("the members to take it over", LIMIT, || {
+    wait::for_true("the control plane to adopt the override", LIMIT, || {
         let is_back = fleet.host("h1")?.connectivity == Connectivity::Connected;
-        Ok(is_back && fleet.vm("spare")?.target == Target::Stopped)
+        Ok(is_back && fleet.vm("spare")?.target == TargetState::Stopped)
     })?;
     fleet.wait_state("spare", VmStatus::Stopped, LIMIT)?;
     fleet.wait_state("kept", VmStatus::Running, LIMIT)?;

@@ -1,5 +1,5 @@
-//! A VM with local disks whose host loses its power: it runs again on the host that has a copy of its disks, with what
-//! its guest wrote, and is copied from there on.
+//! After its host loses power, a replicated VM restarts from its replica with its data, and
+//! replication resumes.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
-/// Says what it finds on its two disks, then counts up on both, one after the other.
+/// VM that prints the counters on its two disks at boot, then increments them in order.
 const SPEC: &str = r#"
 name = "db"
 image = "worker"
@@ -41,7 +41,7 @@ echo "FOUND root=$(head -c 4 /dev/vda) data=$(head -c 4 /dev/vdb) ."
 "#;
 
 #[test]
-fn a_vm_with_local_disks_outlives_its_host_with_what_its_guest_wrote() -> Result<()> {
+fn replicated_vm_fails_over_with_its_data() -> Result<()> {
     let name = "a_vm_with_local_disks_outlives_its_host_with_what_its_guest_wrote";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -54,46 +54,46 @@ fn a_vm_with_local_disks_outlives_its_host_with_what_its_guest_wrote() -> Result
     fs::write(&file, SPEC)?;
     fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
     fleet.wait_booted(VM, LIMIT)?;
-    let from = fleet.vm(VM)?.host.context("it runs somewhere")?.name.to_string();
+    let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
 
-    let first = await_copy(&fleet, None)?;
-    let keeper = first.host.as_ref().context("it is somewhere")?.name.to_string();
-    assert_ne!(keeper, from, "it would be lost with the VM");
-    // The next one refers to it, and has what was written meanwhile.
-    let second = await_copy(&fleet, Some(&first))?;
+    let first = wait_for_replica(&fleet, None)?;
+    let replica_host = first.host.as_ref().context("replica has no host")?.name.to_string();
+    assert_ne!(replica_host, from, "replica must be on another host");
+    // The second replica is incremental and includes the writes since the first.
+    let second = wait_for_replica(&fleet, Some(&first))?;
     assert_eq!(second.host, first.host);
 
     let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
-    let begun = Instant::now();
+    let started = Instant::now();
     lab.hosts[at].power_off()?;
     lab.network.cut(lab.hosts[at].number)?;
     wait::for_true("the VM to run on the host with its copy", LIMIT, || {
         let vm = fleet.vm(VM)?;
-        let is_there = vm.host.as_ref().is_some_and(|host| host.name.as_str() == keeper);
+        let is_there = vm.host.as_ref().is_some_and(|host| host.name.as_str() == replica_host);
         Ok(is_there && vm.state == VmStatus::Running)
     })?;
-    println!("it ran on {keeper} after {:.1?}", begun.elapsed());
-    let [root, data] = found(&fleet)?;
+    println!("it ran on {replica_host} after {:.1?}", started.elapsed());
+    let [root, data] = counters_at_boot(&fleet)?;
     println!("its guest found {root} and {data}");
-    ensure!(root > 1010, "the guest found {root}: that is the first copy, or none");
-    ensure!(root == data || root == data + 1, "{root} and {data} are not of one moment");
+    ensure!(root > 1010, "counter {root} predates the second replica");
+    ensure!(root == data || root == data + 1, "counters {root} and {data} are not crash-consistent");
     let events = fleet.cli.run(&["event", "list"])?;
-    ensure!(events.contains("from its copy of 2"), "nobody was told: {events}");
+    ensure!(events.contains("from its copy of 2"), "no failover event: {events}");
 
     lab.network.heal(lab.hosts[at].number)?;
     lab.hosts[at].power_on()?;
-    let next = await_copy(&fleet, Some(&second))?;
+    let next = wait_for_replica(&fleet, Some(&second))?;
     assert_eq!(next.host.map(|host| host.name.to_string()), Some(from));
     let id = fleet.vm(VM)?.id.to_string();
     fleet.cli.run(&["vm", "delete", VM])?;
-    wait::for_true("nothing of it to be left", LIMIT, || {
+    wait::for_true("the VM's files to be removed", LIMIT, || {
         let left = lab.hosts.iter().map(|host| host.files_about(&id));
         Ok(left.collect::<Result<Vec<_>>>()?.concat().is_empty())
     })?;
     lab.take_down()
 }
 
-/// A Linux with a disk of its own.
+/// Imports the Linux test guest with a blank root disk.
 fn import(fleet: &Fleet, lab: &Lab) -> Result<()> {
     let path = |path: &std::path::Path| path.to_string_lossy().into_owned();
     let (kernel, initrd) = (path(&lab.guest.kernel), path(&lab.guest.initrd));
@@ -104,20 +104,20 @@ fn import(fleet: &Fleet, lab: &Lab) -> Result<()> {
 }
 
 /// Waits for a copy that is newer than `before`.
-fn await_copy(fleet: &Fleet, before: Option<&ReplicaView>) -> Result<ReplicaView> {
+fn wait_for_replica(fleet: &Fleet, before: Option<&ReplicaView>) -> Result<ReplicaView> {
     let last = before.and_then(|before| before.at);
     let mut reason = None;
     let copied = wait::until("a copy of the VM's disks", LIMIT, || {
-        let replica = fleet.vm(VM)?.replica.context("it is to be copied")?;
+        let replica = fleet.vm(VM)?.replica.context("VM is not replicated")?;
         reason.clone_from(&replica.reason);
         Ok(Some(replica).filter(|replica| replica.at > last))
     });
     copied.with_context(|| format!("no copy: {reason:?}"))
 }
 
-/// What the guest found on its disks when it booted last.
-fn found(fleet: &Fleet) -> Result<[u32; 2]> {
-    wait::until("what the guest found", LIMIT, || {
+/// Returns the disk counters that the guest printed at its last boot.
+fn counters_at_boot(fleet: &Fleet) -> Result<[u32; 2]> {
+    wait::until("the guest to print its counters", LIMIT, || {
         let console = fleet.console(VM)?;
         let line =
             console.lines().rev().find(|line| line.contains("FOUND ") && line.contains(" ."));

@@ -1,6 +1,5 @@
-//! All members are lost, and the control plane comes back from a backup that is older than what was
-//! done last. The hosts come back by themselves, with everything that they run as it is, and no VM is
-//! touched. Members of the lost cluster that start again are left alone by every host.
+//! Restores the control plane from a stale backup after losing all members. Hosts reconnect and
+//! resync without disturbing any VM, and ignore surviving members of the old cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +16,7 @@ use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 #[test]
-fn a_lost_control_plane_comes_back_and_no_vm_is_touched() -> Result<()> {
+fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
     if acquire_for_test("a_lost_control_plane_comes_back_and_no_vm_is_touched")?
         == Privilege::Delegated
     {
@@ -31,18 +30,18 @@ fn a_lost_control_plane_comes_back_and_no_vm_is_touched() -> Result<()> {
         fleet.create(vm, "tiny")?;
     }
 
-    // Taken while VMs are being made.
+    // Take the backup while VMs are being created.
     let maker = fleet.clone();
     let load = thread::spawn(move || -> Result<()> {
         (1..=10).try_for_each(|n| maker.create_detached(&format!("busy-{n}"), "tiny"))
     });
     let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
     fs::write(&key, "a key of at least thirty-two characters\n")?;
-    take(&fleet, &backup, &key)?;
+    take_backup(&fleet, &backup, &key)?;
     load.join().ok().context("the load panicked")??;
     check_refusals(&fleet, &backup, &key)?;
 
-    // Nobody but the hosts will remember this.
+    // These changes are newer than the backup, so only the hosts retain them.
     fleet.create("late", "tiny")?;
     fleet.cli.run(&["vm", "stop", "halted"])?;
     fleet.cli.run(&["vm", "delete", "deleted"])?;
@@ -56,35 +55,35 @@ fn a_lost_control_plane_comes_back_and_no_vm_is_touched() -> Result<()> {
     for member in &mut lab.members {
         member.daemon.kill()?;
     }
-    lab.members[0].lose()?;
-    let said = lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+    lab.members[0].wipe()?;
+    let output = lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
     ensure!(
-        said.contains("NO MEMBER OF THE LOST CLUSTER MAY RUN"),
-        "it says nothing of it: {said}"
+        output.contains("NO MEMBER OF THE LOST CLUSTER MAY RUN"),
+        "restore output lacks the warning: {output}"
     );
     lab.members[0].daemon.start()?;
 
     let restored = fleet.via(1);
     wait::for_true("all hosts to be back", LIMIT, || all_connected(&restored))?;
     let after = settled(&restored, 15)?;
-    ensure!(after == before, "the fleet is another one:\n{before:?}\n{after:?}");
+    ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
     let domains: Vec<Vec<u8>> = lab
         .hosts
         .iter()
         .map(|host| Ok(fs::read(host.data().join("simulated.bin"))?))
         .collect::<Result<_>>()?;
-    ensure!(domains == untouched, "a hypervisor was told something");
+    ensure!(domains == untouched, "hypervisor state changed during the restore");
     restored.create("new", "tiny")?;
 
-    // Two of the lost three are a majority, and lead each other. No host follows them.
+    // Two old members form a quorum and elect a leader, but no host may connect to them.
     for member in &mut lab.members[1..] {
         member.daemon.start()?;
     }
     let lost = fleet.via(2);
-    wait::for_true("the lost members to lead themselves", LIMIT, || {
+    wait::for_true("the old members to elect a leader", LIMIT, || {
         Ok(lost.status()?.leader.is_some() && !lost.hosts()?.is_empty())
     })?;
-    wait::for_true("the lost members to miss their hosts", LIMIT, || {
+    wait::for_true("the old members to mark all hosts disconnected", LIMIT, || {
         Ok(lost.hosts()?.iter().all(|host| host.connectivity != Connectivity::Connected))
     })?;
     restored.create("newer", "tiny")?;
@@ -105,55 +104,55 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
     fleet.import_linux("tiny", &lab.guest)?;
     let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
     fs::write(&key, "a key of at least thirty-two characters\n")?;
-    take(&fleet, &backup, &key)?;
-    // Made after the backup: only its host knows it.
+    take_backup(&fleet, &backup, &key)?;
+    // This VM is newer than the backup, so only its host has a record of it.
     fleet.create("web", "tiny")?;
     fleet.wait_booted("web", LIMIT)?;
     let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;
     let uuid = fleet.vm("web")?.id.to_string();
 
     lab.members[0].daemon.kill()?;
-    lab.members[0].lose()?;
+    lab.members[0].wipe()?;
     lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
     lab.members[0].daemon.start()?;
     fleet.wait_state("web", VmStatus::Running, LIMIT)?;
-    ensure!(hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu, "a QEMU came or went");
+    ensure!(hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu, "the set of QEMU processes changed");
     let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
     ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
-    // Its image came back with the backup.
+    // The image was restored from the backup.
     fleet.create("web-2", "tiny")?;
     lab.take_down()
 }
 
-fn take(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
+fn take_backup(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
     let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());
     fleet.cli.run(&["cluster", "backup", "--key-file", &key, &backup])?;
-    let said = fleet.cli.run(&["cluster", "verify", "--key-file", &key, &backup])?;
-    ensure!(said.contains("the backup is whole"), "{said}");
+    let output = fleet.cli.run(&["cluster", "verify", "--key-file", &key, &backup])?;
+    ensure!(output.contains("the backup is whole"), "{output}");
     Ok(())
 }
 
-/// A wrong key, a changed byte and a missing end are each told.
+/// Checks that verification reports a wrong key, corruption and truncation.
 fn check_refusals(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
     let verify = |backup: &Path, key: &Path| -> Result<String> {
         let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());
         let output = fleet.cli.output(&["cluster", "verify", "--key-file", &key, &backup])?;
-        ensure!(!output.status.success(), "{backup} counts as whole");
+        ensure!(!output.status.success(), "{backup} passed verification");
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let beside = |name: &str| -> PathBuf { backup.with_file_name(name) };
     fs::write(beside("other.key"), "another key of at least thirty-two characters")?;
-    let said = verify(backup, &beside("other.key"))?;
-    ensure!(said.contains("another passphrase or key file"), "{said}");
+    let output = verify(backup, &beside("other.key"))?;
+    ensure!(output.contains("another passphrase or key file"), "{output}");
     let mut bytes = fs::read(backup)?;
     let end = bytes.len() - 100_000;
     fs::write(beside("short.backup"), &bytes[..end])?;
-    let said = verify(&beside("short.backup"), key)?;
-    ensure!(said.contains("its end is missing"), "{said}");
+    let output = verify(&beside("short.backup"), key)?;
+    ensure!(output.contains("its end is missing"), "{output}");
     bytes[end] ^= 1;
     fs::write(beside("changed.backup"), &bytes)?;
-    let said = verify(&beside("changed.backup"), key)?;
-    ensure!(said.contains("changed or damaged"), "{said}");
+    let output = verify(&beside("changed.backup"), key)?;
+    ensure!(output.contains("changed or damaged"), "{output}");
     Ok(())
 }
 
@@ -162,9 +161,9 @@ fn all_connected(fleet: &Fleet) -> Result<bool> {
     Ok(hosts.len() == 3 && hosts.iter().all(|host| host.connectivity == Connectivity::Connected))
 }
 
-/// Id, name, host and state of each VM, once there are `count` and each is where it should be.
+/// Waits for `count` VMs in a steady state and returns their IDs, names, hosts and states.
 fn settled(fleet: &Fleet, count: usize) -> Result<Vec<(String, String, String, VmStatus)>> {
-    wait::until("every VM to be as it should", LIMIT, || {
+    wait::until("all VMs to reach a steady state", LIMIT, || {
         let vms = fleet.vms()?;
         let rests = |state| matches!(state, VmStatus::Running | VmStatus::Stopped);
         let done = vms.len() == count && vms.iter().all(|vm| rests(vm.state));

@@ -1,5 +1,5 @@
-//! Every verb in every state that a VM can be in, on real QEMU on three hosts: it is done, or refused in the
-//! words of the control plane's own table.
+//! Tries every verb in every VM state on real QEMU and compares the result with the control plane's
+//! verb table.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,13 +16,13 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 use rustix::process::Signal;
 
-/// Lines of a verb, a state and what comes of it, in columns.
+/// Golden table with the columns verb, state and outcome.
 const TABLE: &str = include_str!(
     "../../../controlplane/core/src/snapshots/novacron_controlplane_core__verb__tests__verbs.snap"
 );
 
 #[test]
-fn every_verb_in_every_state_is_done_or_refused_as_the_table_says() -> Result<()> {
+fn every_verb_in_every_state_matches_the_table() -> Result<()> {
     let name = "every_verb_in_every_state_is_done_or_refused_as_the_table_says";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -34,7 +34,7 @@ fn every_verb_in_every_state_is_done_or_refused_as_the_table_says() -> Result<()
     for state in VmStatus::ALL {
         let cases = cases(state)?;
         enter(&lab, &fleet, state, &cases).with_context(|| format!("bring VMs to be {state}"))?;
-        ask(&lab, &fleet, state, &cases)?;
+        run_verbs(&lab, &fleet, state, &cases)?;
         leave(&lab, &fleet, state)?;
         settle(&fleet, state, &cases)?;
         println!("{state}: {} verbs", cases.len());
@@ -47,8 +47,8 @@ fn every_verb_in_every_state_is_done_or_refused_as_the_table_says() -> Result<()
 struct Case {
     verb: &'static str,
     vm: String,
-    /// What the operator is told; `None` when the verb is done.
-    refusal: Option<String>,
+    /// Expected error message, or `None` if the verb must succeed.
+    rejection: Option<String>,
 }
 
 fn cases(state: VmStatus) -> Result<Vec<Case>> {
@@ -56,17 +56,17 @@ fn cases(state: VmStatus) -> Result<Vec<Case>> {
         .lines()
         .filter_map(|line| {
             let (verb, rest) = line.split_at_checked(16)?;
-            let (status, answer) = rest.split_at_checked(11)?;
+            let (status, response) = rest.split_at_checked(11)?;
             let verb = verb.trim();
             let vm = format!("{state}-{verb}");
-            let refusal = answer.strip_prefix("refused: ").map(|why| match verb {
+            let rejection = response.strip_prefix("refused: ").map(|why| match verb {
                 "migrate" => format!("{vm} cannot migrate: {}", why.trim_end_matches(FAILURE)),
                 _ => format!("{vm} {}", why.trim_start_matches("it ")),
             });
-            (status.trim() == state.to_string()).then_some(Case { verb, vm, refusal })
+            (status.trim() == state.to_string()).then_some(Case { verb, vm, rejection })
         })
         .collect();
-    ensure!(!cases.is_empty(), "the table has nothing about VMs that are {state}");
+    ensure!(!cases.is_empty(), "the table has no rows for state {state}");
     Ok(cases)
 }
 
@@ -74,10 +74,10 @@ fn cases(state: VmStatus) -> Result<Vec<Case>> {
 fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let run = |args: &[&str]| fleet.cli.run(args).map(drop);
     let each = |args: &(dyn Fn(&Case) -> Vec<String> + Sync)| {
-        at_once(cases, |case| run(&args(case).iter().map(String::as_str).collect::<Vec<_>>()))
+        in_parallel(cases, |case| run(&args(case).iter().map(String::as_str).collect::<Vec<_>>()))
     };
     let create = |flag: &str| {
-        at_once(cases, |case| {
+        in_parallel(cases, |case| {
             let file = lab.dir().join(format!("{}.toml", case.vm));
             let model = if state == VmStatus::Failed { "cpu_model = 'Abacus'" } else { "" };
             let devices = match case.verb {
@@ -102,10 +102,10 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     let is_off = state == VmStatus::Stopped;
     if is_off || matches!(state, VmStatus::Running | VmStatus::Paused) {
         wait_all(fleet, cases, if is_off { state } else { VmStatus::Running })?;
-        // One with a snapshot stays on its host, and keeps its disks.
+        // Skip the cases that a snapshot would block: migration and disk changes.
         let kept: Vec<_> =
             cases.iter().filter(|case| !matches!(case.verb, "migrate" | "edit")).collect();
-        at_once(&kept, |case| run(&["vm", "snapshot", "create", &case.vm, SNAPSHOT]))?;
+        in_parallel(&kept, |case| run(&["vm", "snapshot", "create", &case.vm, SNAPSHOT]))?;
     }
     match state {
         VmStatus::Paused => each(&|case| words(&["vm", "pause", &case.vm]))?,
@@ -123,7 +123,7 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
         VmStatus::Stopping | VmStatus::Deleting | VmStatus::Unknown => {
             wait_all(fleet, cases, VmStatus::Running)?;
             match state {
-                // This guest knows no power button.
+                // This guest ignores ACPI shutdown, so the VM stays in `stopping`.
                 VmStatus::Stopping => {
                     each(&|case| words(&["vm", "stop", &case.vm, "--within", "20s", "--detach"]))?;
                 }
@@ -139,22 +139,22 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
     wait_all(fleet, cases, state)
 }
 
-/// Asks for each verb, and compares what the operator is told.
-fn ask(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
-    at_once(cases, |case| {
+/// Runs each verb and checks its result against the table.
+fn run_verbs(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
+    in_parallel(cases, |case| {
         for mut args in commands(lab, case)? {
             if !is_steady(state) && case.verb != "console" {
                 args.push("--detach".to_owned());
             }
             let (line, args) =
                 (args.join(" "), args.iter().map(String::as_str).collect::<Vec<_>>());
-            match (fleet.cli.run(&args), &case.refusal) {
+            match (fleet.cli.run(&args), &case.rejection) {
                 (Ok(_), None) => {}
                 (Err(error), None) => return Err(error.context(format!("{state}: {line}"))),
                 (Ok(_), Some(why)) => anyhow::bail!("{state}: {line} was done, though {why}"),
                 (Err(error), Some(why)) => {
-                    let said = format!("{error:#}");
-                    ensure!(said.contains(why), "{state}: {line}: {said}, not {why}");
+                    let output = format!("{error:#}");
+                    ensure!(output.contains(why), "{state}: {line}: {output}, not {why}");
                 }
             }
         }
@@ -162,7 +162,7 @@ fn ask(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> 
     })
 }
 
-/// What an operator types for a verb of the table.
+/// Returns the CLI commands that exercise a verb of the table.
 fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
     let vm = case.vm.as_str();
     let (clone, picture) = (format!("{vm}-2"), lab.dir().join(format!("{vm}.png")));
@@ -186,7 +186,7 @@ fn commands(lab: &Lab, case: &Case) -> Result<Vec<Vec<String>>> {
     Ok(lines.iter().map(|line| words(line)).collect())
 }
 
-/// Takes away what kept the VMs in `state`.
+/// Removes the condition that held the VMs in `state`.
 fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
     for host in &lab.hosts {
         match state {
@@ -200,17 +200,17 @@ fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every VM is what it was told to be last.
+/// Waits until every VM reaches the state implied by its last accepted verb.
 fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let untouched = match state {
         VmStatus::Deleting => None,
-        // Its time to go down by itself is over.
+        // The shutdown timeout expires and the VM is forced off.
         VmStatus::Stopping => Some(VmStatus::Stopped),
         state if is_steady(state) || state == VmStatus::Failed => Some(state),
         _ => Some(VmStatus::Running),
     };
     let wanted = |case: &Case| match case.verb {
-        _ if case.refusal.is_some() => untouched,
+        _ if case.rejection.is_some() => untouched,
         "start" | "restart" | "resume" if state != VmStatus::Failed => Some(VmStatus::Running),
         "stop" => Some(VmStatus::Stopped),
         "pause" => Some(VmStatus::Paused),
@@ -220,7 +220,7 @@ fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let wanted: BTreeMap<&str, Option<VmStatus>> =
         cases.iter().map(|case| (case.vm.as_str(), wanted(case))).collect();
     let mut left = BTreeMap::new();
-    let settled = wait::for_true("every VM to be what it should", LIMIT, || {
+    let settled = wait::for_true("every VM to reach its expected state", LIMIT, || {
         let seen = states(fleet)?;
         left = wanted
             .iter()
@@ -234,7 +234,7 @@ fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
 
 fn clear(fleet: &Fleet) -> Result<()> {
     let vms: Vec<String> = states(fleet)?.into_keys().collect();
-    at_once(&vms, |vm| fleet.cli.run(&["vm", "delete", vm, "--detach"]).map(drop))?;
+    in_parallel(&vms, |vm| fleet.cli.run(&["vm", "delete", vm, "--detach"]).map(drop))?;
     wait::for_true("no VM to be left", LIMIT, || Ok(states(fleet)?.is_empty()))
 }
 
@@ -255,13 +255,13 @@ fn signal_libvirtd(host: &Host, signal: Signal) -> Result<()> {
     host.libvirtd.as_ref().context("the host has a libvirtd")?.signal(signal)
 }
 
-/// Whether a VM stays so, and can do what is asked at once.
+/// Whether `state` is stable, so that operations complete without outside help.
 fn is_steady(state: VmStatus) -> bool {
     matches!(state, VmStatus::Running | VmStatus::Paused | VmStatus::Stopped)
 }
 
-/// Does the same with all of them, and gives the first failure.
-fn at_once<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+/// Runs `act` on all items concurrently and returns the first error.
+fn in_parallel<T: Sync>(all: &[T], act: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     thread::scope(|scope| {
         let threads: Vec<_> = all.iter().map(|one| scope.spawn(|| act(one))).collect();
         threads.into_iter().try_for_each(|thread| thread.join().expect("it does not panic"))
@@ -274,7 +274,7 @@ fn words(words: &[&str]) -> Vec<String> {
 
 const IMAGE: &str = "sector";
 const SNAPSHOT: &str = "before";
-/// Why the VM of the table has failed.
+/// Failure reason used in the golden table.
 const FAILURE: &str = "no such bus";
-/// A dozen emulated guests at once on a machine that builds meanwhile are slow.
+/// Generous timeout for a dozen emulated guests on a loaded machine.
 const LIMIT: Duration = Duration::from_secs(120);

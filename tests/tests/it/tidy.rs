@@ -1,5 +1,4 @@
-//! The rules of the house, applied to the whole tree. What each rule finds is shown by the unit
-//! tests in `src/tidy.rs`.
+//! Applies the source rules in `src/tidy.rs` to the whole repository.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +8,7 @@ use std::process::Command;
 use novacron_tests::lab::binaries::workspace;
 use novacron_tests::tidy::{self, Violation};
 
-/// Crates that must not know the outside world.
+/// Crates that must not use I/O, clocks or system randomness.
 const PURE: [(&str, &str); 5] = [
     ("novacron-protocol", "protocol/src/"),
     ("novacron-transport-core", "transport/core/src/"),
@@ -21,8 +20,8 @@ const PURE: [(&str, &str); 5] = [
 #[test]
 fn pure_cores_reach_no_runtime_clock_or_random_source() {
     for (package, _) in PURE {
-        // The features that this crate asks for itself: in a build of the whole workspace other
-        // crates' wishes are added to a shared dependency's features.
+        // Query each package alone, because a workspace build unifies the features of shared
+        // dependencies.
         let output = Command::new(env!("CARGO"))
             .args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"])
             .args(["--prefix", "none", "--format", "{p}", "--package", package])
@@ -38,7 +37,7 @@ fn pure_cores_reach_no_runtime_clock_or_random_source() {
 }
 
 #[test]
-fn pure_cores_do_not_look_outside() {
+fn pure_cores_do_no_io() {
     let pure = |path: &str| PURE.iter().any(|(_, dir)| path.starts_with(dir));
     check_product_sources(
         |path, text| if pure(path) { tidy::impure_source(path, text) } else { vec![] },
@@ -56,12 +55,12 @@ fn only_the_libvirt_driver_and_devices_are_unsafe() {
 }
 
 #[test]
-fn nothing_unwraps_outside_tests() {
+fn product_code_has_no_unwrap() {
     check_product_sources(tidy::stray_unwrap);
 }
 
 #[test]
-fn every_file_says_what_it_is_and_stays_under_the_ceiling() {
+fn files_have_module_docs_and_bounded_length() {
     check_sources(tidy::shape);
 }
 
@@ -112,7 +111,7 @@ fn files(root: &Path, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
                 continue;
             }
             let shown =
-                path.strip_prefix(root).expect("it is below").to_string_lossy().into_owned();
+                path.strip_prefix(root).expect("path is below the root").to_string_lossy().into_owned();
             if wanted(&shown)
                 && let Ok(text) = fs::read_to_string(&path)
             {

@@ -1,5 +1,5 @@
-//! What an operator asks of a VM, on real QEMU: each verb does what it says or is refused by name, a
-//! guest takes its name and key from its seed, and what somebody does behind our back is put right.
+//! Tests VM operations on real QEMU: cloud-init, consoles, clones, snapshots, edits, drift
+//! correction and adoption.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::{SnapshotView, VmStatus};
 use novacron_protocol::api::volume::VolumeView;
-use novacron_protocol::vm::Target;
+use novacron_protocol::vm::TargetState;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
@@ -25,7 +25,7 @@ const BOOT: Duration = Duration::from_secs(90);
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample ann@desk";
 
 #[test]
-fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
+fn vm_operations_work_and_drift_is_corrected() -> Result<()> {
     let name = "every_verb_does_what_it_says_and_drift_is_put_right";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());
@@ -35,9 +35,9 @@ fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
     let fleet = lab.fleet();
     fleet.import_linux("tiny", &lab.guest)?;
 
-    seeded(&lab, &fleet)?;
+    create_from_file(&lab, &fleet)?;
     console(&fleet)?;
-    screen(&lab, &fleet)?;
+    vnc(&lab, &fleet)?;
     clones(&lab, &fleet)?;
     pause_and_reset(&fleet)?;
     snapshots(&fleet)?;
@@ -46,14 +46,14 @@ fn every_verb_does_what_it_says_and_drift_is_put_right() -> Result<()> {
     edits(&fleet)?;
     drift(&lab, &fleet)?;
     adopted_drift(&lab, &fleet)?;
-    hostile(&fleet)?;
-    liar(&fleet)?;
+    invalid_specs(&fleet)?;
+    misbehaving_guest_agent(&fleet)?;
     kept_disks(&fleet)?;
     adoption(&lab, &fleet)?;
     lab.take_down()
 }
 
-/// The VM's file, with a seed and these data disks.
+/// Builds the VM's spec file with cloud-init data and the given data disks.
 fn spec(disks: &[(&str, &str)]) -> String {
     let disk = |(name, size)| format!("[[disks]]\nname = '{name}'\nsize = '{size}'\n");
     let disks: String = disks.iter().copied().map(disk).collect();
@@ -65,37 +65,37 @@ fn spec(disks: &[(&str, &str)]) -> String {
     )
 }
 
-/// A VM from a file.
-fn seeded(lab: &Lab, fleet: &Fleet) -> Result<()> {
+/// Creates a VM from a spec file and checks its cloud-init data and guest agent information.
+fn create_from_file(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let file = lab.dir().join("vm.toml");
     fs::write(&file, spec(&[("data", "64MiB")]))?;
     let file = file.to_string_lossy();
     fleet.cli.run(&["vm", "plan", "-f", &file])?;
-    ensure!(fleet.vms()?.is_empty(), "a plan made something");
+    ensure!(fleet.vms()?.is_empty(), "a plan created a VM");
     fleet.cli.run(&["vm", "apply", "-f", &file])?;
     let operations = fleet.operations()?.len();
     fleet.cli.run(&["vm", "apply", "-f", &file])?;
-    assert_eq!(fleet.operations()?.len(), operations, "the same file has changed something");
+    assert_eq!(fleet.operations()?.len(), operations, "applying the same file was not idempotent");
     let seed = format!("{} www \"{KEY}\"", guest::SEED);
     wait::for_true("the guest's name and key", BOOT, || Ok(fleet.console(VM)?.contains(&seed)))?;
     wait::for_true("its script", BOOT, || Ok(fleet.console(VM)?.contains("SCRIPT of www")))?;
-    wait::for_true("what it says of itself", BOOT, || {
+    wait::for_true("guest agent information", BOOT, || {
         Ok(fleet.cli.run(&["vm", "show", VM])?.contains("www[2J, Tiny Linux, 192.0.2.7"))
     })?;
     let picture = lab.dir().join("screen.png");
     fleet.cli.run(&["vm", "screenshot", VM, &picture.to_string_lossy()])?;
-    ensure!(fs::read(&picture)?.starts_with(b"\x89PNG"), "it is no picture");
+    ensure!(fs::read(&picture)?.starts_with(b"\x89PNG"), "screenshot is not a PNG");
     let events = fleet.cli.run(&["event", "list"])?;
-    ensure!(events.contains(&format!("of VM {VM} was opened")), "nobody knows of it: {events}");
+    ensure!(events.contains(&format!("of VM {VM} was opened")), "no audit event: {events}");
     Ok(())
 }
 
-const NO_PANIC: &str = "nobody panics under this lock";
+const NO_PANIC: &str = "lock is not poisoned";
 
-/// Somebody at a terminal sees what the guest writes; what they type reaches it, for its kernel echoes.
+/// The serial console shows guest output and forwards input, which the guest's kernel echoes.
 fn console(fleet: &Fleet) -> Result<()> {
     let command = fleet.cli.command(&["vm", "console", VM]);
-    // Without `timeout`, which takes its command away from the terminal.
+    // Skip the `timeout` wrapper, which would detach the command from the terminal.
     let words = command.get_args().skip(1).map(|word| word.to_string_lossy());
     let line: Vec<String> = words.map(|word| format!("'{word}'")).collect();
     let mut script = Command::new("script");
@@ -103,13 +103,13 @@ fn console(fleet: &Fleet) -> Result<()> {
     script.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut terminal = process::without_our_variables(&mut script).spawn()?;
     let mut keys = terminal.stdin.take().context("a pipe")?;
-    let mut screen = terminal.stdout.take().context("a pipe")?;
+    let mut output = terminal.stdout.take().context("a pipe")?;
     let shown = Arc::new(Mutex::new(String::new()));
     let reader = std::thread::spawn({
         let shown = Arc::clone(&shown);
         move || {
             let mut piece = [0; 4096];
-            while let Ok(len @ 1..) = screen.read(&mut piece) {
+            while let Ok(len @ 1..) = output.read(&mut piece) {
                 shown.lock().expect(NO_PANIC).push_str(&String::from_utf8_lossy(&piece[..len]));
             }
         }
@@ -121,8 +121,8 @@ fn console(fleet: &Fleet) -> Result<()> {
     };
     wait_shown(&format!("connected to {VM}"))?;
     wait_shown(guest::TICK)?;
-    keys.write_all(b"who is there?\r")?;
-    wait_shown("who is there?")?;
+    keys.write_all(b"echo test\r")?;
+    wait_shown("echo test")?;
     keys.write_all(&[0x1d])?;
     let status = terminal.wait()?;
     reader.join().expect("it only reads");
@@ -132,8 +132,8 @@ fn console(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// A viewer on the operator's machine is greeted by the guest's screen.
-fn screen(lab: &Lab, fleet: &Fleet) -> Result<()> {
+/// A client of `vm vnc` receives the RFB handshake from the guest's display.
+fn vnc(lab: &Lab, fleet: &Fleet) -> Result<()> {
     const PORT: &str = "5999";
     let mut command = fleet.cli.command(&["vm", "vnc", VM, "--port", PORT]);
     let mut relay = command.stdout(Stdio::null()).spawn()?;
@@ -152,17 +152,17 @@ fn screen(lab: &Lab, fleet: &Fleet) -> Result<()> {
 fn pause_and_reset(fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "pause", VM])?;
     assert_eq!(fleet.vm(VM)?.state, VmStatus::Paused);
-    refused(fleet, &["vm", "start", VM], "is paused; resume it instead")?;
+    assert_rejected(fleet, &["vm", "start", VM], "is paused; resume it instead")?;
     let ticks = newest_tick(fleet)?;
     fleet.cli.run(&["vm", "resume", VM])?;
-    refused(fleet, &["vm", "resume", VM], "is not paused")?;
+    assert_rejected(fleet, &["vm", "resume", VM], "is not paused")?;
     wait::for_true("the guest to tick on", BOOT, || Ok(newest_tick(fleet)? > ticks))?;
     fleet.cli.run(&["vm", "pause", VM])?;
     fleet.cli.run(&["vm", "stop", VM, "--within", "5m"])?;
     let console = fleet.console(VM)?;
     ensure!(console.contains(guest::STOPPING), "a paused guest was not told to power off");
-    ensure!(console.contains(guest::ASKED), "its agent was not asked");
-    refused(fleet, &["vm", "screenshot", VM], "is stopped")?;
+    ensure!(console.contains(guest::ASKED), "shutdown did not use the guest agent");
+    assert_rejected(fleet, &["vm", "screenshot", VM], "is stopped")?;
     fleet.cli.run(&["vm", "start", VM])?;
     let boots = boots(fleet)?;
     fleet.cli.run(&["vm", "reset", VM])?;
@@ -172,7 +172,7 @@ fn pause_and_reset(fleet: &Fleet) -> Result<()> {
 fn snapshots(fleet: &Fleet) -> Result<()> {
     wait::for_true("a few ticks", BOOT, || Ok(newest_tick(fleet)? >= 3))?;
     fleet.cli.run(&["vm", "snapshot", "create", VM, "before"])?;
-    refused(
+    assert_rejected(
         fleet,
         &["vm", "snapshot", "create", VM, "before"],
         "there is a snapshot before already",
@@ -183,14 +183,14 @@ fn snapshots(fleet: &Fleet) -> Result<()> {
     wait::for_true("some more ticks", BOOT, || Ok(newest_tick(fleet)? > then + 5))?;
     let (boots, later) = (boots(fleet)?, newest_tick(fleet)?);
     fleet.cli.run(&["vm", "snapshot", "revert", VM, "before"])?;
-    // It goes on in its memory of then: its ticks go back, and it has not booted.
-    wait::for_true("the guest of then", BOOT, || Ok(newest_tick(fleet)? < later))?;
+    // Reverting restores memory: the tick counter goes back without a reboot.
+    wait::for_true("the tick counter to go back", BOOT, || Ok(newest_tick(fleet)? < later))?;
     assert_eq!(self::boots(fleet)?, boots);
     fleet.cli.run(&["vm", "snapshot", "delete", VM, "before"])?;
-    refused(fleet, &["vm", "snapshot", "revert", VM, "before"], "there is no snapshot before")
+    assert_rejected(fleet, &["vm", "snapshot", "revert", VM, "before"], "there is no snapshot before")
 }
 
-/// A clone of a guest that runs, and one of a VM that is off, have what is on its disk, and are VMs of their own.
+/// Clones of a running and of a stopped VM have the source's disk contents and their own identity.
 fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let boots = boots(fleet)?;
     for (clone, flags) in [("verb-two", [].as_slice()), ("verb-three", &["--stopped"])] {
@@ -198,16 +198,16 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
             fleet.cli.run(&["vm", "stop", VM, "--force"])?;
         }
         fleet.cli.run(&[&["vm", "clone", VM, clone], flags].concat())?;
-        refused(fleet, &["vm", "clone", VM, clone], &format!("there is a VM {clone} already"))?;
+        assert_rejected(fleet, &["vm", "clone", VM, clone], &format!("there is a VM {clone} already"))?;
         fleet.cli.run(&["vm", "start", clone])?;
         let has_booted = format!("SCRIPT of {clone}, on a disk with data");
         wait::for_true(&has_booted, BOOT, || Ok(fleet.console(clone)?.contains(&has_booted)))?;
         if flags.is_empty() {
-            assert_eq!(self::boots(fleet)?, boots, "the source was started anew");
+            assert_eq!(self::boots(fleet)?, boots, "source VM was restarted");
             let ticks = newest_tick(fleet)?;
             wait::for_true("the source to tick on", BOOT, || Ok(newest_tick(fleet)? > ticks))?;
             let console = fleet.console(VM)?;
-            let frozen = console.rsplit_once(guest::FROZEN).context("nobody froze its disks")?;
+            let frozen = console.rsplit_once(guest::FROZEN).context("filesystems were not frozen")?;
             ensure!(frozen.1.contains(guest::THAWED), "its disks stay frozen");
         }
         let id = fleet.vm(clone)?.id.to_string();
@@ -219,10 +219,10 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "start", VM]).map(drop)
 }
 
-/// What the hypervisor can change under a guest that runs, it changes there.
+/// Disk, vCPU and memory changes apply to a running guest without a restart.
 fn live_edits(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
-    let host = vm.host.as_ref().context("it has a host")?.name.to_string();
+    let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
     let (space, domain) = (&lab.host(&host)?.space, vm.id.to_string());
     let boots = boots(fleet)?;
     let file = lab.dir().join("larger.toml");
@@ -248,34 +248,34 @@ fn live_edits(lab: &Lab, fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// A guest has as much of its memory as it should, and takes more and gives it back while it runs.
+/// The memory balloon grows and shrinks a running guest up to `memory_max`.
 fn balloon(fleet: &Fleet, has_mib: impl Fn(u64) -> Result<bool>) -> Result<()> {
-    wait::for_true("the guest to leave what it may grow to", BOOT, || has_mib(128))?;
+    wait::for_true("the balloon to reach its initial size", BOOT, || has_mib(128))?;
     for mib in [160, 144, 128] {
         let text = fleet.cli.run(&["vm", "resize", VM, "--memory", &format!("{mib}MiB")])?;
         ensure!(has_mib(mib)? && !fleet.vm(VM)?.needs_restart, "{text}");
     }
-    refused(fleet, &["vm", "resize", VM, "--memory", "192MiB"], "memory_max: must be")
+    assert_rejected(fleet, &["vm", "resize", VM, "--memory", "192MiB"], "memory_max: must be")
 }
 
-/// A disk leaves a guest that runs, is a volume, comes back, and grows.
+/// A hot-unplugged disk becomes a volume that can be attached again and resized.
 fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
-    let host = vm.host.as_ref().context("it has a host")?.name.to_string();
+    let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
     let (space, domain, boots) = (&lab.host(&host)?.space, vm.id.to_string(), boots(fleet)?);
     fleet.cli.run(&["vm", "disk", "detach", VM, "more"])?;
-    ensure!(!fleet.vm(VM)?.needs_restart, "the guest has not let go of it");
+    ensure!(!fleet.vm(VM)?.needs_restart, "guest did not release the disk");
     ensure!(!virsh(space, &["domblklist", &domain])?.contains("data-more"));
     let volumes = || fleet.cli.json::<Vec<VolumeView>>(&["volume", "list"]);
     wait::for_true("the volume", BOOT, || {
         Ok(volumes()?.iter().any(|it| it.name.as_str() == "verb-one-more"))
     })?;
-    refused(
+    assert_rejected(
         fleet,
         &["vm", "disk", "attach", VM, "back", "--volume", "verb-one"],
         "there is no volume",
     )?;
-    refused(
+    assert_rejected(
         fleet,
         &["vm", "disk", "attach", VM, "back", "--size", "99999TiB"],
         "disks.2.size: must be",
@@ -286,20 +286,20 @@ fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(virsh(space, &["domblkinfo", &domain, "--all"])?.contains(&(64_u64 << 20).to_string()));
     wait::for_true("no volume", BOOT, || Ok(volumes()?.is_empty()))?;
     let shown = fleet.cli.run(&["vm", "show", VM])?;
-    ensure!(!shown.contains("its definition"), "its own changes count as somebody's: {shown}");
+    ensure!(!shown.contains("its definition"), "the agent's own change was reported as drift: {shown}");
     assert_eq!(self::boots(fleet)?, boots);
     Ok(())
 }
 
-/// Disks outlive their VM when that is asked for, and go when they are deleted.
+/// `vm delete --keep-disks` turns disks into volumes, which can be managed and deleted.
 fn kept_disks(fleet: &Fleet) -> Result<()> {
-    let host = fleet.vm(VM)?.host.context("it has a host")?.name.to_string();
+    let host = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
     fleet.cli.run(&["vm", "delete", VM, "--keep-disks"])?;
     let volumes = || fleet.cli.json::<Vec<VolumeView>>(&["volume", "list"]);
     wait::for_true("its disks to be volumes", BOOT, || Ok(volumes()?.len() == 3))?;
     fleet.cli.run(&["volume", "create", "spare", "--size", "1MiB", "--host", &host])?;
     fleet.cli.run(&["volume", "resize", "spare", "2MiB"])?;
-    refused(fleet, &["volume", "resize", "spare", "1MiB"], "must be 2 MiB")?;
+    assert_rejected(fleet, &["volume", "resize", "spare", "1MiB"], "must be 2 MiB")?;
     for volume in volumes()? {
         fleet.cli.run(&["volume", "delete", &volume.id.to_string()])?;
     }
@@ -307,9 +307,9 @@ fn kept_disks(fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// A domain that somebody else has made becomes a VM while it runs; its disk outlives that.
+/// Adopts a running unmanaged domain. Its disk file survives the VM's deletion.
 fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
-    let host = lab.hosts.first().context("there is one")?;
+    let host = lab.hosts.first().context("lab has no host")?;
     let (space, name) = (&host.space, host.name());
     let (disk, xml) = (lab.dir().join("theirs.qcow2"), lab.dir().join("theirs.xml"));
     let mut convert = Command::new("qemu-img");
@@ -331,30 +331,30 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     }
     let theirs = virsh(space, &["dumpxml", "odd"])?;
     let namesake = ["vm", "create", "odd", "--image", "tiny", "--memory", "128MiB"];
-    refused(fleet, &namesake, "has the name odd; it is left alone")?;
+    assert_rejected(fleet, &namesake, "has the name odd; it is left alone")?;
     let ours = fleet.vm("odd")?.id.to_string();
     fleet.cli.run(&["vm", "delete", "odd"])?;
-    assert_eq!(virsh(space, &["dumpxml", "odd"])?, theirs, "it was touched for its name");
+    assert_eq!(virsh(space, &["dumpxml", "odd"])?, theirs, "unmanaged domain with the same name was modified");
     assert_eq!(host.files_about(&ours)?, Vec::<std::path::PathBuf>::new());
     virsh(space, &["start", "Old One"])?;
     let run = || virsh(space, &["domid", "Old One"]);
     let (id, before) = (virsh(space, &["domuuid", "Old One"])?, run()?);
     let listed = fleet.cli.run(&["host", "domains", &name])?;
     ensure!(listed.contains(id.trim()) && listed.contains("sound"), "{listed}");
-    refused(fleet, &["vm", "adopt", &name, "odd"], "a VM cannot have what it has: sound")?;
-    refused(fleet, &["vm", "adopt", &name, "Old One"], "a name has")?;
+    assert_rejected(fleet, &["vm", "adopt", &name, "odd"], "a VM cannot have what it has: sound")?;
+    assert_rejected(fleet, &["vm", "adopt", &name, "Old One"], "a name has")?;
     virsh(space, &["autostart", "Old One"])?;
     let adopt = ["vm", "adopt", &name, "Old One", "--name", "adopted"];
-    refused(fleet, &adopt, &format!("virsh autostart --disable {}", id.trim()))?;
+    assert_rejected(fleet, &adopt, &format!("virsh autostart --disable {}", id.trim()))?;
     virsh(space, &["autostart", "--disable", "Old One"])?;
-    ensure!(fleet.vms()?.is_empty(), "something was half-made");
+    ensure!(fleet.vms()?.is_empty(), "a rejected adoption created a VM");
     fleet.cli.run(&adopt)?;
     let vm = fleet.vm("adopted")?;
     assert_eq!((vm.id.to_string().as_str(), vm.state), (id.trim(), VmStatus::Running));
-    assert_eq!(run()?, before, "it was started anew");
-    ensure!(vm.needs_restart, "it has what somebody else gave it");
+    assert_eq!(run()?, before, "adoption restarted the domain");
+    ensure!(vm.needs_restart, "adopted VM must need a restart");
 
-    // Somebody's backup: for a while the guest writes to another file, and stays on it.
+    // Simulate an external backup tool. The agent must keep the guest on the tool's overlay.
     let newer = lab.dir().join("newer.qcow2");
     let place = format!("vda,file={}", newer.display());
     let snapshot = ["snapshot-create-as", "Old One", "--disk-only", "--no-metadata", "--diskspec"];
@@ -374,10 +374,10 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
         Ok(fleet.cli.run(&["volume", "list"])?.contains("adopted-vda"))
     })?;
     fleet.cli.run(&["volume", "delete", "adopted-vda"])?;
-    ensure!(disk.exists(), "somebody else's file was removed");
+    ensure!(disk.exists(), "unmanaged disk file was deleted");
     let kept = host.files_about(id.trim())?;
     let kept = kept.iter().find(|file| file.extension().is_some_and(|ending| ending == "xml"));
-    let kept = kept.context("what the domain was is not kept")?;
+    let kept = kept.context("original domain XML was not saved")?;
     virsh(space, &["define", &kept.to_string_lossy()])?;
     ensure!(virsh(space, &["domblklist", "Old One"])?.contains("theirs.qcow2"));
     virsh(space, &["undefine", "Old One"])?;
@@ -392,21 +392,21 @@ fn edits(fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
     ensure!(!fleet.vm(VM)?.needs_restart);
     let (size, most) = ("9TiB", "--memory-max");
-    refused(fleet, &["vm", "resize", VM, "--memory", size, most, size], "memory wanted")
+    assert_rejected(fleet, &["vm", "resize", VM, "--memory", size, most, size], "memory wanted")
 }
 
-/// Somebody with virsh: what the VM should be is put right, and seen.
+/// Changes made with `virsh` are reported as drift and corrected.
 fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
-    let host = vm.host.as_ref().context("it has a host")?.name.to_string();
+    let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
     let space = &lab.host(&host)?.space;
-    for (done, mended) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")] {
+    for (done, correction) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")] {
         let domain = vm.id.to_string();
         if done == "undefine" {
             virsh(space, &["destroy", &domain])?;
         }
         virsh(space, &[done, &domain])?;
-        wait::for_true(&format!("somebody to {mended} it again"), BOOT, || {
+        wait::for_true(&format!("the agent to {correction} the domain"), BOOT, || {
             let runs = virsh(space, &["domstate", &domain]).is_ok_and(|s| s.trim() == "running");
             Ok(runs && fleet.vm(VM)?.state == VmStatus::Running)
         })?;
@@ -416,12 +416,12 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))?;
     let domain = vm.id.to_string();
     let shows = |text: &str| Ok(fleet.cli.run(&["vm", "show", VM])?.contains(text));
-    let stranger = lab.dir().join("stranger.raw");
-    fs::write(&stranger, [0; 4096])?;
-    virsh(space, &["attach-disk", &domain, &stranger.to_string_lossy(), "vdx", "--live"])?;
-    wait::for_true("somebody's disk to be seen", BOOT, || shows("its definition (live disk)"))?;
+    let unmanaged_disk = lab.dir().join("stranger.raw");
+    fs::write(&unmanaged_disk, [0; 4096])?;
+    virsh(space, &["attach-disk", &domain, &unmanaged_disk.to_string_lossy(), "vdx", "--live"])?;
+    wait::for_true("disk drift to be reported", BOOT, || shows("its definition (live disk)"))?;
     virsh(space, &["setvcpus", &domain, "7", "--maximum", "--config"])?;
-    wait::for_true("somebody's change to be seen", BOOT, || shows("(live disk, vcpu)"))?;
+    wait::for_true("vCPU drift to be reported", BOOT, || shows("(live disk, vcpu)"))?;
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
     ensure!(!shows("its definition")?, "the change is shown after it was undone");
     ensure!(!virsh(space, &["domblklist", &domain])?.contains("stranger"));
@@ -429,7 +429,7 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     Ok(())
 }
 
-/// By its policy a VM stays what virsh has made of it.
+/// With `on_drift = 'adopt'`, power state changes made with `virsh` become the VM's target.
 fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let file = lab.dir().join("lenient.toml");
     fs::write(&file, "name = 'lenient'\nimage = 'tiny'\nmemory = '128MiB'\non_drift = 'adopt'")?;
@@ -437,11 +437,11 @@ fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.wait_booted("lenient", BOOT)?;
     let domain = fleet.vm("lenient")?.id.to_string();
     for (done, target, state) in [
-        ("suspend", Target::Paused, VmStatus::Paused),
-        ("resume", Target::Running, VmStatus::Running),
-        ("shutdown", Target::Stopped, VmStatus::Stopped),
-        ("start", Target::Running, VmStatus::Running),
-        ("destroy", Target::Stopped, VmStatus::Stopped),
+        ("suspend", TargetState::Paused, VmStatus::Paused),
+        ("resume", TargetState::Running, VmStatus::Running),
+        ("shutdown", TargetState::Stopped, VmStatus::Stopped),
+        ("start", TargetState::Running, VmStatus::Running),
+        ("destroy", TargetState::Stopped, VmStatus::Stopped),
     ] {
         virsh(&lab.hosts[0].space, &[done, &domain])?;
         wait::for_true(&format!("virsh {done} to be adopted"), BOOT, || {
@@ -451,7 +451,8 @@ fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "delete", "lenient"]).map(drop)
 }
 
-/// Every text of a spec that becomes a part of XML or of a path, at `@`, with what its refusal names.
+/// Spec strings (marked `@`) that end up in XML or paths, with the expected text of their
+/// rejection.
 const TEXTS: &[(&str, &str)] = &[
     ("labels = { @ = 'a' }", "spec.labels"),
     ("labels = { a = @ }", "spec.labels"),
@@ -481,8 +482,8 @@ const TEXTS: &[(&str, &str)] = &[
     ("replicate = @", "spec.replicate"),
 ];
 
-/// What cannot be is refused with the field it is in, and nothing is left of it.
-fn hostile(fleet: &Fleet) -> Result<()> {
+/// Invalid and malicious specs are rejected with the field name and create no VM.
+fn invalid_specs(fleet: &Fleet) -> Result<()> {
     let file = std::env::temp_dir().join(format!("{LAB}-hostile.toml"));
     let absurd = [
         ("memory = '99999TiB'", "spec.memory"),
@@ -493,30 +494,30 @@ fn hostile(fleet: &Fleet) -> Result<()> {
     ];
     let absurd = absurd.map(|(line, why)| (line.to_owned(), why));
     let injected = [r#""x'/><evil a='\"""#, "'../../etc'"].into_iter().flat_map(|evil| {
-        // A label may look like a path; it never is one.
+        // Path-like labels are valid, because labels are never used as paths.
         let texts =
             TEXTS.iter().filter(move |(line, _)| !(line.contains("labels") && evil.contains("..")));
         texts.map(move |(line, why)| (line.replace('@', evil), *why))
     });
     for (line, why) in absurd.into_iter().chain(injected) {
         fs::write(&file, format!("name = 'evil'\nimage = 'tiny'\n{line}\n"))?;
-        let refusal = refused(fleet, &["vm", "create", "-f", &file.to_string_lossy()], why);
+        let rejection = assert_rejected(fleet, &["vm", "create", "-f", &file.to_string_lossy()], why);
         fs::remove_file(&file)?;
-        refusal?;
+        rejection?;
     }
-    assert_eq!(fleet.vms()?.len(), 1, "something was left of a VM that cannot be");
+    assert_eq!(fleet.vms()?.len(), 1, "an invalid spec created a VM");
     Ok(())
 }
 
-/// A guest's agent that talks nonsense, falls silent, and promises what it does not do, holds nothing up.
-fn liar(fleet: &Fleet) -> Result<()> {
+/// A guest agent that returns garbage, hangs or ignores requests does not block VM operations.
+fn misbehaving_guest_agent(fleet: &Fleet) -> Result<()> {
     let seed = std::env::temp_dir().join(format!("{LAB}-liar"));
     fs::write(&seed, "#!/bin/sh\ntouch /lie\n")?;
     let create = ["vm", "create", "liar", "--image", "tiny", "--memory", "128MiB", "--user-data"];
     let created = fleet.cli.run(&[create.as_slice(), &[&seed.to_string_lossy()]].concat());
     fs::remove_file(&seed)?;
     created?;
-    wait::for_true("all its lies about itself", BOOT, || {
+    wait::for_true("the guest agent to stop responding", BOOT, || {
         ensure!(fleet.cli.run(&["vm", "show", "liar"])?.contains("running"));
         Ok(fleet.console("liar")?.contains("NOVACRON GUEST SILENT"))
     })?;
@@ -528,7 +529,7 @@ fn liar(fleet: &Fleet) -> Result<()> {
     fleet.cli.run(&["vm", "delete", "liar"]).map(drop)
 }
 
-fn refused(fleet: &Fleet, args: &[&str], why: &str) -> Result<()> {
+fn assert_rejected(fleet: &Fleet, args: &[&str], why: &str) -> Result<()> {
     let line = args.join(" ");
     let error = fleet.cli.run(args).err().with_context(|| format!("{line} was not refused"))?;
     let text = format!("{error:#}");

@@ -1,4 +1,4 @@
-//! VLANs on real Open vSwitch: a guest's cards are in those of its spec, on whichever host it runs.
+//! VLAN tagging on real Open vSwitch: a guest's NICs keep their VLANs across migration.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use novacron_tests::wait;
 const VM: &str = "tagged";
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Host N is 10.0.12.N and 10.0.13.N in those VLANs of `trunk`, which its libvirt calls `lan`, and answers in no other. It is
-/// 10.0.14.N on its default, which is another bridge on each.
+/// Host N has 10.0.12.N and 10.0.13.N only in VLANs 12 and 13 of `trunk` (libvirt network `lan`).
+/// It has 10.0.14.N on its default bridge, whose name differs per host.
 const SPEC: &str = r#"
 name = "tagged"
 image = "tiny"
@@ -36,7 +36,7 @@ done
 '''
 "#;
 
-/// A switch that needs no module of the kernel's. It ends with its host.
+/// Starts Open vSwitch with the userspace datapath, which needs no kernel module.
 const SWITCH: &str = r#"
 export OVS_DBDIR=/run/openvswitch
 mkdir $OVS_DBDIR
@@ -66,10 +66,10 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
     let plan = Plan { name: "vlan".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
     let mut lab = Lab::for_test(plan)?;
     let fleet = lab.fleet();
-    lab.hosts.iter_mut().try_for_each(|host| equip(&fleet, host))?;
+    lab.hosts.iter_mut().try_for_each(|host| configure_host(&fleet, host))?;
     fleet.import_with_disk("tiny", &lab.guest, "")?;
     let found = |host: &str, times: usize| {
-        wait::for_true(&format!("the guest to find {host} by each card"), LIMIT, || {
+        wait::for_true(&format!("the guest to reach {host} through each NIC"), LIMIT, || {
             Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times)
         })
     };
@@ -80,7 +80,7 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
     fleet.cli.run(&["host", "uncordon", "h2"])?;
     fleet.cli.run(&["vm", "migrate", VM])?;
     found("h2", 1)?;
-    // A start goes by the definition, which has travelled apart from the guest.
+    // A restart uses the persistent definition, which is migrated separately from the live one.
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
     found("h2", 2)?;
 
@@ -93,11 +93,11 @@ fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
     lab.take_down()
 }
 
-fn equip(fleet: &Fleet, host: &mut Host) -> Result<()> {
+fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     host.space.show_own_interfaces()?;
     host.space.shell(&format!("number={}{SWITCH}", host.number))?;
     host.configure(&format!("bridge = 'own{}'", host.number))?;
-    wait::for_true("the host to tell that it may have any bridge", LIMIT, || {
+    wait::for_true("the host to report that its bridges cannot be listed", LIMIT, || {
         Ok(fleet.host(&host.name())?.labels.value(NETWORKS_LABEL).is_none())
     })
 }

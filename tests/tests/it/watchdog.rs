@@ -1,6 +1,6 @@
-//! The guard with a real watchdog device, the kernel's `softdog`, on a machine that may be reset: one of QEMU's.
+//! Tests the fencer with the kernel's `softdog` watchdog inside a QEMU machine that it may reset.
 //!
-//! `guest/guarded` sets the stage for each story. Times are on that machine's own clock.
+//! `guest/guarded` sets up each scenario. Times are on that machine's clock.
 
 use std::fs;
 use std::path::Path;
@@ -9,17 +9,18 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_agent::lease_file::{GuardedVm, LeaseFile};
-use novacron_protocol::lease::{FENCE_LEAD, LIFE, OVER_AFTER};
+use novacron_agent::lease_file::{ProtectedVm, LeaseFile};
+use novacron_protocol::lease::{FENCE_MARGIN, TTL, EXPIRED_AFTER};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::{self, process};
 
 const VM: &str = "00000000-0000-4000-8000-000000000001";
-/// Of a machine's life. The longest takes 34 s on an idle core.
+/// Timeout for one machine run. The longest takes 34 s on an idle core.
 const LIMIT_S: u64 = 180;
-/// Adds the agent `$1` and its libraries to this directory, and makes one initrd of that and the tiny guest's, `$2`.
+/// Builds an initrd from this directory, the agent `$1` with its libraries, and the test initrd
+/// `$2`.
 const PACK: &str = r#"
 strip -o novacron-agent "$1"
 ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference -t .
@@ -29,48 +30,49 @@ find . | cpio --quiet -o -H newc | cat - "$2" >../initrd
 "#;
 
 #[test]
-fn a_lost_link_ends_the_guest_and_resets_nothing() -> Result<()> {
-    play("at 20; test ! -e /proc/$guest/exe; at 22", Life::expect_survival)
+fn expired_lease_kills_the_guest_without_reset() -> Result<()> {
+    run_scenario("at 20; test ! -e /proc/$guest/exe; at 22", MachineRun::expect_survival)
 }
 
 #[test]
-fn a_guard_that_is_stopped_early_in_a_lease_ends_nothing() -> Result<()> {
-    play("kill $guard; wait $guard; sleep 12; test -e /proc/$guest/exe", Life::expect_survival)
+fn stopping_the_fencer_early_in_a_lease_keeps_the_guest() -> Result<()> {
+    run_scenario("kill $guard; wait $guard; sleep 12; test -e /proc/$guest/exe", MachineRun::expect_survival)
 }
 
 #[test]
-fn a_guard_that_is_stopped_late_in_a_lease_ends_the_guest_first() -> Result<()> {
-    let story = "at 14; kill $guard; at 20; test ! -e /proc/$guest/exe; wait $guard; at 30";
-    play(story, Life::expect_survival)
+fn stopping_the_fencer_late_in_a_lease_kills_the_guest() -> Result<()> {
+    let scenario = "at 14; kill $guard; at 20; test ! -e /proc/$guest/exe; wait $guard; at 30";
+    run_scenario(scenario, MachineRun::expect_survival)
 }
 
 #[test]
-fn a_host_whose_guard_hangs_is_reset_before_others_may_start_its_guest() -> Result<()> {
-    play("at 14; kill -STOP $guard; at 30", Life::expect_reset)
+fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
+    run_scenario("at 14; kill -STOP $guard; at 30", MachineRun::expect_reset)
 }
 
 #[test]
-fn a_guest_that_no_signal_ends_takes_its_host_with_it_though_the_guard_is_stopped() -> Result<()> {
-    // No signal ends the first process.
-    play("echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $guard; at 30", Life::expect_reset)
+fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
+    // PID 1 ignores SIGKILL, so it stands in for an unkillable guest.
+    run_scenario("echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $guard; at 30", MachineRun::expect_reset)
 }
 
-fn play(story: &str, judge: fn(&Life) -> Result<()>) -> Result<()> {
+fn run_scenario(scenario: &str, check: fn(&MachineRun) -> Result<()>) -> Result<()> {
     let test = thread::current();
     if acquire_for_test(test.name().context("name this test")?)? == Privilege::Delegated {
         return Ok(());
     }
-    judge(&Life::of(story)?)
+    check(&MachineRun::of(scenario)?)
 }
 
-/// Of a machine, from its boot to its end.
-struct Life {
+/// Console output of one machine, from boot to power-off or reset.
+struct MachineRun {
     console: String,
 }
 
-impl Life {
-    /// `story` is for the machine's shell; a command that fails ends it.
-    fn of(story: &str) -> Result<Self> {
+impl MachineRun {
+    /// Boots a machine that runs the shell script `scenario`, which stops at the first failing
+    /// command.
+    fn of(scenario: &str) -> Result<Self> {
         let _turn = lab::wait_for_turn()?;
         let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
@@ -78,7 +80,7 @@ impl Life {
         let root = dir.path().join("root");
         write_leases(&root.join("leases"))?;
         fs::write(root.join("guarded"), include_str!("../../guest/guarded"))?;
-        fs::write(root.join("story"), story)?;
+        fs::write(root.join("story"), scenario)?;
         let mut pack = Command::new("sh");
         pack.args(["-ec", PACK, "pack"]).args([&binaries.agent, &guest.initrd]).current_dir(&root);
         process::output(&mut pack)?;
@@ -90,31 +92,31 @@ impl Life {
         qemu.arg(format!("{} rdinit=/guarded -- -uuid {VM}", guest::CMDLINE));
         let ended = process::output(qemu.current_dir(&dir));
         let console = fs::read_to_string(dir.path().join("console")).unwrap_or_default();
-        ended.with_context(|| format!("run a machine, which said:\n{console}"))?;
+        ended.with_context(|| format!("run the test machine; console:\n{console}"))?;
         Ok(Self { console })
     }
 
     fn expect_survival(&self) -> Result<()> {
         let console = &self.console;
-        ensure!(console.contains("SURVIVED"), "its story broke off:\n{console}");
+        ensure!(console.contains("SURVIVED"), "scenario did not complete:\n{console}");
         Ok(())
     }
 
-    /// By the watchdog, at the end of the lease.
+    /// Checks that the watchdog reset the machine at the end of the lease.
     fn expect_reset(&self) -> Result<()> {
         let console = &self.console;
         ensure!(console.contains("softdog: Initiating system reboot"), "no reset:\n{console}");
         let ages = console.lines().filter_map(|line| line.strip_prefix("AGE ")?.parse().ok());
         let age = ages.map(Duration::from_secs_f64).max().context("no lease began")?;
-        println!("last heard {age:?} into its lease");
-        ensure!((LIFE - FENCE_LEAD..OVER_AFTER).contains(&age), "reset at {age:?}:\n{console}");
+        println!("last output {age:?} into the lease");
+        ensure!((TTL - FENCE_MARGIN..EXPIRED_AFTER).contains(&age), "reset at {age:?}:\n{console}");
         Ok(())
     }
 }
 
-/// A lease for each second of a machine's life, in a directory of that number.
+/// Writes a lease file for each second of uptime, in a directory named after that second.
 fn write_leases(dir: &Path) -> Result<()> {
-    let vm = GuardedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
+    let vm = ProtectedVm { id: VM.parse()?, name: "guest".parse()?, since: None };
     for second in 0..LIMIT_S {
         let dir = dir.join(second.to_string());
         fs::create_dir_all(&dir)?;

@@ -1,42 +1,43 @@
-//! What a decision of the stream scheduler costs: `cargo run --release -p novacron-transport-core
-//! --example ass_cost`. A decision is a `poll_grant` with its `handle_sent`; the median of 21 rounds
-//! of 100,000 is printed.
+//! Measures the CPU time of one stream scheduler decision (`poll_grant` plus `handle_sent`) and
+//! prints the median of 21 rounds of 100,000 decisions.
+//!
+//! Run with `cargo run --release -p novacron-transport-core --example ass_cost`.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::ass::{Ass, Policy};
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 
 const ROUNDS: usize = 21;
 const DECISIONS: u32 = 100_000;
 
 struct Case {
     name: &'static str,
-    policy: Policy,
-    busy: &'static [Class],
-    /// A telemetry message with a deadline is queued before every so many decisions.
+    policy: SchedulerPolicy,
+    busy: &'static [TrafficClass],
+    /// Queue a telemetry message with a deadline once per this many decisions.
     deadline_every: Option<u32>,
 }
 
 fn cases() -> [Case; 6] {
-    let plain = Policy::default;
-    let caps = Class::ALL
+    let plain = SchedulerPolicy::default;
+    let caps = TrafficClass::ALL
         .into_iter()
         .fold(plain(), |policy, class| policy.with_cap(class, Some(Bitrate::gbit(100))))
         .with_site_cap(Some(Bitrate::gbit(100)));
-    let shared = &Class::ALL[2..];
-    // Telemetry is what the deadlines are on.
-    let others = &[Class::Event, Class::Console, Class::Migration, Class::Bulk];
+    let shared = &TrafficClass::ALL[2..];
+    // Telemetry is excluded because it carries the messages with deadlines.
+    let others = &[TrafficClass::Event, TrafficClass::Console, TrafficClass::Migration, TrafficClass::Bulk];
     [
-        Case { name: "bulk alone", policy: plain(), busy: &[Class::Bulk], deadline_every: None },
+        Case { name: "bulk alone", policy: plain(), busy: &[TrafficClass::Bulk], deadline_every: None },
         Case { name: "five shares", policy: plain(), busy: shared, deadline_every: None },
-        Case { name: "all seven", policy: plain(), busy: &Class::ALL, deadline_every: None },
+        Case { name: "all seven", policy: plain(), busy: &TrafficClass::ALL, deadline_every: None },
         Case {
             name: "all seven, caps",
             policy: caps.clone(),
-            busy: &Class::ALL,
+            busy: &TrafficClass::ALL,
             deadline_every: None,
         },
         Case { name: "deadlines", policy: plain(), busy: others, deadline_every: Some(4) },
@@ -61,15 +62,15 @@ fn round(case: &Case) -> f64 {
     for class in case.busy {
         ass.handle_queued(now, *class, 1 << 50, None);
     }
-    // Enough for the caps to be there and not to stop anybody.
+    // Time advances fast enough that the caps are evaluated but never block a class.
     let step = Duration::from_micros(10);
     let start = Instant::now();
     for decision in 0..DECISIONS {
         now += step;
         if case.deadline_every.is_some_and(|every| decision.is_multiple_of(every)) {
-            ass.handle_queued(now, Class::Telemetry, 1_000, Some(now + Duration::from_millis(4)));
+            ass.handle_queued(now, TrafficClass::Telemetry, 1_000, Some(now + Duration::from_millis(4)));
         }
-        let grant = black_box(&mut ass).poll_grant(now, 64 << 10).expect("somebody may send");
+        let grant = black_box(&mut ass).poll_grant(now, 64 << 10).expect("at least one class can send");
         ass.handle_sent(now, grant.class, grant.bytes);
     }
     start.elapsed().as_nanos() as f64 / f64::from(DECISIONS)

@@ -1,38 +1,38 @@
-//! ACP, the congestion controller of DWCP: how fast one connection may send, decided without a clock.
+//! ACP, the sans-I/O congestion controller of DWCP.
 //!
-//! It models the path by two numbers, as BBR does: the rate at which the bottleneck serves us, and the
-//! round trip without queues. Unlike BBR it does not overshoot to learn: it keeps a queue of about a
-//! millisecond at the bottleneck, which is enough to keep it busy. While there is a queue, what is
-//! delivered *is* our share of the bottleneck; when there is none, the path has room and the rate
-//! rises, the faster the longer that lasts.
+//! Like BBR, ACP models a path by its bottleneck rate and its base RTT. Unlike BBR, it does not
+//! probe by overshooting. It keeps a standing queue of about a millisecond, enough to keep the
+//! bottleneck busy. While a queue exists, the delivery rate equals this flow's share of the
+//! bottleneck. Without a queue the path has spare capacity, and the rate increases in growing
+//! steps.
 //!
 //! ```text
 //!            queue or plateau            drained
-//!  Starting ------------------> Settling -------> Steady <------> Looking   (every few seconds)
+//!  Starting ------------------> Draining -------> Steady <------> ProbingRtt (every few seconds)
 //!     ^                                           |    ^
-//!     | persistent loss (from any)     queue stays|    | queue goes away
+//!     | persistent loss (from any)  queue persists|    | queue drains
 //!     +---                                        v    |
 //!                                               Competing
 //! ```
 //!
-//! Once per epoch (a round trip, see [`epoch`]) the steady law ([`steady`]) compares the queue `q`
+//! Once per [`epoch`] (about one RTT), the [`steady`] control law compares the queueing delay `q`
 //! with its target `q_t`:
 //!
-//! * `q` near `q_t`: `rate` follows the delivery rate, and pacing is trimmed by `(q_t - q) / 2T`, so
-//!   that an error of the queue is gone after two round trips `T`.
-//! * no queue: `rate` grows by a step that doubles each epoch.
-//! * `q` far above: `rate` is what was delivered. Should the queue stay although we yield, somebody
-//!   else keeps it there, and we compete as CUBIC would ([`cubic`]).
+//! * `q` near `q_t`: `rate` follows the delivery rate. Pacing is adjusted by `(q_t - q) / 2T`,
+//!   which removes the error within two round trips `T`.
+//! * No queue: `rate` grows by a step that doubles each epoch.
+//! * `q` far above `q_t`: `rate` drops to the delivery rate. If the queue persists, cross traffic
+//!   is filling it, and ACP competes using a [`cubic`] window.
 //!
-//! `q_t` falls with the square root of the rate: flows that share a bottleneck see the same queue, so
-//! the faster one finds it too long and the slower too short until both are equal. That is Copa's
-//! idea (Arun and Balakrishnan, NSDI 2018), with a curve that schedulers' noise does not drown.
+//! `q_t` falls with the square root of the rate. Flows that share a bottleneck see the same queue,
+//! so faster flows slow down and slower flows speed up until their rates are equal. The idea is
+//! from Copa (Arun and Balakrishnan, NSDI 2018), with a curve that tolerates OS scheduling noise.
 //!
-//! Loss that the path always has is learnt and ignored ([`loss`]). A queue on the way back, in which
-//! acknowledgements wait behind the peer's own bulk, is told from ours by the peer's clock ([`transit`]).
+//! Random loss is estimated and ignored ([`loss`]). Peer timestamps separate reverse-path queueing,
+//! where ACKs wait behind the peer's bulk data, from forward-path queueing ([`transit`]).
 //!
-//! A driver calls `handle_*` as things happen, asks [`Acp::send_budget`] before it sends, and comes
-//! back at [`Acp::poll_timeout`].
+//! The driver reports events through `handle_*`, calls [`Acp::send_budget`] before sending, and
+//! wakes up at [`Acp::poll_timeout`].
 
 mod base_rtt;
 mod compete;
@@ -50,115 +50,117 @@ use std::time::Duration;
 
 use novacron_protocol::unit::Bitrate;
 
-pub use state::State;
+pub use state::AcpState;
 
 use base_rtt::BaseRtt;
-use compete::Compete;
+use compete::CompeteState;
 use epoch::Epoch;
 use loss::LossFloor;
-use meter::Meter;
+use meter::DeliveryMeter;
 use pacer::Pacer;
-use start::Start;
-use steady::Steady;
-use transit::{Told, Transit};
+use start::StartupState;
+use steady::SteadyState;
+use transit::{TimestampedAck, OneWayDelay};
 
-/// Whether a loss leaves the model standing.
+/// Severity of a packet loss event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Persistence {
-    /// Some packets of many.
-    Passing,
-    /// Everything for several timeouts (RFC 9002, section 7.6): the path was gone, or is another.
+pub enum LossSeverity {
+    /// Isolated packet losses. The path model remains valid.
+    Transient,
+    /// Persistent congestion (RFC 9002, section 7.6): all packets were lost for several timeouts.
     Persistent,
 }
 
-/// The controller of one path of one connection. Times are since an arbitrary start.
+/// Congestion controller for one connection path. Timestamps are relative to an arbitrary origin.
 #[derive(Debug, Clone)]
 pub struct Acp {
     mtu: u64,
-    phase: Phase,
-    /// Bytes per second: our share of the bottleneck. Zero before the first delivery.
+    phase: AcpPhase,
+    /// Estimated share of the bottleneck, in bytes per second. Zero before the first delivery.
     rate: f64,
     cwnd: u64,
     in_flight: u64,
-    /// The queue of the last epoch.
+    /// Queueing delay measured in the last epoch.
     queue: Duration,
     base: BaseRtt,
-    transit: Transit,
-    meter: Meter,
+    transit: OneWayDelay,
+    meter: DeliveryMeter,
     epoch: Epoch,
     loss: LossFloor,
     pacer: Pacer,
-    batch: Batch,
-    /// The most bytes that one acknowledgement frame brought lately.
-    lump: f64,
-    /// Packets sent until then say nothing about the path's limit.
+    batch: AckBatch,
+    /// Decaying maximum of the bytes acknowledged by a single ACK frame.
+    ack_burst_bytes: f64,
+    /// Packets sent up to this time were application-limited and do not measure path capacity.
     app_limited_at: Option<Duration>,
-    start: Start,
-    steady: Steady,
+    start: StartupState,
+    steady: SteadyState,
 }
 
 #[derive(Debug, Clone)]
-enum Phase {
+enum AcpPhase {
     Starting,
-    Settling {
+    Draining {
         until: Duration,
     },
     Steady,
-    /// `gain` is the share of the rate that is sent.
-    Looking {
+    /// Sending at the fraction `gain` of the estimated rate to measure the base RTT.
+    ProbingRtt {
         until: Duration,
         gain: f64,
     },
     Competing {
-        compete: Compete,
+        compete: CompeteState,
     },
 }
 
-/// What one acknowledgement frame brought.
+/// Totals for the ACK frame being processed.
 #[derive(Debug, Clone, Copy, Default)]
-struct Batch {
+struct AckBatch {
     bytes: u64,
     newest: Duration,
 }
 
 impl Acp {
+    /// Creates a controller in the startup phase.
     pub fn new(now: Duration, mtu_bytes: u16) -> Self {
         let mtu = u64::from(mtu_bytes);
         Self {
             mtu,
-            phase: Phase::Starting,
+            phase: AcpPhase::Starting,
             rate: 0.0,
-            cwnd: WINDOW_BLIND * mtu,
+            cwnd: WINDOW_UNPACED * mtu,
             in_flight: 0,
             queue: Duration::ZERO,
             base: BaseRtt::new(now),
-            transit: Transit::new(now),
-            meter: Meter::new(now),
+            transit: OneWayDelay::new(now),
+            meter: DeliveryMeter::new(now),
             epoch: Epoch::new(now, Duration::ZERO, Duration::ZERO),
             loss: LossFloor::default(),
             pacer: Pacer::new(now, mtu),
-            batch: Batch::default(),
-            lump: 0.0,
+            batch: AckBatch::default(),
+            ack_burst_bytes: 0.0,
             app_limited_at: None,
-            start: Start::new((WINDOW_INITIAL * mtu) as f64),
-            steady: Steady::default(),
+            start: StartupState::new((WINDOW_INITIAL * mtu) as f64),
+            steady: SteadyState::default(),
         }
     }
 
-    /// An ack-eliciting packet leaves.
+    /// Records that an ack-eliciting packet was sent.
     pub fn handle_sent(&mut self, now: Duration, bytes: u64) {
         self.in_flight += bytes;
         self.pacer.handle_sent(now, bytes);
     }
 
-    /// A packet sent at `sent` was acknowledged. [`Acp::handle_acks_end`] follows.
+    /// Records the ACK of a packet sent at `sent`. Call [`Acp::handle_acks_end`] after the whole
+    /// frame.
     pub fn handle_acked(&mut self, _now: Duration, sent: Duration, bytes: u64) {
         self.batch.bytes += bytes;
         self.batch.newest = self.batch.newest.max(sent);
     }
 
-    /// The acknowledgement frame is done. Some frames tell `clock`, what the peer's clock showed when they
-    /// left.
+    /// Finishes processing an ACK frame. `clock` is the peer's send timestamp, if the frame has
+    /// one.
     pub fn handle_acks_end(
         &mut self,
         now: Duration,
@@ -171,12 +173,12 @@ impl Acp {
             return;
         }
         let rtt = now.saturating_sub(batch.newest);
-        self.lump = self.lump.max(batch.bytes as f64).min(LUMP_MAX);
+        self.ack_burst_bytes = self.ack_burst_bytes.max(batch.bytes as f64).min(ACK_BURST_BYTES_MAX);
         self.base.handle_sample(now, rtt);
         let base = self.base();
         let rtt = match clock {
             Some(clock) => {
-                self.transit.handle_told(now, Told { sent: batch.newest, clock, rtt }, base)
+                self.transit.handle_timestamp(now, TimestampedAck { sent: batch.newest, clock, rtt }, base)
             }
             None => rtt,
         };
@@ -186,72 +188,74 @@ impl Acp {
             self.epoch.handle_app_limited();
         }
         match &mut self.phase {
-            Phase::Starting => self.handle_acks_starting(now, rtt, batch.bytes),
-            Phase::Settling { until }
+            AcpPhase::Starting => self.handle_acks_starting(now, rtt, batch.bytes),
+            AcpPhase::Draining { until }
                 if self.in_flight as f64
-                    <= self.rate * (base + self.transit.waited()).as_secs_f64()
+                    <= self.rate * (base + self.transit.reverse_delay()).as_secs_f64()
                     || now >= *until =>
             {
                 self.enter_steady(now);
             }
-            Phase::Competing { compete } => compete.handle_acked(now, rtt, batch.bytes),
-            Phase::Settling { .. } | Phase::Steady | Phase::Looking { .. } => {}
+            AcpPhase::Competing { compete } => compete.handle_acked(now, rtt, batch.bytes),
+            AcpPhase::Draining { .. } | AcpPhase::Steady | AcpPhase::ProbingRtt { .. } => {}
         }
-        if let Some(measure) = self.epoch.finish(now, batch.newest, self.transit.waited()) {
+        if let Some(sample) = self.epoch.finish(now, batch.newest, self.transit.reverse_delay()) {
             self.transit.handle_epoch();
             self.pacer.handle_epoch();
-            self.epoch = Epoch::new(now, measure.rtt, self.transit.waited());
-            self.queue = measure.rtt.saturating_sub(base);
-            self.lump *= LUMP_KEPT;
-            self.handle_epoch(now, &measure);
+            self.epoch = Epoch::new(now, sample.rtt, self.transit.reverse_delay());
+            self.queue = sample.rtt.saturating_sub(base);
+            self.ack_burst_bytes *= ACK_BURST_DECAY;
+            self.handle_epoch(now, &sample);
         }
         self.apply(now);
     }
 
-    /// A round of loss detection found `lost_bytes` lost; the latest of them left at `sent`.
+    /// Records `lost_bytes` as lost. `sent` is the send time of the newest lost packet.
     pub fn handle_lost(
         &mut self,
         now: Duration,
         sent: Duration,
         lost_bytes: u64,
-        persistence: Persistence,
+        severity: LossSeverity,
     ) {
         self.in_flight = self.in_flight.saturating_sub(lost_bytes);
         self.epoch.handle_lost(lost_bytes);
-        if persistence == Persistence::Persistent {
+        if severity == LossSeverity::Persistent {
             self.restart(now, RESUME_SHARE);
-        } else if let Phase::Competing { compete } = &mut self.phase {
+        } else if let AcpPhase::Competing { compete } = &mut self.phase {
             compete.handle_lost(now, sent);
         }
         self.apply(now);
     }
 
-    /// The largest packet of the path changed.
+    /// Updates the path MTU.
     pub fn handle_mtu(&mut self, mtu_bytes: u16) {
         self.mtu = u64::from(mtu_bytes);
         self.pacer.set_mtu(self.mtu);
     }
 
-    /// There was budget and nothing to send.
+    /// Records that the application had no data although the send budget allowed more.
     pub fn handle_app_limited(&mut self, now: Duration) {
         self.app_limited_at = Some(now);
         self.pacer.handle_idle();
         self.epoch.handle_app_limited();
     }
 
-    /// The peer's or our own address changed: the old path says little about the new one, which most
-    /// often is no slower by an order of magnitude.
+    /// Restarts the path model after the local or remote address changed.
+    ///
+    /// Startup resumes from a fraction of the previous rate, because the new path is rarely an
+    /// order of magnitude slower.
     pub fn handle_path_changed(&mut self, now: Duration) {
         self.base.forget();
         self.transit.forget();
         self.loss.forget();
-        // What is on its way to the old address brings no acknowledgement that would count.
+        // Packets in flight to the old address will not produce usable ACKs.
         self.in_flight = 0;
         self.restart(now, RESUME_SHARE);
         self.apply(now);
     }
 
-    /// Bytes that may leave at `now`.
+    /// Returns the bytes that the congestion window and the pacer allow to be sent at `now`.
     pub fn send_budget(&mut self, now: Duration) -> u64 {
         let window = self.cwnd.saturating_sub(self.in_flight);
         if window < self.mtu {
@@ -261,91 +265,94 @@ impl Acp {
         self.pacer.budget(now).min(window)
     }
 
-    /// When pacing lets more leave; `None` when only an acknowledgement can, or when more may now.
+    /// Returns when the pacer next allows sending. `None` if sending is allowed now or the window
+    /// is full.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let has_window = self.cwnd >= self.in_flight + self.mtu;
         has_window.then(|| self.pacer.ready_at()).flatten()
     }
 
+    /// Returns the congestion window.
     pub fn cwnd_bytes(&self) -> u64 {
         self.cwnd
     }
 
-    /// What the window has room for.
-    pub fn room_bytes(&self) -> u64 {
+    /// Returns the unused part of the congestion window.
+    pub fn window_available_bytes(&self) -> u64 {
         self.cwnd.saturating_sub(self.in_flight)
     }
 
-    /// What leaves per second while there is enough to send.
+    /// Returns the send rate used when the connection is not application-limited.
     pub fn pacing_rate(&self) -> Bitrate {
         bitrate(self.pacing())
     }
 
-    /// Our share of the bottleneck, as far as it is known.
+    /// Returns this flow's estimated share of the bottleneck bandwidth.
     pub fn bandwidth(&self) -> Bitrate {
         bitrate(self.rate)
     }
 
-    /// The round trip without queues; zero before the first sample.
+    /// Returns the base RTT (without queueing delay), or zero before the first sample.
     pub fn min_rtt(&self) -> Duration {
         self.base.value().unwrap_or_default()
     }
 
-    pub fn state(&self) -> State {
+    /// Returns the current state, for diagnostics.
+    pub fn state(&self) -> AcpState {
         let (rate, queue) = (self.bandwidth(), self.queue);
         match self.phase {
-            Phase::Starting => State::Starting { rate },
-            Phase::Settling { .. } => State::Settling { rate, queue },
-            Phase::Steady if self.steady.is_rising() => State::Rising { rate },
-            Phase::Steady if self.steady.is_yielding() => State::Yielding { rate, queue },
-            Phase::Steady => State::Steady { rate, queue },
-            Phase::Looking { .. } => State::Looking { rate, queue },
-            Phase::Competing { .. } => State::Competing { rate, queue },
+            AcpPhase::Starting => AcpState::Starting { rate },
+            AcpPhase::Draining { .. } => AcpState::Draining { rate, queue },
+            AcpPhase::Steady if self.steady.is_rising() => AcpState::Rising { rate },
+            AcpPhase::Steady if self.steady.is_yielding() => AcpState::Yielding { rate, queue },
+            AcpPhase::Steady => AcpState::Steady { rate, queue },
+            AcpPhase::ProbingRtt { .. } => AcpState::ProbingRtt { rate, queue },
+            AcpPhase::Competing { .. } => AcpState::Competing { rate, queue },
         }
     }
 
-    /// Begins anew from a share of what the path carried before.
+    /// Re-enters startup at the fraction `share` of the previous rate.
     fn restart(&mut self, now: Duration, share: f64) {
         let window =
             (self.rate * share * self.base().as_secs_f64()).max((WINDOW_INITIAL * self.mtu) as f64);
-        self.phase = Phase::Starting;
-        self.start = Start::new(window);
-        self.steady = Steady::default();
-        self.epoch = Epoch::new(now, self.base(), self.transit.waited());
+        self.phase = AcpPhase::Starting;
+        self.start = StartupState::new(window);
+        self.steady = SteadyState::default();
+        self.epoch = Epoch::new(now, self.base(), self.transit.reverse_delay());
     }
 
-    /// The round trip without queues, or a guess.
+    /// Returns the base RTT, or [`RTT_INITIAL`] before the first sample.
     fn base(&self) -> Duration {
         self.base.value().unwrap_or(RTT_INITIAL)
     }
 
-    /// Bytes per second that leave, not counting the window. Infinite before the first sample.
+    /// Returns the pacing rate in bytes per second. Infinite before the first RTT sample.
     fn pacing(&self) -> f64 {
         let Some(base) = self.base.value() else { return f64::INFINITY };
-        let seconds = (base + self.queue + self.transit.waited()).as_secs_f64();
+        let seconds = (base + self.queue + self.transit.reverse_delay()).as_secs_f64();
         match &self.phase {
-            Phase::Starting => START_PACING * self.start.window() / seconds,
-            Phase::Settling { .. } => self.rate,
-            Phase::Steady => self.rate * (1.0 + self.steady.trim()),
-            Phase::Looking { gain, .. } => self.rate * gain,
-            Phase::Competing { compete } => COMPETE_PACING * compete.window_bytes() / seconds,
+            AcpPhase::Starting => START_PACING * self.start.window() / seconds,
+            AcpPhase::Draining { .. } => self.rate,
+            AcpPhase::Steady => self.rate * (1.0 + self.steady.trim()),
+            AcpPhase::ProbingRtt { gain, .. } => self.rate * gain,
+            AcpPhase::Competing { compete } => COMPETE_PACING * compete.window_bytes() / seconds,
         }
     }
 
     fn window(&self) -> f64 {
-        let base = (self.base() + self.transit.waited_max()).as_secs_f64();
+        let base = (self.base() + self.transit.reverse_delay_max()).as_secs_f64();
         let paced = self.is_paced();
         match &self.phase {
-            Phase::Starting if self.base.value().is_none() => (WINDOW_BLIND * self.mtu) as f64,
-            Phase::Starting => self.start.window(),
-            Phase::Settling { .. } => self.rate * base,
-            Phase::Looking { .. } if !paced => self.rate * base * 0.9,
-            Phase::Steady | Phase::Looking { .. } => {
+            AcpPhase::Starting if self.base.value().is_none() => (WINDOW_UNPACED * self.mtu) as f64,
+            AcpPhase::Starting => self.start.window(),
+            AcpPhase::Draining { .. } => self.rate * base,
+            AcpPhase::ProbingRtt { .. } if !paced => self.rate * base * 0.9,
+            AcpPhase::Steady | AcpPhase::ProbingRtt { .. } => {
                 let slack = if paced { base / 4.0 + SLACK.as_secs_f64() } else { 0.0 };
                 let target = self.steady.target(self.rate, self.base()).as_secs_f64();
-                self.rate * (base + target + slack) + self.lump
+                self.rate * (base + target + slack) + self.ack_burst_bytes
             }
-            Phase::Competing { compete } => compete.window_bytes(),
+            AcpPhase::Competing { compete } => compete.window_bytes(),
         }
     }
 
@@ -353,7 +360,7 @@ impl Acp {
         self.base() >= PACED_RTT_MIN || self.transit.is_queued()
     }
 
-    /// Puts the decision into effect.
+    /// Updates the congestion window and the pacer from the path model.
     fn apply(&mut self, now: Duration) {
         let window = self.window().max((WINDOW_MIN * self.mtu) as f64).min(WINDOW_MAX);
         self.cwnd = window as u64;
@@ -364,32 +371,35 @@ impl Acp {
 }
 
 fn bitrate(bytes_per_second: f64) -> Bitrate {
-    // Saturates at both ends.
+    // The cast saturates for negative and infinite rates.
     Bitrate((bytes_per_second * 8.0) as u64)
 }
 
-/// Packets before anything is known; RFC 9002 and BBR start with ten.
-const WINDOW_BLIND: u64 = 10;
-/// Packets once the round trip is known and they can be paced over it.
+/// Congestion window in packets before the first RTT sample, as in RFC 9002 and BBR.
+const WINDOW_UNPACED: u64 = 10;
+/// Initial congestion window in packets once the RTT is known and pacing is possible.
 const WINDOW_INITIAL: u64 = 32;
-/// Enough for the peer to acknowledge every second packet at once.
+/// Minimum window in packets. It lets the peer ACK every second packet without waiting for its
+/// timer.
 const WINDOW_MIN: u64 = 4;
-/// A gigabyte: 10 Gbit/s for 0.8 s.
+/// Maximum window in bytes: 10 Gbit/s at an RTT of 0.8 s.
 const WINDOW_MAX: f64 = (1_u64 << 30) as f64;
-/// As RFC 9002 guesses (`kInitialRtt` is 333 ms), but for paths inside a country.
+/// RTT assumed before the first sample. Lower than RFC 9002's 333 ms to suit domestic paths.
 const RTT_INITIAL: Duration = Duration::from_millis(100);
-/// Below it timers of a millisecond would limit the rate, and acknowledgements are clock enough, unless
-/// they wait on their way.
+/// Below this RTT, 1 ms timers would limit the rate, so ACK clocking replaces pacing unless ACKs
+/// are queued on the reverse path.
 const PACED_RTT_MIN: Duration = Duration::from_micros(1_000);
-/// The window beyond the model, for acknowledgements that come late and in lumps.
+/// Extra congestion window, as time at the current rate, for delayed and aggregated ACKs.
 const SLACK: Duration = Duration::from_millis(4);
-/// A lump is remembered for some ten epochs.
-const LUMP_KEPT: f64 = 0.9;
-/// Four sends with segmentation offload: what comes in larger lumps was held back by more than hosts.
-const LUMP_MAX: f64 = 262_144.0;
-/// The window doubles in a round trip, and pacing must not be what slows that.
+/// Per-epoch decay of the ACK burst estimate, giving a memory of about ten epochs.
+const ACK_BURST_DECAY: f64 = 0.9;
+/// Limit of the ACK burst estimate: four GSO batches. Larger bursts are not caused by host
+/// batching.
+const ACK_BURST_BYTES_MAX: f64 = 262_144.0;
+/// Pacing gain during startup. It exceeds 1 so that pacing does not limit window growth.
 const START_PACING: f64 = 1.1;
-/// As Linux paces CUBIC outside slow start (`tcp_pacing_ca_ratio`).
+/// Pacing gain while competing. Matches Linux's `tcp_pacing_ca_ratio`.
 const COMPETE_PACING: f64 = 1.2;
-/// A path that comes back is most often the same one; half its rate costs one round trip.
+/// Fraction of the previous rate to resume at after an outage. The path is usually unchanged, and
+/// starting at half its rate costs only one RTT.
 const RESUME_SHARE: f64 = 0.5;

@@ -1,35 +1,32 @@
-//! ASS, the adaptive stream scheduler: which class of a connection sends next, and why.
+//! ASS, the adaptive stream scheduler, selects the traffic class that sends next on a connection.
 //!
 //! ```text
-//!             ┌ lease ───┐ lease, but after 64 KiB in a row a waiting command
+//!             ┌ lease ───┐ lease first; yields to command after 64 KiB
 //!  1. urgent ─┤          ├──┐
-//!             └ command ─┘  │ urgent, but after 64 KiB in a row one of the others
+//!             └ command ─┘  │ urgent first; yields to shared after 64 KiB
 //!             ┌ due ─────┐  ├──> site cap ──> grant
 //!  2. shared ─┤          ├──┘
-//!             └ fair ────┘ due messages, but after 256 KiB in a row one that is not due
+//!             └ fair ────┘ due messages first; yield after 256 KiB
 //! ```
 //!
-//! - **Urgent first, with a bound.** While a shared class waits, urgent classes send at most 64 KiB
-//!   plus four bytes for each byte of the shared ones: these wait for 64 KiB at most, and keep a fifth
-//!   of the link under any flood. `lease` stands to `command` in the same way.
-//! - **Fair shares.** The others divide the rest by weight: start-time fair queueing (Goyal, Vin and
-//!   Cheng, SIGCOMM 1996). Each class has a tag that grows by `bytes / weight`; the smallest goes next.
-//!   A class that could not send saves up one quantum; its share goes to those who can.
-//! - **Deadlines.** A message whose slack becomes short takes its class ahead of the shares, earliest
-//!   deadline first. What went ahead counts against the share. While another class waits, it keeps a
-//!   twentieth of what the urgent ones leave.
-//! - **Caps** per class and for all: token buckets, within 2 % in every second.
+//! - **Bounded priority.** While a shared class waits, urgent classes send at most 64 KiB plus four
+//!   bytes per shared byte. Shared classes thus keep a fifth of the link under any load. The same
+//!   rule applies between `lease` and `command`.
+//! - **Fair shares.** Shared classes divide the remainder by weight, using start-time fair queueing
+//!   (Goyal, Vin and Cheng, SIGCOMM 1996). An idle class accumulates at most one quantum of credit.
+//! - **Deadlines.** A class with a message near its deadline is served first, earliest deadline
+//!   first, and is charged for it. Other waiting classes keep 5 % of the non-urgent bandwidth.
+//! - **Caps.** Token buckets enforce per-class and site caps to within 2 % in any second.
 //!
-//! How to drive it: tell what happens (`handle_*`); whenever bytes may leave, call
-//! [`Ass::poll_grant`] with how many, move at most that many bytes of the granted class, report
-//! them with [`Ass::handle_sent`], and ask again until the budget or the grants end. A driver that
-//! cannot use a grant at all says why ([`Ass::handle_blocked`], [`Ass::handle_dropped`]) before it
-//! asks again, or it gets the same grant. When a grant was refused, [`Ass::poll_timeout`] says until
-//! when. Each call takes constant time and allocates nothing.
+//! The driver reports events through `handle_*`. When it can send, it calls [`Ass::poll_grant`],
+//! sends at most the granted bytes, reports them with [`Ass::handle_sent`], and repeats. If it
+//! cannot use a grant, it must call [`Ass::handle_blocked`] or [`Ass::handle_dropped`], or it
+//! receives the same grant again. [`Ass::poll_timeout`] returns when a capped class may resume.
+//! Every call takes constant time and does not allocate.
 
 use std::time::Duration;
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
 
 mod bucket;
@@ -41,74 +38,76 @@ mod reason;
 mod run;
 mod set;
 
-pub use policy::{ClassPolicy, Policy};
-pub use reason::{Grant, Hold, Reason};
+pub use policy::{ClassPolicy, SchedulerPolicy};
+pub use reason::{Grant, HoldReason, GrantReason};
 
-use bucket::Bucket;
-use deadline::Pace;
-use fair::Fair;
+use bucket::TokenBucket;
+use deadline::SendRate;
+use fair::FairQueue;
 use queue::ClassQueue;
-use run::Run;
+use run::PriorityBudget;
 use set::ClassSet;
 
-/// Largest grant while others wait: of the urgent classes, and of the heaviest of the shared ones.
+/// Largest grant for an urgent class, or for the highest-weight shared class while others wait.
 pub const QUANTUM_BYTES: u64 = 16 << 10;
-/// Largest grant while nobody else waits: what a driver hands to the network at once.
+/// Largest grant when only one class is waiting: one batch of the driver.
 pub const QUANTUM_ALONE_BYTES: u64 = 64 << 10;
-/// Bytes of `lease` in a row while a command waits, and of both while others wait.
+/// Consecutive bytes that urgent classes may send while a lower-priority class waits.
 pub const URGENT_RUN_BYTES: u64 = 64 << 10;
-/// Bytes of due messages in a row while classes without one wait.
+/// Consecutive bytes of deadline traffic allowed while other shared classes wait.
 pub const DUE_RUN_BYTES: u64 = 256 << 10;
-/// Assumed until [`Ass::handle_bandwidth`] says more. Low, so that deadlines are kept meanwhile.
+/// Bandwidth assumed until [`Ass::handle_bandwidth`] is called. A low value errs towards meeting
+/// deadlines.
 const BANDWIDTH_ASSUMED: Bitrate = Bitrate::mbit(1);
 
-/// The scheduler of one connection.
+/// Stream scheduler for one connection.
 #[derive(Debug, Clone)]
 pub struct Ass {
-    queues: [ClassQueue; Class::ALL.len()],
-    /// Classes with something to send that the peer takes.
+    queues: [ClassQueue; TrafficClass::ALL.len()],
+    /// Classes that have queued data and are not blocked by flow control.
     waiting: ClassSet,
-    fair: Fair,
-    site: Option<Bucket>,
-    /// `lease` before `command`.
-    leases: Run,
-    /// Both before the others.
-    urgent: Run,
-    /// Due messages before the shares.
-    due: Run,
-    pace: Pace,
-    /// When the deadlines of some class have to be looked at, in ns.
+    fair: FairQueue,
+    site: Option<TokenBucket>,
+    /// Priority budget of `lease` over `command`.
+    leases: PriorityBudget,
+    /// Priority budget of urgent classes over shared classes.
+    urgent: PriorityBudget,
+    /// Priority budget of deadline traffic over fair queueing.
+    due: PriorityBudget,
+    pace: SendRate,
+    /// Time of the next deadline check, in nanoseconds.
     deadline_check_at: u64,
-    decision: Option<Decision>,
+    decision: Option<PendingGrant>,
     resume_at: Option<Duration>,
 }
 
-/// A grant, and who else could have had it.
+/// The last grant, with the classes that competed for it.
 #[derive(Debug, Clone, Copy)]
-struct Decision {
+struct PendingGrant {
     grant: Grant,
     ready: ClassSet,
-    /// Classes with a due message.
+    /// Classes with a message near its deadline.
     due: ClassSet,
 }
 
-/// Deadlines of a class so far; those that were folded into one count once.
+/// Deadlines that a class met and missed. Merged deadlines count once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadlineCount {
-    pub kept: u64,
+    pub met: u64,
     pub missed: u64,
 }
 
 impl Ass {
-    pub fn new(policy: Policy, now: Duration) -> Self {
+    /// Creates a scheduler with empty queues.
+    pub fn new(policy: SchedulerPolicy, now: Duration) -> Self {
         let mut ass = Self {
-            queues: Class::ALL.map(|_| ClassQueue::new()),
+            queues: TrafficClass::ALL.map(|_| ClassQueue::new()),
             waiting: ClassSet::EMPTY,
-            fair: Fair::new(&policy),
+            fair: FairQueue::new(&policy),
             site: None,
-            leases: Run::new(URGENT_RUN_BYTES, 4),
-            urgent: Run::new(URGENT_RUN_BYTES, 4),
-            due: Run::new(DUE_RUN_BYTES, 19),
+            leases: PriorityBudget::new(URGENT_RUN_BYTES, 4),
+            urgent: PriorityBudget::new(URGENT_RUN_BYTES, 4),
+            due: PriorityBudget::new(DUE_RUN_BYTES, 19),
             pace: pace_of(BANDWIDTH_ASSUMED),
             deadline_check_at: u64::MAX,
             decision: None,
@@ -118,28 +117,29 @@ impl Ass {
         ass
     }
 
-    /// Other weights and caps, from now on. Ask for grants again: more may be allowed.
-    pub fn handle_policy(&mut self, now: Duration, policy: Policy) {
+    /// Applies new weights and caps. Call [`Self::poll_grant`] afterwards, since a cap may have
+    /// risen.
+    pub fn handle_policy(&mut self, now: Duration, policy: SchedulerPolicy) {
         self.fair.set_weights(&policy);
-        for class in Class::ALL {
-            recap(&mut self.queue(class).bucket, now, policy.class(class).cap);
+        for class in TrafficClass::ALL {
+            update_cap(&mut self.queue(class).bucket, now, policy.class(class).cap);
         }
-        recap(&mut self.site, now, policy.site_cap);
+        update_cap(&mut self.site, now, policy.site_cap);
         self.resume_at = None;
     }
 
-    /// What the path is believed to carry, for how early a deadline needs help.
+    /// Updates the bandwidth estimate, which determines how early a deadline gets priority.
     pub fn handle_bandwidth(&mut self, bandwidth: Bitrate) {
         self.pace = pace_of(bandwidth);
         self.deadline_check_at = 0;
     }
 
-    /// The application has given `bytes` more to send. `deadline` is when the last of them should
-    /// have left this host; it has no meaning for urgent classes.
+    /// Records that the application queued `bytes`. `deadline` is the time by which the last byte
+    /// should be sent; urgent classes ignore it.
     pub fn handle_queued(
         &mut self,
         now: Duration,
-        class: Class,
+        class: TrafficClass,
         bytes: u64,
         deadline: Option<Duration>,
     ) {
@@ -157,26 +157,26 @@ impl Ass {
         self.refresh(class);
     }
 
-    /// The application has given up `bytes` that it had queued, as when a stream is reset.
-    pub fn handle_dropped(&mut self, class: Class, bytes: u64) {
+    /// Records that `bytes` of queued data were discarded, for example by a stream reset.
+    pub fn handle_dropped(&mut self, class: TrafficClass, bytes: u64) {
         self.queue(class).handle_dropped(bytes);
         self.refresh(class);
     }
 
-    /// The peer's flow control stops this class.
-    pub fn handle_blocked(&mut self, class: Class) {
+    /// Marks `class` as blocked by the peer's flow control.
+    pub fn handle_blocked(&mut self, class: TrafficClass) {
         self.queue(class).blocked = true;
         self.refresh(class);
     }
 
-    /// The peer takes this class again.
-    pub fn handle_unblocked(&mut self, class: Class) {
+    /// Marks `class` as no longer blocked by flow control.
+    pub fn handle_unblocked(&mut self, class: TrafficClass) {
         self.queue(class).blocked = false;
         self.refresh(class);
     }
 
-    /// Who may send at most how much of `budget_bytes` now. Nothing is taken until
-    /// [`Self::handle_sent`]: asked again, it says the same.
+    /// Returns the class that may send next and its part of `budget_bytes`. The grant is not
+    /// consumed until [`Self::handle_sent`], so repeated calls return the same grant.
     pub fn poll_grant(&mut self, now: Duration, budget_bytes: u64) -> Option<Grant> {
         self.resume_at = None;
         self.decision = None;
@@ -188,30 +188,30 @@ impl Ass {
         }
         let ready = self.ready(now);
         let due = self.due_of(ready);
-        let (class, reason, room) = self.choose(now, ready, due)?;
+        let (class, reason, grant_max) = self.choose(now, ready, due)?;
         let queue = &self.queues[class as usize];
-        let wanted = room.min(budget_bytes).min(queue.backlog());
+        let wanted = grant_max.min(budget_bytes).min(queue.backlog());
         let (mut bytes, mut grain) = (wanted, wanted);
         if let Some(bucket) = &queue.bucket {
             bytes = bytes.min(bucket.available(now));
-            grain = grain.min(bucket.grain_bytes());
+            grain = grain.min(bucket.min_grant_bytes());
         }
         if let Some(site) = &self.site {
-            // Whose turn it is keeps it while the site's bucket fills.
+            // The selected class keeps its turn while the site bucket refills.
             let available = site.available(now);
-            if available < grain.min(site.grain_bytes()) {
+            if available < grain.min(site.min_grant_bytes()) {
                 self.resume_at = site.ready_at(grain);
                 return None;
             }
             bytes = bytes.min(available);
         }
         let grant = Grant { class, bytes, reason };
-        self.decision = Some(Decision { grant, ready, due });
+        self.decision = Some(PendingGrant { grant, ready, due });
         Some(grant)
     }
 
-    /// So many bytes of a class have left: of a grant, or fewer.
-    pub fn handle_sent(&mut self, now: Duration, class: Class, bytes: u64) {
+    /// Records that `class` sent `bytes`, which may be less than it was granted.
+    pub fn handle_sent(&mut self, now: Duration, class: TrafficClass, bytes: u64) {
         let decision = self.decision.take().filter(|decision| decision.grant.class == class);
         if bytes == 0 {
             return;
@@ -231,76 +231,76 @@ impl Ass {
         self.refresh(class);
     }
 
-    /// Bytes of no class have left: headers, acknowledgements, retransmissions, copies. They count
-    /// against the site cap, as a debt where it had no room for them.
+    /// Charges headers, ACKs, retransmissions and hedged copies to the site cap, which may go into
+    /// debt.
     pub fn handle_overhead(&mut self, now: Duration, bytes: u64) {
         if let Some(site) = &mut self.site {
             site.spend(now, bytes);
         }
     }
 
-    /// What [`Self::poll_timeout`] waited for may have come: the next grant says so.
+    /// Clears the timer of [`Self::poll_timeout`] if it has expired.
     pub fn handle_timeout(&mut self, now: Duration) {
         self.resume_at = self.resume_at.filter(|at| *at > now);
     }
 
-    /// When a cap lets a waiting class go on, if the last [`Self::poll_grant`] gave nothing for
-    /// that reason.
+    /// Returns when sending may resume, if a rate cap blocked the last [`Self::poll_grant`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.resume_at
     }
 
-    /// Bytes that wait.
-    pub fn backlog(&self, class: Class) -> u64 {
+    /// Returns the bytes queued for `class`.
+    pub fn backlog(&self, class: TrafficClass) -> u64 {
         self.queues[class as usize].backlog()
     }
 
-    /// Bytes sent since the start.
-    pub fn sent(&self, class: Class) -> u64 {
+    /// Returns the total bytes sent by `class`.
+    pub fn sent(&self, class: TrafficClass) -> u64 {
         self.queues[class as usize].sent()
     }
 
-    /// Why the class was last allowed to send.
-    pub fn last_reason(&self, class: Class) -> Option<Reason> {
+    /// Returns the reason for the last grant that `class` used.
+    pub fn last_reason(&self, class: TrafficClass) -> Option<GrantReason> {
         self.queues[class as usize].last_reason
     }
 
-    /// How its deadlines went.
-    pub fn deadlines(&self, class: Class) -> DeadlineCount {
+    /// Returns how many deadlines `class` met and missed.
+    pub fn deadlines(&self, class: TrafficClass) -> DeadlineCount {
         let deadlines = &self.queues[class as usize].deadlines;
-        DeadlineCount { kept: deadlines.kept(), missed: deadlines.missed() }
+        DeadlineCount { met: deadlines.met(), missed: deadlines.missed() }
     }
 
-    /// What keeps the class from sending.
-    pub fn hold(&self, now: Duration, class: Class) -> Hold {
+    /// Returns the reason why `class` is not sending.
+    pub fn hold(&self, now: Duration, class: TrafficClass) -> HoldReason {
         let queue = &self.queues[class as usize];
         if queue.backlog() == 0 {
-            return Hold::Idle;
+            return HoldReason::Idle;
         }
         if queue.blocked {
-            return Hold::FlowControl;
+            return HoldReason::FlowControl;
         }
-        let wait = |bucket: &Bucket| {
+        let wait = |bucket: &TokenBucket| {
             let until = bucket.ready_at(queue.backlog());
             until.is_none_or(|until| until > now).then_some(until)
         };
         if let Some(until) = queue.bucket.as_ref().and_then(wait) {
-            return Hold::Cap { until };
+            return HoldReason::Cap { until };
         }
         if let Some(until) = self.site.as_ref().and_then(wait) {
-            return Hold::SiteCap { until };
+            return HoldReason::SiteCap { until };
         }
-        Hold::Turn
+        HoldReason::Turn
     }
 
-    /// Waiting classes whose own cap lets them send; otherwise notes when the first may.
+    /// Returns the waiting classes that are under their caps. If there are none, sets the resume
+    /// timer.
     fn ready(&mut self, now: Duration) -> ClassSet {
         let mut ready = self.waiting;
         for class in self.waiting {
             let queue = &self.queues[class as usize];
             let Some(bucket) = &queue.bucket else { continue };
             let wanted = queue.backlog().min(QUANTUM_BYTES);
-            if bucket.available(now) < wanted.min(bucket.grain_bytes()) {
+            if bucket.available(now) < wanted.min(bucket.min_grant_bytes()) {
                 ready.remove(class);
                 let at = bucket.ready_at(wanted);
                 self.resume_at = self.resume_at.into_iter().chain(at).min();
@@ -312,40 +312,40 @@ impl Ass {
         ready
     }
 
-    /// The class to send, why, and at most how many bytes.
+    /// Returns the next class to send, the reason, and the maximum grant size in bytes.
     fn choose(
         &self,
         now: Duration,
         ready: ClassSet,
         due: ClassSet,
-    ) -> Option<(Class, Reason, u64)> {
+    ) -> Option<(TrafficClass, GrantReason, u64)> {
         let urgent = ready.and(ClassSet::URGENT);
         let shared = ready.and(ClassSet::SHARED);
-        if urgent.is_empty() || !shared.is_empty() && self.urgent.left() == 0 {
-            let (class, reason, room) = self.choose_shared(now, shared, due)?;
+        if urgent.is_empty() || !shared.is_empty() && self.urgent.remaining() == 0 {
+            let (class, reason, grant_max) = self.choose_shared(now, shared, due)?;
             if urgent.is_empty() {
-                return Some((class, reason, room));
+                return Some((class, reason, grant_max));
             }
             let run = ByteCount(self.urgent.bytes_max());
-            return Some((class, Reason::AfterUrgent { run }, room.min(QUANTUM_BYTES)));
+            return Some((class, GrantReason::AfterUrgent { run }, grant_max.min(QUANTUM_BYTES)));
         }
-        let mut room = QUANTUM_BYTES;
+        let mut grant_max = QUANTUM_BYTES;
         if !shared.is_empty() {
-            room = room.min(self.urgent.left());
+            grant_max = grant_max.min(self.urgent.remaining());
         }
-        let command = ready.has(Class::Command);
-        if ready.has(Class::Lease) && !(command && self.leases.left() == 0) {
+        let command = ready.has(TrafficClass::Command);
+        if ready.has(TrafficClass::Lease) && !(command && self.leases.remaining() == 0) {
             if command {
-                room = room.min(self.leases.left());
+                grant_max = grant_max.min(self.leases.remaining());
             }
-            return Some((Class::Lease, Reason::Urgent, room));
+            return Some((TrafficClass::Lease, GrantReason::Urgent, grant_max));
         }
-        let reason = if ready.has(Class::Lease) {
-            Reason::AfterLeases { run: ByteCount(self.leases.bytes_max()) }
+        let reason = if ready.has(TrafficClass::Lease) {
+            GrantReason::AfterLeases { run: ByteCount(self.leases.bytes_max()) }
         } else {
-            Reason::Urgent
+            GrantReason::Urgent
         };
-        Some((Class::Command, reason, room))
+        Some((TrafficClass::Command, reason, grant_max))
     }
 
     fn choose_shared(
@@ -353,39 +353,39 @@ impl Ass {
         now: Duration,
         shared: ClassSet,
         due: ClassSet,
-    ) -> Option<(Class, Reason, u64)> {
+    ) -> Option<(TrafficClass, GrantReason, u64)> {
         let others = shared.without(due);
-        if !due.is_empty() && (others.is_empty() || self.due.left() > 0) {
-            let deadline = |class: &Class| self.queues[*class as usize].deadlines.due_ns();
+        if !due.is_empty() && (others.is_empty() || self.due.remaining() > 0) {
+            let deadline = |class: &TrafficClass| self.queues[*class as usize].deadlines.due_ns();
             let class = due.min_by_key(deadline)?;
-            let room = if others.is_empty() { QUANTUM_BYTES } else { self.due.left() };
+            let grant_max = if others.is_empty() { QUANTUM_BYTES } else { self.due.remaining() };
             let due_ns = deadline(&class).unwrap_or_default();
-            return Some((class, punctuality(nanos(now), due_ns), room.min(QUANTUM_BYTES)));
+            return Some((class, deadline_reason(nanos(now), due_ns), grant_max.min(QUANTUM_BYTES)));
         }
         let (class, of) = self.fair.next(others)?;
         let (weight, quantum) = (self.fair.weight(class), self.fair.quantum(class));
         if !due.is_empty() {
             return Some((
                 class,
-                Reason::AfterDue { run: ByteCount(self.due.bytes_max()) },
+                GrantReason::AfterDue { run: ByteCount(self.due.bytes_max()) },
                 quantum,
             ));
         }
         if weight == of {
-            return Some((class, Reason::Alone, QUANTUM_ALONE_BYTES));
+            return Some((class, GrantReason::Alone, QUANTUM_ALONE_BYTES));
         }
-        Some((class, Reason::Share { weight, of }, quantum))
+        Some((class, GrantReason::Share { weight, of }, quantum))
     }
 
-    /// Counts sent bytes where they belong: runs of those who went first, tags of those who share.
-    fn charge(&mut self, Decision { grant, ready, due }: Decision, bytes: u64) {
+    /// Charges sent bytes to the priority budgets and the fair queueing tags.
+    fn charge(&mut self, PendingGrant { grant, ready, due }: PendingGrant, bytes: u64) {
         let class = grant.class;
         let shared = ready.and(ClassSet::SHARED);
         if ClassSet::URGENT.has(class) {
             spend(&mut self.urgent, bytes, shared);
             match class {
-                Class::Lease => {
-                    spend(&mut self.leases, bytes, ready.and(ClassSet::EMPTY.with(Class::Command)));
+                TrafficClass::Lease => {
+                    spend(&mut self.leases, bytes, ready.and(ClassSet::EMPTY.with(TrafficClass::Command)));
                 }
                 _ => self.leases.earn(bytes),
             }
@@ -421,7 +421,7 @@ impl Ass {
         }
     }
 
-    fn refresh(&mut self, class: Class) {
+    fn refresh(&mut self, class: TrafficClass) {
         if self.queues[class as usize].is_waiting() {
             self.waiting.insert(class);
         } else {
@@ -429,40 +429,40 @@ impl Ass {
         }
     }
 
-    fn queue(&mut self, class: Class) -> &mut ClassQueue {
+    fn queue(&mut self, class: TrafficClass) -> &mut ClassQueue {
         &mut self.queues[class as usize]
     }
 }
 
-fn spend(run: &mut Run, bytes: u64, behind: ClassSet) {
-    if behind.is_empty() {
+fn spend(run: &mut PriorityBudget, bytes: u64, waiting: ClassSet) {
+    if waiting.is_empty() {
         run.renew();
     } else {
         run.spend(bytes);
     }
 }
 
-fn punctuality(now_ns: u64, due_ns: u64) -> Reason {
+fn deadline_reason(now_ns: u64, due_ns: u64) -> GrantReason {
     match due_ns.checked_sub(now_ns) {
-        Some(slack) => Reason::Deadline { slack: Duration::from_nanos(slack) },
-        None => Reason::Overdue { by: Duration::from_nanos(now_ns - due_ns) },
+        Some(slack) => GrantReason::Deadline { slack: Duration::from_nanos(slack) },
+        None => GrantReason::Overdue { by: Duration::from_nanos(now_ns - due_ns) },
     }
 }
 
-/// A bucket keeps its fill when its cap changes; one that was not there starts full.
-fn recap(bucket: &mut Option<Bucket>, now: Duration, cap: Option<Bitrate>) {
+/// Applies `cap` to a token bucket. An existing bucket keeps its tokens; a new one starts full.
+fn update_cap(bucket: &mut Option<TokenBucket>, now: Duration, cap: Option<Bitrate>) {
     match (bucket.as_mut(), cap) {
         (Some(bucket), Some(cap)) => bucket.set_cap(now, cap),
-        (_, cap) => *bucket = cap.map(|cap| Bucket::new(now, cap)),
+        (_, cap) => *bucket = cap.map(|cap| TokenBucket::new(now, cap)),
     }
 }
 
-fn pace_of(bandwidth: Bitrate) -> Pace {
+fn pace_of(bandwidth: Bitrate) -> SendRate {
     let kib = ByteCount(1 << 10) / bandwidth;
-    Pace { nanos_per_kib: nanos(kib) }
+    SendRate { nanos_per_kib: nanos(kib) }
 }
 
-/// Nanoseconds in 64 bits: 584 years.
+/// Converts to nanoseconds, saturating at 584 years.
 fn nanos(span: Duration) -> u64 {
     span.as_secs().saturating_mul(1_000_000_000).saturating_add(u64::from(span.subsec_nanos()))
 }

@@ -1,9 +1,9 @@
-//! How long to wait before the next try: exponential, bounded, jittered.
+//! Capped exponential backoff with jitter.
 
 use std::time::Duration;
 
-/// Doubles from `first` up to `max`; half of each delay is random, so that a thousand agents
-/// that lost the same member do not come back in the same instant.
+/// Retry delay that doubles from `first` up to `max`. Half of each delay is random, so that agents
+/// that lost the same member do not reconnect simultaneously.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
     pub first: Duration,
@@ -11,18 +11,19 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// For links to members. A fleet must agree again 5 s after its network has healed.
+    /// Backoff for connections to members, short enough to converge within 5 s after a partition
+    /// heals.
     pub const LINK: Self =
         Self { first: Duration::from_millis(100), max: Duration::from_millis(1500) };
 
-    /// The wait before try number `attempt` (0 is the first retry): between half of the ceiling
-    /// `min(first * 2^attempt, max)` and all of it, as `entropy` picks.
+    /// Returns the delay before retry `attempt` (starting at 0). `entropy` selects a value between
+    /// 50 % and 100 % of `min(first * 2^attempt, max)`.
     pub fn delay(&self, attempt: u32, entropy: u64) -> Duration {
         let doubled = 1_u32
             .checked_shl(attempt)
             .map_or(self.max, |factor| self.first.checked_mul(factor).unwrap_or(self.max));
         let half = doubled.min(self.max) / 2;
-        half + crate::share(half, entropy)
+        half + crate::jitter(half, entropy)
     }
 }
 

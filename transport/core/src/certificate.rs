@@ -1,41 +1,40 @@
-//! When to renew a certificate, and when to try again.
+//! Timing of certificate renewals and their retries.
 
 use std::time::Duration;
 
 use novacron_protocol::Timestamp;
 
-/// The span in which a certificate is valid.
+/// Validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Life {
+pub struct ValidityPeriod {
     pub not_before: Timestamp,
     pub not_after: Timestamp,
 }
 
-/// Shortest wait between two tries, so that a member in trouble is not hammered.
+/// Lower bound of the retry interval, to avoid overloading a failing member.
 const RETRY_MIN: Duration = Duration::from_millis(500);
-/// Longest wait between two tries: an operator who repaired the cause sees the effect.
+/// Upper bound of the retry interval, so that renewal resumes soon after the cause is fixed.
 const RETRY_MAX: Duration = Duration::from_secs(15 * 60);
 
-impl Life {
-    /// How long to wait at `now` before renewing: until two thirds of the life are over. Up to a
-    /// thirtieth of the life more, as `entropy` picks, keeps hosts that joined together from
-    /// renewing together.
+impl ValidityPeriod {
+    /// Returns the delay until renewal, which is due at two thirds of the lifetime. Jitter of up to
+    /// 1/30 of the lifetime keeps hosts that joined together from renewing together.
     pub fn renew_in(&self, now: Timestamp, entropy: u64) -> Duration {
-        let life = Duration::from(self.not_after - self.not_before);
-        let due = life * 2 / 3 + crate::share(life / 30, entropy);
+        let lifetime = Duration::from(self.not_after - self.not_before);
+        let due = lifetime * 2 / 3 + crate::jitter(lifetime / 30, entropy);
         due.saturating_sub((now - self.not_before).into())
     }
 
-    /// How long to wait at `now` after a renewal failed: a tenth of what is left, so that tries
-    /// become denser towards the end, within bounds and jittered by half.
+    /// Returns the delay before retrying a failed renewal: a tenth of the remaining validity,
+    /// clamped and jittered, so that retries become more frequent near expiry.
     pub fn retry_in(&self, now: Timestamp, entropy: u64) -> Duration {
-        let left = self.left(now);
-        let step = (left / 10).clamp(RETRY_MIN, RETRY_MAX);
-        step / 2 + crate::share(step / 2, entropy)
+        let remaining = self.remaining(now);
+        let step = (remaining / 10).clamp(RETRY_MIN, RETRY_MAX);
+        step / 2 + crate::jitter(step / 2, entropy)
     }
 
-    /// What is left at `now`; zero when it is over.
-    pub fn left(&self, now: Timestamp) -> Duration {
+    /// Returns the time until expiry, or zero if the certificate has expired.
+    pub fn remaining(&self, now: Timestamp) -> Duration {
         (self.not_after - now).into()
     }
 }
@@ -45,15 +44,15 @@ mod tests {
     use super::*;
 
     const HOUR_MS: u64 = 3_600_000;
-    const DAY: Life =
-        Life { not_before: Timestamp(1_000), not_after: Timestamp(1_000 + 24 * HOUR_MS) };
+    const DAY: ValidityPeriod =
+        ValidityPeriod { not_before: Timestamp(1_000), not_after: Timestamp(1_000 + 24 * HOUR_MS) };
 
     fn at(hours: u64) -> Timestamp {
         Timestamp(1_000 + hours * HOUR_MS)
     }
 
     #[test]
-    fn renewal_is_due_at_two_thirds_of_the_life() {
+    fn renewal_is_due_at_two_thirds_of_lifetime() {
         assert_eq!(DAY.renew_in(at(0), 0), Duration::from_secs(16 * 3600));
         assert_eq!(DAY.renew_in(at(15), 0), Duration::from_secs(3600));
         assert_eq!(DAY.renew_in(at(17), 0), Duration::ZERO);
@@ -61,18 +60,18 @@ mod tests {
     }
 
     #[test]
-    fn jitter_never_delays_renewal_by_more_than_a_thirtieth_of_the_life() {
+    fn jitter_is_at_most_a_thirtieth_of_lifetime() {
         let latest = DAY.renew_in(at(0), u64::MAX);
         assert_eq!(latest, Duration::from_secs(16 * 3600 + 48 * 60));
     }
 
     #[test]
-    fn a_clock_before_the_life_waits_until_two_thirds_of_it() {
+    fn clock_before_validity_waits_two_thirds_of_lifetime() {
         assert_eq!(DAY.renew_in(Timestamp(0), 0), Duration::from_secs(16 * 3600));
     }
 
     #[test]
-    fn tries_become_denser_towards_the_end() {
+    fn retries_become_more_frequent_near_expiry() {
         assert_eq!(DAY.retry_in(at(16), u64::MAX), RETRY_MAX);
         assert_eq!(DAY.retry_in(at(23), u64::MAX), Duration::from_secs(360));
         assert_eq!(DAY.retry_in(at(23), 0), Duration::from_secs(180));

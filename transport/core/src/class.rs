@@ -1,46 +1,45 @@
-//! How much of each class may wait, and the order in which what was received is handed out.
+//! Queue limits per traffic class, and the delivery order of received messages.
 //!
-//! What is sent next is decided by [`crate::ass`]. Here is the fixed part: room per class, and
-//! strict priority in the order of [`Class::ALL`] where nothing has to be shared.
+//! Received messages are delivered in the strict priority order of [`TrafficClass::ALL`]. Sending
+//! is scheduled by [`crate::ass`].
 
 use novacron_protocol::limits::{CLASS_QUEUE_MESSAGES, FRAME_BYTES_MAX};
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
-/// What a class may claim of a session.
+/// Queue limits of one traffic class in a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Share {
-    /// Messages that may wait to be sent. At the bound `send` waits and `try_send` refuses.
+pub struct QueueLimits {
+    /// Capacity of the send queue in messages. When it is full, `send` waits and `try_send` fails.
     pub queue_messages: usize,
-    /// Bytes that may wait to be sent, same consequence. One frame always fits.
+    /// Capacity of the send queue in bytes. One maximum-size frame always fits.
     pub queue_bytes: usize,
-    /// Bytes that may wait for the application after they were received; the frame that crosses
-    /// the bound is still taken. Beyond it the class's stream is not read, and flow control stops
-    /// the sender of this class alone.
+    /// Capacity of the receive queue in bytes, which the last frame may exceed. When it is full,
+    /// the class's stream is not read, so flow control blocks only that class.
     pub inbox_bytes: usize,
 }
 
-/// What each class may claim, and who comes first where nothing has to be shared.
+/// Fixed queue limits and strict priority order of the traffic classes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Scheduler;
+pub struct QueuePolicy;
 
-impl Scheduler {
-    /// The share of one class.
-    pub fn share(&self, class: Class) -> Share {
+impl QueuePolicy {
+    /// Returns the queue limits of `class`.
+    pub fn limits(&self, class: TrafficClass) -> QueueLimits {
         let inbox_bytes = match class {
-            Class::Lease | Class::Command => FRAME_BYTES_MAX,
-            Class::Event | Class::Console | Class::Telemetry | Class::Migration | Class::Bulk => {
+            TrafficClass::Lease | TrafficClass::Command => FRAME_BYTES_MAX,
+            TrafficClass::Event | TrafficClass::Console | TrafficClass::Telemetry | TrafficClass::Migration | TrafficClass::Bulk => {
                 1 << 20
             }
         };
-        Share {
+        QueueLimits {
             queue_messages: CLASS_QUEUE_MESSAGES,
             queue_bytes: FRAME_BYTES_MAX + 64,
             inbox_bytes,
         }
     }
 
-    /// The most urgent of the classes that have something to send.
-    pub fn next(&self, waiting: impl IntoIterator<Item = Class>) -> Option<Class> {
+    /// Returns the highest-priority class in `waiting`.
+    pub fn next(&self, waiting: impl IntoIterator<Item = TrafficClass>) -> Option<TrafficClass> {
         waiting.into_iter().min()
     }
 }
@@ -52,14 +51,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_as_printed() {
+    fn queue_limits_match_snapshot() {
         let mut table = String::from("class      messages  queue bytes  inbox bytes\n");
-        for class in Class::ALL {
-            let share = Scheduler.share(class);
+        for class in TrafficClass::ALL {
+            let limits = QueuePolicy.limits(class);
             writeln!(
                 table,
                 "{class:<10} {:>8} {:>12} {:>12}",
-                share.queue_messages, share.queue_bytes, share.inbox_bytes
+                limits.queue_messages, limits.queue_bytes, limits.inbox_bytes
             )
             .unwrap();
         }
@@ -68,13 +67,13 @@ mod tests {
 
     #[test]
     fn the_most_urgent_waiting_class_goes_first() {
-        let mut waiting = Class::ALL.to_vec();
+        let mut waiting = TrafficClass::ALL.to_vec();
         waiting.reverse();
         let mut sent = Vec::new();
-        while let Some(class) = Scheduler.next(waiting.iter().copied()) {
+        while let Some(class) = QueuePolicy.next(waiting.iter().copied()) {
             waiting.retain(|other| *other != class);
             sent.push(class);
         }
-        assert_eq!(sent, Class::ALL);
+        assert_eq!(sent, TrafficClass::ALL);
     }
 }

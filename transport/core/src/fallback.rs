@@ -1,71 +1,70 @@
-//! Whether a dialled session travels over UDP or through TCP.
+//! Selects UDP or TCP as the transport of an outgoing session.
 //!
-//! Where UDP is blocked it goes through a tunnel, TCP and TLS, which such networks let pass:
-//!
-//! ```text
-//!            silence             tunnel opened
-//!   Direct ----------> Opening ----------------> Tunnelled --- now and then: a probe over UDP
-//!     ^                  ^  failed, waits            |
-//!     |                  +-- silence ----------------+
-//!     +--------------------- heard over UDP ---------+
-//! ```
-//!
-//! Bulk for a peer close by is limited by the processor, not by the link. Through plain TCP, an express, packets may
-//! be larger than the link's own, and the kernel cuts them: that takes half the processor time.
+//! If UDP is blocked, QUIC packets are tunnelled through TLS over TCP:
 //!
 //! ```text
-//!              near                opened
-//!   Direct ----------> Hastening ----------> Express
-//!     ^                    |  failed            |  silence, or closed
-//!     +--------------------+--------------------+
+//!            timeout             tunnel opened
+//!   Direct ----------> Opening ----------------> Tunnelled --- periodic UDP probe
+//!     ^                  ^  retry on failure         |
+//!     |                  +-- timeout ----------------+
+//!     +------------------- UDP packet received ------+
 //! ```
 //!
-//! The QUIC connection is the same all along; only the way of its packets changes, which its peer
-//! takes for a change of address. So nothing is lost or repeated when the way changes. Silence is
-//! what follows a packet that wants an answer and gets none.
+//! Bulk transfers to a nearby peer are CPU-bound. They use the *TCP fast path*: QUIC packets larger
+//! than the MTU over plain TCP, segmented by the kernel, which halves the CPU time.
+//!
+//! ```text
+//!            low RTT                    opened
+//!   Direct ----------> OpeningFastPath --------> FastPath
+//!     ^                    |  failed                |  timeout or closed
+//!     +--------------------+------------------------+
+//! ```
+//!
+//! The QUIC connection survives each switch, which the peer sees as connection migration, so no
+//! data is lost or duplicated. A timeout means that an ack-eliciting packet got no response.
 
 use std::time::Duration;
 
-/// Silence of a fresh dial before a tunnel is tried: three times QUIC's first timeout, and early
-/// enough for a dial of four seconds to succeed.
-const DIAL_SILENCE: Duration = Duration::from_millis(1_000);
-/// Silence of a session that had been heard, or went into a tunnel. Shorter than its idle timeout by enough to open a
-/// tunnel, longer than a passing outage of a radio.
-const SESSION_SILENCE: Duration = Duration::from_millis(3_500);
-/// Between tries to open a tunnel.
+/// Response timeout of a new connection before it tries TCP: three times QUIC's first timeout, and
+/// early enough to connect within four seconds.
+const CONNECT_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Response timeout of an established or tunnelled session. It outlasts a brief radio outage but
+/// leaves time to open a tunnel before the idle timeout.
+const SESSION_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// Delay between attempts to open a tunnel.
 const RETRY_AFTER: Duration = Duration::from_secs(3);
-/// Round trip to a peer close by: in the same building.
-const NEAR: Duration = Duration::from_millis(2);
-/// Between probes: frequent at first, seldom where UDP is blocked for good.
+/// RTT below which the peer counts as local and the TCP fast path is used.
+const FAST_PATH_RTT_MAX: Duration = Duration::from_millis(2);
+/// Initial interval between UDP probes. It doubles up to [`PROBE_MAX`] while UDP stays blocked.
 const PROBE_FIRST: Duration = Duration::from_secs(2);
 const PROBE_MAX: Duration = Duration::from_secs(60);
 
-/// The way of a packet.
+/// Transport that carried a QUIC packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum PacketTransport {
     Udp,
     Tunnel,
 }
 
-/// What the shell has to do.
+/// I/O that the driver must perform for [`Fallback`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    /// Open a tunnel; answer with `handle_opened` or `handle_closed`.
+pub enum FallbackAction {
+    /// Open a TLS tunnel and report the result with `handle_opened` or `handle_closed`.
     OpenTunnel,
-    /// Open an express; answer in the same way. UDP carries on meanwhile.
-    OpenExpress,
+    /// Open the TCP fast path and report the result as for a tunnel. UDP stays in use meanwhile.
+    OpenFastPath,
     /// Send one packet over UDP.
     Probe,
-    /// Send over UDP, and close what was opened.
+    /// Switch to UDP and close the TCP connection.
     GoDirect,
 }
 
-/// Where a session's packets travel.
+/// State of a session's transport selection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum FallbackState {
     Direct,
     Opening,
-    /// The tunnel could not be opened, or broke.
+    /// Waiting to retry after the tunnel failed to open or was closed.
     Waiting {
         until: Duration,
     },
@@ -73,159 +72,160 @@ pub enum State {
         probe_at: Duration,
         interval: Duration,
     },
-    Hastening,
-    Express,
+    OpeningFastPath,
+    FastPath,
 }
 
-/// The choice for one session.
+/// State machine that switches one session between UDP and TCP.
 #[derive(Debug, Clone)]
 pub struct Fallback {
-    state: State,
-    /// When the first packet left that wanted an answer, since the last one that came.
-    asked: Option<Duration>,
-    heard: bool,
-    /// An express would be of use, and was not tried yet.
-    may_hasten: bool,
-    action: Option<Action>,
+    state: FallbackState,
+    /// Send time of the first ack-eliciting packet since the last received packet.
+    unacked_since: Option<Duration>,
+    has_received: bool,
+    /// Whether the session qualifies for the TCP fast path and has not tried it yet.
+    may_open_fast_path: bool,
+    action: Option<FallbackAction>,
 }
 
 impl Default for Fallback {
     fn default() -> Self {
-        Self { state: State::Direct, asked: None, heard: false, may_hasten: false, action: None }
+        Self { state: FallbackState::Direct, unacked_since: None, has_received: false, may_open_fast_path: false, action: None }
     }
 }
 
 impl Fallback {
-    /// For a session of its own that carries bulk.
+    /// Creates the state for a dedicated bulk session, which may use the TCP fast path.
     pub fn for_bulk() -> Self {
-        Self { may_hasten: true, ..Self::default() }
+        Self { may_open_fast_path: true, ..Self::default() }
     }
 
-    /// Whether [`Self::handle_rtt`] can still lead to anything.
+    /// Returns whether RTT samples can still trigger the TCP fast path.
     pub fn wants_rtt(&self) -> bool {
-        self.may_hasten
+        self.may_open_fast_path
     }
 
-    /// A round trip takes so long.
+    /// Processes an RTT sample and requests the TCP fast path if the peer is local.
     pub fn handle_rtt(&mut self, rtt: Duration) {
-        if self.may_hasten && self.heard && self.state == State::Direct && rtt < NEAR {
-            self.may_hasten = false;
-            self.state = State::Hastening;
-            self.action = Some(Action::OpenExpress);
+        if self.may_open_fast_path && self.has_received && self.state == FallbackState::Direct && rtt < FAST_PATH_RTT_MAX {
+            self.may_open_fast_path = false;
+            self.state = FallbackState::OpeningFastPath;
+            self.action = Some(FallbackAction::OpenFastPath);
         }
     }
 
-    /// A packet that wants an answer has left.
-    pub fn handle_asked(&mut self, now: Duration) {
-        self.asked.get_or_insert(now);
+    /// Records that an ack-eliciting packet was sent.
+    pub fn handle_ack_eliciting_sent(&mut self, now: Duration) {
+        self.unacked_since.get_or_insert(now);
     }
 
-    /// A packet came from the peer.
-    pub fn handle_heard(&mut self, way: Way) {
-        self.heard = true;
-        // A peer that has not seen an express work goes back to UDP, and what it sends there says nothing of what an
-        // express carries.
-        if self.state != State::Express || way == Way::Tunnel {
-            self.asked = None;
+    /// Records a packet received from the peer.
+    pub fn handle_received(&mut self, transport: PacketTransport) {
+        self.has_received = true;
+        // The peer reverts to UDP if the fast path fails, so UDP packets do not prove that the fast
+        // path works.
+        if self.state != FallbackState::FastPath || transport == PacketTransport::Tunnel {
+            self.unacked_since = None;
         }
         let seeks_udp = match self.state {
-            State::Direct | State::Hastening | State::Express => false,
-            State::Opening | State::Waiting { .. } => true,
-            // Only the answer to a probe says that UDP works both ways: the peer may still send to the old address.
-            State::Tunnelled { interval, .. } => interval != PROBE_FIRST,
+            FallbackState::Direct | FallbackState::OpeningFastPath | FallbackState::FastPath => false,
+            FallbackState::Opening | FallbackState::Waiting { .. } => true,
+            // Only a probe response proves that UDP works both ways. Before the first probe, the
+            // peer may still be sending to the old address.
+            FallbackState::Tunnelled { interval, .. } => interval != PROBE_FIRST,
         };
-        if way == Way::Udp && seeks_udp {
-            self.state = State::Direct;
-            self.action = Some(Action::GoDirect);
+        if transport == PacketTransport::Udp && seeks_udp {
+            self.state = FallbackState::Direct;
+            self.action = Some(FallbackAction::GoDirect);
         }
     }
 
-    /// The tunnel or the express is there.
+    /// Records that the tunnel or fast path is connected.
     pub fn handle_opened(&mut self, now: Duration) {
         self.state = match self.state {
-            State::Opening => {
-                State::Tunnelled { probe_at: now + PROBE_FIRST, interval: PROBE_FIRST }
+            FallbackState::Opening => {
+                FallbackState::Tunnelled { probe_at: now + PROBE_FIRST, interval: PROBE_FIRST }
             }
-            State::Hastening => State::Express,
+            FallbackState::OpeningFastPath => FallbackState::FastPath,
             _ => return,
         };
-        self.asked = None;
+        self.unacked_since = None;
     }
 
-    /// The tunnel or the express could not be opened, or broke.
+    /// Records that the tunnel or fast path failed to open or was closed.
     pub fn handle_closed(&mut self, now: Duration) {
         self.state = match self.state {
-            State::Opening | State::Tunnelled { .. } => State::Waiting { until: now + RETRY_AFTER },
-            State::Hastening | State::Express => State::Direct,
+            FallbackState::Opening | FallbackState::Tunnelled { .. } => FallbackState::Waiting { until: now + RETRY_AFTER },
+            FallbackState::OpeningFastPath | FallbackState::FastPath => FallbackState::Direct,
             state => state,
         };
     }
 
-    /// Something may have come due.
+    /// Processes expired timers.
     pub fn handle_timeout(&mut self, now: Duration) {
         match self.state {
-            // Networks forget TCP connections as well.
-            State::Direct | State::Tunnelled { .. }
-                if self.silent_at().is_some_and(|at| at <= now) =>
+            // Middleboxes also drop TCP state, so reopen an unresponsive tunnel.
+            FallbackState::Direct | FallbackState::Tunnelled { .. }
+                if self.response_deadline().is_some_and(|at| at <= now) =>
             {
                 self.open();
             }
-            State::Express if self.silent_at().is_some_and(|at| at <= now) => {
-                self.state = State::Direct;
-                self.asked = None;
-                self.action = Some(Action::GoDirect);
+            FallbackState::FastPath if self.response_deadline().is_some_and(|at| at <= now) => {
+                self.state = FallbackState::Direct;
+                self.unacked_since = None;
+                self.action = Some(FallbackAction::GoDirect);
             }
-            State::Waiting { until } if until <= now => {
-                if self.asked.is_some() {
+            FallbackState::Waiting { until } if until <= now => {
+                if self.unacked_since.is_some() {
                     self.open();
                 } else {
-                    self.state = State::Direct;
+                    self.state = FallbackState::Direct;
                 }
             }
-            State::Tunnelled { probe_at, interval } if probe_at <= now => {
+            FallbackState::Tunnelled { probe_at, interval } if probe_at <= now => {
                 let interval = (interval * 2).min(PROBE_MAX);
-                self.state = State::Tunnelled { probe_at: now + interval, interval };
-                self.action = Some(Action::Probe);
+                self.state = FallbackState::Tunnelled { probe_at: now + interval, interval };
+                self.action = Some(FallbackAction::Probe);
             }
             _ => {}
         }
     }
 
-    /// What to do now; each action is handed out once.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    /// Takes the pending action, if any.
+    pub fn poll_action(&mut self) -> Option<FallbackAction> {
         self.action.take()
     }
 
-    /// Whether [`Self::poll_action`] has something.
+    /// Returns whether an action is pending.
     pub fn has_action(&self) -> bool {
         self.action.is_some()
     }
 
-    /// When to call [`Self::handle_timeout`].
+    /// Returns when to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         match self.state {
-            State::Direct | State::Express => self.silent_at(),
-            State::Opening | State::Hastening => None,
-            State::Waiting { until } => Some(until),
-            State::Tunnelled { probe_at, .. } => {
-                self.silent_at().into_iter().chain([probe_at]).min()
+            FallbackState::Direct | FallbackState::FastPath => self.response_deadline(),
+            FallbackState::Opening | FallbackState::OpeningFastPath => None,
+            FallbackState::Waiting { until } => Some(until),
+            FallbackState::Tunnelled { probe_at, .. } => {
+                self.response_deadline().into_iter().chain([probe_at]).min()
             }
         }
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> FallbackState {
         self.state
     }
 
-    fn silent_at(&self) -> Option<Duration> {
-        let is_fresh = !self.heard && self.state == State::Direct;
-        let patience = if is_fresh { DIAL_SILENCE } else { SESSION_SILENCE };
-        self.asked.map(|asked| asked + patience)
+    fn response_deadline(&self) -> Option<Duration> {
+        let is_fresh = !self.has_received && self.state == FallbackState::Direct;
+        let timeout = if is_fresh { CONNECT_RESPONSE_TIMEOUT } else { SESSION_RESPONSE_TIMEOUT };
+        self.unacked_since.map(|unacked_since| unacked_since + timeout)
     }
 
     fn open(&mut self) {
-        self.state = State::Opening;
-        self.action = Some(Action::OpenTunnel);
+        self.state = FallbackState::Opening;
+        self.action = Some(FallbackAction::OpenTunnel);
     }
 }
 
@@ -240,34 +240,34 @@ mod tests {
     type Event = (&'static str, fn(&mut Fallback));
 
     const EVENTS: [Event; 7] = [
-        ("near", |fallback| fallback.handle_rtt(NEAR / 2)),
-        ("heard over UDP", |fallback| fallback.handle_heard(Way::Udp)),
-        ("heard through the tunnel", |fallback| fallback.handle_heard(Way::Tunnel)),
+        ("low RTT", |fallback| fallback.handle_rtt(FAST_PATH_RTT_MAX / 2)),
+        ("received over UDP", |fallback| fallback.handle_received(PacketTransport::Udp)),
+        ("received through the tunnel", |fallback| fallback.handle_received(PacketTransport::Tunnel)),
         ("opened", |fallback| fallback.handle_opened(NOW)),
         ("closed", |fallback| fallback.handle_closed(NOW)),
-        ("timeout, unanswered", |fallback| {
-            fallback.handle_asked(NOW - Duration::from_secs(4));
+        ("timeout, no response", |fallback| {
+            fallback.handle_ack_eliciting_sent(NOW - Duration::from_secs(4));
             fallback.handle_timeout(NOW);
         }),
         ("timeout", |fallback| fallback.handle_timeout(NOW)),
     ];
 
-    const STATES: [State; 7] = [
-        State::Direct,
-        State::Opening,
-        State::Waiting { until: NOW },
-        State::Tunnelled { probe_at: NOW, interval: PROBE_FIRST },
-        State::Tunnelled { probe_at: NOW, interval: PROBE_MAX },
-        State::Hastening,
-        State::Express,
+    const STATES: [FallbackState; 7] = [
+        FallbackState::Direct,
+        FallbackState::Opening,
+        FallbackState::Waiting { until: NOW },
+        FallbackState::Tunnelled { probe_at: NOW, interval: PROBE_FIRST },
+        FallbackState::Tunnelled { probe_at: NOW, interval: PROBE_MAX },
+        FallbackState::OpeningFastPath,
+        FallbackState::FastPath,
     ];
 
     #[test]
-    fn transitions_are_as_printed() {
+    fn transitions_match_snapshot() {
         let mut table = String::new();
         for state in STATES {
             for (name, event) in EVENTS {
-                let mut fallback = Fallback { state, heard: true, ..Fallback::for_bulk() };
+                let mut fallback = Fallback { state, has_received: true, ..Fallback::for_bulk() };
                 event(&mut fallback);
                 let action = fallback.poll_action().map_or(String::new(), |a| format!(" + {a:?}"));
                 writeln!(table, "{state:?} --{name}--> {:?}{action}", fallback.state()).unwrap();
@@ -277,57 +277,57 @@ mod tests {
     }
 
     #[test]
-    fn a_dial_loses_patience_before_a_session_does() {
-        let silent_after = |heard: bool| {
-            let mut fallback = Fallback { heard, ..Fallback::default() };
-            fallback.handle_asked(NOW);
-            fallback.handle_asked(NOW + Duration::from_secs(1));
+    fn new_connection_falls_back_sooner_than_established_one() {
+        let timeout_for = |has_received: bool| {
+            let mut fallback = Fallback { has_received, ..Fallback::default() };
+            fallback.handle_ack_eliciting_sent(NOW);
+            fallback.handle_ack_eliciting_sent(NOW + Duration::from_secs(1));
             fallback.poll_timeout().unwrap() - NOW
         };
-        assert_eq!(silent_after(false), DIAL_SILENCE);
-        assert_eq!(silent_after(true), SESSION_SILENCE);
+        assert_eq!(timeout_for(false), CONNECT_RESPONSE_TIMEOUT);
+        assert_eq!(timeout_for(true), SESSION_RESPONSE_TIMEOUT);
     }
 
     #[test]
-    fn an_idle_session_is_not_silent() {
+    fn idle_session_does_not_fall_back() {
         let mut fallback = Fallback::default();
-        fallback.handle_asked(NOW);
-        fallback.handle_heard(Way::Udp);
+        fallback.handle_ack_eliciting_sent(NOW);
+        fallback.handle_received(PacketTransport::Udp);
         assert_eq!(fallback.poll_timeout(), None);
         fallback.handle_timeout(NOW + Duration::from_secs(3_600));
         assert_eq!(fallback.poll_action(), None);
     }
 
     #[test]
-    fn an_express_is_for_bulk_close_by_and_tried_once() {
-        let hastens = |mut fallback: Fallback, rtt| {
-            fallback.handle_heard(Way::Udp);
+    fn fast_path_is_tried_once_for_local_bulk_sessions() {
+        let opens_fast_path = |mut fallback: Fallback, rtt| {
+            fallback.handle_received(PacketTransport::Udp);
             fallback.handle_rtt(rtt);
-            (fallback.state() == State::Hastening).then_some(fallback)
+            (fallback.state() == FallbackState::OpeningFastPath).then_some(fallback)
         };
-        assert!(hastens(Fallback::default(), NEAR / 2).is_none());
-        assert!(hastens(Fallback::for_bulk(), NEAR).is_none());
-        let mut fallback = hastens(Fallback::for_bulk(), NEAR / 2).unwrap();
+        assert!(opens_fast_path(Fallback::default(), FAST_PATH_RTT_MAX / 2).is_none());
+        assert!(opens_fast_path(Fallback::for_bulk(), FAST_PATH_RTT_MAX).is_none());
+        let mut fallback = opens_fast_path(Fallback::for_bulk(), FAST_PATH_RTT_MAX / 2).unwrap();
         fallback.handle_closed(NOW);
-        assert!(hastens(fallback, NEAR / 2).is_none());
+        assert!(opens_fast_path(fallback, FAST_PATH_RTT_MAX / 2).is_none());
     }
 
     #[test]
-    fn an_express_that_carries_nothing_is_left_although_the_peer_is_heard_over_udp() {
-        let mut fallback = Fallback { state: State::Hastening, ..Fallback::default() };
+    fn unresponsive_fast_path_is_closed_despite_udp_traffic() {
+        let mut fallback = Fallback { state: FallbackState::OpeningFastPath, ..Fallback::default() };
         fallback.handle_opened(NOW);
-        fallback.handle_asked(NOW);
-        fallback.handle_heard(Way::Udp);
-        fallback.handle_timeout(NOW + SESSION_SILENCE);
+        fallback.handle_ack_eliciting_sent(NOW);
+        fallback.handle_received(PacketTransport::Udp);
+        fallback.handle_timeout(NOW + SESSION_RESPONSE_TIMEOUT);
         assert_eq!(
             (fallback.state(), fallback.poll_action()),
-            (State::Direct, Some(Action::GoDirect))
+            (FallbackState::Direct, Some(FallbackAction::GoDirect))
         );
     }
 
     #[test]
-    fn probes_become_rare() {
-        let mut fallback = Fallback { state: State::Opening, ..Fallback::default() };
+    fn udp_probes_back_off() {
+        let mut fallback = Fallback { state: FallbackState::Opening, ..Fallback::default() };
         fallback.handle_opened(NOW);
         let mut waits = Vec::new();
         let mut now = NOW;
@@ -336,7 +336,7 @@ mod tests {
             waits.push((at - now).as_secs());
             now = at;
             fallback.handle_timeout(now);
-            assert_eq!(fallback.poll_action(), Some(Action::Probe));
+            assert_eq!(fallback.poll_action(), Some(FallbackAction::Probe));
         }
         assert_eq!(waits, [2, 4, 8, 16, 32, 60, 60]);
     }

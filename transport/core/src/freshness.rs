@@ -1,10 +1,9 @@
-//! Until when a telemetry sample is news.
+//! Send deadline for telemetry samples.
 
 use std::time::Duration;
 
-/// How long after it was taken a sample has to have left this host to arrive before the next one is
-/// taken: an interval less half a round trip. On paths so long that this would be in the first half of
-/// the interval, half of the interval.
+/// Returns how soon a sample must be sent to arrive before the next one is taken: `interval` minus
+/// half the RTT, but at least half of `interval`.
 pub fn sample_due(interval: Duration, srtt: Duration) -> Duration {
     interval.saturating_sub(srtt / 2).max(interval / 2)
 }

@@ -1,22 +1,22 @@
-//! The first byte of every stream but the hello's: what the stream is for.
+//! The type byte that starts every stream except the hello stream.
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
-/// What a stream is for.
+/// Type of a QUIC stream, encoded in its first byte.
 ///
-/// | byte | direction | stream |
+/// | byte | direction | content |
 /// |---|---|---|
-/// | `0x00..=0x06` | one way | a class's frames, for the life of the session; one per class |
-/// | `0x40` | one way | one `CertificateUpdate` |
-/// | `0x80..=0x86` | both ways | a call of that class |
+/// | `0x00..=0x06` | unidirectional | all messages of one class in the session |
+/// | `0x40` | unidirectional | one `CertificateUpdate` |
+/// | `0x80..=0x86` | bidirectional | one RPC in that class |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamHeader {
-    Messages(Class),
+    Messages(TrafficClass),
     CertificateUpdate,
-    Call(Class),
+    Call(TrafficClass),
 }
 
-/// A first byte that this version does not know.
+/// Error for an unrecognized stream type byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnknownHeader(pub u8);
 
@@ -24,6 +24,7 @@ const CERTIFICATE_UPDATE: u8 = 0x40;
 const CALL: u8 = 0x80;
 
 impl StreamHeader {
+    /// Encodes the stream type.
     pub fn to_byte(self) -> u8 {
         match self {
             Self::Messages(class) => class as u8,
@@ -32,8 +33,12 @@ impl StreamHeader {
         }
     }
 
+    /// Decodes a stream type.
+    ///
+    /// # Errors
+    /// [`UnknownHeader`] if `byte` is not assigned.
     pub fn from_byte(byte: u8) -> Result<Self, UnknownHeader> {
-        let class = |code: u8| Class::ALL.get(usize::from(code)).copied();
+        let class = |code: u8| TrafficClass::ALL.get(usize::from(code)).copied();
         match byte {
             CERTIFICATE_UPDATE => Some(Self::CertificateUpdate),
             CALL.. => class(byte ^ CALL).map(Self::Call),
@@ -63,7 +68,7 @@ mod tests {
         let known: Vec<_> = (0..=u8::MAX).filter(|b| StreamHeader::from_byte(*b).is_ok()).collect();
         let documented: Vec<_> = (0x00..=0x06).chain([0x40]).chain(0x80..=0x86).collect();
         assert_eq!(known, documented);
-        assert_eq!(StreamHeader::from_byte(0x06), Ok(StreamHeader::Messages(Class::Bulk)));
-        assert_eq!(StreamHeader::from_byte(0x81), Ok(StreamHeader::Call(Class::Command)));
+        assert_eq!(StreamHeader::from_byte(0x06), Ok(StreamHeader::Messages(TrafficClass::Bulk)));
+        assert_eq!(StreamHeader::from_byte(0x81), Ok(StreamHeader::Call(TrafficClass::Command)));
     }
 }

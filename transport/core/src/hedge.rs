@@ -1,128 +1,127 @@
-//! The second copy of a small urgent message, so that one lost packet does not cost a round trip.
+//! Hedging: sends small urgent messages twice, so that a lost packet does not cost a round trip.
 //!
 //! ```text
 //! sent on the stream ──────────────> stream ─────┐
-//!   └─ max(2 ms, srtt / 8) later ──> datagram ───┴─> Sequencer: whichever comes first, in order
+//!   └─ max(2 ms, srtt / 8) later ──> datagram ───┴─> Sequencer: deduplicates and reorders
 //! ```
 //!
-//! A lost packet is found out a round trip later at best, and takes another half to come again; a
-//! copy costs an eighth. It goes later than the first so that one burst of loss, or one full queue,
-//! does not take both. Copies are sent only where they may help and are cheap: messages of at most
-//! 1 KiB, of `lease` and `command`, while the path is young or has lost packets lately, and for at
-//! most 5 % more bytes.
+//! A retransmission adds at least one RTT, whereas the copy adds an eighth. The delay keeps one
+//! loss burst from dropping both packets. Only `lease` and `command` messages of up to 1 KiB are
+//! hedged, only on new or recently lossy paths, and for at most 5 % extra traffic.
 //!
-//! Streams need no numbers on the wire: the n-th message of a class's stream is number n (from 0) on
-//! both sides. A datagram carries class, number and message.
+//! Sequence numbers on the stream are implicit: both ends count each class's messages from 0. A
+//! datagram carries the class, the sequence number and the message.
 //!
-//! Feed [`Hedge`] what was sent and what is known of the path; when [`Hedge::poll_timeout`] is due,
-//! send what [`Hedge::poll_copy`] gives until it gives nothing.
+//! The driver reports sent messages and path statistics to [`Hedge`], and drains
+//! [`Hedge::poll_copy`] when [`Hedge::poll_timeout`] expires.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
 mod sequencer;
 
-pub use sequencer::{Messages, SequenceError, Sequencer};
+pub use sequencer::{ReadyMessages, SequenceError, Sequencer};
 
-/// Longest message that is sent twice. It fits a packet of any path with room for the headers.
+/// Largest hedged message. It fits in one packet, with headers, on any path.
 pub const COPY_BYTES_MAX: usize = 1 << 10;
-/// Copies that may wait to be sent. Messages beyond it go once.
+/// Maximum number of queued copies. Further messages are not hedged.
 pub const COPIES_WAITING_MAX: usize = 64;
-/// A copy goes no sooner: bursts of loss in a switch last about so long.
+/// Minimum delay before a copy, about the length of a loss burst in a switch.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// How long a path counts as young, or as lossy after a loss: at 0.1 % loss and a hundred packets a
-/// second there is one in 10 s.
-const MEMORY: Duration = Duration::from_secs(30);
-/// One byte of copies for so many of other traffic: 5 %.
+/// How long hedging stays active after a loss or path change. At 0.1 % loss and 100 packets per
+/// second, a loss occurs every 10 s.
+const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
+/// Bytes of regular traffic needed to earn one byte of hedged traffic (5 %).
 const TRAFFIC_PER_COPY: u64 = 20;
-/// What may be saved up, which is also what a young path starts with: sixteen largest messages.
+/// Initial and maximum hedging credit: sixteen maximum-size messages.
 const CREDIT_MAX_BYTES: u64 = 16 << 10;
-/// Earned without other traffic, or a quiet session's heartbeats could never be copied. No link
-/// feels 1 KiB in a second.
+/// Hedging credit earned per second regardless of traffic, so that an idle session's heartbeats can
+/// be hedged.
 const CREDIT_PER_SECOND_BYTES: u64 = 1 << 10;
-/// What a datagram costs beside its message: headers of IP, UDP and QUIC, and the seal.
+/// Per-datagram overhead: IP, UDP and QUIC headers and the AEAD tag.
 const OVERHEAD_BYTES: u64 = 64;
 
 /// Decides which messages of one connection are sent twice, and when.
 #[derive(Debug, Clone)]
 pub struct Hedge<M> {
-    waiting: VecDeque<Waiting<M>>,
+    waiting: VecDeque<PendingCopy<M>>,
     delay: Duration,
-    /// Copies are worth it until then.
+    /// Time at which hedging stops unless another packet is lost.
     active_until: Duration,
     lost_packets: u64,
-    /// Bytes that copies may take, times [`TRAFFIC_PER_COPY`].
+    /// Hedging credit in bytes, multiplied by [`TRAFFIC_PER_COPY`].
     credit: u64,
     credited_at: Duration,
 }
 
-/// A message to be sent once more.
+/// A hedged copy of a message, to be sent as a datagram.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UrgentCopy<M> {
-    pub class: Class,
+    pub class: TrafficClass,
     pub seq: u64,
     pub message: M,
 }
 
 #[derive(Debug, Clone)]
-struct Waiting<M> {
+struct PendingCopy<M> {
     due_at: Duration,
     copy: UrgentCopy<M>,
 }
 
 impl<M: AsRef<[u8]>> Hedge<M> {
-    /// For a new connection; its path is young.
+    /// Creates the state for a new connection, with hedging initially active.
     pub fn new(now: Duration) -> Self {
         Self {
             waiting: VecDeque::with_capacity(COPIES_WAITING_MAX),
             delay: DELAY_MIN,
-            active_until: now + MEMORY,
+            active_until: now + ACTIVE_PERIOD,
             lost_packets: 0,
             credit: CREDIT_MAX_BYTES * TRAFFIC_PER_COPY,
             credited_at: now,
         }
     }
 
-    /// A message has left on its stream, as number `seq` of its class.
-    pub fn handle_sent(&mut self, now: Duration, class: Class, seq: u64, message: M) {
+    /// Records that message `seq` of `class` was sent on its stream, and queues a copy if it
+    /// qualifies.
+    pub fn handle_sent(&mut self, now: Duration, class: TrafficClass, seq: u64, message: M) {
         let is_small = message.as_ref().len() <= COPY_BYTES_MAX;
-        let has_room = self.waiting.len() < COPIES_WAITING_MAX;
-        if !(class.is_urgent() && is_small && has_room && now < self.active_until) {
+        let has_capacity = self.waiting.len() < COPIES_WAITING_MAX;
+        if !(class.is_urgent() && is_small && has_capacity && now < self.active_until) {
             return;
         }
-        // In the order of sending, also where the delay has just become shorter.
+        // Keep copies in send order even if the delay has just decreased.
         let after = self.waiting.back().map_or(Duration::ZERO, |last| last.due_at);
         let due_at = after.max(now + self.delay);
         let copy = UrgentCopy { class, seq, message };
-        self.waiting.push_back(Waiting { due_at, copy });
+        self.waiting.push_back(PendingCopy { due_at, copy });
     }
 
-    /// So many bytes of any kind have left on this connection, copies aside.
+    /// Earns hedging credit for `bytes` of regular traffic.
     pub fn handle_traffic(&mut self, bytes: u64) {
         self.earn(bytes);
     }
 
-    /// The path's smoothed round-trip time.
+    /// Updates the hedging delay from the smoothed RTT.
     pub fn handle_srtt(&mut self, srtt: Duration) {
         self.delay = DELAY_MIN.max(srtt / 8);
     }
 
-    /// How many packets of this connection were lost so far.
+    /// Updates the connection's total of lost packets. An increase activates hedging.
     pub fn handle_lost_packets(&mut self, now: Duration, total: u64) {
         if total > self.lost_packets {
-            self.active_until = now + MEMORY;
+            self.active_until = now + ACTIVE_PERIOD;
         }
         self.lost_packets = total;
     }
 
-    /// The connection has moved to another path, of which nothing is known.
+    /// Activates hedging after a path change, since the new path's loss rate is unknown.
     pub fn handle_new_path(&mut self, now: Duration) {
-        self.active_until = now + MEMORY;
+        self.active_until = now + ACTIVE_PERIOD;
     }
 
-    /// A message to send once more now. What is due and not affordable is not sent later either.
+    /// Returns the next copy to send. Copies that are due but exceed the credit are dropped.
     pub fn poll_copy(&mut self, now: Duration) -> Option<UrgentCopy<M>> {
         self.earn_for(now);
         while self.waiting.front().is_some_and(|waiting| waiting.due_at <= now) {
@@ -136,22 +135,22 @@ impl<M: AsRef<[u8]>> Hedge<M> {
         None
     }
 
-    /// When the next copy is due.
+    /// Returns when the next hedged copy is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
         self.waiting.front().map(|waiting| waiting.due_at)
     }
 
     fn earn_for(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.credited_at);
-        let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
+        let elapsed = now.saturating_sub(self.credited_at);
+        let millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         self.credited_at += Duration::from_millis(millis);
         let earned = millis.saturating_mul(CREDIT_PER_SECOND_BYTES * TRAFFIC_PER_COPY) / 1_000;
         self.earn(earned);
     }
 
     fn earn(&mut self, credit: u64) {
-        let most = CREDIT_MAX_BYTES * TRAFFIC_PER_COPY;
-        self.credit = self.credit.saturating_add(credit).min(most);
+        let credit_max = CREDIT_MAX_BYTES * TRAFFIC_PER_COPY;
+        self.credit = self.credit.saturating_add(credit).min(credit_max);
     }
 }
 
@@ -164,7 +163,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn sent(hedge: &mut Hedge<Vec<u8>>, now: Duration, seq: u64, bytes: usize) {
-        hedge.handle_sent(now, Class::Command, seq, vec![0; bytes]);
+        hedge.handle_sent(now, TrafficClass::Command, seq, vec![0; bytes]);
     }
 
     fn copies(hedge: &mut Hedge<Vec<u8>>, now: Duration) -> Vec<u64> {
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_goes_an_eighth_of_a_round_trip_later_and_not_before() {
+    fn copy_is_delayed_by_an_eighth_of_rtt() {
         for (srtt, delay) in [(Duration::ZERO, 2 * MS), (10 * MS, 2 * MS), (160 * MS, 20 * MS)] {
             let mut hedge = Hedge::new(Duration::ZERO);
             hedge.handle_srtt(srtt);
@@ -187,32 +186,32 @@ mod tests {
     #[test]
     fn only_small_urgent_messages_are_sent_twice() {
         let mut hedge = Hedge::new(Duration::ZERO);
-        for (seq, class) in Class::ALL.into_iter().enumerate() {
+        for (seq, class) in TrafficClass::ALL.into_iter().enumerate() {
             hedge.handle_sent(S, class, seq as u64, vec![0; COPY_BYTES_MAX]);
             hedge.handle_sent(S, class, 10 + seq as u64, vec![0; COPY_BYTES_MAX + 1]);
         }
-        assert_eq!(copies(&mut hedge, 2 * S), [Class::Lease as u64, Class::Command as u64]);
+        assert_eq!(copies(&mut hedge, 2 * S), [TrafficClass::Lease as u64, TrafficClass::Command as u64]);
     }
 
     #[test]
-    fn a_calm_path_gets_no_copies_until_it_loses_a_packet_or_changes() {
+    fn hedging_resumes_after_loss_or_path_change() {
         let mut hedge = Hedge::new(Duration::ZERO);
-        let old = MEMORY;
+        let old = ACTIVE_PERIOD;
         sent(&mut hedge, old, 1, 200);
         assert_eq!(hedge.poll_timeout(), None);
         hedge.handle_lost_packets(old, 1);
         sent(&mut hedge, old, 2, 200);
         assert_eq!(copies(&mut hedge, old + S), [2]);
-        hedge.handle_lost_packets(2 * MEMORY, 1);
-        sent(&mut hedge, 2 * MEMORY, 3, 200);
+        hedge.handle_lost_packets(2 * ACTIVE_PERIOD, 1);
+        sent(&mut hedge, 2 * ACTIVE_PERIOD, 3, 200);
         assert_eq!(hedge.poll_timeout(), None);
-        hedge.handle_new_path(2 * MEMORY);
-        sent(&mut hedge, 2 * MEMORY, 4, 200);
-        assert_eq!(copies(&mut hedge, 3 * MEMORY), [4]);
+        hedge.handle_new_path(2 * ACTIVE_PERIOD);
+        sent(&mut hedge, 2 * ACTIVE_PERIOD, 4, 200);
+        assert_eq!(copies(&mut hedge, 3 * ACTIVE_PERIOD), [4]);
     }
 
     #[test]
-    fn copies_that_wait_are_bounded() {
+    fn pending_copies_are_bounded() {
         let mut hedge = Hedge::new(Duration::ZERO);
         (0..200).for_each(|seq| sent(&mut hedge, S, seq, 1));
         assert_eq!(hedge.waiting.len(), COPIES_WAITING_MAX);
@@ -220,7 +219,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn copies_take_five_percent_of_the_traffic_beside_the_first_16_kib_and_1_kib_a_second(
+        fn hedged_bytes_stay_within_credit(
             steps in proptest::collection::vec(
                 (0_u64..50, 1_usize..=COPY_BYTES_MAX, 0_u64..100_000), 1..300,
             ),

@@ -1,23 +1,22 @@
-//! The pure part of DWCP: decisions without sockets, clocks or random sources.
+//! Sans-I/O core of the DWCP transport. It uses no sockets, clocks or random sources.
 //!
-//! | module | decides |
+//! | module | purpose |
 //! |---|---|
-//! | [`acp`] | how fast a connection may send |
-//! | [`ass`] | which class of a connection sends next, how much, and why |
-//! | [`backoff`] | how long to wait before the next dial |
-//! | [`certificate`] | when to renew a certificate, and when to try again |
-//! | [`class`] | how much of each class may wait |
-//! | [`fallback`] | whether a session travels over UDP or through TCP |
-//! | [`freshness`] | until when a telemetry sample is news |
-//! | [`header`] | what the first byte of a stream says |
-//! | [`hedge`] | which urgent messages are sent twice, and how copies become one again |
-//! | [`link`] | what one link to a member does next |
-//! | [`pba`] | how much a path will carry, and what that leaves for whom |
-//! | [`silence`] | when to ask a silent peer again |
+//! | [`acp`] | congestion control |
+//! | [`ass`] | scheduling of traffic classes |
+//! | [`backoff`] | reconnect delays |
+//! | [`certificate`] | certificate renewal timing |
+//! | [`class`] | queue limits per traffic class |
+//! | [`fallback`] | choice between UDP and TCP |
+//! | [`freshness`] | telemetry deadlines |
+//! | [`header`] | stream type byte |
+//! | [`hedge`] | duplicate sending of urgent messages |
+//! | [`link`] | reconnect state machine |
+//! | [`pba`] | bandwidth prediction and caps |
+//! | [`outage`] | probing of unresponsive peers |
 //!
-//! Time comes in as an argument (`Duration` since an arbitrary start for spans, [`Timestamp`] for
-//! what goes by the wall clock: ends of certificates, hours of a site), randomness as a `u64` of
-//! entropy.
+//! Callers pass monotonic time as a `Duration` since an arbitrary origin, wall-clock time as a
+//! [`Timestamp`], and randomness as a `u64` of entropy.
 //!
 //! [`Timestamp`]: novacron_protocol::Timestamp
 
@@ -34,7 +33,7 @@ pub mod link;
 pub mod pba;
 pub mod silence;
 
-/// The share of `span` that `entropy` picks: uniform in `0..=span` when `entropy` is uniform.
-fn share(span: std::time::Duration, entropy: u64) -> std::time::Duration {
+/// Maps uniform `entropy` to a uniform duration in `0..=span`.
+fn jitter(span: std::time::Duration, entropy: u64) -> std::time::Duration {
     span.mul_f64(entropy as f64 / u64::MAX as f64)
 }

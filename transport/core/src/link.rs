@@ -1,4 +1,4 @@
-//! One link: keeps a session to one member warm.
+//! Reconnect state machine that maintains a session to one member.
 //!
 //! ```text
 //!          wanted             dialled
@@ -6,88 +6,89 @@
 //!    ^                 ^  | failed       | lost
 //!    |                 |  v              |
 //!    +-- unwanted   Waiting <------------+
-//!       (from any)     timeout, or a neighbour is up: back to Dialling
+//!       (from any)     timeout, or another link is up: back to Dialling
 //! ```
 //!
-//! The shell feeds events, does what [`Link::poll_action`] says, and calls
-//! [`Link::handle_timeout`] when [`Link::poll_timeout`] is due. Events that do not fit a state
-//! come from races (a dial that was given up succeeds) and change nothing.
+//! The driver reports events, performs [`ReconnectingLink::poll_action`], and calls
+//! [`ReconnectingLink::handle_timeout`] at [`ReconnectingLink::poll_timeout`]. Events that do not
+//! apply to the current state result from races, such as a cancelled attempt succeeding, and are
+//! ignored.
 
 use std::time::Duration;
 
 use crate::backoff::Backoff;
 
-/// A session must live this long to count as a success. One that breaks sooner grows the backoff
-/// like a failed dial, so that a peer which accepts and hangs up is not hammered.
+/// Session duration that resets the backoff. Shorter sessions count as failures, which avoids a
+/// reconnect loop with a peer that accepts and immediately closes.
 pub const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// What the shell has to do.
+/// I/O that the driver must perform for a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    /// Start to dial; answer with `handle_dialled` or `handle_failed`.
+pub enum LinkAction {
+    /// Start connecting, and report the result with `handle_dialled` or `handle_failed`.
     Dial,
-    /// Give up the dial or close the session.
-    HangUp,
+    /// Cancel the connection attempt or close the session.
+    Disconnect,
 }
 
-/// Where a link stands.
+/// Connection state of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum LinkPhase {
     Idle,
     Dialling,
     Up { since: Duration },
     Waiting { until: Duration },
 }
 
-/// The link to one member.
+/// State machine that connects to one member and reconnects with backoff.
 #[derive(Debug, Clone)]
-pub struct Link {
-    state: State,
+pub struct ReconnectingLink {
+    state: LinkPhase,
     backoff: Backoff,
-    /// Tries since the last stable session.
+    /// Connection attempts since the last stable session.
     attempt: u32,
-    action: Option<Action>,
+    action: Option<LinkAction>,
 }
 
-impl Link {
+impl ReconnectingLink {
     pub fn new(backoff: Backoff) -> Self {
-        Self { state: State::Idle, backoff, attempt: 0, action: None }
+        Self { state: LinkPhase::Idle, backoff, attempt: 0, action: None }
     }
 
-    /// Somebody wants this link.
+    /// Starts connecting if the link is idle.
     pub fn handle_wanted(&mut self) {
-        if self.state == State::Idle {
+        if self.state == LinkPhase::Idle {
             self.attempt = 0;
             self.dial();
         }
     }
 
-    /// Nobody wants this link any more.
+    /// Disconnects and stops retrying.
     pub fn handle_unwanted(&mut self) {
         self.action = match self.state {
-            State::Dialling | State::Up { .. } => Some(Action::HangUp),
-            State::Idle | State::Waiting { .. } => None,
+            LinkPhase::Dialling | LinkPhase::Up { .. } => Some(LinkAction::Disconnect),
+            LinkPhase::Idle | LinkPhase::Waiting { .. } => None,
         };
-        self.state = State::Idle;
+        self.state = LinkPhase::Idle;
     }
 
-    /// The dial ended with a session.
+    /// Records that the connection attempt succeeded.
     pub fn handle_dialled(&mut self, now: Duration) {
-        if self.state == State::Dialling {
-            self.state = State::Up { since: now };
+        if self.state == LinkPhase::Dialling {
+            self.state = LinkPhase::Up { since: now };
         }
     }
 
-    /// The dial ended without one, `tried` after it began.
-    pub fn handle_failed(&mut self, now: Duration, tried: Duration, entropy: u64) {
-        if self.state == State::Dialling {
-            self.wait(now, tried, entropy);
+    /// Records that the connection attempt failed after `elapsed`.
+    pub fn handle_failed(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
+        if self.state == LinkPhase::Dialling {
+            self.wait(now, elapsed, entropy);
         }
     }
 
-    /// The session ended.
+    /// Records that the session ended and schedules a reconnect.
     pub fn handle_lost(&mut self, now: Duration, entropy: u64) {
-        if let State::Up { since } = self.state {
+        if let LinkPhase::Up { since } = self.state {
             if now.saturating_sub(since) >= STABLE_AFTER {
                 self.attempt = 0;
             }
@@ -95,51 +96,52 @@ impl Link {
         }
     }
 
-    /// The deadline of [`Self::poll_timeout`] came, or an earlier instant.
+    /// Retries if the backoff has expired. Early calls have no effect.
     pub fn handle_timeout(&mut self, now: Duration) {
-        if let State::Waiting { until } = self.state
+        if let LinkPhase::Waiting { until } = self.state
             && now >= until
         {
             self.dial();
         }
     }
 
-    /// The link to another member has come up: what kept this one waiting may be over too.
-    pub fn handle_neighbour_up(&mut self) {
-        if let State::Waiting { .. } = self.state {
+    /// Retries immediately because a link to another member came up, so the network may have
+    /// recovered.
+    pub fn handle_other_link_up(&mut self) {
+        if let LinkPhase::Waiting { .. } = self.state {
             self.dial();
         }
     }
 
-    /// What to do now; each action is handed out once.
-    pub fn poll_action(&mut self) -> Option<Action> {
+    /// Takes the pending action, if any.
+    pub fn poll_action(&mut self) -> Option<LinkAction> {
         self.action.take()
     }
 
-    /// When to call [`Self::handle_timeout`].
+    /// Returns when to call [`Self::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Duration> {
         match self.state {
-            State::Waiting { until } => Some(until),
-            State::Idle | State::Dialling | State::Up { .. } => None,
+            LinkPhase::Waiting { until } => Some(until),
+            LinkPhase::Idle | LinkPhase::Dialling | LinkPhase::Up { .. } => None,
         }
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> LinkPhase {
         self.state
     }
 
     fn dial(&mut self) {
-        self.state = State::Dialling;
-        self.action = Some(Action::Dial);
+        self.state = LinkPhase::Dialling;
+        self.action = Some(LinkAction::Dial);
     }
 
-    /// What a dial spent on silence counts as waiting: a network that is back should soon be noticed. The part
-    /// that is left keeps a thousand agents from dialling in the same instant.
-    fn wait(&mut self, now: Duration, tried: Duration, entropy: u64) {
+    /// Starts the backoff. Time spent in the failed attempt counts towards it, so that recovery is
+    /// noticed quickly, but a quarter always remains to desynchronize agents.
+    fn wait(&mut self, now: Duration, elapsed: Duration, entropy: u64) {
         let delay = self.backoff.delay(self.attempt, entropy);
-        let until = now + delay.saturating_sub(tried).max(delay / 4);
+        let until = now + delay.saturating_sub(elapsed).max(delay / 4);
         self.attempt = self.attempt.saturating_add(1);
-        self.state = State::Waiting { until };
+        self.state = LinkPhase::Waiting { until };
     }
 }
 
@@ -151,33 +153,33 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(100);
 
-    type Event = (&'static str, fn(&mut Link));
+    type Event = (&'static str, fn(&mut ReconnectingLink));
 
     const EVENTS: [Event; 9] = [
-        ("wanted", Link::handle_wanted),
-        ("unwanted", Link::handle_unwanted),
+        ("wanted", ReconnectingLink::handle_wanted),
+        ("unwanted", ReconnectingLink::handle_unwanted),
         ("dialled", |link| link.handle_dialled(NOW)),
         ("refused", |link| link.handle_failed(NOW, Duration::ZERO, u64::MAX)),
-        ("unanswered", |link| link.handle_failed(NOW, Duration::from_secs(4), u64::MAX)),
+        ("timed out", |link| link.handle_failed(NOW, Duration::from_secs(4), u64::MAX)),
         ("lost", |link| link.handle_lost(NOW, u64::MAX)),
         ("timeout, early", |link| link.handle_timeout(NOW)),
         ("timeout, due", |link| link.handle_timeout(NOW + Duration::from_secs(1))),
-        ("neighbour up", Link::handle_neighbour_up),
+        ("other link up", ReconnectingLink::handle_other_link_up),
     ];
 
-    const STATES: [State; 4] = [
-        State::Idle,
-        State::Dialling,
-        State::Up { since: NOW },
-        State::Waiting { until: Duration::from_millis(100_400) },
+    const STATES: [LinkPhase; 4] = [
+        LinkPhase::Idle,
+        LinkPhase::Dialling,
+        LinkPhase::Up { since: NOW },
+        LinkPhase::Waiting { until: Duration::from_millis(100_400) },
     ];
 
     #[test]
-    fn transitions_are_as_printed() {
+    fn transitions_match_snapshot() {
         let mut table = String::new();
         for state in STATES {
             for (name, event) in EVENTS {
-                let mut link = Link { state, backoff: Backoff::LINK, attempt: 2, action: None };
+                let mut link = ReconnectingLink { state, backoff: Backoff::LINK, attempt: 2, action: None };
                 event(&mut link);
                 let action = link.poll_action().map_or(String::new(), |a| format!(" + {a:?}"));
                 writeln!(table, "{state:?} --{name}--> {:?}{action}", link.state()).unwrap();
@@ -187,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_accepts_and_hangs_up_is_met_with_growing_waits() {
-        let mut link = Link::new(Backoff::LINK);
+    fn short_sessions_increase_backoff() {
+        let mut link = ReconnectingLink::new(Backoff::LINK);
         link.handle_wanted();
         let mut waits = Vec::new();
         let mut now = NOW;
         for _ in 0..5 {
-            assert_eq!(link.poll_action(), Some(Action::Dial));
+            assert_eq!(link.poll_action(), Some(LinkAction::Dial));
             link.handle_dialled(now);
             link.handle_lost(now, u64::MAX);
             let until = link.poll_timeout().unwrap();
@@ -205,8 +207,8 @@ mod tests {
     }
 
     #[test]
-    fn a_stable_session_forgives_earlier_failures() {
-        let mut link = Link::new(Backoff::LINK);
+    fn stable_session_resets_backoff() {
+        let mut link = ReconnectingLink::new(Backoff::LINK);
         link.handle_wanted();
         for _ in 0..9 {
             link.handle_failed(NOW, Duration::ZERO, 0);

@@ -1,16 +1,17 @@
-//! PBA, predictive bandwidth allocation: how much a path will carry in the next seconds, and what
-//! that leaves for whom.
+//! PBA, predictive bandwidth allocation: forecasts a path's bandwidth for the next seconds and
+//! divides it between traffic classes.
 //!
 //! ```text
 //! samples ─> seconds ─> experts ─> mixture ─> band ─> prediction ─> budgets, transfer times
-//!            (1 a s)    (14)       (1 s, 5 s)  (80 %)     ^   ^
-//!                                     site's day: usual ──┘   └── caps of the site's link
+//!            (1 Hz)     (14)       (1 s, 5 s)  (80 %)     ^   ^
+//!                                     bandwidth profile ──┘   └── site caps
 //! ```
-//! [`Pba`] holds one path. It is driven by [`Pba::handle_sample`], ten times to once a second, with
-//! the delivery rate that congestion control measured and who limited it; [`Pba::predict`] answers
-//! at any time. Once an hour, or so, [`Pba::handle_usual`] tells what the site's [`SiteDay`] knows:
-//! what an idle path is expected to carry. Nothing here blocks or allocates; one path takes
-//! [`PATH_BYTES_MAX`] bytes at most.
+//!
+//! [`Pba`] models one path. Call [`Pba::handle_sample`] one to ten times per second with the
+//! delivery rate from congestion control, and [`Pba::predict`] at any time. About once an hour,
+//! pass the site's [`BandwidthProfile`] entry to [`Pba::handle_typical`]; it serves as the forecast
+//! for an idle path. The predictor never blocks or allocates and uses at most [`PATH_BYTES_MAX`]
+//! bytes.
 
 use std::time::Duration;
 
@@ -34,71 +35,71 @@ mod transfer;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{Budgets, PerClass};
+pub use budget::{ClassBudgets, PerClass};
 pub use calendar::UtcOffset;
-pub use caps::{Caps, CapsError, PartError};
-pub use day::{SITE_BYTES_MAX, SiteDay, SiteDayError};
+pub use caps::{BandwidthCaps, CapsError, ClauseError};
+pub use day::{SITE_BYTES_MAX, BandwidthProfile, ProfileError};
 pub use division::divide;
-pub use experts::{EXPERTS, Pattern};
-pub use meter::{Allowance, Meter};
-pub use prediction::{Prediction, Reason, Usual};
+pub use experts::{EXPERTS, ForecastMethod};
+pub use meter::{RemainingQuota, QuotaMeter};
+pub use prediction::{Prediction, PredictionBasis, TypicalBandwidth};
 pub use transfer::{TRANSFER_MAX, TransferTime};
 
 use experts::{Experts, Forecasts, PRIOR_LOSS};
-use horizon::{Horizon, Outlook};
-use seconds::Seconds;
-use spread::Spread;
+use horizon::{HorizonPredictor, IntervalForecast};
+use seconds::SampleAggregator;
+use spread::RateQuantiles;
 
-/// Who set the rate of a sample.
+/// Bottleneck that limited a delivery rate sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Limit {
-    /// There was not more to send: the path could have carried more.
+pub enum LimitedBy {
+    /// The application had no more data, so path capacity may be higher.
     App,
-    /// The path carried all it could.
+    /// The path was saturated.
     Network,
 }
 
-/// Memory of one path: a member holds one for each of 10,000 hosts.
+/// Memory limit for one predictor. A member holds one for each of up to 10,000 hosts.
 pub const PATH_BYTES_MAX: usize = 2 << 10;
 
-/// Seconds ahead that are learned; others are read between them.
+/// Forecast horizons in seconds. Other horizons are interpolated.
 pub const HORIZONS: [u32; 2] = [1, 5];
-/// Seconds whose forecasts wait for their outcome.
+/// Number of past seconds whose forecasts are kept for scoring.
 const PENDING: usize = 5;
-/// How long a measurement goes on to count: after this long it is worth as much as what is usual.
-const MEMORY: Duration = Duration::from_secs(60);
-/// What an app-limited second proves holds for this long: for a prediction five seconds ahead
-/// until the next second ends.
-const PROOF: Duration = Duration::from_secs(6);
-/// Assumed when nothing is known, as the scheduler does.
+/// Time constant with which an old measurement decays towards the typical bandwidth.
+const MEASUREMENT_DECAY: Duration = Duration::from_secs(60);
+/// How long an application-limited rate counts as a lower bound: the 5 s horizon plus one sampling
+/// interval.
+const LOWER_BOUND_TTL: Duration = Duration::from_secs(6);
+/// Bandwidth assumed without any data. Matches the stream scheduler's default.
 const ASSUMED: Bitrate = Bitrate::mbit(1);
 
 /// Predicts the bandwidth of one path.
 #[derive(Debug, Clone)]
 pub struct Pba {
-    seconds: Seconds,
+    seconds: SampleAggregator,
     experts: Experts,
-    horizons: [Horizon; HORIZONS.len()],
-    /// What was said in the last seconds, by their number modulo [`PENDING`].
-    said: [Option<Said>; PENDING],
-    /// Number of the last second that was measured.
+    horizons: [HorizonPredictor; HORIZONS.len()],
+    /// Recent forecasts, indexed by second modulo [`PENDING`].
+    records: [Option<ForecastRecord>; PENDING],
+    /// Index of the last second with a measurement.
     second: u32,
-    /// Seconds since then in which nothing was.
+    /// Seconds since the last measurement.
     idle: u32,
     measured_at: Option<Duration>,
-    proven: Option<(Duration, Bitrate)>,
-    /// What this path did so far.
-    own: Spread,
-    /// What the site does at this hour.
-    usual: Option<Usual>,
+    lower_bound: Option<(Duration, Bitrate)>,
+    /// Distribution of this path's past measurements.
+    history: RateQuantiles,
+    /// Typical bandwidth of the site at this hour.
+    typical: Option<TypicalBandwidth>,
 }
 
-/// What was said in one second.
+/// Forecasts made in one second, kept until they can be scored.
 #[derive(Debug, Clone, Copy)]
-struct Said {
+struct ForecastRecord {
     second: u32,
     forecasts: Forecasts,
-    outlooks: [Outlook; HORIZONS.len()],
+    intervals: [IntervalForecast; HORIZONS.len()],
 }
 
 impl Default for Pba {
@@ -108,29 +109,29 @@ impl Default for Pba {
 }
 
 impl Pba {
-    /// Knows nothing yet.
+    /// Creates a predictor without history.
     pub fn new() -> Self {
         Self {
-            seconds: Seconds::default(),
+            seconds: SampleAggregator::default(),
             experts: Experts::new(),
-            horizons: PRIOR_LOSS.each_ref().map(Horizon::new),
-            said: [None; PENDING],
+            horizons: PRIOR_LOSS.each_ref().map(HorizonPredictor::new),
+            records: [None; PENDING],
             second: 0,
             idle: 0,
             measured_at: None,
-            proven: None,
-            own: Spread::EMPTY,
-            usual: None,
+            lower_bound: None,
+            history: RateQuantiles::EMPTY,
+            typical: None,
         }
     }
 
-    /// The path delivered at `rate` since the last sample, a second at most, and `limit` says who
-    /// set that rate. What the application limited only counts where it is above what was known.
-    pub fn handle_sample(&mut self, now: Duration, rate: Bitrate, limit: Limit) {
+    /// Records the delivery `rate` since the previous sample (at most one second). An
+    /// application-limited sample counts only if it exceeds the current estimate.
+    pub fn handle_sample(&mut self, now: Duration, rate: Bitrate, limit: LimitedBy) {
         let Some(second) = self.seconds.handle_sample(now, rate, limit) else { return };
         self.idle = self.idle.saturating_add(second.elapsed);
         if let Some(app) = second.app {
-            self.proven = Some((now, bitrate(app)));
+            self.lower_bound = Some((now, bitrate(app)));
         }
         let more = |app: &f32| self.measured_at.is_some() && *app >= self.experts.level();
         if let Some(mbps) = second.network.or_else(|| second.app.filter(more)) {
@@ -138,40 +139,40 @@ impl Pba {
         }
     }
 
-    /// What the site's link usually carries at this hour, of [`SiteDay::usual_at`]: an idle path is
-    /// expected to do so. Without it, what this path did before is.
-    pub fn handle_usual(&mut self, usual: Option<Usual>) {
-        self.usual = usual;
+    /// Sets the forecast for an idle path, from [`BandwidthProfile::typical_at`]. With `None`, the
+    /// path's own history is used.
+    pub fn handle_typical(&mut self, typical: Option<TypicalBandwidth>) {
+        self.typical = typical;
     }
 
-    /// What the path will carry at `now + ahead`. One and five seconds ahead are learned, what lies
-    /// between is read between them, and later the band moves towards what is usual.
+    /// Predicts the bandwidth at `now + ahead`. Horizons of 1 to 5 s are interpolated; longer ones
+    /// decay towards the typical bandwidth.
     pub fn predict(&self, now: Duration, ahead: Duration) -> Prediction {
         let prediction = match (self.measured_at, self.latest()) {
-            (Some(at), Some(said)) => {
-                self.outlook(said, now.saturating_sub(at).saturating_add(ahead))
+            (Some(at), Some(record)) => {
+                self.forecast(record, now.saturating_sub(at).saturating_add(ahead))
             }
-            _ => match self.usual() {
-                Some(usual) => of_usual(usual, Reason::Usual),
+            _ => match self.typical() {
+                Some(typical) => from_typical(typical, PredictionBasis::Typical),
                 None => UNKNOWN,
             },
         };
-        self.at_least_proven(now, ahead, prediction)
+        self.apply_lower_bound(now, ahead, prediction)
     }
 
-    /// How wrong each simple forecast was lately, from 0 (always right) to 1 (always far off), one
-    /// and five seconds ahead: whom the path believes, and why.
+    /// Returns each expert's recent loss per horizon, from 0 (exact) to 1 (far off). The losses
+    /// determine the experts' weights.
     pub fn losses(&self) -> [[f32; EXPERTS]; HORIZONS.len()] {
-        self.horizons.each_ref().map(Horizon::losses)
+        self.horizons.each_ref().map(HorizonPredictor::losses)
     }
 
-    /// The site's hour when it is known, else what this path did so far.
-    fn usual(&self) -> Option<Usual> {
-        self.usual.or_else(|| self.own.usual())
+    /// Returns the site's typical bandwidth for this hour, falling back to this path's history.
+    fn typical(&self) -> Option<TypicalBandwidth> {
+        self.typical.or_else(|| self.history.typical())
     }
 
-    fn latest(&self) -> Option<&Said> {
-        self.said[self.second as usize % PENDING].as_ref()
+    fn latest(&self) -> Option<&ForecastRecord> {
+        self.records[self.second as usize % PENDING].as_ref()
     }
 
     fn handle_measured(&mut self, now: Duration, mbps: f32) {
@@ -180,86 +181,87 @@ impl Pba {
         self.idle = 0;
         self.second = self.second.wrapping_add(elapsed);
         self.measured_at = Some(now);
-        self.own.handle_sample(bitrate(mbps));
+        self.history.handle_sample(bitrate(mbps));
         for (index, ahead) in HORIZONS.into_iter().enumerate() {
             let horizon = &mut self.horizons[index];
             let then = self.second.wrapping_sub(ahead);
-            match &self.said[then as usize % PENDING] {
+            match &self.records[then as usize % PENDING] {
                 _ if first => horizon.handle_first(mbps),
-                Some(said) if said.second == then => {
-                    horizon.handle_outcome(&said.forecasts, &said.outlooks[index], mbps);
+                Some(record) if record.second == then => {
+                    horizon.handle_outcome(&record.forecasts, &record.intervals[index], mbps);
                 }
                 _ => {}
             }
         }
         self.experts.handle_second(mbps, elapsed);
-        let forecasts = self.experts.forecasts(self.horizons[0].usual_error());
-        let outlooks = self.horizons.each_ref().map(|horizon| horizon.outlook(&forecasts));
-        self.said[self.second as usize % PENDING] =
-            Some(Said { second: self.second, forecasts, outlooks });
+        let forecasts = self.experts.forecasts(self.horizons[0].typical_error());
+        let intervals = self.horizons.each_ref().map(|horizon| horizon.forecast(&forecasts));
+        self.records[self.second as usize % PENDING] =
+            Some(ForecastRecord { second: self.second, forecasts, intervals });
     }
 
-    /// `reach` is the time between the measurement and the moment predicted.
-    fn outlook(&self, said: &Said, reach: Duration) -> Prediction {
-        let [near, far] = &said.outlooks;
+    /// Returns the prediction for `lead_time` after the measurement in `record`.
+    fn forecast(&self, record: &ForecastRecord, lead_time: Duration) -> Prediction {
+        let [near, far] = &record.intervals;
         let [near_at, far_at] = HORIZONS.map(f64::from);
-        let seconds = reach.as_secs_f64();
+        let seconds = lead_time.as_secs_f64();
         if seconds <= far_at {
             let part = ((seconds - near_at) / (far_at - near_at)).clamp(0.0, 1.0);
             let nearer = if part < 0.5 { near } else { far };
-            let reason = Reason::Measured(nearer.pattern);
-            return between(&of_outlook(near, reason), &of_outlook(far, reason), part, reason);
+            let reason = PredictionBasis::Measured(nearer.pattern);
+            return interpolate(&from_forecast(near, reason), &from_forecast(far, reason), part, reason);
         }
-        let far = of_outlook(far, Reason::Measured(far.pattern));
-        let Some(usual) = self.usual() else { return far };
-        let faded = 1.0 - (-(seconds - far_at) / MEMORY.as_secs_f64()).exp();
-        // What is left of a twentieth is not worth a word.
-        let reason = if faded < 0.95 { Reason::Aging { age: reach } } else { Reason::Usual };
-        between(&far, &of_usual(usual, reason), faded, reason)
+        let far = from_forecast(far, PredictionBasis::Measured(far.pattern));
+        let Some(typical) = self.typical() else { return far };
+        let faded = 1.0 - (-(seconds - far_at) / MEASUREMENT_DECAY.as_secs_f64()).exp();
+        // Report the typical bandwidth as the basis once the measurement's weight falls to 5 %.
+        let reason = if faded < 0.95 { PredictionBasis::Aging { age: lead_time } } else { PredictionBasis::Typical };
+        interpolate(&far, &from_typical(typical, reason), faded, reason)
     }
 
-    fn at_least_proven(
+    fn apply_lower_bound(
         &self,
         now: Duration,
         ahead: Duration,
         prediction: Prediction,
     ) -> Prediction {
-        match self.proven {
+        match self.lower_bound {
             Some((at, rate))
-                if now.saturating_sub(at).saturating_add(ahead) <= PROOF
+                if now.saturating_sub(at).saturating_add(ahead) <= LOWER_BOUND_TTL
                     && rate > prediction.bandwidth =>
             {
                 let high = prediction.high.max(rate);
-                Prediction { bandwidth: rate, high, reason: Reason::Proven, ..prediction }
+                Prediction { bandwidth: rate, high, reason: PredictionBasis::LowerBound, ..prediction }
             }
             _ => prediction,
         }
     }
 }
 
-/// Nothing is known: the scheduler's assumption, and a band that excludes nothing.
+/// Prediction without any data: the assumed bandwidth with an unbounded interval.
 const UNKNOWN: Prediction = Prediction {
     bandwidth: ASSUMED,
     low: Bitrate::ZERO,
     high: Bitrate(u64::MAX),
-    reason: Reason::Unknown,
+    reason: PredictionBasis::Unknown,
 };
 
-fn of_outlook(outlook: &Outlook, reason: Reason) -> Prediction {
+fn from_forecast(forecast: &IntervalForecast, reason: PredictionBasis) -> Prediction {
     Prediction {
-        bandwidth: bitrate(outlook.mbps),
-        low: bitrate(outlook.low),
-        high: bitrate(outlook.high),
+        bandwidth: bitrate(forecast.mbps),
+        low: bitrate(forecast.low),
+        high: bitrate(forecast.high),
         reason,
     }
 }
 
-fn of_usual(usual: Usual, reason: Reason) -> Prediction {
-    Prediction { bandwidth: usual.median, low: usual.low, high: usual.high, reason }
+fn from_typical(typical: TypicalBandwidth, reason: PredictionBasis) -> Prediction {
+    Prediction { bandwidth: typical.median, low: typical.low, high: typical.high, reason }
 }
 
-/// `part` of the way from one to the other; each edge goes its own way, so that order stays.
-fn between(from: &Prediction, to: &Prediction, part: f64, reason: Reason) -> Prediction {
+/// Interpolates linearly by the fraction `part`. Each bound is interpolated separately, which
+/// preserves their order.
+fn interpolate(from: &Prediction, to: &Prediction, part: f64, reason: PredictionBasis) -> Prediction {
     let mix = |from: Bitrate, to: Bitrate| {
         Bitrate((from.0 as f64 * (1.0 - part) + to.0 as f64 * part).round() as u64)
     };

@@ -1,98 +1,99 @@
-//! The bytes of a coded stream.
+//! Wire format of a compressed stream.
 //!
 //! ```text
 //! stream  version:u8 checks:u8 block* end
-//! block   kind:u8 content_len:u32 ..          integers are little-endian
-//!   1 raw    content_len bytes                  as they are
-//!   2 fill   byte:u8                            content_len times that byte
+//! block   kind:u8 content_len:u32 ..            integers are little-endian
+//!   1 raw    content_len bytes                  uncompressed
+//!   2 fill   byte:u8                            the byte repeated content_len times
 //!   3 lz4    payload_len:u32, payload           one LZ4 block
-//!   4 zstd   payload_len:u32, payload           begins a zstd stream
-//!   5 copy   offset:u64                         content_len bytes of the base, from there on
-//!   6 zstd   payload_len:u32, payload           goes on with the zstd stream of the last block of kind 4 or 6
-//! end     0:u8 content_len:u64                  of the whole stream
+//!   4 zstd   payload_len:u32, payload           starts a zstd stream
+//!   5 copy   offset:u64                         content_len bytes of the base at offset
+//!   6 zstd   payload_len:u32, payload           continues the current zstd stream
+//! end     0:u8 content_len:u64                  total length of the content
 //! ```
-//! Each zstd payload is flushed, so it gives all of its block's content. With checks, the CRC-32C of its
-//! content follows the header of each block with a payload.
+//!
+//! Each zstd payload is flushed, so it decompresses to its block's full content. With per-block
+//! checksums, the header of each compressed block ends with the CRC-32C of its content.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::limits::{BLOCK_BYTES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_MORE_BYTES};
+use crate::limits::{BLOCK_BYTES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_OVERHEAD_BYTES};
 
-/// The version of the stream. Append kinds, never change one; a receiver refuses a version that it does not
-/// know. Version 1, before the first release, had each zstd block alone.
+/// Stream format version. Receivers reject other versions. Add new block kinds instead of changing
+/// existing ones.
 pub(crate) const VERSION: u8 = 2;
 pub(crate) const PREAMBLE_BYTES: usize = 2;
-/// Longest header: kind, content, payload, check.
+/// Upper bound on the size of an encoded block header.
 pub(crate) const HEADER_BYTES_MAX: usize = 1 + 4 + 8 + 4;
 
-/// Whether blocks carry a check of their own.
+/// How the integrity of a stream is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Checks {
-    /// The whole content has a digest that the receiver knows and checks: nothing more is needed.
+pub enum IntegrityMode {
+    /// The receiver verifies a digest of the whole content, so blocks have no checksums.
     #[default]
     ByDigest,
-    /// Each compressed block carries the CRC-32C of its content: against damage, not against malice. What
-    /// is sent as it is has the connection's own checks.
+    /// Each compressed block has a CRC-32C of its content, which detects corruption but not
+    /// tampering. Raw blocks rely on the transport's integrity protection.
     PerBlock,
 }
 
-/// Where a block stands in its zstd stream.
+/// Position of a block in its zstd stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// It refers to nothing before it.
+pub(crate) enum ZstdPosition {
+    /// The block starts a new zstd stream.
     First,
-    /// It may refer to the blocks of the same stream before it.
-    Later,
+    /// The block may reference earlier blocks of the same zstd stream.
+    Continuation,
 }
 
-/// What a header says.
+/// Decoded block header. `len` is the uncompressed length in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Header {
+pub(crate) enum BlockHeader {
     Raw { len: usize },
     Fill { len: usize, byte: u8 },
     Lz4 { len: usize, payload_len: usize, check: Option<u32> },
-    Zstd { place: Place, len: usize, payload_len: usize, check: Option<u32> },
+    Zstd { position: ZstdPosition, len: usize, payload_len: usize, check: Option<u32> },
     Copy { len: usize, offset: u64 },
     End { content_len: u64 },
 }
 
-/// Bytes that are no coded stream of ours, or more of it than was asked for.
+/// Error decoding a compressed stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
-    /// The peer is newer. Ask it for an older form.
-    #[error("version {0} of the coding is not known here")]
+    /// The peer uses an unsupported format version.
+    #[error("unsupported compressed stream version {0}")]
     Version(u8),
-    #[error("malformed: {0}")]
+    #[error("malformed compressed stream: {0}")]
     Malformed(&'static str),
-    #[error("a block of {len} bytes; at most {max} are taken")]
+    #[error("block of {len} bytes exceeds the limit of {max}")]
     BlockTooLong { len: usize, max: usize },
-    #[error("the content is longer than {max} bytes")]
+    #[error("decompressed content exceeds the limit of {max} bytes")]
     TooLong { max: u64 },
-    /// The bytes were changed on the way, or by a bad disk or memory of the sender's.
-    #[error("a block was damaged")]
-    Damaged,
-    #[error("a reference to content that is not here")]
+    /// Decompression or a checksum failed, because of corruption in transit, on disk or in memory.
+    #[error("compressed block is corrupt")]
+    Corrupt,
+    #[error("stream references data outside the receiver's delta base")]
     UnknownContent,
-    #[error("the stream ended early")]
+    #[error("compressed stream is truncated")]
     Truncated,
-    #[error("bytes after the end")]
+    #[error("unexpected data after the end of the compressed stream")]
     Trailing,
 }
 
-pub(crate) fn preamble(checks: Checks) -> [u8; PREAMBLE_BYTES] {
-    [VERSION, u8::from(checks == Checks::PerBlock)]
+pub(crate) fn preamble(checks: IntegrityMode) -> [u8; PREAMBLE_BYTES] {
+    [VERSION, u8::from(checks == IntegrityMode::PerBlock)]
 }
 
-pub(crate) fn read_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<Checks, StreamError> {
+pub(crate) fn read_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Result<IntegrityMode, StreamError> {
     match bytes {
-        [VERSION, 0] => Ok(Checks::ByDigest),
-        [VERSION, 1] => Ok(Checks::PerBlock),
-        [VERSION, _] => Err(StreamError::Malformed("checks")),
+        [VERSION, 0] => Ok(IntegrityMode::ByDigest),
+        [VERSION, 1] => Ok(IntegrityMode::PerBlock),
+        [VERSION, _] => Err(StreamError::Malformed("unknown integrity mode")),
         [version, _] => Err(StreamError::Version(version)),
     }
 }
 
-impl Header {
+impl BlockHeader {
     pub(crate) fn encode(self) -> Bytes {
         let mut out = BytesMut::with_capacity(HEADER_BYTES_MAX);
         match self {
@@ -110,8 +111,8 @@ impl Header {
                 out.put_u32_le(payload_len as u32);
                 put_check(&mut out, check);
             }
-            Self::Zstd { place, len, payload_len, check } => {
-                put_kind(&mut out, if place == Place::First { 4 } else { 6 }, len);
+            Self::Zstd { position, len, payload_len, check } => {
+                put_kind(&mut out, if position == ZstdPosition::First { 4 } else { 6 }, len);
                 out.put_u32_le(payload_len as u32);
                 put_check(&mut out, check);
             }
@@ -123,29 +124,29 @@ impl Header {
         out.freeze()
     }
 
-    /// Bytes of a header of that kind.
-    pub(crate) fn encoded_len(kind: u8, checks: Checks) -> Result<usize, StreamError> {
-        let check = if checks == Checks::PerBlock { 4 } else { 0 };
+    /// Returns the encoded size of a header of `kind`.
+    pub(crate) fn encoded_len(kind: u8, checks: IntegrityMode) -> Result<usize, StreamError> {
+        let check = if checks == IntegrityMode::PerBlock { 4 } else { 0 };
         match kind {
             0 => Ok(1 + 8),
             1 => Ok(1 + 4),
             2 => Ok(1 + 4 + 1),
             3 | 4 | 6 => Ok(1 + 4 + 4 + check),
             5 => Ok(1 + 4 + 8),
-            _ => Err(StreamError::Malformed("kind of a block")),
+            _ => Err(StreamError::Malformed("unknown block kind")),
         }
     }
 
-    /// Reads a header of exactly the length that [`Self::encoded_len`] gives, and judges it.
-    pub(crate) fn decode(bytes: &[u8], checks: Checks) -> Result<Self, StreamError> {
-        let mut reader = Reader { bytes };
+    /// Decodes and validates a header of exactly [`Self::encoded_len`] bytes.
+    pub(crate) fn decode(bytes: &[u8], checks: IntegrityMode) -> Result<Self, StreamError> {
+        let mut reader = HeaderReader { bytes };
         let kind = reader.u8()?;
         if kind == 0 {
             return Ok(Self::End { content_len: reader.u64()? });
         }
         let len = reader.u32()? as usize;
         if len == 0 {
-            return Err(StreamError::Malformed("an empty block"));
+            return Err(StreamError::Malformed("empty block"));
         }
         match kind {
             1 => {
@@ -156,22 +157,22 @@ impl Header {
             3 | 4 | 6 => {
                 bounded(len, BLOCK_BYTES_MAX)?;
                 let payload_len = bounded(reader.u32()? as usize, PAYLOAD_BYTES_MAX)?;
-                if payload_len > len + PAYLOAD_MORE_BYTES {
-                    return Err(StreamError::Malformed("a payload that grew"));
+                if payload_len > len + PAYLOAD_OVERHEAD_BYTES {
+                    return Err(StreamError::Malformed("payload is longer than its content"));
                 }
                 let check = reader.check(checks)?;
                 Ok(match kind {
                     3 => Self::Lz4 { len, payload_len, check },
-                    4 => Self::Zstd { place: Place::First, len, payload_len, check },
-                    _ => Self::Zstd { place: Place::Later, len, payload_len, check },
+                    4 => Self::Zstd { position: ZstdPosition::First, len, payload_len, check },
+                    _ => Self::Zstd { position: ZstdPosition::Continuation, len, payload_len, check },
                 })
             }
             5 => Ok(Self::Copy { len, offset: reader.u64()? }),
-            _ => Err(StreamError::Malformed("kind of a block")),
+            _ => Err(StreamError::Malformed("unknown block kind")),
         }
     }
 
-    /// Bytes that follow the header.
+    /// Returns the number of payload bytes that follow the header.
     pub(crate) fn body_len(self) -> usize {
         match self {
             Self::Raw { len, .. } => len,
@@ -180,7 +181,7 @@ impl Header {
         }
     }
 
-    /// Content that the block stands for.
+    /// Returns the block's uncompressed length.
     pub(crate) fn content_len(self) -> u64 {
         match self {
             Self::Raw { len, .. }
@@ -195,7 +196,7 @@ impl Header {
 
 fn put_kind(out: &mut BytesMut, kind: u8, len: usize) {
     out.put_u8(kind);
-    out.put_u32_le(u32::try_from(len).expect("blocks are cut below 4 GiB"));
+    out.put_u32_le(u32::try_from(len).expect("blocks are smaller than 4 GiB"));
 }
 
 fn put_check(out: &mut BytesMut, check: Option<u32>) {
@@ -208,12 +209,12 @@ fn bounded(len: usize, max: usize) -> Result<usize, StreamError> {
     if len <= max { Ok(len) } else { Err(StreamError::BlockTooLong { len, max }) }
 }
 
-/// Integers from the front of some bytes.
-struct Reader<'a> {
+/// Bounds-checked reader of little-endian integers.
+struct HeaderReader<'a> {
     bytes: &'a [u8],
 }
 
-impl Reader<'_> {
+impl HeaderReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], StreamError> {
         let (first, rest) = self.bytes.split_first_chunk().ok_or(StreamError::Truncated)?;
         self.bytes = rest;
@@ -232,10 +233,10 @@ impl Reader<'_> {
         self.take().map(u64::from_le_bytes)
     }
 
-    fn check(&mut self, checks: Checks) -> Result<Option<u32>, StreamError> {
+    fn check(&mut self, checks: IntegrityMode) -> Result<Option<u32>, StreamError> {
         match checks {
-            Checks::ByDigest => Ok(None),
-            Checks::PerBlock => self.u32().map(Some),
+            IntegrityMode::ByDigest => Ok(None),
+            IntegrityMode::PerBlock => self.u32().map(Some),
         }
     }
 }

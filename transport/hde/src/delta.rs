@@ -1,22 +1,22 @@
-//! Content as references to what the peer has, and the rest coded.
+//! Delta encoding against a *base*: data that the receiver already has.
 //!
 //! ```text
 //! receiver                                   sender
 //! base ──> SignatureBuilder ── signature ──> DeltaSender  <── content
 //! base ──> DeltaReceiver    <── stream ─────     │
-//!             └──> content, checked              └ Sender: what the base does not have
+//!             └──> verified content              └ StreamEncoder: data missing from the base
 //! ```
-//! The signature lists a keyed hash of each piece of the base, 8 bytes of BLAKE3. Pieces are blocks
-//! of one length, for images whose layout stays, or cut by content, for what moves. A hash that two
-//! pieces share by chance (1 in 2^28 for two images of 1 GiB) makes wrong content, never silently:
-//! the receiver knows the digest of the whole.
 //!
-//! What hypervisors send of a guest has no end to wait for and no digest to check it by. There pages that the
-//! peer has are named before the rest is coded, and checked as they come:
+//! As in rsync, the signature lists a keyed 64-bit hash of each chunk of the base. Chunks have a
+//! fixed size for disk images, or are content-defined for data that shifts. A hash collision
+//! (probability 2^-28 for two 1 GiB images) is caught by the digest of the whole content.
+//!
+//! Live migration streams have no digest known in advance. Their pages are deduplicated before
+//! compression, and each frame is checksummed:
 //!
 //! ```text
-//! stream ──> Abridger ──> Sender ──> wire ──> Receiver ──> Restorer ──> stream
-//!               └ PageFinder, Index of the peer's pages        └ Base: those pages
+//! stream ──> Deduplicator ──> StreamEncoder ──> StreamDecoder ──> DedupDecoder ──> stream
+//!               └ PageFinder, ChunkIndex of the cached pages         └ DeltaBase: the cached pages
 //! ```
 
 mod abridge;
@@ -29,15 +29,15 @@ mod restore;
 mod sender;
 mod signature;
 
-pub use abridge::Abridger;
-pub use cut::Cut;
-pub use index::Index;
+pub use abridge::Deduplicator;
+pub use cut::Chunking;
+pub use index::ChunkIndex;
 pub use once::{decode_once, encode_once};
-pub use pages::{PAGE_BYTES, PageFinder, Part};
-pub use receiver::{Base, DeltaError, DeltaReceiver};
-pub use restore::Restorer;
+pub use pages::{PAGE_BYTES, PageFinder, StreamSegment};
+pub use receiver::{DeltaBase, DeltaError, DeltaReceiver};
+pub use restore::DedupDecoder;
 pub use sender::DeltaSender;
-pub use signature::{PieceHasher, Signature, SignatureBuilder, SignatureError};
+pub use signature::{ChunkHasher, BaseSignature, SignatureBuilder, SignatureError};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,148 +1,150 @@
-//! What each choice costs and brings on this stream, learnt from the blocks coded so far.
+//! Online estimates of each codec's CPU cost and compression ratio on one stream.
 //!
-//! A Kalman filter over all choices at once, in logarithms. Content that is easy for one choice is easy for the
-//! others, near ones above all, so a block tells of all choices, and what sets two of them apart is known once both
-//! were tried. How far contents set choices apart was measured on memory, disks, programs, texts and samples.
+//! A Kalman filter tracks the logarithms for all codecs jointly. Codecs are correlated, especially
+//! adjacent levels, so each block updates every estimate. The covariances were measured on guest
+//! memory, disks, executables, text and telemetry.
 
 use std::sync::LazyLock;
 
-use crate::choice::{COUNT, Choice, PRIORS, RAW};
+use crate::choice::{CODEC_COUNT, Codec, PRIORS, RAW};
 
-/// Cost and size of every choice.
+/// Estimated CPU cost and compression ratio of every codec.
 #[derive(Debug, Clone)]
-pub(crate) struct Estimates {
-    seconds: Quantity,
-    /// What stays of the content against what goes: of this each choice has its share on any content, while all come
-    /// to the same size on what hardly compresses.
-    odds: Quantity,
+pub(crate) struct CodecEstimator {
+    seconds: KalmanFilter,
+    /// Compression ratio as odds, `ratio / (1 - ratio)`. On this scale codecs differ by a roughly
+    /// constant factor, even for nearly incompressible data.
+    odds: KalmanFilter,
 }
 
-/// One choice on the next block.
+/// Expected performance of one codec on the next block.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Estimate {
-    /// Processor time to code a byte of content.
+pub(crate) struct CodecEstimate {
+    /// CPU seconds to compress one byte.
     pub(crate) seconds_per_byte: f64,
-    /// Coded bytes per byte of content.
+    /// Compressed size divided by uncompressed size.
     pub(crate) ratio: f64,
 }
 
-/// One quantity of every choice, as logarithms.
+/// Joint estimate of the logarithm of one quantity for all codecs.
 #[derive(Debug, Clone)]
-struct Quantity {
-    mean: [f64; COUNT],
-    /// How unsure that is, and how far what is learnt of one choice goes for another.
+struct KalmanFilter {
+    mean: [f64; CODEC_COUNT],
+    /// Uncertainty of the estimates and their correlation between codecs.
     covariance: Covariance,
-    /// Variance from block to block that is no news of the content.
+    /// Measurement noise: the random variance between blocks.
     noise: f64,
-    /// The covariance before anything was seen.
-    unknown: &'static Covariance,
+    /// Covariance before any measurement.
+    prior_covariance: &'static Covariance,
 }
 
-type Covariance = [[f64; COUNT]; COUNT];
+type Covariance = [[f64; CODEC_COUNT]; CODEC_COUNT];
 
-/// How far contents are from the average, as a standard deviation of logarithms.
-const CONTENTS: f64 = 1.5;
-/// So much of what was learnt is forgotten with each block.
-const STALENESS: f64 = 0.01;
-/// [`Quantity::noise`] at first, and its bounds.
+/// Standard deviation of the log estimates between different kinds of content.
+const CONTENT_STD_DEV: f64 = 1.5;
+/// Fraction by which the covariance reverts to its prior with each block.
+const FORGETTING_RATE: f64 = 0.01;
+/// Initial value of [`KalmanFilter::noise`].
 const NOISE: f64 = 0.1;
 const NOISE_MIN: f64 = 0.01;
 const NOISE_MAX: f64 = 0.5;
 const NOISE_GAIN: f64 = 0.1;
-/// Surprises are believed up to so many standard deviations: the odd block of zeros is no news.
-const SURPRISE_MAX: f64 = 2.0;
+/// Innovations are clamped to this many standard deviations, to ignore outliers such as a block of
+/// zeros.
+const INNOVATION_MAX: f64 = 2.0;
 
-/// Content that shrinks further is coded sooner: the power of the odds by which. The strongest levels look at every way
-/// to say it all the same.
-fn seconds_by_odds(choice: Choice) -> f64 {
-    if matches!(choice, Choice::Zstd(16..)) { 0.1 } else { 0.3 }
+/// Returns the exponent by which CPU time scales with the compression odds. Compressible data is
+/// faster to compress, though less so at the levels with exhaustive search.
+fn seconds_by_odds(codec: Codec) -> f64 {
+    if matches!(codec, Codec::Zstd(16..)) { 0.1 } else { 0.3 }
 }
 
-static UNKNOWN_SECONDS: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
-static UNKNOWN_ODDS: LazyLock<Covariance> = LazyLock::new(|| {
-    covariance(|choice| match choice {
-        // These begin to look for something else, or further back.
-        Choice::Zstd(-7 | 2) => 0.3,
-        Choice::Zstd(-3..=1) => 0.1,
+static SECONDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| covariance(|_| 0.15));
+static ODDS_PRIOR: LazyLock<Covariance> = LazyLock::new(|| {
+    covariance(|codec| match codec {
+        // These levels change the algorithm or window size, so they differ more from the previous
+        // codec.
+        Codec::Zstd(-7 | 2) => 0.3,
+        Codec::Zstd(-3..=1) => 0.1,
         _ => 0.03,
     })
 });
 
-/// Of logarithms, when contents set each choice apart from the one before it by `apart`.
-fn covariance(apart: impl Fn(Choice) -> f64) -> Covariance {
-    let mut shared = CONTENTS * CONTENTS;
+/// Builds the covariance of a random walk over the codecs, with the given deviation per step.
+fn covariance(step_std_dev: impl Fn(Codec) -> f64) -> Covariance {
+    let mut shared = CONTENT_STD_DEV * CONTENT_STD_DEV;
     let variances = PRIORS.map(|prior| {
-        shared += apart(prior.choice).powi(2);
+        shared += step_std_dev(prior.codec).powi(2);
         shared
     });
     std::array::from_fn(|at| std::array::from_fn(|other| variances[at.min(other)]))
 }
 
-impl Default for Estimates {
+impl Default for CodecEstimator {
     fn default() -> Self {
         Self {
-            seconds: Quantity::new(|at| PRIORS[at].seconds_per_byte(), &UNKNOWN_SECONDS),
-            odds: Quantity::new(|at| odds(PRIORS[at].ratio), &UNKNOWN_ODDS),
+            seconds: KalmanFilter::new(|at| PRIORS[at].seconds_per_byte(), &SECONDS_PRIOR),
+            odds: KalmanFilter::new(|at| odds(PRIORS[at].ratio), &ODDS_PRIOR),
         }
     }
 }
 
-impl Estimates {
-    /// Learns what a block coded with the choice at `at` came to, as a share of its content.
+impl CodecEstimator {
+    /// Records the compression ratio that the codec at index `at` achieved on a block.
     pub(crate) fn handle_ratio(&mut self, at: usize, ratio: f64) {
-        let news = self.odds.handle(at, odds(ratio));
+        let correction = self.odds.handle(at, odds(ratio));
         for (mean, prior) in self.seconds.mean.iter_mut().zip(&PRIORS) {
-            *mean += news * seconds_by_odds(prior.choice);
+            *mean += correction * seconds_by_odds(prior.codec);
         }
     }
 
-    /// Learns what it took, per byte of content.
+    /// Records the CPU time per byte that the codec at index `at` used.
     pub(crate) fn handle_seconds(&mut self, at: usize, seconds_per_byte: f64) {
         self.seconds.handle(at, seconds_per_byte);
     }
 
-    pub(crate) fn of(&self, at: usize) -> Estimate {
+    pub(crate) fn of(&self, at: usize) -> CodecEstimate {
         if at == RAW {
-            return Estimate { seconds_per_byte: PRIORS[RAW].seconds_per_byte(), ratio: 1.0 };
+            return CodecEstimate { seconds_per_byte: PRIORS[RAW].seconds_per_byte(), ratio: 1.0 };
         }
         let odds = self.odds.of(at);
-        Estimate { seconds_per_byte: self.seconds.of(at), ratio: odds / (1.0 + odds) }
+        CodecEstimate { seconds_per_byte: self.seconds.of(at), ratio: odds / (1.0 + odds) }
     }
 }
 
-/// Of a block's coded size, as a share of its content. Where nothing was gained, little is.
+/// Converts a compression ratio to odds, clamped to stay finite for incompressible data.
 fn odds(ratio: f64) -> f64 {
     let ratio = ratio.clamp(1e-4, 0.99);
     ratio / (1.0 - ratio)
 }
 
-impl Quantity {
-    fn new(prior: impl Fn(usize) -> f64, unknown: &'static Covariance) -> Self {
+impl KalmanFilter {
+    fn new(prior: impl Fn(usize) -> f64, prior_covariance: &'static Covariance) -> Self {
         let mean = std::array::from_fn(|at| prior(at).ln());
-        Self { mean, covariance: *unknown, noise: NOISE, unknown }
+        Self { mean, covariance: *prior_covariance, noise: NOISE, prior_covariance }
     }
 
     fn of(&self, at: usize) -> f64 {
         self.mean[at].exp()
     }
 
-    /// Gives by how much that changes what is known of this choice.
+    /// Applies a measurement of codec `at` and returns the change in its log estimate.
     fn handle(&mut self, at: usize, value: f64) -> f64 {
-        let known = self.covariance[at];
-        let variance = known[at] + self.noise;
-        let surprise = value.max(1e-12).ln() - self.mean[at];
-        let believed = SURPRISE_MAX * variance.sqrt();
-        let surprise = surprise.clamp(-believed, believed);
+        let cross = self.covariance[at];
+        let variance = cross[at] + self.noise;
+        let innovation = value.max(1e-12).ln() - self.mean[at];
+        let limit = INNOVATION_MAX * variance.sqrt();
+        let innovation = innovation.clamp(-limit, limit);
         for (near, row) in self.covariance.iter_mut().enumerate() {
-            let gain = known[near] / variance;
-            self.mean[near] += gain * surprise;
+            let gain = cross[near] / variance;
+            self.mean[near] += gain * innovation;
             for (other, value) in row.iter_mut().enumerate() {
-                *value += STALENESS * (self.unknown[near][other] - *value) - gain * known[other];
+                *value += FORGETTING_RATE * (self.prior_covariance[near][other] - *value) - gain * cross[other];
             }
         }
-        let noise = (surprise * surprise - known[at]).clamp(NOISE_MIN, NOISE_MAX);
+        let noise = (innovation * innovation - cross[at]).clamp(NOISE_MIN, NOISE_MAX);
         self.noise += NOISE_GAIN * (noise - self.noise);
-        known[at] / variance * surprise
+        cross[at] / variance * innovation
     }
 }
 
@@ -150,56 +152,56 @@ impl Quantity {
 mod tests {
     use super::*;
 
-    fn at(choice: Choice) -> usize {
-        choice.index().unwrap()
+    fn at(codec: Codec) -> usize {
+        codec.index().unwrap()
     }
 
     #[test]
-    fn the_first_block_tells_how_hard_the_content_is_for_all_choices() {
-        let mut estimates = Estimates::default();
-        let before = estimates.of(at(Choice::Zstd(9)));
-        let one = estimates.of(at(Choice::Zstd(1)));
-        estimates.handle_ratio(at(Choice::Zstd(1)), one.ratio / 2.0);
-        estimates.handle_seconds(at(Choice::Zstd(1)), one.seconds_per_byte * 2.0);
-        let after = estimates.of(at(Choice::Zstd(9)));
+    fn one_block_updates_all_codecs() {
+        let mut estimates = CodecEstimator::default();
+        let before = estimates.of(at(Codec::Zstd(9)));
+        let one = estimates.of(at(Codec::Zstd(1)));
+        estimates.handle_ratio(at(Codec::Zstd(1)), one.ratio / 2.0);
+        estimates.handle_seconds(at(Codec::Zstd(1)), one.seconds_per_byte * 2.0);
+        let after = estimates.of(at(Codec::Zstd(9)));
         assert!((0.4..0.5).contains(&(after.ratio / before.ratio)), "{after:?} {before:?}");
         assert!((1.5..2.1).contains(&(after.seconds_per_byte / before.seconds_per_byte)));
     }
 
     #[test]
-    fn a_level_that_brings_nothing_is_found_out_in_a_few_blocks() {
-        let mut estimates = Estimates::default();
+    fn ineffective_level_is_detected_within_few_blocks() {
+        let mut estimates = CodecEstimator::default();
         for _ in 0..10 {
-            for choice in [Choice::Zstd(1), Choice::Zstd(18)] {
-                estimates.handle_ratio(at(choice), 0.9);
+            for codec in [Codec::Zstd(1), Codec::Zstd(18)] {
+                estimates.handle_ratio(at(codec), 0.9);
             }
         }
-        let (low, high) = (estimates.of(at(Choice::Zstd(1))), estimates.of(at(Choice::Zstd(18))));
+        let (low, high) = (estimates.of(at(Codec::Zstd(1))), estimates.of(at(Codec::Zstd(18))));
         assert!((low.ratio / high.ratio - 1.0).abs() < 0.15, "{low:?} {high:?}");
     }
 
     #[test]
-    fn what_sets_two_choices_apart_is_known_once_both_were_tried() {
-        let mut estimates = Estimates::default();
-        let ratios = [(Choice::Lz4, 0.04), (Choice::Zstd(-3), 0.02)];
-        for (choice, ratio) in ratios.into_iter().cycle().take(8) {
-            estimates.handle_ratio(at(choice), ratio);
+    fn relative_performance_carries_over_to_new_content() {
+        let mut estimates = CodecEstimator::default();
+        let ratios = [(Codec::Lz4, 0.04), (Codec::Zstd(-3), 0.02)];
+        for (codec, ratio) in ratios.into_iter().cycle().take(8) {
+            estimates.handle_ratio(at(codec), ratio);
         }
-        // Now all of it is twice as hard: one choice tells.
+        // The ratio doubles, and measuring only LZ4 must update the zstd estimate too.
         for _ in 0..8 {
-            estimates.handle_ratio(at(Choice::Lz4), 0.08);
+            estimates.handle_ratio(at(Codec::Lz4), 0.08);
         }
-        let found = estimates.of(at(Choice::Zstd(-3))).ratio;
+        let found = estimates.of(at(Codec::Zstd(-3))).ratio;
         assert!((0.035..0.05).contains(&found), "{found}");
     }
 
     #[test]
-    fn what_a_long_stream_never_tried_is_as_unsure_as_at_first_and_no_more() {
-        let mut estimates = Estimates::default();
+    fn variance_of_unused_codec_stays_bounded() {
+        let mut estimates = CodecEstimator::default();
         for _ in 0..20_000 {
-            estimates.handle_ratio(at(Choice::Zstd(1)), 0.4);
+            estimates.handle_ratio(at(Codec::Zstd(1)), 0.4);
         }
-        let unsure = |of: &Covariance| of[at(Choice::Zstd(18))][at(Choice::Zstd(18))];
-        assert!(unsure(&estimates.odds.covariance) <= unsure(&UNKNOWN_ODDS));
+        let variance = |of: &Covariance| of[at(Codec::Zstd(18))][at(Codec::Zstd(18))];
+        assert!(variance(&estimates.odds.covariance) <= variance(&ODDS_PRIOR));
     }
 }

@@ -1,18 +1,19 @@
-//! HDE, hierarchical data exchange: as few bytes, or as little time, as link and processors allow.
+//! HDE, hierarchical data exchange: deduplication and adaptive compression that minimize transfer
+//! time for the available bandwidth and CPU.
 //!
 //! ```text
-//! content ──> Sender ──> Job ──> Coded ──> wire ──> Receiver ──> Piece
-//!               │ what the peer has (delta)                │ references to its base
-//!               │ runs, noise (probe)                      │ bounds, checks
-//!               └ choice by link and processor (planner)
+//! content ──> StreamEncoder ──> EncodeJob ──> EncodedBlock ──> wire ──> StreamDecoder
+//!               │ skips data that the peer has (delta)
+//!               │ detects runs and incompressible data (probe)
+//!               └ selects a codec for the link and CPU speed (planner)
 //! samples ──> telemetry::BatchEncoder ──> bytes ──> telemetry::BatchDecoder
 //! ```
-//! Everything here is processor work and decisions: no clock, no I/O, no randomness. The shell
-//! measures how long a job took and what the link takes, and says so. `docs/decisions/0012` has the
-//! measurements behind the choices.
 //!
-//! Guests on their way are streams, whose [`Sender`] learns what they and the processor are like. Chunks
-//! of images are coded in one call ([`delta::encode_once`]), with what the choices cost on average.
+//! The crate uses no clock, I/O or randomness. The caller measures and reports the CPU time of each
+//! job and the link's bandwidth.
+//!
+//! Migrations use a [`StreamEncoder`], which adapts to the data as it goes. Image chunks use
+//! [`delta::encode_once`] with built-in codec estimates.
 
 mod block;
 mod choice;
@@ -28,13 +29,13 @@ mod sender;
 pub mod telemetry;
 mod work;
 
-pub use block::{Checks, StreamError};
-pub use choice::Choice;
-pub use planner::{Link, Options};
-pub use receiver::{Piece, Receiver};
+pub use block::{IntegrityMode, StreamError};
+pub use choice::Codec;
+pub use planner::{LinkEstimate, EncoderOptions};
+pub use receiver::{DecodedPiece, StreamDecoder};
 pub use rope::Rope;
-pub use sender::{Flush, PushError, Sender, SenderStats};
-pub use work::{Coded, Job};
+pub use sender::{Flush, PushError, StreamEncoder, EncoderStats};
+pub use work::{EncodedBlock, EncodeJob};
 
 #[cfg(test)]
 mod tests;

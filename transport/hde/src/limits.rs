@@ -1,36 +1,35 @@
-//! Every bound of a coded exchange, with what happens there.
+//! Size and memory limits of compressed streams.
 
-/// Content of one block: what a receiver must be ready to expand at once. A block that declares
-/// more is refused before anything is reserved.
+/// Maximum uncompressed block size. Larger blocks are rejected before memory is allocated.
 pub const BLOCK_BYTES_MAX: usize = 4 << 20;
-/// Bytes on the wire for one block. A longer payload is never made, and is refused.
-pub const PAYLOAD_BYTES_MAX: usize = BLOCK_BYTES_MAX + PAYLOAD_MORE_BYTES;
-/// So much longer than its content a zstd payload may be: one that did not shrink, in the middle of a stream.
-pub const PAYLOAD_MORE_BYTES: usize = 1 << 10;
-/// Content that a sender holds before it is coded: the block being planned, and the next. At the
-/// bound [`crate::Sender::wants`] is 0; a push beyond it is refused.
+/// Maximum compressed size of a block. Larger payloads are rejected.
+pub const PAYLOAD_BYTES_MAX: usize = BLOCK_BYTES_MAX + PAYLOAD_OVERHEAD_BYTES;
+/// Bytes by which a zstd payload may exceed its content, for incompressible blocks within a stream.
+pub const PAYLOAD_OVERHEAD_BYTES: usize = 1 << 10;
+/// Capacity of the encoder's input buffer: two blocks. [`crate::StreamEncoder::push`] fails beyond
+/// it.
 pub const PENDING_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX;
-/// Coded bytes that may wait for the link; then coding waits. One second of a 64 Mbit/s link, and
-/// enough that slow levels have time to work.
+/// Compressed bytes queued for the link before compression pauses. One second at 64 Mbit/s, which
+/// gives slow levels time to work.
 pub const QUEUE_BYTES_MAX: usize = 8 << 20;
-/// Memory of one compressor. Levels that
-/// would take more are not used.
+/// Memory limit of one compressor. Levels that need more are not used.
 pub const COMPRESSOR_BYTES_MAX: usize = 72 << 20;
-/// How far back a zstd stream refers, as a power of two: 8 MiB. A receiver refuses one that wants more.
+/// Base-2 logarithm of the largest zstd window (8 MiB). Decoders reject larger windows.
 pub const WINDOW_LOG_MAX: u32 = 23;
-/// Memory of one receiver: a payload as it comes in, the block it becomes, zstd's window and its tables.
+/// Memory limit of one decoder: a payload, a decompressed block, and zstd's window and tables.
 pub const RECEIVER_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX + (1 << WINDOW_LOG_MAX) + (1 << 20);
 
-/// Hashes in one signature of a base: 32 MiB of them, for the pages of a guest of 16 GiB. A larger base is
-/// cut into larger pieces, or has a part that nobody refers to.
+/// Maximum hashes per signature: 32 MiB, enough for the pages of a 16 GiB guest. A larger base uses
+/// larger chunks or is only partly deduplicated.
 pub const SIGNATURE_HASHES_MAX: usize = 4 << 20;
-/// Pages that a base may gain after it was signed: 1 GiB of them, for which a sender needs 9 MB of memory.
-pub const SUPPLEMENT_PAGES_MAX: usize = 256 << 10;
-/// Longest signature: one whose pieces differ in length.
+/// Maximum pages appended to a base after its signature was computed: 1 GiB, which costs the sender
+/// 9 MB of memory.
+pub const EXTENSION_PAGES_MAX: usize = 256 << 10;
+/// Maximum size of an encoded signature, reached with content-defined chunks.
 pub const SIGNATURE_BYTES_MAX: usize = 64 + 12 * SIGNATURE_HASHES_MAX;
-/// Content in one part of an abridged stream, which is held until it was checked. A part that declares more is
-/// refused before anything is reserved.
-pub const PART_BYTES_MAX: usize = 1 << 20;
+/// Maximum content of one deduplicated frame, which is buffered until verified. Larger frames are
+/// rejected before memory is allocated.
+pub const DEDUP_FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// VMs in one coded batch of samples: those of the fullest host. A batch of more is refused.
+/// Maximum VMs in one telemetry batch, equal to the per-host limit. Larger batches are rejected.
 pub const BATCH_VMS_MAX: usize = novacron_protocol::limits::VMS_PER_HOST_MAX;

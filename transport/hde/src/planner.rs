@@ -1,217 +1,218 @@
-//! Which choice the next block is coded with, and how much content goes into it.
+//! Selects the codec and size of the next block.
 //!
-//! Coding, sending and expanding run at the same time, so the slowest of them sets the pace. For each choice
-//! it is worked out when the peer would have the next stretch of the content, from what the choice costs and
-//! brings on this stream, from what waits for the link already, and from what is lost by beginning anew: a zstd
-//! stream of another level knows nothing of what came before. The soonest is taken, block by block: while much
-//! waits for the link there is time for a stronger level, and when it runs dry a faster one takes over.
+//! Compression, transmission and decompression form a pipeline limited by its slowest stage. For
+//! each codec, the planner estimates when the peer would have the upcoming content, from the
+//! codec's cost and ratio, the link's backlog, and the history lost by changing the zstd level. It
+//! picks the fastest. A long backlog thus selects stronger levels, and an idle link faster ones.
 
 use std::time::Duration;
 
-use crate::block::{Header, Place};
-use crate::choice::{COUNT, Choice, PRIORS};
-use crate::estimate::{Estimate, Estimates};
+use crate::block::{BlockHeader, ZstdPosition};
+use crate::choice::{CODEC_COUNT, Codec, PRIORS};
+use crate::estimate::{CodecEstimate, CodecEstimator};
 use crate::limits::{BLOCK_BYTES_MAX, COMPRESSOR_BYTES_MAX, QUEUE_BYTES_MAX, WINDOW_LOG_MAX};
-use crate::rivalry::Rivalry;
+use crate::rivalry::InversionDetector;
 
-/// What is known of the way to the peer.
+/// Current bandwidth and backlog of the link to the peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Link {
-    /// What it takes, in bytes per second.
+pub struct LinkEstimate {
+    /// Bandwidth in bytes per second.
     pub bytes_per_s: f64,
-    /// Coded bytes that still wait for it.
+    /// Compressed bytes that are waiting to be sent.
     pub queued_bytes: usize,
 }
 
-/// What one sender may use.
+/// Resource limits for a stream encoder.
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
-    /// Memory of the compressor, at most [`COMPRESSOR_BYTES_MAX`]. While a block is coded twice to compare levels there is a
-    /// second one, of zstd 6 at most.
+pub struct EncoderOptions {
+    /// Compressor memory limit, at most [`COMPRESSOR_BYTES_MAX`]. Level comparisons briefly use a
+    /// second compressor of up to zstd 6.
     pub compressor_bytes_max: usize,
-    /// Only this choice: for comparisons.
-    pub fixed: Option<Choice>,
+    /// Forces one codec, for benchmarks and tests.
+    pub fixed: Option<Codec>,
 }
 
-impl Default for Options {
+impl Default for EncoderOptions {
     fn default() -> Self {
         Self { compressor_bytes_max: COMPRESSOR_BYTES_MAX, fixed: None }
     }
 }
 
-/// How the next block is made.
+/// Codec and uncompressed size of the next block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Plan {
-    pub(crate) choice: Choice,
+pub(crate) struct BlockPlan {
+    pub(crate) codec: Codec,
     pub(crate) len: usize,
 }
 
-/// Plans blocks, and learns from those that were coded.
+/// Plans blocks and updates its codec estimates from the results.
 #[derive(Debug, Clone)]
-pub(crate) struct Planner {
-    estimates: Estimates,
-    rivalry: Rivalry,
-    /// What the stream's first block came to, which had nothing to refer to.
+pub(crate) struct BlockPlanner {
+    estimates: CodecEstimator,
+    inversion: InversionDetector,
+    /// Compressed size of the stream's first block, which had no history to reference.
     first_bytes: f64,
-    options: Options,
+    options: EncoderOptions,
 }
 
-/// How far a stream has come.
+/// Position of the encoder in its stream.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Progress {
+pub(crate) struct StreamProgress {
     pub(crate) content_bytes: u64,
-    /// Content that has yet to be coded, once the stream's end is known. Only then tables can be made to fit.
-    pub(crate) left_bytes: Option<u64>,
-    /// The choice that finds what the next block has in common with those before it; others begin anew.
-    pub(crate) running: Option<Choice>,
+    /// Bytes left to compress, once the end of the input is known. It lets zstd use smaller tables.
+    pub(crate) remaining_bytes: Option<u64>,
+    /// Codec of the open zstd stream. Any other codec starts without history.
+    pub(crate) active_codec: Option<Codec>,
 }
 
-/// Lengths of blocks. The first is so short that a link of any speed soon has something to do.
-pub(crate) const LENS: [usize; 5] = [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
-/// What is learnt from: a shorter piece tells more of what was around it than of its kind.
-const LEARNT_FROM_BYTES_MIN: f64 = (16 << 10) as f64;
-/// The queue is full with this share of the time that the stream has kept the link busy for: short
-/// streams have no time to fill a long one,
+/// Candidate block sizes. The smallest lets transmission start quickly on any link.
+pub(crate) const BLOCK_SIZES: [usize; 5] = [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
+/// Blocks smaller than this are too unrepresentative to update the estimates.
+const SAMPLE_BYTES_MIN: f64 = (16 << 10) as f64;
+/// Send queue limit as a fraction of the stream's transmission time so far, which keeps the queues
+/// of short streams small.
 const QUEUE_SHARE: f64 = 0.5;
-/// and long ones need it for slow levels to work behind.
+/// Lower bound of the send queue limit. Long streams get a deeper queue, so that slow levels can
+/// keep the link busy.
 const QUEUE_SECONDS_MIN: f64 = 0.02;
 const QUEUE_SECONDS_MAX: f64 = 4.0;
-/// What a block costs beside its bytes: it matters where a link takes gigabytes a second.
+/// Fixed overhead per block, significant at gigabytes per second.
 const BLOCK_SECONDS: f64 = 20e-6;
-/// How much longer coding is taken to last: a link that runs dry costs more than a stronger level brings.
-const CAUTION: f64 = 1.2;
-/// The same for a zstd stream that has yet to begin: fast levels are closer to each other than two blocks are, and going
-/// to and fro between them makes each of them slower.
-const CAUTION_ANEW: f64 = 1.4;
-/// What a compressor has beside its tables.
+/// Safety factor on compression time, because an idle link costs more than a stronger level saves.
+const CPU_MARGIN: f64 = 1.2;
+/// Safety factor on compression time when changing the zstd level. It prevents flapping between
+/// fast levels, whose differences are within the noise.
+const CPU_MARGIN_RESTART: f64 = 1.4;
+/// Compressor memory that is not used for match tables.
 const BUFFER_BYTES: usize = 3 << 20;
-/// Those take so many bytes at most for each of the content that it knows to be left,
+/// Maximum match table bytes per byte of remaining input.
 const TABLE_SHARE: f64 = 2.0;
-/// and it makes so many a second.
+/// Rate at which zstd initializes its match tables.
 const TABLE_BYTES_PER_S: f64 = 3.3e9;
-/// Share of all that was sent which comes again, where copies are kept: the mean of many contents without any and some
-/// that are full of them.
-const COPIES: f64 = 0.05;
-/// Share of a short stream's beginning that what follows would refer to.
-const RECALLED: f64 = 1.0 / 3.0;
-/// How far a plan looks ahead.
+/// Average fraction of the data in the zstd window that recurs later in the stream.
+const DUPLICATE_SHARE: f64 = 0.05;
+/// Fraction of a short stream's history that later blocks reference.
+const HISTORY_SHARE: f64 = 1.0 / 3.0;
+/// Maximum amount of upcoming content that a plan considers.
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
 
-impl Planner {
-    pub(crate) fn new(options: Options) -> Self {
+impl BlockPlanner {
+    pub(crate) fn new(options: EncoderOptions) -> Self {
         Self {
-            estimates: Estimates::default(),
-            rivalry: Rivalry::default(),
+            estimates: CodecEstimator::default(),
+            inversion: InversionDetector::default(),
             first_bytes: 0.0,
             options,
         }
     }
 
-    /// Coded bytes that may wait for the link before coding pauses, after `sent_bytes`.
-    pub(crate) fn queue_bytes_max(link: Link, sent_bytes: u64) -> usize {
+    /// Returns the send queue size at which compression pauses, given the bytes sent so far.
+    pub(crate) fn queue_bytes_max(link: LinkEstimate, sent_bytes: u64) -> usize {
         let seconds = QUEUE_SHARE * sent_bytes as f64 / link.bytes_per_s;
         let bytes = link.bytes_per_s * seconds.clamp(QUEUE_SECONDS_MIN, QUEUE_SECONDS_MAX);
         (bytes as usize).clamp(128 << 10, QUEUE_BYTES_MAX)
     }
 
-    /// Plans a block of at most `pending` bytes; `whole` when nothing follows them: the choice with which the
-    /// peer has the content ahead soonest.
+    /// Plans a block of at most `pending` bytes, using the codec that delivers the upcoming content
+    /// soonest.
     pub(crate) fn plan(
         &self,
         pending: usize,
-        whole: Whole,
-        link: Link,
-        progress: Progress,
-    ) -> Plan {
-        if let Some(choice) = self.options.fixed {
-            return Plan { choice, len: pending.min(len_of(choice)) };
+        complete: InputComplete,
+        link: LinkEstimate,
+        progress: StreamProgress,
+    ) -> BlockPlan {
+        if let Some(codec) = self.options.fixed {
+            return BlockPlan { codec, len: pending.min(block_size_max(codec)) };
         }
-        let ahead = match whole {
-            // Nothing is known of this content: find out, quickly. That takes two blocks, for the first has nothing to
-            // refer to.
-            _ if progress.content_bytes <= LENS[0] as u64 => pending.min(LENS[0]),
-            Whole::Yes => pending,
-            // A stream that has come far goes on for long.
-            Whole::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
+        let ahead = match complete {
+            // Start with two small blocks to measure the content quickly. The first has no history,
+            // so it is not representative.
+            _ if progress.content_bytes <= BLOCK_SIZES[0] as u64 => pending.min(BLOCK_SIZES[0]),
+            InputComplete::Yes => pending,
+            // Assume that the stream continues for about as long as it has already run.
+            InputComplete::No => pending.max(progress.content_bytes.min(AHEAD_BYTES_MAX) as usize),
         };
-        let mut best = (f64::INFINITY, Plan { choice: Choice::Raw, len: pending });
+        let mut best = (f64::INFINITY, BlockPlan { codec: Codec::Raw, len: pending });
         for at in self.usable(progress.content_bytes) {
-            let choice = PRIORS[at].choice;
-            for len in LENS.into_iter().filter(|len| *len <= len_of(choice)) {
+            let codec = PRIORS[at].codec;
+            for len in BLOCK_SIZES.into_iter().filter(|len| *len <= block_size_max(codec)) {
                 let len = len.min(pending);
                 let seconds = self.seconds(at, len, ahead as f64, link, progress);
                 if seconds < best.0 {
-                    best = (seconds, Plan { choice, len });
+                    best = (seconds, BlockPlan { codec, len });
                 }
             }
         }
         best.1
     }
 
-    /// How long it takes until the peer has `ahead` more bytes, all coded with the choice at `at` in blocks of
-    /// `len`. Coding, sending and expanding go on at the same time, so the slowest of them decides.
-    fn seconds(&self, at: usize, len: usize, ahead: f64, link: Link, progress: Progress) -> f64 {
-        let choice = PRIORS[at].choice;
-        let Estimate { seconds_per_byte: coding, ratio } = self.estimates.of(at);
-        let expanding = PRIORS[at].expanding_seconds_per_byte(ratio);
+    /// Estimates the seconds to deliver `ahead` bytes with codec `at` in blocks of `len`. The
+    /// slowest of compression, transmission and decompression determines the result.
+    fn seconds(&self, at: usize, len: usize, ahead: f64, link: LinkEstimate, progress: StreamProgress) -> f64 {
+        let codec = PRIORS[at].codec;
+        let CodecEstimate { seconds_per_byte: compressing, ratio } = self.estimates.of(at);
+        let decompressing = PRIORS[at].decompress_seconds_per_byte(ratio);
         let bytes_per_s = link.bytes_per_s.max(1.0);
         let (sending, len) = (ratio / bytes_per_s, len as f64);
-        // How often it begins with nothing to refer to, and the time to make tables.
-        let (anew, tables, caution) = match choice {
-            Choice::Raw => (0.0, 0.0, CAUTION),
-            Choice::Lz4 => (ahead / len, 0.0, CAUTION),
-            // It can still be left when the link does run dry.
-            Choice::Zstd(_) if progress.running == Some(choice) => (0.0, 0.0, 1.0),
-            // All of the stream will have use of them.
-            Choice::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CAUTION),
-            Choice::Zstd(_) => {
-                let tables = choice.compressor_bytes().saturating_sub(BUFFER_BYTES) as f64;
-                let left = progress.left_bytes.map_or(f64::INFINITY, |left| left as f64);
+        // Number of starts without history, table setup time, and safety factor.
+        let (restarts, tables, margin) = match codec {
+            Codec::Raw => (0.0, 0.0, CPU_MARGIN),
+            Codec::Lz4 => (ahead / len, 0.0, CPU_MARGIN),
+            // The active level needs no margin, since the planner can still switch if the link goes
+            // idle.
+            Codec::Zstd(_) if progress.active_codec == Some(codec) => (0.0, 0.0, 1.0),
+            // Table setup at the start is amortized over the whole stream.
+            Codec::Zstd(_) if progress.content_bytes == 0 => (0.0, 0.0, CPU_MARGIN),
+            Codec::Zstd(_) => {
+                let tables = codec.compressor_bytes().saturating_sub(BUFFER_BYTES) as f64;
+                let left = progress.remaining_bytes.map_or(f64::INFINITY, |left| left as f64);
                 let tables = tables.min(TABLE_SHARE * left);
-                (1.0, BLOCK_SECONDS + tables / TABLE_BYTES_PER_S, CAUTION_ANEW)
+                (1.0, BLOCK_SECONDS + tables / TABLE_BYTES_PER_S, CPU_MARGIN_RESTART)
             }
         };
-        let forgotten = memory_bytes(choice, progress.content_bytes as f64);
-        // Content that all but repeats itself has to say once more what it is that it repeats.
-        let repeated = self.first_bytes - ratio * LENS[0] as f64;
-        let lost = anew * (forgotten * ratio).max(repeated) / bytes_per_s;
+        let history = history_value_bytes(codec, progress.content_bytes as f64);
+        // After a restart, highly repetitive content must send its repeated pattern again.
+        let repeated = self.first_bytes - ratio * BLOCK_SIZES[0] as f64;
+        let lost = restarts * (history * ratio).max(repeated) / bytes_per_s;
         let blocks = BLOCK_SECONDS * ahead / len;
 
-        // The link and the peer begin when the first block is coded.
-        let begin = (link.queued_bytes as f64 / bytes_per_s).max(tables + coding * len);
-        let coded = tables + caution * coding * ahead + blocks + (sending + expanding) * len;
-        let sent = begin + sending * ahead + lost + blocks + expanding * len;
-        let expanded = begin + sending * len + expanding * ahead;
-        coded.max(sent).max(expanded)
+        // Transmission and decompression start once the first block is compressed.
+        let begin = (link.queued_bytes as f64 / bytes_per_s).max(tables + compressing * len);
+        let compressed = tables + margin * compressing * ahead + blocks + (sending + decompressing) * len;
+        let sent = begin + sending * ahead + lost + blocks + decompressing * len;
+        let decompressed = begin + sending * len + decompressing * ahead;
+        compressed.max(sent).max(decompressed)
     }
 
-    /// What else to code a block with, only to compare: the link has to have work for twice as long as both take.
-    pub(crate) fn rival(&self, plan: Plan, link: Link, content_bytes: u64) -> Option<Choice> {
-        let rival = self.rivalry.rival(plan.choice, content_bytes)?;
+    /// Returns a second codec to compare on this block, if the link's backlog lasts twice as long
+    /// as running both.
+    pub(crate) fn alternative(&self, plan: BlockPlan, link: LinkEstimate, content_bytes: u64) -> Option<Codec> {
+        let alternative = self.inversion.alternative(plan.codec, content_bytes)?;
         let seconds_per_byte =
-            |choice: Choice| Some(self.estimates.of(choice.index()?).seconds_per_byte);
-        let seconds = (seconds_per_byte(plan.choice)? + seconds_per_byte(rival)?) * plan.len as f64;
+            |codec: Codec| Some(self.estimates.of(codec.index()?).seconds_per_byte);
+        let seconds = (seconds_per_byte(plan.codec)? + seconds_per_byte(alternative)?) * plan.len as f64;
         let has_time = link.queued_bytes as f64 > 2.0 * seconds * link.bytes_per_s;
-        (self.options.fixed.is_none() && plan.len >= LENS[2] && has_time).then_some(rival)
+        (self.options.fixed.is_none() && plan.len >= BLOCK_SIZES[2] && has_time).then_some(alternative)
     }
 
-    /// A block after so much content came to these bytes with the planned choice and with its rival.
-    pub(crate) fn handle_compared(&mut self, content_bytes: u64, coded: [(Choice, usize); 2]) {
-        self.rivalry.handle_compared(content_bytes, coded);
+    /// Records the compressed sizes of one block under the planned and the alternative codec.
+    pub(crate) fn handle_compared(&mut self, content_bytes: u64, compressed: [(Codec, usize); 2]) {
+        self.inversion.handle_compared(content_bytes, compressed);
     }
 
-    /// Learns from a block that was coded with `choice`, in `took` of processor time.
-    pub(crate) fn handle(&mut self, choice: Choice, header: Header, took: Duration) {
+    /// Updates the estimates from a block that `codec` compressed in `cpu_time`.
+    pub(crate) fn handle(&mut self, codec: Codec, header: BlockHeader, cpu_time: Duration) {
         let len = header.content_len() as f64;
-        let Some(at) = choice.index().filter(|_| len >= LEARNT_FROM_BYTES_MIN) else { return };
-        // The first of a stream takes time to make tables as well, and has nothing to refer to.
-        let is_first = matches!(header, Header::Zstd { place: Place::First, .. });
-        if is_first && len <= LENS[0] as f64 {
+        let Some(at) = codec.index().filter(|_| len >= SAMPLE_BYTES_MIN) else { return };
+        // The first block of a zstd stream is skewed by table setup and missing history.
+        let is_first = matches!(header, BlockHeader::Zstd { position: ZstdPosition::First, .. });
+        if is_first && len <= BLOCK_SIZES[0] as f64 {
             self.first_bytes = header.body_len() as f64;
             return;
         }
         self.estimates.handle_ratio(at, header.body_len() as f64 / len);
-        let seconds_per_byte = took.as_secs_f64() / len;
+        let seconds_per_byte = cpu_time.as_secs_f64() / len;
         if !is_first || seconds_per_byte < self.estimates.of(at).seconds_per_byte {
             self.estimates.handle_seconds(at, seconds_per_byte);
         }
@@ -219,47 +220,47 @@ impl Planner {
 
     fn usable(&self, content_bytes: u64) -> impl Iterator<Item = usize> {
         let max = self.options.compressor_bytes_max.min(COMPRESSOR_BYTES_MAX);
-        let is_usable = move |choice: Choice| {
-            choice.compressor_bytes() <= max && self.rivalry.allows(choice, content_bytes)
+        let is_usable = move |codec: Codec| {
+            codec.compressor_bytes() <= max && self.inversion.allows(codec, content_bytes)
         };
-        (0..COUNT).filter(move |at| is_usable(PRIORS[*at].choice))
+        (0..CODEC_COUNT).filter(move |at| is_usable(PRIORS[*at].codec))
     }
 }
 
-/// Whether more content may follow.
+/// Whether the buffered input must be encoded without waiting for more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Whole {
+pub(crate) enum InputComplete {
     Yes,
     No,
 }
 
-/// The longest block that suits a choice.
-pub(crate) fn len_of(choice: Choice) -> usize {
-    match choice {
-        Choice::Raw => LENS[4],
-        Choice::Lz4 => LENS[2],
-        // Longer ones find no more, for they go on where the last has ended.
-        Choice::Zstd(_) => LENS[3],
+/// Returns the largest useful block size for `codec`.
+pub(crate) fn block_size_max(codec: Codec) -> usize {
+    match codec {
+        Codec::Raw => BLOCK_SIZES[4],
+        Codec::Lz4 => BLOCK_SIZES[2],
+        // Larger blocks do not improve the ratio, because zstd keeps its history across blocks.
+        Codec::Zstd(_) => BLOCK_SIZES[3],
     }
 }
 
-/// How much more content a choice could code with the bytes that it loses where it knows nothing of the `so_far` bytes
-/// that came before: measured on disk images.
-fn memory_bytes(choice: Choice, so_far: f64) -> f64 {
-    let kib = match choice {
-        Choice::Raw => 0,
-        Choice::Lz4 | Choice::Zstd(..=1) => 4,
-        Choice::Zstd(..=5) => 20,
-        Choice::Zstd(..=8) => 60,
-        Choice::Zstd(..=16) => 200,
-        Choice::Zstd(_) => 400,
+/// Estimates the cost of discarding `so_far` bytes of history, as an equivalent amount of extra
+/// input. Calibrated on disk images.
+fn history_value_bytes(codec: Codec, so_far: f64) -> f64 {
+    let kib = match codec {
+        Codec::Raw => 0,
+        Codec::Lz4 | Codec::Zstd(..=1) => 4,
+        Codec::Zstd(..=5) => 20,
+        Codec::Zstd(..=8) => 60,
+        Codec::Zstd(..=16) => 200,
+        Codec::Zstd(_) => 400,
     };
-    // Most content repeats what came just before it. Some is full of copies of what came long ago.
-    let copies = match choice {
-        Choice::Zstd(2..) => COPIES * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
+    // Most matches are nearby, but levels with a large window also find distant duplicates.
+    let copies = match codec {
+        Codec::Zstd(2..) => DUPLICATE_SHARE * so_far.min(f64::from(1 << WINDOW_LOG_MAX)),
         _ => 0.0,
     };
-    (f64::from(kib << 10) + copies).min(RECALLED * so_far)
+    (f64::from(kib << 10) + copies).min(HISTORY_SHARE * so_far)
 }
 
 #[cfg(test)]
@@ -268,80 +269,80 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn plan(planner: &Planner, mbit: f64, queued_bytes: usize, running: Option<Choice>) -> Choice {
-        let link = Link { bytes_per_s: mbit * 1e6 / 8.0, queued_bytes };
-        let progress = Progress { content_bytes: 64 << 20, left_bytes: None, running };
-        planner.plan(8 * MIB, Whole::No, link, progress).choice
+    fn plan(planner: &BlockPlanner, mbit: f64, queued_bytes: usize, active_codec: Option<Codec>) -> Codec {
+        let link = LinkEstimate { bytes_per_s: mbit * 1e6 / 8.0, queued_bytes };
+        let progress = StreamProgress { content_bytes: 64 << 20, remaining_bytes: None, active_codec };
+        planner.plan(8 * MIB, InputComplete::No, link, progress).codec
     }
 
-    fn level(choice: Choice) -> i8 {
-        match choice {
-            Choice::Zstd(level) => level,
-            Choice::Raw | Choice::Lz4 => i8::MIN,
+    fn level(codec: Codec) -> i8 {
+        match codec {
+            Codec::Zstd(level) => level,
+            Codec::Raw | Codec::Lz4 => i8::MIN,
         }
     }
 
     #[test]
     fn the_slower_the_link_the_stronger_the_level() {
-        let planner = Planner::new(Options::default());
+        let planner = BlockPlanner::new(EncoderOptions::default());
         let levels = [2e4, 500.0, 50.0, 5.0].map(|mbit| level(plan(&planner, mbit, 0, None)));
         assert!(levels.is_sorted() && levels[1] < levels[2] && levels[2] < levels[3], "{levels:?}");
     }
 
     #[test]
-    fn what_waits_for_the_link_gives_time_for_a_stronger_level() {
-        let planner = Planner::new(Options::default());
-        let (dry, full) = (plan(&planner, 50.0, 0, None), plan(&planner, 50.0, 8 * MIB, None));
-        assert!(level(full) > level(dry), "{full} {dry}");
+    fn link_backlog_selects_stronger_level() {
+        let planner = BlockPlanner::new(EncoderOptions::default());
+        let (idle, full) = (plan(&planner, 50.0, 0, None), plan(&planner, 50.0, 8 * MIB, None));
+        assert!(level(full) > level(idle), "{full} {idle}");
     }
 
     #[test]
-    fn the_first_block_of_a_stream_is_not_taken_for_what_follows() {
-        let mut planner = Planner::new(Options::default());
-        let ratio = |planner: &Planner| planner.estimates.of(COUNT - 1).ratio;
+    fn first_block_does_not_update_estimates() {
+        let mut planner = BlockPlanner::new(EncoderOptions::default());
+        let ratio = |planner: &BlockPlanner| planner.estimates.of(CODEC_COUNT - 1).ratio;
         let before = ratio(&planner);
-        let block = |place| Header::Zstd { place, len: LENS[0], payload_len: 300, check: None };
-        planner.handle(Choice::Zstd(3), block(Place::First), Duration::from_micros(50));
+        let block = |position| BlockHeader::Zstd { position, len: BLOCK_SIZES[0], payload_len: 300, check: None };
+        planner.handle(Codec::Zstd(3), block(ZstdPosition::First), Duration::from_micros(50));
         assert!((ratio(&planner) - before).abs() < f64::EPSILON);
-        planner.handle(Choice::Zstd(3), block(Place::Later), Duration::from_micros(50));
+        planner.handle(Codec::Zstd(3), block(ZstdPosition::Continuation), Duration::from_micros(50));
         assert!(ratio(&planner) < before / 5.0);
     }
 
     #[test]
-    fn content_that_repeats_a_long_beginning_is_not_begun_anew_for_a_small_gain() {
+    fn repetitive_content_keeps_its_level() {
         let stays = |first_len| {
-            let mut planner = Planner::new(Options::default());
-            let (choice, took) = (Choice::Zstd(2), Duration::from_micros(500));
+            let mut planner = BlockPlanner::new(EncoderOptions::default());
+            let (codec, cpu_time) = (Codec::Zstd(2), Duration::from_micros(500));
             let block =
-                |place, len, payload_len| Header::Zstd { place, len, payload_len, check: None };
-            planner.handle(choice, block(Place::First, LENS[0], first_len), took);
-            (0..20).for_each(|_| planner.handle(choice, block(Place::Later, MIB, 4_000), took));
-            let link = Link { bytes_per_s: 5e6 / 8.0, queued_bytes: 100_000 };
+                |position, len, payload_len| BlockHeader::Zstd { position, len, payload_len, check: None };
+            planner.handle(codec, block(ZstdPosition::First, BLOCK_SIZES[0], first_len), cpu_time);
+            (0..20).for_each(|_| planner.handle(codec, block(ZstdPosition::Continuation, MIB, 4_000), cpu_time));
+            let link = LinkEstimate { bytes_per_s: 5e6 / 8.0, queued_bytes: 100_000 };
             let progress =
-                Progress { content_bytes: 3 << 20, left_bytes: None, running: Some(choice) };
-            planner.plan(8 * MIB, Whole::No, link, progress).choice == choice
+                StreamProgress { content_bytes: 3 << 20, remaining_bytes: None, active_codec: Some(codec) };
+            planner.plan(8 * MIB, InputComplete::No, link, progress).codec == codec
         };
         assert_eq!([200, 18_000].map(stays), [false, true]);
     }
 
     #[test]
-    fn a_link_does_not_run_dry_while_large_tables_are_made() {
-        let link = Link { bytes_per_s: 50e6 / 8.0, queued_bytes: LENS[0] };
-        let compressor_bytes = |left_bytes| {
-            let progress = Progress { content_bytes: LENS[0] as u64, left_bytes, running: None };
-            let plan = Planner::new(Options::default()).plan(LENS[0], Whole::Yes, link, progress);
-            plan.choice.compressor_bytes()
+    fn large_tables_are_avoided_with_short_backlog() {
+        let link = LinkEstimate { bytes_per_s: 50e6 / 8.0, queued_bytes: BLOCK_SIZES[0] };
+        let compressor_bytes = |remaining_bytes| {
+            let progress = StreamProgress { content_bytes: BLOCK_SIZES[0] as u64, remaining_bytes, active_codec: None };
+            let plan = BlockPlanner::new(EncoderOptions::default()).plan(BLOCK_SIZES[0], InputComplete::Yes, link, progress);
+            plan.codec.compressor_bytes()
         };
-        assert!(compressor_bytes(None) <= 16 * MIB, "it is only flushed");
-        assert!(compressor_bytes(Some(LENS[0] as u64)) > 16 * MIB, "at its end tables are small");
+        assert!(compressor_bytes(None) <= 16 * MIB, "an open-ended stream needs full-size tables");
+        assert!(compressor_bytes(Some(BLOCK_SIZES[0] as u64)) > 16 * MIB, "a known short remainder needs only small tables");
     }
 
     #[test]
-    fn a_level_is_not_left_for_one_that_is_hardly_better() {
-        let planner = Planner::new(Options::default());
+    fn level_does_not_change_for_marginal_gain() {
+        let planner = BlockPlanner::new(EncoderOptions::default());
         let best = plan(&planner, 50.0, MIB, None);
-        let near = Choice::Zstd(level(best) - 1);
-        assert_eq!(plan(&planner, 50.0, MIB, Some(near)), near, "and not {best}");
-        assert_ne!(plan(&planner, 50.0, MIB, Some(Choice::Zstd(1))), Choice::Zstd(1));
+        let near = Codec::Zstd(level(best) - 1);
+        assert_eq!(plan(&planner, 50.0, MIB, Some(near)), near, "must not switch to {best}");
+        assert_ne!(plan(&planner, 50.0, MIB, Some(Codec::Zstd(1))), Codec::Zstd(1));
     }
 }

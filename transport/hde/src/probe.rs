@@ -1,73 +1,73 @@
-//! Cheap looks at content before anything is spent on it: runs of one byte, and noise.
+//! Cheap tests for runs of one byte and for incompressible data, done before compression.
 
-/// A block whose sampled bytes carry more than this many bits each is noise: compressed data
-/// measures 7.9 and more, machine code and memory 7.2 at most.
-const NOISE_BITS: f64 = 7.75;
+/// Entropy in bits per byte above which a block is incompressible. Compressed data measures at
+/// least 7.9; machine code and memory at most 7.2.
+const ENTROPY_BITS_MAX: f64 = 7.75;
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: usize = 256;
-/// Blocks in a row that are believed to be more of the same noise after a glance, at most. A look takes 5 us, which is
-/// a lot for a block that is only passed on.
-const TRUST_MAX: u32 = 64;
-/// A glance takes in a line of the processor's cache.
-const GLANCE_BYTES: usize = 64;
-/// So many bytes of noise have 57 different values on average; code, text and memory seldom have as many as this.
-const NOISE_VALUES_MIN: u32 = 48;
+/// Maximum consecutive blocks that skip the full entropy test. The test takes 5 us, which is
+/// significant for a block that is sent raw.
+const SKIP_MAX: u32 = 64;
+/// Bytes examined by the quick check: one cache line.
+const QUICK_CHECK_BYTES: usize = 64;
+/// Distinct byte values needed to pass the quick check. 64 random bytes average 57; code, text and
+/// memory rarely reach 48.
+const DISTINCT_VALUES_MIN: u32 = 48;
 
-/// Remembers how often it was noise, to look less often.
+/// Detects incompressible blocks, and tests less often while the data stays incompressible.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NoiseProbe {
-    /// Blocks that only get a glance.
-    trusted: u32,
-    /// How many the next finding of noise is trusted for.
-    trust: u32,
+pub(crate) struct EntropyProbe {
+    /// Remaining blocks that get only the quick check.
+    skips_left: u32,
+    /// Blocks to skip after the next positive entropy test.
+    next_skips: u32,
 }
 
-/// What a block is by its looks.
+/// Result of the entropy test on a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Look {
-    Plain,
-    /// Noise, unless it repeats what came long before.
-    Noise,
-    /// More of the noise before it.
-    SameNoise,
+pub(crate) enum BlockEntropy {
+    Low,
+    /// Incompressible unless the block duplicates earlier data.
+    High,
+    /// Presumed incompressible, based on the quick check and the preceding blocks.
+    StillHigh,
 }
 
-impl NoiseProbe {
-    pub(crate) fn look(&mut self, block: &[u8]) -> Look {
-        let glance = may_be_noise(block);
-        if self.trusted > 0 && glance {
-            self.trusted -= 1;
-            return Look::SameNoise;
+impl EntropyProbe {
+    pub(crate) fn classify(&mut self, block: &[u8]) -> BlockEntropy {
+        let quick_check = has_many_distinct_bytes(block);
+        if self.skips_left > 0 && quick_check {
+            self.skips_left -= 1;
+            return BlockEntropy::StillHigh;
         }
-        self.trusted = 0;
-        if glance && looks_like_noise(block) {
-            self.trusted = self.trust;
-            self.trust = (2 * self.trust + 1).min(TRUST_MAX);
-            return Look::Noise;
+        self.skips_left = 0;
+        if quick_check && has_high_entropy(block) {
+            self.skips_left = self.next_skips;
+            self.next_skips = (2 * self.next_skips + 1).min(SKIP_MAX);
+            return BlockEntropy::High;
         }
-        self.trust = 0;
-        Look::Plain
+        self.next_skips = 0;
+        BlockEntropy::Low
     }
 
-    /// What looked like noise did repeat something.
+    /// Resets the probe after a high-entropy block turned out to be compressible.
     pub(crate) fn handle_repeats(&mut self) {
         *self = Self::default();
     }
 }
 
-/// Whether as many values occur in the middle of a block as do in noise.
-fn may_be_noise(block: &[u8]) -> bool {
+/// Quick check: returns whether the middle of `block` has as many distinct bytes as random data.
+fn has_many_distinct_bytes(block: &[u8]) -> bool {
     let middle = &block[block.len() / 2..];
     let mut seen = [0_u64; 4];
-    for byte in &middle[..middle.len().min(GLANCE_BYTES)] {
+    for byte in &middle[..middle.len().min(QUICK_CHECK_BYTES)] {
         seen[usize::from(byte >> 6)] |= 1 << (byte & 63);
     }
-    seen.iter().map(|values| values.count_ones()).sum::<u32>() >= NOISE_VALUES_MIN
+    seen.iter().map(|values| values.count_ones()).sum::<u32>() >= DISTINCT_VALUES_MIN
 }
 
-/// Entropy of bytes from all over the block, without context: what has repeats at a distance only
-/// is taken for noise, what has none is never taken for anything else.
-fn looks_like_noise(block: &[u8]) -> bool {
+/// Tests the order-0 entropy of samples across `block`. It does not detect long-distance repeats.
+fn has_high_entropy(block: &[u8]) -> bool {
     if block.len() < SAMPLES * SAMPLE_BYTES {
         return false;
     }
@@ -83,24 +83,25 @@ fn looks_like_noise(block: &[u8]) -> bool {
         let count = f64::from(count);
         if count == 0.0 { 0.0 } else { count * (total / count).log2() }
     };
-    counts.iter().map(|count| bits(*count)).sum::<f64>() / total > NOISE_BITS
+    counts.iter().map(|count| bits(*count)).sum::<f64>() / total > ENTROPY_BITS_MAX
 }
 
-/// Length of the run of one byte that `content` begins with, in whole units of `unit` bytes.
+/// Returns the length of the leading run of one byte value, rounded down to a multiple of `unit`.
 pub(crate) fn run(content: &[u8], unit: usize) -> usize {
     let Some(first) = content.first() else { return 0 };
     let whole = |piece: &&[u8]| piece.len() == unit && is_run(piece) && piece[0] == *first;
     unit * content.chunks(unit).take_while(whole).count()
 }
 
-/// Where the first unit that is a run of one byte begins, after the first unit.
+/// Returns the offset of the first `unit`-sized run of one byte value, ignoring the first unit.
 pub(crate) fn next_run(content: &[u8], unit: usize) -> Option<usize> {
     let found = content.chunks_exact(unit).skip(1).position(is_run)?;
     Some(unit * (found + 1))
 }
 
 fn is_run(piece: &[u8]) -> bool {
-    // A comparison with itself, shifted by one: as fast as memory, and over at the first difference.
+    // Comparing the slice with itself shifted by one uses `memcmp` and stops at the first
+    // difference.
     piece[1..] == piece[..piece.len() - 1]
 }
 
@@ -115,28 +116,28 @@ mod tests {
     }
 
     #[test]
-    fn noise_is_told_from_text_and_from_memory() {
-        assert!(looks_like_noise(&noise(256 << 10)));
+    fn only_random_data_has_high_entropy() {
+        assert!(has_high_entropy(&noise(256 << 10)));
         let text = "<domain type='kvm'><name>vm</name></domain>".repeat(4000);
-        assert!(!looks_like_noise(text.as_bytes()));
+        assert!(!has_high_entropy(text.as_bytes()));
         let words: Vec<u8> = (0..64_000_u64).flat_map(|n| (n * n * 77).to_le_bytes()).collect();
-        assert!(!looks_like_noise(&words));
-        assert!(!looks_like_noise(&noise(1000)), "too short to tell");
+        assert!(!has_high_entropy(&words));
+        assert!(!has_high_entropy(&noise(1000)), "short blocks are not sampled");
     }
 
     #[test]
-    fn noise_that_goes_on_costs_little_and_its_end_is_found_at_once() {
+    fn probe_backs_off_but_detects_changes_immediately() {
         let (noise, zeros) = (noise(64 << 10), vec![0; 64 << 10]);
-        let mut probe = NoiseProbe::default();
-        let seen: Vec<Look> = (0..1000).map(|_| probe.look(&noise)).collect();
-        assert!(seen.iter().filter(|look| **look == Look::Noise).count() < 30);
-        assert!(!seen.contains(&Look::Plain));
-        assert_eq!((probe.look(&zeros), probe.trust), (Look::Plain, 0));
-        assert_eq!(probe.look(&noise), Look::Noise, "and when it begins again");
+        let mut probe = EntropyProbe::default();
+        let seen: Vec<BlockEntropy> = (0..1000).map(|_| probe.classify(&noise)).collect();
+        assert!(seen.iter().filter(|entropy| **entropy == BlockEntropy::High).count() < 30);
+        assert!(!seen.contains(&BlockEntropy::Low));
+        assert_eq!((probe.classify(&zeros), probe.next_skips), (BlockEntropy::Low, 0));
+        assert_eq!(probe.classify(&noise), BlockEntropy::High, "random data is detected again");
     }
 
     #[test]
-    fn runs_are_found_where_they_are() {
+    fn runs_are_located() {
         let mut content = vec![0; 4096];
         content.extend(noise(1000));
         content.resize(3 * 4096, 7);

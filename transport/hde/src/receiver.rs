@@ -1,34 +1,34 @@
-//! Coded bytes in, content out.
+//! Sans-I/O decoder for compressed streams.
 //!
-//! Pure: it reads no clock and does no I/O. Push what came, then take pieces until there are none;
-//! so it never holds more than [`crate::limits::RECEIVER_BYTES_MAX`] beside the last push. Nothing
-//! is reserved for what a sender declares: a block has a bound, and so has the whole content.
+//! Push received bytes, then poll until `None`. Memory use stays below
+//! [`crate::limits::RECEIVER_BYTES_MAX`] plus the last push, because declared sizes are checked
+//! before allocation.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use zstd::zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer, ResetDirective};
 
-use crate::block::{self, Checks, Header, PREAMBLE_BYTES, Place, StreamError};
+use crate::block::{self, IntegrityMode, BlockHeader, PREAMBLE_BYTES, ZstdPosition, StreamError};
 use crate::limits::WINDOW_LOG_MAX;
 use crate::rope::Rope;
 
-/// A part of the content, in order.
+/// The next range of decoded content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
+pub enum DecodedPiece {
     Bytes(Bytes),
-    /// `len` times the same byte: a hole, where it is zero.
+    /// `byte` repeated `len` times. Zeros can be written as a hole.
     Fill {
         len: usize,
         byte: u8,
     },
-    /// `len` bytes of the base that this side named, from `offset` on; they are there.
+    /// `len` bytes at `offset` in the receiver's base. The range has been bounds-checked.
     Copy {
         len: usize,
         offset: u64,
     },
 }
 
-impl Piece {
-    /// Content that it stands for.
+impl DecodedPiece {
+    /// Returns the uncompressed length in bytes.
     pub fn content_len(&self) -> usize {
         match self {
             Self::Bytes(bytes) => bytes.len(),
@@ -37,31 +37,31 @@ impl Piece {
     }
 }
 
-/// Expands one stream.
-pub struct Receiver {
+/// Decompresses one stream.
+pub struct StreamDecoder {
     input: Rope,
-    state: State,
-    checks: Checks,
+    state: DecodeState,
+    checks: IntegrityMode,
     content_len: u64,
     content_max: u64,
-    /// Length of the base that references may reach into.
+    /// Length of the delta base, which bounds copy blocks.
     base_len: u64,
     zstd: Option<DCtx<'static>>,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum State {
+enum DecodeState {
     Preamble,
     Header,
-    /// In a raw block, which is given on as it comes: so many bytes are left.
-    Passing(usize),
-    Payload(Header),
+    /// Passing through a raw block with this many bytes remaining.
+    RawBody(usize),
+    Payload(BlockHeader),
     End,
 }
 
-impl std::fmt::Debug for Receiver {
+impl std::fmt::Debug for StreamDecoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Receiver")
+        f.debug_struct("StreamDecoder")
             .field("state", &self.state)
             .field("input_bytes", &self.input.len())
             .field("content_len", &self.content_len)
@@ -69,18 +69,18 @@ impl std::fmt::Debug for Receiver {
     }
 }
 
-impl Receiver {
-    /// Takes a stream of at most `content_max` bytes of content that refers to no base.
+impl StreamDecoder {
+    /// Creates a decoder for at most `content_max` uncompressed bytes, without a delta base.
     pub fn new(content_max: u64) -> Self {
         Self::with_base(content_max, 0)
     }
 
-    /// Takes a stream that may refer to a base of `base_len` bytes.
+    /// Creates a decoder for a stream that may reference a base of `base_len` bytes.
     pub fn with_base(content_max: u64, base_len: u64) -> Self {
         Self {
             input: Rope::default(),
-            state: State::Preamble,
-            checks: Checks::default(),
+            state: DecodeState::Preamble,
+            checks: IntegrityMode::default(),
             content_len: 0,
             content_max,
             base_len,
@@ -88,63 +88,70 @@ impl Receiver {
         }
     }
 
-    /// Takes the next bytes of the stream.
+    /// Appends received bytes to the input buffer.
     pub fn push(&mut self, bytes: Bytes) {
         self.input.push(bytes);
     }
 
-    /// The next piece; `None` until more has come. After an error there is nothing more to have.
-    pub fn poll(&mut self) -> Result<Option<Piece>, StreamError> {
+    /// Returns the next decoded piece, or `None` if more input is needed.
+    ///
+    /// # Errors
+    /// [`StreamError`] if the stream is malformed, corrupt or too long. The decoder is unusable
+    /// afterwards.
+    pub fn poll(&mut self) -> Result<Option<DecodedPiece>, StreamError> {
         loop {
             match self.state {
-                State::Preamble => {
+                DecodeState::Preamble => {
                     let Some(bytes) = self.take(PREAMBLE_BYTES) else { return Ok(None) };
                     let bytes = [bytes[0], bytes[1]];
                     self.checks = block::read_preamble(bytes)?;
-                    self.state = State::Header;
+                    self.state = DecodeState::Header;
                 }
-                State::Header => {
+                DecodeState::Header => {
                     let Some(header) = self.header()? else { return Ok(None) };
                     if let Some(piece) = self.begin(header)? {
                         return Ok(Some(piece));
                     }
                 }
-                State::Passing(left) => {
+                DecodeState::RawBody(remaining) => {
                     let Some(mut piece) = self.input.take_front() else { return Ok(None) };
-                    if piece.len() > left {
-                        self.input.unshift(piece.split_off(left));
+                    if piece.len() > remaining {
+                        self.input.unshift(piece.split_off(remaining));
                     }
-                    let left = left - piece.len();
-                    self.state = if left == 0 { State::Header } else { State::Passing(left) };
-                    return Ok(Some(Piece::Bytes(piece)));
+                    let remaining = remaining - piece.len();
+                    self.state = if remaining == 0 { DecodeState::Header } else { DecodeState::RawBody(remaining) };
+                    return Ok(Some(DecodedPiece::Bytes(piece)));
                 }
-                State::Payload(header) => {
+                DecodeState::Payload(header) => {
                     let Some(payload) = self.take(header.body_len()) else { return Ok(None) };
-                    self.state = State::Header;
-                    return self.expand(header, payload).map(Piece::Bytes).map(Some);
+                    self.state = DecodeState::Header;
+                    return self.decompress(header, payload).map(DecodedPiece::Bytes).map(Some);
                 }
-                State::End if self.input.is_empty() => return Ok(None),
-                State::End => return Err(StreamError::Trailing),
+                DecodeState::End if self.input.is_empty() => return Ok(None),
+                DecodeState::End => return Err(StreamError::Trailing),
             }
         }
     }
 
-    /// Whether the whole content has been given out.
+    /// Returns whether the end of the stream has been decoded.
     pub fn is_finished(&self) -> bool {
-        matches!(self.state, State::End) && self.input.is_empty()
+        matches!(self.state, DecodeState::End) && self.input.is_empty()
     }
 
-    /// Judges the end of the bytes: content that was cut off is an error, never an end.
+    /// Returns the total content length once the input has ended.
+    ///
+    /// # Errors
+    /// [`StreamError::Truncated`] if the stream is incomplete.
     pub fn finish(&self) -> Result<u64, StreamError> {
         if self.is_finished() { Ok(self.content_len) } else { Err(StreamError::Truncated) }
     }
 
-    /// Bytes that came and were not used yet.
-    pub fn held_bytes(&self) -> usize {
+    /// Returns the number of received bytes not yet decoded.
+    pub fn buffered_bytes(&self) -> usize {
         self.input.len()
     }
 
-    /// Content so far.
+    /// Returns the total uncompressed length of the blocks started so far.
     pub fn content_len(&self) -> u64 {
         self.content_len
     }
@@ -153,84 +160,84 @@ impl Receiver {
         (self.input.len() >= len).then(|| self.input.copy_to_bytes(len))
     }
 
-    fn header(&mut self) -> Result<Option<Header>, StreamError> {
+    fn header(&mut self) -> Result<Option<BlockHeader>, StreamError> {
         let Some(kind) = self.input.first() else { return Ok(None) };
-        let len = Header::encoded_len(kind, self.checks)?;
+        let len = BlockHeader::encoded_len(kind, self.checks)?;
         let Some(bytes) = self.take(len) else { return Ok(None) };
-        Header::decode(&bytes, self.checks).map(Some)
+        BlockHeader::decode(&bytes, self.checks).map(Some)
     }
 
-    /// Enters the block; gives what needs no payload.
-    fn begin(&mut self, header: Header) -> Result<Option<Piece>, StreamError> {
+    /// Starts a block. Fill and copy blocks have no payload and are returned immediately.
+    fn begin(&mut self, header: BlockHeader) -> Result<Option<DecodedPiece>, StreamError> {
         self.content_len += header.content_len();
         if self.content_len > self.content_max {
             return Err(StreamError::TooLong { max: self.content_max });
         }
         match header {
-            Header::End { content_len } if content_len == self.content_len => {
-                self.state = State::End;
+            BlockHeader::End { content_len } if content_len == self.content_len => {
+                self.state = DecodeState::End;
                 Ok(None)
             }
-            Header::End { .. } => Err(StreamError::Malformed("length of the content")),
-            Header::Fill { len, byte } => Ok(Some(Piece::Fill { len, byte })),
-            Header::Copy { len, offset } => {
+            BlockHeader::End { .. } => Err(StreamError::Malformed("total length does not match the blocks")),
+            BlockHeader::Fill { len, byte } => Ok(Some(DecodedPiece::Fill { len, byte })),
+            BlockHeader::Copy { len, offset } => {
                 let end = offset.checked_add(len as u64).ok_or(StreamError::UnknownContent)?;
                 if end > self.base_len {
                     return Err(StreamError::UnknownContent);
                 }
-                Ok(Some(Piece::Copy { len, offset }))
+                Ok(Some(DecodedPiece::Copy { len, offset }))
             }
-            Header::Raw { len } => {
-                self.state = State::Passing(len);
+            BlockHeader::Raw { len } => {
+                self.state = DecodeState::RawBody(len);
                 Ok(None)
             }
-            Header::Lz4 { .. } | Header::Zstd { .. } => {
-                self.state = State::Payload(header);
+            BlockHeader::Lz4 { .. } | BlockHeader::Zstd { .. } => {
+                self.state = DecodeState::Payload(header);
                 Ok(None)
             }
         }
     }
 
-    fn expand(&mut self, header: Header, payload: Bytes) -> Result<Bytes, StreamError> {
+    fn decompress(&mut self, header: BlockHeader, payload: Bytes) -> Result<Bytes, StreamError> {
         let (content, check) = match header {
-            Header::Lz4 { len, check, .. } => {
+            BlockHeader::Lz4 { len, check, .. } => {
                 let mut content = BytesMut::zeroed(len);
                 let written = lz4_flex::block::decompress_into(&payload, &mut content);
                 if !matches!(written, Ok(written) if written == len) {
-                    return Err(StreamError::Damaged);
+                    return Err(StreamError::Corrupt);
                 }
                 (content.freeze(), check)
             }
-            Header::Zstd { place, len, check, .. } => {
-                let zstd = self.zstd_at(place).ok_or(StreamError::Damaged)?;
-                (go_on(zstd, &payload, len).ok_or(StreamError::Damaged)?, check)
+            BlockHeader::Zstd { position, len, check, .. } => {
+                let zstd = self.zstd_at(position).ok_or(StreamError::Corrupt)?;
+                (decompress_zstd(zstd, &payload, len).ok_or(StreamError::Corrupt)?, check)
             }
             _ => unreachable!("other blocks have no payload"),
         };
         match check {
-            Some(check) if crc32c::crc32c(&content) != check => Err(StreamError::Damaged),
+            Some(check) if crc32c::crc32c(&content) != check => Err(StreamError::Corrupt),
             _ => Ok(content),
         }
     }
 
-    /// zstd where a block's stream has got to; `None` for a block that goes on with nothing.
-    fn zstd_at(&mut self, place: Place) -> Option<&mut DCtx<'static>> {
-        if self.zstd.is_none() && place == Place::First {
+    /// Returns the zstd context for a block, or `None` for a continuation without a first block.
+    fn zstd_at(&mut self, position: ZstdPosition) -> Option<&mut DCtx<'static>> {
+        if self.zstd.is_none() && position == ZstdPosition::First {
             let mut zstd = DCtx::try_create()?;
             zstd.set_parameter(DParameter::WindowLogMax(WINDOW_LOG_MAX)).ok()?;
             self.zstd = Some(zstd);
         }
         let zstd = self.zstd.as_mut()?;
-        if place == Place::First {
+        if position == ZstdPosition::First {
             zstd.reset(ResetDirective::SessionOnly).ok()?;
         }
         Some(zstd)
     }
 }
 
-/// Expands the next `payload` of a zstd stream to the `len` bytes that it was declared to be.
-fn go_on(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> {
-    // With a byte to spare: what expands to more than was declared fills it.
+/// Decompresses the next zstd `payload`. Returns `None` unless it yields exactly `len` bytes.
+fn decompress_zstd(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> {
+    // The spare byte detects output that is longer than declared.
     let mut content = Vec::with_capacity(len + 1);
     let mut output = OutBuffer::around(&mut content);
     let mut input = InBuffer::around(payload);

@@ -1,11 +1,11 @@
-//! Bytes in pieces, as they came.
+//! Byte queue made of reference-counted buffers.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-/// A queue of bytes that copies only where what is taken spans pieces. A socket takes many of them at once.
+/// Byte queue that supports vectored writes and copies only when a read spans several buffers.
 #[derive(Debug, Clone, Default)]
 pub struct Rope {
     pieces: VecDeque<Bytes>,
@@ -28,7 +28,7 @@ impl Rope {
         self.len == 0
     }
 
-    /// The first piece; empty when there is none.
+    /// Returns the first buffer, or an empty slice if the queue is empty.
     pub(crate) fn front(&self) -> &[u8] {
         self.pieces.front().map_or(&[], |piece| piece)
     }
@@ -39,12 +39,12 @@ impl Rope {
         Some(piece)
     }
 
-    /// The byte at the front.
+    /// Returns the first byte without consuming it.
     pub(crate) fn first(&self) -> Option<u8> {
         self.front().first().copied()
     }
 
-    /// Puts back what was taken.
+    /// Prepends `piece` to the queue.
     pub(crate) fn unshift(&mut self, piece: Bytes) {
         if !piece.is_empty() {
             self.len += piece.len();
@@ -68,7 +68,7 @@ impl Buf for Rope {
     }
 
     fn advance(&mut self, mut len: usize) {
-        assert!(len <= self.len, "{len} of {} bytes", self.len);
+        assert!(len <= self.len, "cannot advance by {len} of {} bytes", self.len);
         self.len -= len;
         while let Some(front) = self.pieces.front_mut().filter(|_| len > 0) {
             let part = len.min(front.len());
@@ -80,19 +80,19 @@ impl Buf for Rope {
         }
     }
 
-    /// Copies only where they span pieces.
+    /// Avoids copying if the first buffer holds all `len` bytes.
     fn copy_to_bytes(&mut self, len: usize) -> Bytes {
-        assert!(len <= self.len, "{len} of {} bytes", self.len);
+        assert!(len <= self.len, "cannot take {len} of {} bytes", self.len);
         self.len -= len;
         if let Some(front) = self.pieces.front_mut().filter(|front| front.len() > len) {
             return front.split_to(len);
         }
         if self.pieces.front().is_some_and(|front| front.len() == len) {
-            return self.pieces.pop_front().expect("it is there");
+            return self.pieces.pop_front().expect("the front buffer was just checked");
         }
         let mut joined = BytesMut::with_capacity(len);
         while joined.len() < len {
-            let mut piece = self.pieces.pop_front().expect("as many bytes as were counted");
+            let mut piece = self.pieces.pop_front().expect("the buffers hold at least `len` bytes");
             let part = piece.split_to(piece.len().min(len - joined.len()));
             joined.extend_from_slice(&part);
             if !piece.is_empty() {
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_in_one_piece_is_not_copied() {
+    fn read_within_one_buffer_does_not_copy() {
         let mut rope = Rope::default();
         let piece = Bytes::from(vec![1; 100]);
         rope.push(piece.clone());
@@ -121,7 +121,7 @@ mod tests {
         assert!(rope.is_empty());
     }
     #[test]
-    fn all_pieces_are_there_at_once_and_go_as_they_are_taken() {
+    fn vectored_reads_and_advance_span_buffers() {
         let mut rope = Rope::default();
         ["ab", "cde", "f"].into_iter().for_each(|piece| rope.push(piece.into()));
         let mut slices = [IoSlice::new(&[]); 2];

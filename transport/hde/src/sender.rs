@@ -1,205 +1,207 @@
-//! Content in, jobs out, coded blocks back.
-//!
-//! Pure: time comes in as measurements. The shell's loop:
+//! Sans-I/O encoder for compressed streams. The caller runs this loop:
 //!
 //! ```text
-//! push content while wants() > 0
-//! poll_job(link)          how the next block is made, from the link's speed and queue
-//!   └─ job.run()             on any thread; measure its processor time
-//!        └─ handle_coded(coded, took)   learns; gives what goes to the wire
+//! push content while input_capacity() > 0
+//! poll_job(link)                              plans a block for the link's speed and backlog
+//!   └─ job.run()                              on any thread; measure its CPU time
+//!        └─ handle_encoded(block, cpu_time)   updates estimates, returns the bytes to send
 //! ```
-//! One block is coded at a time: it refers to those before it.
+//!
+//! Only one job runs at a time, because blocks reference earlier ones.
 
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 
-use crate::block::{self, Checks};
-use crate::choice::Choice;
+use crate::block::{self, IntegrityMode};
+use crate::choice::Codec;
 use crate::limits::{BLOCK_BYTES_MAX, PENDING_BYTES_MAX};
-use crate::planner::{LENS, Link, Options, Plan, Planner, Progress, Whole};
-use crate::probe::{self, Look, NoiseProbe};
+use crate::planner::{BLOCK_SIZES, LinkEstimate, EncoderOptions, BlockPlan, BlockPlanner, StreamProgress, InputComplete};
+use crate::probe::{self, BlockEntropy, EntropyProbe};
 use crate::rope::Rope;
-use crate::work::{Coded, Compressor, Job, Task};
+use crate::work::{EncodedBlock, Compressor, EncodeJob, BlockTask};
 
-/// Codes one stream.
+/// Compresses one stream, adapting the codec to the content, CPU and link.
 #[derive(Debug)]
-pub struct Sender {
+pub struct StreamEncoder {
     pending: Rope,
-    planner: Planner,
-    probe: NoiseProbe,
-    checks: Checks,
+    planner: BlockPlanner,
+    probe: EntropyProbe,
+    checks: IntegrityMode,
     content_len: u64,
-    phase: Phase,
-    /// Away while a block is coded.
+    phase: EncodePhase,
+    /// `None` while a job holds the compressor.
     compressor: Option<Compressor>,
     fixed: bool,
-    stats: SenderStats,
+    stats: EncoderStats,
 }
 
-/// What a stream has come to so far.
+/// Running totals of a stream encoder.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SenderStats {
+pub struct EncoderStats {
     pub content_bytes: u64,
     pub wire_bytes: u64,
-    pub processor_time: Duration,
+    pub cpu_time: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// More content may come.
+enum EncodePhase {
+    /// More input may be pushed.
     Open,
-    /// All content is known.
+    /// The input has ended, but blocks remain to be encoded.
     Finishing,
     Ended,
 }
 
-/// Whether to code what is there, however little.
+/// Whether to encode buffered input immediately, even as a small block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flush {
     Yes,
     No,
 }
 
-/// Content that does not fit, or comes after the end.
+/// Error pushing input to an encoder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    #[error("{0} bytes wait for coding already")]
+    #[error("compression input buffer is full ({0} bytes)")]
     Full(usize),
-    #[error("the content has ended")]
+    #[error("cannot add data to a finished stream")]
     Finished,
 }
 
-/// Runs of one byte are looked for in units of this many bytes: as many pages of a guest as are
-/// worth a block of their own.
+/// Granularity of run detection. Shorter runs do not justify a separate block.
 const RUN_UNIT: usize = 32 << 10;
-/// Noise is passed on in blocks that a fast link takes so long for: there each costs more than its bytes.
+/// Target transmission time of a raw block, which amortizes per-block overhead on fast links.
 const PASS_SECONDS: f64 = 2e-3;
-/// On a slower link there is time to look whether noise repeats what came before, as copies of a compressed file do.
-const TRIED_BYTES_PER_S: f64 = 12.5e6;
-/// It does when it shrinks to less than this share.
-const REPEATS: f64 = 0.9;
-/// A block of less is worth waiting for more content, while the link is busy.
-const LEN_MIN: usize = LENS[1];
+/// Below this bandwidth, high-entropy blocks are still compressed in case they duplicate earlier
+/// data.
+const SLOW_LINK_BYTES_PER_S: f64 = 12.5e6;
+/// A high-entropy block counts as a duplicate if it compresses below this ratio.
+const COMPRESSIBLE_RATIO: f64 = 0.9;
+/// While the link is busy, the encoder waits for at least this much input.
+const LEN_MIN: usize = BLOCK_SIZES[1];
 
-impl Sender {
-    pub fn new(checks: Checks, options: Options) -> Self {
+impl StreamEncoder {
+    pub fn new(checks: IntegrityMode, options: EncoderOptions) -> Self {
         Self {
             pending: Rope::default(),
-            planner: Planner::new(options),
-            probe: NoiseProbe::default(),
+            planner: BlockPlanner::new(options),
+            probe: EntropyProbe::default(),
             checks,
             content_len: 0,
-            phase: Phase::Open,
+            phase: EncodePhase::Open,
             compressor: Some(Compressor::default()),
             fixed: options.fixed.is_some(),
-            stats: SenderStats::default(),
+            stats: EncoderStats::default(),
         }
     }
 
-    /// The first bytes of the stream.
+    /// Returns the stream header, which must be sent first.
     pub fn preamble(&self) -> Bytes {
         Bytes::copy_from_slice(&block::preamble(self.checks))
     }
 
-    /// How much more content it can use.
-    pub fn wants(&self) -> usize {
+    /// Returns how many more bytes [`Self::push`] accepts.
+    pub fn input_capacity(&self) -> usize {
         match self.phase {
-            Phase::Open => PENDING_BYTES_MAX.saturating_sub(self.pending.len()),
-            Phase::Finishing | Phase::Ended => 0,
+            EncodePhase::Open => PENDING_BYTES_MAX.saturating_sub(self.pending.len()),
+            EncodePhase::Finishing | EncodePhase::Ended => 0,
         }
     }
 
-    /// Takes the next content; keep to [`Self::wants`]. Large pieces are not copied.
+    /// Buffers `content` without copying it.
+    ///
+    /// # Errors
+    /// [`PushError`] if `content` exceeds [`Self::input_capacity`] or the stream is finished.
     pub fn push(&mut self, content: Bytes) -> Result<(), PushError> {
         if content.is_empty() {
             return Ok(());
         }
-        if self.phase != Phase::Open {
+        if self.phase != EncodePhase::Open {
             return Err(PushError::Finished);
         }
-        if content.len() > self.wants() {
+        if content.len() > self.input_capacity() {
             return Err(PushError::Full(self.pending.len()));
         }
         self.pending.push(content);
         Ok(())
     }
 
-    /// No content follows.
+    /// Marks the end of the input.
     pub fn finish(&mut self) {
-        if self.phase == Phase::Open {
-            self.phase = Phase::Finishing;
+        if self.phase == EncodePhase::Open {
+            self.phase = EncodePhase::Finishing;
         }
     }
 
-    /// Content that waits for coding.
+    /// Returns the number of buffered input bytes.
     pub fn pending_bytes(&self) -> usize {
         self.pending.len()
     }
 
-    /// Whether no content waits for coding.
+    /// Returns whether the input buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
     pub fn is_ended(&self) -> bool {
-        self.phase == Phase::Ended
+        self.phase == EncodePhase::Ended
     }
 
-    pub fn stats(&self) -> SenderStats {
+    pub fn stats(&self) -> EncoderStats {
         self.stats
     }
 
-    /// The next block to code; `None` when there is nothing to code, the link has enough to do, or
-    /// more content is worth waiting for. The one before must have been handled.
-    pub fn poll_job(&mut self, link: Link) -> Option<Job> {
+    /// Returns the next block to compress, or `None` if the send queue is full or more input is
+    /// needed. The previous job must have been passed to [`Self::handle_encoded`].
+    pub fn poll_job(&mut self, link: LinkEstimate) -> Option<EncodeJob> {
         self.poll_flush(link, Flush::No)
     }
 
-    /// As [`Self::poll_job`]; with [`Flush::Yes`] it waits for no more content.
-    pub fn poll_flush(&mut self, link: Link, flush: Flush) -> Option<Job> {
-        if link.queued_bytes >= Planner::queue_bytes_max(link, self.stats.wire_bytes) {
+    /// Like [`Self::poll_job`], but with [`Flush::Yes`] it does not wait for more input.
+    pub fn poll_flush(&mut self, link: LinkEstimate, flush: Flush) -> Option<EncodeJob> {
+        if link.queued_bytes >= BlockPlanner::queue_bytes_max(link, self.stats.wire_bytes) {
             return None;
         }
-        let open = self.phase == Phase::Open && flush == Flush::No;
-        let whole = if open { Whole::No } else { Whole::Yes };
+        let open = self.phase == EncodePhase::Open && flush == Flush::No;
+        let complete = if open { InputComplete::No } else { InputComplete::Yes };
         if self.pending.is_empty() {
-            return (self.phase == Phase::Finishing).then(|| self.end());
+            return (self.phase == EncodePhase::Finishing).then(|| self.end());
         }
-        let scarce = self.pending.len() < LEN_MIN && link.queued_bytes > 0;
-        if scarce && whole == Whole::No {
+        let is_small = self.pending.len() < LEN_MIN && link.queued_bytes > 0;
+        if is_small && complete == InputComplete::No {
             return None;
         }
-        let job = self.next_job(whole, link);
+        let job = self.next_job(complete, link);
         self.content_len += job.content_len() as u64;
         Some(job)
     }
 
-    fn next_job(&mut self, whole: Whole, link: Link) -> Job {
+    fn next_job(&mut self, complete: InputComplete, link: LinkEstimate) -> EncodeJob {
         let front = self.pending.front();
         let run = if self.fixed { 0 } else { probe::run(front, RUN_UNIT) };
         if run > 0 {
             let content = self.pending.copy_to_bytes(run);
-            return self.job(Task::Fill { len: run }, content);
+            return self.job(BlockTask::Fill { len: run }, content);
         }
-        let look = match self.fixed {
-            true => Look::Plain,
-            false => self.probe.look(&front[..front.len().min(LENS[2])]),
+        let entropy = match self.fixed {
+            true => BlockEntropy::Low,
+            false => self.probe.classify(&front[..front.len().min(BLOCK_SIZES[2])]),
         };
-        let has_time = link.bytes_per_s < TRIED_BYTES_PER_S;
-        if look == Look::SameNoise || (look == Look::Noise && !has_time) {
-            let soon = (link.bytes_per_s * PASS_SECONDS) as usize;
-            let len = soon.clamp(LENS[2], BLOCK_BYTES_MAX).min(self.pending.front().len());
+        let has_time = link.bytes_per_s < SLOW_LINK_BYTES_PER_S;
+        if entropy == BlockEntropy::StillHigh || (entropy == BlockEntropy::High && !has_time) {
+            let batch_bytes = (link.bytes_per_s * PASS_SECONDS) as usize;
+            let len = batch_bytes.clamp(BLOCK_SIZES[2], BLOCK_BYTES_MAX).min(self.pending.front().len());
             let content = self.pending.copy_to_bytes(len);
-            return self.job(Task::Pass, content);
+            return self.job(BlockTask::PassThrough, content);
         }
-        let running = self.compressor.as_ref().and_then(Compressor::running);
-        let left_bytes = self.left_bytes();
-        let progress = Progress { content_bytes: self.stats.content_bytes, left_bytes, running };
-        let plan = self.planner.plan(self.pending.len(), whole, link, progress);
-        let len = match plan.choice {
-            // As it came: to join pieces is to copy them.
-            Choice::Raw => plan.len.min(self.pending.front().len()),
+        let active_codec = self.compressor.as_ref().and_then(Compressor::active_codec);
+        let remaining_bytes = self.remaining_bytes();
+        let progress = StreamProgress { content_bytes: self.stats.content_bytes, remaining_bytes, active_codec };
+        let plan = self.planner.plan(self.pending.len(), complete, link, progress);
+        let len = match plan.codec {
+            // End a raw block at the buffer boundary to avoid a copy.
+            Codec::Raw => plan.len.min(self.pending.front().len()),
             _ => plan.len,
         };
         let mut content = self.pending.copy_to_bytes(len);
@@ -208,63 +210,64 @@ impl Sender {
         {
             self.pending.unshift(content.split_off(at));
         }
-        let plan = Plan { len: content.len(), ..plan };
-        let task = match (look, self.planner.rival(plan, link, self.stats.content_bytes)) {
-            (Look::Noise, _) => Task::Try(running.unwrap_or(plan.choice)),
-            (_, Some(rival)) => Task::Compare(plan.choice, rival),
-            (_, None) => Task::Code(plan.choice),
+        let plan = BlockPlan { len: content.len(), ..plan };
+        let task = match (entropy, self.planner.alternative(plan, link, self.stats.content_bytes)) {
+            (BlockEntropy::High, _) => BlockTask::TryCompress(active_codec.unwrap_or(plan.codec)),
+            (_, Some(alternative)) => BlockTask::Compare(plan.codec, alternative),
+            (_, None) => BlockTask::Compress(plan.codec),
         };
         self.job(task, content)
     }
 
-    /// A reference to `len` bytes of the peer's base. What was pushed before must have been taken.
-    pub(crate) fn reference(&mut self, len: usize, offset: u64) -> Job {
-        assert!(self.pending.is_empty(), "content is coded in order");
+    /// Returns a job that references `len` bytes of the peer's base. The input buffer must be
+    /// empty.
+    pub(crate) fn reference(&mut self, len: usize, offset: u64) -> EncodeJob {
+        assert!(self.pending.is_empty(), "buffered input must be encoded before a reference");
         self.content_len += len as u64;
-        self.job(Task::Copy { len, offset }, Bytes::new())
+        self.job(BlockTask::Copy { len, offset }, Bytes::new())
     }
 
-    fn end(&mut self) -> Job {
-        self.phase = Phase::Ended;
-        self.job(Task::End { content_len: self.content_len }, Bytes::new())
+    fn end(&mut self) -> EncodeJob {
+        self.phase = EncodePhase::Ended;
+        self.job(BlockTask::End { content_len: self.content_len }, Bytes::new())
     }
 
-    /// All content that waits for coding, once no more can come.
-    fn left_bytes(&self) -> Option<u64> {
-        (self.phase == Phase::Finishing).then_some(self.pending.len() as u64)
+    /// Returns the bytes left to encode if the input has ended.
+    fn remaining_bytes(&self) -> Option<u64> {
+        (self.phase == EncodePhase::Finishing).then_some(self.pending.len() as u64)
     }
 
-    fn job(&mut self, task: Task, content: Bytes) -> Job {
-        let compressor = self.compressor.take().expect("the block before was handled");
-        let left = self.left_bytes().map(|left| left + content.len() as u64);
-        Job { content, task, checks: self.checks, left, compressor }
+    fn job(&mut self, task: BlockTask, content: Bytes) -> EncodeJob {
+        let compressor = self.compressor.take().expect("the previous job returned the compressor");
+        let remaining = self.remaining_bytes().map(|remaining| remaining + content.len() as u64);
+        EncodeJob { content, task, checks: self.checks, remaining, compressor }
     }
 
-    /// Learns from a block that was coded in `took` of processor time, and gives what goes to the wire.
-    pub fn handle_coded(&mut self, coded: Coded, took: Duration) -> [Bytes; 2] {
-        if let Task::Code(choice) = coded.task
-            && choice != Choice::Raw
+    /// Updates the codec estimates from a finished job and returns the header and payload to send.
+    pub fn handle_encoded(&mut self, encoded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
+        if let BlockTask::Compress(codec) = encoded.task
+            && codec != Codec::Raw
         {
-            self.planner.handle(choice, coded.header, took);
+            self.planner.handle(codec, encoded.header, cpu_time);
         }
-        if let Task::Compare(choice, rival) = coded.task {
-            let lens = [(choice, coded.body.len()), (rival, coded.rival_len.unwrap_or(usize::MAX))];
+        if let BlockTask::Compare(codec, alternative) = encoded.task {
+            let lens = [(codec, encoded.body.len()), (alternative, encoded.alternative_len.unwrap_or(usize::MAX))];
             self.planner.handle_compared(self.stats.content_bytes, lens);
         }
-        let len = coded.header.content_len() as f64;
-        if matches!(coded.task, Task::Try(_)) && (coded.body.len() as f64) < REPEATS * len {
+        let len = encoded.header.content_len() as f64;
+        if matches!(encoded.task, BlockTask::TryCompress(_)) && (encoded.body.len() as f64) < COMPRESSIBLE_RATIO * len {
             self.probe.handle_repeats();
         }
-        self.count(coded, took)
+        self.record_encoded(encoded, cpu_time)
     }
 
-    /// As [`Self::handle_coded`], without learning.
-    pub(crate) fn count(&mut self, coded: Coded, took: Duration) -> [Bytes; 2] {
-        let header = coded.header.encode();
-        self.stats.content_bytes += coded.header.content_len();
-        self.stats.wire_bytes += (header.len() + coded.body.len()) as u64;
-        self.stats.processor_time += took;
-        self.compressor = Some(coded.compressor);
-        [header, coded.body]
+    /// Like [`Self::handle_encoded`], but does not update the codec estimates.
+    pub(crate) fn record_encoded(&mut self, encoded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
+        let header = encoded.header.encode();
+        self.stats.content_bytes += encoded.header.content_len();
+        self.stats.wire_bytes += (header.len() + encoded.body.len()) as u64;
+        self.stats.cpu_time += cpu_time;
+        self.compressor = Some(encoded.compressor);
+        [header, encoded.body]
     }
 }

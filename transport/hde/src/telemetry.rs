@@ -1,92 +1,93 @@
-//! Samples as differences to the batch before, column by column, entropy coded.
+//! Telemetry compression: column-wise deltas to the previous batch, range coded.
 //!
-//! One encoder and one decoder for each session, in step: both remember the last batch and what they
-//! have learnt of each column. A message is its number, a check of the batch that it stands for, and
-//! the range coder's bytes. Number 0 begins anew and needs no other before it; it comes every
-//! [`RENEWED_EVERY`] messages, so that two sides out of step, which the number or the check tells at
-//! once, are in step again soon.
+//! Each session has one encoder and one decoder with identical state. A message consists of a
+//! sequence number, a checksum of the batch and the range coder's output. Sequence number 0 is a
+//! keyframe that needs no earlier message. One is sent every [`KEYFRAME_INTERVAL`] messages, so a
+//! decoder that detects a gap or a bad checksum soon resynchronizes.
 
 mod model;
 mod range;
 
-use novacron_protocol::wire::telemetry::{Batch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
 use novacron_protocol::{Timestamp, VmId};
 
 use crate::limits::BATCH_VMS_MAX;
-use model::{Column, Number};
-use range::{Coder, Odds, RangeDecoder, RangeEncoder};
+use model::{ColumnModel, TrackedValue};
+use range::{BitCoder, BitModel, RangeDecoder, RangeEncoder};
 
-/// Encodes the batches of one session.
+/// Encodes the telemetry batches of one session.
 #[derive(Debug, Clone, Default)]
 pub struct BatchEncoder {
-    state: Box<State>,
-    /// Of the next message.
+    state: Box<BatchState>,
+    /// Sequence number of the next message.
     number: u8,
 }
 
-/// Decodes the batches of one session. Memory: 5 KiB, and 120 bytes for each VM.
+/// Decodes the telemetry batches of one session. Uses 5 KiB plus 120 bytes per VM.
 #[derive(Debug, Clone, Default)]
 pub struct BatchDecoder {
-    state: Box<State>,
-    /// Of the message that it understands, beside 0.
+    state: Box<BatchState>,
+    /// Expected sequence number, or `None` while waiting for a keyframe.
     number: Option<u8>,
 }
 
-/// A batch that was not understood, or cannot be said.
+/// Error encoding or decoding a telemetry batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    #[error("a batch of {0} VMs; at most {BATCH_VMS_MAX} are on a host")]
+    #[error("telemetry batch has {0} VMs, more than the limit of {BATCH_VMS_MAX}")]
     TooManyVms(usize),
-    /// Only a sorted batch has an encoding.
-    #[error("a batch whose VMs are not in order, or not unique")]
+    /// The batch's VMs must be sorted by id, without duplicates.
+    #[error("telemetry batch has unsorted or duplicate VMs")]
     Unsorted,
-    #[error("malformed: {0}")]
+    #[error("malformed telemetry batch: {0}")]
     Malformed(&'static str),
-    /// A message before this one was lost, or another encoder made it. One that begins anew will
-    /// come; until then there is nothing to have.
-    #[error("the two sides are out of step")]
-    OutOfStep,
+    /// An earlier message was lost or came from another encoder. Decoding resumes at the next
+    /// keyframe.
+    #[error("telemetry decoder is out of sync until the next keyframe")]
+    OutOfSync,
 }
 
-/// What both sides remember.
+/// Previous batch and adaptive models, identical in the encoder and the decoder.
 #[derive(Debug, Clone, Default)]
-struct State {
-    at: Number,
-    /// Between the last two batches.
+struct BatchState {
+    at: TrackedValue,
+    /// Milliseconds between the last two batches.
     interval: u64,
-    host: [Number; HOST_COLUMNS],
-    /// In order of their ids.
-    vms: Vec<Vm>,
-    columns: Columns,
+    host: [TrackedValue; HOST_COLUMNS],
+    /// Sorted by VM id.
+    vms: Vec<VmRow>,
+    columns: ColumnModels,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Vm {
+struct VmRow {
     id: VmId,
-    row: [Number; VM_COLUMNS],
+    row: [TrackedValue; VM_COLUMNS],
 }
 
-/// Odds of everything.
+/// Probability models for all fields of a batch.
 #[derive(Debug, Clone, Default)]
-struct Columns {
-    at: Column,
-    host: [Column; HOST_COLUMNS],
-    vm: [Column; VM_COLUMNS],
-    same_vms: Odds,
-    stays: Odds,
-    joining: Column,
+struct ColumnModels {
+    at: ColumnModel,
+    host: [ColumnModel; HOST_COLUMNS],
+    vm: [ColumnModel; VM_COLUMNS],
+    same_vms: BitModel,
+    stays: BitModel,
+    joining: ColumnModel,
 }
 
 const HOST_COLUMNS: usize = 8;
 const VM_COLUMNS: usize = 6;
 const HEAD_BYTES: usize = 3;
-/// Messages from one that begins anew to the next. One of 10 VMs that begins anew takes some 250
-/// bytes more than one that does not, so this costs some 4 bytes a message.
-pub const RENEWED_EVERY: u8 = 64;
+/// Messages between keyframes. For 10 VMs a keyframe adds about 250 bytes, or 4 bytes per message.
+pub const KEYFRAME_INTERVAL: u8 = 64;
 
 impl BatchEncoder {
-    /// The message for `batch`. The next one needs it, unless that begins anew.
-    pub fn encode(&mut self, batch: &Batch) -> Result<Vec<u8>, BatchError> {
+    /// Encodes `batch`. Later messages depend on this one until the next keyframe.
+    ///
+    /// # Errors
+    /// [`BatchError`] if the batch has too many VMs or they are not sorted and unique.
+    pub fn encode(&mut self, batch: &SampleBatch) -> Result<Vec<u8>, BatchError> {
         if batch.vms.len() > BATCH_VMS_MAX {
             return Err(BatchError::TooManyVms(batch.vms.len()));
         }
@@ -94,48 +95,51 @@ impl BatchEncoder {
             return Err(BatchError::Unsorted);
         }
         if self.number == 0 {
-            *self.state = State::default();
+            *self.state = BatchState::default();
         }
         let mut coder = RangeEncoder::new();
         self.state.code(&mut coder, Some(batch))?;
         let [low, high] = self.state.check();
         let mut message = vec![self.number, low, high];
         message.extend(coder.finish());
-        self.number = (self.number + 1) % RENEWED_EVERY;
+        self.number = (self.number + 1) % KEYFRAME_INTERVAL;
         Ok(message)
     }
 
-    /// Has the next message begin anew: the last one was not sent.
-    pub fn renew(&mut self) {
+    /// Makes the next message a keyframe. Call it if the previous message was not sent.
+    pub fn force_keyframe(&mut self) {
         self.number = 0;
     }
 }
 
 impl BatchDecoder {
-    /// The batch of the next message.
-    pub fn decode(&mut self, message: &[u8]) -> Result<Batch, BatchError> {
-        let ([number, check @ ..], coded) =
-            message.split_first_chunk::<HEAD_BYTES>().ok_or(BatchError::Malformed("no head"))?;
+    /// Decodes the next message.
+    ///
+    /// # Errors
+    /// [`BatchError::OutOfSync`] after a lost message; other variants if the message is invalid.
+    pub fn decode(&mut self, message: &[u8]) -> Result<SampleBatch, BatchError> {
+        let ([number, check @ ..], payload) =
+            message.split_first_chunk::<HEAD_BYTES>().ok_or(BatchError::Malformed("truncated header"))?;
         let expected = self.number.take();
         if *number == 0 {
-            *self.state = State::default();
+            *self.state = BatchState::default();
         } else if expected != Some(*number) {
-            return Err(BatchError::OutOfStep);
+            return Err(BatchError::OutOfSync);
         }
-        let mut coder = RangeDecoder::new(coded);
+        let mut coder = RangeDecoder::new(payload);
         self.state.code(&mut coder, None)?;
         if *check != self.state.check() || coder.unread() > 0 {
-            return Err(BatchError::OutOfStep);
+            return Err(BatchError::OutOfSync);
         }
         self.number = number.checked_add(1);
         self.state.batch()
     }
 }
 
-impl State {
-    /// Codes the next batch and becomes it: `next` is what to say, or `None` to hear.
-    fn code(&mut self, coder: &mut impl Coder, next: Option<&Batch>) -> Result<(), BatchError> {
-        const MALFORMED: BatchError = BatchError::Malformed("a number of more than 64 bits");
+impl BatchState {
+    /// Encodes `next`, or decodes a batch if it is `None`, and updates the state to that batch.
+    fn code(&mut self, coder: &mut impl BitCoder, next: Option<&SampleBatch>) -> Result<(), BatchError> {
+        const MALFORMED: BatchError = BatchError::Malformed("value exceeds 64 bits");
         self.code_vms(coder, next)?;
         let before = self.at.value;
         self.at.value = before.wrapping_add(self.interval);
@@ -158,10 +162,10 @@ impl State {
         Ok(())
     }
 
-    /// Codes which VMs there are; those that are new begin at zero.
-    fn code_vms(&mut self, coder: &mut impl Coder, next: Option<&Batch>) -> Result<(), BatchError> {
+    /// Encodes or decodes changes to the set of VMs. New VMs start with all values at zero.
+    fn code_vms(&mut self, coder: &mut impl BitCoder, next: Option<&SampleBatch>) -> Result<(), BatchError> {
         let has = |id: VmId| {
-            let found = |batch: &Batch| batch.vms.binary_search_by_key(&id, |vm| vm.vm).is_ok();
+            let found = |batch: &SampleBatch| batch.vms.binary_search_by_key(&id, |vm| vm.vm).is_ok();
             next.is_some_and(found)
         };
         let same = next.is_some_and(|batch| {
@@ -176,9 +180,9 @@ impl State {
             let known = |id: &VmId| self.vms.binary_search_by_key(id, |vm| vm.id).is_ok();
             batch.vms.iter().map(|vm| vm.vm).filter(|id| !known(id)).collect()
         });
-        let mut count = Number::default();
-        let said = self.columns.joining.code(coder, &mut count, joining.len() as u64);
-        said.ok_or(BatchError::Malformed("a count of VMs"))?;
+        let mut count = TrackedValue::default();
+        let result = self.columns.joining.code(coder, &mut count, joining.len() as u64);
+        result.ok_or(BatchError::Malformed("invalid VM count"))?;
         let count = usize::try_from(count.value).unwrap_or(usize::MAX);
         let total = self.vms.len().saturating_add(count);
         if total > BATCH_VMS_MAX {
@@ -186,18 +190,18 @@ impl State {
         }
         for at in 0..count {
             let id = joining.get(at).map_or(0, |id| id.as_uuid().as_u128());
-            let high = coder.plain(64, (id >> 64) as u64);
-            let id = u128::from(high) << 64 | u128::from(coder.plain(64, id as u64));
-            self.vms.push(Vm { id: vm_id(id), row: [Number::default(); VM_COLUMNS] });
+            let high = coder.raw_bits(64, (id >> 64) as u64);
+            let id = u128::from(high) << 64 | u128::from(coder.raw_bits(64, id as u64));
+            self.vms.push(VmRow { id: vm_id(id), row: [TrackedValue::default(); VM_COLUMNS] });
         }
         self.vms.sort_unstable_by_key(|vm| vm.id);
         match self.vms.is_sorted_by(|a, b| a.id < b.id) {
             true => Ok(()),
-            false => Err(BatchError::Malformed("a VM twice")),
+            false => Err(BatchError::Malformed("duplicate VM id")),
         }
     }
 
-    /// A short check of all numbers.
+    /// Returns a 16-bit checksum of all values.
     fn check(&self) -> [u8; 2] {
         let host = self.host.iter();
         let numbers = host.chain(self.vms.iter().flat_map(|vm| &vm.row));
@@ -206,10 +210,10 @@ impl State {
         (check as u16 ^ (check >> 16) as u16).to_le_bytes()
     }
 
-    fn batch(&self) -> Result<Batch, BatchError> {
+    fn batch(&self) -> Result<SampleBatch, BatchError> {
         let host = host_sample(self.host.map(|number| number.value))?;
         let vms: Result<_, _> = self.vms.iter().map(vm_sample).collect();
-        Ok(Batch { at: Timestamp(self.at.value), host, vms: vms? })
+        Ok(SampleBatch { at: Timestamp(self.at.value), host, vms: vms? })
     }
 }
 
@@ -231,7 +235,7 @@ fn host_row(sample: &HostSample) -> [u64; HOST_COLUMNS] {
 }
 
 fn host_sample(row: [u64; HOST_COLUMNS]) -> Result<HostSample, BatchError> {
-    const RANGE: BatchError = BatchError::Malformed("a value outside its range");
+    const RANGE: BatchError = BatchError::Malformed("value out of range");
     let [busy, load, memory_used, memory_total, disk_used, disk_total, rx, tx] = row;
     Ok(HostSample {
         cpu_busy_permille: busy.try_into().map_err(|_| RANGE)?,
@@ -256,13 +260,13 @@ fn vm_row(sample: &VmSample) -> [u64; VM_COLUMNS] {
     ]
 }
 
-fn vm_sample(vm: &Vm) -> Result<VmSample, BatchError> {
+fn vm_sample(vm: &VmRow) -> Result<VmSample, BatchError> {
     let [cpu, memory, read, write, rx, tx] = vm.row.map(|number| number.value);
     Ok(VmSample {
         vm: vm.id,
         cpu_milli: cpu
             .try_into()
-            .map_err(|_| BatchError::Malformed("a value outside its range"))?,
+            .map_err(|_| BatchError::Malformed("value out of range"))?,
         memory_bytes: memory,
         disk_read_bytes_per_s: read,
         disk_write_bytes_per_s: write,

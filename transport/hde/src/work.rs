@@ -1,34 +1,34 @@
-//! The work on one block: what takes processor time, done wherever the shell wants it done.
+//! CPU-bound compression of one block, packaged as a job that can run on any thread.
 
 use bytes::Bytes;
 use zstd::zstd_safe::zstd_sys::ZSTD_EndDirective;
 use zstd::zstd_safe::{CCtx, CParameter, InBuffer, OutBuffer, ResetDirective};
 
-use crate::block::{Checks, Header, Place};
-use crate::choice::Choice;
+use crate::block::{IntegrityMode, BlockHeader, ZstdPosition};
+use crate::choice::Codec;
 use crate::limits::WINDOW_LOG_MAX;
 
-/// A block to be coded. [`Job::run`] does it, on any thread.
+/// A block to compress with [`EncodeJob::run`], on any thread.
 #[derive(Debug)]
-pub struct Job {
+pub struct EncodeJob {
     pub(crate) content: Bytes,
-    pub(crate) task: Task,
-    pub(crate) checks: Checks,
-    /// Bytes of the stream's content from here on, once that is known.
-    pub(crate) left: Option<u64>,
+    pub(crate) task: BlockTask,
+    pub(crate) checks: IntegrityMode,
+    /// Bytes left in the stream, including this block, if known.
+    pub(crate) remaining: Option<u64>,
     pub(crate) compressor: Compressor,
 }
 
-/// What is to be done with a block.
+/// How a job encodes its block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Task {
-    Code(Choice),
-    /// The same, and with a second choice whose block is only measured.
-    Compare(Choice, Choice),
-    /// It looks like noise, but may repeat what came long before.
-    Try(Choice),
-    /// Compression was not tried: it is noise.
-    Pass,
+pub(crate) enum BlockTask {
+    Compress(Codec),
+    /// Compress with the first codec, and measure the second codec's output size for comparison.
+    Compare(Codec, Codec),
+    /// Compress a high-entropy block in case it duplicates earlier data.
+    TryCompress(Codec),
+    /// Send an incompressible block raw.
+    PassThrough,
     Fill {
         len: usize,
     },
@@ -41,23 +41,23 @@ pub(crate) enum Task {
     },
 }
 
-/// A coded block, for [`crate::Sender::handle_coded`].
+/// Result of a job, to be passed to [`crate::StreamEncoder::handle_encoded`].
 #[derive(Debug)]
-pub struct Coded {
-    pub(crate) header: Header,
-    /// The content itself where it was not compressed, not a copy.
+pub struct EncodedBlock {
+    pub(crate) header: BlockHeader,
+    /// The payload. A raw block shares the input buffer.
     pub(crate) body: Bytes,
-    pub(crate) task: Task,
-    /// What the second choice of a comparison has made of the content.
-    pub(crate) rival_len: Option<usize>,
+    pub(crate) task: BlockTask,
+    /// Compressed size under the second codec of a comparison.
+    pub(crate) alternative_len: Option<usize>,
     pub(crate) compressor: Compressor,
 }
 
-/// What compresses the blocks of one stream, with what it remembers of them.
+/// Compression context of one stream, including its zstd history.
 #[derive(Default)]
 pub(crate) struct Compressor {
     zstd: Option<CCtx<'static>>,
-    /// The level of the zstd stream that the peer follows.
+    /// Level of the open zstd stream, if the decoder has received all of it.
     level: Option<i8>,
     out: Vec<u8>,
 }
@@ -71,64 +71,64 @@ impl std::fmt::Debug for Compressor {
     }
 }
 
-/// A compressed block must be smaller than this share of its content, or the time to expand it is
-/// not worth it.
-const WORTH: f64 = 0.985;
+/// Blocks that do not compress below this ratio are sent raw to save decompression time.
+const RATIO_MAX: f64 = 0.985;
 
 impl Compressor {
-    /// Memory that it holds.
+    /// Returns the compressor's memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.out.capacity() + self.zstd.as_ref().map_or(0, CCtx::sizeof)
     }
 
-    /// The choice that finds what earlier blocks have in common with the next.
-    pub(crate) fn running(&self) -> Option<Choice> {
-        self.level.map(Choice::Zstd)
+    /// Returns the codec of the open zstd stream, which can reference earlier blocks.
+    pub(crate) fn active_codec(&self) -> Option<Codec> {
+        self.level.map(Codec::Zstd)
     }
 
-    /// The block for `content`, when compressing it is worth it.
+    /// Compresses `content`, or returns `None` if it should be sent raw.
     fn compress(
         &mut self,
-        choice: Choice,
+        codec: Codec,
         content: &[u8],
-        left: Option<u64>,
-        checks: Checks,
-    ) -> Option<(Header, Bytes)> {
+        remaining: Option<u64>,
+        checks: IntegrityMode,
+    ) -> Option<(BlockHeader, Bytes)> {
         let len = content.len();
-        let check = || (checks == Checks::PerBlock).then(|| crc32c::crc32c(content));
-        match choice {
-            Choice::Raw => None,
-            Choice::Lz4 => {
+        let check = || (checks == IntegrityMode::PerBlock).then(|| crc32c::crc32c(content));
+        match codec {
+            Codec::Raw => None,
+            Codec::Lz4 => {
                 let bound = lz4_flex::block::get_maximum_output_size(len);
                 if self.out.len() < bound {
-                    // Pages that nothing is written to are never there.
+                    // A fresh zeroed allocation uses no physical memory until it is written.
                     self.out = vec![0; bound];
                 }
                 let payload_len = lz4_flex::block::compress_into(content, &mut self.out).ok()?;
                 let payload = self.payload(payload_len, len)?;
-                Some((Header::Lz4 { len, payload_len, check: check() }, payload))
+                Some((BlockHeader::Lz4 { len, payload_len, check: check() }, payload))
             }
-            Choice::Zstd(level) => {
-                let place = if self.level == Some(level) { Place::Later } else { Place::First };
-                // Until the peer is sure to get this block, it cannot go on with the stream.
+            Codec::Zstd(level) => {
+                let position = if self.level == Some(level) { ZstdPosition::Continuation } else { ZstdPosition::First };
+                // If this block ends up being sent raw, the decoder's zstd history diverges, so the
+                // stream must restart.
                 self.level = None;
-                if place == Place::First {
-                    self.begin(level, left)?;
+                if position == ZstdPosition::First {
+                    self.start_zstd(level, remaining)?;
                 }
-                let payload_len = self.go_on(content)?;
-                let payload = match place {
-                    Place::First => self.payload(payload_len, len)?,
-                    // A stream is worth more than the time to expand a block that did not shrink.
-                    Place::Later => Bytes::copy_from_slice(&self.out[..payload_len]),
+                let payload_len = self.compress_zstd(content)?;
+                let payload = match position {
+                    ZstdPosition::First => self.payload(payload_len, len)?,
+                    // Send the block even if it did not shrink, to preserve the zstd history.
+                    ZstdPosition::Continuation => Bytes::copy_from_slice(&self.out[..payload_len]),
                 };
                 self.level = Some(level);
-                Some((Header::Zstd { place, len, payload_len, check: check() }, payload))
+                Some((BlockHeader::Zstd { position, len, payload_len, check: check() }, payload))
             }
         }
     }
 
-    /// Begins a zstd stream for at most `left` bytes, where that is known: short ones have small tables.
-    fn begin(&mut self, level: i8, left: Option<u64>) -> Option<()> {
+    /// Starts a zstd stream. A known `remaining` size lets zstd allocate smaller tables.
+    fn start_zstd(&mut self, level: i8, remaining: Option<u64>) -> Option<()> {
         let zstd = match &mut self.zstd {
             Some(zstd) => zstd,
             none => none.insert(CCtx::try_create()?),
@@ -136,31 +136,31 @@ impl Compressor {
         zstd.reset(ResetDirective::SessionOnly).ok()?;
         zstd.set_parameter(CParameter::CompressionLevel(level.into())).ok()?;
         zstd.set_parameter(CParameter::WindowLog(window_log(level))).ok()?;
-        zstd.set_parameter(CParameter::HashLog(hash_log(level, left))).ok()?;
+        zstd.set_parameter(CParameter::HashLog(hash_log(level, remaining))).ok()?;
         zstd.set_parameter(CParameter::ContentSizeFlag(false)).ok()?;
-        zstd.set_pledged_src_size(left).ok().map(drop)
+        zstd.set_pledged_src_size(remaining).ok().map(drop)
     }
 
-    /// Appends `content` to the zstd stream; gives how many bytes of output that makes.
-    fn go_on(&mut self, content: &[u8]) -> Option<usize> {
+    /// Compresses and flushes `content`, and returns the output length.
+    fn compress_zstd(&mut self, content: &[u8]) -> Option<usize> {
         let zstd = self.zstd.as_mut()?;
         self.out.clear();
         self.out.reserve(zstd::zstd_safe::compress_bound(content.len()));
         let mut output = OutBuffer::around(&mut self.out);
         let mut input = InBuffer::around(content);
-        let left = zstd.compress_stream2(&mut output, &mut input, ZSTD_EndDirective::ZSTD_e_flush);
-        (left == Ok(0) && input.pos() == content.len()).then(|| output.pos())
+        let remaining = zstd.compress_stream2(&mut output, &mut input, ZSTD_EndDirective::ZSTD_e_flush);
+        (remaining == Ok(0) && input.pos() == content.len()).then(|| output.pos())
     }
 
-    /// What was written, if it is worth the time to expand it.
+    /// Returns the output if it is small enough to be worth decompressing.
     fn payload(&self, payload_len: usize, content_len: usize) -> Option<Bytes> {
-        let worth = (payload_len as f64) < content_len as f64 * WORTH;
+        let worth = (payload_len as f64) < content_len as f64 * RATIO_MAX;
         worth.then(|| Bytes::copy_from_slice(&self.out[..payload_len]))
     }
 }
 
-/// How far back a level refers, as a power of two; 0 for its own habit. The fastest find little at a distance, and
-/// leave the processor's cache for it.
+/// Returns the zstd window log for `level`, or 0 for the default. Fast levels gain little from a
+/// large window and suffer cache misses.
 fn window_log(level: i8) -> u32 {
     match level {
         ..=1 => 0,
@@ -169,10 +169,11 @@ fn window_log(level: i8) -> u32 {
     }
 }
 
-/// Entries of a level's hash table, as a power of two; 0 for its own habit. That is two for each byte of a short content,
-/// and to clear them takes as long as to code it. One for every fourth byte finds as much.
-fn hash_log(level: i8, left: Option<u64>) -> u32 {
-    let habit = match level {
+/// Returns the zstd hash log, or 0 for the default. For short input the default is two entries per
+/// byte, and clearing them takes as long as compressing. One entry per four bytes compresses
+/// equally well.
+fn hash_log(level: i8, remaining: Option<u64>) -> u32 {
+    let default_log = match level {
         ..=2 => return 0,
         3 => 17,
         4 => 18,
@@ -180,48 +181,49 @@ fn hash_log(level: i8, left: Option<u64>) -> u32 {
         7 | 8 => 20,
         _ => 21,
     };
-    let enough = left.map(|left| (left / 4).max(1 << 14).ilog2());
-    enough.filter(|enough| *enough < habit).unwrap_or(0)
+    let enough = remaining.map(|remaining| (remaining / 4).max(1 << 14).ilog2());
+    enough.filter(|enough| *enough < default_log).unwrap_or(0)
 }
 
-/// Bytes of `content` alone when it is coded with `choice`; `None` when it does not shrink.
-fn coded_len(choice: Choice, content: &[u8]) -> Option<usize> {
-    let left = Some(content.len() as u64);
-    let (_, payload) = Compressor::default().compress(choice, content, left, Checks::ByDigest)?;
+/// Returns the compressed size of `content` without history, or `None` if it does not shrink.
+fn encoded_len(codec: Codec, content: &[u8]) -> Option<usize> {
+    let remaining = Some(content.len() as u64);
+    let (_, payload) = Compressor::default().compress(codec, content, remaining, IntegrityMode::ByDigest)?;
     Some(payload.len())
 }
 
-impl Job {
-    /// Content that it stands for.
+impl EncodeJob {
+    /// Returns the block's uncompressed length.
     pub fn content_len(&self) -> usize {
         match self.task {
-            Task::Fill { len } | Task::Copy { len, .. } => len,
+            BlockTask::Fill { len } | BlockTask::Copy { len, .. } => len,
             _ => self.content.len(),
         }
     }
 
-    /// Whether there is more to do than to look at the content.
+    /// Returns whether the job runs a compressor and is therefore CPU-intensive.
     pub fn compresses(&self) -> bool {
-        matches!(self.task, Task::Code(choice) | Task::Compare(choice, _) | Task::Try(choice) if choice != Choice::Raw)
+        matches!(self.task, BlockTask::Compress(codec) | BlockTask::Compare(codec, _) | BlockTask::TryCompress(codec) if codec != Codec::Raw)
     }
 
-    /// Does the work. Its processor time is what [`crate::Sender::handle_coded`] wants to know.
-    pub fn run(self) -> Coded {
-        let Self { content, task, checks, left, mut compressor } = self;
-        let rival_len = match task {
-            Task::Compare(_, rival) => coded_len(rival, &content),
+    /// Encodes the block. Measure this call's CPU time for
+    /// [`crate::StreamEncoder::handle_encoded`].
+    pub fn run(self) -> EncodedBlock {
+        let Self { content, task, checks, remaining, mut compressor } = self;
+        let alternative_len = match task {
+            BlockTask::Compare(_, alternative) => encoded_len(alternative, &content),
             _ => None,
         };
         let (header, body) = match task {
-            Task::End { content_len } => (Header::End { content_len }, Bytes::new()),
-            Task::Fill { len } => (Header::Fill { len, byte: content[0] }, Bytes::new()),
-            Task::Copy { len, offset } => (Header::Copy { len, offset }, Bytes::new()),
-            Task::Pass => (Header::Raw { len: content.len() }, content),
-            Task::Code(choice) | Task::Compare(choice, _) | Task::Try(choice) => {
-                let compressed = compressor.compress(choice, &content, left, checks);
-                compressed.unwrap_or((Header::Raw { len: content.len() }, content))
+            BlockTask::End { content_len } => (BlockHeader::End { content_len }, Bytes::new()),
+            BlockTask::Fill { len } => (BlockHeader::Fill { len, byte: content[0] }, Bytes::new()),
+            BlockTask::Copy { len, offset } => (BlockHeader::Copy { len, offset }, Bytes::new()),
+            BlockTask::PassThrough => (BlockHeader::Raw { len: content.len() }, content),
+            BlockTask::Compress(codec) | BlockTask::Compare(codec, _) | BlockTask::TryCompress(codec) => {
+                let compressed = compressor.compress(codec, &content, remaining, checks);
+                compressed.unwrap_or((BlockHeader::Raw { len: content.len() }, content))
             }
         };
-        Coded { header, body, task, rival_len, compressor }
+        EncodedBlock { header, body, task, alternative_len, compressor }
     }
 }

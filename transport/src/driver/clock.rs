@@ -1,61 +1,61 @@
-//! Our clock, as the peer is told it: with it the peer's ACP tells a queue of its own data from one of ours,
-//! in which its acknowledgements wait.
+//! Timestamps sent with ACKs. They let the peer's congestion control (ACP) distinguish queueing on its
+//! forward path from queueing on the return path.
 //!
 //! ```text
 //!   0xc1 | microseconds since the connection began, u64 big-endian
 //! ```
 //!
-//! It travels in a datagram, in the packet of an acknowledgement, which is sent when two packets have
-//! come. Who sends little else on the session tells nothing: then there is no queue of ours in which
-//! acknowledgements wait, and what delays them on a busy machine is not to be taken for one.
+//! The timestamp is a QUIC datagram in the same packet as an ACK, which follows every second packet.
+//! A side that sends little but ACKs omits it: that side builds no return-path queue, and
+//! scheduling delay on a busy machine must not be mistaken for one.
 
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn_proto::ConnectionStats;
 
-/// No class, with which all other datagrams begin.
+/// First byte of a timestamp datagram. All other datagrams start with a traffic class.
 const KIND: u8 = 0xc1;
-/// Enough to tell in each of ACP's epochs ten times.
-const EVERY: Duration = Duration::from_millis(1);
-/// Two packets of the smallest size that QUIC's paths carry.
+/// Minimum time between timestamps, which gives ten per ACP epoch.
+const INTERVAL: Duration = Duration::from_millis(1);
+/// Two packets of QUIC's minimum MTU.
 const UNACKED_BYTES_MIN: u64 = 2 * 1_200;
 
-/// Acknowledgements alone are less than this part of what they are for.
+/// Pure ACK traffic is less than `1 / ACKS_SHARE` of the data that it acknowledges.
 const ACKS_SHARE: u64 = 32;
 
-/// When the peer has to be told.
+/// Decides when to send a timestamp.
 #[derive(Debug, Default)]
-pub(super) struct Teller {
-    told_at: Duration,
-    /// What the peer had sent when we last looked, and when it was last acknowledged.
-    heard_bytes: u64,
+pub(super) struct TimestampSender {
+    sent_at: Duration,
+    /// Bytes received as of the last check. `acked_bytes` is the same count as of the last ACK.
+    received_bytes: u64,
     acked_bytes: u64,
     /// Acknowledgements sent.
     acks: u64,
-    /// Bytes sent and received when we last told, or had no reason to.
+    /// Bytes sent and received as of the last decision whether to send a timestamp.
     counted: (u64, u64),
 }
 
-impl Teller {
-    /// Whether the next packet should tell the clock: it has been a while, and there will be an
-    /// acknowledgement in it.
+impl TimestampSender {
+    /// Returns whether the next packet should carry a timestamp: the interval has passed and the
+    /// packet will contain an ACK.
     pub(super) fn is_due(&mut self, now: Duration, quic: &ConnectionStats) -> bool {
         if quic.frame_tx.acks != self.acks {
-            (self.acks, self.acked_bytes) = (quic.frame_tx.acks, self.heard_bytes);
+            (self.acks, self.acked_bytes) = (quic.frame_tx.acks, self.received_bytes);
         }
-        self.heard_bytes = quic.udp_rx.bytes;
-        if self.heard_bytes < self.acked_bytes + UNACKED_BYTES_MIN || now < self.told_at + EVERY {
+        self.received_bytes = quic.udp_rx.bytes;
+        if self.received_bytes < self.acked_bytes + UNACKED_BYTES_MIN || now < self.sent_at + INTERVAL {
             return false;
         }
         let counted = (quic.udp_tx.bytes, quic.udp_rx.bytes);
-        let (sent, heard) = std::mem::replace(&mut self.counted, counted);
-        (counted.0 - sent) * ACKS_SHARE > counted.1 - heard
+        let (sent, received) = std::mem::replace(&mut self.counted, counted);
+        (counted.0 - sent) * ACKS_SHARE > counted.1 - received
     }
 
-    /// The datagram.
-    pub(super) fn tell(&mut self, now: Duration) -> Bytes {
-        self.told_at = now;
+    /// Builds the timestamp datagram and records it as sent.
+    pub(super) fn encode(&mut self, now: Duration) -> Bytes {
+        self.sent_at = now;
         let mut out = BytesMut::with_capacity(1 + 8);
         out.put_u8(KIND);
         out.put_u64(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
@@ -63,7 +63,7 @@ impl Teller {
     }
 }
 
-/// The peer's clock, if that is what a datagram holds.
+/// Parses a timestamp datagram. Returns `None` for any other datagram.
 pub(super) fn parse(datagram: &[u8]) -> Option<Duration> {
     let (kind, micros) = datagram.split_first()?;
     let micros = <[u8; 8]>::try_from(micros).ok().filter(|_| *kind == KIND)?;
@@ -77,25 +77,25 @@ mod tests {
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
     #[test]
-    fn while_both_send_bulk_the_peer_is_told_each_millisecond() {
-        let (mut teller, mut quic) = (Teller::default(), ConnectionStats::default());
+    fn timestamps_are_sent_every_millisecond_under_bidirectional_load() {
+        let (mut sender, mut quic) = (TimestampSender::default(), ConnectionStats::default());
         quic.udp_rx.bytes = 1_500;
-        assert!(!teller.is_due(MS(5), &quic));
+        assert!(!sender.is_due(MS(5), &quic));
         (quic.udp_tx.bytes, quic.udp_rx.bytes) = (1_500, 3_000);
-        assert!(teller.is_due(MS(5), &quic));
-        assert_eq!(parse(&teller.tell(MS(5))), Some(MS(5)));
+        assert!(sender.is_due(MS(5), &quic));
+        assert_eq!(parse(&sender.encode(MS(5))), Some(MS(5)));
         quic.frame_tx.acks = 1;
-        assert!(!teller.is_due(MS(6), &quic), "all is acknowledged");
+        assert!(!sender.is_due(MS(6), &quic), "all is acknowledged");
         quic.udp_rx.bytes = 6_000;
-        assert!(!teller.is_due(MS(5), &quic), "too early");
+        assert!(!sender.is_due(MS(5), &quic), "too early");
         quic.udp_tx.bytes = 3_000;
-        assert!(teller.is_due(MS(6), &quic));
+        assert!(sender.is_due(MS(6), &quic));
         (quic.udp_tx.bytes, quic.udp_rx.bytes) = (3_045, 9_000);
-        assert!(!teller.is_due(MS(7), &quic), "only an acknowledgement was sent");
+        assert!(!sender.is_due(MS(7), &quic), "only an acknowledgement was sent");
     }
 
     #[test]
-    fn other_datagrams_are_no_clock() {
+    fn other_datagrams_are_not_parsed_as_timestamps() {
         for datagram in [&[][..], &[KIND; 8], &[1; 9], &[KIND; 10]] {
             assert_eq!(parse(datagram), None);
         }

@@ -1,10 +1,10 @@
-//! ACP as quinn-proto's congestion controller.
+//! Adapts ACP to quinn-proto's congestion controller interface.
 //!
-//! quinn-proto asks a controller for one number, the window, and paces by a formula of its own.
-//! Here the driver asks ACP how much may leave before it polls for packets, and limits the poll to
-//! that. So the window that quinn-proto sees is a gate: shut, or so wide that it switches
-//! quinn-proto's own pacing off. Probes pass a shut gate, as they must; acknowledgements do while
-//! quinn-proto has nothing else to send, so the driver leaves nothing behind there.
+//! quinn-proto takes only a window from its controller and does its own pacing. Here the driver
+//! gets a byte budget from ACP and limits each poll to it. The window reported to quinn-proto is
+//! only a gate: closed, or so large that quinn-proto's pacing is disabled. Loss probes bypass a
+//! closed gate. ACKs do so only if quinn-proto has no other data queued, so the driver never leaves
+//! any there.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,81 +12,83 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::Bitrate;
-use novacron_transport_core::acp::{Acp, Persistence};
+use novacron_transport_core::acp::{Acp, LossSeverity};
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, ControllerMetrics};
 
-use super::throughput::Throughput;
+use super::throughput::ThroughputMeter;
 
-/// A window that switches quinn-proto's pacing off, which it does beyond 4 GiB.
-const OPEN: u64 = 1 << 40;
-/// What urgent classes may send between two openings of the gate: a few commands, no flood.
+/// Window of the open gate. quinn-proto disables pacing above 4 GiB.
+const WINDOW_OPEN: u64 = 1 << 40;
+/// Bytes that urgent classes may send while the gate is closed: enough for a few commands.
 const OVERDRAFT_BYTES: u64 = 4 << 10;
-/// The largest burst that is waited for.
-const BURST_WAITED_FOR_BYTES: u64 = 48 << 10;
-/// Zero is not allowed.
-const SHUT: u64 = 1;
+/// Upper limit of the budget that is accumulated before a burst is sent.
+const BURST_TARGET_BYTES: u64 = 48 << 10;
+/// Window of the closed gate. quinn-proto does not allow zero.
+const WINDOW_CLOSED: u64 = 1;
 
-/// Makes a controller for each path.
+/// Creates an ACP congestion controller for each network path.
 #[derive(Debug, Default)]
 pub(crate) struct AcpFactory;
 
 impl ControllerFactory for AcpFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         let acp = Acp::new(Duration::ZERO, current_mtu);
-        let throughput = Throughput::default();
-        let state = Mutex::new(State {
+        let throughput = ThroughputMeter::default();
+        let state = Mutex::new(CongestionState {
             acp,
             throughput,
             delivered_bytes: 0,
             overdraft: 0,
-            on_credit: false,
+            in_overdraft: false,
             acked: None,
         });
-        let (open, left_to_tcp) = (AtomicBool::new(true), AtomicBool::new(false));
-        let path = Arc::new(Path { epoch: now, open, left_to_tcp, state });
-        Box::new(Congestion { path, acked: None })
+        let (open, tcp_paced) = (AtomicBool::new(true), AtomicBool::new(false));
+        let path = Arc::new(PathCongestion { epoch: now, open, tcp_paced, state });
+        Box::new(AcpController { path, acked: None })
     }
 }
 
-/// One path's ACP, shared by quinn-proto, which reports to it, and the driver, which obeys it.
+/// Congestion state of one network path. quinn-proto reports ACKs and losses to it, and the driver
+/// takes its send budget from it.
 #[derive(Debug)]
-pub(super) struct Path {
+pub(super) struct PathCongestion {
     epoch: Instant,
-    /// The gate. quinn-proto looks at it for every packet, always behind its connection's lock.
+    /// Whether the window is open. quinn-proto reads it for every packet, under the connection
+    /// lock.
     open: AtomicBool,
-    /// TCP carries the packets, and ACP only looks on. Between hosts so close what it would take for a queue is mostly
-    /// processors that are late, and it would wait for a guest's hypervisor as for a slow link.
-    left_to_tcp: AtomicBool,
-    state: Mutex<State>,
+    /// Set on the TCP fast path, where ACP only observes. Between nearby hosts, delay is mostly CPU
+    /// scheduling, which ACP would mistake for a slow link.
+    tcp_paced: AtomicBool,
+    state: Mutex<CongestionState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct CongestionState {
     acp: Acp,
-    throughput: Throughput,
+    throughput: ThroughputMeter,
     delivered_bytes: u64,
-    /// Bytes that may leave although the gate is shut.
+    /// Bytes that may still be sent while the window is closed.
     overdraft: u64,
-    /// What leaves now does so by that.
-    on_credit: bool,
-    /// The last acknowledgement, which ACP has not been told of: the peer's clock comes behind it in the
-    /// same packet, and ACP wants both at once.
-    acked: Option<Acked>,
+    /// Whether the current packets are charged to `overdraft`.
+    in_overdraft: bool,
+    /// The latest ACK, not yet reported to ACP. The peer's timestamp follows it in the same packet,
+    /// and ACP needs both together.
+    acked: Option<PendingAck>,
 }
 
 #[derive(Debug)]
-struct Acked {
+struct PendingAck {
     now: Duration,
     in_flight: u64,
-    /// What it has brought, and when the newest of it had left.
+    /// Bytes acknowledged, and the send time of the newest acknowledged packet.
     newest: Option<(u64, Duration)>,
 }
 
-impl State {
-    /// Tells ACP of the last acknowledgement, and of the clock that came with it.
-    fn settle(&mut self, clock: Option<Duration>) {
-        let Some(Acked { now, in_flight, newest }) = self.acked.take() else { return };
+impl CongestionState {
+    /// Reports the pending ACK to ACP, with the peer's timestamp if it had one.
+    fn flush_ack(&mut self, clock: Option<Duration>) {
+        let Some(PendingAck { now, in_flight, newest }) = self.acked.take() else { return };
         if let Some((bytes, sent)) = newest {
             self.delivered_bytes += bytes;
             self.acp.handle_acked(now, sent, bytes);
@@ -96,29 +98,29 @@ impl State {
     }
 }
 
-impl Path {
-    /// The ACP of a connection's current path.
+impl PathCongestion {
+    /// Returns the congestion state of a connection's current path.
     pub(super) fn of(quic: &quinn_proto::Connection) -> Arc<Self> {
         let controller = quic.congestion_state().clone_box().into_any();
-        let congestion = controller.downcast::<Congestion>();
+        let congestion = controller.downcast::<AcpController>();
         Arc::clone(&congestion.expect("every connection's controllers come from AcpFactory").path)
     }
 
-    /// Bytes that may leave now; opens or shuts the gate accordingly.
+    /// Returns the bytes that may be sent now, and opens or closes the window accordingly.
     pub(super) fn budget(&self, now: Instant) -> u64 {
         let mut state = self.lock();
-        if self.is_left_to_tcp() {
-            state.on_credit = false;
+        if self.is_tcp_paced() {
+            state.in_overdraft = false;
             self.open();
             return u64::MAX;
         }
         let budget = state.acp.send_budget(self.since(now));
-        // Each acknowledgement opens the window by a few packets. They wait until a burst of them
-        // may leave, unless there is nothing in flight that could bring more room.
+        // Each ACK frees only a few packets of window. Wait for a full burst, unless no data is in
+        // flight to free more.
         let waits =
-            budget < burst_min(&state.acp) && state.acp.room_bytes() < state.acp.cwnd_bytes();
+            budget < burst_min(&state.acp) && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
         let budget = if waits { 0 } else { budget };
-        state.on_credit = false;
+        state.in_overdraft = false;
         if budget > 0 {
             state.overdraft = OVERDRAFT_BYTES;
         }
@@ -126,65 +128,66 @@ impl Path {
         budget
     }
 
-    /// Says whether TCP alone limits what leaves.
-    pub(super) fn leave_to_tcp(&self, is_left: bool) {
-        self.left_to_tcp.store(is_left, Ordering::Relaxed);
+    /// Sets whether only TCP's congestion control limits sending.
+    pub(super) fn set_tcp_paced(&self, enabled: bool) {
+        self.tcp_paced.store(enabled, Ordering::Relaxed);
     }
 
-    pub(super) fn is_left_to_tcp(&self) -> bool {
-        self.left_to_tcp.load(Ordering::Relaxed)
+    pub(super) fn is_tcp_paced(&self) -> bool {
+        self.tcp_paced.load(Ordering::Relaxed)
     }
 
-    /// Opens the gate for whatever is left.
+    /// Opens the window regardless of the budget.
     pub(super) fn open(&self) {
         self.open.store(true, Ordering::Relaxed);
     }
 
-    /// What may leave nevertheless, and opens the gate for it.
+    /// Returns the bytes that urgent classes may send beyond the budget, and opens the window for
+    /// them.
     pub(super) fn overdraft(&self) -> u64 {
         let mut state = self.lock();
-        state.on_credit = true;
+        state.in_overdraft = true;
         self.open.store(state.overdraft > 0, Ordering::Relaxed);
         state.overdraft
     }
 
-    /// The packet that QUIC has just handled told the peer's clock.
+    /// Records the peer's timestamp from the packet just processed.
     pub(super) fn handle_clock(&self, clock: Duration) {
-        self.lock_unsettled().settle(Some(clock));
+        self.lock_without_flush().flush_ack(Some(clock));
     }
 
-    /// Something that wants an acknowledgement has left.
+    /// Records that ack-eliciting packets were sent.
     pub(super) fn sent(&self, now: Instant, bytes: u64) {
         let mut state = self.lock();
         state.acp.handle_sent(self.since(now), bytes);
-        if state.on_credit {
+        if state.in_overdraft {
             state.overdraft = state.overdraft.saturating_sub(bytes);
         }
     }
 
-    /// More might have left than there was to send.
+    /// Records that the sender was application-limited.
     pub(super) fn app_limited(&self, now: Instant) {
         self.lock().acp.handle_app_limited(self.since(now));
     }
 
     /// When to ask for the budget again.
     pub(super) fn timeout(&self) -> Option<Instant> {
-        let at = if self.is_left_to_tcp() { None } else { self.lock().acp.poll_timeout() };
+        let at = if self.is_tcp_paced() { None } else { self.lock().acp.poll_timeout() };
         at.map(|at| self.epoch + at)
     }
 
-    /// Packets take this path instead of `old`, which is the same one where only the peer's port has changed.
-    pub(super) fn follow(&self, now: Instant, old: &Self) {
+    /// Takes over from `old` after a path change. `old` is `self` if only the peer's port changed.
+    pub(super) fn take_over_from(&self, now: Instant, old: &Self) {
         let delivered_bytes = old.delivered_bytes();
         let mut state = self.lock();
         state.delivered_bytes = delivered_bytes;
         state.acp.handle_path_changed(self.since(now));
     }
 
-    /// Our share of the bottleneck, as far as it is known.
+    /// Returns this connection's estimated share of the bottleneck bandwidth.
     pub(super) fn bandwidth(&self) -> Bitrate {
         let state = self.lock();
-        let carried = state.throughput.rate().filter(|_| self.is_left_to_tcp());
+        let carried = state.throughput.rate().filter(|_| self.is_tcp_paced());
         carried.unwrap_or_else(|| state.acp.bandwidth())
     }
 
@@ -193,41 +196,43 @@ impl Path {
         self.lock().delivered_bytes
     }
 
-    /// Looks at ACP itself.
-    pub(super) fn look<T>(&self, look: impl FnOnce(&Acp) -> T) -> T {
-        look(&self.lock().acp)
+    /// Calls a closure with the ACP state.
+    pub(super) fn with_acp<T>(&self, with_acp: impl FnOnce(&Acp) -> T) -> T {
+        with_acp(&self.lock().acp)
     }
 
     fn since(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.epoch)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        let mut state = self.lock_unsettled();
-        state.settle(None);
+    fn lock(&self) -> MutexGuard<'_, CongestionState> {
+        let mut state = self.lock_without_flush();
+        state.flush_ack(None);
         state
     }
 
-    fn lock_unsettled(&self) -> MutexGuard<'_, State> {
+    fn lock_without_flush(&self) -> MutexGuard<'_, CongestionState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Bytes worth a system call: up to a millisecond of the path, and a quarter of the window.
+/// Returns the smallest burst worth a system call: at most one millisecond of bandwidth and a
+/// quarter of the window.
 fn burst_min(acp: &Acp) -> u64 {
     let millisecond = acp.bandwidth() * Duration::from_millis(1);
-    BURST_WAITED_FOR_BYTES.min(millisecond.0).min(acp.cwnd_bytes() / 4)
+    BURST_TARGET_BYTES.min(millisecond.0).min(acp.cwnd_bytes() / 4)
 }
 
-/// What quinn-proto holds.
+/// The controller object that quinn-proto owns.
 #[derive(Debug, Clone)]
-struct Congestion {
-    path: Arc<Path>,
-    /// What the acknowledgement at hand has brought so far, and when the newest of it had left.
+struct AcpController {
+    path: Arc<PathCongestion>,
+    /// Bytes acknowledged so far by the current ACK frame, and the send time of the newest of those
+    /// packets.
     acked: Option<(u64, Instant)>,
 }
 
-impl Controller for Congestion {
+impl Controller for AcpController {
     fn on_ack(&mut self, _: Instant, sent: Instant, bytes: u64, _: bool, _: &RttEstimator) {
         let (acked, newest) = self.acked.get_or_insert((0, sent));
         *acked += bytes;
@@ -236,12 +241,12 @@ impl Controller for Congestion {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, _: bool, _: Option<u64>) {
         let newest = self.acked.take().map(|(bytes, newest)| (bytes, self.path.since(newest)));
-        let acked = Acked { now: self.path.since(now), in_flight, newest };
+        let acked = PendingAck { now: self.path.since(now), in_flight, newest };
         self.path.lock().acked = Some(acked);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost: u64) {
-        let persistence = if persistent { Persistence::Persistent } else { Persistence::Passing };
+        let persistence = if persistent { LossSeverity::Persistent } else { LossSeverity::Transient };
         let (now, sent) = (self.path.since(now), self.path.since(sent));
         self.path.lock().acp.handle_lost(now, sent, lost, persistence);
     }
@@ -251,7 +256,7 @@ impl Controller for Congestion {
     }
 
     fn window(&self) -> u64 {
-        if self.path.open.load(Ordering::Relaxed) { OPEN } else { SHUT }
+        if self.path.open.load(Ordering::Relaxed) { WINDOW_OPEN } else { WINDOW_CLOSED }
     }
 
     fn metrics(&self) -> ControllerMetrics {

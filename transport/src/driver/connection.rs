@@ -1,4 +1,4 @@
-//! One connection: what its handles share, who waits for what, and the task that drives it.
+//! A QUIC connection's shared state, its waiters and the task that drives it.
 
 mod handle;
 mod way;
@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::ass::{Ass, Policy};
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use novacron_transport_core::fallback::Fallback;
 use novacron_transport_core::hedge::Hedge;
-use novacron_transport_core::silence::Silence;
+use novacron_transport_core::silence::OutageProbe;
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, EndpointEvent, Event, StreamEvent, Transmit};
 use tokio::runtime;
@@ -25,82 +25,82 @@ use tokio::sync::Notify;
 use tokio::time::Sleep;
 
 use super::clock;
-use super::congestion::Path;
-use super::endpoint::{self, Way};
-use super::forecast::Forecast;
+use super::congestion::PathCongestion;
+use super::endpoint::{self, PacketTransport};
+use super::forecast::PathForecast;
 use super::goodput::Goodput;
-use super::inbound::{Inbound, Read};
-use super::lull::Lull;
-use super::outgoing::{Offer, Outgoing};
+use super::inbound::{RecvBuffers, ReadOutcome};
+use super::lull::DelayedAck;
+use super::outgoing::{OfferOutcome, SendQueues};
 use super::tunnel::Tunnel;
-use super::tunnels::Dialler;
-use super::turn::{Progress, Unsent, remember};
+use super::tunnels::TunnelConnector;
+use super::turn::{TransmitOutcome, UnsentData, register_waker};
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
-pub(crate) use handle::Connection;
+pub(crate) use handle::QuicConnection;
 
-/// What handles, streams, the driver's task and the endpoint's receiver share.
+/// Connection state shared by handles, streams, the driver task and the endpoint's receive loop.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ConnectionShared {
     pub(super) handle: ConnectionHandle,
-    endpoint: Arc<endpoint::Shared>,
-    state: Mutex<State>,
-    news: News,
+    endpoint: Arc<endpoint::EndpointShared>,
+    state: Mutex<ConnectionState>,
+    notifiers: ConnectionNotifiers,
 }
 
-/// What handles wait for.
+/// Notifications that connection handles wait on.
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct ConnectionNotifiers {
     connected: Notify,
     closed: Notify,
-    /// A stream may be opened, by direction.
-    room: [Notify; 2],
+    /// The peer allows another stream. Indexed by direction.
+    stream_credit: [Notify; 2],
     /// The peer has opened a stream, by direction.
     opened: [Notify; 2],
     datagram: Notify,
 }
 
-/// A connection's state, behind its lock.
-pub(super) struct State {
+/// The mutable state of a connection.
+pub(super) struct ConnectionState {
     pub(super) quic: quinn_proto::Connection,
     pub(super) epoch: Instant,
-    pub(super) path: Arc<Path>,
-    /// The address whose path `path` is.
+    pub(super) path: Arc<PathCongestion>,
+    /// The peer address that `path` belongs to.
     remote: SocketAddr,
-    /// On the dialling side: which way packets go.
-    pub(super) fallback: Option<(Fallback, Dialler)>,
-    /// The one that this connection has opened.
+    /// Client side only: chooses between UDP and TCP.
+    pub(super) fallback: Option<(Fallback, TunnelConnector)>,
+    /// The TCP tunnel that this connection opened.
     pub(super) tunnel: Option<Arc<Tunnel>>,
-    pub(super) silence: Silence,
-    pub(super) lull: Lull,
-    /// The next packet goes over UDP, to see whether an answer comes that way.
+    pub(super) silence: OutageProbe,
+    pub(super) delayed_ack: DelayedAck,
+    /// Sends the next packet over UDP, to test whether UDP works again.
     pub(super) probing: bool,
     pub(super) ass: Ass,
-    /// What `ass` and the forecast go by.
-    policy: Policy,
-    pub(super) outgoing: Outgoing,
-    pub(super) unsent: Unsent,
+    /// Scheduling policy used by `ass` and `forecast`.
+    policy: SchedulerPolicy,
+    pub(super) outgoing: SendQueues,
+    pub(super) unsent: UnsentData,
     pub(super) goodput: Goodput,
-    pub(super) forecast: Forecast,
+    pub(super) forecast: PathForecast,
     pub(super) hedge: Hedge<Bytes>,
-    /// QUIC holds second copies, which are as urgent as the first ones.
+    /// Whether quinn-proto holds hedged copies, which are as urgent as the originals.
     pub(super) copies_queued: bool,
-    /// Datagrams of the peer's, but for its clock.
+    /// Received datagrams, except timestamps.
     datagrams: VecDeque<Bytes>,
-    pub(super) clock: clock::Teller,
-    /// The packets of the burst at hand, and how to send them if the socket was full.
+    pub(super) clock: clock::TimestampSender,
+    /// Packets of the current burst. `blocked_transmit` describes them if the socket was full.
     pub(super) burst: Vec<u8>,
-    pub(super) refused: Option<Transmit>,
-    pub(super) inbound: Inbound,
-    /// Those who wait until a stream that this side writes has ended, one way or another.
-    settling: HashMap<StreamId, Arc<Notify>>,
+    pub(super) blocked_transmit: Option<Transmit>,
+    pub(super) inbound: RecvBuffers,
+    /// Waiters for a send stream to be fully acknowledged or stopped.
+    stream_done: HashMap<StreamId, Arc<Notify>>,
     driver: Option<Waker>,
-    /// Where the driver is to go on.
+    /// The runtime that the driver task should move to.
     moving_to: Option<runtime::Handle>,
-    /// The driver is to send, but not before others have had the chance to add to it.
-    gathering: bool,
-    /// When the driver looks again by itself.
+    /// The driver should yield before sending, so that other tasks can add data.
+    coalescing: bool,
+    /// Deadline of the driver's timer.
     armed: Option<Instant>,
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
@@ -109,22 +109,22 @@ pub(super) struct State {
     error: Option<ConnectionError>,
 }
 
-impl News {
-    fn announce_end(&self) {
+impl ConnectionNotifiers {
+    fn notify_closed(&self) {
         self.connected.notify_waiters();
         self.closed.notify_waiters();
         self.datagram.notify_waiters();
-        self.room.iter().chain(&self.opened).for_each(Notify::notify_waiters);
+        self.stream_credit.iter().chain(&self.opened).for_each(Notify::notify_waiters);
     }
 }
 
-impl Shared {
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+impl ConnectionShared {
+    pub(super) fn lock(&self) -> MutexGuard<'_, ConnectionState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state and lets the driver look at what has changed.
-    pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+    /// Modifies the state and wakes the driver.
+    pub(super) fn with<T>(&self, change: impl FnOnce(&mut ConnectionState) -> T) -> T {
         let mut state = self.lock();
         let changed = change(&mut state);
         let driver = state.driver.take();
@@ -139,16 +139,17 @@ impl Shared {
         self.with(|_| ());
     }
 
-    /// Waits until `look` finds what it looks for; `change` tells when to look again.
+    /// Waits until `check` returns a value, retrying whenever the notification selected by `change`
+    /// fires.
     async fn wait<T>(
         &self,
-        change: impl Fn(&News) -> &Notify,
-        mut look: impl FnMut(&mut State) -> Option<T>,
+        change: impl Fn(&ConnectionNotifiers) -> &Notify,
+        mut check: impl FnMut(&mut ConnectionState) -> Option<T>,
     ) -> T {
         loop {
-            let mut changed = pin!(change(&self.news).notified());
+            let mut changed = pin!(change(&self.notifiers).notified());
             changed.as_mut().enable();
-            if let Some(found) = look(&mut self.lock()) {
+            if let Some(found) = check(&mut self.lock()) {
                 return found;
             }
             changed.await;
@@ -160,58 +161,60 @@ impl Shared {
             if state.error.is_none() {
                 state.quic.close(Instant::now(), code, reason);
                 state.end(ConnectionError::LocallyClosed);
-                self.news.announce_end();
+                self.notifiers.notify_closed();
             }
         });
     }
 
-    /// Takes in what the endpoint has for this connection.
+    /// Processes the packets that the endpoint routed to this connection.
     pub(super) fn handle_events(
         &self,
-        way: Way,
+        transport: PacketTransport,
         events: impl Iterator<Item = quinn_proto::ConnectionEvent>,
     ) {
         let mut state = self.lock();
-        state.handle_heard(way);
+        state.handle_received(transport);
         let before = state.quic.stats().udp_rx.bytes;
         for event in events {
             state.handle_event(event);
-            // The first reason counts: a reset right behind the peer's goodbye would be told instead.
+            // Record the close reason now, or a stateless reset right after the peer's close would
+            // replace it.
             if state.quic.is_closed() && state.error.is_none() {
-                state.dispatch(Instant::now(), &self.news);
+                state.dispatch(Instant::now(), &self.notifiers);
             }
         }
-        // A new address is asked at once whether it is the peer's: it may be a probe of UDP, and what goes on to come
-        // through the tunnel would change it back.
+        // Validate a new peer address immediately. It may come from a UDP probe, and further tunnel
+        // packets would switch the address back.
         let is_new = state.remote != state.quic.remote_address();
-        let is_short = state.quic.stats().udp_rx.bytes - before < GATHER_BYTES_MAX;
+        let is_short = state.quic.stats().udp_rx.bytes - before < COALESCE_BYTES_MAX;
         let (may_wait, now) = (!is_new && !state.has_more(), Instant::now());
         if may_wait && is_short {
-            // Whoever reads this may answer at once, and acknowledgements travel along.
-            state.dispatch(now, &self.news);
+            // The reader may respond immediately, and the ACK can then share that packet.
+            state.dispatch(now, &self.notifiers);
             self.transmit_soon(state);
-        } else if may_wait && state.path.is_left_to_tcp() && state.lull.handle_packets(now) {
-            state.dispatch(now, &self.news);
+        } else if may_wait && state.path.is_tcp_paced() && state.delayed_ack.handle_packets(now) {
+            state.dispatch(now, &self.notifiers);
         } else {
-            // Acknowledgements, and what they let leave, need not wait for the driver's turn.
+            // Send ACKs, and data that the received ACKs unblocked, without waiting for the driver
+            // task.
             self.transmit_now(state, BURSTS_ON_ARRIVAL);
         }
     }
 
-    /// Sends what a writer has added: at once if it is worth a burst, or if others wait for every hop on its
-    /// way.
-    pub(super) fn transmit_written(&self, state: MutexGuard<'_, State>, class: Option<Class>) {
-        if state.waiting_bytes() < GATHER_BYTES_MAX && class != Some(Class::Lease) {
+    /// Sends newly written data: immediately if it fills a burst or has the latency-critical lease
+    /// class, otherwise coalesced.
+    pub(super) fn transmit_written(&self, state: MutexGuard<'_, ConnectionState>, class: Option<TrafficClass>) {
+        if state.waiting_bytes() < COALESCE_BYTES_MAX && class != Some(TrafficClass::Lease) {
             self.transmit_soon(state);
         } else {
             self.transmit_now(state, BURSTS_ON_WRITE);
         }
     }
 
-    /// Has the driver send once all tasks that can run now have had their turn: what they write on the
-    /// way leaves in the same packets, and one call to the socket.
-    fn transmit_soon(&self, mut state: MutexGuard<'_, State>) {
-        state.gathering = true;
+    /// Wakes the driver to send after all runnable tasks have run, so that their writes share
+    /// packets and one system call.
+    fn transmit_soon(&self, mut state: MutexGuard<'_, ConnectionState>) {
+        state.coalescing = true;
         let driver = state.driver.take();
         drop(state);
         if let Some(driver) = driver {
@@ -219,12 +222,12 @@ impl Shared {
         }
     }
 
-    /// Sends what may leave, on the caller's thread, and wakes the driver only for the rest.
-    pub(super) fn transmit_now(&self, mut state: MutexGuard<'_, State>, bursts_max: usize) {
+    /// Sends on the caller's thread, and wakes the driver only if work remains.
+    pub(super) fn transmit_now(&self, mut state: MutexGuard<'_, ConnectionState>, bursts_max: usize) {
         let now = Instant::now();
-        let progress = state.transmit(now, &self.endpoint.ways, bursts_max);
-        state.dispatch(now, &self.news);
-        let needs_driver = progress != Progress::Idle || state.needs_turn();
+        let progress = state.transmit(now, &self.endpoint.router, bursts_max);
+        state.dispatch(now, &self.notifiers);
+        let needs_driver = progress != TransmitOutcome::Idle || state.needs_turn();
         let driver = needs_driver.then(|| state.driver.take()).flatten();
         drop(state);
         if let Some(driver) = driver {
@@ -232,30 +235,31 @@ impl Shared {
         }
     }
 
-    /// Runs until the connection and its last packets are gone, or gives where to go on.
+    /// Drives the connection until it has drained, or returns the runtime to move to.
     async fn drive(self: &Arc<Self>) -> Option<runtime::Handle> {
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             let progress = poll_fn(|context| self.turn(context, timer.as_mut())).await;
             match progress {
-                Turn::Drained => return None,
-                Turn::Move(runtime) => return Some(runtime),
-                Turn::Gather => {
+                TurnOutcome::Drained => return None,
+                TurnOutcome::Move(runtime) => return Some(runtime),
+                TurnOutcome::Coalesce => {
                     tokio::task::yield_now().await;
-                    self.lock().gathering = false;
+                    self.lock().coalescing = false;
                 }
-                Turn::SocketFull(destination) => self.room(destination).await,
+                TurnOutcome::SocketFull(destination) => self.wait_writable(destination).await,
             }
         }
     }
 
-    /// Waits until more may be sent, or until it is time to notice that nobody takes anything.
-    async fn room(&self, destination: SocketAddr) {
-        let writable = self.endpoint.ways.writable(destination);
-        // The peer may have moved, and be within reach again.
+    /// Waits until the socket or tunnel is writable, the peer's address changes or a timeout is
+    /// due.
+    async fn wait_writable(&self, destination: SocketAddr) {
+        let writable = self.endpoint.router.writable(destination);
+        // The peer may become reachable at a new address.
         let moved = poll_fn(|context| {
             let mut state = self.lock();
-            remember(&mut state.driver, context);
+            register_waker(&mut state.driver, context);
             match state.quic.remote_address() == destination {
                 true => Poll::Pending,
                 false => Poll::Ready(()),
@@ -274,58 +278,59 @@ impl Shared {
         }
     }
 
-    /// One turn; pending when there is nothing to do before something happens.
-    fn turn(self: &Arc<Self>, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<Turn> {
-        let ways = &self.endpoint.ways;
+    /// Runs one iteration of the driver. Returns `Pending` when idle.
+    fn turn(self: &Arc<Self>, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<TurnOutcome> {
+        let router = &self.endpoint.router;
         loop {
             let mut state = self.lock();
             if state.is_superseded {
-                return Poll::Ready(Turn::Drained);
+                return Poll::Ready(TurnOutcome::Drained);
             }
             if let Some(runtime) = state.moving_to.take() {
-                return Poll::Ready(Turn::Move(runtime));
+                return Poll::Ready(TurnOutcome::Move(runtime));
             }
-            if state.gathering {
-                return Poll::Ready(Turn::Gather);
+            if state.coalescing {
+                return Poll::Ready(TurnOutcome::Coalesce);
             }
-            remember(&mut state.driver, context);
+            register_waker(&mut state.driver, context);
             let now = Instant::now();
-            if let Some(change) = state.choose_way(now) {
+            if let Some(change) = state.choose_transport(now) {
                 drop(state);
-                // Before anything is sent, which is to go the new way.
-                self.change_way(change);
+                // Switch first, so that the next packets use the new transport.
+                self.switch_transport(change);
                 continue;
             }
-            state.lull.handle_timeout(now);
-            // In this order: a goodbye has to leave before the time to say it is over.
-            let mut progress = state.transmit(now, ways, BURSTS_PER_TURN);
-            if state.handle_timeouts(now) && progress != Progress::More {
-                progress = state.transmit(now, ways, BURSTS_PER_TURN);
+            state.delayed_ack.handle_timeout(now);
+            // Transmit before handling timeouts, so that `CONNECTION_CLOSE` is sent before the
+            // close timer expires.
+            let mut progress = state.transmit(now, router, BURSTS_PER_TURN);
+            if state.handle_timeouts(now) && progress != TransmitOutcome::More {
+                progress = state.transmit(now, router, BURSTS_PER_TURN);
             }
-            state.dispatch(now, &self.news);
+            state.dispatch(now, &self.notifiers);
             state.collect_endpoint_events();
             let events = std::mem::take(&mut state.endpoint_events);
             let (drained, due) = (state.quic.is_drained(), state.next_timeout());
             state.armed = due;
             drop(state);
-            let answers = self.endpoint.handle_events(self.handle, events);
+            let responses = self.endpoint.handle_events(self.handle, events);
             if drained {
-                return Poll::Ready(Turn::Drained);
+                return Poll::Ready(TurnOutcome::Drained);
             }
-            if !answers.is_empty() {
+            if !responses.is_empty() {
                 let mut state = self.lock();
-                answers.into_iter().for_each(|event| state.quic.handle_event(event));
+                responses.into_iter().for_each(|event| state.quic.handle_event(event));
                 continue;
             }
             match progress {
-                Progress::SocketFull(destination) => {
-                    return Poll::Ready(Turn::SocketFull(destination));
+                TransmitOutcome::SocketFull(destination) => {
+                    return Poll::Ready(TurnOutcome::SocketFull(destination));
                 }
-                Progress::More => {
+                TransmitOutcome::More => {
                     context.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                Progress::Idle => {}
+                TransmitOutcome::Idle => {}
             }
             let Some(due) = due else { return Poll::Pending };
             timer.as_mut().reset(due.into());
@@ -336,21 +341,22 @@ impl Shared {
     }
 }
 
-/// Datagrams that wait for the session; older ones give way.
+/// Maximum number of unread datagrams. The oldest is dropped first.
 const DATAGRAMS_MAX: usize = 64;
-/// Bursts sent before other connections get their turn: by the driver, and by the endpoint's
-/// receiver, which has packets of all connections waiting.
+/// Maximum bursts that the driver sends before yielding to other connections.
 const BURSTS_PER_TURN: usize = 16;
+/// Maximum bursts sent from the endpoint's receive loop, which all connections share.
 const BURSTS_ON_ARRIVAL: usize = 2;
-/// By a writer, which goes on to write.
+/// Maximum bursts sent from a writer's task.
 const BURSTS_ON_WRITE: usize = 1;
-/// Less than this waits for company before it is sent: a request, its answer, a few of them.
-const GATHER_BYTES_MAX: u64 = 16 << 10;
+/// Writes smaller than this, such as a few requests, are coalesced before sending.
+const COALESCE_BYTES_MAX: u64 = 16 << 10;
 
-/// Drives a connection, and takes it off the endpoint's list when it ends, also with its runtime.
-struct Task(Arc<Shared>);
+/// The task that drives a connection. Dropping it, including at runtime shutdown, removes the
+/// connection from the endpoint.
+struct DriverTask(Arc<ConnectionShared>);
 
-impl Task {
+impl DriverTask {
     fn spawn(self, runtime: &runtime::Handle) {
         runtime.spawn(async move {
             if let Some(next) = self.0.drive().await {
@@ -360,58 +366,58 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for DriverTask {
     fn drop(&mut self) {
         let tunnel = self.0.lock().tunnel.take();
         if let Some(tunnel) = tunnel {
-            self.0.endpoint.ways.undivert(tunnel.peer(), &tunnel);
+            self.0.endpoint.router.remove_tunnel(tunnel.peer(), &tunnel);
         }
         self.0.endpoint.forget(&self.0);
     }
 }
 
 /// Why a turn of the driver ended.
-enum Turn {
+enum TurnOutcome {
     Drained,
     Move(runtime::Handle),
-    /// Others may have something to add.
-    Gather,
+    /// Yield, so that other tasks can add data to the next burst.
+    Coalesce,
     SocketFull(SocketAddr),
 }
 
-impl State {
+impl ConnectionState {
     pub(super) fn new(
         now: Instant,
         quic: quinn_proto::Connection,
-        dialler: Option<Dialler>,
+        dialler: Option<TunnelConnector>,
     ) -> Self {
         Self {
-            path: Path::of(&quic),
+            path: PathCongestion::of(&quic),
             remote: quic.remote_address(),
             fallback: dialler.map(|dialler| (dialler.fallback(), dialler)),
             tunnel: None,
-            silence: Silence::default(),
-            lull: Lull::default(),
+            silence: OutageProbe::default(),
+            delayed_ack: DelayedAck::default(),
             probing: false,
             quic,
             epoch: now,
-            ass: Ass::new(Policy::default(), Duration::ZERO),
-            policy: Policy::default(),
-            outgoing: Outgoing::default(),
-            unsent: Unsent::default(),
+            ass: Ass::new(SchedulerPolicy::default(), Duration::ZERO),
+            policy: SchedulerPolicy::default(),
+            outgoing: SendQueues::default(),
+            unsent: UnsentData::default(),
             goodput: Goodput::new(now),
-            forecast: Forecast::new(),
+            forecast: PathForecast::new(),
             hedge: Hedge::new(Duration::ZERO),
             copies_queued: false,
             datagrams: VecDeque::new(),
-            clock: clock::Teller::default(),
+            clock: clock::TimestampSender::default(),
             burst: Vec::new(),
-            refused: None,
-            inbound: Inbound::new(0),
-            settling: HashMap::new(),
+            blocked_transmit: None,
+            inbound: RecvBuffers::new(0),
+            stream_done: HashMap::new(),
             driver: None,
             moving_to: None,
-            gathering: false,
+            coalescing: false,
             armed: None,
             endpoint_events: Vec::new(),
             connected: false,
@@ -421,10 +427,10 @@ impl State {
     }
 
     /// Opens a stream, if the peer allows one more.
-    pub(super) fn open(&mut self, dir: Dir, class: Class) -> Option<StreamId> {
+    pub(super) fn open(&mut self, dir: Dir, class: TrafficClass) -> Option<StreamId> {
         let id = self.quic.streams().open(dir)?;
-        // Fails only on streams of the peer's. What is more urgent goes first among the bytes that QUIC
-        // holds, above all when they have to be sent again.
+        // Prioritize by class inside quinn-proto too, which matters mostly for retransmissions.
+        // This cannot fail for a locally opened stream.
         let _ = self.quic.send_stream(id).set_priority(-(class as i32));
         self.outgoing.open(id, class);
         Some(id)
@@ -436,7 +442,7 @@ impl State {
         self.ass.handle_policy(self.since(now), self.policy.clone());
     }
 
-    /// Queues what a stream's writer has, unless too much waits already.
+    /// Queues a chunk for sending, unless the stream's queue is full.
     pub(super) fn offer(
         &mut self,
         now: Instant,
@@ -444,54 +450,55 @@ impl State {
         chunk: &Bytes,
         due: Option<Instant>,
         writer: &Waker,
-    ) -> Offer {
+    ) -> OfferOutcome {
         let offer = self.outgoing.offer(id, chunk, writer);
-        if offer == Offer::Taken
+        if offer == OfferOutcome::Queued
             && let Some(class) = self.outgoing.class(id)
         {
             let due = due.map(|due| self.since(due));
             self.ass.handle_queued(self.since(now), class, chunk.len() as u64, due);
-            // Others of the class may be stopped by flow control; this one is not, or sending finds
-            // out.
+            // Other streams of the class may be blocked by flow control. Assume that this one is
+            // not; sending corrects that.
             self.ass.handle_unblocked(class);
         }
         offer
     }
 
-    /// Ends a stream after what waits on it.
+    /// Finishes a stream after its queued data.
     pub(super) fn finish(&mut self, id: StreamId) {
         self.outgoing.finish(&mut self.quic, id);
     }
 
-    /// Tells those who wait what QUIC has to say.
-    pub(super) fn dispatch(&mut self, now: Instant, news: &News) {
+    /// Drains quinn-proto's events and wakes the corresponding waiters.
+    pub(super) fn dispatch(&mut self, now: Instant, notifiers: &ConnectionNotifiers) {
         while let Some(event) = self.quic.poll() {
             match event {
                 Event::Connected => {
                     self.connected = true;
-                    news.connected.notify_waiters();
+                    notifiers.connected.notify_waiters();
                 }
                 Event::ConnectionLost { reason } => {
                     self.end(reason);
-                    news.announce_end();
+                    notifiers.notify_closed();
                 }
-                Event::Stream(event) => self.dispatch_stream(event, news),
-                Event::DatagramReceived => news.datagram.notify_waiters(),
+                Event::Stream(event) => self.dispatch_stream(event, notifiers),
+                Event::DatagramReceived => notifiers.datagram.notify_waiters(),
                 Event::HandshakeDataReady | Event::DatagramsUnblocked => {}
             }
         }
         self.follow_path(now);
     }
 
-    /// Packets of the peer's have come `way`.
-    pub(super) fn handle_heard(&mut self, way: Way) {
-        self.silence.handle_heard();
+    /// Records that packets from the peer arrived over `transport`.
+    pub(super) fn handle_received(&mut self, transport: PacketTransport) {
+        self.silence.handle_received();
         if let Some((fallback, _)) = &mut self.fallback {
-            fallback.handle_heard(way);
+            fallback.handle_received(transport);
         }
     }
 
-    /// Takes in a packet. Of the datagrams in it, the peer's clock is for ACP, all else for the session.
+    /// Processes a packet. Timestamp datagrams go to ACP; other datagrams are queued for the
+    /// session.
     pub(super) fn handle_event(&mut self, event: quinn_proto::ConnectionEvent) {
         self.quic.handle_event(event);
         while let Some(datagram) = self.quic.datagrams().recv() {
@@ -506,10 +513,10 @@ impl State {
         }
     }
 
-    fn dispatch_stream(&mut self, event: StreamEvent, news: &News) {
+    fn dispatch_stream(&mut self, event: StreamEvent, notifiers: &ConnectionNotifiers) {
         match event {
-            StreamEvent::Opened { dir } => news.opened[dir as usize].notify_waiters(),
-            StreamEvent::Available { dir } => news.room[dir as usize].notify_waiters(),
+            StreamEvent::Opened { dir } => notifiers.opened[dir as usize].notify_waiters(),
+            StreamEvent::Available { dir } => notifiers.stream_credit[dir as usize].notify_waiters(),
             StreamEvent::Readable { id } => {
                 if self.inbound.handle_readable(&mut self.quic, id)
                     && let Some(driver) = &self.driver
@@ -525,10 +532,10 @@ impl State {
                     }
                 }
             }
-            StreamEvent::Finished { id } => self.settle(id),
+            StreamEvent::Finished { id } => self.notify_stream_done(id),
             StreamEvent::Stopped { id, error_code } => {
-                // It counts as open, and takes another one's place, until the peer hears of an end (RFC
-                // 9000, section 3.5).
+                // Reset the stream, or it keeps counting against the stream limit (RFC 9000,
+                // section 3.5).
                 let dropped = self.outgoing.reset(&mut self.quic, id, error_code);
                 if let Some((class, bytes)) = dropped {
                     self.ass.handle_dropped(class, bytes);
@@ -536,7 +543,7 @@ impl State {
                 if let Some(driver) = &self.driver {
                     driver.wake_by_ref();
                 }
-                self.settle(id);
+                self.notify_stream_done(id);
             }
         }
     }
@@ -547,11 +554,11 @@ impl State {
         }
     }
 
-    /// Whether the driver has to look before the time that it has set itself.
+    /// Returns whether the driver must run before its timer fires.
     fn needs_turn(&mut self) -> bool {
         self.collect_endpoint_events();
-        let way = self.fallback.as_ref().is_some_and(|(fallback, _)| fallback.has_action());
-        if way || !self.endpoint_events.is_empty() || self.quic.is_drained() {
+        let must_switch = self.fallback.as_ref().is_some_and(|(fallback, _)| fallback.has_action());
+        if must_switch || !self.endpoint_events.is_empty() || self.quic.is_drained() {
             return true;
         }
         match (self.next_timeout(), self.armed) {
@@ -561,7 +568,7 @@ impl State {
         }
     }
 
-    fn stats(&mut self, now: Instant, way: Way) -> SessionStats {
+    fn stats(&mut self, now: Instant, transport: PacketTransport) -> SessionStats {
         let (quic, since) = (self.quic.stats(), self.since(now));
         let allocation = self.forecast.allocation(since, &self.ass, &self.policy);
         let class = |class| ClassStats {
@@ -572,13 +579,13 @@ impl State {
             reason: self.ass.last_reason(class),
             hold: self.ass.hold(since, class),
         };
-        let classes = Class::ALL.map(class);
+        let classes = TrafficClass::ALL.map(class);
         let goodput = self.goodput.rate(now);
         let streams = self.outgoing.len();
         let [in_one_second, in_five_seconds] = self.forecast.predictions(since);
         let (bandwidth, delivered_bytes) = (self.path.bandwidth(), self.path.delivered_bytes());
-        self.path.look(|acp| SessionStats {
-            way,
+        self.path.with_acp(|acp| SessionStats {
+            transport,
             rtt: quic.path.rtt,
             rtt_min: acp.min_rtt(),
             mtu_bytes: quic.path.current_mtu,
@@ -604,9 +611,9 @@ impl State {
         now.saturating_duration_since(self.epoch)
     }
 
-    fn settle(&mut self, id: StreamId) {
-        if let Some(settling) = self.settling.remove(&id) {
-            settling.notify_waiters();
+    fn notify_stream_done(&mut self, id: StreamId) {
+        if let Some(stream_done) = self.stream_done.remove(&id) {
+            stream_done.notify_waiters();
         }
     }
 
@@ -614,31 +621,31 @@ impl State {
         self.error.get_or_insert(reason);
         self.outgoing.close();
         self.inbound.close();
-        self.settling.drain().for_each(|(_, settling)| settling.notify_waiters());
+        self.stream_done.drain().for_each(|(_, stream_done)| stream_done.notify_waiters());
     }
 
     pub(super) fn error(&self) -> Option<&ConnectionError> {
         self.error.as_ref()
     }
 
-    /// See [`Inbound::read`].
+    /// See [`RecvBuffers::read`].
     pub(super) fn read(
         &mut self,
         id: StreamId,
         taken: &mut VecDeque<Bytes>,
         reader: &Waker,
-    ) -> (Read, bool) {
+    ) -> (ReadOutcome, bool) {
         self.inbound.read(&mut self.quic, id, taken, reader)
     }
 
-    /// Told when a stream that this side writes has ended.
-    pub(super) fn settling(&mut self, id: StreamId) -> Arc<Notify> {
-        Arc::clone(self.settling.entry(id).or_default())
+    /// Returns the notification for when a send stream is fully acknowledged or stopped.
+    pub(super) fn stream_done(&mut self, id: StreamId) -> Arc<Notify> {
+        Arc::clone(self.stream_done.entry(id).or_default())
     }
 }
 
-impl std::fmt::Debug for State {
+impl std::fmt::Debug for ConnectionState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("State").field("error", &self.error).finish_non_exhaustive()
+        f.debug_struct("ConnectionState").field("error", &self.error).finish_non_exhaustive()
     }
 }

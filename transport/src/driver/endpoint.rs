@@ -1,4 +1,4 @@
-//! The socket's receiver and the list of its connections.
+//! The QUIC endpoint: receives packets from the socket and routes them to connections.
 
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -15,73 +15,73 @@ use quinn_proto::{
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use super::connection::{self, Connecting, Connection};
-use super::socket::{Received, Socket, ecn};
-use super::tunnels::{self, Dialler, Purpose};
-use super::ways::{Carrier as _, Ways};
+use super::connection::{self, Connecting, QuicConnection};
+use super::socket::{RecvBatch, OffloadSocket, ecn};
+use super::tunnels::{self, TunnelConnector, DialPurpose};
+use super::ways::{PacketSink as _, PacketRouter};
 
-pub(super) use novacron_transport_core::fallback::Way;
+pub(super) use novacron_transport_core::fallback::PacketTransport;
 
-/// A bound socket and what is connected through it. Clones are handles to the same one. When the
-/// last is dropped nobody new is let in, and the socket goes when the last connection has gone.
+/// Handle to a bound socket and its connections. After the last clone is dropped, no connections
+/// are accepted, and the socket closes with the last one.
 #[derive(Debug, Clone)]
-pub(crate) struct Endpoint(Arc<Handle>);
+pub(crate) struct QuicEndpoint(Arc<EndpointGuard>);
 
 #[derive(Debug)]
-struct Handle {
-    shared: Arc<Shared>,
+struct EndpointGuard {
+    shared: Arc<EndpointShared>,
 }
 
-/// Somebody who wants to connect.
+/// An incoming connection attempt.
 #[derive(Debug)]
 pub(crate) struct Incoming {
-    /// Always there until it is decided.
+    /// `None` once the attempt has been accepted, retried or refused.
     quic: Option<quinn_proto::Incoming>,
-    endpoint: Arc<Shared>,
+    endpoint: Arc<EndpointShared>,
 }
 
-/// What handles, connections and the receiver share.
+/// Endpoint state shared by handles, connections and the receive loop.
 #[derive(Debug)]
-pub(super) struct Shared {
-    state: Mutex<State>,
-    pub(super) ways: Ways,
-    /// Somebody wants to connect, or nobody is let in any more.
+pub(super) struct EndpointShared {
+    state: Mutex<EndpointState>,
+    pub(super) router: PacketRouter,
+    /// Notified on a connection attempt and when the endpoint closes.
     arrived: Notify,
-    /// The last connection has gone.
+    /// Notified when the last connection is removed.
     idle: Notify,
-    /// Nobody needs the endpoint any more, perhaps.
-    left: Notify,
+    /// Notified when the last handle or the last connection is dropped.
+    released: Notify,
 }
 
-struct State {
+struct EndpointState {
     quic: quinn_proto::Endpoint,
-    connections: HashMap<ConnectionHandle, Arc<connection::Shared>>,
+    connections: HashMap<ConnectionHandle, Arc<connection::ConnectionShared>>,
     incoming: VecDeque<quinn_proto::Incoming>,
     closed: Option<(VarInt, Bytes)>,
     abandoned: bool,
     ipv6: bool,
 }
 
-/// Receive calls in a row before other tasks get their turn.
+/// Maximum consecutive receive calls before yielding to other tasks.
 const RECEIVES_PER_TURN: usize = 8;
-/// After an error of the socket that is not about one packet.
+/// Delay before receiving again after a socket error.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-impl Endpoint {
-    /// Takes a socket. Must be called inside a tokio runtime.
+impl QuicEndpoint {
+    /// Starts an endpoint on `socket`. Must be called inside a tokio runtime.
     pub(crate) fn new(
         config: EndpointConfig,
         server: Option<ServerConfig>,
         socket: std::net::UdpSocket,
     ) -> io::Result<Self> {
-        let socket = Socket::new(socket)?;
+        let socket = OffloadSocket::new(socket)?;
         let quic = quinn_proto::Endpoint::new(
             Arc::new(config),
             server.map(Arc::new),
             !socket.may_fragment(),
             None,
         );
-        let state = State {
+        let state = EndpointState {
             quic,
             connections: HashMap::new(),
             incoming: VecDeque::new(),
@@ -89,29 +89,30 @@ impl Endpoint {
             abandoned: false,
             ipv6: socket.local_addr()?.is_ipv6(),
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EndpointShared {
             state: Mutex::new(state),
-            ways: Ways::new(socket),
+            router: PacketRouter::new(socket),
             arrived: Notify::new(),
             idle: Notify::new(),
-            left: Notify::new(),
+            released: Notify::new(),
         });
         tokio::spawn(Arc::clone(&shared).receive());
-        Ok(Self(Arc::new(Handle { shared })))
+        Ok(Self(Arc::new(EndpointGuard { shared })))
     }
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.shared.ways.udp.local_addr()
+        self.0.shared.router.udp.local_addr()
     }
 
-    /// Starts to dial over UDP. With `tunnel` packets go through TCP where UDP stays silent, and as `purpose` says.
+    /// Starts connecting over UDP. `tunnel` configures the TCP fallback, and `purpose` decides
+    /// whether the TCP fast path is allowed.
     pub(crate) fn connect(
         &self,
         config: ClientConfig,
         addr: SocketAddr,
         name: &str,
         tunnel: rustls::ClientConfig,
-        purpose: Purpose,
+        purpose: DialPurpose,
     ) -> Result<Connecting, ConnectError> {
         let shared = &self.0.shared;
         let mut state = shared.lock();
@@ -123,11 +124,11 @@ impl Endpoint {
         }
         let addr = if state.ipv6 { mapped(addr) } else { addr };
         let (handle, quic) = state.quic.connect(Instant::now(), config, addr, name)?;
-        let dialler = Dialler::new(addr, tunnel, purpose);
+        let dialler = TunnelConnector::new(addr, tunnel, purpose);
         Ok(Connecting(shared.admit(&mut state, handle, quic, Some(dialler))))
     }
 
-    /// The next who wants to connect; `None` after [`Self::close`].
+    /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
     pub(crate) async fn accept(&self) -> Option<Incoming> {
         let shared = &self.0.shared;
         loop {
@@ -146,7 +147,7 @@ impl Endpoint {
         }
     }
 
-    /// Also lets sessions in through TCP, for peers whose network blocks UDP.
+    /// Accepts TCP tunnels on `listener`, for peers whose network blocks UDP.
     pub(crate) fn serve_tunnels(
         &self,
         listener: std::net::TcpListener,
@@ -158,7 +159,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Ends all connections and lets nobody in any more.
+    /// Closes all connections and refuses new ones.
     pub(crate) fn close(&self, code: VarInt, reason: &[u8]) {
         let shared = &self.0.shared;
         let reason = Bytes::copy_from_slice(reason);
@@ -173,7 +174,7 @@ impl Endpoint {
         }
     }
 
-    /// Waits until all connections have gone, last packets included.
+    /// Waits until all connections have drained.
     pub(crate) async fn wait_idle(&self) {
         let shared = &self.0.shared;
         loop {
@@ -187,79 +188,79 @@ impl Endpoint {
     }
 }
 
-impl Drop for Handle {
+impl Drop for EndpointGuard {
     fn drop(&mut self) {
         self.shared.lock().abandoned = true;
-        self.shared.left.notify_waiters();
+        self.shared.released.notify_waiters();
     }
 }
 
 impl Incoming {
     pub(crate) fn remote_address(&self) -> SocketAddr {
-        self.endpoint.ways.real_address(self.quic().remote_address())
+        self.endpoint.router.real_address(self.quic().remote_address())
     }
 
-    /// Whether the newcomer can be asked to prove its address.
+    /// Returns whether the client may be sent a Retry packet to validate its address.
     pub(crate) fn may_retry(&self) -> bool {
         self.quic().may_retry()
     }
 
-    /// Lets the newcomer in, as far as the handshake.
+    /// Accepts the attempt and starts the handshake.
     pub(crate) fn accept(mut self) -> Result<Connecting, ConnectionError> {
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut state = self.endpoint.lock();
-        let quic = self.quic.take().expect("it is decided once");
-        match state.quic.accept(quic, Instant::now(), &mut answer, None) {
+        let quic = self.quic.take().expect("an attempt is handled only once");
+        match state.quic.accept(quic, Instant::now(), &mut response, None) {
             Ok((handle, quic)) => {
                 Ok(Connecting(self.endpoint.admit(&mut state, handle, quic, None)))
             }
             Err(error) => {
                 if let Some(transmit) = error.response {
-                    self.endpoint.respond(&transmit, &answer);
+                    self.endpoint.respond(&transmit, &response);
                 }
                 Err(error.cause)
             }
         }
     }
 
-    /// Has the newcomer prove its address first. Only if it [may](Self::may_retry) be asked;
-    /// otherwise it is refused.
+    /// Sends a Retry packet to validate the client's address. Refuses the attempt if
+    /// [`Self::may_retry`] is false.
     pub(crate) fn retry(mut self) {
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut state = self.endpoint.lock();
-        let quic = self.quic.take().expect("it is decided once");
-        let transmit = match state.quic.retry(quic, &mut answer) {
+        let quic = self.quic.take().expect("an attempt is handled only once");
+        let transmit = match state.quic.retry(quic, &mut response) {
             Ok(transmit) => transmit,
-            Err(error) => state.quic.refuse(error.into_incoming(), &mut answer),
+            Err(error) => state.quic.refuse(error.into_incoming(), &mut response),
         };
-        self.endpoint.respond(&transmit, &answer);
+        self.endpoint.respond(&transmit, &response);
     }
 
     fn quic(&self) -> &quinn_proto::Incoming {
-        self.quic.as_ref().expect("it is decided once, and then gone")
+        self.quic.as_ref().expect("the attempt has not been handled yet")
     }
 }
 
-/// Nobody has decided: the newcomer is refused.
+/// Refuses an attempt that was neither accepted nor retried.
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Some(quic) = self.quic.take() {
-            let mut answer = Vec::new();
-            let transmit = self.endpoint.lock().quic.refuse(quic, &mut answer);
-            self.endpoint.respond(&transmit, &answer);
+            let mut response = Vec::new();
+            let transmit = self.endpoint.lock().quic.refuse(quic, &mut response);
+            self.endpoint.respond(&transmit, &response);
         }
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl EndpointShared {
+    fn lock(&self) -> MutexGuard<'_, EndpointState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves when the last handle and the last connection have gone.
-    pub(super) async fn gone(&self) {
+    /// Resolves when all handles and connections have been dropped.
+    pub(super) async fn unused(&self) {
         loop {
-            let mut left = std::pin::pin!(self.left.notified());
+            let mut left = std::pin::pin!(self.released.notified());
             left.as_mut().enable();
             {
                 let state = self.lock();
@@ -271,7 +272,8 @@ impl Shared {
         }
     }
 
-    /// Takes in what a connection has for the endpoint; the answers are for that connection.
+    /// Processes a connection's endpoint events and returns the resulting events for that
+    /// connection.
     pub(super) fn handle_events(
         &self,
         handle: ConnectionHandle,
@@ -281,18 +283,19 @@ impl Shared {
             return Vec::new();
         }
         let mut state = self.lock();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for event in events {
             if event.is_drained() {
                 self.remove(&mut state, handle);
             }
-            answers.extend(state.quic.handle_event(handle, event));
+            responses.extend(state.quic.handle_event(handle, event));
         }
-        answers
+        responses
     }
 
-    /// A connection's driver has ended. If it had drained, its handle may be another one's by now.
-    pub(super) fn forget(&self, connection: &connection::Shared) {
+    /// Removes a connection whose driver has exited. Compares pointers, because a drained
+    /// connection's handle may have been reused.
+    pub(super) fn forget(&self, connection: &connection::ConnectionShared) {
         let (mut state, handle) = (self.lock(), connection.handle);
         if state.connections.get(&handle).is_some_and(|it| std::ptr::eq(&**it, connection)) {
             self.remove(&mut state, handle);
@@ -300,22 +303,22 @@ impl Shared {
         }
     }
 
-    fn remove(&self, state: &mut State, handle: ConnectionHandle) {
+    fn remove(&self, state: &mut EndpointState, handle: ConnectionHandle) {
         state.connections.remove(&handle);
         if state.connections.is_empty() {
             self.idle.notify_waiters();
-            self.left.notify_waiters();
+            self.released.notify_waiters();
         }
     }
 
     fn admit(
         self: &Arc<Self>,
-        state: &mut State,
+        state: &mut EndpointState,
         handle: ConnectionHandle,
         quic: quinn_proto::Connection,
-        dialler: Option<Dialler>,
-    ) -> Connection {
-        let connection = Connection::start(quic, handle, Arc::clone(self), dialler);
+        dialler: Option<TunnelConnector>,
+    ) -> QuicConnection {
+        let connection = QuicConnection::start(quic, handle, Arc::clone(self), dialler);
         state.connections.insert(handle, Arc::clone(connection.shared()));
         if let Some((code, reason)) = &state.closed {
             connection.close(*code, reason);
@@ -323,25 +326,25 @@ impl Shared {
         connection
     }
 
-    /// An answer to somebody who is not connected. When the socket is full it is dropped, as on
-    /// the way: who asks will ask again.
+    /// Sends a stateless response. It is dropped if the socket is full, because the client
+    /// retransmits.
     fn respond(&self, transmit: &Transmit, bytes: &[u8]) {
-        if let Err(error) = self.ways.try_send(transmit, bytes) {
-            tracing::debug!(to = %transmit.destination, "an answer was not sent: {error}");
+        if let Err(error) = self.router.try_send(transmit, bytes) {
+            tracing::debug!(to = %transmit.destination, "cannot send a stateless response: {error}");
         }
     }
 
-    /// Receives until nobody needs the endpoint any more.
+    /// Receives packets until the endpoint is unused.
     async fn receive(self: Arc<Self>) {
         tokio::select! {
-            () = self.gone() => {}
+            () = self.unused() => {}
             never = self.receive_all() => match never {},
         }
     }
 
     async fn receive_all(&self) -> Infallible {
-        let socket = &self.ways.udp;
-        let mut received = Received::new();
+        let socket = &self.router.udp;
+        let mut received = RecvBatch::new();
         let mut events = Vec::new();
         'turns: loop {
             for nth in 0..RECEIVES_PER_TURN {
@@ -351,9 +354,9 @@ impl Shared {
                 };
                 match taken {
                     Ok(()) => self.route(&received, &mut events),
-                    // Others have their turn while this waits for the next.
+                    // No explicit yield is needed, because the next receive waits.
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue 'turns,
-                    // What ICMP says about one peer is no reason to stop listening.
+                    // An ICMP error concerns one peer and must not stop the loop.
                     Err(error) => {
                         tracing::debug!("cannot receive: {error}");
                         tokio::time::sleep(RETRY_AFTER).await;
@@ -365,60 +368,61 @@ impl Shared {
         }
     }
 
-    /// Hands what the socket has brought to its connections.
-    fn route(&self, received: &Received, events: &mut Events) {
+    /// Routes received UDP packets to their connections.
+    fn route(&self, received: &RecvBatch, events: &mut RoutedEvents) {
         let now = Instant::now();
         let mut state = self.lock();
         for (meta, bytes) in received.runs() {
             let mut run = BytesMut::from(bytes);
             while !run.is_empty() {
                 let packet = run.split_to(meta.stride.min(run.len()));
-                let from = Origin { addr: meta.addr, to: meta.dst_ip, mark: meta.ecn.map(ecn) };
+                let from = PacketOrigin { addr: meta.addr, to: meta.dst_ip, ecn: meta.ecn.map(ecn) };
                 events.extend(self.route_packet(&mut state, now, from, packet));
             }
         }
-        deliver(state, Way::Udp, events);
+        deliver(state, PacketTransport::Udp, events);
     }
 
     /// Hands packets that came through a tunnel to their connection.
-    pub(super) fn route_all(&self, way: Way, addr: SocketAddr, packets: Vec<BytesMut>) {
+    pub(super) fn route_all(&self, transport: PacketTransport, addr: SocketAddr, packets: Vec<BytesMut>) {
         let now = Instant::now();
-        // Who opens an express has heard us.
-        let may_be_unheard =
-            packets.iter().any(|it| is_of_handshake(it)) && !self.ways.is_express(addr);
+        // A peer opens the fast path only after it has received our UDP packets.
+        let udp_may_be_blocked =
+            packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
         let mut state = self.lock();
         let route = |packet| {
-            let from = Origin { addr, to: None, mark: None };
+            let from = PacketOrigin { addr, to: None, ecn: None };
             self.route_packet(&mut state, now, from, packet)
         };
-        let mut events: Events = packets.into_iter().filter_map(route).collect();
-        if may_be_unheard {
+        let mut events: RoutedEvents = packets.into_iter().filter_map(route).collect();
+        if udp_may_be_blocked {
             let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
             known.for_each(|connection| connection.handle_tunnelled_from(addr));
         }
-        deliver(state, way, &mut events);
+        deliver(state, transport, &mut events);
     }
 
-    /// Finds whom a packet is for, and answers those whom nobody knows.
+    /// Returns the connection that a packet belongs to. Queues connection attempts and responds to
+    /// unknown connections.
     fn route_packet(
         &self,
-        state: &mut State,
+        state: &mut EndpointState,
         now: Instant,
-        from: Origin,
+        from: PacketOrigin,
         packet: BytesMut,
     ) -> Option<(ConnectionHandle, ConnectionEvent)> {
-        let mut answer = Vec::new();
-        match state.quic.handle(now, from.addr, from.to, from.mark, packet, &mut answer) {
+        let mut response = Vec::new();
+        match state.quic.handle(now, from.addr, from.to, from.ecn, packet, &mut response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => return Some((handle, event)),
             Some(DatagramEvent::NewConnection(incoming)) if state.closed.is_none() => {
                 state.incoming.push_back(incoming);
                 self.arrived.notify_waiters();
             }
             Some(DatagramEvent::NewConnection(incoming)) => {
-                let transmit = state.quic.refuse(incoming, &mut answer);
-                self.respond(&transmit, &answer);
+                let transmit = state.quic.refuse(incoming, &mut response);
+                self.respond(&transmit, &response);
             }
-            Some(DatagramEvent::Response(transmit)) => self.respond(&transmit, &answer),
+            Some(DatagramEvent::Response(transmit)) => self.respond(&transmit, &response),
             None => {}
         }
         None
@@ -426,17 +430,17 @@ impl Shared {
 }
 
 /// Where a packet came from.
-struct Origin {
+struct PacketOrigin {
     addr: SocketAddr,
     /// Which of our addresses it was sent to.
     to: Option<IpAddr>,
-    mark: Option<EcnCodepoint>,
+    ecn: Option<EcnCodepoint>,
 }
 
-type Events = Vec<(ConnectionHandle, ConnectionEvent)>;
+type RoutedEvents = Vec<(ConnectionHandle, ConnectionEvent)>;
 
-/// Hands events to their connections, those of one connection in a row at once.
-fn deliver(state: MutexGuard<'_, State>, way: Way, events: &mut Events) {
+/// Delivers events to their connections, batching consecutive events of one connection.
+fn deliver(state: MutexGuard<'_, EndpointState>, transport: PacketTransport, events: &mut RoutedEvents) {
     let runs: Vec<_> = events
         .chunk_by(|left, right| left.0 == right.0)
         .map(|run| (state.connections.get(&run[0].0).cloned(), run.len()))
@@ -446,14 +450,14 @@ fn deliver(state: MutexGuard<'_, State>, way: Way, events: &mut Events) {
     for (connection, count) in runs {
         let run = events.by_ref().take(count);
         match connection {
-            Some(connection) => connection.handle_events(way, run),
-            // It has drained in between.
+            Some(connection) => connection.handle_events(transport, run),
+            // The connection drained in the meantime.
             None => run.for_each(drop),
         }
     }
 }
 
-impl Drop for State {
+impl Drop for EndpointState {
     fn drop(&mut self) {
         for incoming in self.incoming.drain(..) {
             self.quic.ignore(incoming);
@@ -461,20 +465,21 @@ impl Drop for State {
     }
 }
 
-impl std::fmt::Debug for State {
+impl std::fmt::Debug for EndpointState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("State")
+        f.debug_struct("EndpointState")
             .field("connections", &self.connections.len())
             .finish_non_exhaustive()
     }
 }
 
-/// Only those have a long header (RFC 9000, section 17.2).
-fn is_of_handshake(packet: &[u8]) -> bool {
+/// Returns whether a packet has a long header, as only handshake packets do (RFC 9000, section
+/// 17.2).
+fn is_handshake_packet(packet: &[u8]) -> bool {
     packet.first().is_some_and(|byte| byte & 0x80 != 0)
 }
 
-/// An address as a dual-stack socket knows it.
+/// Converts an IPv4 address to its IPv6-mapped form, for a dual-stack socket.
 fn mapped(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V4(v4) => SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 0).into(),
@@ -484,49 +489,50 @@ fn mapped(addr: SocketAddr) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tunnel::{Tunnel, Wrap};
+    use super::super::tunnel::{Tunnel, TunnelMode};
     use super::*;
-    use crate::quic::{self, Dial};
-    use crate::tls::{self, AcceptorCheck, Expected};
+    use crate::quic::{self, DialConfig};
+    use crate::tls::{self, ServerVerifier, ExpectedServer};
 
     #[tokio::test]
-    async fn no_packet_is_lost_between_two_turns_of_the_receiver() {
+    async fn receive_loop_drops_no_packets_when_it_yields() {
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
         let mut config = EndpointConfig::default();
         config.min_reset_interval(Duration::ZERO);
         config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
-        let endpoint = Endpoint::new(config, None, quic::socket(any).unwrap()).unwrap();
-        // Each is of a connection that nobody knows, and is answered with a reset. All wait before the first is read.
-        let stranger = std::net::UdpSocket::bind(any).unwrap();
+        let endpoint = QuicEndpoint::new(config, None, quic::socket(any).unwrap()).unwrap();
+        // Each packet has an unknown connection ID and triggers a stateless reset. All are queued
+        // before the first is read.
+        let client = std::net::UdpSocket::bind(any).unwrap();
         for _ in 0..100 {
-            stranger.send_to(&[0x40; 64], endpoint.local_addr().unwrap()).unwrap();
+            client.send_to(&[0x40; 64], endpoint.local_addr().unwrap()).unwrap();
         }
-        stranger.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        let answers = move || (0..100).take_while(|_| stranger.recv(&mut [0; 64]).is_ok()).count();
-        assert_eq!(tokio::task::spawn_blocking(answers).await.unwrap(), 100);
+        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let responses = move || (0..100).take_while(|_| client.recv(&mut [0; 64]).is_ok()).count();
+        assert_eq!(tokio::task::spawn_blocking(responses).await.unwrap(), 100);
     }
 
     #[tokio::test]
-    async fn a_connection_whose_way_takes_nothing_any_more_is_lost_in_time() {
+    async fn connection_times_out_while_its_tunnel_is_full() {
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
-        let endpoint = Endpoint::new(EndpointConfig::default(), None, quic::socket(any).unwrap());
+        let endpoint = QuicEndpoint::new(EndpointConfig::default(), None, quic::socket(any).unwrap());
         let endpoint = endpoint.unwrap();
-        // As the TCP connection of a peer that has lost its power.
-        let (addr, tunnel) = (([127, 0, 0, 1], 9).into(), Arc::new(Tunnel::new(any, Wrap::Tls)));
+        // Simulate the TCP connection to a peer that lost power.
+        let (addr, tunnel) = (([127, 0, 0, 1], 9).into(), Arc::new(Tunnel::new(any, TunnelMode::Tls)));
         tunnel.try_send(&[0; 128 << 10], 1_200).unwrap();
-        endpoint.0.shared.ways.divert(addr, tunnel);
+        endpoint.0.shared.router.add_tunnel(addr, tunnel);
         let cluster = "00000001-0000-7000-8000-000000000000".parse().unwrap();
-        let check = AcceptorCheck::new(Expected::Pinned { cluster, fingerprint: [0; 32] });
-        let tls = tls::join_dialler(check);
-        let dial = Dial {
+        let check = ServerVerifier::new(ExpectedServer::Pinned { cluster, fingerprint: [0; 32] });
+        let tls = tls::join_client(check);
+        let dial = DialConfig {
             tls: tls.clone(),
             idle_timeout: Duration::from_millis(100),
-            purpose: Purpose::Everything,
+            purpose: DialPurpose::General,
         };
         let config = quic::client_config(&dial);
         let lost = endpoint.connect(config, addr, "novacron", tls, dial.purpose);
         let lost = lost.unwrap().established();
-        let lost = tokio::time::timeout(Duration::from_secs(20), lost).await.expect("it ends");
+        let lost = tokio::time::timeout(Duration::from_secs(20), lost).await.expect("no hang");
         assert_eq!(lost.unwrap_err(), ConnectionError::TimedOut);
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::{Bitrate, ByteCount};
 
-/// Counts what leaves, second by second.
+/// Measures sent payload bytes in one-second windows.
 #[derive(Debug)]
 pub(super) struct Goodput {
     began: Instant,
@@ -24,7 +24,7 @@ impl Goodput {
         self.bytes += bytes;
     }
 
-    /// Of the last full second, or of the time since then if that is longer.
+    /// Returns the rate over the last completed window, which lasts at least one second.
     pub(super) fn rate(&mut self, now: Instant) -> Bitrate {
         self.roll(now);
         self.last
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_what_left_in_the_last_second_and_fades_when_nothing_does() {
+    fn goodput_reflects_last_second_and_drops_to_zero_when_idle() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut goodput = Goodput::new(start);

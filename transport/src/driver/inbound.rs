@@ -1,8 +1,9 @@
-//! Bytes that have come and wait to be read, by stream.
+//! Reassembly and buffering of received stream data.
 //!
-//! They leave QUIC in whatever order they come, and are put in order here: quinn-proto gives a connection up when it
-//! holds more than 1,024 gaps in one stream, and a fast, long path that loses every twentieth packet has as many at any
-//! time. What comes beyond the bounds waits in QUIC, and so in the end does the peer.
+//! Data is read from quinn-proto unordered and reordered here, because quinn-proto closes a
+//! connection with more than 1,024 gaps in one stream, which a long fast path with 5 % loss
+//! reaches. Data beyond the buffer limits stays in quinn-proto, whose flow control then blocks the
+//! peer.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::task::Waker;
@@ -11,58 +12,59 @@ use bytes::Bytes;
 use quinn::StreamId;
 use quinn_proto::{Chunks, ReadError};
 
-/// Bytes of one stream that wait for their reader; the peer may send as much more. What waits behind a gap counts only
-/// for the connection: its peer repairs that, and keeps the path busy meanwhile.
+/// Maximum in-order bytes buffered per stream; flow control allows the peer as much again.
+/// Out-of-order data counts only against the connection limit, which keeps the path busy during
+/// loss recovery.
 const READY_BYTES_MAX: usize = 24 << 20;
-/// What a reader takes at once.
+/// Bytes handed to a reader per call.
 const READ_BYTES: usize = 64 << 10;
-/// A shorter chunk that has to wait is copied: it would keep the whole packet that it came in.
+/// Buffered chunks shorter than this are copied, so that they do not pin a whole packet buffer.
 const SHORT_BYTES: usize = 1 << 10;
-/// What a chunk takes beside its bytes, so that a peer who sends single ones does not get around the bounds.
-const CHUNK_BYTES: usize = 100;
+/// Overhead charged per chunk, so that a peer cannot evade the limits with one-byte chunks.
+const CHUNK_OVERHEAD_BYTES: usize = 100;
 
-/// All streams that this side reads.
+/// Receive buffers of all streams of a connection.
 #[derive(Debug)]
-pub(super) struct Inbound {
-    streams: HashMap<StreamId, Arrived>,
-    /// Of all streams.
+pub(super) struct RecvBuffers {
+    streams: HashMap<StreamId, StreamBuffer>,
+    /// Total bytes buffered.
     bytes: usize,
     bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Arrived {
-    /// In order, for the reader.
+struct StreamBuffer {
+    /// Contiguous data, ready to be read.
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
-    /// Where what follows `ready` lies.
+    /// Stream offset of the first byte after `ready`.
     next: u64,
-    /// What lies behind a gap, by its place.
+    /// Out-of-order chunks, by stream offset.
     ahead: BTreeMap<u64, Bytes>,
     ahead_bytes: usize,
-    end: Option<End>,
+    end: Option<RecvEnd>,
     reader: Option<Waker>,
 }
 
 /// How a stream has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum RecvEnd {
     Finished,
-    /// Given up by the peer.
+    /// The peer reset the stream.
     Reset,
 }
 
-/// What a reader gets.
+/// The result of reading from a stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Read {
-    /// Something was taken.
-    Taken,
-    Ended(End),
+pub(super) enum ReadOutcome {
+    /// At least one chunk was read.
+    Data,
+    Ended(RecvEnd),
     /// The waker is called when there is more.
     Blocked,
 }
 
-impl Inbound {
+impl RecvBuffers {
     /// Holds at most `bytes_max` of all streams together.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { streams: HashMap::new(), bytes: 0, bytes_max }
@@ -72,100 +74,103 @@ impl Inbound {
         self.bytes_max = bytes_max;
     }
 
-    /// Moves the next bytes of a stream to `taken`. Says also whether the peer has to hear that there is room again.
+    /// Moves the next bytes of a stream to `taken`. The flag says whether a flow control update
+    /// must be sent.
     pub(super) fn read(
         &mut self,
         quic: &mut quinn_proto::Connection,
         id: StreamId,
         taken: &mut VecDeque<Bytes>,
         reader: &Waker,
-    ) -> (Read, bool) {
+    ) -> (ReadOutcome, bool) {
         let mut credit = false;
         let mut moved = 0;
         while moved < READ_BYTES {
-            let arrived = self.streams.entry(id).or_default();
-            let Some(chunk) = arrived.ready.pop_front() else {
-                // At first, and where the bounds have kept something in QUIC.
+            let buffer = self.streams.entry(id).or_default();
+            let Some(chunk) = buffer.ready.pop_front() else {
+                // Needed on the first read, and when the limits left data in quinn-proto.
                 credit |= self.fetch(quic, id);
                 if self.streams[&id].ready.is_empty() {
                     break;
                 }
                 continue;
             };
-            arrived.ready_bytes -= weight(&chunk);
-            self.bytes -= weight(&chunk);
+            buffer.ready_bytes -= charged_bytes(&chunk);
+            self.bytes -= charged_bytes(&chunk);
             moved += chunk.len();
             taken.push_back(chunk);
         }
-        let arrived = self.streams.entry(id).or_default();
-        let read = match arrived.end {
-            _ if moved > 0 => Read::Taken,
-            Some(end) => Read::Ended(end),
+        let buffer = self.streams.entry(id).or_default();
+        let read = match buffer.end {
+            _ if moved > 0 => ReadOutcome::Data,
+            Some(end) => ReadOutcome::Ended(end),
             None => {
-                arrived.reader = Some(reader.clone());
-                Read::Blocked
+                buffer.reader = Some(reader.clone());
+                ReadOutcome::Blocked
             }
         };
         (read, credit)
     }
 
-    /// QUIC has something for the reader of a stream. Says whether the peer has to hear that there is room again.
+    /// Buffers newly readable data and wakes the reader. Returns whether a flow control update must
+    /// be sent.
     pub(super) fn handle_readable(
         &mut self,
         quic: &mut quinn_proto::Connection,
         id: StreamId,
     ) -> bool {
-        // Nobody has begun to read it: it may yet be refused.
+        // Leave a stream without a reader in quinn-proto, because it may still be rejected.
         if !self.streams.contains_key(&id) {
             return false;
         }
         let credit = self.fetch(quic, id);
-        if let Some(arrived) = self.streams.get_mut(&id)
-            && (!arrived.ready.is_empty() || arrived.end.is_some())
-            && let Some(reader) = arrived.reader.take()
+        if let Some(buffer) = self.streams.get_mut(&id)
+            && (!buffer.ready.is_empty() || buffer.end.is_some())
+            && let Some(reader) = buffer.reader.take()
         {
             reader.wake();
         }
         credit
     }
 
-    /// Nobody reads the stream any more.
+    /// Discards the buffer of a stream whose reader was dropped.
     pub(super) fn forget(&mut self, id: StreamId) {
-        if let Some(arrived) = self.streams.remove(&id) {
-            self.bytes -= arrived.ready_bytes + arrived.ahead_bytes;
+        if let Some(buffer) = self.streams.remove(&id) {
+            self.bytes -= buffer.ready_bytes + buffer.ahead_bytes;
         }
     }
 
-    /// The connection is over: all readers find out.
+    /// Wakes all readers after the connection closed.
     pub(super) fn close(&mut self) {
-        let readers = self.streams.values_mut().filter_map(|arrived| arrived.reader.take());
+        let readers = self.streams.values_mut().filter_map(|buffer| buffer.reader.take());
         readers.for_each(Waker::wake);
     }
 
-    /// Takes out of QUIC what there is, as far as the bounds allow.
+    /// Moves available data out of quinn-proto, up to the buffer limits.
     fn fetch(&mut self, quic: &mut quinn_proto::Connection, id: StreamId) -> bool {
-        let Some(arrived) = self.streams.get_mut(&id).filter(|it| it.end.is_none()) else {
+        let Some(buffer) = self.streams.get_mut(&id).filter(|it| it.end.is_none()) else {
             return false;
         };
-        // Fails when QUIC has forgotten it, as after the connection's end.
+        // Reading fails if quinn-proto has dropped the stream, for example after the connection
+        // closed.
         let mut stream = quic.recv_stream(id);
         let Ok(mut chunks) = stream.read(false) else { return false };
         loop {
-            let is_full = arrived.ready_bytes >= READY_BYTES_MAX || self.bytes >= self.bytes_max;
-            // The reader always gets on.
-            if is_full && !(arrived.ready.is_empty() && arrived.is_next(&mut chunks)) {
+            let is_full = buffer.ready_bytes >= READY_BYTES_MAX || self.bytes >= self.bytes_max;
+            // Accept the next in-order chunk even when full, or the reader would deadlock.
+            if is_full && !(buffer.ready.is_empty() && buffer.is_next(&mut chunks)) {
                 break;
             }
             match chunks.next(usize::MAX) {
                 Ok(Some(chunk)) => {
-                    self.bytes += weight(&chunk.bytes);
-                    arrived.take(chunk.offset, chunk.bytes);
+                    self.bytes += charged_bytes(&chunk.bytes);
+                    buffer.insert(chunk.offset, chunk.bytes);
                 }
-                Ok(None) => arrived.end = Some(End::Finished),
-                Err(ReadError::Reset(_)) => arrived.end = Some(End::Reset),
+                Ok(None) => buffer.end = Some(RecvEnd::Finished),
+                Err(ReadError::Reset(_)) => buffer.end = Some(RecvEnd::Reset),
                 Err(ReadError::Blocked) => break,
             }
-            if arrived.end.is_some() {
+            if buffer.end.is_some() {
                 break;
             }
         }
@@ -173,40 +178,40 @@ impl Inbound {
     }
 }
 
-impl Arrived {
-    /// Whether what QUIC would give is what the reader waits for, or the stream's end.
+impl StreamBuffer {
+    /// Returns whether quinn-proto's next chunk is in order, or no chunk is available.
     fn is_next(&self, chunks: &mut Chunks<'_>) -> bool {
-        // Taking nothing shows where it lies.
+        // A zero-length read reveals the offset without consuming data.
         !matches!(chunks.next(0), Ok(Some(chunk)) if chunk.offset != self.next)
     }
 
-    fn take(&mut self, offset: u64, chunk: Bytes) {
+    fn insert(&mut self, offset: u64, chunk: Bytes) {
         let waits = offset != self.next || self.ready_bytes > READ_BYTES;
         let chunk = match waits && chunk.len() < SHORT_BYTES {
             true => Bytes::copy_from_slice(&chunk),
             false => chunk,
         };
         if offset != self.next {
-            self.ahead_bytes += weight(&chunk);
+            self.ahead_bytes += charged_bytes(&chunk);
             self.ahead.insert(offset, chunk);
             return;
         }
         self.put(chunk);
         while let Some(chunk) = self.ahead.remove(&self.next) {
-            self.ahead_bytes -= weight(&chunk);
+            self.ahead_bytes -= charged_bytes(&chunk);
             self.put(chunk);
         }
     }
 
     fn put(&mut self, chunk: Bytes) {
         self.next += chunk.len() as u64;
-        self.ready_bytes += weight(&chunk);
+        self.ready_bytes += charged_bytes(&chunk);
         self.ready.push_back(chunk);
     }
 }
 
-fn weight(chunk: &Bytes) -> usize {
-    chunk.len() + CHUNK_BYTES
+fn charged_bytes(chunk: &Bytes) -> usize {
+    chunk.len() + CHUNK_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -217,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chunks_in_any_order_are_read_in_theirs(
+        fn out_of_order_chunks_are_reassembled(
             cuts in prop::collection::btree_set(1..5_000_usize, 0..40),
             seed in any::<u64>(),
         ) {
@@ -226,22 +231,22 @@ mod tests {
             let starts = [0].into_iter().chain(cuts.iter().copied());
             let mut chunks: Vec<_> = starts.zip(ends).collect();
             chunks.sort_by_key(|(start, _)| (*start as u64 + 1).wrapping_mul(seed | 1));
-            let mut arrived = Arrived::default();
+            let mut buffer = StreamBuffer::default();
             for (start, end) in chunks {
-                arrived.take(start as u64, Bytes::copy_from_slice(&content[start..end]));
+                buffer.insert(start as u64, Bytes::copy_from_slice(&content[start..end]));
             }
-            prop_assert_eq!(arrived.ready.iter().flatten().copied().collect::<Vec<_>>(), content);
-            prop_assert_eq!((arrived.ahead.len(), arrived.ahead_bytes), (0, 0));
-            prop_assert_eq!(arrived.ready_bytes, arrived.ready.iter().map(weight).sum::<usize>());
+            prop_assert_eq!(buffer.ready.iter().flatten().copied().collect::<Vec<_>>(), content);
+            prop_assert_eq!((buffer.ahead.len(), buffer.ahead_bytes), (0, 0));
+            prop_assert_eq!(buffer.ready_bytes, buffer.ready.iter().map(charged_bytes).sum::<usize>());
         }
     }
 
     #[test]
-    fn single_bytes_behind_gaps_keep_no_packets() {
-        let mut arrived = Arrived::default();
+    fn tiny_out_of_order_chunk_does_not_pin_its_packet() {
+        let mut buffer = StreamBuffer::default();
         let packet = Bytes::from(vec![7; 1_400]);
-        arrived.take(9, packet.slice(..1));
-        assert!(packet.try_into_mut().is_ok(), "somebody still has it");
-        assert_eq!(arrived.ahead_bytes, 1 + CHUNK_BYTES);
+        buffer.insert(9, packet.slice(..1));
+        assert!(packet.try_into_mut().is_ok(), "the packet buffer is still referenced");
+        assert_eq!(buffer.ahead_bytes, 1 + CHUNK_OVERHEAD_BYTES);
     }
 }

@@ -1,37 +1,37 @@
-//! Fewer acknowledgements for what an express brings.
+//! Coalesces QUIC ACKs on the TCP fast path.
 //!
-//! TCP has acknowledged these packets already, and paces their sender. QUIC's acknowledgement only lets that forget them,
-//! and costs both ends as much as a burst does: so one leaves for all that came within [`LULL`].
+//! TCP already acknowledges and paces these packets. A QUIC ACK only lets the sender free them, yet
+//! costs as much CPU as a burst, so one is sent per [`ACK_DELAY`].
 
 use std::time::{Duration, Instant};
 
-/// With a timer's millisecond on top, still less than the peer allows.
-const LULL: Duration = Duration::from_millis(3);
+/// Stays below the peer's `max_ack_delay`, even with a millisecond of timer slack.
+const ACK_DELAY: Duration = Duration::from_millis(3);
 
-/// The pause between two acknowledgements.
+/// The delayed ACK timer.
 #[derive(Debug, Default)]
-pub(super) struct Lull {
+pub(super) struct DelayedAck {
     until: Option<Instant>,
-    has_come: bool,
+    has_unacked: bool,
 }
 
-impl Lull {
-    /// Packets have come. Says whether their acknowledgement waits for [`Self::poll_timeout`].
+impl DelayedAck {
+    /// Records received packets. Returns whether their ACK should wait for [`Self::poll_timeout`].
     pub(super) fn handle_packets(&mut self, now: Instant) -> bool {
-        self.has_come = self.until.is_some();
-        self.until.get_or_insert(now + LULL);
-        self.has_come
+        self.has_unacked = self.until.is_some();
+        self.until.get_or_insert(now + ACK_DELAY);
+        self.has_unacked
     }
 
-    /// When to acknowledge what has come.
+    /// Returns when the delayed ACK is due.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.until
     }
 
-    /// All that has come is being acknowledged. The next lull follows as long as packets do.
+    /// Handles the timer's expiry. It restarts as long as packets keep arriving.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         if self.until.is_some_and(|until| until <= now) {
-            self.until = std::mem::take(&mut self.has_come).then(|| now + LULL);
+            self.until = std::mem::take(&mut self.has_unacked).then(|| now + ACK_DELAY);
         }
     }
 }
@@ -41,15 +41,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_packets_that_follow_others_wait_and_none_for_longer_than_a_lull() {
-        let (mut lull, start) = (Lull::default(), Instant::now());
-        assert!(!lull.handle_packets(start));
-        assert!(lull.handle_packets(start + LULL / 2));
-        assert_eq!(lull.poll_timeout(), Some(start + LULL));
-        lull.handle_timeout(start + LULL);
-        assert_eq!(lull.poll_timeout(), Some(start + 2 * LULL));
-        lull.handle_timeout(start + 2 * LULL);
-        assert_eq!(lull.poll_timeout(), None, "nothing came, so no timer runs");
-        assert!(!lull.handle_packets(start + 3 * LULL));
+    fn first_packet_is_acked_immediately_and_later_ones_within_delay() {
+        let (mut delayed_ack, start) = (DelayedAck::default(), Instant::now());
+        assert!(!delayed_ack.handle_packets(start));
+        assert!(delayed_ack.handle_packets(start + ACK_DELAY / 2));
+        assert_eq!(delayed_ack.poll_timeout(), Some(start + ACK_DELAY));
+        delayed_ack.handle_timeout(start + ACK_DELAY);
+        assert_eq!(delayed_ack.poll_timeout(), Some(start + 2 * ACK_DELAY));
+        delayed_ack.handle_timeout(start + 2 * ACK_DELAY);
+        assert_eq!(delayed_ack.poll_timeout(), None, "the timer stops when idle");
+        assert!(!delayed_ack.handle_packets(start + 3 * ACK_DELAY));
     }
 }

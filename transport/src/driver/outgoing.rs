@@ -1,71 +1,71 @@
-//! Bytes that the application has written and that wait to be sent, by class and stream.
+//! Send queues: application data waiting for the scheduler, by class and stream.
 //!
-//! A stream takes a whole chunk while fewer than [`QUEUE_BYTES_MAX`] wait, so a writer is at most
-//! one chunk ahead of that. Streams of one class take turns. A stream that the peer's flow control
-//! stops leaves its class's turn until QUIC says that it may go on.
+//! A stream accepts a whole chunk while it holds less than [`QUEUE_BYTES_MAX`]. Streams of one
+//! class are served round-robin. A stream blocked by flow control is skipped until it becomes
+//! writable.
 
 use std::collections::{HashMap, VecDeque};
 use std::task::Waker;
 
 use bytes::Bytes;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use quinn::{StreamId, VarInt};
 
-/// Bytes of one stream that wait before its writer has to: two of the largest bursts at 10 Gbit/s.
+/// Queue size at which a stream's writer blocks: two maximum bursts at 10 Gbit/s.
 const QUEUE_BYTES_MAX: usize = 512 << 10;
 
-/// All streams that this side writes to.
+/// The send queues of all streams of a connection.
 #[derive(Debug, Default)]
-pub(super) struct Outgoing {
-    streams: HashMap<StreamId, Queue>,
+pub(super) struct SendQueues {
+    streams: HashMap<StreamId, StreamQueue>,
     /// Streams of each class that have bytes waiting and may send them.
-    ready: [VecDeque<StreamId>; Class::ALL.len()],
+    ready: [VecDeque<StreamId>; TrafficClass::ALL.len()],
 }
 
 #[derive(Debug)]
-struct Queue {
-    class: Class,
+struct StreamQueue {
+    class: TrafficClass,
     chunks: VecDeque<Bytes>,
     bytes: usize,
-    end: End,
-    /// In its class's `ready`.
+    end: SendPhase,
+    /// Whether the stream is in its class's `ready` list.
     listed: bool,
     /// Stopped by the peer's flow control.
     blocked: bool,
-    writer: Option<Waiting>,
+    writer: Option<BlockedWriter>,
 }
 
-/// A writer who waits until at most so many bytes do.
+/// A writer waiting for the queue to shrink to `queued_max` bytes.
 #[derive(Debug)]
-struct Waiting {
+struct BlockedWriter {
     queued_max: usize,
     waker: Waker,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum SendPhase {
     Open,
-    /// The end follows the waiting bytes.
-    Wanted,
+    /// The stream finishes after the queued bytes.
+    Finishing,
 }
 
-/// What became of an offered chunk.
+/// The result of queueing a chunk.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Offer {
-    Taken,
-    /// Too much is waiting; the waker is called when that has changed.
+pub(super) enum OfferOutcome {
+    Queued,
+    /// The queue is full. The writer is woken when it has space.
     Full,
-    /// The stream has ended or was given up.
+    /// The stream was finished or reset.
     Closed,
 }
 
-impl Outgoing {
-    pub(super) fn open(&mut self, id: StreamId, class: Class) {
-        let queue = Queue {
+impl SendQueues {
+    pub(super) fn open(&mut self, id: StreamId, class: TrafficClass) {
+        let queue = StreamQueue {
             class,
             chunks: VecDeque::new(),
             bytes: 0,
-            end: End::Open,
+            end: SendPhase::Open,
             listed: false,
             blocked: false,
             writer: None,
@@ -73,58 +73,59 @@ impl Outgoing {
         self.streams.insert(id, queue);
     }
 
-    /// Streams that have not ended.
+    /// Returns the number of open send streams.
     pub(super) fn len(&self) -> usize {
         self.streams.len()
     }
 
-    /// Bytes of a stream that wait here.
+    /// Returns the bytes queued on a stream.
     pub(super) fn queued_bytes(&self, id: StreamId) -> usize {
         self.streams.get(&id).map_or(0, |queue| queue.bytes)
     }
 
-    /// Gives a stream another class; only while nothing waits on it.
-    pub(super) fn set_class(&mut self, id: StreamId, class: Class) {
+    /// Changes a stream's class. Ignored unless its queue is empty.
+    pub(super) fn set_class(&mut self, id: StreamId, class: TrafficClass) {
         if let Some(queue) = self.streams.get_mut(&id).filter(|queue| queue.bytes == 0) {
             queue.class = class;
         }
     }
 
-    pub(super) fn class(&self, id: StreamId) -> Option<Class> {
+    pub(super) fn class(&self, id: StreamId) -> Option<TrafficClass> {
         self.streams.get(&id).map(|queue| queue.class)
     }
 
-    /// Queues `chunk` unless too much waits already.
-    pub(super) fn offer(&mut self, id: StreamId, chunk: &Bytes, writer: &Waker) -> Offer {
-        let Some(queue) = self.streams.get_mut(&id).filter(|queue| queue.end == End::Open) else {
-            return Offer::Closed;
+    /// Queues `chunk`, unless the stream's queue is full.
+    pub(super) fn offer(&mut self, id: StreamId, chunk: &Bytes, writer: &Waker) -> OfferOutcome {
+        let Some(queue) = self.streams.get_mut(&id).filter(|queue| queue.end == SendPhase::Open) else {
+            return OfferOutcome::Closed;
         };
         if queue.bytes >= QUEUE_BYTES_MAX {
-            queue.writer = Some(Waiting { queued_max: QUEUE_BYTES_MAX / 2, waker: writer.clone() });
-            return Offer::Full;
+            queue.writer = Some(BlockedWriter { queued_max: QUEUE_BYTES_MAX / 2, waker: writer.clone() });
+            return OfferOutcome::Full;
         }
         if !chunk.is_empty() {
             queue.bytes += chunk.len();
             queue.chunks.push_back(chunk.clone());
-            self.list(id);
+            self.mark_ready(id);
         }
-        Offer::Taken
+        OfferOutcome::Queued
     }
 
-    /// Whether at most `queued_max` bytes of a stream wait; else `writer` is called once that is so.
+    /// Returns whether at most `queued_max` bytes are queued. If not, wakes `writer` when that
+    /// changes.
     pub(super) fn is_drained(&mut self, id: StreamId, queued_max: usize, writer: &Waker) -> bool {
         let Some(queue) = self.streams.get_mut(&id) else { return true };
         let is_drained = queue.bytes <= queued_max;
         if !is_drained {
-            queue.writer = Some(Waiting { queued_max, waker: writer.clone() });
+            queue.writer = Some(BlockedWriter { queued_max, waker: writer.clone() });
         }
         is_drained
     }
 
-    /// Ends a stream after what waits on it.
+    /// Finishes a stream after its queued data.
     pub(super) fn finish(&mut self, quic: &mut quinn_proto::Connection, id: StreamId) {
         let Some(queue) = self.streams.get_mut(&id) else { return };
-        queue.end = End::Wanted;
+        queue.end = SendPhase::Finishing;
         if queue.bytes == 0 {
             self.streams.remove(&id);
             // Fails only when the peer has stopped the stream, which is being reset then.
@@ -132,26 +133,26 @@ impl Outgoing {
         }
     }
 
-    /// Gives a stream up; what waits on it is dropped, and its writer hears of it. Says of which class
-    /// how many bytes were.
+    /// Resets a stream, discards its queue and wakes its writer. Returns its class and the number
+    /// of bytes discarded.
     pub(super) fn reset(
         &mut self,
         quic: &mut quinn_proto::Connection,
         id: StreamId,
         code: VarInt,
-    ) -> Option<(Class, u64)> {
+    ) -> Option<(TrafficClass, u64)> {
         let dropped = self.forget(id);
         // Fails only on a stream that has ended already.
         let _ = quic.send_stream(id).reset(code);
         dropped
     }
 
-    /// Moves at most `bytes_max` of one class into QUIC, the class's streams in turn. Says how
-    /// many it were; fewer when flow control stops them.
+    /// Moves up to `bytes_max` bytes of one class into quinn-proto, round-robin. Returns the number
+    /// moved, which flow control may limit.
     pub(super) fn fill(
         &mut self,
         quic: &mut quinn_proto::Connection,
-        class: Class,
+        class: TrafficClass,
         bytes_max: u64,
     ) -> u64 {
         let mut moved = 0;
@@ -159,36 +160,36 @@ impl Outgoing {
             let Some(id) = self.ready[class as usize].pop_front() else { break };
             let Some(queue) = self.streams.get_mut(&id) else { continue };
             queue.listed = false;
-            let room = usize::try_from(bytes_max - moved).unwrap_or(usize::MAX);
-            let written = queue.write(quic, id, room);
+            let remaining = usize::try_from(bytes_max - moved).unwrap_or(usize::MAX);
+            let written = queue.write(quic, id, remaining);
             moved += written as u64;
             if let Some(writer) = queue.writer.take_if(|it| queue.bytes <= it.queued_max) {
                 writer.waker.wake();
             }
-            if queue.bytes == 0 && queue.end == End::Wanted {
+            if queue.bytes == 0 && queue.end == SendPhase::Finishing {
                 self.finish(quic, id);
             } else {
-                self.list(id);
+                self.mark_ready(id);
             }
         }
         moved
     }
 
     /// Whether a class has bytes that QUIC would take.
-    pub(super) fn is_ready(&self, class: Class) -> bool {
+    pub(super) fn is_ready(&self, class: TrafficClass) -> bool {
         !self.ready[class as usize].is_empty()
     }
 
-    /// The peer's flow control lets a stream go on. Says which class.
-    pub(super) fn unblock(&mut self, id: StreamId) -> Option<Class> {
+    /// Marks a stream as no longer blocked by flow control, and returns its class.
+    pub(super) fn unblock(&mut self, id: StreamId) -> Option<TrafficClass> {
         let queue = self.streams.get_mut(&id)?;
         queue.blocked = false;
         let class = queue.class;
-        self.list(id);
+        self.mark_ready(id);
         Some(class)
     }
 
-    /// The connection is over: all writers find out.
+    /// Discards all queues and wakes their writers after the connection closed.
     pub(super) fn close(&mut self) {
         for (_, mut queue) in self.streams.drain() {
             if let Some(writer) = queue.writer.take() {
@@ -198,7 +199,7 @@ impl Outgoing {
         self.ready.iter_mut().for_each(VecDeque::clear);
     }
 
-    fn forget(&mut self, id: StreamId) -> Option<(Class, u64)> {
+    fn forget(&mut self, id: StreamId) -> Option<(TrafficClass, u64)> {
         let mut queue = self.streams.remove(&id)?;
         if let Some(writer) = queue.writer.take() {
             writer.waker.wake();
@@ -206,7 +207,7 @@ impl Outgoing {
         Some((queue.class, queue.bytes as u64))
     }
 
-    fn list(&mut self, id: StreamId) {
+    fn mark_ready(&mut self, id: StreamId) {
         let Some(queue) = self.streams.get_mut(&id) else { return };
         if !queue.listed && !queue.blocked && queue.bytes > 0 {
             queue.listed = true;
@@ -215,7 +216,7 @@ impl Outgoing {
     }
 }
 
-impl Queue {
+impl StreamQueue {
     /// Moves at most `bytes_max` into QUIC.
     fn write(
         &mut self,
@@ -239,7 +240,8 @@ impl Queue {
                         *chunk = chunk.slice(written.bytes..);
                     }
                 }
-                // By flow control, or by a peer that has stopped the stream: its event is on the way.
+                // Blocked by flow control or stopped by the peer. A stream event follows in both
+                // cases.
                 Err(_) => {
                     self.blocked = true;
                     break;

@@ -1,8 +1,7 @@
-//! Two connections and what lies between them, in virtual time: the driver's state as it is, on the links of
-//! `novacron-link`.
+//! Test harness: two real connection states joined by `novacron-link` links, in virtual time.
 //!
-//! Writers write bytes that follow from their stream and place, readers know them again: whatever is lost, repeated or
-//! turned around on the way ends the test.
+//! Stream contents are a function of stream ID and offset, and readers verify them. Any lost,
+//! duplicated or reordered byte fails the test.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -15,114 +14,113 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use novacron_link::{Link, LinkConfig, Queue};
 use novacron_protocol::MemberId;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::fallback::Action;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::fallback::FallbackAction;
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, DatagramEvent, Transmit};
 
-use super::connection::{News, State};
-use super::endpoint::Way;
-use super::inbound::{End as StreamEnd, Read};
-use super::outgoing::Offer;
+use super::connection::{ConnectionNotifiers, ConnectionState};
+use super::endpoint::PacketTransport;
+use super::inbound::{RecvEnd as StreamEnd, ReadOutcome};
+use super::outgoing::OfferOutcome;
 use super::socket::SEGMENTS_MAX;
-use super::tunnel::{Tunnel, Wrap};
-use super::tunnels::{Dialler, Purpose};
-use super::ways::Carrier;
-use crate::quic::{self, Dial};
-use crate::tls::{self, AcceptorCheck, Expected};
+use super::tunnel::{Tunnel, TunnelMode};
+use super::tunnels::{TunnelConnector, DialPurpose};
+use super::ways::PacketSink;
+use crate::quic::{self, DialConfig};
+use crate::tls::{self, ServerVerifier, ExpectedServer};
 use crate::{ClusterAuthority, Identity, IdentityStore, KeyRequest};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Longer than any outage here.
+/// Idle timeout, longer than any simulated outage.
 pub(super) const IDLE: Duration = Duration::from_secs(60);
-/// IPv4 and UDP.
+/// IPv4 and UDP header size.
 const HEADER_BYTES: usize = 28;
 const CHUNK_BYTES: usize = 16 << 10;
-/// Unread bytes of a connection.
+/// Connection-level receive window.
 const WINDOW_BYTES: u32 = 1 << 30;
 const UNI_STREAMS_MAX: u32 = 16;
-/// Where the accepting end is.
-const THERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 2);
-/// More of them without time passing will not end.
+const SERVER_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 2);
+/// This many turns without time advancing indicate a livelock.
 const TURNS_AT_ONCE_MAX: u32 = 10_000;
-/// When a TCP connection is tried again while it is being opened, and when that is given up.
+/// Times of TCP's SYN transmissions.
 const TCP_TRIES: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
-const TCP_GIVES_UP: Duration = Duration::from_secs(5);
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The dialling end, and the accepting one.
-pub(super) const DIALLER: usize = 0;
-pub(super) const ACCEPTOR: usize = 1;
+/// Indices into [`Harness::ends`].
+pub(super) const CLIENT: usize = 0;
+pub(super) const SERVER: usize = 1;
 
-pub(super) struct Scene {
+pub(super) struct Harness {
     pub(super) now: Instant,
-    pub(super) ends: [End; 2],
-    pub(super) network: RefCell<Network>,
+    pub(super) ends: [SimPeer; 2],
+    pub(super) network: RefCell<SimNetwork>,
     turns_at_once: u32,
 }
 
-/// What lies between the ends.
-pub(super) struct Network {
+/// The simulated network between client and server.
+pub(super) struct SimNetwork {
     start: Instant,
-    /// From each end.
+    /// One link per direction, indexed by sender.
     pub(super) udp: [Link<Packet>; 2],
-    /// The same links for TCP, which repeats what they lose.
+    /// Lossless equivalents of the UDP links, which model TCP.
     tcp: [Link<Packet>; 2],
-    /// Where the dialling end is seen over UDP.
+    /// The client's UDP address as seen by the server.
     pub(super) dialler: SocketAddr,
     pub(super) is_udp_blocked: bool,
-    /// Where it is seen through its tunnel, while that is open.
+    /// The client's address through its tunnel, while that is open.
     tunnel: Option<SocketAddr>,
     tunnels: u16,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Packet {
-    /// Where the dialling end was seen, or is looked for; the other one stays where it is.
+    /// The client's address, as source or destination. The server's address never changes.
     dialler: SocketAddr,
-    way: Way,
+    transport: PacketTransport,
     bytes: BytesMut,
 }
 
-/// What an end's connection sends to.
-struct Outlet<'a> {
-    network: &'a RefCell<Network>,
+/// The socket of one simulated peer.
+struct SimSocket<'a> {
+    network: &'a RefCell<SimNetwork>,
     end: usize,
     now: Instant,
 }
 
-/// One end of the connection, and the application there.
-pub(super) struct End {
+/// One side of the connection, with its application.
+pub(super) struct SimPeer {
     endpoint: quinn_proto::Endpoint,
-    pub(super) connection: Option<(ConnectionHandle, State)>,
-    news: News,
-    /// A tunnel that is being opened, and when that has succeeded or failed.
+    pub(super) connection: Option<(ConnectionHandle, ConnectionState)>,
+    notifiers: ConnectionNotifiers,
+    /// When a tunnel attempt completes, and the tunnel if it succeeds.
     opening: Option<(Instant, Option<Arc<Tunnel>>)>,
-    pub(super) writers: Vec<Writer>,
-    pub(super) readers: HashMap<StreamId, Reader>,
-    /// Nobody reads before then.
+    pub(super) writers: Vec<SimWriter>,
+    pub(super) readers: HashMap<StreamId, SimReader>,
+    /// Readers are stalled until this time.
     pub(super) reads_from: Instant,
 }
 
-pub(super) struct Writer {
+pub(super) struct SimWriter {
     pub(super) id: StreamId,
-    pub(super) class: Class,
+    pub(super) class: TrafficClass,
     pub(super) at: u64,
-    pub(super) will: Will,
+    pub(super) mode: WriterMode,
 }
 
-/// What a writer is about to do.
+/// The behaviour of a simulated writer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Will {
-    /// What it is [told](End::put).
-    Wait,
-    /// Write as much as is taken.
-    Write,
-    End,
-    Nothing,
+pub(super) enum WriterMode {
+    /// Writes only on [`SimPeer::put`].
+    Manual,
+    /// Keeps the send queue full.
+    Saturate,
+    Finish,
+    Done,
 }
 
 #[derive(Default)]
-pub(super) struct Reader {
+pub(super) struct SimReader {
     pub(super) at: u64,
     pub(super) has_ended: bool,
 }
@@ -136,7 +134,7 @@ fn identity() -> Identity {
     request.into_identity(&signed, authority.certificate()).unwrap()
 }
 
-/// Of `length` bytes, at most [`CHUNK_BYTES`].
+/// Returns the expected stream contents at offset `at`. `length` is at most [`CHUNK_BYTES`].
 fn content(id: StreamId, at: u64, length: usize) -> Bytes {
     const PERIOD: usize = 65_521;
     static CONTENT: LazyLock<Bytes> = LazyLock::new(|| {
@@ -147,31 +145,31 @@ fn content(id: StreamId, at: u64, length: usize) -> Bytes {
     CONTENT.slice(begin..begin + length)
 }
 
-impl Writer {
+impl SimWriter {
     fn put(
         &mut self,
-        state: &mut State,
+        state: &mut ConnectionState,
         now: Instant,
         bytes: usize,
         due: Option<Instant>,
-    ) -> Offer {
+    ) -> OfferOutcome {
         let chunk = content(self.id, self.at, bytes);
         let offer = state.offer(now, self.id, &chunk, due, Waker::noop());
-        if offer == Offer::Taken {
+        if offer == OfferOutcome::Queued {
             self.at += bytes as u64;
         }
         offer
     }
 }
 
-impl Scene {
-    /// A dialled connection over `path`, the same both ways.
+impl Harness {
+    /// Establishes a connection over a symmetric `path`.
     pub(super) fn new(path: &LinkConfig, seed: u64) -> Self {
         static IDENTITY: LazyLock<Arc<IdentityStore>> =
             LazyLock::new(|| IdentityStore::new(identity()));
         let own = IDENTITY.current();
         let now = Instant::now();
-        let end = |server| End {
+        let end = |server| SimPeer {
             endpoint: quinn_proto::Endpoint::new(
                 Arc::new(quic::endpoint_config(&own)),
                 server,
@@ -179,7 +177,7 @@ impl Scene {
                 Some([7; 32]),
             ),
             connection: None,
-            news: News::default(),
+            notifiers: ConnectionNotifiers::default(),
             opening: None,
             writers: Vec::new(),
             readers: HashMap::new(),
@@ -187,21 +185,21 @@ impl Scene {
         };
         let accepting = end(Some(Arc::new(quic::server_config(&IDENTITY, IDLE))));
         let mut dialling = end(None);
-        let check = AcceptorCheck::new(Expected::AnyMember(Arc::clone(&own)));
-        let tls = tls::session_dialler(&own, check);
-        let purpose = Purpose::Everything;
-        let config = quic::client_config(&Dial { tls: tls.clone(), idle_timeout: IDLE, purpose });
-        let dialled = dialling.endpoint.connect(now, config, THERE, "novacron");
+        let check = ServerVerifier::new(ExpectedServer::AnyMember(Arc::clone(&own)));
+        let tls = tls::session_client(&own, check);
+        let purpose = DialPurpose::General;
+        let config = quic::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
+        let dialled = dialling.endpoint.connect(now, config, SERVER_ADDR, "novacron");
         let (handle, connection) = dialled.unwrap();
-        let dialler = Dialler::new(THERE, tls, purpose);
-        dialling.connection = Some((handle, State::new(now, connection, Some(dialler))));
+        let dialler = TunnelConnector::new(SERVER_ADDR, tls, purpose);
+        dialling.connection = Some((handle, ConnectionState::new(now, connection, Some(dialler))));
         let reliable = LinkConfig {
             rate: path.rate.clone(),
             delay: path.delay,
             queue: Queue::DropTail { bytes_max: usize::MAX },
             ..LinkConfig::default()
         };
-        let network = Network {
+        let network = SimNetwork {
             start: now,
             udp: [0, 1].map(|end| Link::new(path.clone(), seed ^ end)),
             tcp: [0, 1].map(|end| Link::new(reliable.clone(), seed ^ end)),
@@ -210,45 +208,45 @@ impl Scene {
             tunnel: None,
             tunnels: 0,
         };
-        let mut scene = Self {
+        let mut harness = Self {
             now,
             ends: [dialling, accepting],
             network: RefCell::new(network),
             turns_at_once: 0,
         };
-        scene.run_until(Duration::from_secs(20), |scene| {
-            scene.ends.iter().all(|end| matches!(&end.connection, Some((_, it)) if it.connected))
+        harness.run_until(Duration::from_secs(20), |harness| {
+            harness.ends.iter().all(|end| matches!(&end.connection, Some((_, it)) if it.connected))
         });
-        for end in &mut scene.ends {
+        for end in &mut harness.ends {
             let state = end.state();
             state.quic.set_receive_window(VarInt::from_u32(WINDOW_BYTES));
             state.quic.set_max_concurrent_streams(Dir::Uni, VarInt::from_u32(UNI_STREAMS_MAX));
             state.inbound.set_bytes_max(WINDOW_BYTES as usize);
         }
-        scene
+        harness
     }
 
-    /// Has an end write a stream without end.
-    pub(super) fn write(&mut self, end: usize, class: Class) {
+    /// Opens a stream on peer `end` and keeps it saturated.
+    pub(super) fn write(&mut self, end: usize, class: TrafficClass) {
         let writer = self.open(end, class);
-        self.ends[end].writers[writer].will = Will::Write;
+        self.ends[end].writers[writer].mode = WriterMode::Saturate;
     }
 
-    /// Opens a stream at an end; gives the place of its writer.
-    pub(super) fn open(&mut self, end: usize, class: Class) -> usize {
+    /// Opens a stream on peer `end` and returns the index of its writer.
+    pub(super) fn open(&mut self, end: usize, class: TrafficClass) -> usize {
         let id = loop {
             match self.ends[end].state().open(Dir::Uni, class) {
                 Some(id) => break id,
-                // The peer's word that it may is on its way.
+                // The peer's stream credit has not arrived yet.
                 None => self.run(Duration::from_millis(10)),
             }
         };
         let writers = &mut self.ends[end].writers;
-        writers.push(Writer { id, class, at: 0, will: Will::Wait });
+        writers.push(SimWriter { id, class, at: 0, mode: WriterMode::Manual });
         writers.len() - 1
     }
 
-    /// How long it has gone on.
+    /// Returns the elapsed virtual time.
     pub(super) fn age(&self) -> Duration {
         self.network.borrow().since(self.now)
     }
@@ -260,11 +258,11 @@ impl Scene {
         }
     }
 
-    /// Runs until `is_so`, which has to be within `limit`.
-    pub(super) fn run_until(&mut self, limit: Duration, is_so: impl Fn(&Self) -> bool) {
+    /// Runs until `condition` holds. Panics after `limit`.
+    pub(super) fn run_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) {
         let end = self.now + limit;
-        while !is_so(self) {
-            assert!(self.now < end, "not within {limit:?}");
+        while !condition(self) {
+            assert!(self.now < end, "condition not met within {limit:?}");
             self.step(end);
         }
     }
@@ -278,33 +276,33 @@ impl Scene {
 
     /// Bytes that were written at one end and not yet read at the other.
     pub(super) fn held_bytes(&self) -> u64 {
-        let sum = |bytes: fn(&End) -> u64| self.ends.iter().map(bytes).sum::<u64>();
-        sum(End::written_bytes) - sum(End::read_bytes)
+        let sum = |bytes: fn(&SimPeer) -> u64| self.ends.iter().map(bytes).sum::<u64>();
+        sum(SimPeer::written_bytes) - sum(SimPeer::read_bytes)
     }
 
-    /// Lets all that is due now happen, and goes on to when something is due again.
+    /// Processes all due events and advances time to the next one.
     fn step(&mut self, until: Instant) {
-        for at in [DIALLER, ACCEPTOR] {
+        for at in [CLIENT, SERVER] {
             while let Some(packet) = self.network.get_mut().arrived(self.now, 1 - at) {
                 self.ends[at].receive(self.now, packet, &self.network, at);
             }
             self.ends[at].turn(self.now, &self.network, at);
         }
         let arrival = self.network.get_mut().next_arrival();
-        let next = self.ends.iter_mut().filter_map(End::next_event).chain(arrival).min();
+        let next = self.ends.iter_mut().filter_map(SimPeer::next_event).chain(arrival).min();
         let next = next.unwrap_or(until).clamp(self.now, until);
         self.turns_at_once = if next == self.now { self.turns_at_once + 1 } else { 0 };
-        assert!(self.turns_at_once < TURNS_AT_ONCE_MAX, "time stands still after {:?}", self.age());
+        assert!(self.turns_at_once < TURNS_AT_ONCE_MAX, "livelock after {:?}", self.age());
         self.now = next;
     }
 }
 
-impl Network {
+impl SimNetwork {
     fn since(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.start)
     }
 
-    /// Changes what both directions are like.
+    /// Reconfigures both directions of the UDP link.
     pub(super) fn configure(&mut self, now: Instant, change: impl Fn(&mut LinkConfig)) {
         let since = self.since(now);
         for link in &mut self.udp {
@@ -314,37 +312,37 @@ impl Network {
         }
     }
 
-    /// Nothing arrives for `length`.
+    /// Starts an outage of duration `length`.
     pub(super) fn black_out(&mut self, now: Instant, length: Duration) {
         let since = self.since(now);
         self.configure(now, |config| config.blackouts.push(since..since + length));
     }
 
-    /// When the outage ends that there is at `at`.
-    fn dark_until(&self, at: Instant) -> Option<Instant> {
-        let blackouts = &self.udp[DIALLER].config().blackouts;
+    /// Returns the end of the outage in effect at `at`, if any.
+    fn outage_end(&self, at: Instant) -> Option<Instant> {
+        let blackouts = &self.udp[CLIENT].config().blackouts;
         let now = blackouts.iter().filter(|it| it.contains(&self.since(at)));
         now.map(|it| self.start + it.end).max()
     }
 
-    /// When a TCP connection that is opened now is there, if ever.
+    /// Returns when a TCP tunnel started now would be established, or `None` if it fails.
     fn tcp_opens(&self, now: Instant) -> Option<Instant> {
-        let rtt = self.udp[DIALLER].config().delay * 2;
+        let rtt = self.udp[CLIENT].config().delay * 2;
         let mut tries = TCP_TRIES.into_iter().map(|after| now + after);
-        // Its own handshake, and that of TLS.
-        let is_clear = |at| self.dark_until(at).is_none();
+        // The TCP and TLS handshakes take three round trips.
+        let is_clear = |at| self.outage_end(at).is_none();
         tries.find(|at| is_clear(*at) && is_clear(*at + rtt)).map(|at| at + rtt * 3)
     }
 
-    /// What has come from an end.
+    /// Returns the next delivered packet sent by peer `from`.
     fn arrived(&mut self, now: Instant, from: usize) -> Option<Packet> {
         let since = self.since(now);
         let (tunnel, dialler) = (self.tunnel, self.dialler);
         let is_known = |packet: &Packet| {
-            from == DIALLER || packet.dialler == dialler || Some(packet.dialler) == tunnel
+            from == CLIENT || packet.dialler == dialler || Some(packet.dialler) == tunnel
         };
         // TCP waits for the end of an outage.
-        let tcp = self.dark_until(now).is_none().then_some(&mut self.tcp[from]);
+        let tcp = self.outage_end(now).is_none().then_some(&mut self.tcp[from]);
         tcp.into_iter().chain([&mut self.udp[from]]).find_map(|link| {
             std::iter::from_fn(|| link.poll_delivery(since)).find(|packet| is_known(packet))
         })
@@ -354,61 +352,61 @@ impl Network {
         let next = |links: &[Link<Packet>; 2]| {
             links.iter().filter_map(Link::poll_timeout).min().map(|at| self.start + at)
         };
-        let tcp = next(&self.tcp).map(|at| self.dark_until(at).unwrap_or(at));
+        let tcp = next(&self.tcp).map(|at| self.outage_end(at).unwrap_or(at));
         next(&self.udp).into_iter().chain(tcp).min()
     }
 
-    fn send(&mut self, now: Instant, from: usize, way: Way, transmit: &Transmit, bytes: &[u8]) {
+    fn send(&mut self, now: Instant, from: usize, transport: PacketTransport, transmit: &Transmit, bytes: &[u8]) {
         let since = self.since(now);
-        let seen = match (from, way) {
-            (DIALLER, Way::Udp) => self.dialler,
-            (DIALLER, Way::Tunnel) => self.tunnel.expect("it is open"),
+        let seen = match (from, transport) {
+            (CLIENT, PacketTransport::Udp) => self.dialler,
+            (CLIENT, PacketTransport::Tunnel) => self.tunnel.expect("the tunnel is open"),
             _ => transmit.destination,
         };
-        if way == Way::Udp && self.is_udp_blocked {
+        if transport == PacketTransport::Udp && self.is_udp_blocked {
             return;
         }
         let segment_bytes = transmit.segment_size.unwrap_or(transmit.size);
         for bytes in bytes[..transmit.size].chunks(segment_bytes) {
-            let packet = Packet { dialler: seen, way, bytes: bytes.into() };
-            let link = match way {
-                Way::Udp => &mut self.udp[from],
-                Way::Tunnel => &mut self.tcp[from],
+            let packet = Packet { dialler: seen, transport, bytes: bytes.into() };
+            let link = match transport {
+                PacketTransport::Udp => &mut self.udp[from],
+                PacketTransport::Tunnel => &mut self.tcp[from],
             };
             link.handle_packet(since, bytes.len() + HEADER_BYTES, packet);
         }
     }
 }
 
-impl Carrier for Outlet<'_> {
+impl PacketSink for SimSocket<'_> {
     fn segments_max(&self, _: u16) -> usize {
         SEGMENTS_MAX
     }
 
-    fn is_express(&self, _: SocketAddr) -> bool {
+    fn is_fast_path(&self, _: SocketAddr) -> bool {
         false
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
         let mut network = self.network.borrow_mut();
         let goes_through = match self.end {
-            DIALLER => network.tunnel.is_some(),
+            CLIENT => network.tunnel.is_some(),
             _ => network.tunnel == Some(transmit.destination),
         };
-        let way = if goes_through { Way::Tunnel } else { Way::Udp };
-        network.send(self.now, self.end, way, transmit, bytes);
+        let transport = if goes_through { PacketTransport::Tunnel } else { PacketTransport::Udp };
+        network.send(self.now, self.end, transport, transmit, bytes);
         Ok(())
     }
 
     fn try_send_direct(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
-        self.network.borrow_mut().send(self.now, self.end, Way::Udp, transmit, bytes);
+        self.network.borrow_mut().send(self.now, self.end, PacketTransport::Udp, transmit, bytes);
         Ok(())
     }
 }
 
-impl End {
-    pub(super) fn state(&mut self) -> &mut State {
-        &mut self.connection.as_mut().expect("it is connected").1
+impl SimPeer {
+    pub(super) fn state(&mut self) -> &mut ConnectionState {
+        &mut self.connection.as_mut().expect("the peer is connected").1
     }
 
     pub(super) fn written_bytes(&self) -> u64 {
@@ -419,80 +417,80 @@ impl End {
         self.readers.values().map(|reader| reader.at).sum()
     }
 
-    /// The end's process is killed, and begins anew.
+    /// Simulates a crash and restart of this peer.
     pub(super) fn kill(&mut self) {
         self.connection = None;
         self.opening = None;
     }
 
-    fn receive(&mut self, now: Instant, packet: Packet, network: &RefCell<Network>, at: usize) {
-        let from = if at == DIALLER { THERE } else { packet.dialler };
-        let mut answer = Vec::new();
-        match self.endpoint.handle(now, from, None, None, packet.bytes, &mut answer) {
+    fn receive(&mut self, now: Instant, packet: Packet, network: &RefCell<SimNetwork>, at: usize) {
+        let from = if at == CLIENT { SERVER_ADDR } else { packet.dialler };
+        let mut response = Vec::new();
+        match self.endpoint.handle(now, from, None, None, packet.bytes, &mut response) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
-                // One that was killed has left its events to nobody.
+                // Drop events for a connection lost in a crash.
                 if let Some((_, state)) = self.connection.as_mut().filter(|it| it.0 == handle) {
-                    state.handle_heard(packet.way);
+                    state.handle_received(packet.transport);
                     state.handle_event(event);
                 }
             }
             Some(DatagramEvent::NewConnection(incoming)) => {
-                let accepted = self.endpoint.accept(incoming, now, &mut answer, None);
+                let accepted = self.endpoint.accept(incoming, now, &mut response, None);
                 let (handle, connection) = accepted.map_err(|error| error.cause).unwrap();
-                self.connection = Some((handle, State::new(now, connection, None)));
+                self.connection = Some((handle, ConnectionState::new(now, connection, None)));
             }
             Some(DatagramEvent::Response(transmit)) => {
-                let outlet = Outlet { network, end: at, now };
-                outlet.try_send(&transmit, &answer).unwrap();
+                let socket = SimSocket { network, end: at, now };
+                socket.try_send(&transmit, &response).unwrap();
             }
             None => {}
         }
     }
 
-    /// What the application and the driver do.
-    fn turn(&mut self, now: Instant, network: &RefCell<Network>, at: usize) {
+    /// Runs the application and the driver once.
+    fn turn(&mut self, now: Instant, network: &RefCell<SimNetwork>, at: usize) {
         if self.connection.is_none() {
             return;
         }
         self.write(now);
         self.open_tunnel(now, network);
         let Some((handle, state)) = &mut self.connection else { return };
-        let outlet = Outlet { network, end: at, now };
+        let socket = SimSocket { network, end: at, now };
         loop {
-            if let Some(change) = state.choose_way(now) {
+            if let Some(change) = state.choose_transport(now) {
                 let mut network = network.borrow_mut();
                 match change.action {
-                    Action::OpenTunnel => {
+                    FallbackAction::OpenTunnel => {
                         network.tunnel = None;
-                        let tunnel = Arc::new(Tunnel::new(network.dialler, Wrap::Tls));
+                        let tunnel = Arc::new(Tunnel::new(network.dialler, TunnelMode::Tls));
                         self.opening = Some(match network.tcp_opens(now) {
                             Some(opened) => (opened, Some(tunnel)),
-                            None => (now + TCP_GIVES_UP, None),
+                            None => (now + TCP_CONNECT_TIMEOUT, None),
                         });
                     }
-                    Action::GoDirect => network.tunnel = None,
-                    Action::Probe => {}
-                    Action::OpenExpress => panic!("nobody is near"),
+                    FallbackAction::GoDirect => network.tunnel = None,
+                    FallbackAction::Probe => {}
+                    FallbackAction::OpenFastPath => panic!("these sessions never use the fast path"),
                 }
             }
-            state.transmit(now, &outlet, usize::MAX);
+            state.transmit(now, &socket, usize::MAX);
             if state.handle_timeouts(now) {
-                state.transmit(now, &outlet, usize::MAX);
+                state.transmit(now, &socket, usize::MAX);
             }
-            state.dispatch(now, &self.news);
+            state.dispatch(now, &self.notifiers);
             state.collect_endpoint_events();
             let events = std::mem::take(&mut state.endpoint_events).into_iter();
-            let answers: Vec<_> =
+            let responses: Vec<_> =
                 events.filter_map(|event| self.endpoint.handle_event(*handle, event)).collect();
-            if answers.is_empty() {
+            if responses.is_empty() {
                 break;
             }
-            answers.into_iter().for_each(|event| state.quic.handle_event(event));
+            responses.into_iter().for_each(|event| state.quic.handle_event(event));
         }
         self.read(now);
     }
 
-    fn open_tunnel(&mut self, now: Instant, network: &RefCell<Network>) {
+    fn open_tunnel(&mut self, now: Instant, network: &RefCell<SimNetwork>) {
         let Some((_, tunnel)) = self.opening.take_if(|(at, _)| *at <= now) else { return };
         match tunnel {
             Some(tunnel) => {
@@ -509,28 +507,28 @@ impl End {
     fn write(&mut self, now: Instant) {
         let Some((_, state)) = &mut self.connection else { return };
         for writer in &mut self.writers {
-            match writer.will {
-                Will::Write => while writer.put(state, now, CHUNK_BYTES, None) == Offer::Taken {},
-                Will::End => {
+            match writer.mode {
+                WriterMode::Saturate => while writer.put(state, now, CHUNK_BYTES, None) == OfferOutcome::Queued {},
+                WriterMode::Finish => {
                     state.finish(writer.id);
-                    writer.will = Will::Nothing;
+                    writer.mode = WriterMode::Done;
                 }
-                Will::Wait | Will::Nothing => {}
+                WriterMode::Manual | WriterMode::Done => {}
             }
         }
     }
 
-    /// Has a writer write `bytes`, at most [`CHUNK_BYTES`], which are to leave by `due`.
+    /// Writes `bytes`, at most [`CHUNK_BYTES`], with the send deadline `due`.
     pub(super) fn put(&mut self, now: Instant, writer: usize, bytes: usize, due: Option<Instant>) {
-        let (_, state) = self.connection.as_mut().expect("it is connected");
+        let (_, state) = self.connection.as_mut().expect("the peer is connected");
         let offer = self.writers[writer].put(state, now, bytes, due);
-        assert_eq!(offer, Offer::Taken);
+        assert_eq!(offer, OfferOutcome::Queued);
     }
 
     fn read(&mut self, now: Instant) {
         let Some((_, state)) = &mut self.connection else { return };
         while let Some(id) = state.quic.streams().accept(Dir::Uni) {
-            self.readers.insert(id, Reader::default());
+            self.readers.insert(id, SimReader::default());
         }
         if now < self.reads_from {
             return;
@@ -539,18 +537,18 @@ impl End {
             let mut taken = VecDeque::new();
             loop {
                 match state.read(*id, &mut taken, Waker::noop()).0 {
-                    Read::Taken => {}
-                    Read::Ended(end) => {
+                    ReadOutcome::Data => {}
+                    ReadOutcome::Ended(end) => {
                         assert_eq!(end, StreamEnd::Finished);
                         reader.has_ended = true;
                         break;
                     }
-                    Read::Blocked => break,
+                    ReadOutcome::Blocked => break,
                 }
             }
             for chunk in taken.iter().flat_map(|chunk| chunk.chunks(CHUNK_BYTES)) {
                 let expected = content(*id, reader.at, chunk.len());
-                assert!(chunk == expected, "other bytes on {id} from {} on", reader.at);
+                assert!(chunk == expected, "wrong data on {id} at offset {}", reader.at);
                 reader.at += chunk.len() as u64;
             }
         }

@@ -8,24 +8,24 @@ use quinn_proto::EcnCodepoint;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// Bytes of one system call: the most that the kernel takes as one.
+/// Maximum UDP payload of one system call.
 pub(super) const BURST_BYTES_MAX: usize = 65_507;
-/// Packets of one system call: as many as fit of 1,472 bytes.
+/// Maximum packets per system call, at 1,472 bytes each.
 pub(super) const SEGMENTS_MAX: usize = 44;
-/// Bytes that one receive buffer holds: the most that the kernel merges into one.
+/// Size of a receive buffer: the largest batch that the kernel coalesces (GRO).
 const RECEIVE_BYTES: usize = 64 << 10;
-/// Receive buffers filled by one system call. More of them would not stay in a processor's cache until
-/// their packets are decrypted.
+/// Receive buffers filled per system call. More would leave the CPU cache before they are
+/// decrypted.
 const RECEIVE_BATCH: usize = 4;
 
-/// A bound socket.
+/// A bound UDP socket with GSO and GRO.
 #[derive(Debug)]
-pub(super) struct Socket {
+pub(super) struct OffloadSocket {
     io: UdpSocket,
     offload: UdpSocketState,
 }
 
-impl Socket {
+impl OffloadSocket {
     pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let offload = UdpSocketState::new((&socket).into())?;
         socket.set_nonblocking(true)?;
@@ -36,7 +36,7 @@ impl Socket {
         self.io.local_addr()
     }
 
-    /// Whether the network may cut our packets in pieces, so that the path's MTU cannot be probed.
+    /// Returns whether packets may be fragmented, which rules out path MTU discovery.
     pub(super) fn may_fragment(&self) -> bool {
         self.offload.may_fragment()
     }
@@ -46,8 +46,8 @@ impl Socket {
         self.offload.max_gso_segments().min(SEGMENTS_MAX).min(BURST_BYTES_MAX / usize::from(mtu))
     }
 
-    /// Sends, or says `WouldBlock`. Any other trouble is a lost packet: links go down and come
-    /// back, and recovery is QUIC's work.
+    /// Sends a burst or returns `WouldBlock`. Other errors count as packet loss, which QUIC
+    /// recovers from.
     pub(super) fn try_send(
         &self,
         transmit: &quinn_proto::Transmit,
@@ -71,17 +71,17 @@ impl Socket {
         self.io.writable().await
     }
 
-    /// Waits for packets and takes as many as one system call gives.
-    pub(super) async fn receive(&self, buffers: &mut Received) -> io::Result<()> {
+    /// Waits for packets and receives one batch.
+    pub(super) async fn receive(&self, buffers: &mut RecvBatch) -> io::Result<()> {
         self.io.async_io(Interest::READABLE, || self.receive_now(buffers)).await
     }
 
-    /// Takes packets that are here already, or says `WouldBlock`.
-    pub(super) fn try_receive(&self, buffers: &mut Received) -> io::Result<()> {
+    /// Receives one batch without waiting, or returns `WouldBlock`.
+    pub(super) fn try_receive(&self, buffers: &mut RecvBatch) -> io::Result<()> {
         self.io.try_io(Interest::READABLE, || self.receive_now(buffers))
     }
 
-    fn receive_now(&self, buffers: &mut Received) -> io::Result<()> {
+    fn receive_now(&self, buffers: &mut RecvBatch) -> io::Result<()> {
         buffers.filled = 0;
         let mut chunks = buffers.bytes.chunks_mut(RECEIVE_BYTES).map(IoSliceMut::new);
         let mut slices: [IoSliceMut<'_>; RECEIVE_BATCH] =
@@ -91,14 +91,14 @@ impl Socket {
     }
 }
 
-/// What one receive call has brought.
-pub(super) struct Received {
+/// Buffers filled by one receive call.
+pub(super) struct RecvBatch {
     bytes: Box<[u8]>,
     metas: [RecvMeta; RECEIVE_BATCH],
     filled: usize,
 }
 
-impl Received {
+impl RecvBatch {
     pub(super) fn new() -> Self {
         Self {
             bytes: vec![0; RECEIVE_BYTES * RECEIVE_BATCH].into(),
@@ -107,7 +107,8 @@ impl Received {
         }
     }
 
-    /// Runs of packets from one sender, each `meta.stride` bytes long but for the last.
+    /// Iterates over runs of packets from one sender. All but the last packet of a run are
+    /// `meta.stride` bytes long.
     pub(super) fn runs(&self) -> impl Iterator<Item = (&RecvMeta, &[u8])> {
         let buffers = self.bytes.chunks(RECEIVE_BYTES);
         self.metas
@@ -118,7 +119,7 @@ impl Received {
     }
 }
 
-/// quinn-proto's words for the marks of a packet.
+/// Converts an ECN codepoint to quinn-proto's type.
 pub(super) fn ecn(mark: udp::EcnCodepoint) -> EcnCodepoint {
     match mark {
         udp::EcnCodepoint::Ect0 => EcnCodepoint::Ect0,

@@ -1,4 +1,4 @@
-//! The two ends of a stream.
+//! The send and receive halves of a QUIC stream.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -9,65 +9,63 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use quinn::{ConnectionError, StreamId, VarInt};
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::connection::Connection;
-use super::inbound::{End, Read};
-use super::outgoing::Offer;
+use super::connection::QuicConnection;
+use super::inbound::{RecvEnd, ReadOutcome};
+use super::outgoing::OfferOutcome;
 
-/// The writing end. Dropped before [`Self::finish`], the stream is given up, not ended: the peer
-/// must not take the first half of something for the whole.
+/// The send half of a stream. Dropping it before [`Self::finish`] resets the stream, so that the
+/// peer cannot mistake partial data for complete data.
 #[derive(Debug)]
 pub(crate) struct SendStream {
-    connection: Connection,
+    connection: QuicConnection,
     id: StreamId,
     finished: bool,
 }
 
-/// The reading end. Dropped before its end, the peer is told to stop.
+/// The receive half of a stream. Dropping it early sends `STOP_SENDING`.
 #[derive(Debug)]
 pub(crate) struct RecvStream {
-    connection: Connection,
+    connection: QuicConnection,
     id: StreamId,
-    /// Taken out of QUIC, a run of packets at a time, so that not each of them costs a lock.
-    taken: VecDeque<Bytes>,
-    /// How it ended, once it has.
+    /// Chunks fetched in batches, to avoid locking the connection for each packet.
+    buffered: VecDeque<Bytes>,
+    /// Set once the stream has finished or failed.
     end: Option<Result<(), ReadError>>,
 }
 
-/// Why nothing was written.
+/// Why a stream write failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WriteError {
-    /// The peer wants no more, or the stream has ended.
+    /// The peer stopped the stream, or it is already finished.
     #[error("the peer has stopped the stream")]
     Stopped,
     #[error(transparent)]
     ConnectionLost(ConnectionError),
 }
 
-/// Why nothing was read.
+/// Why a stream read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// The peer has given the stream up.
-    #[error("the peer has given the stream up")]
+    #[error("the peer reset the stream")]
     Reset,
     #[error(transparent)]
     ConnectionLost(ConnectionError),
 }
 
-/// Code of a stream that was given up.
-const GIVEN_UP: VarInt = VarInt::from_u32(1);
+/// Application error code of an aborted stream.
+const ABORTED: VarInt = VarInt::from_u32(1);
 
 impl SendStream {
-    pub(super) fn new(connection: Connection, id: StreamId) -> Self {
+    pub(super) fn new(connection: QuicConnection, id: StreamId) -> Self {
         Self { connection, id, finished: false }
     }
 
-    /// Queues a chunk as a whole; waits while too much waits already. What should have left by `due`
-    /// goes ahead of what has no deadline when time gets short. May be cancelled: then nothing was
-    /// written.
+    /// Queues a whole chunk, waiting while the queue is full. As the deadline `due` approaches, the
+    /// chunk overtakes data without one. If cancelled, no bytes are written.
     pub(crate) async fn write(
         &mut self,
         chunk: Bytes,
@@ -76,7 +74,7 @@ impl SendStream {
         poll_fn(|context| self.poll_write(context, &chunk, due, false)).await
     }
 
-    /// The same if nothing has to be waited for; says whether it was written.
+    /// Like [`Self::write`], but returns `false` instead of waiting.
     pub(crate) fn try_write(
         &mut self,
         chunk: &Bytes,
@@ -89,17 +87,17 @@ impl SendStream {
         }
     }
 
-    /// The same for the last chunk. The stream's end travels with it, not in a packet of its own.
+    /// Writes the last chunk and finishes the stream, so that the FIN shares its packet.
     pub(crate) async fn write_last(&mut self, chunk: Bytes) -> Result<(), WriteError> {
         poll_fn(|context| self.poll_write(context, &chunk, None, true)).await
     }
 
-    /// Bytes that were written and wait for the link.
+    /// Returns the number of bytes queued but not yet sent.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.connection.shared().lock().outgoing.queued_bytes(self.id)
     }
 
-    /// Resolves when at most `queued_max` bytes wait for the link.
+    /// Waits until at most `queued_max` bytes are queued.
     pub(crate) async fn drained(&mut self, queued_max: usize) {
         poll_fn(|context| {
             let mut state = self.connection.shared().lock();
@@ -111,38 +109,40 @@ impl SendStream {
         .await;
     }
 
-    /// What is written from now on has another class. Only while nothing waits to be sent.
-    pub(crate) fn set_class(&mut self, class: Class) {
+    /// Changes the traffic class. Call it only while the queue is empty.
+    pub(crate) fn set_class(&mut self, class: TrafficClass) {
         let mut state = self.connection.shared().lock();
         state.outgoing.set_class(self.id, class);
-        // Fails only on a stream that is over.
+        // Fails only if the stream is closed.
         let _ = state.quic.send_stream(self.id).set_priority(-(class as i32));
     }
 
-    /// Ends the stream after what was written.
+    /// Finishes the stream after its queued data.
     pub(crate) fn finish(&mut self) {
         self.finished = true;
         self.connection.shared().with(|state| state.finish(self.id));
     }
 
-    /// Resolves when the peer has everything, has stopped the stream, or is gone.
-    pub(crate) fn settled(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+    /// Resolves when the peer has acknowledged all data or stopped the stream, or the connection
+    /// closes.
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         let (connection, id) = (self.connection.clone(), self.id);
         async move {
             loop {
-                let settling = {
+                let done = {
                     let mut state = connection.shared().lock();
                     let stopped = state.quic.send_stream(id).stopped();
                     if state.error().is_some() || !matches!(stopped, Ok(None)) {
                         return;
                     }
-                    let settling = state.settling(id);
-                    // Registered before the lock is let go, so that no end is missed.
-                    let mut ended = Box::pin(settling.notified_owned());
+                    let done = state.stream_done(id);
+                    // Register before releasing the lock, so that the notification cannot be
+                    // missed.
+                    let mut ended = Box::pin(done.notified_owned());
                     ended.as_mut().enable();
                     ended
                 };
-                settling.await;
+                done.await;
             }
         }
     }
@@ -160,7 +160,7 @@ impl SendStream {
             return Poll::Ready(Err(WriteError::ConnectionLost(error.clone())));
         }
         match state.offer(Instant::now(), self.id, chunk, due, context.waker()) {
-            Offer::Taken => {
+            OfferOutcome::Queued => {
                 if is_last {
                     state.finish(self.id);
                     self.finished = true;
@@ -169,8 +169,8 @@ impl SendStream {
                 shared.transmit_written(state, class);
                 Poll::Ready(Ok(()))
             }
-            Offer::Full => Poll::Pending,
-            Offer::Closed => Poll::Ready(Err(WriteError::Stopped)),
+            OfferOutcome::Full => Poll::Pending,
+            OfferOutcome::Closed => Poll::Ready(Err(WriteError::Stopped)),
         }
     }
 }
@@ -183,7 +183,7 @@ impl Drop for SendStream {
         self.connection.shared().with(|state| {
             if state.error().is_none()
                 && let Some((class, bytes)) =
-                    state.outgoing.reset(&mut state.quic, self.id, GIVEN_UP)
+                    state.outgoing.reset(&mut state.quic, self.id, ABORTED)
             {
                 state.ass.handle_dropped(class, bytes);
             }
@@ -192,20 +192,21 @@ impl Drop for SendStream {
 }
 
 impl RecvStream {
-    pub(super) fn new(connection: Connection, id: StreamId) -> Self {
-        Self { connection, id, taken: VecDeque::new(), end: None }
+    pub(super) fn new(connection: QuicConnection, id: StreamId) -> Self {
+        Self { connection, id, buffered: VecDeque::new(), end: None }
     }
 
-    /// The next bytes in order, at most `bytes_max`; `None` at the regular end. May be cancelled.
+    /// Returns the next chunk of at most `bytes_max`, or `None` at the end of the stream.
+    /// Cancel-safe.
     pub(crate) async fn chunk(&mut self, bytes_max: usize) -> Result<Option<Bytes>, ReadError> {
         poll_fn(|context| self.poll_chunk(context, bytes_max)).await
     }
 
-    /// The next bytes, if they were taken out of QUIC already.
-    pub(crate) fn taken(&mut self, bytes_max: usize) -> Option<Bytes> {
-        match self.taken.front_mut()? {
+    /// Returns the next chunk if it is available without locking the connection.
+    pub(crate) fn buffered(&mut self, bytes_max: usize) -> Option<Bytes> {
+        match self.buffered.front_mut()? {
             chunk if chunk.len() > bytes_max => Some(chunk.split_to(bytes_max)),
-            _ => self.taken.pop_front(),
+            _ => self.buffered.pop_front(),
         }
     }
 
@@ -214,25 +215,25 @@ impl RecvStream {
         context: &mut Context<'_>,
         bytes_max: usize,
     ) -> Poll<Result<Option<Bytes>, ReadError>> {
-        if self.taken.is_empty() && self.end.is_none() {
-            ready!(self.poll_take(context));
+        if self.buffered.is_empty() && self.end.is_none() {
+            ready!(self.poll_fill(context));
         }
-        Poll::Ready(match self.taken(bytes_max) {
+        Poll::Ready(match self.buffered(bytes_max) {
             Some(chunk) => Ok(Some(chunk)),
             None => self.end.clone().unwrap_or(Ok(())).map(|()| None),
         })
     }
 
-    /// Takes what is there, or learns how the stream has ended.
-    fn poll_take(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    /// Refills the local buffer, or records the end of the stream.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let shared = Arc::clone(self.connection.shared());
         let mut state = shared.lock();
-        let (read, credit) = state.read(self.id, &mut self.taken, context.waker());
+        let (read, credit) = state.read(self.id, &mut self.buffered, context.waker());
         let end = match read {
-            Read::Taken => Poll::Ready(None),
-            Read::Ended(End::Finished) => Poll::Ready(Some(Ok(()))),
-            Read::Ended(End::Reset) => Poll::Ready(Some(Err(ReadError::Reset))),
-            Read::Blocked => state.error().map_or(Poll::Pending, |error| {
+            ReadOutcome::Data => Poll::Ready(None),
+            ReadOutcome::Ended(RecvEnd::Finished) => Poll::Ready(Some(Ok(()))),
+            ReadOutcome::Ended(RecvEnd::Reset) => Poll::Ready(Some(Err(ReadError::Reset))),
+            ReadOutcome::Blocked => state.error().map_or(Poll::Pending, |error| {
                 Poll::Ready(Some(Err(ReadError::ConnectionLost(error.clone()))))
             }),
         };
@@ -264,7 +265,7 @@ impl Drop for RecvStream {
             state.inbound.forget(self.id);
             if self.end.is_none() && state.error().is_none() {
                 // Fails only when the stream has ended.
-                let _ = state.quic.recv_stream(self.id).stop(GIVEN_UP);
+                let _ = state.quic.recv_stream(self.id).stop(ABORTED);
             }
         });
     }

@@ -1,30 +1,30 @@
-//! What a full express carries.
+//! Measures the bandwidth of a saturated TCP fast path.
 //!
-//! ACP only looks on there, and is slow to learn: on a link that is near and narrow, acknowledgements come for two large
-//! packets at once and wait behind most of a second of TCP's buffers, so that it takes a lump for the link until several
-//! such round trips have passed. But while those buffers are full, what is acknowledged is what the link carries.
+//! ACP's estimate converges slowly there: on a slow local link, ACKs arrive in batches and queue
+//! behind almost a second of TCP buffers, so it mistakes a batch for the link rate. While those
+//! buffers are full, the average ACK rate equals the link rate.
 
 use std::time::Duration;
 
 use novacron_protocol::{Bitrate, ByteCount};
 
-use super::tunnel::Wrap;
+use super::tunnel::TunnelMode;
 
-/// Several lumps of 64 KiB at 8 Mbit/s, and longer than a busy processor keeps anybody waiting.
+/// Measurement window: several 64 KiB ACK batches at 8 Mbit/s, and longer than scheduling delays.
 const SPAN: Duration = Duration::from_millis(500);
-/// With less in flight TCP may have had nothing to send.
-const FULL_BYTES: u64 = Wrap::Plain.queue_bytes_max() as u64;
+/// Minimum bytes in flight for the path to count as saturated.
+const FULL_BYTES: u64 = TunnelMode::Plain.queue_bytes_max() as u64;
 
-/// Counts from one acknowledgement to another, so that no lump is cut in two.
+/// Measures the ACK rate over windows that start and end at an ACK.
 #[derive(Debug, Default)]
-pub(super) struct Throughput {
-    /// When the span began, and what was acknowledged since.
+pub(super) struct ThroughputMeter {
+    /// Start of the current window and the bytes acknowledged since.
     span: Option<(Duration, ByteCount)>,
     rate: Option<Bitrate>,
 }
 
-impl Throughput {
-    /// An acknowledgement has brought `bytes`, and left `in_flight_bytes`.
+impl ThroughputMeter {
+    /// Records an ACK for `bytes`, after which `in_flight_bytes` remain in flight.
     pub(super) fn handle_acked(&mut self, now: Duration, bytes: u64, in_flight_bytes: u64) {
         if in_flight_bytes < FULL_BYTES {
             *self = Self::default();
@@ -41,7 +41,8 @@ impl Throughput {
         }
     }
 
-    /// `None` unless it has been full for a span, and still is.
+    /// Returns the rate, or `None` unless the path has been saturated for a whole window and still
+    /// is.
     pub(super) fn rate(&self) -> Option<Bitrate> {
         self.rate
     }
@@ -52,11 +53,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lumps_are_not_taken_for_the_link_nor_is_what_an_empty_one_carries() {
-        let (mut throughput, ms) = (Throughput::default(), Duration::from_millis);
-        for lump in 0..=8 {
+    fn rate_averages_ack_batches_and_requires_saturation() {
+        let (mut throughput, ms) = (ThroughputMeter::default(), Duration::from_millis);
+        for batch in 0..=8 {
             assert_eq!(throughput.rate(), None);
-            throughput.handle_acked(ms(64 * lump), 64_000, 3 * FULL_BYTES);
+            throughput.handle_acked(ms(64 * batch), 64_000, 3 * FULL_BYTES);
         }
         assert_eq!(throughput.rate(), Some(Bitrate::mbit(8)));
         throughput.handle_acked(ms(2_000), 64_000, 0);

@@ -1,12 +1,8 @@
-//! Connections that go through the worst, in virtual time: their dialling end moves, a NAT forgets them, large packets
-//! vanish, nothing arrives for half a minute, UDP is blocked half-way, readers stall, an end is killed.
+//! Randomized fault tests in virtual time: address changes, NAT rebinding, MTU black holes,
+//! outages, blocked UDP, stalled readers and crashes.
 //!
-//! No byte is lost, repeated or turned around, and both ends hold little meanwhile.
-//!
-//! ```console
-//! $ NOVACRON_SEEDS=1000 cargo test -p novacron-transport trials -- --nocapture
-//! $ NOVACRON_SEED=17 cargo test -p novacron-transport trials -- --nocapture      # that one again
-//! ```
+//! No byte may be lost, duplicated or reordered, and buffering must stay bounded.
+//! `NOVACRON_SEEDS=1000` runs more seeds; `NOVACRON_SEED=17` replays one with tracing.
 
 use std::env;
 use std::fmt::Debug;
@@ -15,37 +11,38 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate, Reorder};
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
-use super::scene::{ACCEPTOR, DIALLER, End, IDLE, Scene, Will};
+use super::scene::{SERVER, CLIENT, SimPeer, IDLE, Harness, WriterMode};
 
 const SEEDS: u64 = 40;
-/// With nothing wrong any more, both ends read on within this time, and have all after this and twice the time that the
-/// rate of the path takes.
+/// Time within which both peers must make progress after a fault ends.
 const RESUMPTION_MAX: Duration = Duration::from_secs(30);
+/// Time allowed for delivering the remaining data, on top of twice its transfer time.
 const RECOVERY_MAX: Duration = Duration::from_secs(20);
-/// Written and not read, of all streams both ways, when an end reads nothing for ten seconds.
+/// Limit on bytes written but not yet read, over all streams, with a reader stalled for ten
+/// seconds.
 const HELD_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Clone, Copy)]
-enum Trouble {
-    /// The dialling end has another address.
+enum Fault {
+    /// The client's IP address changes.
     Moved,
-    /// A NAT uses another port for it.
+    /// A NAT assigns the client a new port.
     Rebound,
-    /// Packets above so many bytes vanish.
-    ShortPackets(usize),
+    /// Packets larger than this many bytes are dropped.
+    MtuBlackHole(usize),
     Blackout(Duration),
-    /// UDP gets through no more, for so long.
+    /// UDP is blocked for this long.
     UdpBlocked(Duration),
-    /// An end reads nothing for so long.
+    /// The given peer stops reading for this long.
     Stalled(usize, Duration),
 }
 
-impl Trouble {
+impl Fault {
     fn random(random: &mut StdRng) -> Self {
         let seconds = |random: &mut StdRng, max: u64| {
             Duration::from_millis(random.random_range(100..max * 1_000))
@@ -53,16 +50,16 @@ impl Trouble {
         match random.random_range(0..6) {
             0 => Self::Moved,
             1 => Self::Rebound,
-            2 => Self::ShortPackets(random.random_range(1_280..1_500)),
+            2 => Self::MtuBlackHole(random.random_range(1_280..1_500)),
             3 => Self::Blackout(seconds(random, 30)),
             4 => Self::UdpBlocked(seconds(random, 20)),
             _ => Self::Stalled(random.random_range(0..2), seconds(random, 10)),
         }
     }
 
-    fn begin(self, scene: &mut Scene) {
-        let now = scene.now;
-        let network = scene.network.get_mut();
+    fn inject(self, harness: &mut Harness) {
+        let now = harness.now;
+        let network = harness.network.get_mut();
         match self {
             Self::Moved => {
                 let [a, b, c, d] = match network.dialler.ip() {
@@ -72,18 +69,18 @@ impl Trouble {
                 network.dialler.set_ip([a, b, c + 1, d].into());
             }
             Self::Rebound => network.dialler.set_port(network.dialler.port() + 1),
-            Self::ShortPackets(bytes) => {
+            Self::MtuBlackHole(bytes) => {
                 network.configure(now, |config| config.mtu_bytes = config.mtu_bytes.min(bytes));
             }
             Self::Blackout(length) => network.black_out(now, length),
             Self::UdpBlocked(_) => network.is_udp_blocked = true,
-            Self::Stalled(end, length) => scene.ends[end].reads_from = now + length,
+            Self::Stalled(end, length) => harness.ends[end].reads_from = now + length,
         }
     }
 
     fn length(self) -> Duration {
         match self {
-            Self::Moved | Self::Rebound | Self::ShortPackets(_) => Duration::ZERO,
+            Self::Moved | Self::Rebound | Self::MtuBlackHole(_) => Duration::ZERO,
             Self::Blackout(length) | Self::UdpBlocked(length) | Self::Stalled(_, length) => length,
         }
     }
@@ -105,63 +102,63 @@ fn path(random: &mut StdRng) -> LinkConfig {
     path
 }
 
-/// To whom looks at one seed.
-fn tell(what: &impl Debug) {
+/// Prints a trace line when a single seed is replayed.
+fn trace(value: &impl Debug) {
     if env::var_os("NOVACRON_SEED").is_some() {
-        eprintln!("{what:?}");
+        eprintln!("{value:?}");
     }
 }
 
 fn run(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let path = path(&mut random);
-    tell(&path);
-    let mut scene = Scene::new(&path, random.next_u64());
-    const CLASSES: [Class; 5] =
-        [Class::Command, Class::Event, Class::Telemetry, Class::Migration, Class::Bulk];
-    for end in [DIALLER, ACCEPTOR] {
+    trace(&path);
+    let mut harness = Harness::new(&path, random.next_u64());
+    const CLASSES: [TrafficClass; 5] =
+        [TrafficClass::Command, TrafficClass::Event, TrafficClass::Telemetry, TrafficClass::Migration, TrafficClass::Bulk];
+    for end in [CLIENT, SERVER] {
         for _ in 0..random.random_range(1..4) {
-            scene.write(end, CLASSES[random.random_range(0..CLASSES.len())]);
+            harness.write(end, CLASSES[random.random_range(0..CLASSES.len())]);
         }
     }
     for _ in 0..random.random_range(1..4) {
-        scene.run(Duration::from_millis(random.random_range(100..4_000)));
-        let trouble = Trouble::random(&mut random);
-        tell(&(scene.age(), trouble));
-        trouble.begin(&mut scene);
-        scene.run(trouble.length());
-        scene.network.get_mut().is_udp_blocked = false;
-        let read = scene.ends.each_ref().map(End::read_bytes);
-        scene.run_until(RESUMPTION_MAX, |scene| {
-            scene.ends.iter().zip(read).all(|(end, read)| end.read_bytes() > read)
+        harness.run(Duration::from_millis(random.random_range(100..4_000)));
+        let fault = Fault::random(&mut random);
+        trace(&(harness.age(), fault));
+        fault.inject(&mut harness);
+        harness.run(fault.length());
+        harness.network.get_mut().is_udp_blocked = false;
+        let read = harness.ends.each_ref().map(SimPeer::read_bytes);
+        harness.run_until(RESUMPTION_MAX, |harness| {
+            harness.ends.iter().zip(read).all(|(end, read)| end.read_bytes() > read)
         });
-        assert!(scene.held_bytes() < HELD_BYTES_MAX, "{} bytes are held", scene.held_bytes());
+        assert!(harness.held_bytes() < HELD_BYTES_MAX, "{} bytes are held", harness.held_bytes());
     }
     if random.random_bool(0.2) {
-        return survive_alone(scene, random.random_range(0..2));
+        return check_crash_is_detected(harness, random.random_range(0..2));
     }
-    for writer in scene.ends.iter_mut().flat_map(|end| &mut end.writers) {
-        writer.will = Will::End;
+    for writer in harness.ends.iter_mut().flat_map(|end| &mut end.writers) {
+        writer.mode = WriterMode::Finish;
     }
-    let left = ByteCount(scene.held_bytes()) / Bitrate(path.rate.mean().expect("it has a rate"));
-    scene.run_until(RECOVERY_MAX + left * 2, |scene| {
-        let written = scene.ends.iter().map(|end| end.writers.len()).sum::<usize>();
-        let readers = scene.ends.iter().flat_map(|end| end.readers.values());
+    let left = ByteCount(harness.held_bytes()) / Bitrate(path.rate.mean().expect("the link has a rate"));
+    harness.run_until(RECOVERY_MAX + left * 2, |harness| {
+        let written = harness.ends.iter().map(|end| end.writers.len()).sum::<usize>();
+        let readers = harness.ends.iter().flat_map(|end| end.readers.values());
         readers.filter(|reader| reader.has_ended).count() == written
     });
-    assert_eq!(scene.held_bytes(), 0);
+    assert_eq!(harness.held_bytes(), 0);
 }
 
-/// The other end is killed: this one notices, and has read nothing but what was written. It is given time
-/// to forget packets that took half a minute: QUIC waits three times as long as they did.
-fn survive_alone(mut scene: Scene, killed: usize) {
-    scene.run(Duration::from_secs(10));
-    scene.ends[killed].kill();
-    scene.run_until(IDLE * 2, |scene| scene.ends[1 - killed].error().is_some());
+/// Kills one peer and checks that the other times out. Runs for a while first, because an outage
+/// inflates the RTT estimate and QUIC waits three times that long.
+fn check_crash_is_detected(mut harness: Harness, killed: usize) {
+    harness.run(Duration::from_secs(10));
+    harness.ends[killed].kill();
+    harness.run_until(IDLE * 2, |harness| harness.ends[1 - killed].error().is_some());
 }
 
 #[test]
-fn trials_cost_no_byte() {
+fn random_faults_lose_no_data() {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number("NOVACRON_SEED") {
         Some(seed) => seed..seed + 1,
@@ -173,19 +170,19 @@ fn trials_cost_no_byte() {
 }
 
 #[test]
-fn a_path_that_is_back_is_used_within_a_second() {
+fn transfer_resumes_within_a_second_after_outage() {
     let second = Duration::from_secs(1);
     for outage in [2, 9, 30].map(|seconds| second * seconds) {
         let rate = Rate::mbps(5.0);
         let path = LinkConfig::path(rate, Duration::from_millis(80), Loss::None, 1.0);
-        let mut scene = Scene::new(&path, 1);
-        // The dialling end only listens: it has no reason to ask whether its peer is back.
-        scene.write(ACCEPTOR, Class::Bulk);
-        scene.run(second * 3);
-        let now = scene.now;
-        scene.network.get_mut().black_out(now, outage);
-        scene.run(outage);
-        let [read, _] = scene.read_in(second);
+        let mut harness = Harness::new(&path, 1);
+        // The client only receives, so it never probes the path itself.
+        harness.write(SERVER, TrafficClass::Bulk);
+        harness.run(second * 3);
+        let now = harness.now;
+        harness.network.get_mut().black_out(now, outage);
+        harness.run(outage);
+        let [read, _] = harness.read_in(second);
         assert!(read > 100_000, "{read} bytes in the second after {outage:?}");
     }
 }

@@ -1,12 +1,12 @@
-//! A session's packets through TCP.
+//! Tunnels QUIC packets through a TCP connection.
 //!
 //! ```text
 //!   u16 length (big-endian) | packet | u16 length | packet | ...
 //! ```
 //!
-//! The packets are QUIC's own, encrypted and authenticated from end to end; TLS around them is what
-//! networks that block UDP let pass. A tunnel is one more way of the same connection, so streams, classes and
-//! scheduling stay as they are. Little waits in it: what is not sent yet stays with the scheduler.
+//! The packets are QUIC's own, encrypted and authenticated from end to end; the outer TLS only helps
+//! them pass firewalls that block UDP. A tunnel is another path of the same connection, so streams, classes and
+//! scheduling are unaffected. Its buffers are small, so that unsent data stays with the scheduler.
 
 use std::io::{self, IoSlice, Write as _};
 use std::net::SocketAddr;
@@ -22,26 +22,24 @@ use tokio::sync::Notify;
 /// ALPN name of a tunnel.
 pub(super) const ALPN_TUNNEL: &[u8] = b"novacron-tunnel/1";
 
-/// A session says something every few seconds, and is lost after ten without. What is silent for so
-/// long carries none: its peer has vanished, or never was one.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// A peer that takes nothing for so long has vanished; the kernel would go on for a quarter of an hour.
+/// A tunnel idle for this long is closed. A live session sends keep-alives every few seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// `TCP_USER_TIMEOUT` for unacknowledged data. The kernel's default is about 15 minutes.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// Longest packet; a longer one is a violation. TCP carries any, and each packet takes time of the processor's, however
-/// short it is. The pacer lets two of these pass at once, and could not hold one much longer.
+/// Maximum tunnelled packet size. Large packets save per-packet CPU time; two must fit in the
+/// pacer's burst.
 pub(crate) const PACKET_BYTES_MAX: u16 = 32_000;
 
-/// What is around packets in TCP.
+/// Whether a tunnel uses TLS (the fallback for blocked UDP) or plain TCP (the fast path).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wrap {
+pub(super) enum TunnelMode {
     Tls,
     Plain,
 }
 
-impl Wrap {
-    /// Bytes that wait to be written, those in the kernel that have not been sent, and those read at once. The burst
-    /// that crosses the bound is still taken. One fills it: what waits longer belongs to the scheduler. Where no link
-    /// is slow, that costs less time than going to and fro for each burst.
+impl TunnelMode {
+    /// Limit for the send queue, for unsent kernel data and for one read. The burst that crosses it
+    /// is still accepted. One burst fills a TLS tunnel; the fast path buffers more to save wakeups.
     pub(super) const fn queue_bytes_max(self) -> usize {
         match self {
             Self::Tls => 64 << 10,
@@ -50,30 +48,30 @@ impl Wrap {
     }
 }
 
-/// The writing end's queue and the tunnel's life.
+/// The send queue and lifecycle of one TCP tunnel.
 #[derive(Debug)]
 pub(super) struct Tunnel {
     peer: SocketAddr,
-    wrap: Wrap,
-    queue: Mutex<Queue>,
-    /// Something waits to be written, or the tunnel is closed.
+    mode: TunnelMode,
+    queue: Mutex<TunnelQueue>,
+    /// Notified when data is queued or the tunnel closes.
     filled: Notify,
-    /// There is room again, or the tunnel is closed.
+    /// Notified when the queue has space or the tunnel closes.
     emptied: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct TunnelQueue {
     bytes: BytesMut,
-    /// The writer is busy with what was here.
-    is_written: bool,
-    /// Takes packets at once while nothing is before them, where there is no TLS around them.
+    /// Whether the writer task is still sending data that it took from the queue.
+    is_writing: bool,
+    /// Plain TCP only: a duplicate socket for writing directly while the queue is empty.
     direct: Option<std::net::TcpStream>,
     closed: bool,
 }
 
-/// A TCP connection, open and through with what comes before packets.
-pub(super) enum Stream {
+/// An established TCP connection, ready to carry packets.
+pub(super) enum TunnelStream {
     Tls(Box<dyn Duplex>),
     Plain(TcpStream),
 }
@@ -83,8 +81,8 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 impl Tunnel {
-    pub(super) fn new(peer: SocketAddr, wrap: Wrap) -> Self {
-        Self { peer, wrap, queue: Mutex::default(), filled: Notify::new(), emptied: Notify::new() }
+    pub(super) fn new(peer: SocketAddr, mode: TunnelMode) -> Self {
+        Self { peer, mode, queue: Mutex::default(), filled: Notify::new(), emptied: Notify::new() }
     }
 
     /// The other end of the TCP connection.
@@ -92,26 +90,26 @@ impl Tunnel {
         self.peer
     }
 
-    pub(super) fn is_express(&self) -> bool {
-        self.wrap == Wrap::Plain
+    pub(super) fn is_fast_path(&self) -> bool {
+        self.mode == TunnelMode::Plain
     }
 
-    /// Packets of `mtu` bytes that one [`Self::try_send`] should bring.
+    /// Returns how many packets of `mtu` bytes to pass to one [`Self::try_send`].
     pub(super) fn packets_max(&self, mtu: u16) -> usize {
-        self.wrap.queue_bytes_max() / usize::from(mtu)
+        self.mode.queue_bytes_max() / usize::from(mtu)
     }
 
-    /// Sends or queues packets of `segment_bytes` each, or says `WouldBlock`. A closed tunnel loses them, as
-    /// a network does.
+    /// Sends or queues packets of `segment_bytes` each, or returns `WouldBlock`. A closed tunnel
+    /// drops them silently.
     pub(super) fn try_send(&self, packets: &[u8], segment_bytes: usize) -> io::Result<()> {
         let mut queue = self.lock();
         if queue.closed {
             return Ok(());
         }
-        if queue.bytes.len() >= self.wrap.queue_bytes_max() {
+        if queue.bytes.len() >= self.mode.queue_bytes_max() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        queue.take(packets, segment_bytes.max(1));
+        queue.push(packets, segment_bytes.max(1));
         if !queue.bytes.is_empty() {
             drop(queue);
             self.filled.notify_one();
@@ -124,7 +122,7 @@ impl Tunnel {
         loop {
             let mut emptied = std::pin::pin!(self.emptied.notified());
             emptied.as_mut().enable();
-            if self.has_room() {
+            if self.has_space() {
                 return;
             }
             emptied.await;
@@ -140,23 +138,24 @@ impl Tunnel {
         self.emptied.notify_waiters();
     }
 
-    /// Carries packets both ways until either end closes; `arrived` takes those of the peer.
-    pub(super) async fn carry(
+    /// Forwards packets in both directions until either side closes. Received packets go to
+    /// `arrived`.
+    pub(super) async fn run(
         &self,
-        stream: Stream,
+        stream: TunnelStream,
         arrived: impl FnMut(Vec<BytesMut>),
     ) -> io::Result<()> {
         match stream {
-            Stream::Tls(stream) => self.carry_through(stream, arrived).await,
-            Stream::Plain(stream) => {
+            TunnelStream::Tls(stream) => self.run_on(stream, arrived).await,
+            TunnelStream::Plain(stream) => {
                 let direct = stream.as_fd().try_clone_to_owned()?;
                 self.lock().direct = Some(direct.into());
-                self.carry_through(stream, arrived).await
+                self.run_on(stream, arrived).await
             }
         }
     }
 
-    async fn carry_through(
+    async fn run_on(
         &self,
         stream: impl Duplex,
         arrived: impl FnMut(Vec<BytesMut>),
@@ -164,7 +163,7 @@ impl Tunnel {
         let (read, write) = tokio::io::split(stream);
         let carried = tokio::select! {
             written = self.write(write) => written,
-            read = Self::read(read, self.wrap.queue_bytes_max(), SILENCE_MAX, arrived) => read,
+            read = Self::read(read, self.mode.queue_bytes_max(), IDLE_TIMEOUT, arrived) => read,
         };
         self.close();
         carried
@@ -179,7 +178,7 @@ impl Tunnel {
                     if queue.closed {
                         return Ok(());
                     }
-                    queue.is_written = !queue.bytes.is_empty();
+                    queue.is_writing = !queue.bytes.is_empty();
                     queue.bytes.split().freeze()
                 };
                 if waiting.is_empty() {
@@ -195,12 +194,12 @@ impl Tunnel {
     async fn read(
         mut stream: impl AsyncRead + Unpin,
         read_bytes: usize,
-        silence_max: Duration,
+        idle_timeout: Duration,
         mut arrived: impl FnMut(Vec<BytesMut>),
     ) -> io::Result<()> {
         let mut buffer = BytesMut::with_capacity(read_bytes);
         loop {
-            let read = tokio::time::timeout(silence_max, stream.read_buf(&mut buffer)).await;
+            let read = tokio::time::timeout(idle_timeout, stream.read_buf(&mut buffer)).await;
             if read.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?? == 0 {
                 return Ok(());
             }
@@ -215,19 +214,19 @@ impl Tunnel {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         let queue = self.lock();
-        queue.closed || queue.bytes.len() < self.wrap.queue_bytes_max()
+        queue.closed || queue.bytes.len() < self.mode.queue_bytes_max()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Queue> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, TunnelQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Queue {
-    /// Takes packets of `segment_bytes` each, and writes them if nothing is before them.
-    fn take(&mut self, packets: &[u8], segment_bytes: usize) {
+impl TunnelQueue {
+    /// Frames packets of `segment_bytes` each, writing them directly if no earlier data is pending.
+    fn push(&mut self, packets: &[u8], segment_bytes: usize) {
         let packets = packets.chunks(segment_bytes);
         let length = |packet: &[u8]| {
             u16::try_from(packet.len()).expect("a packet is shorter than 64 KiB").to_be_bytes()
@@ -235,10 +234,10 @@ impl Queue {
         let framed: Vec<_> = packets.map(|packet| (length(packet), packet)).collect();
         let slices = framed.iter().flat_map(|(length, packet)| [&length[..], packet]);
         let mut written = 0;
-        let is_first = self.bytes.is_empty() && !self.is_written;
+        let is_first = self.bytes.is_empty() && !self.is_writing;
         if let Some(direct) = self.direct.as_mut().filter(|_| is_first) {
             let slices: Vec<_> = slices.clone().map(IoSlice::new).collect();
-            // What it does not take waits for the writer, who also learns what is wrong.
+            // Queue the remainder for the writer task, which also reports any error.
             written = direct.write_vectored(&slices).unwrap_or(0);
         }
         for slice in slices {
@@ -249,24 +248,24 @@ impl Queue {
     }
 }
 
-/// Sets a TCP connection up to delay nothing and to hoard nothing.
-pub(super) fn prepare(stream: &TcpStream, wrap: Wrap) -> io::Result<()> {
+/// Configures a TCP socket for low latency and little buffering.
+pub(super) fn configure_socket(stream: &TcpStream, mode: TunnelMode) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
-    // Where the kernel has it: it does not take each loss for congestion.
+    // Prefer BBR if available, because it does not treat every loss as congestion.
     let _ = socket.set_tcp_congestion(b"bbr");
     socket.set_tcp_user_timeout(Some(STALL_MAX))?;
-    socket.set_tcp_notsent_lowat(wrap.queue_bytes_max() as u32)
+    socket.set_tcp_notsent_lowat(mode.queue_bytes_max() as u32)
 }
 
-/// Takes the first packet off `buffer` if it is whole.
+/// Removes the first packet from `buffer` if it is complete.
 fn next_packet(buffer: &mut BytesMut) -> io::Result<Option<BytesMut>> {
     let Some(header) = buffer.first_chunk::<2>() else { return Ok(None) };
     let length = usize::from(u16::from_be_bytes(*header));
     if length == 0 || length > usize::from(PACKET_BYTES_MAX) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("a packet of {length} bytes; at most {PACKET_BYTES_MAX} are allowed"),
+            format!("invalid packet length {length}; the maximum is {PACKET_BYTES_MAX}"),
         ));
     }
     if buffer.len() < 2 + length {
@@ -291,7 +290,7 @@ mod tests {
             packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..1_500), 0..9),
             cut in 1..64_usize,
         ) {
-            let tunnel = Tunnel::new(([127, 0, 0, 1], 1).into(), Wrap::Tls);
+            let tunnel = Tunnel::new(([127, 0, 0, 1], 1).into(), TunnelMode::Tls);
             for packet in &packets {
                 tunnel.try_send(packet, packet.len()).unwrap();
             }
@@ -316,13 +315,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_express_keeps_the_order_also_when_its_socket_is_full() {
+    async fn fast_path_preserves_order_when_socket_is_full() {
         const COUNT: u32 = 20_000;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (near, far) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (near, far) = (Stream::Plain(near.unwrap()), Stream::Plain(far.unwrap().0));
-        let [sender, receiver] = [(); 2].map(|()| Tunnel::new(address, Wrap::Plain));
+        let (near, far) = (TunnelStream::Plain(near.unwrap()), TunnelStream::Plain(far.unwrap().0));
+        let [sender, receiver] = [(); 2].map(|()| Tunnel::new(address, TunnelMode::Plain));
         let (mut arrived, all) = (Vec::new(), Notify::new());
         let arrive = |packets: Vec<BytesMut>| {
             arrived.extend(packets.iter().map(|packet| packet[..].first_chunk().copied()));
@@ -340,24 +339,24 @@ mod tests {
             all.notified().await;
         };
         tokio::select! {
-            ended = sender.carry(near, |_| ()) => panic!("{ended:?}"),
-            ended = receiver.carry(far, arrive) => panic!("{ended:?}"),
+            ended = sender.run(near, |_| ()) => panic!("{ended:?}"),
+            ended = receiver.run(far, arrive) => panic!("{ended:?}"),
             () = sent => {}
         }
         assert!(arrived.into_iter().eq((0..COUNT).map(|number| Some(number.to_be_bytes()))));
     }
 
     #[tokio::test]
-    async fn a_silent_tunnel_ends() {
+    async fn idle_tunnel_times_out() {
         let (silent, _peer) = tokio::io::duplex(64);
         let ended = Tunnel::read(silent, 64, Duration::from_millis(1), |_| ()).await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn a_full_tunnel_takes_no_more_until_it_was_emptied() {
-        let tunnel = Tunnel::new(([127, 0, 0, 1], 1).into(), Wrap::Tls);
-        let burst = vec![0; Wrap::Tls.queue_bytes_max()];
+    fn full_tunnel_returns_would_block_until_drained() {
+        let tunnel = Tunnel::new(([127, 0, 0, 1], 1).into(), TunnelMode::Tls);
+        let burst = vec![0; TunnelMode::Tls.queue_bytes_max()];
         tunnel.try_send(&burst, 1_200).unwrap();
         let refused = tunnel.try_send(&burst, 1_200).unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);

@@ -1,5 +1,5 @@
-//! Opens and accepts tunnels, and expresses: the same without TLS, which are for speed and need no disguise. What
-//! they carry is encrypted and authenticated already.
+//! Opens and accepts TCP tunnels. The fast path omits the outer TLS, because QUIC packets are
+//! already encrypted and authenticated.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,108 +17,109 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::endpoint::{Shared, Way};
-use super::tunnel::{ALPN_TUNNEL, Stream, Tunnel, Wrap, prepare};
+use super::endpoint::{EndpointShared, PacketTransport};
+use super::tunnel::{ALPN_TUNNEL, TunnelStream, Tunnel, TunnelMode, configure_socket};
 use super::{connection, endpoint};
 
-/// Accepted tunnels at once; more wait with their handshakes. Each holds some 100 KiB, an express up to half a
-/// MiB.
+/// Maximum concurrent accepted tunnels; more wait in the listen backlog. Each uses about 100 KiB,
+/// or up to 512 KiB on the fast path.
 const TUNNELS_MAX: usize = 8_192;
-/// Of these, the most that come from one network: whoever opens them need not be one of us.
-const TUNNELS_OF_ONE_MAX: usize = TUNNELS_MAX / 2;
-/// TCP and TLS must be through after this long.
+/// Maximum tunnels from one source network, because tunnels are unauthenticated.
+const TUNNELS_PER_NETWORK_MAX: usize = TUNNELS_MAX / 2;
+/// Timeout for the TCP and TLS handshakes.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// After an error of the listener, such as too many open files.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay after an accept error, such as too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What a connection is dialled for.
+/// The kind of traffic that a connection is opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// All that two peers have to say.
-    Everything,
-    /// Much at once, such as a guest.
+pub(crate) enum DialPurpose {
+    /// Mixed traffic of all classes.
+    General,
+    /// Large transfers such as a migration, which may use the TCP fast path.
     Bulk,
 }
 
-/// How to open a tunnel to the peer of one connection.
+/// Opens TCP tunnels to the peer of one connection.
 #[derive(Debug, Clone)]
-pub(super) struct Dialler {
+pub(super) struct TunnelConnector {
     pub(super) addr: SocketAddr,
     tls: Arc<rustls::ClientConfig>,
-    purpose: Purpose,
+    purpose: DialPurpose,
 }
 
-/// The first byte of TLS: a handshake's record.
-const TLS_BEGINS: u8 = 22;
-/// What an express begins with.
-const PLAIN_BEGINS: &[u8; 19] = b"novacron-express/1\n";
+/// First byte of a TLS connection: the handshake record type.
+const TLS_HANDSHAKE_RECORD: u8 = 22;
+/// The first bytes of a fast path connection.
+const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
 
-impl Dialler {
-    pub(super) fn new(addr: SocketAddr, mut tls: rustls::ClientConfig, purpose: Purpose) -> Self {
+impl TunnelConnector {
+    pub(super) fn new(addr: SocketAddr, mut tls: rustls::ClientConfig, purpose: DialPurpose) -> Self {
         tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
-        // The session inside shows who we are. It outlives the certificate that it began with.
-        tls.client_auth_cert_resolver = Arc::new(Anonymous);
+        // Send no client certificate: the inner session authenticates us, and may outlive its
+        // original certificate.
+        tls.client_auth_cert_resolver = Arc::new(NoClientCert);
         Self { addr, tls: Arc::new(tls), purpose }
     }
 
-    /// When to open one.
+    /// Returns the state machine that decides when to open a tunnel.
     pub(super) fn fallback(&self) -> Fallback {
         match self.purpose {
-            Purpose::Everything => Fallback::default(),
-            Purpose::Bulk => Fallback::for_bulk(),
+            DialPurpose::General => Fallback::default(),
+            DialPurpose::Bulk => Fallback::for_bulk(),
         }
     }
 
     /// Opens a tunnel and carries the connection's packets until it ends.
     pub(super) async fn run(
         self,
-        wrap: Wrap,
-        endpoint: Arc<endpoint::Shared>,
-        connection: Arc<connection::Shared>,
+        mode: TunnelMode,
+        endpoint: Arc<endpoint::EndpointShared>,
+        connection: Arc<connection::ConnectionShared>,
     ) {
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, self.open(wrap)).await;
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, self.open(mode)).await;
         let stream = match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::debug!(to = %self.addr, ?wrap, "no tunnel: {error}");
+                tracing::debug!(to = %self.addr, ?mode, "cannot open TCP tunnel: {error}");
                 return connection.handle_no_tunnel(Instant::now());
             }
         };
-        let tunnel = Arc::new(Tunnel::new(self.addr, wrap));
-        endpoint.ways.divert(self.addr, Arc::clone(&tunnel));
+        let tunnel = Arc::new(Tunnel::new(self.addr, mode));
+        endpoint.router.add_tunnel(self.addr, Arc::clone(&tunnel));
         if connection.handle_tunnel_opened(Instant::now(), &tunnel) {
-            let why = match wrap {
-                Wrap::Tls => "UDP is silent",
-                Wrap::Plain => "the peer is near, and TCP takes less of the processor",
+            let why = match mode {
+                TunnelMode::Tls => "no response over UDP",
+                TunnelMode::Plain => "the peer is nearby and TCP uses less CPU",
             };
-            tracing::info!(to = %self.addr, "going through TCP: {why}");
-            let arrived = |packets| endpoint.route_all(Way::Tunnel, self.addr, packets);
-            if let Err(error) = tunnel.carry(stream, arrived).await {
-                tracing::debug!(to = %self.addr, "a tunnel ended: {error}");
+            tracing::info!(to = %self.addr, "switching to TCP: {why}");
+            let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, self.addr, packets);
+            if let Err(error) = tunnel.run(stream, arrived).await {
+                tracing::debug!(to = %self.addr, "TCP tunnel closed: {error}");
             }
         }
-        endpoint.ways.undivert(self.addr, &tunnel);
+        endpoint.router.remove_tunnel(self.addr, &tunnel);
         connection.handle_tunnel_closed(Instant::now(), &tunnel);
     }
 
-    async fn open(&self, wrap: Wrap) -> io::Result<Stream> {
+    async fn open(&self, mode: TunnelMode) -> io::Result<TunnelStream> {
         let mut stream = TcpStream::connect(self.addr).await?;
-        prepare(&stream, wrap)?;
-        if wrap == Wrap::Plain {
-            stream.write_all(PLAIN_BEGINS).await?;
-            return Ok(Stream::Plain(stream));
+        configure_socket(&stream, mode)?;
+        if mode == TunnelMode::Plain {
+            stream.write_all(FAST_PATH_PREAMBLE).await?;
+            return Ok(TunnelStream::Plain(stream));
         }
         let name = ServerName::IpAddress(self.addr.ip().into());
         let connector = TlsConnector::from(Arc::clone(&self.tls));
-        Ok(Stream::Tls(Box::new(connector.connect(name, stream).await?)))
+        Ok(TunnelStream::Tls(Box::new(connector.connect(name, stream).await?)))
     }
 }
 
-/// Shows no certificate.
+/// A client certificate resolver that presents no certificate.
 #[derive(Debug)]
-struct Anonymous;
+struct NoClientCert;
 
-impl ResolvesClientCert for Anonymous {
+impl ResolvesClientCert for NoClientCert {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         None
     }
@@ -128,30 +129,30 @@ impl ResolvesClientCert for Anonymous {
     }
 }
 
-/// Accepted tunnels, by the network that they come from.
+/// Number of accepted tunnels per source network.
 #[derive(Debug, Clone, Default)]
-struct Crowds(Arc<Mutex<HashMap<IpAddr, usize>>>);
+struct TunnelCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// The place of one accepted tunnel.
+/// Counts one accepted tunnel against the limits until dropped.
 #[derive(Debug)]
-struct Place {
-    crowds: Crowds,
+struct TunnelSlot {
+    counts: TunnelCounts,
     network: IpAddr,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Crowds {
-    /// `None` when too many have come from there already.
-    fn admit(&self, from: SocketAddr, permit: OwnedSemaphorePermit) -> Option<Place> {
+impl TunnelCounts {
+    /// Reserves a slot, or returns `None` if the source network has reached its limit.
+    fn admit(&self, from: SocketAddr, permit: OwnedSemaphorePermit) -> Option<TunnelSlot> {
         let network = network(from.ip());
-        let mut crowds = self.lock();
-        let count = crowds.entry(network).or_default();
-        if *count >= TUNNELS_OF_ONE_MAX {
+        let mut counts = self.lock();
+        let count = counts.entry(network).or_default();
+        if *count >= TUNNELS_PER_NETWORK_MAX {
             return None;
         }
         *count += 1;
-        drop(crowds);
-        Some(Place { crowds: self.clone(), network, _permit: permit })
+        drop(counts);
+        Some(TunnelSlot { counts: self.clone(), network, _permit: permit })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
@@ -159,19 +160,20 @@ impl Crowds {
     }
 }
 
-impl Drop for Place {
+impl Drop for TunnelSlot {
     fn drop(&mut self) {
-        let mut crowds = self.crowds.lock();
-        if let Some(count) = crowds.get_mut(&self.network) {
+        let mut counts = self.counts.lock();
+        if let Some(count) = counts.get_mut(&self.network) {
             *count -= 1;
             if *count == 0 {
-                crowds.remove(&self.network);
+                counts.remove(&self.network);
             }
         }
     }
 }
 
-/// All addresses that one site can use at will: one of IPv4, and 64 bits of IPv6 (RFC 6177).
+/// Returns the source network of an address: the IPv4 address itself, or the IPv6 /64 prefix (RFC
+/// 6177).
 fn network(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -179,82 +181,83 @@ fn network(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Accepts tunnels until nobody needs the endpoint any more.
+/// Accepts tunnels until the endpoint is unused.
 pub(super) async fn accept(
-    endpoint: Arc<Shared>,
+    endpoint: Arc<EndpointShared>,
     listener: TcpListener,
     mut tls: rustls::ServerConfig,
 ) {
     tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
     let acceptor = TlsAcceptor::from(Arc::new(tls));
-    let (places, crowds) = (Arc::new(Semaphore::new(TUNNELS_MAX)), Crowds::default());
+    let (permits, counts) = (Arc::new(Semaphore::new(TUNNELS_MAX)), TunnelCounts::default());
     loop {
         let next = async {
-            let permit = Arc::clone(&places).acquire_owned().await.expect("never closed");
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("never closed");
             listener.accept().await.map(|(stream, from)| (permit, stream, from))
         };
         let accepted = tokio::select! {
-            () = endpoint.gone() => return,
+            () = endpoint.unused() => return,
             accepted = next => accepted,
         };
         let (permit, stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!("cannot accept a tunnel: {error}");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let Some(place) = crowds.admit(from, permit) else {
-            tracing::debug!(%from, "refused a tunnel: too many come from there");
+        let Some(slot) = counts.admit(from, permit) else {
+            tracing::debug!(%from, "rejected TCP tunnel: too many from this network");
             continue;
         };
         let (endpoint, acceptor) = (Arc::clone(&endpoint), acceptor.clone());
         tokio::spawn(async move {
             if let Err(error) = serve(&endpoint, &acceptor, stream, from).await {
-                tracing::debug!(%from, "a tunnel ended: {error}");
+                tracing::debug!(%from, "TCP tunnel closed: {error}");
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
 
 async fn serve(
-    endpoint: &Arc<Shared>,
+    endpoint: &Arc<EndpointShared>,
     acceptor: &TlsAcceptor,
     stream: TcpStream,
     from: SocketAddr,
 ) -> io::Result<()> {
-    let (wrap, stream) = tokio::time::timeout(OPEN_TIMEOUT, unwrap(acceptor, stream))
+    let (mode, stream) = tokio::time::timeout(OPEN_TIMEOUT, handshake(acceptor, stream))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let addr = endpoint.ways.made_up_address();
-    let tunnel = Arc::new(Tunnel::new(from, wrap));
-    endpoint.ways.divert(addr, Arc::clone(&tunnel));
-    let arrived = |packets| endpoint.route_all(Way::Tunnel, addr, packets);
+    let addr = endpoint.router.synthetic_address();
+    let tunnel = Arc::new(Tunnel::new(from, mode));
+    endpoint.router.add_tunnel(addr, Arc::clone(&tunnel));
+    let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, addr, packets);
     let carried = tokio::select! {
-        carried = tunnel.carry(stream, arrived) => carried,
-        () = endpoint.gone() => Ok(()),
+        carried = tunnel.run(stream, arrived) => carried,
+        () = endpoint.unused() => Ok(()),
     };
-    endpoint.ways.undivert(addr, &tunnel);
+    endpoint.router.remove_tunnel(addr, &tunnel);
     carried
 }
 
-/// Finds out whether somebody opens a tunnel or an express.
-async fn unwrap(acceptor: &TlsAcceptor, mut stream: TcpStream) -> io::Result<(Wrap, Stream)> {
+/// Detects from the first byte whether a connection uses TLS or the fast path, and completes its
+/// handshake.
+async fn handshake(acceptor: &TlsAcceptor, mut stream: TcpStream) -> io::Result<(TunnelMode, TunnelStream)> {
     let mut first = [0];
     stream.peek(&mut first).await?;
-    let wrap = if first == [TLS_BEGINS] { Wrap::Tls } else { Wrap::Plain };
-    prepare(&stream, wrap)?;
-    if wrap == Wrap::Tls {
-        return Ok((wrap, Stream::Tls(Box::new(acceptor.accept(stream).await?))));
+    let mode = if first == [TLS_HANDSHAKE_RECORD] { TunnelMode::Tls } else { TunnelMode::Plain };
+    configure_socket(&stream, mode)?;
+    if mode == TunnelMode::Tls {
+        return Ok((mode, TunnelStream::Tls(Box::new(acceptor.accept(stream).await?))));
     }
-    let mut begins = [0; PLAIN_BEGINS.len()];
-    stream.read_exact(&mut begins).await?;
-    if begins != *PLAIN_BEGINS {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "neither a tunnel nor an express"));
+    let mut preamble = [0; FAST_PATH_PREAMBLE.len()];
+    stream.read_exact(&mut preamble).await?;
+    if preamble != *FAST_PATH_PREAMBLE {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown tunnel protocol"));
     }
-    Ok((wrap, Stream::Plain(stream)))
+    Ok((mode, TunnelStream::Plain(stream)))
 }
 
 #[cfg(test)]
@@ -262,20 +265,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_network_cannot_hold_all_places() {
-        let (places, crowds) = (Arc::new(Semaphore::new(TUNNELS_MAX)), Crowds::default());
-        let come = |from: &str| {
-            let permit = Arc::clone(&places).try_acquire_owned().expect("there are places left");
-            crowds.admit(from.parse().unwrap(), permit)
+    fn one_network_cannot_take_all_tunnel_slots() {
+        let (permits, counts) = (Arc::new(Semaphore::new(TUNNELS_MAX)), TunnelCounts::default());
+        let connect = |from: &str| {
+            let permit = Arc::clone(&permits).try_acquire_owned().expect("permits remain");
+            counts.admit(from.parse().unwrap(), permit)
         };
         let from = |n: usize| format!("[2001:db8::{:x}]:{}", n % 7, n + 1);
-        let mut held: Vec<_> = (0..TUNNELS_OF_ONE_MAX).map(|n| come(&from(n)).unwrap()).collect();
-        assert!(come("[2001:db8::ffff]:1").is_none());
-        come("[2001:db8:0:1::1]:1").expect("it is another one");
-        come("192.0.2.1:1").expect("it is another one");
+        let mut held: Vec<_> = (0..TUNNELS_PER_NETWORK_MAX).map(|n| connect(&from(n)).unwrap()).collect();
+        assert!(connect("[2001:db8::ffff]:1").is_none());
+        connect("[2001:db8:0:1::1]:1").expect("a different network");
+        connect("192.0.2.1:1").expect("a different network");
         held.pop();
-        come("[2001:db8::ffff]:1").expect("there is room again");
+        connect("[2001:db8::ffff]:1").expect("a slot was freed");
         held.clear();
-        assert_eq!(crowds.lock().len(), 0);
+        assert_eq!(counts.lock().len(), 0);
     }
 }

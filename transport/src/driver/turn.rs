@@ -1,4 +1,4 @@
-//! One turn of a connection: what has come due, what may leave, when to look again.
+//! A connection's transmit path: timers, send budgets and building bursts of packets.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,46 +6,46 @@ use std::task::Context;
 use std::time::Instant;
 
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::silence::Silence;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::silence::OutageProbe;
 use quinn_proto::{FrameStats, Transmit};
 
-use super::connection::State;
-use super::ways::Carrier;
+use super::connection::ConnectionState;
+use super::ways::PacketSink;
 use crate::session::copies;
 
-/// What a packet has beside stream data: its header (10 to 13 bytes), the frame's (3 to 13), the seal.
+/// Per-packet overhead: QUIC header (10 to 13 bytes), frame header (3 to 13) and AEAD tag (16).
 const OVERHEAD_BYTES_MIN: u64 = 29;
 const OVERHEAD_BYTES_MAX: u64 = 42;
-/// What may ride along with a burst, such as an acknowledgement and our clock.
-const COMPANION_BYTES: u64 = 80;
+/// Space reserved in a burst for piggybacked frames, such as an ACK and a timestamp.
+const PIGGYBACK_BYTES: u64 = 80;
 /// IP and UDP headers of a packet.
 const HEADER_BYTES_V4: u64 = 28;
 const HEADER_BYTES_V6: u64 = 48;
 
-/// How a turn ended.
+/// The result of a transmit attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
-    /// Nothing may or can be sent now.
+pub(super) enum TransmitOutcome {
+    /// No data is ready, or the budget is used up.
     Idle,
-    /// There is more to send; others come first.
+    /// The burst limit was reached with data remaining.
     More,
-    /// The socket takes no more for now.
+    /// The socket or tunnel would block.
     SocketFull(SocketAddr),
 }
 
-/// Bytes in QUIC's send buffers that have not left.
+/// Accounting for data handed to quinn-proto but not yet sent.
 #[derive(Debug, Default)]
-pub(super) struct Unsent {
-    /// As far as can be told from outside.
+pub(super) struct UnsentData {
+    /// An estimate, because quinn-proto does not expose it.
     bytes: u64,
     lost_seen: u64,
-    /// Bytes that count as sent by their class and have not left.
+    /// Bytes already charged to their class but not yet sent.
     counted: u64,
 }
 
-impl State {
-    /// Tells QUIC of the time that has passed, if that changes anything.
+impl ConnectionState {
+    /// Fires quinn-proto's expired timers, and returns whether there were any.
     pub(super) fn handle_timeouts(&mut self, now: Instant) -> bool {
         let is_due = self.quic.poll_timeout().is_some_and(|due| due <= now);
         if is_due {
@@ -54,109 +54,111 @@ impl State {
         is_due
     }
 
-    /// When the next turn is due if nothing else happens.
+    /// Returns the earliest timer of the connection.
     pub(super) fn next_timeout(&mut self) -> Option<Instant> {
         let own = [self.ass.poll_timeout(), self.hedge.poll_timeout(), self.silence.poll_timeout()];
         let own = own.into_iter().flatten().min();
         let own = own.map(|at| self.epoch + at);
-        [self.next_alarm(), self.path.timeout(), self.lull.poll_timeout(), own]
+        [self.next_alarm(), self.path.timeout(), self.delayed_ack.poll_timeout(), own]
             .into_iter()
             .flatten()
             .min()
     }
 
-    /// When a turn is due even though nothing can be sent: silence has to be noticed.
+    /// Returns the earliest timer that must fire even while sending is blocked, such as the idle
+    /// timeout.
     pub(super) fn next_alarm(&mut self) -> Option<Instant> {
         let is_over = self.error().is_some();
-        let way = self.fallback.as_ref().filter(|_| !is_over);
-        let way = way.and_then(|(fallback, _)| fallback.poll_timeout()).map(|at| self.epoch + at);
-        [self.quic.poll_timeout(), way].into_iter().flatten().min()
+        let fallback_timer = self.fallback.as_ref().filter(|_| !is_over);
+        let fallback_timer = fallback_timer.and_then(|(fallback, _)| fallback.poll_timeout()).map(|at| self.epoch + at);
+        [self.quic.poll_timeout(), fallback_timer].into_iter().flatten().min()
     }
 
-    /// Sends what may leave now.
+    /// Sends up to `bursts_max` bursts, within the congestion budget.
     pub(super) fn transmit(
         &mut self,
         now: Instant,
-        carrier: &impl Carrier,
+        sink: &impl PacketSink,
         bursts_max: usize,
-    ) -> Progress {
+    ) -> TransmitOutcome {
         self.queue_copies(now);
-        self.look_ahead(now);
-        // While the window is full nobody asks for a grant.
+        self.update_forecast(now);
+        // Run the scheduler's timers here, because it is not polled while the window is full.
         self.ass.handle_timeout(self.since(now));
-        // What was meant for an address that the peer has left is lost.
+        // Drop a blocked burst that targets the peer's previous address.
         let remote = self.quic.remote_address();
-        self.refused.take_if(|refused| refused.destination != remote);
-        self.path.leave_to_tcp(carrier.is_express(remote));
+        self.blocked_transmit.take_if(|blocked| blocked.destination != remote);
+        self.path.set_tcp_paced(sink.is_fast_path(remote));
         for _ in 0..bursts_max {
-            // One packet is enough to ask, and it may well be lost.
-            let probes = self.probing && self.refused.is_none();
+            // A UDP probe is a single packet, because it is likely to be lost.
+            let probes = self.probing && self.blocked_transmit.is_none();
             let packets_max = match (&self.tunnel, self.quic.current_mtu()) {
                 _ if probes => 1,
                 (Some(tunnel), mtu) => tunnel.packets_max(mtu),
-                (None, mtu) => carrier.segments_max(mtu),
+                (None, mtu) => sink.segments_max(mtu),
             };
-            let next = self.refused.take().or_else(|| self.next_burst(now, packets_max));
-            let Some(transmit) = next else { return Progress::Idle };
+            let next = self.blocked_transmit.take().or_else(|| self.next_burst(now, packets_max));
+            let Some(transmit) = next else { return TransmitOutcome::Idle };
             let sent = if probes {
                 self.probing = false;
-                carrier.try_send_direct(&transmit, &self.burst)
+                sink.try_send_direct(&transmit, &self.burst)
             } else {
-                carrier.try_send(&transmit, &self.burst)
+                sink.try_send(&transmit, &self.burst)
             };
             match sent {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let destination = transmit.destination;
-                    self.refused = Some(transmit);
-                    return Progress::SocketFull(destination);
+                    self.blocked_transmit = Some(transmit);
+                    return TransmitOutcome::SocketFull(destination);
                 }
-                Err(error) => tracing::debug!("a packet was not sent: {error}"),
+                Err(error) => tracing::debug!("cannot send packet: {error}"),
             }
         }
-        // The driver's task is not woken for nothing: that takes as long as a burst.
-        if self.has_more() { Progress::More } else { Progress::Idle }
+        // Avoid a spurious driver wakeup, which costs as much as a burst.
+        if self.has_more() { TransmitOutcome::More } else { TransmitOutcome::Idle }
     }
 
-    /// The next packets, as many as may leave in one burst.
+    /// Builds the next burst of at most `packets_max` packets.
     fn next_burst(&mut self, now: Instant, packets_max: usize) -> Option<Transmit> {
         let budget = self.path.budget(now);
-        let tells = self.clock.is_due(self.since(now), &self.quic.stats());
+        let timestamp_due = self.clock.is_due(self.since(now), &self.quic.stats());
         if self.error().is_some() {
-            self.silence = Silence::default();
-            // The goodbye is the last packet, and must not be held up.
+            self.silence = OutageProbe::default();
+            // `CONNECTION_CLOSE` must not wait for the congestion window.
             self.path.open();
             self.poll_packets(now, 1)
         } else if self.silence.handle_timeout(self.since(now)) {
-            // The window may be full of what got lost.
+            // Bypass the window for this probe, because lost packets may fill it.
             self.path.open();
             self.quic.ping();
             self.poll_packets(now, 1)
         } else if budget > 0 {
-            if tells {
-                self.tell_clock(now);
+            if timestamp_due {
+                self.queue_timestamp(now);
             }
             self.burst_within(now, budget, packets_max)
         } else {
-            self.burst_on_credit(now, packets_max, tells)
+            self.overdraft_burst(now, packets_max, timestamp_due)
         }
     }
 
-    /// What ASS wants to send, as far as it fits `budget`.
+    /// Builds a burst of scheduled data that fits in `budget`.
     fn burst_within(&mut self, now: Instant, budget: u64, packets_max: usize) -> Option<Transmit> {
         let mtu = u64::from(self.quic.current_mtu());
         let budget = budget.min(packets_max as u64 * mtu);
         let packets = usize::try_from(budget.div_ceil(mtu)).unwrap_or(packets_max);
-        let room = payload(budget, mtu);
+        let capacity = payload(budget, mtu);
         self.count_lost(mtu);
-        // Beyond a little, what QUIC still holds goes first, unless something urgent can overtake it.
-        if self.unsent.bytes <= room / 8 || self.has_urgent() {
-            self.fill(now, room.saturating_sub(self.unsent.bytes));
+        // Let quinn-proto drain its buffer first, unless it is nearly empty or urgent data can
+        // overtake it.
+        if self.unsent.bytes <= capacity / 8 || self.has_urgent() {
+            self.fill(now, capacity.saturating_sub(self.unsent.bytes));
         }
         let mut transmit = self.poll_packets(now, packets);
         if transmit.is_none() && std::mem::take(&mut self.unsent.bytes) > 0 {
-            // It held less than was thought, as after a stream with losses was given up.
-            self.fill(now, room);
+            // The estimate was too high, for example because a stream with lost packets was reset.
+            self.fill(now, capacity);
             transmit = self.poll_packets(now, packets);
         }
         if transmit.is_none() {
@@ -166,42 +168,43 @@ impl State {
         transmit
     }
 
-    /// What waits neither for pacing nor for acknowledgements, as long as it is little.
-    fn burst_on_credit(
+    /// Builds a small burst of ACKs and urgent data, which bypasses pacing and the congestion
+    /// window.
+    fn overdraft_burst(
         &mut self,
         now: Instant,
         packets_max: usize,
-        tells: bool,
+        timestamp_due: bool,
     ) -> Option<Transmit> {
         let mut packets = 1;
         let is_urgent = self.has_urgent();
-        let credit = if is_urgent || tells { self.path.overdraft() } else { 0 };
-        // At a shut gate it would hold its acknowledgement back.
-        if tells && credit > 0 {
-            self.tell_clock(now);
+        let credit = if is_urgent || timestamp_due { self.path.overdraft() } else { 0 };
+        // Without credit, a queued timestamp would block the ACK behind the closed window.
+        if timestamp_due && credit > 0 {
+            self.queue_timestamp(now);
         }
         if is_urgent {
             let mtu = u64::from(self.quic.current_mtu());
-            // It overtakes what QUIC holds by its streams' priority.
+            // Stream priorities put this data ahead of quinn-proto's backlog.
             self.fill(now, payload(credit, mtu));
             packets = usize::try_from(credit.div_ceil(mtu)).unwrap_or(packets_max);
         }
         self.poll_packets(now, packets.clamp(1, packets_max))
     }
 
-    /// Takes packets from QUIC and notes what that means for all others.
+    /// Polls quinn-proto for packets and updates congestion, probing and hedging state.
     fn poll_packets(&mut self, now: Instant, packets_max: usize) -> Option<Transmit> {
         let before = self.quic.stats().frame_tx;
         self.burst.clear();
         let transmit = self.quic.poll_transmit(now, packets_max, &mut self.burst)?;
         let (bytes, packets) = (transmit.size as u64, packets_of(&transmit));
         self.count_overhead(now, &transmit);
-        if wants_acknowledgement(&before, &self.quic.stats().frame_tx) {
+        if is_ack_eliciting(&before, &self.quic.stats().frame_tx) {
             self.path.sent(now, bytes);
             let since = self.since(now);
-            self.silence.handle_asked(since, self.quic.rtt());
+            self.silence.handle_ack_eliciting_sent(since, self.quic.rtt());
             if let Some((fallback, _)) = &mut self.fallback {
-                fallback.handle_asked(since);
+                fallback.handle_ack_eliciting_sent(since);
             }
         }
         let carried = bytes.saturating_sub(packets * OVERHEAD_BYTES_MIN);
@@ -214,19 +217,19 @@ impl State {
         self.copies_queued || self.waiting_bytes() > 0
     }
 
-    /// Bytes of streams that have not left.
+    /// Returns the stream bytes not yet sent.
     pub(super) fn waiting_bytes(&self) -> u64 {
-        let queued: u64 = Class::ALL.into_iter().map(|class| self.ass.backlog(class)).sum();
+        let queued: u64 = TrafficClass::ALL.into_iter().map(|class| self.ass.backlog(class)).sum();
         self.unsent.bytes + queued
     }
 
     fn has_urgent(&self) -> bool {
-        let waits = |class: Class| class.is_urgent() && self.ass.backlog(class) > 0;
-        self.copies_queued || Class::ALL.into_iter().any(waits)
+        let waits = |class: TrafficClass| class.is_urgent() && self.ass.backlog(class) > 0;
+        self.copies_queued || TrafficClass::ALL.into_iter().any(waits)
     }
 
-    /// Tells PBA what the path carries, and ASS what to expect of it.
-    fn look_ahead(&mut self, now: Instant) {
+    /// Samples the bandwidth for the predictor (PBA) and passes it to the scheduler (ASS).
+    fn update_forecast(&mut self, now: Instant) {
         let since = self.since(now);
         let bandwidth = self.path.bandwidth();
         let sent = self.quic.stats().udp_tx.bytes;
@@ -235,14 +238,14 @@ impl State {
         }
     }
 
-    /// Hands QUIC our clock, for the next packet.
-    fn tell_clock(&mut self, now: Instant) {
-        let told = self.clock.tell(self.since(now));
-        // Fails only towards a peer that takes no datagrams, or when copies fill the buffer.
-        let _ = self.quic.datagrams().send(told, false);
+    /// Queues a timestamp datagram for the next packet.
+    fn queue_timestamp(&mut self, now: Instant) {
+        let timestamp = self.clock.encode(self.since(now));
+        // Fails only if the peer does not support datagrams or hedged copies fill the buffer.
+        let _ = self.quic.datagrams().send(timestamp, false);
     }
 
-    /// Hands QUIC the second copies that are due.
+    /// Queues the hedged copies that are due.
     fn queue_copies(&mut self, now: Instant) {
         let since = self.since(now);
         self.copies_queued = false;
@@ -250,19 +253,19 @@ impl State {
             return;
         }
         while let Some(copy) = self.hedge.poll_copy(since) {
-            // Fails only towards a peer that takes no datagrams, or not of this length.
+            // Fails only if the peer does not support datagrams of this size.
             self.copies_queued |= self.quic.datagrams().send(copies::datagram(&copy), true).is_ok();
         }
     }
 
-    /// What was lost is waiting in QUIC again, and goes first.
+    /// Counts newly lost bytes as unsent, because quinn-proto retransmits them first.
     fn count_lost(&mut self, mtu: u64) {
         let lost = self.quic.stats().path.lost_bytes;
         let new = lost - std::mem::replace(&mut self.unsent.lost_seen, lost);
         self.unsent.bytes += payload(new, mtu);
     }
 
-    /// What leaves beside the bytes of classes counts against the link's cap as well.
+    /// Charges headers, ACKs and retransmissions to the bandwidth cap.
     fn count_overhead(&mut self, now: Instant, transmit: &Transmit) {
         let is_v4 = transmit.destination.ip().to_canonical().is_ipv4();
         let header = if is_v4 { HEADER_BYTES_V4 } else { HEADER_BYTES_V6 };
@@ -272,11 +275,11 @@ impl State {
         self.ass.handle_overhead(self.since(now), bytes - counted);
     }
 
-    /// Hands QUIC at most `room` bytes, in the order that ASS wants.
-    fn fill(&mut self, now: Instant, mut room: u64) {
+    /// Hands up to `capacity` bytes to quinn-proto, in the scheduler's order.
+    fn fill(&mut self, now: Instant, mut capacity: u64) {
         let since = self.since(now);
-        while room > 0 {
-            let Some(grant) = self.ass.poll_grant(since, room) else { break };
+        while capacity > 0 {
+            let Some(grant) = self.ass.poll_grant(since, capacity) else { break };
             let moved = self.outgoing.fill(&mut self.quic, grant.class, grant.bytes);
             self.ass.handle_sent(since, grant.class, moved);
             if !self.outgoing.is_ready(grant.class) && self.ass.backlog(grant.class) > 0 {
@@ -285,7 +288,7 @@ impl State {
             self.goodput.count(now, moved);
             self.unsent.bytes += moved;
             self.unsent.counted += moved;
-            room = room.saturating_sub(moved);
+            capacity = capacity.saturating_sub(moved);
         }
     }
 }
@@ -294,14 +297,14 @@ fn packets_of(transmit: &Transmit) -> u64 {
     transmit.segment_size.map_or(1, |segment| transmit.size.div_ceil(segment) as u64)
 }
 
-/// Stream data that surely fits a burst of `bytes`. What does not fit would stay in QUIC, which then
-/// holds its acknowledgements back as well: two sides with full windows would wait for each other.
+/// Returns a lower bound on the stream data that fits in a burst of `bytes`. Any excess would stay
+/// in quinn-proto and block its ACKs, deadlocking two peers with full windows.
 fn payload(bytes: u64, mtu: u64) -> u64 {
-    bytes.saturating_sub(bytes.div_ceil(mtu) * OVERHEAD_BYTES_MAX + COMPANION_BYTES)
+    bytes.saturating_sub(bytes.div_ceil(mtu) * OVERHEAD_BYTES_MAX + PIGGYBACK_BYTES)
 }
 
-/// Whether anything but acknowledgements was sent in between.
-fn wants_acknowledgement(before: &FrameStats, after: &FrameStats) -> bool {
+/// Returns whether any ack-eliciting frame was sent between the two snapshots.
+fn is_ack_eliciting(before: &FrameStats, after: &FrameStats) -> bool {
     let others = |frames: &FrameStats| {
         frames.stream
             + frames.datagram
@@ -330,7 +333,7 @@ fn wants_acknowledgement(before: &FrameStats, after: &FrameStats) -> bool {
 }
 
 /// Keeps the driver's waker current.
-pub(super) fn remember(slot: &mut Option<std::task::Waker>, context: &Context<'_>) {
+pub(super) fn register_waker(slot: &mut Option<std::task::Waker>, context: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(context.waker()),
         None => *slot = Some(context.waker().clone()),

@@ -1,9 +1,8 @@
-//! The ways of an endpoint's packets: its UDP socket, and tunnels where UDP is blocked.
+//! Routes an endpoint's outgoing packets to its UDP socket or to a TCP tunnel.
 //!
-//! A tunnel stands for an address. On the dialling side that is the address that was dialled, so
-//! that the connection notices nothing. On the accepting side it is an address made up for the
-//! tunnel, out of a block that no network routes (RFC 6666), so that QUIC takes a change between
-//! tunnel and UDP for the migration that it is.
+//! Each tunnel is keyed by an address. On the client that is the dialled address, so QUIC sees no
+//! change. On the server it is a synthetic address from the discard prefix (RFC 6666), so QUIC
+//! treats a switch between TCP and UDP as a connection migration.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,41 +12,42 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use quinn_proto::Transmit;
 
-use super::socket::Socket;
+use super::socket::OffloadSocket;
 use super::tunnel::Tunnel;
 
-/// What takes a connection's packets.
-pub(super) trait Carrier {
-    /// Packets of `mtu` bytes that it takes at once over UDP.
+/// The destination of a connection's outgoing packets.
+pub(super) trait PacketSink {
+    /// Returns how many packets of `mtu` bytes fit in one UDP send.
     fn segments_max(&self, mtu: u16) -> usize;
 
-    /// Whether packets to `destination` go through an express: then TCP says how many may leave.
-    fn is_express(&self, destination: SocketAddr) -> bool;
+    /// Returns whether `destination` is reached over the TCP fast path, where TCP does the
+    /// congestion control.
+    fn is_fast_path(&self, destination: SocketAddr) -> bool;
 
-    /// Sends to whatever stands for the destination, or says `WouldBlock`.
+    /// Sends through the destination's tunnel, or else over UDP. May return `WouldBlock`.
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()>;
 
-    /// Sends over UDP, whatever stands for the destination.
+    /// Sends over UDP even if the destination has a tunnel.
     fn try_send_direct(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()>;
 }
 
-/// All ways of one endpoint.
+/// An endpoint's UDP socket and its TCP tunnels.
 #[derive(Debug)]
-pub(super) struct Ways {
-    pub(super) udp: Socket,
+pub(super) struct PacketRouter {
+    pub(super) udp: OffloadSocket,
     tunnels: RwLock<HashMap<SocketAddr, Arc<Tunnel>>>,
-    /// As many as `tunnels`, so that who has none need not lock.
+    /// Length of `tunnels`, which avoids locking when there are none.
     count: AtomicUsize,
     accepted: AtomicUsize,
 }
 
-impl Carrier for Ways {
+impl PacketSink for PacketRouter {
     fn segments_max(&self, mtu: u16) -> usize {
         self.udp.segments_max(mtu)
     }
 
-    fn is_express(&self, destination: SocketAddr) -> bool {
-        self.tunnel(destination).is_some_and(|tunnel| tunnel.is_express())
+    fn is_fast_path(&self, destination: SocketAddr) -> bool {
+        self.tunnel(destination).is_some_and(|tunnel| tunnel.is_fast_path())
     }
 
     fn try_send(&self, transmit: &Transmit, bytes: &[u8]) -> io::Result<()> {
@@ -56,8 +56,8 @@ impl Carrier for Ways {
                 let segment_bytes = transmit.segment_size.unwrap_or(transmit.size);
                 tunnel.try_send(&bytes[..transmit.size], segment_bytes)
             }
-            // Its tunnel has gone, and the packet is lost with it.
-            None if is_made_up(transmit.destination) => Ok(()),
+            // The tunnel has closed, so drop the packet.
+            None if is_synthetic(transmit.destination) => Ok(()),
             None => self.udp.try_send(transmit, bytes),
         }
     }
@@ -67,8 +67,8 @@ impl Carrier for Ways {
     }
 }
 
-impl Ways {
-    pub(super) fn new(udp: Socket) -> Self {
+impl PacketRouter {
+    pub(super) fn new(udp: OffloadSocket) -> Self {
         Self {
             udp,
             tunnels: RwLock::default(),
@@ -81,7 +81,7 @@ impl Ways {
     pub(super) async fn writable(&self, destination: SocketAddr) {
         match self.tunnel(destination) {
             Some(tunnel) => tunnel.writable().await,
-            // Fails only when the socket is gone, and then so is all else.
+            // Fails only when the runtime is shutting down.
             None => drop(self.udp.writable().await),
         }
     }
@@ -93,13 +93,14 @@ impl Ways {
         self.tunnels.read().unwrap_or_else(PoisonError::into_inner).get(&addr).cloned()
     }
 
-    /// The address behind a made-up one; others are what they are.
+    /// Resolves a tunnel's synthetic address to its TCP peer. Other addresses are returned
+    /// unchanged.
     pub(super) fn real_address(&self, addr: SocketAddr) -> SocketAddr {
         self.tunnel(addr).map_or(addr, |tunnel| tunnel.peer())
     }
 
     /// Packets to `addr` go through a tunnel from now on.
-    pub(super) fn divert(&self, addr: SocketAddr, tunnel: Arc<Tunnel>) {
+    pub(super) fn add_tunnel(&self, addr: SocketAddr, tunnel: Arc<Tunnel>) {
         let mut tunnels = self.tunnels.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(old) = tunnels.insert(addr, tunnel) {
             old.close();
@@ -107,8 +108,8 @@ impl Ways {
         self.count.store(tunnels.len(), Ordering::Release);
     }
 
-    /// Closes a tunnel. Packets to `addr` go over UDP again, unless another one has taken its place.
-    pub(super) fn undivert(&self, addr: SocketAddr, tunnel: &Arc<Tunnel>) {
+    /// Closes a tunnel. Packets to `addr` use UDP again, unless a newer tunnel replaced it.
+    pub(super) fn remove_tunnel(&self, addr: SocketAddr, tunnel: &Arc<Tunnel>) {
         tunnel.close();
         let mut tunnels = self.tunnels.write().unwrap_or_else(PoisonError::into_inner);
         if tunnels.get(&addr).is_some_and(|current| Arc::ptr_eq(current, tunnel)) {
@@ -117,17 +118,17 @@ impl Ways {
         self.count.store(tunnels.len(), Ordering::Release);
     }
 
-    /// An address for a tunnel that was accepted.
-    pub(super) fn made_up_address(&self) -> SocketAddr {
+    /// Allocates a synthetic address for an accepted tunnel.
+    pub(super) fn synthetic_address(&self) -> SocketAddr {
         let number = self.accepted.fetch_add(1, Ordering::Relaxed) as u64;
-        let ip = Ipv6Addr::from((MADE_UP_PREFIX << 64) | u128::from(number));
+        let ip = Ipv6Addr::from((SYNTHETIC_PREFIX << 64) | u128::from(number));
         (ip, 1).into()
     }
 }
 
-fn is_made_up(addr: SocketAddr) -> bool {
-    matches!(addr.ip(), IpAddr::V6(ip) if ip.to_bits() >> 64 == MADE_UP_PREFIX)
+fn is_synthetic(addr: SocketAddr) -> bool {
+    matches!(addr.ip(), IpAddr::V6(ip) if ip.to_bits() >> 64 == SYNTHETIC_PREFIX)
 }
 
 /// The first 64 bits of `100::/64`.
-const MADE_UP_PREFIX: u128 = 0x0100 << 48;
+const SYNTHETIC_PREFIX: u128 = 0x0100 << 48;

@@ -1,4 +1,4 @@
-//! Dials sessions.
+//! Opens outbound sessions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,123 +8,124 @@ use bytes::Bytes;
 use novacron_protocol::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::version::Version;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::hello::{Hello, HelloAnswer, HelloRefusal, Peer};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::hello::{Hello, HelloResponse, HelloRejection, Peer};
 use quinn::ConnectionError;
 use tokio::net::TcpStream;
 
 use super::accept::peer_certificate;
-use super::{ConnectError, Core};
+use super::{ConnectError, EndpointContext};
 use crate::certificate::CertificateError;
 use crate::close::CloseReason;
-use crate::driver::Purpose;
-use crate::quic::{self, Dial};
-use crate::session::connection::Connection;
+use crate::driver::DialPurpose;
+use crate::quic::{self, DialConfig};
+use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
 use crate::session::writer::{FrameWriter, framed};
-use crate::session::{Agreement, Session, SessionError};
-use crate::tls::{self, AcceptorCheck, Expected};
+use crate::session::{SessionParams, Session, SessionError};
+use crate::tls::{self, ServerVerifier, ExpectedServer};
 use crate::{Identity, driver};
 
-/// Name that TLS wants and nobody looks at: peers are known by their certificates' URIs.
+/// Placeholder TLS server name. Peers are identified by the URI in their certificate.
 pub(crate) const SERVER_NAME: &str = "novacron";
 
-/// Whether a peer close by listens on TCP. Farther away there are no larger packets to look for.
+/// Returns whether the peer accepts TCP within LAN latency. Only such paths benefit from large
+/// packets.
 pub(super) async fn is_near(addr: SocketAddr) -> bool {
-    let opened = tokio::time::timeout(NEAR_WITHIN, TcpStream::connect(addr)).await;
+    let opened = tokio::time::timeout(NEAR_CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
     matches!(opened, Ok(Ok(_)))
 }
 
-/// A few round trips in one building, and a busy processor.
-const NEAR_WITHIN: Duration = Duration::from_millis(10);
+/// A few LAN round trips, plus scheduling delay.
+const NEAR_CONNECT_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Dials `addr` and agrees on a session.
+/// Connects to `addr` and negotiates a session, within the connect timeout.
 pub(super) async fn session(
-    core: &Core,
+    core: &EndpointContext,
     addr: SocketAddr,
     expected: Option<Peer>,
-    purpose: Purpose,
+    purpose: DialPurpose,
     idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
     let deadline = core.options.connect_timeout;
     let attempt =
         tokio::time::timeout(deadline, attempt(core, addr, expected, purpose, idle_timeout));
     attempt.await.unwrap_or_else(|_| {
-        Err(ConnectError::Unreachable { addr, detail: format!("no answer within {deadline:?}") })
+        Err(ConnectError::Unreachable { addr, detail: format!("no response within {deadline:?}") })
     })
 }
 
 async fn attempt(
-    core: &Core,
+    core: &EndpointContext,
     addr: SocketAddr,
     expected: Option<Peer>,
-    purpose: Purpose,
+    purpose: DialPurpose,
     idle_timeout: Duration,
 ) -> Result<Session, ConnectError> {
     let own = core.identity.current();
     let expected = match expected {
-        Some(peer) => Expected::Peer(Arc::clone(&own), peer),
-        None => Expected::AnyMember(Arc::clone(&own)),
+        Some(peer) => ExpectedServer::Peer(Arc::clone(&own), peer),
+        None => ExpectedServer::AnyMember(Arc::clone(&own)),
     };
-    let check = AcceptorCheck::new(expected);
-    let tls = tls::session_dialler(&own, Arc::clone(&check));
-    let dial = Dial { tls, idle_timeout, purpose };
+    let check = ServerVerifier::new(expected);
+    let tls = tls::session_client(&own, Arc::clone(&check));
+    let dial = DialConfig { tls, idle_timeout, purpose };
     let quic = connect(&core.quic, dial, addr, &check).await?;
-    let connection = Connection::new(quic, Arc::clone(&core.closing));
+    let connection = PeerConnection::new(quic, Arc::clone(&core.closing));
     let theirs = peer_certificate(&connection.quic).ok_or_else(|| ConnectError::Untrusted {
         addr,
-        detail: "it showed no certificate".into(),
+        detail: "it presented no certificate".into(),
     })?;
     if core.revoked.borrow().covers(&theirs) {
         connection.close(CloseReason::Revoked);
         return Err(ConnectError::Untrusted { addr, detail: "its identity was revoked".into() });
     }
-    let version = greet(core, &own, &connection, addr).await?;
-    Ok(core.start_session(Agreement {
+    let version = exchange_hello(core, &own, &connection, addr).await?;
+    Ok(core.start_session(SessionParams {
         connection,
         version,
         theirs,
         identity: Arc::clone(&core.identity),
-        shown: own.serial(),
+        presented: own.serial(),
         revoked: Arc::clone(&core.revoked),
     }))
 }
 
-/// The QUIC and TLS handshakes.
+/// Performs the QUIC and TLS handshakes.
 pub(crate) async fn connect(
-    endpoint: &driver::Endpoint,
-    dial: Dial,
+    endpoint: &driver::QuicEndpoint,
+    dial: DialConfig,
     addr: SocketAddr,
-    check: &AcceptorCheck,
-) -> Result<driver::Connection, ConnectError> {
+    check: &ServerVerifier,
+) -> Result<driver::QuicConnection, ConnectError> {
     let connecting = endpoint
         .connect(quic::client_config(&dial), addr, SERVER_NAME, dial.tls, dial.purpose)
         .map_err(|error| ConnectError::Unreachable { addr, detail: error.to_string() })?;
     let connection = connecting.established().await.map_err(|error| match check.problem() {
         Some(CertificateError::WrongPeer { found: Peer::Member(found), .. }) => {
-            ConnectError::Another { addr, found: *found }
+            ConnectError::WrongMember { addr, found: *found }
         }
         Some(problem) => ConnectError::Untrusted { addr, detail: problem.to_string() },
         None => ConnectError::Unreachable { addr, detail: error.to_string() },
     })?;
-    quic::open_up(&connection);
+    quic::raise_limits(&connection);
     Ok(connection)
 }
 
-/// Asks the one question of a connection that is no session yet.
-pub(crate) async fn ask(quic: &driver::Connection, question: Bytes) -> Result<Bytes, ReadFailure> {
-    let (send, recv) = quic.open_bi(Class::Command).await.map_err(ReadFailure::Lost)?;
-    // When the write fails, reading tells why.
-    let _ = FrameWriter::new(send).write_last(question).await;
-    let answer = FrameReader::new(recv, HELLO_BYTES_MAX).expect_frame().await;
-    answer.map_err(|failure| quic.close_reason().map_or(failure, ReadFailure::Lost))
+/// Sends the first request on a new connection (hello or join) and reads the response frame.
+pub(crate) async fn first_request(quic: &driver::QuicConnection, request: Bytes) -> Result<Bytes, ReadFailure> {
+    let (send, recv) = quic.open_bi(TrafficClass::Command).await.map_err(ReadFailure::Lost)?;
+    // If the write fails, the read reports the cause.
+    let _ = FrameWriter::new(send).write_last(request).await;
+    let response = FrameReader::new(recv, HELLO_BYTES_MAX).expect_frame().await;
+    response.map_err(|failure| quic.close_reason().map_or(failure, ReadFailure::Lost))
 }
 
-/// Says hello and reads the answer.
-async fn greet(
-    core: &Core,
+/// Sends the hello and returns the negotiated version.
+async fn exchange_hello(
+    core: &EndpointContext,
     own: &Identity,
-    connection: &Connection,
+    connection: &PeerConnection,
     addr: SocketAddr,
 ) -> Result<Version, ConnectError> {
     let hello = Hello {
@@ -138,38 +139,38 @@ async fn greet(
         ConnectError::Violation { addr, detail }
     };
     let frame = framed(None, &hello).map_err(|error| violation(&error))?;
-    let answer = ask(&connection.quic, frame).await.map_err(|failure| match failure {
-        ReadFailure::Lost(error) => broken(connection, addr, &error),
+    let response = first_request(&connection.quic, frame).await.map_err(|failure| match failure {
+        ReadFailure::Lost(error) => hello_error(connection, addr, &error),
         failure => violation(&failure),
     })?;
-    match codec::decode(&answer, HELLO_BYTES_MAX).map_err(|error| violation(&error))? {
-        HelloAnswer::Welcome { version, software } => {
+    match codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))? {
+        HelloResponse::Welcome { version, software } => {
             let offered = core.options.versions;
             if !(offered.oldest..=offered.newest).contains(&version) {
                 return Err(violation(&format_args!("it chose {version}, which was not offered")));
             }
-            tracing::debug!(%addr, %version, %software, "session is up");
+            tracing::debug!(%addr, %version, %software, "session established");
             Ok(version)
         }
-        HelloAnswer::Refused(refusal) => {
+        HelloResponse::Rejected(rejection) => {
             connection.close(CloseReason::Finished);
-            Err(ConnectError::Refused { addr, refusal })
+            Err(ConnectError::Rejected { addr, rejection })
         }
     }
 }
 
-/// Why the connection broke between TLS and the hello's answer. In TLS 1.3 that is also where a
-/// peer tells that it does not like our certificate.
-fn broken(connection: &Connection, addr: SocketAddr, error: &ConnectionError) -> ConnectError {
+/// Classifies a connection failure while awaiting the hello response. In TLS 1.3, a rejected client
+/// certificate surfaces at this point.
+fn hello_error(connection: &PeerConnection, addr: SocketAddr, error: &ConnectionError) -> ConnectError {
     if let ConnectionError::ConnectionClosed(close) = error
         && is_certificate_alert(close.error_code.into())
     {
         let detail = String::from_utf8_lossy(&close.reason).into_owned();
         return ConnectError::NotAccepted { addr, detail };
     }
-    match connection.explain(error.clone()) {
+    match connection.session_error(error.clone()) {
         SessionError::Closed(CloseReason::Revoked) => {
-            ConnectError::Refused { addr, refusal: HelloRefusal::Revoked }
+            ConnectError::Rejected { addr, rejection: HelloRejection::Revoked }
         }
         SessionError::Closed(reason @ CloseReason::Violation(_)) => {
             ConnectError::Violation { addr, detail: reason.to_string() }

@@ -1,29 +1,30 @@
-//! The first frame each way: versions and clusters are compared, revoked peers are told.
+//! The hello exchange: checks revocation and the cluster ID, and negotiates the protocol version.
 
 use novacron_protocol::ClusterId;
 use novacron_protocol::codec::{self, CodecError};
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::version::{Version, VersionRange};
-use novacron_protocol::wire::hello::HelloRefusal;
+use novacron_protocol::wire::hello::HelloRejection;
 
-/// The two fields of a hello that never move, whatever its version.
+/// Decodes the two leading fields of a hello, which are the same in every protocol version.
 pub(super) fn decode_fixed_fields(frame: &[u8]) -> Result<(VersionRange, ClusterId), CodecError> {
     codec::decode_prefix(frame, HELLO_BYTES_MAX)
 }
 
-/// The version to speak, or why not to. Revocation is told first: who is out learns nothing else.
-pub(super) fn judge(
+/// Returns the protocol version to use. Revocation is checked first, so that a revoked peer learns
+/// no cluster details.
+pub(super) fn negotiate(
     theirs: (VersionRange, ClusterId),
     ours: (VersionRange, ClusterId),
     is_revoked: impl FnOnce() -> bool,
-) -> Result<Version, HelloRefusal> {
+) -> Result<Version, HelloRejection> {
     if is_revoked() {
-        return Err(HelloRefusal::Revoked);
+        return Err(HelloRejection::Revoked);
     }
     if theirs.1 != ours.1 {
-        return Err(HelloRefusal::WrongCluster(ours.1));
+        return Err(HelloRejection::WrongCluster(ours.1));
     }
-    ours.0.negotiate(theirs.0).map_err(|_| HelloRefusal::Version(ours.0))
+    ours.0.negotiate(theirs.0).map_err(|_| HelloRejection::Version(ours.0))
 }
 
 #[cfg(test)]
@@ -42,21 +43,21 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_is_judged_in_order() {
+    fn hello_checks_revocation_then_cluster_then_version() {
         let ours = (range(2, 3), cluster(1));
-        assert_eq!(judge((range(1, 2), cluster(1)), ours, || false), Ok(Version(2)));
-        let refusals = [
-            (range(9, 9), 2, true, HelloRefusal::Revoked),
-            (range(9, 9), 2, false, HelloRefusal::WrongCluster(cluster(1))),
-            (range(9, 9), 1, false, HelloRefusal::Version(range(2, 3))),
+        assert_eq!(negotiate((range(1, 2), cluster(1)), ours, || false), Ok(Version(2)));
+        let rejections = [
+            (range(9, 9), 2, true, HelloRejection::Revoked),
+            (range(9, 9), 2, false, HelloRejection::WrongCluster(cluster(1))),
+            (range(9, 9), 1, false, HelloRejection::Version(range(2, 3))),
         ];
-        for (versions, from, revoked, refusal) in refusals {
-            assert_eq!(judge((versions, cluster(from)), ours, || revoked), Err(refusal));
+        for (versions, from, revoked, rejection) in rejections {
+            assert_eq!(negotiate((versions, cluster(from)), ours, || revoked), Err(rejection));
         }
     }
 
     #[test]
-    fn a_later_hello_with_more_fields_is_understood_so_far() {
+    fn fixed_fields_of_newer_hello_are_decoded() {
         let hello = Hello { versions: range(7, 9), cluster: cluster(1), software: "later".into() };
         let mut frame = codec::encode(&hello).unwrap();
         frame.extend(b"fields of version nine");

@@ -1,4 +1,4 @@
-//! How many sessions each peer has: a bound that a certificate cannot talk its way around.
+//! Limits the number of inbound sessions per authenticated peer.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -6,23 +6,23 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use novacron_protocol::wire::hello::Peer;
 
 use crate::close::CloseReason;
-use crate::session::connection::Connection;
+use crate::session::connection::PeerConnection;
 
-/// Accepted sessions that a peer may have; the oldest is closed for one more. It needs one, and for a
-/// moment two when it was restarted and its old one has not timed out yet.
+/// Maximum inbound sessions per peer. A peer needs one, or two after a restart until the old one
+/// times out.
 const PEER_SESSIONS_MAX: usize = 4;
-/// Between hosts there is one for each guest on its way.
+/// The limit between hosts is higher, because each migration has its own session.
 const HOST_TO_HOST_SESSIONS_MAX: usize = 64;
 
 /// Accepted connections by peer, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Roster {
-    by_peer: Mutex<HashMap<Peer, VecDeque<Weak<Connection>>>>,
+pub(super) struct SessionLimiter {
+    by_peer: Mutex<HashMap<Peer, VecDeque<Weak<PeerConnection>>>>,
 }
 
-impl Roster {
-    /// Enters a connection, and closes the peer's oldest if it has more than `sessions_max`.
-    pub(super) fn enter(&self, peer: Peer, connection: &Arc<Connection>, sessions_max: usize) {
+impl SessionLimiter {
+    /// Registers a connection, and closes the peer's oldest if it has more than `sessions_max`.
+    pub(super) fn register(&self, peer: Peer, connection: &Arc<PeerConnection>, sessions_max: usize) {
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         let sessions = by_peer.entry(peer).or_default();
         sessions.push_back(Arc::downgrade(connection));
@@ -38,7 +38,7 @@ impl Roster {
     }
 }
 
-/// How many sessions `own` takes from `theirs`.
+/// Returns how many sessions `own` accepts from `theirs`.
 pub(super) fn sessions_max(own: Peer, theirs: Peer) -> usize {
     match (own, theirs) {
         (Peer::Host(_), Peer::Host(_)) => HOST_TO_HOST_SESSIONS_MAX,
@@ -46,6 +46,6 @@ pub(super) fn sessions_max(own: Peer, theirs: Peer) -> usize {
     }
 }
 
-fn is_live(connection: &Weak<Connection>) -> bool {
+fn is_live(connection: &Weak<PeerConnection>) -> bool {
     connection.upgrade().is_some_and(|connection| connection.ended().is_none())
 }

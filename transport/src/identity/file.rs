@@ -1,4 +1,4 @@
-//! Private files: PEM sections that only their owner may read, replaced as a whole or not at all.
+//! Reads and atomically writes PEM files that only their owner may access.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -7,24 +7,24 @@ use std::path::Path;
 
 use pem::Pem;
 
-/// Longest private file that is read; ours are under 4 KiB.
+/// Maximum size of a PEM file. Ours are under 4 KiB.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Replaces `path` by `sections`, mode 0600, so that a crash leaves the old file or the new one.
+/// Atomically and durably replaces `path` with `sections`, mode 0600.
 pub(crate) fn write(path: &Path, sections: &[Pem]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let draft = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
-    let written = write_new(&draft, pem::encode_many(sections).as_bytes())
-        .and_then(|()| fs::rename(&draft, path))
+    let temp_path = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
+    let written = write_new(&temp_path, pem::encode_many(sections).as_bytes())
+        .and_then(|()| fs::rename(&temp_path, path))
         .and_then(|()| File::open(dir)?.sync_all());
     if written.is_err() {
-        // The first error is the one worth telling; a leftover draft harms nobody.
-        let _ = fs::remove_file(&draft);
+        // Report the original error; a leftover temporary file is harmless.
+        let _ = fs::remove_file(&temp_path);
     }
     written
 }
 
-/// The sections of `path`.
+/// Reads the PEM sections of `path`.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<Pem>> {
     let mut text = String::new();
     File::open(path)?.take(FILE_BYTES_MAX).read_to_string(&mut text)?;

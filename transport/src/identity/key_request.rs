@@ -1,4 +1,4 @@
-//! A new key, and the request for its certificate.
+//! Key generation and certificate signing requests (CSRs).
 
 use std::io;
 use std::path::Path;
@@ -9,27 +9,34 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use super::{Identity, IdentityError, file};
 use crate::authority::new_key;
 
-/// A new key and its PKCS #10 request. The key never leaves the process but to a private file.
+/// A new private key and its PKCS #10 CSR. The key is never sent over the network.
 pub struct KeyRequest {
     key: KeyPair,
     csr: Vec<u8>,
 }
 
 impl KeyRequest {
+    /// Generates an ECDSA P-256 key and its CSR.
+    ///
+    /// # Errors
+    /// [`IdentityError::Key`] if key generation fails.
     pub fn generate() -> Result<Self, IdentityError> {
-        Self::of_key(new_key().map_err(key_error)?)
+        Self::from_key(new_key().map_err(key_error)?)
     }
 
-    /// The request kept in `dir` by an earlier, unfinished join, or a new one, which is kept
-    /// there: a join that is tried again uses the same key. [`Identity::save`] removes it.
+    /// Loads the key of an unfinished join from `dir`, or generates and stores one, so that a
+    /// retried join uses the same key. [`Identity::save`] removes it.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if the key file cannot be read, parsed or written.
     pub fn load_or_generate(dir: &Path) -> Result<Self, IdentityError> {
         let path = dir.join(FILE_NAME);
         let io_error = |source| IdentityError::File { path: path.display().to_string(), source };
         match file::read(&path) {
             Ok(sections) => {
                 let key = file::section(&sections, "PRIVATE KEY", 0)
-                    .ok_or_else(|| super::damaged(&path, &"it holds no key"))?;
-                Self::of_key(KeyPair::try_from(key).map_err(key_error)?)
+                    .ok_or_else(|| super::damaged(&path, &"no private key found"))?;
+                Self::from_key(KeyPair::try_from(key).map_err(key_error)?)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let request = Self::generate()?;
@@ -41,27 +48,30 @@ impl KeyRequest {
         }
     }
 
-    /// PKCS #10 request, DER.
+    /// Returns the CSR as DER.
     pub fn csr(&self) -> &[u8] {
         &self.csr
     }
 
-    /// The identity made of this key, its certificate and the CA's (DER).
+    /// Combines this key with its issued certificate and the CA certificate (DER).
+    ///
+    /// # Errors
+    /// As for [`Identity::new`].
     pub fn into_identity(self, certificate: &[u8], ca: &[u8]) -> Result<Identity, IdentityError> {
         Identity::new(self.key.serialized_der(), certificate, ca)
     }
 
     /// Removes the key of an unfinished join from `dir`.
-    pub(super) fn forget(dir: &Path) -> io::Result<()> {
+    pub(super) fn remove_pending(dir: &Path) -> io::Result<()> {
         match std::fs::remove_file(dir.join(FILE_NAME)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn of_key(key: KeyPair) -> Result<Self, IdentityError> {
+    fn from_key(key: KeyPair) -> Result<Self, IdentityError> {
         let mut params = CertificateParams::default();
-        // The signer decides who this is; an empty name claims nothing.
+        // Leave the subject empty, because the CA assigns the identity.
         params.distinguished_name = DistinguishedName::new();
         let csr = params.serialize_request(&key).map_err(key_error)?.der().to_vec();
         Ok(Self { key, csr })

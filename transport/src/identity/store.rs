@@ -1,4 +1,4 @@
-//! The identity in use, and its replacement.
+//! Holds the current identity and swaps it on renewal.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::{Identity, IdentityError};
 use crate::tls;
 
-/// The identity that new handshakes use. Renewal replaces it; live sessions go on and show the
+/// The identity used for new handshakes. After a renewal, live sessions continue and present the
 /// new certificate to their peers.
 #[derive(Debug)]
 pub struct IdentityStore {
@@ -23,7 +23,10 @@ impl IdentityStore {
         Arc::clone(&self.current.borrow())
     }
 
-    /// Takes a renewed identity, which must be the same peer's of the same CA.
+    /// Installs a renewed identity.
+    ///
+    /// # Errors
+    /// [`IdentityError::Unusable`] if it is for a different peer or CA.
     pub fn replace(&self, mut identity: Identity) -> Result<Arc<Identity>, IdentityError> {
         let old = self.current();
         if identity.peer() != old.peer() || identity.ca() != old.ca() {
@@ -41,13 +44,13 @@ impl IdentityStore {
         Ok(identity)
     }
 
-    /// Sees every replacement.
+    /// Watches the identity for renewals.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Identity>> {
         self.current.subscribe()
     }
 
-    /// TLS 1.3 configuration of an HTTPS server (ALPN `h2`, `http/1.1`) that shows the current
-    /// certificate to each new client and asks for none.
+    /// Returns a TLS 1.3 server configuration for HTTPS (ALPN `h2`, `http/1.1`). It always presents
+    /// the current certificate and requests no client certificate.
     pub fn https_server_config(self: &Arc<Self>) -> Arc<rustls::ServerConfig> {
         Arc::new(tls::https(self))
     }

@@ -11,30 +11,30 @@ use crate::driver::{self, WriteError};
 /// Why a whole endpoint was closed; shared by its connections.
 pub(crate) type EndpointClosing = Arc<OnceLock<CloseReason>>;
 
-/// One connection, and its end in our own words.
+/// A QUIC connection whose failures are reported as [`SessionError`]s.
 #[derive(Debug)]
-pub(crate) struct Connection {
-    pub(crate) quic: driver::Connection,
+pub(crate) struct PeerConnection {
+    pub(crate) quic: driver::QuicConnection,
     reason: OnceLock<CloseReason>,
     endpoint: EndpointClosing,
 }
 
-impl Connection {
-    pub(crate) fn new(quic: driver::Connection, endpoint: EndpointClosing) -> Arc<Self> {
+impl PeerConnection {
+    pub(crate) fn new(quic: driver::QuicConnection, endpoint: EndpointClosing) -> Arc<Self> {
         Arc::new(Self { quic, reason: OnceLock::new(), endpoint })
     }
 
-    /// Ends the connection at once. The first reason given stands.
+    /// Closes the connection immediately. Only the first reason is recorded.
     pub(crate) fn close(&self, reason: CloseReason) {
         let reason = self.reason.get_or_init(|| reason);
         self.quic.close(VarInt::from_u32(reason.code()), reason.text().as_bytes());
     }
 
-    /// Ends the connection because the peer broke the protocol.
-    pub(crate) fn blame(&self, what: impl std::fmt::Display) -> SessionError {
-        let what = what.to_string();
-        tracing::warn!(peer = %self.quic.remote_address(), "closing a session: {what}");
-        self.close(CloseReason::Violation(what));
+    /// Closes the connection because the peer violated the protocol.
+    pub(crate) fn protocol_violation(&self, detail: impl std::fmt::Display) -> SessionError {
+        let detail = detail.to_string();
+        tracing::warn!(peer = %self.quic.remote_address(), "closing session after protocol violation: {detail}");
+        self.close(CloseReason::Violation(detail));
         self.ended().unwrap_or(SessionError::Closed(CloseReason::Finished))
     }
 
@@ -43,29 +43,29 @@ impl Connection {
         matches!(self.quic.close_reason(), Some(ConnectionError::LocallyClosed))
     }
 
-    /// Why it ended, if it did.
+    /// Returns why the connection ended, or `None` if it is open.
     pub(crate) fn ended(&self) -> Option<SessionError> {
-        self.quic.close_reason().map(|error| self.explain(error))
+        self.quic.close_reason().map(|error| self.session_error(error))
     }
 
-    /// Waits for the end.
+    /// Waits until the connection ends and returns the reason.
     pub(crate) async fn closed(&self) -> SessionError {
         let error = self.quic.closed().await;
-        self.explain(error)
+        self.session_error(error)
     }
 
-    /// A peer that has heard enough is no failure.
-    pub(crate) fn accept_early_end(
+    /// Converts a write result, treating a peer that stopped reading as success.
+    pub(crate) fn ignore_stopped(
         &self,
         written: Result<(), WriteError>,
     ) -> Result<(), SessionError> {
         match written {
             Ok(()) | Err(WriteError::Stopped) => Ok(()),
-            Err(WriteError::ConnectionLost(error)) => Err(self.explain(error)),
+            Err(WriteError::ConnectionLost(error)) => Err(self.session_error(error)),
         }
     }
 
-    pub(crate) fn explain(&self, error: ConnectionError) -> SessionError {
+    pub(crate) fn session_error(&self, error: ConnectionError) -> SessionError {
         match error {
             ConnectionError::LocallyClosed => {
                 let reason = self.reason.get().or_else(|| self.endpoint.get());
@@ -74,7 +74,7 @@ impl Connection {
             ConnectionError::ApplicationClosed(close) => SessionError::Closed(
                 CloseReason::from_wire(close.error_code.into_inner(), &close.reason),
             ),
-            ConnectionError::TimedOut => SessionError::Lost("the peer is silent".into()),
+            ConnectionError::TimedOut => SessionError::Lost("the peer timed out".into()),
             ConnectionError::Reset => SessionError::Lost("the peer was restarted".into()),
             other => SessionError::Lost(other.to_string()),
         }

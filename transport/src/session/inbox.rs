@@ -1,44 +1,44 @@
-//! Received messages that wait for the application, bounded per class.
+//! Bounded per-class queues of received messages.
 //!
-//! A full class is not read further, so that QUIC's flow control stops its sender; other classes
-//! are not affected. The most urgent class is handed out first.
+//! A full class's stream is not read, so QUIC flow control blocks its sender without affecting
+//! other classes. The most urgent class is delivered first.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use novacron_protocol::limits::CLASS_QUEUE_MESSAGES;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::class::Scheduler;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::class::QueuePolicy;
 use tokio::sync::Notify;
 
 use super::SessionError;
-use super::connection::Connection;
+use super::connection::PeerConnection;
 
-/// Messages received and not yet taken.
+/// Received messages that the application has not read yet.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    connection: Arc<Connection>,
-    queues: Mutex<[Queue; Class::ALL.len()]>,
+    connection: Arc<PeerConnection>,
+    queues: Mutex<[InboxQueue; TrafficClass::ALL.len()]>,
     arrived: Notify,
     taken: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct InboxQueue {
     frames: VecDeque<Bytes>,
     bytes: usize,
 }
 
-impl Queue {
-    fn is_full(&self, class: Class) -> bool {
-        self.bytes >= Scheduler.share(class).inbox_bytes
+impl InboxQueue {
+    fn is_full(&self, class: TrafficClass) -> bool {
+        self.bytes >= QueuePolicy.limits(class).inbox_bytes
             || self.frames.len() >= CLASS_QUEUE_MESSAGES
     }
 }
 
 impl Inbox {
-    pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
+    pub(crate) fn new(connection: Arc<PeerConnection>) -> Arc<Self> {
         Arc::new(Self {
             connection,
             queues: Mutex::default(),
@@ -48,7 +48,7 @@ impl Inbox {
     }
 
     /// Adds a message; waits while its class is full.
-    pub(crate) async fn push(&self, class: Class, frame: Bytes) -> Result<(), SessionError> {
+    pub(crate) async fn push(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         loop {
             let mut taken = std::pin::pin!(self.taken.notified());
             taken.as_mut().enable();
@@ -63,9 +63,9 @@ impl Inbox {
         }
     }
 
-    /// The next message of the most urgent class among `wanted`. What the peer sent before it
-    /// closed is still handed out; when this side closed, nothing is.
-    pub(crate) async fn recv(&self, wanted: &[Class]) -> Result<(Class, Bytes), SessionError> {
+    /// Returns the next message of the most urgent class in `wanted`. Queued messages are still
+    /// delivered after the peer closes, but not after a local close.
+    pub(crate) async fn recv(&self, wanted: &[TrafficClass]) -> Result<(TrafficClass, Bytes), SessionError> {
         loop {
             let mut arrived = std::pin::pin!(self.arrived.notified());
             arrived.as_mut().enable();
@@ -83,7 +83,7 @@ impl Inbox {
         }
     }
 
-    fn try_push(&self, class: Class, frame: &Bytes) -> bool {
+    fn try_push(&self, class: TrafficClass, frame: &Bytes) -> bool {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = &mut queues[class as usize];
         if queue.is_full(class) {
@@ -94,10 +94,10 @@ impl Inbox {
         true
     }
 
-    fn take(&self, wanted: &[Class]) -> Option<(Class, Bytes)> {
+    fn take(&self, wanted: &[TrafficClass]) -> Option<(TrafficClass, Bytes)> {
         let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let waiting = wanted.iter().copied().filter(|c| !queues[*c as usize].frames.is_empty());
-        let class = Scheduler.next(waiting)?;
+        let class = QueuePolicy.next(waiting)?;
         let queue = &mut queues[class as usize];
         let frame = queue.frames.pop_front()?;
         queue.bytes -= frame.len();

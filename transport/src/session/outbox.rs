@@ -1,170 +1,170 @@
-//! Messages on their way out: one QUIC stream per class, and a bounded queue before it.
+//! Outgoing messages: one QUIC stream and one bounded queue per class.
 //!
-//! A class's stream is opened with its first message and lives as long as the session. While nothing waits
-//! before it, whoever has a message writes it there and then; otherwise the class's task does, in order. A
-//! class that cannot be sent fills its own queue and stops its own senders, nobody else's.
+//! A class's stream opens with its first message and lasts for the session. If the queue is empty,
+//! the sender writes directly; otherwise the class's task writes in order. A blocked class affects
+//! only its own senders.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
 use novacron_protocol::frame::HEADER_BYTES;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::class::Scheduler;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::class::QueuePolicy;
 use novacron_transport_core::header::StreamHeader;
 use novacron_transport_core::hedge::COPY_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::SessionError;
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use super::writer::FrameWriter;
 use crate::driver::WriteError;
 
-/// The queues of one session.
+/// The send queues of one session.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    connection: Arc<Connection>,
-    queues: [OnceLock<Queue>; Class::ALL.len()],
+    connection: Arc<PeerConnection>,
+    queues: [OnceLock<OutboxQueue>; TrafficClass::ALL.len()],
 }
 
 #[derive(Debug)]
-struct Queue {
-    frames_tx: mpsc::Sender<Queued>,
-    room: Arc<Semaphore>,
-    line: Arc<Line>,
+struct OutboxQueue {
+    frames_tx: mpsc::Sender<QueuedFrame>,
+    capacity: Arc<Semaphore>,
+    sender: Arc<ClassSender>,
 }
 
-/// A frame and the room that it takes, given back when QUIC has it.
+/// A queued frame. Its share of the queue's capacity is released once it is written.
 #[derive(Debug)]
-struct Queued {
+struct QueuedFrame {
     frame: Bytes,
-    room: OwnedSemaphorePermit,
-    /// Until when it is news.
+    capacity: OwnedSemaphorePermit,
+    /// Deadline for sending the frame.
     due: Option<Instant>,
 }
 
-/// A class's stream, and who may write to it.
+/// Serializes writes to one class's stream.
 #[derive(Debug)]
-struct Line {
-    class: Class,
-    connection: Arc<Connection>,
-    state: Mutex<LineState>,
+struct ClassSender {
+    class: TrafficClass,
+    connection: Arc<PeerConnection>,
+    state: Mutex<ClassSenderState>,
 }
 
 #[derive(Debug, Default)]
-struct LineState {
-    /// `None` before it is open, and while the class's task writes.
-    stream: Option<Stream>,
-    /// Frames in the queue, and the one that the task writes: nothing overtakes them.
+struct ClassSenderState {
+    /// `None` until the stream is open, and while the class's task is writing.
+    stream: Option<ClassStream>,
+    /// Frames queued or being written by the task. Direct writes must not overtake them.
     waiting: usize,
 }
 
 #[derive(Debug)]
-struct Stream {
+struct ClassStream {
     writer: FrameWriter,
     /// Messages written.
     count: u64,
 }
 
 impl Outbox {
-    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+    pub(crate) fn new(connection: Arc<PeerConnection>) -> Self {
         Self { connection, queues: Default::default() }
     }
 
     /// Sends a frame; waits while the class is full.
-    pub(crate) async fn send(&self, class: Class, frame: Bytes) -> Result<(), SessionError> {
+    pub(crate) async fn send(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
         let free = async {
-            let room = Arc::clone(&queue.room).acquire_many_owned(bytes_of(&frame)).await.ok()?;
-            Some((room, queue.frames_tx.reserve().await.ok()?))
+            let capacity = Arc::clone(&queue.capacity).acquire_many_owned(bytes_of(&frame)).await.ok()?;
+            Some((capacity, queue.frames_tx.reserve().await.ok()?))
         };
-        let (room, place) = tokio::select! {
+        let (capacity, slot) = tokio::select! {
             free = free => match free {
                 Some(free) => free,
                 None => return Err(self.connection.closed().await),
             },
             error = self.connection.closed() => return Err(error),
         };
-        let mut line = queue.line.lock();
-        if !queue.line.write_now(&mut line, &frame, None)? {
-            line.waiting += 1;
-            place.send(Queued { frame, room, due: None });
+        let mut sender = queue.sender.lock();
+        if !queue.sender.write_now(&mut sender, &frame, None)? {
+            sender.waiting += 1;
+            slot.send(QueuedFrame { frame, capacity, due: None });
         }
         Ok(())
     }
 
-    /// Sends a frame, or refuses.
+    /// Sends a frame, or fails if the class's queue is full.
     pub(crate) fn try_send(
         &self,
-        class: Class,
+        class: TrafficClass,
         frame: Bytes,
         due: Option<Instant>,
     ) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
-        let mut line = queue.line.lock();
-        if queue.line.write_now(&mut line, &frame, due)? {
+        let mut sender = queue.sender.lock();
+        if queue.sender.write_now(&mut sender, &frame, due)? {
             return Ok(());
         }
         let full = SessionError::QueueFull(class);
-        let Ok(room) = Arc::clone(&queue.room).try_acquire_many_owned(bytes_of(&frame)) else {
+        let Ok(capacity) = Arc::clone(&queue.capacity).try_acquire_many_owned(bytes_of(&frame)) else {
             return Err(full);
         };
-        queue.frames_tx.try_send(Queued { frame, room, due }).map_err(|refused| match refused {
+        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }).map_err(|refused| match refused {
             mpsc::error::TrySendError::Full(_) => full,
             mpsc::error::TrySendError::Closed(_) => self.connection.ended().unwrap_or(full),
         })?;
-        line.waiting += 1;
+        sender.waiting += 1;
         Ok(())
     }
 
-    fn queue(&self, class: Class) -> Result<&Queue, SessionError> {
+    fn queue(&self, class: TrafficClass) -> Result<&OutboxQueue, SessionError> {
         if let Some(error) = self.connection.ended() {
             return Err(error);
         }
         Ok(self.queues[class as usize].get_or_init(|| {
-            let share = Scheduler.share(class);
+            let share = QueuePolicy.limits(class);
             let (frames_tx, frames_rx) = mpsc::channel(share.queue_messages);
             let (connection, state) = (Arc::clone(&self.connection), Mutex::default());
-            let line = Arc::new(Line { class, connection, state });
-            tokio::spawn(Arc::clone(&line).write_queued(frames_rx));
-            Queue { frames_tx, room: Arc::new(Semaphore::new(share.queue_bytes)), line }
+            let sender = Arc::new(ClassSender { class, connection, state });
+            tokio::spawn(Arc::clone(&sender).write_queued(frames_rx));
+            OutboxQueue { frames_tx, capacity: Arc::new(Semaphore::new(share.queue_bytes)), sender }
         }))
     }
 }
 
-impl Line {
-    fn lock(&self) -> MutexGuard<'_, LineState> {
+impl ClassSender {
+    fn lock(&self) -> MutexGuard<'_, ClassSenderState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes a frame if it has to wait for nothing; says whether it did.
+    /// Writes a frame directly if that needs no waiting, and returns whether it did.
     fn write_now(
         &self,
-        state: &mut LineState,
+        state: &mut ClassSenderState,
         frame: &Bytes,
         due: Option<Instant>,
     ) -> Result<bool, SessionError> {
         let Some(stream) = state.stream.as_mut().filter(|_| state.waiting == 0) else {
             return Ok(false);
         };
-        let written = stream.writer.try_write(frame, due).map_err(|error| self.explain(error))?;
+        let written = stream.writer.try_write(frame, due).map_err(|error| self.session_error(error))?;
         if written {
             self.handle_written(stream, frame);
         }
         Ok(written)
     }
 
-    /// Writes what had to wait, until the session ends.
-    async fn write_queued(self: Arc<Self>, mut frames_rx: mpsc::Receiver<Queued>) {
+    /// Writes queued frames until the session ends.
+    async fn write_queued(self: Arc<Self>, mut frames_rx: mpsc::Receiver<QueuedFrame>) {
         let write_all = async {
             let stream = self.open().await?;
             self.lock().stream = Some(stream);
-            while let Some(Queued { frame, room, due }) = frames_rx.recv().await {
-                // Nobody else takes it.
+            while let Some(QueuedFrame { frame, capacity, due }) = frames_rx.recv().await {
+                // Only this task removes the stream, so it is always present here.
                 let Some(mut stream) = self.lock().stream.take() else { break };
                 stream.writer.write_by(frame.clone(), due).await?;
                 self.handle_written(&mut stream, &frame);
-                drop(room);
+                drop(capacity);
                 let mut state = self.lock();
                 state.stream = Some(stream);
                 state.waiting -= 1;
@@ -173,36 +173,35 @@ impl Line {
         };
         tokio::select! {
             written = write_all => if let Err(error) = written {
-                self.explain(error);
+                self.session_error(error);
             },
             _ = self.connection.closed() => {}
         }
     }
 
-    async fn open(&self) -> Result<Stream, WriteError> {
+    async fn open(&self) -> Result<ClassStream, WriteError> {
         let opened = self.connection.quic.open_uni(self.class).await;
         let mut writer = FrameWriter::new(opened.map_err(WriteError::ConnectionLost)?);
         let header = [StreamHeader::Messages(self.class).to_byte()];
         writer.write(Bytes::copy_from_slice(&header)).await?;
-        Ok(Stream { writer, count: 0 })
+        Ok(ClassStream { writer, count: 0 })
     }
 
-    /// An urgent message may travel twice.
-    fn handle_written(&self, stream: &mut Stream, frame: &Bytes) {
+    /// Counts a written message, and registers it for hedging if it is urgent and small.
+    fn handle_written(&self, stream: &mut ClassStream, frame: &Bytes) {
         let message = frame.slice(HEADER_BYTES..);
         if self.class.is_urgent() && message.len() <= COPY_BYTES_MAX {
-            self.connection.quic.repeat(self.class, stream.count, message);
+            self.connection.quic.hedge(self.class, stream.count, message);
         }
         stream.count += 1;
     }
 
-    /// A write fails when the session ends, or when the peer stops a class's stream, which the protocol does
-    /// not know.
-    fn explain(&self, error: WriteError) -> SessionError {
+    /// Converts a write error. Stopping a class's stream is a protocol violation.
+    fn session_error(&self, error: WriteError) -> SessionError {
         match error {
-            WriteError::ConnectionLost(error) => self.connection.explain(error),
+            WriteError::ConnectionLost(error) => self.connection.session_error(error),
             WriteError::Stopped => {
-                self.connection.blame(format_args!("the peer stopped the {} stream", self.class))
+                self.connection.protocol_violation(format_args!("the peer stopped the {} stream", self.class))
             }
         }
     }

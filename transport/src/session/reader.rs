@@ -1,4 +1,4 @@
-//! Frames off a QUIC stream, bounded.
+//! Reads size-limited frames from a QUIC stream.
 
 use std::time::Duration;
 
@@ -16,24 +16,24 @@ pub(crate) struct FrameReader {
     decoder: FrameDecoder,
 }
 
-/// Why there is no frame.
+/// Why a frame could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadFailure {
-    /// The peer broke the protocol.
+    /// The frame exceeds the size limit, which is a protocol violation.
     #[error(transparent)]
     TooLong(#[from] FrameTooLong),
-    /// The peer broke the protocol.
+    /// The stream ended mid-frame, which is a protocol violation.
     #[error("a stream ended inside a frame")]
     Truncated,
-    /// The peer gave this stream up, which it may.
-    #[error("the peer gave the stream up")]
+    /// The peer reset the stream, which is allowed.
+    #[error("the peer reset the stream")]
     Reset,
     #[error(transparent)]
     Lost(ConnectionError),
 }
 
 impl ReadFailure {
-    /// Whether it ends the session.
+    /// Returns whether the failure is a protocol violation, which ends the session.
     pub(crate) fn is_violation(&self) -> bool {
         matches!(self, Self::TooLong(_) | Self::Truncated)
     }
@@ -48,9 +48,9 @@ impl From<ReadError> for ReadFailure {
     }
 }
 
-/// Most bytes taken off a stream at once.
+/// Maximum bytes read from a stream at once.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
-/// A body whose sender or reader makes no progress for so long is given up.
+/// A body transfer fails after making no progress for this long.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl FrameReader {
@@ -59,7 +59,7 @@ impl FrameReader {
         Self { stream, decoder: FrameDecoder::new(max) }
     }
 
-    /// The next frame; `None` at a regular end.
+    /// Returns the next frame, or `None` at the end of the stream.
     pub(crate) async fn frame(&mut self) -> Result<Option<Bytes>, ReadFailure> {
         loop {
             if let Some(frame) = self.decoder.poll_frame()? {
@@ -73,18 +73,18 @@ impl FrameReader {
         }
     }
 
-    /// The next frame of a stream that must have one.
+    /// Returns the next frame, treating the end of the stream as an error.
     pub(crate) async fn expect_frame(&mut self) -> Result<Bytes, ReadFailure> {
         self.frame().await?.ok_or(ReadFailure::Truncated)
     }
 
-    /// What follows the frames: bytes that are here already, and the stream of the rest.
+    /// Returns the buffered bytes after the last frame, and the stream.
     pub(crate) fn into_rest(self) -> (Bytes, RecvStream) {
         (self.decoder.into_remainder(), self.stream)
     }
 }
 
-/// The first byte of a stream; `None` when it ended or was given up before.
+/// Reads the first byte of a stream. Returns `None` if it is empty or was reset.
 pub(crate) async fn first_byte(stream: &mut RecvStream) -> Option<u8> {
     stream.chunk(1).await.ok().flatten().map(|byte| byte[0])
 }

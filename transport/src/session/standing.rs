@@ -1,7 +1,7 @@
-//! How long a peer's certificate entitles it to its session, and its renewal on the live session.
+//! Tracks the peer's certificate and verifies renewals on a live session.
 //!
-//! A renewed certificate is shown with a signature by its key over keying material exported from
-//! this session's TLS: it proves that the key's holder sits at the other end of this very session.
+//! A renewed certificate comes with its key's signature over keying material exported from this TLS
+//! session, which proves that the session's peer holds that key.
 
 use std::sync::Arc;
 
@@ -12,35 +12,35 @@ use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use webpki::EndEntityCert;
 
-use super::connection::Connection;
+use super::connection::PeerConnection;
 use crate::authority::fingerprint;
-use crate::certificate::{self, CertificateError, PeerCertificate, Role, Serial};
+use crate::certificate::{self, CertificateError, PeerCertificate, TlsRole, Serial};
 use crate::revocation::RevokedSet;
 use crate::{Identity, IdentityStore, clock};
 
-/// What the peer has shown, and when that ends.
+/// The peer's current certificate, and the serial number of the one from the handshake.
 #[derive(Debug)]
-pub(crate) struct Standing {
+pub(crate) struct PeerCredentials {
     identity: Arc<IdentityStore>,
     first: Serial,
     current: watch::Sender<PeerCertificate>,
 }
 
-/// Why a certificate update was not taken.
+/// Why a certificate update was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpdateError {
     #[error(transparent)]
     Certificate(#[from] CertificateError),
-    #[error("it is for another peer")]
+    #[error("the certificate is for another peer")]
     OtherPeer,
-    #[error("its signature does not hold")]
+    #[error("invalid signature")]
     BadSignature,
 }
 
-impl Standing {
-    pub(crate) fn new(identity: Arc<IdentityStore>, shown: PeerCertificate) -> Arc<Self> {
-        let first = shown.serial;
-        Arc::new(Self { identity, first, current: watch::Sender::new(shown) })
+impl PeerCredentials {
+    pub(crate) fn new(identity: Arc<IdentityStore>, presented: PeerCertificate) -> Arc<Self> {
+        let first = presented.serial;
+        Arc::new(Self { identity, first, current: watch::Sender::new(presented) })
     }
 
     pub(crate) fn current(&self) -> PeerCertificate {
@@ -56,30 +56,30 @@ impl Standing {
         revoked.covers(&current) || revoked.serials.contains(&self.first)
     }
 
-    /// Believes a renewed certificate, or says why not.
-    pub(crate) fn take_update(
+    /// Verifies a renewed certificate and adopts it if it expires later.
+    pub(crate) fn apply_update(
         &self,
-        connection: &Connection,
+        connection: &PeerConnection,
         update: &CertificateUpdate,
     ) -> Result<(), UpdateError> {
         let own = self.identity.current();
         let der = CertificateDer::from(update.certificate.as_slice());
         let theirs = !connection.quic.side();
-        let role = if theirs == Side::Client { Role::Dialler } else { Role::Acceptor };
+        let role = if theirs == Side::Client { TlsRole::Client } else { TlsRole::Server };
         let ca = own.ca_certificate();
-        let shown = certificate::verify(&der, ca, own.cluster(), role, clock::now())?;
-        if shown.peer != self.current.borrow().peer {
+        let presented = certificate::verify(&der, ca, own.cluster(), role, clock::now())?;
+        if presented.peer != self.current.borrow().peer {
             return Err(UpdateError::OtherPeer);
         }
         let leaf = EndEntityCert::try_from(&der).map_err(|_| UpdateError::BadSignature)?;
         let statement = statement(connection, theirs, &update.certificate);
         leaf.verify_signature(webpki::ring::ECDSA_P256_SHA256, &statement, &update.signature)
             .map_err(|_| UpdateError::BadSignature)?;
-        tracing::debug!(peer = %shown.peer, serial = %shown.serial, "peer renewed its certificate");
+        tracing::debug!(peer = %presented.peer, serial = %presented.serial, "peer renewed its certificate");
         self.current.send_if_modified(|current| {
-            let later = shown.not_after > current.not_after;
+            let later = presented.not_after > current.not_after;
             if later {
-                *current = shown;
+                *current = presented;
             }
             later
         });
@@ -87,9 +87,9 @@ impl Standing {
     }
 }
 
-/// Shows this side's certificate on a live session.
-pub(crate) fn update_of(
-    connection: &Connection,
+/// Builds the signed update that presents this side's certificate on a live session.
+pub(crate) fn sign_update(
+    connection: &PeerConnection,
     identity: &Identity,
 ) -> Result<CertificateUpdate, rustls::Error> {
     let certificate = identity.certificate().to_vec();
@@ -102,8 +102,8 @@ pub(crate) fn update_of(
     Ok(CertificateUpdate { certificate, signature })
 }
 
-/// What is signed: this session, this side of it, this certificate.
-fn statement(connection: &Connection, side: Side, certificate: &[u8]) -> Vec<u8> {
+/// Returns the bytes to sign, bound to this session, the signer's side and the certificate.
+fn statement(connection: &PeerConnection, side: Side, certificate: &[u8]) -> Vec<u8> {
     let mut context = vec![u8::from(side.is_server())];
     context.extend(fingerprint(certificate));
     let mut exported = [0; 32];

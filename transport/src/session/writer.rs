@@ -1,4 +1,4 @@
-//! Frames onto a QUIC stream.
+//! Writes frames to a QUIC stream.
 
 use std::time::Instant;
 
@@ -11,7 +11,8 @@ use novacron_protocol::limits::FRAME_BYTES_MAX;
 use super::SessionError;
 use crate::driver::{SendStream, WriteError};
 
-/// Frames and raw bytes onto one stream. Dropped before [`Self::finish`], the stream is given up.
+/// Writes frames and raw bytes to one stream. Dropping it before [`Self::finish`] resets the
+/// stream.
 #[derive(Debug)]
 pub(crate) struct FrameWriter {
     stream: SendStream,
@@ -26,7 +27,7 @@ impl FrameWriter {
         self.write_by(bytes, None).await
     }
 
-    /// The last of `bytes` should have left by `due`.
+    /// Writes `bytes` with the send deadline `due`.
     pub(crate) async fn write_by(
         &mut self,
         bytes: Bytes,
@@ -35,7 +36,7 @@ impl FrameWriter {
         self.stream.write(bytes, due).await
     }
 
-    /// The same where it needs not wait; says whether it did not.
+    /// Writes without waiting, and returns `false` if the queue is full.
     pub(crate) fn try_write(
         &mut self,
         bytes: &Bytes,
@@ -44,33 +45,33 @@ impl FrameWriter {
         self.stream.try_write(bytes, due)
     }
 
-    /// Writes the last of all and ends the stream regularly.
+    /// Writes the last bytes and finishes the stream.
     pub(crate) async fn write_last(&mut self, bytes: Bytes) -> Result<(), WriteError> {
         self.stream.write_last(bytes).await
     }
 
-    /// Bytes that were written and wait for the link.
+    /// Returns the number of bytes queued but not yet sent.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.stream.queued_bytes()
     }
 
-    /// Resolves when at most `queued_max` bytes wait for the link.
+    /// Waits until at most `queued_max` bytes are queued.
     pub(crate) async fn drained(&mut self, queued_max: usize) {
         self.stream.drained(queued_max).await;
     }
 
-    /// Ends the stream regularly.
+    /// Finishes the stream.
     pub(crate) fn finish(&mut self) {
         self.stream.finish();
     }
 
     /// Resolves when the peer has everything, has stopped the stream, or is gone.
-    pub(crate) fn settled(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        self.stream.settled()
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.stream.stopped()
     }
 }
 
-/// `message` as one frame, after `header` if the stream begins with it.
+/// Encodes `message` as one frame, preceded by the stream's `header` byte if given.
 pub(crate) fn framed<T: Encode>(header: Option<u8>, message: &T) -> Result<Bytes, SessionError> {
     let too_long = |error: &dyn std::fmt::Display| SessionError::TooLong(error.to_string());
     let payload = codec::encode(message).map_err(|error| too_long(&error))?;

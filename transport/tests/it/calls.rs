@@ -1,4 +1,4 @@
-//! Questions and answers.
+//! Remote calls and their bodies.
 
 use std::io;
 use std::pin::Pin;
@@ -6,22 +6,22 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Request, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{Bitrate, ByteCount, Digest};
 use novacron_transport::{Session, SessionError};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-use crate::cluster::{Pair, question, soon};
+use crate::cluster::{SessionPair, any_request, soon};
 
-const CLASS: Class = Class::Command;
+const CLASS: TrafficClass = TrafficClass::Command;
 
 fn pattern(len: usize) -> Bytes {
     (0..len).map(|at| u8::try_from(at % 251).unwrap()).collect()
 }
 
-/// Answers one call of `session` with `response` and `body`.
-fn answer_one(session: &Session, response: Response, body: Bytes) {
+/// Responds to the next call on `session` with `response` and `body`.
+fn respond_once(session: &Session, response: CallResponse, body: Bytes) {
     let session = session.clone();
     tokio::spawn(async move {
         let call = session.accept_call().await.unwrap();
@@ -30,32 +30,32 @@ fn answer_one(session: &Session, response: Response, body: Bytes) {
 }
 
 #[tokio::test]
-async fn both_sides_may_ask() {
-    let pair = Pair::new().await;
-    for (asker, answerer) in [(&pair.host, &pair.member), (&pair.member, &pair.host)] {
-        let (asked, answer) = (question(), Response::Console(vec![7]));
-        let answered = async {
-            let call = answerer.accept_call().await.unwrap();
-            assert_eq!((call.class(), call.request()), (CLASS, &question()));
-            call.respond(&answer).await.unwrap();
+async fn both_sides_can_call() {
+    let pair = SessionPair::new().await;
+    for (caller, callee) in [(&pair.host, &pair.member), (&pair.member, &pair.host)] {
+        let (asked, reply) = (any_request(), CallResponse::Console(vec![7]));
+        let responded = async {
+            let call = callee.accept_call().await.unwrap();
+            assert_eq!((call.class(), call.request()), (CLASS, &any_request()));
+            call.respond(&reply).await.unwrap();
         };
         let (response, ()) =
-            soon(async { tokio::join!(asker.call(CLASS, &asked), answered) }).await;
+            soon(async { tokio::join!(caller.call(CLASS, &asked), responded) }).await;
         let (response, mut body) = response.unwrap();
-        assert_eq!(response, answer);
+        assert_eq!(response, reply);
         assert_eq!(body.chunk().await.unwrap(), None);
     }
 }
 
 #[tokio::test]
-async fn hundreds_of_calls_at_once_are_all_answered_with_their_own_answer() {
-    let pair = Pair::new().await;
+async fn concurrent_calls_get_their_own_responses() {
+    let pair = SessionPair::new().await;
     let server = pair.member.clone();
     tokio::spawn(async move {
         while let Ok(call) = server.accept_call().await {
             tokio::spawn(async move {
-                let Request::CodedBlob { signature, .. } = call.request().clone() else { panic!() };
-                call.respond(&Response::Console(signature)).await.unwrap();
+                let CallRequest::DeltaBlob { signature, .. } = call.request().clone() else { panic!() };
+                call.respond(&CallResponse::Console(signature)).await.unwrap();
             });
         }
     });
@@ -65,9 +65,9 @@ async fn hundreds_of_calls_at_once_are_all_answered_with_their_own_answer() {
             tokio::spawn(async move {
                 let signature = number.to_le_bytes().to_vec();
                 let digest = Digest::of(&signature);
-                let request = Request::CodedBlob { digest, signature: signature.clone() };
+                let request = CallRequest::DeltaBlob { digest, signature: signature.clone() };
                 let (response, _) = host.call(CLASS, &request).await.unwrap();
-                assert_eq!(response, Response::Console(signature));
+                assert_eq!(response, CallResponse::Console(signature));
             })
         })
         .collect();
@@ -77,77 +77,77 @@ async fn hundreds_of_calls_at_once_are_all_answered_with_their_own_answer() {
 }
 
 #[tokio::test]
-async fn a_capped_side_takes_as_long_as_its_cap_says() {
-    let pair = Pair::new().await;
+async fn bandwidth_cap_limits_transfer_rate() {
+    let pair = SessionPair::new().await;
     let cap = Bitrate::mbit(8);
     pair.member.set_rate_max(Some(cap));
     assert_eq!(pair.member.stats().rate_max, Some(cap));
     let content = pattern(1 << 20);
-    answer_one(&pair.member, Response::Done, content.clone());
-    let began = Instant::now();
-    let (_, mut body) = soon(pair.host.call(Class::Bulk, &question())).await.unwrap();
+    respond_once(&pair.member, CallResponse::Done, content.clone());
+    let started = Instant::now();
+    let (_, mut body) = soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap();
     assert_eq!(soon(body.read_to_end(content.len())).await.unwrap(), content);
-    assert!(began.elapsed() >= ByteCount(content.len() as u64) / cap, "{:?}", began.elapsed());
+    assert!(started.elapsed() >= ByteCount(content.len() as u64) / cap, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_body_follows_an_answer_whole() {
-    let pair = Pair::new().await;
+async fn response_body_arrives_intact() {
+    let pair = SessionPair::new().await;
     let blob = pattern(9_000_001);
     let stored_len = blob.len() as u64;
-    answer_one(&pair.member, Response::Blob { stored_len }, blob.clone());
-    let request = Request::Blob { digest: Digest::of(&blob) };
-    let (response, mut body) = soon(pair.host.call(Class::Bulk, &request)).await.unwrap();
-    assert_eq!(response, Response::Blob { stored_len });
+    respond_once(&pair.member, CallResponse::Blob { stored_len }, blob.clone());
+    let request = CallRequest::Blob { digest: Digest::of(&blob) };
+    let (response, mut body) = soon(pair.host.call(TrafficClass::Bulk, &request)).await.unwrap();
+    assert_eq!(response, CallResponse::Blob { stored_len });
     assert!(soon(body.read_exactly(blob.len())).await.unwrap() == blob);
 }
 
 #[tokio::test]
-async fn a_body_follows_a_request_whole() {
-    let pair = Pair::new().await;
+async fn request_body_arrives_intact() {
+    let pair = SessionPair::new().await;
     let snapshot = pattern(3_000_000);
     let server = pair.member.clone();
     let taken = tokio::spawn(async move {
         let mut call = server.accept_call().await.unwrap();
         let mut all = Vec::new();
         call.body().read_to_end(usize::MAX).await.map(|bytes| all.extend(bytes)).unwrap();
-        call.respond(&Response::Done).await.unwrap();
+        call.respond(&CallResponse::Done).await.unwrap();
         all
     });
-    let request = question();
+    let request = any_request();
     let deadline = Duration::from_secs(20);
-    let asked = pair.host.call_with_body(Class::Bulk, &request, &snapshot[..], deadline);
-    assert_eq!(soon(asked).await.unwrap().0, Response::Done);
+    let asked = pair.host.call_with_body(TrafficClass::Bulk, &request, &snapshot[..], deadline);
+    assert_eq!(soon(asked).await.unwrap().0, CallResponse::Done);
     assert!(soon(taken).await.unwrap() == snapshot);
 }
 
 #[tokio::test]
-async fn an_answer_may_come_before_the_request_is_read_to_its_end() {
-    let pair = Pair::new().await;
-    let refusal = Response::Refused(CallRefusal::NotLeader { leader: None });
-    let (server, answer) = (pair.member.clone(), refusal.clone());
-    tokio::spawn(async move { server.accept_call().await.unwrap().respond(&answer).await });
-    let request = question();
+async fn response_may_precede_end_of_request_body() {
+    let pair = SessionPair::new().await;
+    let rejection = CallResponse::Rejected(CallRejection::NotLeader { leader: None });
+    let (server, reply) = (pair.member.clone(), rejection.clone());
+    tokio::spawn(async move { server.accept_call().await.unwrap().respond(&reply).await });
+    let request = any_request();
     let endless = tokio::io::repeat(1).take(64 << 20);
-    let asked = pair.host.call_with_body(Class::Bulk, &request, endless, Duration::from_secs(20));
-    assert_eq!(soon(asked).await.unwrap().0, refusal);
+    let asked = pair.host.call_with_body(TrafficClass::Bulk, &request, endless, Duration::from_secs(20));
+    assert_eq!(soon(asked).await.unwrap().0, rejection);
 }
 
 #[tokio::test]
-async fn a_call_dropped_without_an_answer_says_so() {
-    let pair = Pair::new().await;
+async fn dropped_call_reports_no_response() {
+    let pair = SessionPair::new().await;
     let server = pair.member.clone();
     tokio::spawn(async move { drop(server.accept_call().await.unwrap()) });
-    let error = soon(pair.host.call(CLASS, &question())).await.unwrap_err();
-    assert_eq!(error, SessionError::Unanswered);
+    let error = soon(pair.host.call(CLASS, &any_request())).await.unwrap_err();
+    assert_eq!(error, SessionError::NoResponse);
     assert_eq!(pair.host.ended(), None);
 }
 
 #[tokio::test]
-async fn a_call_past_its_deadline_is_over_on_both_sides() {
-    let pair = Pair::new().await;
+async fn timed_out_call_is_cancelled_on_both_sides() {
+    let pair = SessionPair::new().await;
     let deadline = Duration::from_millis(100);
-    let error = soon(pair.host.call_within(CLASS, &question(), deadline)).await;
+    let error = soon(pair.host.call_within(CLASS, &any_request(), deadline)).await;
     assert_eq!(error.unwrap_err(), SessionError::Timeout(deadline));
     let call = soon(pair.member.accept_call()).await.unwrap();
     soon(call.abandoned()).await;
@@ -155,39 +155,39 @@ async fn a_call_past_its_deadline_is_over_on_both_sides() {
 }
 
 #[tokio::test]
-async fn calls_that_were_given_up_leave_room_for_others() {
-    let pair = Pair::new().await;
+async fn cancelled_calls_release_their_streams() {
+    let pair = SessionPair::new().await;
     let server = pair.member.clone();
     tokio::spawn(async move {
         while let Ok(call) = server.accept_call().await {
             tokio::spawn(async move {
-                // As a stalled leader: it answers when nobody waits any more.
-                if call.request() == &question() {
+                // Act like a stalled leader, which responds after the caller has timed out.
+                if call.request() == &any_request() {
                     call.abandoned().await;
                 }
-                call.respond_with_bytes(&Response::Done, Bytes::from_static(b"late")).await
+                call.respond_with_bytes(&CallResponse::Done, Bytes::from_static(b"late")).await
             });
         }
     });
-    // More than a session may have open at once.
+    // Make more calls than a session may have open at once.
     let calls: Vec<_> = (0..300)
         .map(|_| {
             let host = pair.host.clone();
             let within = Duration::from_millis(200);
-            tokio::spawn(async move { host.call_within(CLASS, &question(), within).await })
+            tokio::spawn(async move { host.call_within(CLASS, &any_request(), within).await })
         })
         .collect();
     for call in calls {
         assert!(matches!(soon(call).await.unwrap(), Err(SessionError::Timeout(_))));
     }
-    let request = Request::Propose { commands: vec![] };
-    assert_eq!(soon(pair.host.call(CLASS, &request)).await.unwrap().0, Response::Done);
+    let request = CallRequest::Propose { commands: vec![] };
+    assert_eq!(soon(pair.host.call(CLASS, &request)).await.unwrap().0, CallResponse::Done);
 }
 
-/// Gives some bytes, then fails.
-struct Torn(usize);
+/// A reader that yields this many bytes and then fails.
+struct FailingReader(usize);
 
-impl AsyncRead for Torn {
+impl AsyncRead for FailingReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
@@ -204,43 +204,43 @@ impl AsyncRead for Torn {
 }
 
 #[tokio::test]
-async fn a_body_cut_off_is_never_taken_for_whole() {
-    let pair = Pair::new().await;
+async fn truncated_body_is_an_error() {
+    let pair = SessionPair::new().await;
     let server = pair.member.clone();
     let served = tokio::spawn(async move {
         let call = server.accept_call().await.unwrap();
-        call.respond_with_body(&Response::Done, Torn(100_000)).await.unwrap_err()
+        call.respond_with_body(&CallResponse::Done, FailingReader(100_000)).await.unwrap_err()
     });
-    // Giving a stream up may overtake what was sent on it, the answer included.
-    let error = match soon(pair.host.call(Class::Bulk, &question())).await {
+    // A stream reset may overtake earlier data, including the response.
+    let error = match soon(pair.host.call(TrafficClass::Bulk, &any_request())).await {
         Ok((_, mut body)) => soon(body.read_to_end(1 << 20)).await.unwrap_err(),
         Err(error) => error,
     };
-    assert!(matches!(error, SessionError::BadBody(_) | SessionError::Unanswered), "{error}");
+    assert!(matches!(error, SessionError::BadBody(_) | SessionError::NoResponse), "{error}");
     assert!(soon(served).await.unwrap().to_string().contains("the disk is gone"));
     assert_eq!(pair.host.ended(), None);
 }
 
 #[tokio::test]
 async fn lengths_of_bodies_are_checked() {
-    let pair = Pair::new().await;
-    for (len, exactly, words) in [(1000, 999, "longer than 999"), (1000, 1001, "1000 of 1001")] {
-        answer_one(&pair.member, Response::Done, pattern(len));
-        let (_, mut body) = soon(pair.host.call(Class::Bulk, &question())).await.unwrap();
+    let pair = SessionPair::new().await;
+    for (len, exactly, expected) in [(1000, 999, "longer than 999"), (1000, 1001, "1000 of 1001")] {
+        respond_once(&pair.member, CallResponse::Done, pattern(len));
+        let (_, mut body) = soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap();
         let error = soon(body.read_exactly(exactly)).await.unwrap_err();
-        assert!(error.to_string().contains(words), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_body_nobody_wants_stops_its_sender() {
-    let pair = Pair::new().await;
+async fn dropping_body_stops_its_sender() {
+    let pair = SessionPair::new().await;
     let server = pair.member.clone();
     let served = tokio::spawn(async move {
         let call = server.accept_call().await.unwrap();
-        call.respond_with_body(&Response::Done, tokio::io::repeat(0)).await
+        call.respond_with_body(&CallResponse::Done, tokio::io::repeat(0)).await
     });
-    let (_, body) = soon(pair.host.call(Class::Bulk, &question())).await.unwrap();
+    let (_, body) = soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap();
     drop(body);
     assert_eq!(soon(served).await.unwrap(), Ok(()));
 }

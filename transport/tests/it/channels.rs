@@ -1,25 +1,25 @@
-//! Raw bytes both ways.
+//! Bidirectional byte channels.
 
 use bytes::Bytes;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::{CallRefusal, Response};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_transport::{Channel, ChannelReader, SessionError};
 
-use crate::cluster::{Pair, question, soon};
+use crate::cluster::{SessionPair, any_request, soon};
 
-const CLASS: Class = Class::Migration;
+const CLASS: TrafficClass = TrafficClass::Migration;
 
-async fn open(pair: &Pair) -> (Channel, Channel) {
+async fn open(pair: &SessionPair) -> (Channel, Channel) {
     let agreed = async {
         let call = pair.member.accept_call().await.unwrap();
         assert_eq!(call.class(), CLASS);
-        call.open_channel(&Response::Done).await.unwrap()
+        call.open_channel(&CallResponse::Done).await.unwrap()
     };
-    let request = question();
+    let request = any_request();
     let (opened, theirs) =
         soon(async { tokio::join!(pair.host.open_channel(CLASS, &request), agreed) }).await;
     let (response, ours) = opened.unwrap();
-    assert_eq!(response, Response::Done);
+    assert_eq!(response, CallResponse::Done);
     (ours, theirs)
 }
 
@@ -32,8 +32,8 @@ async fn read_all(reader: &mut ChannelReader) -> usize {
 }
 
 #[tokio::test]
-async fn bytes_flow_both_ways_and_each_way_ends_by_itself() {
-    let pair = Pair::new().await;
+async fn each_direction_finishes_independently() {
+    let pair = SessionPair::new().await;
     let (ours, theirs) = open(&pair).await;
     let ((mut our_reader, mut our_writer), (mut their_reader, mut their_writer)) =
         (ours.split(), theirs.split());
@@ -41,7 +41,7 @@ async fn bytes_flow_both_ways_and_each_way_ends_by_itself() {
     our_writer.write(chunk.clone()).await.unwrap();
     our_writer.finish();
     assert_eq!(read_all(&mut their_reader).await, chunk.len());
-    // The other way is still open, for more than any window holds unread.
+    // The other direction stays open, and carries more than one flow control window.
     let sent = tokio::spawn(async move {
         for _ in 0..600 {
             their_writer.write(chunk.clone()).await.unwrap();
@@ -53,8 +53,8 @@ async fn bytes_flow_both_ways_and_each_way_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn a_channel_that_is_dropped_is_no_regular_end() {
-    let pair = Pair::new().await;
+async fn dropped_channel_is_an_error_for_peer() {
+    let pair = SessionPair::new().await;
     let (ours, theirs) = open(&pair).await;
     let (mut reader, mut writer) = ours.split();
     drop(theirs);
@@ -71,31 +71,31 @@ async fn a_channel_that_is_dropped_is_no_regular_end() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_agree_says_so() {
-    let pair = Pair::new().await;
-    let refusal = Response::Refused(CallRefusal::Busy);
+async fn rejected_channel_returns_rejection() {
+    let pair = SessionPair::new().await;
+    let rejection = CallResponse::Rejected(CallRejection::Busy);
     let refused = async {
         let call = pair.member.accept_call().await.unwrap();
-        call.respond(&refusal).await.unwrap();
+        call.respond(&rejection).await.unwrap();
     };
-    let request = question();
+    let request = any_request();
     let (opened, ()) =
         soon(async { tokio::join!(pair.host.open_channel(CLASS, &request), refused) }).await;
-    assert_eq!(opened.unwrap().0, refusal);
+    assert_eq!(opened.unwrap().0, rejection);
 }
 
 #[tokio::test]
-async fn what_the_caller_writes_first_travels_along_with_the_request() {
-    let pair = Pair::new().await;
-    let request = question();
+async fn early_data_arrives_before_channel_is_accepted() {
+    let pair = SessionPair::new().await;
+    let request = any_request();
     let (mut writer, answer) = soon(pair.host.begin_channel(CLASS, &request)).await.unwrap();
     writer.write(Bytes::from_static(b"hello")).await.unwrap();
-    // Nobody has agreed yet.
+    // The channel has not been accepted yet.
     let mut call = soon(pair.member.accept_call()).await.unwrap();
     assert_eq!(soon(call.body().chunk()).await.unwrap().unwrap(), "hello");
-    let refusal = Response::Refused(CallRefusal::Busy);
-    call.respond(&refusal).await.unwrap();
-    assert_eq!(soon(answer).await.unwrap().0, refusal);
+    let rejection = CallResponse::Rejected(CallRejection::Busy);
+    call.respond(&rejection).await.unwrap();
+    assert_eq!(soon(answer).await.unwrap().0, rejection);
     soon(async {
         while writer.write(Bytes::from_static(b"x")).await.is_ok() {
             tokio::task::yield_now().await;

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use novacron_protocol::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::call::Response;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::CallResponse;
 use novacron_transport::{CloseReason, Session, SessionError};
 
-use crate::cluster::{Pair, question, soon, until};
+use crate::cluster::{SessionPair, any_request, soon, until};
 
 const BULK_BYTES: usize = 256 << 10;
 
@@ -17,12 +17,12 @@ fn decode(frame: &[u8]) -> Vec<u8> {
     codec::decode(frame, FRAME_BYTES_MAX).unwrap()
 }
 
-/// Sends bulk messages as fast as they are taken, and counts them.
+/// Sends bulk messages as fast as possible and counts them.
 fn flood(session: &Session) -> Arc<AtomicUsize> {
     let sent = Arc::new(AtomicUsize::new(0));
     let (session, counter) = (session.clone(), Arc::clone(&sent));
     tokio::spawn(async move {
-        while session.send(Class::Bulk, &vec![7_u8; BULK_BYTES]).await.is_ok() {
+        while session.send(TrafficClass::Bulk, &vec![7_u8; BULK_BYTES]).await.is_ok() {
             counter.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -31,9 +31,9 @@ fn flood(session: &Session) -> Arc<AtomicUsize> {
 
 #[tokio::test]
 async fn every_class_delivers_in_order_both_ways() {
-    let pair = Pair::new().await;
+    let pair = SessionPair::new().await;
     for (from, to) in [(&pair.host, &pair.member), (&pair.member, &pair.host)] {
-        for class in Class::ALL {
+        for class in TrafficClass::ALL {
             for number in 0..50_u8 {
                 from.send(class, &vec![number]).await.unwrap();
             }
@@ -47,48 +47,48 @@ async fn every_class_delivers_in_order_both_ways() {
 
 #[tokio::test]
 async fn a_stalled_bulk_reader_never_blocks_a_command() {
-    let pair = Pair::new().await;
-    let (sent, asked) = (flood(&pair.member), question());
-    // The reader takes no bulk, so the flood must come to a stand, here at 4 MiB or later.
+    let pair = SessionPair::new().await;
+    let (sent, asked) = (flood(&pair.member), any_request());
+    // The receiver reads no bulk, so the flood must stall, at 4 MiB or later.
     until(|| sent.load(Ordering::Relaxed) * BULK_BYTES > FRAME_BYTES_MAX).await;
     for number in 0..200_u8 {
-        pair.member.send(Class::Command, &vec![number]).await.unwrap();
-        let frame = soon(pair.host.recv_class(Class::Command)).await.unwrap();
+        pair.member.send(TrafficClass::Command, &vec![number]).await.unwrap();
+        let frame = soon(pair.host.recv_class(TrafficClass::Command)).await.unwrap();
         assert_eq!(decode(&frame), [number]);
         let answered = async {
             let call = pair.host.accept_call().await.unwrap();
-            call.respond(&Response::Done).await.unwrap();
+            call.respond(&CallResponse::Done).await.unwrap();
         };
         let (answer, ()) =
-            soon(async { tokio::join!(pair.member.call(Class::Command, &asked), answered) }).await;
-        assert_eq!(answer.unwrap().0, Response::Done);
+            soon(async { tokio::join!(pair.member.call(TrafficClass::Command, &asked), answered) }).await;
+        assert_eq!(answer.unwrap().0, CallResponse::Done);
     }
-    let stood_at = sent.load(Ordering::Relaxed);
-    assert!(stood_at * BULK_BYTES < 56 << 20, "{stood_at} bulk messages were taken by nobody");
-    for _ in 0..stood_at + 10 {
-        let frame = soon(pair.host.recv_class(Class::Bulk)).await.unwrap();
+    let stalled_at = sent.load(Ordering::Relaxed);
+    assert!(stalled_at * BULK_BYTES < 56 << 20, "{stalled_at} unread bulk messages were buffered");
+    for _ in 0..stalled_at + 10 {
+        let frame = soon(pair.host.recv_class(TrafficClass::Bulk)).await.unwrap();
         assert_eq!(decode(&frame).len(), BULK_BYTES);
     }
 }
 
 #[tokio::test]
 async fn stalled_bodies_never_block_a_command() {
-    let pair = Pair::new().await;
-    // Twice as many bodies as may be on their way, each larger than its stream's window.
+    let pair = SessionPair::new().await;
+    // Start twice as many bodies as may be sent concurrently.
     let server = pair.member.clone();
     tokio::spawn(async move {
         while let Ok(call) = server.accept_call().await {
             let body = bytes::Bytes::from(vec![1; 3 << 20]);
-            tokio::spawn(async move { call.respond_with_bytes(&Response::Done, body).await });
+            tokio::spawn(async move { call.respond_with_bytes(&CallResponse::Done, body).await });
         }
     });
     let mut bodies = Vec::new();
     for _ in 0..16 {
-        bodies.push(soon(pair.host.call(Class::Bulk, &question())).await.unwrap().1);
+        bodies.push(soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap().1);
     }
     for number in 0..50_u8 {
-        pair.member.send(Class::Command, &vec![number]).await.unwrap();
-        let frame = soon(pair.host.recv_class(Class::Command)).await.unwrap();
+        pair.member.send(TrafficClass::Command, &vec![number]).await.unwrap();
+        let frame = soon(pair.host.recv_class(TrafficClass::Command)).await.unwrap();
         assert_eq!(decode(&frame), [number]);
     }
     let all = bodies
@@ -100,49 +100,49 @@ async fn stalled_bodies_never_block_a_command() {
 }
 
 #[tokio::test]
-async fn the_most_urgent_message_is_handed_out_first() {
-    let pair = Pair::new().await;
-    for class in Class::ALL.into_iter().rev() {
+async fn most_urgent_message_is_delivered_first() {
+    let pair = SessionPair::new().await;
+    for class in TrafficClass::ALL.into_iter().rev() {
         pair.host.send(class, &class.as_str().as_bytes().to_vec()).await.unwrap();
     }
-    // Each class has its own stream, so their order of arrival is open.
+    // Each class has its own stream, so the arrival order is unspecified.
     let mut arrived = Vec::new();
     soon(async {
-        while arrived.len() < Class::ALL.len() {
+        while arrived.len() < TrafficClass::ALL.len() {
             arrived.push(pair.member.recv().await.unwrap().0);
         }
     })
     .await;
     arrived.sort();
-    assert_eq!(arrived, Class::ALL);
-    // With both waiting for sure, the order is the classes'.
+    assert_eq!(arrived, TrafficClass::ALL);
+    // When both classes have a backlog, the more urgent one comes first.
     let sent = flood(&pair.host);
     until(|| sent.load(Ordering::Relaxed) * BULK_BYTES > FRAME_BYTES_MAX).await;
-    pair.host.send(Class::Lease, &vec![1_u8]).await.unwrap();
+    pair.host.send(TrafficClass::Lease, &vec![1_u8]).await.unwrap();
     soon(async {
         let mut bulk_before = 0;
-        while pair.member.recv().await.unwrap().0 == Class::Bulk {
+        while pair.member.recv().await.unwrap().0 == TrafficClass::Bulk {
             bulk_before += 1;
         }
-        // What the flood has queued by now stays behind: only arrivals count.
+        // Bulk that is still queued at the sender must not precede the urgent message.
         assert!(bulk_before * BULK_BYTES < FRAME_BYTES_MAX, "{bulk_before} bulk messages first");
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_full_queue_says_so_and_recovers() {
-    let pair = Pair::new().await;
+async fn full_queue_is_reported_and_recovers() {
+    let pair = SessionPair::new().await;
     let message = vec![0_u8; 1 << 20];
     let mut sent = 0;
     soon(async {
-        // The queue fills for good only when the reader's side is full too.
+        // The queue stays full only once the receiver's buffers are full too.
         let mut refused_in_a_row = 0;
         while refused_in_a_row < 100 {
-            match pair.host.try_send(Class::Telemetry, &message) {
+            match pair.host.try_send(TrafficClass::Telemetry, &message) {
                 Ok(()) => (sent, refused_in_a_row) = (sent + 1, 0),
                 Err(error) => {
-                    assert_eq!(error, SessionError::QueueFull(Class::Telemetry));
+                    assert_eq!(error, SessionError::QueueFull(TrafficClass::Telemetry));
                     refused_in_a_row += 1;
                     tokio::time::sleep(std::time::Duration::from_millis(2)).await;
                 }
@@ -152,36 +152,36 @@ async fn a_full_queue_says_so_and_recovers() {
     .await;
     assert!((4..56).contains(&sent), "{sent} MiB");
     for _ in 0..sent {
-        soon(pair.member.recv_class(Class::Telemetry)).await.unwrap();
+        soon(pair.member.recv_class(TrafficClass::Telemetry)).await.unwrap();
     }
-    until(|| pair.host.try_send(Class::Telemetry, &message).is_ok()).await;
+    until(|| pair.host.try_send(TrafficClass::Telemetry, &message).is_ok()).await;
 }
 
 #[tokio::test]
-async fn a_message_beyond_a_frame_is_refused_here_and_the_session_lives() {
-    let pair = Pair::new().await;
-    let refused = pair.host.send(Class::Command, &vec![0_u8; FRAME_BYTES_MAX]).await.unwrap_err();
+async fn oversized_message_is_rejected_without_closing_session() {
+    let pair = SessionPair::new().await;
+    let refused = pair.host.send(TrafficClass::Command, &vec![0_u8; FRAME_BYTES_MAX]).await.unwrap_err();
     assert!(matches!(refused, SessionError::TooLong(_)), "{refused}");
     let largest = vec![0_u8; FRAME_BYTES_MAX - 5];
-    pair.host.send(Class::Command, &largest).await.unwrap();
-    assert_eq!(decode(&soon(pair.member.recv_class(Class::Command)).await.unwrap()), largest);
+    pair.host.send(TrafficClass::Command, &largest).await.unwrap();
+    assert_eq!(decode(&soon(pair.member.recv_class(TrafficClass::Command)).await.unwrap()), largest);
 }
 
 #[tokio::test]
-async fn what_arrived_before_the_peers_close_is_still_handed_out() {
-    let pair = Pair::new().await;
-    pair.host.send(Class::Command, &vec![1_u8]).await.unwrap();
-    pair.host.send(Class::Command, &vec![2_u8]).await.unwrap();
+async fn messages_received_before_close_are_delivered() {
+    let pair = SessionPair::new().await;
+    pair.host.send(TrafficClass::Command, &vec![1_u8]).await.unwrap();
+    pair.host.send(TrafficClass::Command, &vec![2_u8]).await.unwrap();
     soon(pair.member.recv()).await.unwrap();
-    // The second was sent before the call, and is received before it is answered.
+    // The call is a barrier: the second message has arrived by the time it returns.
     let member = pair.member.clone();
-    tokio::spawn(async move { member.accept_call().await.unwrap().respond(&Response::Done).await });
-    soon(pair.host.call(Class::Bulk, &question())).await.unwrap();
+    tokio::spawn(async move { member.accept_call().await.unwrap().respond(&CallResponse::Done).await });
+    soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap();
     pair.host.close(CloseReason::Finished);
     soon(pair.member.closed()).await;
     assert_eq!(decode(&soon(pair.member.recv()).await.unwrap().1), [2]);
     let ended = SessionError::Closed(CloseReason::Finished);
     assert_eq!(soon(pair.member.recv()).await.unwrap_err(), ended);
-    assert_eq!(pair.host.send(Class::Command, &0_u8).await.unwrap_err(), ended);
-    assert_eq!(pair.host.try_send(Class::Command, &0_u8).unwrap_err(), ended);
+    assert_eq!(pair.host.send(TrafficClass::Command, &0_u8).await.unwrap_err(), ended);
+    assert_eq!(pair.host.try_send(TrafficClass::Command, &0_u8).unwrap_err(), ended);
 }

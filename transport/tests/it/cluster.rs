@@ -4,12 +4,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_protocol::wire::call::Request;
+use novacron_protocol::wire::call::CallRequest;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{ClusterId, Digest, HostId, MemberId};
 use novacron_transport::{
-    ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, Incoming, KeyRequest,
-    Refused, Session,
+    ClusterAuthority, Endpoint, EndpointOptions, Identity, IdentityStore, IncomingPeer, KeyRequest,
+    RejectedPeer, Session,
 };
 
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
@@ -17,15 +17,15 @@ pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 /// A test that waits longer than this has failed.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// What `future` gives, which must be soon.
+/// Awaits `future`, and panics after [`DEADLINE`].
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("it takes too long")
+    tokio::time::timeout(DEADLINE, future).await.expect("timed out")
 }
 
-/// Waits until `fact` holds.
-pub(crate) async fn until(mut fact: impl FnMut() -> bool) {
+/// Waits until `condition` holds.
+pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
     soon(async {
-        while !fact() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     })
@@ -51,9 +51,9 @@ impl Cluster {
         self.member_for(number, DAY)
     }
 
-    pub(crate) fn member_for(&self, number: u64, life: Duration) -> Identity {
+    pub(crate) fn member_for(&self, number: u64, ttl: Duration) -> Identity {
         let request = KeyRequest::generate().unwrap();
-        let signed = self.authority.sign_member(request.csr(), MemberId(number), &[], life);
+        let signed = self.authority.sign_member(request.csr(), MemberId(number), &[], ttl);
         request.into_identity(&signed.unwrap(), self.authority.certificate()).unwrap()
     }
 
@@ -61,16 +61,16 @@ impl Cluster {
         self.host_for(number, DAY)
     }
 
-    pub(crate) fn host_for(&self, number: u32, life: Duration) -> Identity {
+    pub(crate) fn host_for(&self, number: u32, ttl: Duration) -> Identity {
         let request = KeyRequest::generate().unwrap();
-        let signed = self.authority.sign_host(request.csr(), host_id(number), life).unwrap();
+        let signed = self.authority.sign_host(request.csr(), host_id(number), ttl).unwrap();
         request.into_identity(&signed, self.authority.certificate()).unwrap()
     }
 }
 
-/// Any request at all.
-pub(crate) fn question() -> Request {
-    Request::Blob { digest: Digest([1; 32]) }
+/// Returns an arbitrary request.
+pub(crate) fn any_request() -> CallRequest {
+    CallRequest::Blob { digest: Digest([1; 32]) }
 }
 
 pub(crate) fn host_id(number: u32) -> HostId {
@@ -92,38 +92,38 @@ pub(crate) fn endpoint_of(store: &Arc<IdentityStore>, options: EndpointOptions) 
 
 pub(crate) async fn accept_session(endpoint: &Endpoint) -> Session {
     match admitted(endpoint).await {
-        Incoming::Session(session) => session,
+        IncomingPeer::Session(session) => session,
         other => panic!("expected a session, not {other:?}"),
     }
 }
 
-/// The next who was let in; those turned away before are passed over.
-pub(crate) async fn admitted(endpoint: &Endpoint) -> Incoming {
+/// Returns the next accepted connection, skipping rejected ones.
+pub(crate) async fn admitted(endpoint: &Endpoint) -> IncomingPeer {
     loop {
         match soon(endpoint.accept()).await.expect("the endpoint is open") {
-            Incoming::Refused(_) => {}
+            IncomingPeer::Rejected(_) => {}
             incoming => return incoming,
         }
     }
 }
 
-/// The next who was turned away.
-pub(crate) async fn turned_away(endpoint: &Endpoint) -> Refused {
+/// Returns the next inbound connection, which must have been rejected.
+pub(crate) async fn next_rejected(endpoint: &Endpoint) -> RejectedPeer {
     match soon(endpoint.accept()).await {
-        Some(Incoming::Refused(refused)) => refused,
-        other => panic!("expected a refusal, not {other:?}"),
+        Some(IncomingPeer::Rejected(refused)) => refused,
+        other => panic!("expected a rejection, not {other:?}"),
     }
 }
 
 /// A host's session to member 1, and the member's end of it.
-pub(crate) struct Pair {
+pub(crate) struct SessionPair {
     pub(crate) host: Session,
     pub(crate) member: Session,
     pub(crate) host_endpoint: Endpoint,
     pub(crate) member_endpoint: Endpoint,
 }
 
-impl Pair {
+impl SessionPair {
     pub(crate) async fn new() -> Self {
         let cluster = Cluster::new();
         Self::between(endpoint(cluster.host(1)), endpoint(cluster.member(1))).await

@@ -1,28 +1,28 @@
-//! Sessions that go through the worst on an emulated link: two network namespaces, the kernel's sockets, real time.
-//! `driver/trials.rs` has the same in virtual time, a thousand times over.
+//! Sessions under network faults on an emulated link, with real sockets in two network namespaces.
+//! The driver's fault tests cover the same cases in virtual time.
 //!
-//! Root and `/dev/net/tun`, or nothing.
+//! Skipped without root and `/dev/net/tun`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_emulator::{Alias, Emulator, Setup, Udp};
+use novacron_emulator::{NatMapping, Emulator, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Rate};
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_transport::{Endpoint, EndpointOptions, IdentityStore, Session, Tcp, Way};
+use novacron_transport::{Endpoint, EndpointOptions, IdentityStore, Session, TcpListen, PacketTransport};
 use tokio::runtime::Runtime;
 
 use crate::cluster::{Cluster, accept_session, member, soon, until};
-use crate::ways::numbers_survive;
+use crate::ways::assert_lossless_during;
 
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 7_000;
 
 /// A host's session to a member at the other end of a link.
-struct Scene {
+struct EmulatedPair {
     link: Arc<Emulator>,
     host: Session,
     member: Session,
@@ -31,13 +31,13 @@ struct Scene {
     _endpoints: [Endpoint; 2],
 }
 
-enum Dialled {
-    Plainly,
-    ForBulk,
+enum SessionKind {
+    General,
+    Bulk,
 }
 
-/// Runs `test` unless it cannot run here.
-fn on_a_link(name: &str, dialled: Dialled, test: impl AsyncFnOnce(&mut Scene)) {
+/// Runs `test` on an emulated link, or skips it if the machine cannot provide one.
+fn on_a_link(name: &str, dialled: SessionKind, test: impl AsyncFnOnce(&mut EmulatedPair)) {
     if !Path::new("/dev/net/tun").exists() {
         eprintln!("{name}: skipped: there is no /dev/net/tun");
         return;
@@ -48,24 +48,25 @@ fn on_a_link(name: &str, dialled: Dialled, test: impl AsyncFnOnce(&mut Scene)) {
         Err(error) => return eprintln!("{name}: skipped: {error:#}"),
     }
     let runtimes = Runtime::new().unwrap().block_on(async {
-        let mut scene = Scene::new(dialled).await;
-        test(&mut scene).await;
-        scene.runtimes
+        let mut harness = EmulatedPair::new(dialled).await;
+        test(&mut harness).await;
+        harness.runtimes
     });
     runtimes.into_iter().flatten().for_each(Runtime::shutdown_background);
 }
 
-impl Scene {
-    async fn new(dialled: Dialled) -> Self {
+impl EmulatedPair {
+    async fn new(dialled: SessionKind) -> Self {
         let loss = Loss::percent(0.5);
         let path = LinkConfig::path(Rate::mbps(20.0), Duration::from_millis(40), loss, 1.0);
         let link = Arc::new(Setup::symmetric(path, 1).create().unwrap());
         let cluster = Cluster::new();
         let runtimes = [false, true].map(|far| {
-            // A thread that is left over after a failure must not keep the link.
+            // Use a weak reference, so that a thread leaked by a failure does not keep the link
+            // alive.
             let link = Arc::downgrade(&link);
             let end = move || {
-                let link = link.upgrade().expect("threads begin while there is a link");
+                let link = link.upgrade().expect("the link outlives thread startup");
                 (if far { link.b() } else { link.a() }).join_thread().unwrap();
             };
             let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -76,7 +77,7 @@ impl Scene {
             runtime.unwrap()
         });
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
-        let options = EndpointOptions { tcp: Tcp::Served, ..Default::default() };
+        let options = EndpointOptions { tcp: TcpListen::Enabled, ..Default::default() };
         let bind = |identity| {
             let (store, options) = (IdentityStore::new(identity), options.clone());
             async move { Endpoint::bind(listen, store, options).unwrap() }
@@ -88,91 +89,92 @@ impl Scene {
         let (dialling, address) = (near.clone(), (link.b().address(), PORT).into());
         let dialled = runtimes[0].spawn(async move {
             match dialled {
-                Dialled::Plainly => dialling.connect(address, member(1)).await,
-                Dialled::ForBulk => dialling.connect_for_bulk(address, member(1)).await,
+                SessionKind::General => dialling.connect(address, member(1)).await,
+                SessionKind::Bulk => dialling.connect_for_bulk(address, member(1)).await,
             }
         });
         let (host, member) = (dialled.await.unwrap().unwrap(), accepted.await.unwrap());
         Self { link, host, member, runtimes: runtimes.map(Some), _endpoints: [near, far] }
     }
 
-    async fn goes_on(&self) {
+    async fn wait_for_progress(&self) {
         let received = || [&self.host, &self.member].map(|session| session.stats().received_bytes);
         let before = received();
         until(|| received().iter().zip(before).all(|(now, then)| *now > then + 50_000)).await;
     }
 }
 
-/// Numbers go both ways while `events` happen, and both ends hear more afterwards.
-fn survives(name: &str, dialled: Dialled, events: impl AsyncFnOnce(&Scene)) {
-    on_a_link(name, dialled, async |scene| {
-        numbers_survive([&scene.host, &scene.member], Class::Bulk, async {
-            scene.goes_on().await;
-            events(scene).await;
-            scene.goes_on().await;
+/// Streams numbered messages both ways during `events`, and checks that traffic continues
+/// afterwards.
+fn survives(name: &str, dialled: SessionKind, events: impl AsyncFnOnce(&EmulatedPair)) {
+    on_a_link(name, dialled, async |harness| {
+        assert_lossless_during([&harness.host, &harness.member], TrafficClass::Bulk, async {
+            harness.wait_for_progress().await;
+            events(harness).await;
+            harness.wait_for_progress().await;
         })
         .await;
     });
 }
 
 #[test]
-fn another_address() {
-    survives("another_address", Dialled::Plainly, async |scene| {
-        let near = scene.link.a();
+fn survives_address_change() {
+    survives("survives_address_change", SessionKind::General, async |harness| {
+        let near = harness.link.a();
         near.add_address(Ipv4Addr::new(10, 78, 0, 9)).unwrap();
         near.remove_address(near.address()).unwrap();
-        until(|| scene.member.remote_addr().ip() == Ipv4Addr::new(10, 78, 0, 9)).await;
+        until(|| harness.member.remote_addr().ip() == Ipv4Addr::new(10, 78, 0, 9)).await;
     });
 }
 
 #[test]
-fn a_nat_that_forgets() {
-    survives("a_nat_that_forgets", Dialled::Plainly, async |scene| {
+fn survives_nat_rebinding() {
+    survives("survives_nat_rebinding", SessionKind::General, async |harness| {
         for port_shift in [100, 200, 300] {
             let address = Ipv4Addr::new(10, 78, 0, 77);
-            scene.link.set_alias(Some(Alias { address, port_shift }));
-            until(|| scene.member.remote_addr().port() == PORT + port_shift).await;
+            harness.link.set_alias(Some(NatMapping { address, port_shift }));
+            until(|| harness.member.remote_addr().port() == PORT + port_shift).await;
         }
     });
 }
 
 #[test]
-fn large_packets_vanish() {
-    survives("large_packets_vanish", Dialled::Plainly, async |scene| {
-        until(|| scene.host.stats().mtu_bytes > 1_400).await;
-        scene.link.shrink_mtu(1_300);
-        until(|| scene.host.stats().mtu_bytes <= 1_272).await;
+fn survives_mtu_black_hole() {
+    survives("survives_mtu_black_hole", SessionKind::General, async |harness| {
+        until(|| harness.host.stats().mtu_bytes > 1_400).await;
+        harness.link.shrink_mtu(1_300);
+        until(|| harness.host.stats().mtu_bytes <= 1_272).await;
     });
 }
 
 #[test]
-fn half_a_minute_of_darkness() {
-    survives("half_a_minute_of_darkness", Dialled::ForBulk, async |scene| {
-        scene.link.black_out(30 * SECOND);
+fn bulk_session_survives_30_s_outage() {
+    survives("bulk_session_survives_30_s_outage", SessionKind::Bulk, async |harness| {
+        harness.link.black_out(30 * SECOND);
         tokio::time::sleep(30 * SECOND).await;
     });
 }
 
 #[test]
-fn udp_blocked_half_way() {
-    survives("udp_blocked_half_way", Dialled::Plainly, async |scene| {
-        scene.link.set_udp(Udp::Blocked);
-        until(|| scene.host.stats().way == Way::Tunnel).await;
-        scene.goes_on().await;
-        scene.link.set_udp(Udp::Open);
-        until(|| scene.host.stats().way == Way::Udp).await;
+fn survives_udp_being_blocked() {
+    survives("survives_udp_being_blocked", SessionKind::General, async |harness| {
+        harness.link.set_udp(Udp::Blocked);
+        until(|| harness.host.stats().transport == PacketTransport::Tunnel).await;
+        harness.wait_for_progress().await;
+        harness.link.set_udp(Udp::Open);
+        until(|| harness.host.stats().transport == PacketTransport::Udp).await;
     });
 }
 
-/// As by `kill -9`, or with its power: no goodbye.
+/// The peer disappears without closing, as after `kill -9` or power loss.
 #[test]
-fn a_peer_that_is_gone() {
-    on_a_link("a_peer_that_is_gone", Dialled::Plainly, async |scene| {
-        let Scene { host, member, runtimes, .. } = scene;
-        let sending = async { while host.send(Class::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
+fn crashed_peer_is_detected() {
+    on_a_link("crashed_peer_is_detected", SessionKind::General, async |harness| {
+        let EmulatedPair { host, member, runtimes, .. } = harness;
+        let sending = async { while host.send(TrafficClass::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
         let end = async {
             for _ in 0..20 {
-                member.recv_class(Class::Bulk).await.unwrap();
+                member.recv_class(TrafficClass::Bulk).await.unwrap();
             }
             runtimes[1].take().unwrap().shutdown_background();
         };

@@ -1,15 +1,15 @@
-//! Who gets a session, and what others are told.
+//! Session establishment: authentication, version negotiation and rejections.
 
 use std::time::Duration;
 
 use novacron_protocol::MemberId;
 use novacron_protocol::version::{SUPPORTED, Version, VersionRange};
-use novacron_protocol::wire::Class;
-use novacron_protocol::wire::hello::{HelloRefusal, Peer};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_transport::{CloseReason, ConnectError, EndpointOptions, IdentityStore, SessionError};
 
 use crate::cluster::{
-    Cluster, Pair, accept_session, endpoint, endpoint_of, host_id, member, soon, turned_away,
+    Cluster, SessionPair, accept_session, endpoint, endpoint_of, host_id, member, soon, next_rejected,
 };
 use crate::raw;
 
@@ -20,7 +20,7 @@ fn options(oldest: u16, newest: u16) -> EndpointOptions {
 
 #[tokio::test]
 async fn both_sides_know_each_other_by_certificate() {
-    let pair = Pair::new().await;
+    let pair = SessionPair::new().await;
     assert_eq!(Some(pair.host.peer()), member(1));
     assert_eq!(pair.member.peer(), Peer::Host(host_id(1)));
     assert_eq!(pair.host.version(), SUPPORTED.newest);
@@ -33,7 +33,7 @@ async fn both_sides_know_each_other_by_certificate() {
 
 #[tokio::test]
 async fn either_side_sees_why_the_other_closed() {
-    let pair = Pair::new().await;
+    let pair = SessionPair::new().await;
     pair.member.close(CloseReason::ShuttingDown);
     let ended = SessionError::Closed(CloseReason::ShuttingDown);
     assert_eq!(soon(pair.host.closed()).await, ended);
@@ -43,7 +43,7 @@ async fn either_side_sees_why_the_other_closed() {
 
 #[tokio::test]
 async fn a_session_ends_with_its_last_handle() {
-    let Pair { host, member, host_endpoint, member_endpoint } = Pair::new().await;
+    let SessionPair { host, member, host_endpoint, member_endpoint } = SessionPair::new().await;
     let other = host.clone();
     drop(host);
     assert_eq!(member.ended(), None);
@@ -56,7 +56,7 @@ async fn a_session_ends_with_its_last_handle() {
 
 #[tokio::test]
 async fn closing_an_endpoint_tells_all_its_peers_why() {
-    let pair = Pair::new().await;
+    let pair = SessionPair::new().await;
     soon(pair.member_endpoint.close(CloseReason::ShuttingDown)).await;
     let ended = SessionError::Closed(CloseReason::ShuttingDown);
     assert_eq!(soon(pair.host.closed()).await, ended);
@@ -66,7 +66,7 @@ async fn closing_an_endpoint_tells_all_its_peers_why() {
 #[tokio::test]
 async fn a_member_of_another_clusters_ca_is_not_trusted() {
     let host = endpoint(Cluster::numbered(1).host(1));
-    // The same cluster id, and another key: an impostor.
+    // The first impostor has the same cluster ID but a different CA key.
     for impostor in [Cluster::numbered(1), Cluster::numbered(2)] {
         let server = endpoint(impostor.member(1));
         let refused = soon(host.connect(server.local_addr(), member(1))).await.unwrap_err();
@@ -79,12 +79,12 @@ async fn a_member_of_another_clusters_ca_is_not_trusted() {
 #[tokio::test]
 async fn a_host_of_another_clusters_ca_is_not_accepted() {
     let server = endpoint(Cluster::numbered(1).member(1));
-    let stranger = raw::Client::of(&Cluster::numbered(2));
+    let stranger = raw::RawClient::of(&Cluster::numbered(2));
     let ended = soon(stranger.rejected(server.local_addr())).await;
     assert!(matches!(ended, quinn::ConnectionError::ConnectionClosed(close)
         if String::from_utf8_lossy(&close.reason).contains("UnknownIssuer")));
-    let refused = turned_away(&server).await;
-    assert!(refused.reason.to_string().contains("UnknownIssuer"), "for the record: {refused:?}");
+    let refused = next_rejected(&server).await;
+    assert!(refused.reason.to_string().contains("UnknownIssuer"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn an_expired_certificate_is_not_accepted() {
     let cluster = Cluster::new();
     let server = endpoint(cluster.member(1));
     let host = endpoint(cluster.host_for(1, Duration::ZERO));
-    // Certificates count whole seconds, so the first tries may still come in time.
+    // Validity has one-second resolution, so the first attempts may still succeed.
     let refused = soon(async {
         loop {
             match host.connect(server.local_addr(), member(1)).await {
@@ -123,12 +123,12 @@ async fn an_expired_member_is_not_trusted() {
 }
 
 #[tokio::test]
-async fn whoever_answers_must_be_who_was_dialled() {
+async fn server_must_be_the_expected_member() {
     let cluster = Cluster::new();
     let server = endpoint(cluster.member(2));
     let host = endpoint(cluster.host(1));
     let refused = soon(host.connect(server.local_addr(), member(1))).await.unwrap_err();
-    assert_eq!(refused, ConnectError::Another { addr: server.local_addr(), found: MemberId(2) });
+    assert_eq!(refused, ConnectError::WrongMember { addr: server.local_addr(), found: MemberId(2) });
     let (any, _) = tokio::join!(host.connect(server.local_addr(), None), accept_session(&server));
     assert_eq!(Some(any.unwrap().peer()), member(2));
 }
@@ -139,36 +139,36 @@ async fn a_host_cannot_pose_as_a_member() {
     let server = endpoint(cluster.host(2));
     let host = endpoint(cluster.host(1));
     let refused = soon(host.connect(server.local_addr(), None)).await.unwrap_err();
-    assert!(refused.to_string().contains("not a member's"), "{refused}");
+    assert!(refused.to_string().contains("expected a member"), "{refused}");
 }
 
 #[tokio::test]
 async fn a_session_without_a_client_certificate_is_closed() {
     let server = endpoint(Cluster::new().member(1));
-    let client = raw::Client::without_certificate();
+    let client = raw::RawClient::without_certificate();
     let connection = soon(client.connect(server.local_addr())).await.unwrap();
     assert_eq!(soon(raw::close_reason(&connection)).await, CloseReason::NoCertificate);
-    assert_eq!(turned_away(&server).await.reason, CloseReason::NoCertificate);
+    assert_eq!(next_rejected(&server).await.reason, CloseReason::NoCertificate);
 }
 
 #[tokio::test]
-async fn a_peer_one_version_away_is_served() {
+async fn overlapping_version_ranges_negotiate_common_version() {
     let cluster = Cluster::new();
     let server = endpoint_of(&IdentityStore::new(cluster.member(1)), options(1, 2));
     let host = endpoint_of(&IdentityStore::new(cluster.host(1)), options(2, 3));
-    let pair = Pair::between(host, server).await;
+    let pair = SessionPair::between(host, server).await;
     assert_eq!((pair.host.version(), pair.member.version()), (Version(2), Version(2)));
 }
 
 #[tokio::test]
-async fn a_peer_too_far_away_is_told_what_is_spoken_here() {
+async fn incompatible_peer_receives_supported_versions() {
     let cluster = Cluster::new();
     let server = endpoint_of(&IdentityStore::new(cluster.member(1)), options(1, 2));
     let host = endpoint_of(&IdentityStore::new(cluster.host(1)), options(3, 4));
     let addr = server.local_addr();
     let refused = soon(host.connect(addr, member(1))).await.unwrap_err();
-    let spoken = VersionRange { oldest: Version(1), newest: Version(2) };
-    assert_eq!(refused, ConnectError::Refused { addr, refusal: HelloRefusal::Version(spoken) });
+    let supported = VersionRange { oldest: Version(1), newest: Version(2) };
+    assert_eq!(refused, ConnectError::Rejected { addr, rejection: HelloRejection::Version(supported) });
 }
 
 #[tokio::test]
@@ -183,7 +183,7 @@ async fn an_unreachable_port_does_not_harm_the_endpoint() {
     };
     let refused = soon(host.connect(closed_port, member(1))).await.unwrap_err();
     assert!(matches!(refused, ConnectError::Unreachable { .. }), "{refused}");
-    Pair::between(host, endpoint(cluster.member(1))).await;
+    SessionPair::between(host, endpoint(cluster.member(1))).await;
 }
 
 #[tokio::test]
@@ -203,7 +203,7 @@ async fn a_peer_with_too_many_sessions_loses_its_oldest() {
 }
 
 #[tokio::test]
-async fn hosts_have_a_session_for_each_guest_on_its_way() {
+async fn hosts_may_open_one_session_per_migration() {
     let cluster = Cluster::new();
     let (from, to) = (endpoint(cluster.host(1)), endpoint(cluster.host(2)));
     let mut sessions = Vec::new();
@@ -214,7 +214,7 @@ async fn hosts_have_a_session_for_each_guest_on_its_way() {
         );
         sessions.push((dialled.unwrap(), accepted));
     }
-    soon(sessions[7].0.send(Class::Event, &0_u8)).await.unwrap();
+    soon(sessions[7].0.send(TrafficClass::Event, &0_u8)).await.unwrap();
     soon(sessions[7].1.recv()).await.unwrap();
     assert!(sessions.iter().all(|(dialled, _)| dialled.ended().is_none()));
 }

@@ -26,10 +26,10 @@ fn an_identity_is_private_and_survives_a_reload() {
     identity.save(dir.path()).unwrap();
     assert_eq!(mode(&dir.path().join("identity.pem")), 0o600);
     let loaded = Identity::load(dir.path()).unwrap();
-    assert_eq!(loaded.about(), identity.about());
+    assert_eq!(loaded.info(), identity.info());
     assert_eq!(loaded.ca_fingerprint(), identity.ca_fingerprint());
     let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-    assert_eq!(names, ["identity.pem"], "no draft is left behind");
+    assert_eq!(names, ["identity.pem"], "no temporary file may remain");
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn an_authority_is_private_and_survives_a_reload() {
     let loaded = ClusterAuthority::load(dir.path()).unwrap();
     assert_eq!(loaded.fingerprint(), cluster.authority.fingerprint());
     assert_eq!(loaded.cluster(), cluster.authority.cluster());
-    // What the reloaded one signs, peers of the first believe.
+    // Certificates signed by the reloaded CA verify against the original.
     let request = KeyRequest::generate().unwrap();
     let signed = loaded.sign_host(request.csr(), host_id(1), DAY).unwrap();
     let identity = request.into_identity(&signed, cluster.authority.certificate()).unwrap();
@@ -49,7 +49,7 @@ fn an_authority_is_private_and_survives_a_reload() {
 }
 
 #[test]
-fn a_join_tried_again_uses_the_same_key_until_it_is_done() {
+fn retried_join_reuses_key_until_identity_is_saved() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new();
     let sign =
@@ -66,7 +66,7 @@ fn a_join_tried_again_uses_the_same_key_until_it_is_done() {
 }
 
 #[test]
-fn missing_and_damaged_files_say_what_to_do() {
+fn missing_and_damaged_identity_errors_include_a_hint() {
     let dir = tempfile::tempdir().unwrap();
     let missing = Identity::load(dir.path()).unwrap_err();
     assert!(missing.to_string().contains("join the cluster first"), "{missing}");
@@ -97,7 +97,7 @@ fn only_the_key_of_a_request_is_used() {
 }
 
 #[test]
-fn requests_that_prove_nothing_are_refused() {
+fn invalid_csrs_are_rejected() {
     let cluster = Cluster::new();
     let good = KeyRequest::generate().unwrap().csr().to_vec();
     let mut forged = good.clone();
@@ -112,16 +112,16 @@ fn requests_that_prove_nothing_are_refused() {
 }
 
 #[test]
-fn certificates_begin_before_now_and_end_when_asked() {
-    let about = Cluster::new().host_for(1, DAY).about().clone();
-    let life_ms = about.not_after.0 - about.not_before.0;
-    assert!((86_400_000 + 299_000..=86_400_000 + 301_000).contains(&life_ms), "{life_ms}");
+fn certificates_are_backdated_and_expire_after_ttl() {
+    let about = Cluster::new().host_for(1, DAY).info().clone();
+    let validity_ms = about.not_after.0 - about.not_before.0;
+    assert!((86_400_000 + 299_000..=86_400_000 + 301_000).contains(&validity_ms), "{validity_ms}");
     let (one, two) = (Cluster::new().host(1), Cluster::new().host(1));
     assert_ne!(one.serial(), two.serial());
 }
 
 #[test]
-fn a_store_keeps_its_peer() {
+fn store_rejects_identity_of_another_peer() {
     let cluster = Cluster::new();
     let store = IdentityStore::new(cluster.host(1));
     assert!(store.replace(cluster.host(2)).is_err());
@@ -141,7 +141,7 @@ fn debug_output_holds_no_key() {
     assert!(printed.len() < 1000);
 }
 
-/// What the CLI does: trust the CA, expect the address that it dialled.
+/// Connects as the CLI does: trusts the CA and verifies the server's address.
 #[test]
 fn a_member_serves_https_with_its_certificate() {
     let cluster = Cluster::new();
@@ -159,11 +159,11 @@ fn a_member_serves_https_with_its_certificate() {
         let name = ServerName::try_from(name).unwrap();
         let mut client = rustls::ClientConnection::new(Arc::clone(&client), name).unwrap();
         let mut server = rustls::ServerConnection::new(store.https_server_config()).unwrap();
-        assert_eq!(shake_hands(&mut client, &mut server).is_ok(), is_served);
+        assert_eq!(handshake(&mut client, &mut server).is_ok(), is_served);
     }
 }
 
-fn shake_hands(
+fn handshake(
     client: &mut rustls::ClientConnection,
     server: &mut rustls::ServerConnection,
 ) -> Result<(), rustls::Error> {

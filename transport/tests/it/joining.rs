@@ -1,13 +1,13 @@
-//! From a token to a session.
+//! Joining a cluster with a token.
 
 use novacron_protocol::TokenId;
 use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::join::{HostWelcome, JoinAnswer, JoinRefusal, JoinRequest};
+use novacron_protocol::wire::join::{HostWelcome, JoinResponse, JoinRejection, JoinRequest};
 use novacron_transport::join::{join, join_any};
-use novacron_transport::{Endpoint, Incoming, JoinError, JoinExchange, KeyRequest};
+use novacron_transport::{Endpoint, IncomingPeer, JoinError, JoinExchange, KeyRequest};
 
-use crate::cluster::{Cluster, DAY, Pair, admitted, endpoint, host_id, soon};
+use crate::cluster::{Cluster, DAY, SessionPair, admitted, endpoint, host_id, soon};
 
 fn token(cluster: &Cluster, members: &[&Endpoint]) -> JoinToken {
     let id: TokenId = "00000000-0000-7000-8000-00000000aaaa".parse().unwrap();
@@ -34,7 +34,7 @@ fn request(token: &JoinToken, key: &KeyRequest) -> JoinRequest {
 
 async fn accept_join(endpoint: &Endpoint) -> JoinExchange {
     match admitted(endpoint).await {
-        Incoming::Join(exchange) => exchange,
+        IncomingPeer::Join(exchange) => exchange,
         other => panic!("expected a join, not {other:?}"),
     }
 }
@@ -50,45 +50,45 @@ fn welcome(cluster: &Cluster, csr: &[u8]) -> HostWelcome {
 }
 
 #[tokio::test]
-async fn a_newcomer_becomes_a_host_with_a_session() {
+async fn joined_host_can_open_a_session() {
     let cluster = Cluster::new();
     let member = endpoint(cluster.member(1));
     let token = token(&cluster, &[&member]);
     let key = KeyRequest::generate().unwrap();
     let request = request(&token, &key);
-    let (answer, ()) = soon(async {
+    let (response, ()) = soon(async {
         tokio::join!(join(member.local_addr(), &token, &request), async {
             let exchange = accept_join(&member).await;
             assert_eq!(exchange.request(), &request);
             let welcome = welcome(&cluster, &exchange.request().csr);
-            exchange.answer(&JoinAnswer::Host(welcome)).await.unwrap();
+            exchange.respond(&JoinResponse::Host(welcome)).await.unwrap();
         })
     })
     .await;
-    let Ok(JoinAnswer::Host(welcome)) = answer else { panic!("{answer:?}") };
+    let Ok(JoinResponse::Host(welcome)) = response else { panic!("{response:?}") };
     let identity = key.into_identity(&welcome.certificate, &welcome.ca).unwrap();
     assert_eq!(identity.peer(), Peer::Host(host_id(1)));
-    Pair::between(endpoint(identity), member).await;
+    SessionPair::between(endpoint(identity), member).await;
 }
 
 #[tokio::test]
-async fn a_refusal_is_an_answer() {
+async fn join_rejection_is_returned_as_response() {
     let cluster = Cluster::new();
     let member = endpoint(cluster.member(1));
     let token = token(&cluster, &[&member]);
     let request = request(&token, &KeyRequest::generate().unwrap());
-    let refusal = JoinAnswer::Refused(JoinRefusal::Expired);
-    let (answer, ()) = soon(async {
+    let rejection = JoinResponse::Rejected(JoinRejection::Expired);
+    let (response, ()) = soon(async {
         tokio::join!(join_any(&token, &request), async {
-            accept_join(&member).await.answer(&refusal).await.unwrap();
+            accept_join(&member).await.respond(&rejection).await.unwrap();
         })
     })
     .await;
-    assert_eq!(answer, Ok(refusal));
+    assert_eq!(response, Ok(rejection));
 }
 
 #[tokio::test]
-async fn a_ca_with_another_fingerprint_never_hears_the_secret() {
+async fn secret_is_not_sent_to_server_with_wrong_ca() {
     let ours = Cluster::numbered(1);
     for impostor in [Cluster::numbered(1), Cluster::numbered(2)] {
         let server = endpoint(impostor.member(1));
@@ -97,55 +97,55 @@ async fn a_ca_with_another_fingerprint_never_hears_the_secret() {
         let addr = server.local_addr();
         let refused = soon(join(addr, &token, &request)).await.unwrap_err();
         assert!(matches!(&refused, JoinError::WrongCluster { .. }), "{refused}");
-        // Whoever comes next is the first that gets through.
-        let pair = Pair::between(endpoint(impostor.host(1)), server).await;
+        // The next accepted connection is this session, so no join request got through.
+        let pair = SessionPair::between(endpoint(impostor.host(1)), server).await;
         assert_eq!(pair.member.peer(), Peer::Host(host_id(1)));
     }
 }
 
 #[tokio::test]
-async fn a_host_cannot_pose_as_a_member_to_a_newcomer() {
+async fn host_cannot_pose_as_member_to_joining_node() {
     let cluster = Cluster::new();
     let server = endpoint(cluster.host(3));
     let token = token(&cluster, &[&server]);
     let request = request(&token, &KeyRequest::generate().unwrap());
     let refused = soon(join_any(&token, &request)).await.unwrap_err();
-    assert!(refused.to_string().contains("not a member's"), "{refused}");
+    assert!(refused.to_string().contains("expected a member"), "{refused}");
 }
 
 #[tokio::test]
-async fn a_welcome_into_another_cluster_is_refused() {
+async fn response_for_another_cluster_is_rejected() {
     let (cluster, other) = (Cluster::numbered(1), Cluster::numbered(2));
     let member = endpoint(cluster.member(1));
     let token = token(&cluster, &[&member]);
     let request = request(&token, &KeyRequest::generate().unwrap());
-    let (answer, ()) = soon(async {
+    let (response, ()) = soon(async {
         tokio::join!(join_any(&token, &request), async {
             let exchange = accept_join(&member).await;
             let welcome = welcome(&other, &exchange.request().csr);
-            let _ = exchange.answer(&JoinAnswer::Host(welcome)).await;
+            let _ = exchange.respond(&JoinResponse::Host(welcome)).await;
         })
     })
     .await;
-    assert!(matches!(answer, Err(JoinError::Violation { .. })), "{answer:?}");
+    assert!(matches!(response, Err(JoinError::Violation { .. })), "{response:?}");
 }
 
 #[tokio::test]
-async fn the_next_member_is_asked_when_one_is_busy_or_gone() {
+async fn join_tries_next_member_when_one_is_busy_or_down() {
     let cluster = Cluster::new();
     let (gone, busy, free) =
         (endpoint(cluster.member(1)), endpoint(cluster.member(2)), endpoint(cluster.member(3)));
     let token = token(&cluster, &[&gone, &busy, &free]);
     let request = request(&token, &KeyRequest::generate().unwrap());
-    let (answer, ()) = soon(async {
+    let (response, ()) = soon(async {
         tokio::join!(join_any(&token, &request), async {
             drop(accept_join(&gone).await);
-            let unavailable = JoinAnswer::Refused(JoinRefusal::Unavailable("no leader".into()));
-            accept_join(&busy).await.answer(&unavailable).await.unwrap();
-            let used_up = JoinAnswer::Refused(JoinRefusal::UsedUp);
-            accept_join(&free).await.answer(&used_up).await.unwrap();
+            let unavailable = JoinResponse::Rejected(JoinRejection::Unavailable("no leader".into()));
+            accept_join(&busy).await.respond(&unavailable).await.unwrap();
+            let used_up = JoinResponse::Rejected(JoinRejection::UsedUp);
+            accept_join(&free).await.respond(&used_up).await.unwrap();
         })
     })
     .await;
-    assert_eq!(answer, Ok(JoinAnswer::Refused(JoinRefusal::UsedUp)));
+    assert_eq!(response, Ok(JoinResponse::Rejected(JoinRejection::UsedUp)));
 }

@@ -1,4 +1,4 @@
-//! Links stay up, come back, and follow the set of members.
+//! Links reconnect and follow changes to the member set.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use tokio::sync::mpsc::Receiver;
 
 use crate::cluster::{Cluster, accept_session, endpoint, endpoint_of, soon};
 
-/// The next session that comes up; failed dials in between are what links are for.
+/// Waits for the next session to come up, skipping failed attempts.
 async fn up(events: &mut Receiver<LinkEvent>) -> (MemberId, Session) {
     soon(async {
         loop {
-            match events.recv().await.expect("links live") {
+            match events.recv().await.expect("the links are running") {
                 LinkEvent::Up(member, session) => return (member, session),
                 LinkEvent::Failed(..) => {}
                 LinkEvent::Down(member, reason) => panic!("{member} is down: {reason}"),
@@ -56,7 +56,7 @@ async fn every_member_of_the_set_gets_a_session() {
 }
 
 #[tokio::test]
-async fn a_link_comes_back_after_its_member_restarts_on_the_same_port() {
+async fn link_reconnects_after_member_restarts() {
     let cluster = Cluster::new();
     let store = IdentityStore::new(cluster.member(1));
     let first = endpoint_of(&store, EndpointOptions::default());
@@ -92,7 +92,7 @@ fn accept_peer() -> novacron_transport::Peer {
     novacron_transport::Peer::Host(crate::cluster::host_id(1))
 }
 
-/// A member killed without a word: its runtime, with all its tasks and sockets, vanishes.
+/// Simulates a crash by shutting down the member's runtime, with all its tasks and sockets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_member_that_restarts_is_noticed_without_waiting_for_the_timeout() {
     let cluster = Cluster::new();
@@ -112,7 +112,7 @@ async fn a_killed_member_that_restarts_is_noticed_without_waiting_for_the_timeou
     links.set_members(&[(MemberId(1), addr)]);
     up(&mut events).await;
     let began = std::time::Instant::now();
-    // With the tasks gone first, nobody is left to say goodbye when the endpoint is dropped.
+    // Stop the tasks first, so that dropping the endpoint sends no `CONNECTION_CLOSE`.
     let kill = move || victim.shutdown_timeout(std::time::Duration::from_secs(10));
     std::thread::spawn(kill).join().unwrap();
     drop(first);
@@ -146,7 +146,7 @@ async fn a_member_that_moved_is_dialled_at_its_new_address() {
 }
 
 #[tokio::test]
-async fn failed_dials_are_told_and_tried_again() {
+async fn failed_connection_attempts_are_reported_and_retried() {
     let cluster = Cluster::new();
     let stranger = endpoint(Cluster::numbered(2).member(1));
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
@@ -158,7 +158,7 @@ async fn failed_dials_are_told_and_tried_again() {
 }
 
 #[tokio::test]
-async fn dropped_links_hang_up() {
+async fn dropping_links_closes_sessions() {
     let cluster = Cluster::new();
     let member = endpoint(cluster.member(1));
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));

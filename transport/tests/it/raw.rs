@@ -1,4 +1,4 @@
-//! A QUIC client that follows no rule but TLS: for what no well-behaved peer would send.
+//! A raw QUIC client, for sending data that violates the session protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime}
 
 use crate::cluster::{Cluster, DAY, host_id};
 
-pub(crate) struct Client {
+pub(crate) struct RawClient {
     endpoint: quinn::Endpoint,
     config: quinn::ClientConfig,
     hello: Vec<u8>,
 }
 
-impl Client {
-    /// Has host 9's certificate.
+impl RawClient {
+    /// Creates a client with the certificate of host 9.
     pub(crate) fn of(cluster: &Cluster) -> Self {
         let key = rcgen::KeyPair::generate().unwrap();
         let csr = rcgen::CertificateParams::default().serialize_request(&key).unwrap();
@@ -45,7 +45,7 @@ impl Client {
         Self::new(builder().with_no_client_auth(), ALPN_SESSION)
     }
 
-    pub(crate) fn newcomer() -> Self {
+    pub(crate) fn joiner() -> Self {
         Self::new(builder().with_no_client_auth(), ALPN_JOIN)
     }
 
@@ -63,7 +63,7 @@ impl Client {
         self.endpoint.connect_with(self.config.clone(), addr, "novacron").unwrap().await
     }
 
-    /// How the other side ends a connection that it does not take.
+    /// Returns the error with which the server rejects this client.
     pub(crate) async fn rejected(&self, addr: SocketAddr) -> ConnectionError {
         match self.connect(addr).await {
             Ok(connection) => connection.closed().await,
@@ -71,19 +71,19 @@ impl Client {
         }
     }
 
-    /// Sends `bytes` as all there is of the first stream.
+    /// Connects and sends `bytes` as the entire first stream.
     pub(crate) async fn begin_with(&self, addr: SocketAddr, bytes: &[u8]) -> Connection {
         let connection = self.connect(addr).await.unwrap();
         let (mut send, _recv) = connection.open_bi().await.unwrap();
-        // The other side may hang up while this is still writing.
+        // The server may close the connection during the write.
         let _ = send.write_all(bytes).await;
         let _ = send.finish();
         let _ = send.stopped().await;
         connection
     }
 
-    /// A connection on which a proper hello was answered.
-    pub(crate) async fn greeted(&self, addr: SocketAddr) -> Connection {
+    /// Connects and completes a valid hello exchange.
+    pub(crate) async fn connect_with_hello(&self, addr: SocketAddr) -> Connection {
         let connection = self.connect(addr).await.unwrap();
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         send.write_all(&frame(&self.hello)).await.unwrap();
@@ -93,30 +93,30 @@ impl Client {
     }
 }
 
-/// `payload` as a frame.
+/// Encodes `payload` as a frame.
 pub(crate) fn frame(payload: &[u8]) -> Vec<u8> {
     let mut out = bytes::BytesMut::new();
     put_frame(&mut out, payload, usize::MAX).unwrap();
     out.to_vec()
 }
 
-/// Sends `bytes` on a one-way stream of their own.
-pub(crate) async fn one_way(connection: &Connection, bytes: &[u8]) {
+/// Sends `bytes` on a new unidirectional stream.
+pub(crate) async fn send_uni(connection: &Connection, bytes: &[u8]) {
     let mut send = connection.open_uni().await.unwrap();
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let _ = send.stopped().await;
 }
 
-/// Sends `bytes` on a two-way stream of their own.
-pub(crate) async fn two_way(connection: &Connection, bytes: &[u8]) {
+/// Sends `bytes` on a new bidirectional stream.
+pub(crate) async fn send_bi(connection: &Connection, bytes: &[u8]) {
     let (mut send, _recv) = connection.open_bi().await.unwrap();
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     let _ = send.stopped().await;
 }
 
-/// What the other side says when it closes.
+/// Waits for the server to close the connection and returns its reason.
 pub(crate) async fn close_reason(connection: &Connection) -> CloseReason {
     match connection.closed().await {
         ConnectionError::ApplicationClosed(close) => match close.error_code.into_inner() {
@@ -125,7 +125,7 @@ pub(crate) async fn close_reason(connection: &Connection) -> CloseReason {
             7 => CloseReason::NoCertificate,
             code => panic!("closed with code {code}"),
         },
-        other => panic!("not closed but {other}"),
+        other => panic!("expected an application close, got: {other}"),
     }
 }
 
@@ -135,14 +135,14 @@ fn builder() -> rustls::ConfigBuilder<rustls::ClientConfig, rustls::client::Want
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Gullible))
+        .with_custom_certificate_verifier(Arc::new(NoVerification))
 }
 
-/// Believes everybody.
+/// Accepts any server certificate.
 #[derive(Debug)]
-struct Gullible;
+struct NoVerification;
 
-impl ServerCertVerifier for Gullible {
+impl ServerCertVerifier for NoVerification {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

@@ -1,6 +1,5 @@
-//! One session, whatever way its packets take: through TCP where UDP is blocked, over UDP again when
-//! that works, from another port after a NAT has forgotten us. Nothing is lost, repeated or turned
-//! around on the way.
+//! A session survives fallback to TCP, the return to UDP and NAT rebinding, without losing,
+//! duplicating or reordering messages.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_transport::{
     CloseReason, ConnectError, Endpoint, EndpointOptions, IdentityStore, Session, SessionError,
-    Tcp, Way,
+    TcpListen, PacketTransport,
 };
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -23,28 +22,26 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::cluster::{Cluster, accept_session, endpoint, endpoint_of, member, soon, until};
 
-/// A network between a host and a member: one port for UDP and TCP, each of which can be blocked.
-struct Network {
+/// A UDP and TCP proxy between a host and a member, with fault injection.
+struct FaultyProxy {
     addr: SocketAddr,
     udp_open: Arc<AtomicBool>,
-    /// Packets that came while it was blocked.
+    /// Number of packets dropped while UDP was blocked.
     udp_stopped: Arc<AtomicU64>,
-    /// Of a thousand packets so many are lost, each way.
+    /// Packet loss per thousand, in each direction.
     lost_of_thousand: Arc<AtomicU64>,
     tcp_connections: Arc<AtomicU64>,
-    /// Changing it makes the network forget the TCP connections that there are, as a firewall does: both
-    /// ends stay open, and nothing arrives.
+    /// Black-holes the existing TCP connections, like a firewall that lost its state.
     forget_tcp_tx: watch::Sender<()>,
-    /// Changing it makes the network use another port towards the member, as a NAT does that has
-    /// forgotten a binding.
+    /// Switches to a new source port towards the member, like a NAT rebinding.
     rebind_tx: watch::Sender<()>,
-    /// While it is true packets for the host wait, and the last two arrive at once afterwards.
+    /// While true, packets to the host are held. The last two are then released together.
     holding_tx: watch::Sender<bool>,
-    /// Packets that had to wait.
+    /// Number of packets held so far.
     held: Arc<AtomicU64>,
 }
 
-impl Network {
+impl FaultyProxy {
     async fn to(member: SocketAddr) -> Self {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = tcp.local_addr().unwrap();
@@ -61,18 +58,18 @@ impl Network {
             held: Arc::default(),
         };
         let rebind_rx = network.rebind_tx.subscribe();
-        let hold = Hold {
+        let hold = HeldPackets {
             holding_rx: network.holding_tx.subscribe(),
             packets: VecDeque::new(),
             count: Arc::clone(&network.held),
         };
-        let fate = Fate {
+        let filter = PacketFilter {
             open: Arc::clone(&network.udp_open),
             stopped: Arc::clone(&network.udp_stopped),
             lost_of_thousand: Arc::clone(&network.lost_of_thousand),
             random: StdRng::seed_from_u64(7),
         };
-        tokio::spawn(carry_udp(udp, member, fate, hold, rebind_rx));
+        tokio::spawn(carry_udp(udp, member, filter, hold, rebind_rx));
         let count = Arc::clone(&network.tcp_connections);
         tokio::spawn(carry_tcp(tcp, member, count, network.forget_tcp_tx.subscribe()));
         network
@@ -87,15 +84,15 @@ impl Network {
     }
 }
 
-/// What becomes of packets.
-struct Fate {
+/// Decides which UDP packets are dropped.
+struct PacketFilter {
     open: Arc<AtomicBool>,
     stopped: Arc<AtomicU64>,
     lost_of_thousand: Arc<AtomicU64>,
     random: StdRng,
 }
 
-impl Fate {
+impl PacketFilter {
     fn lets_pass(&mut self) -> bool {
         let survives =
             self.random.random_range(0..1_000) >= self.lost_of_thousand.load(Ordering::Relaxed);
@@ -105,14 +102,14 @@ impl Fate {
     }
 }
 
-/// Packets for the host that wait, in a queue with room for two.
-struct Hold {
+/// The last two packets held back from the host.
+struct HeldPackets {
     holding_rx: watch::Receiver<bool>,
     packets: VecDeque<Vec<u8>>,
     count: Arc<AtomicU64>,
 }
 
-impl Hold {
+impl HeldPackets {
     fn add(&mut self, packet: &[u8]) {
         if self.packets.len() == 2 {
             self.packets.pop_front();
@@ -125,8 +122,8 @@ impl Hold {
 async fn carry_udp(
     inside: UdpSocket,
     member: SocketAddr,
-    mut fate: Fate,
-    mut hold: Hold,
+    mut filter: PacketFilter,
+    mut hold: HeldPackets,
     mut rebind_rx: watch::Receiver<()>,
 ) {
     let mut outside = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -139,20 +136,20 @@ async fn carry_udp(
             }
             Ok((length, from)) = inside.recv_from(&mut in_buffer) => {
                 host = Some(from);
-                if fate.lets_pass() {
+                if filter.lets_pass() {
                     let _ = outside.send_to(&in_buffer[..length], member).await;
                 }
             }
             Ok((length, _)) = outside.recv_from(&mut out_buffer) => {
                 if *hold.holding_rx.borrow() {
                     hold.add(&out_buffer[..length]);
-                } else if let Some(host) = host && fate.lets_pass() {
+                } else if let Some(host) = host && filter.lets_pass() {
                     let _ = inside.send_to(&out_buffer[..length], host).await;
                 }
             }
             Ok(()) = hold.holding_rx.changed() => {
                 for packet in hold.packets.drain(..) {
-                    let _ = inside.send_to(&packet, host.expect("it was answered")).await;
+                    let _ = inside.send_to(&packet, host.expect("the host has sent a packet")).await;
                 }
             }
             else => return,
@@ -174,22 +171,22 @@ async fn carry_tcp(
             let Ok(mut member) = TcpStream::connect(member).await else { return };
             tokio::select! {
                 _ = tokio::io::copy_bidirectional(&mut host, &mut member) => {}
-                // Both ends stay open, and nobody reads them.
+                // Keep both sockets open but stop forwarding.
                 _ = forget_rx.changed() => std::future::pending().await,
             }
         });
     }
 }
 
-struct Setting {
-    network: Network,
+struct ProxiedPair {
+    network: FaultyProxy,
     host: Session,
     member: Session,
     _endpoints: [Endpoint; 2],
 }
 
-impl Setting {
-    async fn new(prepare: impl FnOnce(&Network)) -> Self {
+impl ProxiedPair {
+    async fn new(prepare: impl FnOnce(&FaultyProxy)) -> Self {
         Self::dialled(prepare, async |it, addr| it.connect(addr, member(1)).await).await
     }
 
@@ -198,12 +195,12 @@ impl Setting {
     }
 
     async fn dialled(
-        prepare: impl FnOnce(&Network),
+        prepare: impl FnOnce(&FaultyProxy),
         dial: impl AsyncFnOnce(&Endpoint, SocketAddr) -> Result<Session, ConnectError>,
     ) -> Self {
         let cluster = Cluster::new();
         let serving = serving(&cluster).await;
-        let network = Network::to(serving.local_addr()).await;
+        let network = FaultyProxy::to(serving.local_addr()).await;
         prepare(&network);
         let dialling = endpoint(cluster.host(1));
         let dialled = dial(&dialling, network.addr);
@@ -212,10 +209,10 @@ impl Setting {
     }
 }
 
-/// A member at a port number that nobody else has in TCP.
+/// Binds a member to a port that is also free for TCP.
 async fn serving(cluster: &Cluster) -> Endpoint {
     loop {
-        let options = EndpointOptions { tcp: Tcp::Served, ..EndpointOptions::default() };
+        let options = EndpointOptions { tcp: TcpListen::Enabled, ..EndpointOptions::default() };
         let endpoint = endpoint_of(&IdentityStore::new(cluster.member(1)), options);
         if TcpStream::connect(endpoint.local_addr()).await.is_ok() {
             return endpoint;
@@ -223,10 +220,11 @@ async fn serving(cluster: &Cluster) -> Endpoint {
     }
 }
 
-/// Sends numbers both ways while `events` happen; all arrive, each once, in order.
-pub(crate) async fn numbers_survive(
+/// Sends numbered messages both ways during `events`, and asserts that each arrives once and in
+/// order.
+pub(crate) async fn assert_lossless_during(
     [one, other]: [&Session; 2],
-    class: Class,
+    class: TrafficClass,
     events: impl Future<Output = ()>,
 ) {
     let over = AtomicBool::new(false);
@@ -260,53 +258,53 @@ pub(crate) async fn numbers_survive(
 }
 
 #[tokio::test]
-async fn where_udp_is_blocked_a_session_comes_up_through_tcp() {
-    let setting = Setting::new(Network::block_udp).await;
-    assert_eq!(setting.network.tcp_connections.load(Ordering::Relaxed), 1);
-    numbers_survive(setting.sessions(), Class::Event, async {}).await;
-    // The member knows where its peer really is.
-    assert!(setting.member.remote_addr().is_ipv4());
+async fn session_uses_tcp_when_udp_is_blocked() {
+    let setup = ProxiedPair::new(FaultyProxy::block_udp).await;
+    assert_eq!(setup.network.tcp_connections.load(Ordering::Relaxed), 1);
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {}).await;
+    // The member reports the peer's real address, not the tunnel's synthetic one.
+    assert!(setup.member.remote_addr().is_ipv4());
 }
 
 #[tokio::test]
-async fn where_only_answers_over_udp_are_blocked_a_session_comes_up_and_outlives_its_probes() {
-    let setting = Setting::new(|network| _ = network.holding_tx.send_replace(true)).await;
-    numbers_survive(setting.sessions(), Class::Event, async {
-        let answers = || setting.network.held.load(Ordering::Relaxed);
-        let before = answers();
-        until(|| answers() > before).await;
+async fn session_uses_tcp_when_only_udp_responses_are_blocked() {
+    let setup = ProxiedPair::new(|network| _ = network.holding_tx.send_replace(true)).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
+        let responses = || setup.network.held.load(Ordering::Relaxed);
+        let before = responses();
+        until(|| responses() > before).await;
     })
     .await;
-    assert_eq!(setting.host.stats().way, Way::Tunnel);
+    assert_eq!(setup.host.stats().transport, PacketTransport::Tunnel);
 }
 
 #[tokio::test]
 async fn a_session_outlives_the_tcp_connection_that_carries_it() {
-    let setting = Setting::new(Network::block_udp).await;
-    numbers_survive(setting.sessions(), Class::Event, async {
-        setting.network.forget_tcp_tx.send_replace(());
-        until(|| setting.network.tcp_connections.load(Ordering::Relaxed) == 2).await;
-        let received = setting.host.stats().received_bytes;
-        until(|| setting.host.stats().received_bytes > received + 20_000).await;
+    let setup = ProxiedPair::new(FaultyProxy::block_udp).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
+        setup.network.forget_tcp_tx.send_replace(());
+        until(|| setup.network.tcp_connections.load(Ordering::Relaxed) == 2).await;
+        let received = setup.host.stats().received_bytes;
+        until(|| setup.host.stats().received_bytes > received + 20_000).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_probe_of_udp_costs_one_packet() {
-    let setting = Setting::new(Network::block_udp).await;
-    let host = setting.host.clone();
+async fn udp_probe_is_a_single_packet() {
+    let setup = ProxiedPair::new(FaultyProxy::block_udp).await;
+    let host = setup.host.clone();
     tokio::spawn(
-        async move { while host.send(Class::Bulk, &vec![0_u8; 64 << 10]).await.is_ok() {} },
+        async move { while host.send(TrafficClass::Bulk, &vec![0_u8; 64 << 10]).await.is_ok() {} },
     );
-    let member = setting.member.clone();
-    tokio::spawn(async move { while member.recv_class(Class::Bulk).await.is_ok() {} });
-    let stopped = || setting.network.udp_stopped.load(Ordering::Relaxed);
-    let received = || setting.member.stats().received_bytes;
+    let member = setup.member.clone();
+    tokio::spawn(async move { while member.recv_class(TrafficClass::Bulk).await.is_ok() {} });
+    let stopped = || setup.network.udp_stopped.load(Ordering::Relaxed);
+    let received = || setup.member.stats().received_bytes;
     until(|| received() > 1 << 20).await;
     let before = stopped();
     until(|| stopped() > before).await;
-    // The rest of a burst would be here by then, and the next probe is not.
+    // Wait long enough for the rest of a burst, but not for the next probe.
     let then = received();
     until(|| received() > then + (256 << 10)).await;
     assert_eq!(stopped() - before, 1);
@@ -314,92 +312,92 @@ async fn a_probe_of_udp_costs_one_packet() {
 
 #[tokio::test]
 async fn a_session_changes_to_tcp_and_back_without_losing_a_message() {
-    let setting = Setting::new(|_| ()).await;
-    numbers_survive(setting.sessions(), Class::Event, async {
-        assert_eq!(setting.network.tcp_connections.load(Ordering::Relaxed), 0);
-        setting.network.block_udp();
-        until(|| setting.network.tcp_connections.load(Ordering::Relaxed) == 1).await;
-        // What was lost before holds nothing up: QUIC by itself would try again seconds later.
-        let (opened, received) = (Instant::now(), setting.host.stats().received_bytes);
-        until(|| setting.host.stats().received_bytes > received + 20_000).await;
+    let setup = ProxiedPair::new(|_| ()).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
+        assert_eq!(setup.network.tcp_connections.load(Ordering::Relaxed), 0);
+        setup.network.block_udp();
+        until(|| setup.network.tcp_connections.load(Ordering::Relaxed) == 1).await;
+        // Earlier losses must not delay the tunnel. QUIC's own backoff would take seconds.
+        let (opened, received) = (Instant::now(), setup.host.stats().received_bytes);
+        until(|| setup.host.stats().received_bytes > received + 20_000).await;
         assert!(opened.elapsed() < Duration::from_secs(1), "{:?}", opened.elapsed());
-        setting.network.open_udp();
-        // UDP is found to work when it is probed; the peer follows.
-        let through_udp = setting.network.addr.ip();
-        until(|| setting.host.stats().way == Way::Udp).await;
-        until(|| setting.member.remote_addr().ip() == through_udp).await;
+        setup.network.open_udp();
+        // The next probe finds that UDP works, and the member follows.
+        let through_udp = setup.network.addr.ip();
+        until(|| setup.host.stats().transport == PacketTransport::Udp).await;
+        until(|| setup.member.remote_addr().ip() == through_udp).await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn bulk_for_a_peer_close_by_takes_tcp_as_long_as_it_works() {
+async fn nearby_bulk_session_uses_fast_path_until_it_fails() {
     let dial = async |it: &Endpoint, addr| it.connect_for_bulk(addr, member(1)).await;
-    let setting = Setting::dialled(|_| (), dial).await;
-    numbers_survive(setting.sessions(), Class::Migration, async {
-        until(|| setting.host.stats().way == Way::Tunnel).await;
+    let setup = ProxiedPair::dialled(|_| (), dial).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Migration, async {
+        until(|| setup.host.stats().transport == PacketTransport::Tunnel).await;
         // Packets are larger than UDP would carry here.
-        until(|| setting.host.stats().mtu_bytes > 8_000).await;
-        setting.network.forget_tcp_tx.send_replace(());
-        until(|| setting.host.stats().way == Way::Udp).await;
-        let received = setting.host.stats().received_bytes;
-        until(|| setting.host.stats().received_bytes > received + 20_000).await;
-        // The first one asked whether the peer is near.
-        let connections = setting.network.tcp_connections.load(Ordering::Relaxed);
-        assert_eq!(connections, 2, "it was tried again");
+        until(|| setup.host.stats().mtu_bytes > 8_000).await;
+        setup.network.forget_tcp_tx.send_replace(());
+        until(|| setup.host.stats().transport == PacketTransport::Udp).await;
+        let received = setup.host.stats().received_bytes;
+        until(|| setup.host.stats().received_bytes > received + 20_000).await;
+        // The first connection only tested whether the peer is nearby.
+        let connections = setup.network.tcp_connections.load(Ordering::Relaxed);
+        assert_eq!(connections, 2, "the fast path must not be retried");
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_forgotten_nat_binding_costs_no_message() {
-    let setting = Setting::new(|_| ()).await;
-    numbers_survive(setting.sessions(), Class::Event, async {
+async fn nat_rebinding_loses_no_message() {
+    let setup = ProxiedPair::new(|_| ()).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
         for _ in 0..5 {
-            let before = setting.member.remote_addr();
-            setting.network.rebind_tx.send_replace(());
-            until(|| setting.member.remote_addr() != before).await;
+            let before = setup.member.remote_addr();
+            setup.network.rebind_tx.send_replace(());
+            until(|| setup.member.remote_addr() != before).await;
         }
     })
     .await;
 }
 
 #[tokio::test]
-async fn an_outage_shorter_than_the_idle_timeout_costs_no_message() {
-    let setting = Setting::new(|_| ()).await;
-    numbers_survive(setting.sessions(), Class::Event, async {
-        setting.network.block_udp();
-        // The network is down: waiting is the event.
+async fn outage_shorter_than_idle_timeout_loses_no_message() {
+    let setup = ProxiedPair::new(|_| ()).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Event, async {
+        setup.network.block_udp();
+        // This sleep is the duration of the outage.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        setting.network.open_udp();
+        setup.network.open_udp();
     })
     .await;
 }
 
 #[tokio::test]
-async fn commands_that_travel_twice_arrive_once_and_in_order() {
-    let setting = Setting::new(|_| ()).await;
-    numbers_survive(setting.sessions(), Class::Command, async {
-        setting.network.lost_of_thousand.store(150, Ordering::Relaxed);
-        until(|| setting.member.stats().lost_packets > 100).await;
-        setting.network.lost_of_thousand.store(0, Ordering::Relaxed);
+async fn hedged_commands_arrive_once_and_in_order() {
+    let setup = ProxiedPair::new(|_| ()).await;
+    assert_lossless_during(setup.sessions(), TrafficClass::Command, async {
+        setup.network.lost_of_thousand.store(150, Ordering::Relaxed);
+        until(|| setup.member.stats().lost_packets > 100).await;
+        setup.network.lost_of_thousand.store(0, Ordering::Relaxed);
     })
     .await;
 }
 
 #[tokio::test]
-async fn why_a_session_ended_is_told_also_when_a_reset_comes_right_behind() {
+async fn close_reason_survives_a_following_stateless_reset() {
     let cluster = Cluster::new();
     let (serving, dialling) = (endpoint(cluster.member(1)), endpoint(cluster.host(1)));
-    let network = Network::to(serving.local_addr()).await;
+    let network = FaultyProxy::to(serving.local_addr()).await;
     let (host, _member) =
         tokio::join!(dialling.connect(network.addr, member(1)), accept_session(&serving));
     let host = host.unwrap();
     network.holding_tx.send_replace(true);
-    // It is not acknowledged, so that the host goes on asking.
-    host.send(Class::Event, &0_u64).await.unwrap();
+    // The message is never acknowledged, so the host keeps retransmitting it.
+    host.send(TrafficClass::Event, &0_u64).await.unwrap();
     soon(serving.close(CloseReason::ShuttingDown)).await;
-    // The member no longer knows the session, and says so to whoever asks.
+    // The member has dropped the session, so it responds with a stateless reset.
     let held = network.held.load(Ordering::Relaxed);
     until(|| network.held.load(Ordering::Relaxed) > held).await;
     network.holding_tx.send_replace(false);

@@ -1,37 +1,37 @@
-//! When the hypervisor is looked at, and which look was the newest.
+//! Scheduling of hypervisor polls, each of which lists all domains.
 
 use std::time::Duration;
 
-/// Paces looks: one in flight, at once when something happened, and now and then anyway.
+/// Schedules hypervisor polls: periodically, and promptly after events, with at most one in flight.
 #[derive(Debug)]
-pub(super) struct Looks {
-    /// Number of the newest look; 0 before the first.
+pub(super) struct HypervisorPoller {
+    /// Sequence number of the latest poll; 0 before the first.
     newest: u64,
     in_flight: bool,
     succeeded: bool,
     failures: u32,
-    begun_at: Duration,
+    started_at: Duration,
     due_at: Duration,
-    /// The last `now` that the host was told.
+    /// The latest time passed to the host reconciler.
     now: Duration,
 }
 
-/// How often the hypervisor is looked at when nothing happens: what a lost event costs.
+/// Idle poll interval, which bounds the delay caused by a lost libvirt event.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Looks are at least this far apart, so that a burst of events costs one. No user notices it.
+/// Minimum time between polls, so that a burst of events causes only one.
 const SPACING: Duration = Duration::from_millis(10);
-/// First and longest wait for a hypervisor that does not answer.
+/// Initial and maximum retry delay while the hypervisor is unreachable.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 
-impl Looks {
-    /// The first look is due at once.
+impl HypervisorPoller {
+    /// Creates a poller whose first poll is due immediately.
     pub(super) fn new(now: Duration) -> Self {
         Self {
             newest: 0,
             in_flight: false,
             succeeded: false,
             failures: 0,
-            begun_at: now,
+            started_at: now,
             due_at: now,
             now,
         }
@@ -41,7 +41,6 @@ impl Looks {
         self.now = self.now.max(now);
     }
 
-    /// The latest time that the host was told.
     pub(super) fn now(&self) -> Duration {
         self.now
     }
@@ -59,23 +58,23 @@ impl Looks {
         self.failures += 1;
     }
 
-    /// Asks for a look that begins after now.
-    pub(super) fn want(&mut self) {
-        self.due_at = self.due_at.min(self.now.max(self.begun_at + SPACING));
+    /// Requests a new hypervisor poll as soon as possible.
+    pub(super) fn request(&mut self) {
+        self.due_at = self.due_at.min(self.now.max(self.started_at + SPACING));
     }
 
-    /// Asks that looks are no further apart than `interval`.
-    pub(super) fn want_within(&mut self, interval: Duration) {
-        self.due_at = self.due_at.min(self.begun_at + interval);
+    /// Requests the next poll no later than `interval` after the previous one.
+    pub(super) fn request_within(&mut self, interval: Duration) {
+        self.due_at = self.due_at.min(self.started_at + interval);
     }
 
-    /// Whether a look is to be begun now; counts it as begun.
+    /// Returns whether a poll is due, and if so marks it as started.
     pub(super) fn poll(&mut self) -> bool {
         let due = !self.in_flight && self.due_at <= self.now;
         if due {
             self.in_flight = true;
             self.newest += 1;
-            self.begun_at = self.now;
+            self.started_at = self.now;
             self.due_at = self.now + INTERVAL;
         }
         due

@@ -1,61 +1,61 @@
-//! What an owner hears of its VM's domain, from a list of all of them.
+//! Domain state as returned by a hypervisor poll.
 
 use novacron_protocol::VmId;
 
 /// A domain as the hypervisor lists it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Domain {
+pub struct DomainInfo {
     pub id: VmId,
     pub state: DomainState,
-    /// Of one that is off.
-    pub ending: Ending,
+    /// Why the domain stopped; meaningful only if it is off.
+    pub shutoff_reason: ShutoffReason,
     pub has_snapshots: bool,
 }
 
-impl Domain {
-    /// One without snapshots.
+impl DomainInfo {
+    /// Creates a domain entry without snapshots.
     pub const fn new(id: VmId, state: DomainState) -> Self {
-        Self { id, state, ending: Ending::Unknown, has_snapshots: false }
+        Self { id, state, shutoff_reason: ShutoffReason::Unknown, has_snapshots: false }
     }
 }
 
-/// What a domain does, as far as steps depend on it.
+/// A libvirt domain state, reduced to the cases that the reconciler distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DomainState {
     Off,
     On,
-    /// By somebody.
+    /// Paused on request.
     Paused,
-    /// By the hypervisor itself.
-    Held,
-    /// Its process is being ended, whether the guest ever ran in it or not.
-    Dying,
+    /// Paused by the hypervisor itself, for example after an I/O error.
+    Blocked,
+    /// The QEMU process is exiting. The guest may never have run in it.
+    Terminating,
 }
 
-/// How a domain went off, as its hypervisor has it.
+/// Why a domain stopped, according to the hypervisor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutoffReason {
     #[default]
     Unknown,
-    /// By the guest, whoever asked it to.
+    /// The guest shut itself down.
     PoweredOff,
-    /// By somebody's order to the hypervisor.
+    /// The domain was destroyed through the hypervisor.
     ForcedOff,
-    /// The guest crashed, or what runs it did or was killed.
+    /// The guest or QEMU crashed, or QEMU was killed.
     Crashed,
-    /// By somebody who keeps its memory in a file.
+    /// The domain was saved to a file.
     Saved,
 }
 
-impl Ending {
-    /// As the beginning of a sentence.
+impl ShutoffReason {
+    /// Describes the shutoff reason for status messages.
     pub(super) const fn as_str(self) -> &'static str {
         match self {
-            Self::Unknown => "the guest went off",
+            Self::Unknown => "the guest stopped",
             Self::PoweredOff => "the guest powered off",
-            Self::ForcedOff => "somebody on its host forced it off, as `virsh destroy` does",
-            Self::Crashed => "the guest crashed, or the process that runs it did or was killed",
-            Self::Saved => "somebody on its host saved it to a file, as `virsh save` does",
+            Self::ForcedOff => "the VM was forced off outside NovaCron (`virsh destroy`)",
+            Self::Crashed => "the guest crashed, or its QEMU process died",
+            Self::Saved => "the VM was saved to a file outside NovaCron (`virsh save`)",
         }
     }
 }

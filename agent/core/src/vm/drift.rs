@@ -1,46 +1,49 @@
-//! What somebody did to a VM past its agent, on its way to be what the VM should be ([`OnDrift::Adopt`]).
+//! Adopts power state changes made outside NovaCron ([`OnDrift::Adopt`]).
 //!
-//! It becomes an order on the host, as if it had been given with `novacron --local`: journalled, and taken over by the
-//! control plane once that is heard. Until then the VM's owner takes no step.
+//! The observed state becomes a local override, as with `novacron --local`. It is journaled, and
+//! the control plane takes it over when reachable. The reconciler takes no step while an adoption
+//! is pending.
 
 use std::time::Duration;
 
-use novacron_protocol::migration::Motion;
-use novacron_protocol::vm::{DesiredVm, OnDrift, Target};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{DesiredVm, OnDrift, TargetState};
 
-use super::Ending;
-use super::transition::State;
+use super::ShutoffReason;
+use super::transition::VmPhase;
 
-/// How long a VM has to stay as it was found. `virsh destroy` with a `virsh start` after it is no wish that it be off.
+/// Debounce time for drift, so that `virsh destroy` followed by `virsh start` is not adopted as a
+/// stop.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// Tracks an external power state change until it is adopted.
 #[derive(Debug, Default)]
-pub(super) struct Drift {
-    /// What the VM was found to be, and when that is to be ordered.
-    found: Option<(Target, Duration)>,
-    /// The last order. It may be on its way to the disk yet, and the VM's next revision may only say it again.
-    ordered: Option<Target>,
+pub(super) struct DriftTracker {
+    /// The observed state, and when to turn it into a local override.
+    found: Option<(TargetState, Duration)>,
+    /// The last override issued. It may not be journaled yet, and the next revision may merely echo
+    /// it.
+    submitted: Option<TargetState>,
 }
 
-impl Drift {
-    /// A VM that nothing was being done to has come into `state`.
+impl DriftTracker {
+    /// Handles an idle VM's external transition to `state`.
     pub(super) fn handle_change(
         &mut self,
         now: Duration,
         desired: &DesiredVm,
-        state: State,
-        ending: Ending,
+        state: VmPhase,
+        shutoff_reason: ShutoffReason,
     ) {
-        let wanted = self.ordered.unwrap_or(desired.target);
-        let found = match (state, ending) {
+        let wanted = self.submitted.unwrap_or(desired.target);
+        let found = match (state, shutoff_reason) {
             _ if !is_adopted(desired) => None,
-            (State::On, _) => Some(Target::Running),
-            // It is being started.
-            (State::Held, _) if wanted == Target::Stopped => Some(Target::Running),
-            (State::Paused, _) => Some(Target::Paused),
-            (State::Off, Ending::PoweredOff | Ending::ForcedOff | Ending::Saved) => {
-                Some(Target::Stopped)
+            (VmPhase::On, _) => Some(TargetState::Running),
+            // libvirt reports a starting domain as paused.
+            (VmPhase::Blocked, _) if wanted == TargetState::Stopped => Some(TargetState::Running),
+            (VmPhase::Paused, _) => Some(TargetState::Paused),
+            (VmPhase::Off, ShutoffReason::PoweredOff | ShutoffReason::ForcedOff | ShutoffReason::Saved) => {
+                Some(TargetState::Stopped)
             }
             _ => None,
         };
@@ -48,14 +51,14 @@ impl Drift {
         self.found = found.map(|found| (found, now + SETTLED_AFTER));
     }
 
-    /// Whatever is asked of the VM is newer than what was found.
+    /// Discards pending drift when a new request supersedes it.
     pub(super) fn handle_desired(&mut self, before: &DesiredVm, next: &DesiredVm) {
         if before.revision == next.revision {
-            // An order has come into force.
+            // A change within one revision means that a local override took effect.
             self.found.take_if(|(found, _)| *found == next.target);
             return;
         }
-        let is_echo = self.ordered.take().is_some()
+        let is_echo = self.submitted.take().is_some()
             && *next == DesiredVm { revision: next.revision, ..before.clone() };
         if !is_echo {
             self.forget();
@@ -70,12 +73,13 @@ impl Drift {
         self.found.is_some()
     }
 
-    /// What is to be ordered. Says so again while that has no effect: a new revision voids an order.
-    pub(super) fn poll_order(&mut self, now: Duration) -> Option<Target> {
+    /// Returns the target of a due override. It repeats until the override takes effect, because a
+    /// new revision cancels overrides.
+    pub(super) fn poll_override(&mut self, now: Duration) -> Option<TargetState> {
         let (target, due) = self.found.as_mut().filter(|(_, due)| *due <= now)?;
         *due = now + SETTLED_AFTER;
-        self.ordered = Some(*target);
-        self.ordered
+        self.submitted = Some(*target);
+        self.submitted
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
@@ -83,9 +87,9 @@ impl Drift {
     }
 }
 
-/// Nobody on one host decides on a VM that is between two.
+/// Returns whether drift is adopted for this VM. It never is during migration or deletion.
 fn is_adopted(desired: &DesiredVm) -> bool {
     desired.spec.on_drift == OnDrift::Adopt
-        && desired.motion == Motion::Here
-        && desired.target != Target::Absent
+        && desired.migration_role == MigrationRole::Resident
+        && desired.target != TargetState::Absent
 }

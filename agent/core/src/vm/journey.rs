@@ -1,129 +1,131 @@
-//! How a VM is sent to another host, and how the way back is found when something breaks.
+//! The source side of one migration attempt, including recovery from failures.
 //!
-//! The shell does what [`Journey::step`] says and tells how it went. A journey keeps nothing that it
-//! could not find out again: one that an agent before this one began is simply begun anew.
+//! The caller performs [`SourceMigration::step`] and reports the result. No state is persisted:
+//! after an agent restart, the attempt starts again from `Recover`.
 //!
-//! | step | went well | did not |
-//! |---|---|---|
-//! | `Reclaim` | the VM is as it should be: `AskRoom`, or stayed after a failure | it was sent: left. Else: stayed |
-//! | `AskRoom` | `Send` | stayed |
-//! | `Send` | left | `Reclaim` |
+//! | step | next |
+//! |---|---|
+//! | `Recover` | completed if the guest was sent; aborted after a failure; otherwise `Prepare` |
+//! | `Prepare` | `Send`, or aborted on failure |
+//! | `Send` | completed, or `Recover` on failure |
 //!
-//! The other host is told that the VM is its own only after the journal has that it left. So as long as
-//! a journey is under way, the VM is this host's, whatever the other one has of it.
+//! The destination gets ownership only after the source has journaled the completion, so the source
+//! owns the VM throughout the attempt.
 //!
-//! A whole copy on the other host may be an old one: the hypervisor lets the guest run on here when it
-//! does not hear that sending went well. So only the hypervisor here says that a guest was sent. One
-//! that is off for another reason starts again from the disk here, which is never the older one.
+//! A complete copy on the destination can be stale, because libvirt resumes the source guest if it
+//! misses the destination's confirmation. Therefore only the source hypervisor decides that a guest
+//! was sent. A guest that is off for any other reason restarts from the source's disks, which are
+//! never older.
 
-use novacron_protocol::vm::{DesiredVm, Target};
+use novacron_protocol::vm::{DesiredVm, TargetState};
 
-/// What is sent.
+/// Whether a migration is live or cold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Guest {
-    /// It runs, and runs on.
-    Running,
-    /// It is off. Its disks travel as a guest that is started, never executes, and is ended there.
-    Off,
+pub enum MigrationMode {
+    /// The guest keeps running.
+    Live,
+    /// The VM is off. To copy its disks, it is started paused, migrated, and destroyed on the
+    /// destination.
+    Cold,
 }
 
-/// What the hypervisor knows of a guest on the host that it leaves.
+/// State of the guest according to the source hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Here {
+pub enum SourceStatus {
     Alive,
-    /// It ended because all of it is on the other host.
+    /// The domain stopped because it was migrated successfully.
     Sent,
-    /// It is off, for whatever reason.
+    /// The domain is off for another reason.
     Off,
 }
 
-/// One try to send a VM.
+/// The source's state machine for one migration attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Journey {
-    guest: Guest,
-    step: Step,
-    called_off: bool,
-    /// Why sending failed.
+pub struct SourceMigration {
+    mode: MigrationMode,
+    step: MigrationStep,
+    cancelled: bool,
+    /// Error of the failed transfer.
     failure: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// End what is left of earlier tries, and let the guest run on if it is here.
-    Reclaim,
-    /// Ask the other host to make room, until it has.
-    AskRoom,
-    /// Send the guest.
+pub enum MigrationStep {
+    /// Abort any leftover migration job, and resume the guest if it is still on the source.
+    Recover,
+    /// Ask the destination to prepare, and wait until it is ready.
+    Prepare,
+    /// Transfer the guest's disks and memory.
     Send,
-    End(End),
+    End(MigrationEnd),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
-    Left,
-    Stayed { reason: String },
+pub enum MigrationEnd {
+    Completed,
+    Aborted { reason: String },
 }
 
-const CALLED_OFF: &str = "the migration was called off";
-const ENDED: &str = "the guest ended before it had left";
-const BEGUN: &str = "somebody has started the guest";
+const CANCELLED: &str = "the migration was cancelled";
+const GUEST_STOPPED: &str = "the guest stopped during the migration";
+const GUEST_STARTED: &str = "the guest was started during a cold migration";
 
-impl Guest {
+impl MigrationMode {
     pub fn of(desired: &DesiredVm) -> Self {
-        if desired.target == Target::Stopped { Self::Off } else { Self::Running }
+        if desired.target == TargetState::Stopped { Self::Cold } else { Self::Live }
     }
 }
 
-impl Journey {
-    pub fn new(guest: Guest) -> Self {
-        Self { guest, step: Step::Reclaim, called_off: false, failure: None }
+impl SourceMigration {
+    pub fn new(mode: MigrationMode) -> Self {
+        Self { mode, step: MigrationStep::Recover, cancelled: false, failure: None }
     }
 
-    pub fn step(&self) -> &Step {
+    pub fn step(&self) -> &MigrationStep {
         &self.step
     }
 
-    /// The VM is to stay, if that is still possible.
-    pub fn handle_called_off(&mut self) {
-        self.called_off = true;
-        if self.step == Step::AskRoom {
-            self.stay(CALLED_OFF.to_owned());
+    /// Cancels the migration if that is still possible.
+    pub fn handle_cancelled(&mut self) {
+        self.cancelled = true;
+        if self.step == MigrationStep::Prepare {
+            self.abort(CANCELLED.to_owned());
         }
     }
 
-    pub fn handle_reclaimed(&mut self, here: Here) {
-        match (here, self.guest, self.failure.take()) {
-            (Here::Sent, ..) => self.step = Step::End(End::Left),
-            (Here::Alive, ..) | (Here::Off, Guest::Off, _) if self.called_off => {
-                self.stay(CALLED_OFF.to_owned());
+    pub fn handle_recovered(&mut self, status: SourceStatus) {
+        match (status, self.mode, self.failure.take()) {
+            (SourceStatus::Sent, ..) => self.step = MigrationStep::End(MigrationEnd::Completed),
+            (SourceStatus::Alive, ..) | (SourceStatus::Off, MigrationMode::Cold, _) if self.cancelled => {
+                self.abort(CANCELLED.to_owned());
             }
-            (Here::Alive, Guest::Running, None) | (Here::Off, Guest::Off, None) => {
-                self.step = Step::AskRoom;
+            (SourceStatus::Alive, MigrationMode::Live, None) | (SourceStatus::Off, MigrationMode::Cold, None) => {
+                self.step = MigrationStep::Prepare;
             }
-            (.., Some(failure)) => self.stay(failure),
-            (_, Guest::Running, None) => self.stay(ENDED.to_owned()),
-            (_, Guest::Off, None) => self.stay(BEGUN.to_owned()),
+            (.., Some(failure)) => self.abort(failure),
+            (_, MigrationMode::Live, None) => self.abort(GUEST_STOPPED.to_owned()),
+            (_, MigrationMode::Cold, None) => self.abort(GUEST_STARTED.to_owned()),
         }
     }
 
-    /// The other host has room, or it is certain that it will not have any.
-    pub fn handle_room(&mut self, room: Result<(), String>) {
-        match room {
-            Ok(()) => self.step = Step::Send,
-            Err(reason) => self.stay(reason),
+    /// Completes the `Prepare` step. An error is final and aborts the migration.
+    pub fn handle_prepared(&mut self, result: Result<(), String>) {
+        match result {
+            Ok(()) => self.step = MigrationStep::Send,
+            Err(reason) => self.abort(reason),
         }
     }
 
     pub fn handle_sent(&mut self, sent: Result<(), String>) {
         self.failure = sent.err();
         self.step = match &self.failure {
-            None => Step::End(End::Left),
-            Some(_) => Step::Reclaim,
+            None => MigrationStep::End(MigrationEnd::Completed),
+            Some(_) => MigrationStep::Recover,
         };
     }
 
-    fn stay(&mut self, reason: String) {
-        self.step = Step::End(End::Stayed { reason });
+    fn abort(&mut self, reason: String) {
+        self.step = MigrationStep::End(MigrationEnd::Aborted { reason });
     }
 }
 
@@ -131,72 +133,72 @@ impl Journey {
 mod tests {
     use super::*;
 
-    fn stayed(journey: &Journey) -> &str {
-        match journey.step() {
-            Step::End(End::Stayed { reason }) => reason,
+    fn abort_reason(migration: &SourceMigration) -> &str {
+        match migration.step() {
+            MigrationStep::End(MigrationEnd::Aborted { reason }) => reason,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_guest_leaves_when_it_was_sent_and_stays_with_the_reason_when_not() {
-        let mut journey = Journey::new(Guest::Running);
-        journey.handle_reclaimed(Here::Alive);
-        journey.handle_room(Ok(()));
-        let mut broken = journey.clone();
-        journey.handle_sent(Ok(()));
-        assert_eq!(journey.step(), &Step::End(End::Left));
+    fn successful_transfer_completes_and_failed_transfer_aborts() {
+        let mut migration = SourceMigration::new(MigrationMode::Live);
+        migration.handle_recovered(SourceStatus::Alive);
+        migration.handle_prepared(Ok(()));
+        let mut broken = migration.clone();
+        migration.handle_sent(Ok(()));
+        assert_eq!(migration.step(), &MigrationStep::End(MigrationEnd::Completed));
         broken.handle_sent(Err("the link broke".to_owned()));
-        assert_eq!(broken.step(), &Step::Reclaim);
-        broken.handle_reclaimed(Here::Alive);
-        assert_eq!(stayed(&broken), "the link broke");
+        assert_eq!(broken.step(), &MigrationStep::Recover);
+        broken.handle_recovered(SourceStatus::Alive);
+        assert_eq!(abort_reason(&broken), "the link broke");
     }
 
     #[test]
-    fn what_an_agent_before_this_one_did_is_found_out_from_the_hypervisor() {
-        let mut journey = Journey::new(Guest::Running);
-        journey.handle_reclaimed(Here::Sent);
-        assert_eq!(journey.step(), &Step::End(End::Left));
-        let mut journey = Journey::new(Guest::Running);
-        journey.handle_reclaimed(Here::Off);
-        assert_eq!(stayed(&journey), ENDED);
+    fn restarted_agent_recovers_the_outcome_from_the_hypervisor() {
+        let mut migration = SourceMigration::new(MigrationMode::Live);
+        migration.handle_recovered(SourceStatus::Sent);
+        assert_eq!(migration.step(), &MigrationStep::End(MigrationEnd::Completed));
+        let mut migration = SourceMigration::new(MigrationMode::Live);
+        migration.handle_recovered(SourceStatus::Off);
+        assert_eq!(abort_reason(&migration), GUEST_STOPPED);
     }
 
     #[test]
-    fn a_migration_can_be_called_off_until_the_guest_has_left() {
-        let mut journey = Journey::new(Guest::Running);
-        journey.handle_called_off();
-        journey.handle_reclaimed(Here::Alive);
-        assert_eq!(stayed(&journey), CALLED_OFF);
+    fn migration_can_be_cancelled_until_the_transfer_completes() {
+        let mut migration = SourceMigration::new(MigrationMode::Live);
+        migration.handle_cancelled();
+        migration.handle_recovered(SourceStatus::Alive);
+        assert_eq!(abort_reason(&migration), CANCELLED);
 
-        let mut journey = Journey::new(Guest::Running);
-        journey.handle_reclaimed(Here::Alive);
-        journey.handle_room(Ok(()));
-        journey.handle_called_off();
-        assert_eq!(journey.step(), &Step::Send, "the hypervisor says whether it was in time");
-        journey.handle_sent(Ok(()));
-        assert_eq!(journey.step(), &Step::End(End::Left));
+        let mut migration = SourceMigration::new(MigrationMode::Live);
+        migration.handle_recovered(SourceStatus::Alive);
+        migration.handle_prepared(Ok(()));
+        migration.handle_cancelled();
+        assert_eq!(migration.step(), &MigrationStep::Send, "the transfer's result decides the outcome");
+        migration.handle_sent(Ok(()));
+        assert_eq!(migration.step(), &MigrationStep::End(MigrationEnd::Completed));
     }
 
     #[test]
-    fn a_vm_that_is_off_leaves_as_it_is_and_stays_when_somebody_has_started_it() {
-        let mut journey = Journey::new(Guest::Off);
-        journey.handle_reclaimed(Here::Off);
-        assert_eq!(journey.step(), &Step::AskRoom);
-        journey.handle_room(Ok(()));
-        let mut broken = journey.clone();
-        journey.handle_sent(Ok(()));
-        assert_eq!(journey.step(), &Step::End(End::Left));
+    fn cold_migration_aborts_if_the_guest_is_started() {
+        let mut migration = SourceMigration::new(MigrationMode::Cold);
+        migration.handle_recovered(SourceStatus::Off);
+        assert_eq!(migration.step(), &MigrationStep::Prepare);
+        migration.handle_prepared(Ok(()));
+        let mut broken = migration.clone();
+        migration.handle_sent(Ok(()));
+        assert_eq!(migration.step(), &MigrationStep::End(MigrationEnd::Completed));
         broken.handle_sent(Err("the link broke".to_owned()));
-        broken.handle_reclaimed(Here::Off);
-        assert_eq!(stayed(&broken), "the link broke");
+        broken.handle_recovered(SourceStatus::Off);
+        assert_eq!(abort_reason(&broken), "the link broke");
 
-        let mut started = Journey::new(Guest::Off);
-        started.handle_reclaimed(Here::Alive);
-        assert_eq!(stayed(&started), BEGUN);
-        let mut called_off = Journey::new(Guest::Off);
-        called_off.handle_called_off();
-        called_off.handle_reclaimed(Here::Off);
-        assert_eq!(stayed(&called_off), CALLED_OFF);
+        let mut started = SourceMigration::new(MigrationMode::Cold);
+        started.handle_recovered(SourceStatus::Alive);
+        assert_eq!(abort_reason(&started), GUEST_STARTED);
+        let mut cancelled = SourceMigration::new(MigrationMode::Cold);
+        cancelled.handle_cancelled();
+        cancelled.handle_recovered(SourceStatus::Off);
+        assert_eq!(abort_reason(&cancelled), CANCELLED);
     }
 }

@@ -1,126 +1,134 @@
-//! Whether the copy of a guest's disks on another host catches up with the guest.
+//! Decides when a migration's disk mirror must switch to write-blocking mode.
 //!
-//! QEMU's mirror sends in the background what the guest has written, and memory follows only once nothing at all is
-//! left or under way. That moment never comes for a guest that writes faster than the link carries, nor for one that
-//! writes a single block in every round trip. Such a guest has to *write through*: each write waits for the other host.
+//! QEMU mirrors guest writes in the background, and the memory transfer starts only when no disk
+//! data is pending. That never happens if the guest writes faster than the link, or writes a block
+//! in every round trip. In write-blocking mode, each guest write waits for the destination.
 //!
-//! That cannot be taken back, so a burst must not cause it. The way is judged in stretches, each of a second and a
-//! sixteenth of what is left at least, and of all that QEMU has under way at once. The mirror *lags* in one in which
-//! the guest added more than half of what was sent, which is QEMU's own rule for memory.
+//! The switch is irreversible, so a burst must not trigger it. Progress is evaluated in windows
+//! that cover at least one second, a sixteenth of the remaining data, and QEMU's in-flight buffer.
+//! The mirror lags in a window if the guest wrote more than half of the bytes sent, the same rule
+//! that QEMU uses for memory.
 //!
-//! In the last minute of its way a guest has little to lose by it, and less is enough: see [`HomeStretch`].
+//! In the last minute of a migration the switch costs little, so [`WriteBlockingTrigger`] uses a
+//! lower threshold.
 
 use std::time::Duration;
 
 use novacron_protocol::migration::MigrationProgress;
 use novacron_protocol::{Bitrate, ByteCount, Millis};
 
-/// The disks of one guest on their way.
+/// Detects a disk mirror that does not catch up with the guest's writes.
 #[derive(Debug, Clone, Default)]
-pub struct Mirror {
-    /// How things stood when this stretch began.
-    began: Option<MigrationProgress>,
-    /// Stretches in which it lagged, less those after them in which it did not.
+pub struct MirrorMonitor {
+    /// Progress at the start of the current window.
+    window_start: Option<MigrationProgress>,
+    /// Lag counter: incremented for a lagging window, decremented otherwise.
     lags: u32,
-    /// The least that was left at the end of a stretch, and how many have ended since.
+    /// Smallest backlog at the end of a window, and the number of windows since then.
     least: Option<(ByteCount, u32)>,
 }
 
-/// Of disks whose guest should write through.
+/// Status of a lagging disk mirror, which should use write-blocking mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lag {
-    Begins,
-    GoesOn,
-    /// It has come no nearer to its end for so long that waiting is of no use, and memory waits for it.
-    Stays,
+pub enum MirrorLag {
+    Started,
+    Ongoing,
+    /// The backlog has stopped shrinking and blocks the memory transfer; further waiting is
+    /// pointless.
+    Stalled,
 }
 
-const STRETCH_MIN: Millis = Millis(1_000);
-const STRETCHES: u64 = 16;
-/// What a mirror sends before it counts again what the guest has added: in a shorter stretch that may seem to be nothing.
-const UNDER_WAY: ByteCount = ByteCount::mib(16);
-/// One may be a second disk that has joined the first.
-const LAGS: u32 = 2;
-const IN_VAIN: u32 = 32;
+const WINDOW_MIN: Millis = Millis(1_000);
+const WINDOWS: u64 = 16;
+/// Bytes that QEMU mirrors between updates of its dirty count. A shorter window could miss guest
+/// writes.
+const IN_FLIGHT_BYTES: ByteCount = ByteCount::mib(16);
+/// Lagging windows needed to switch modes. A single one can be caused by a second disk's mirror
+/// starting.
+const LAG_THRESHOLD: u32 = 2;
+const STALL_WINDOWS: u32 = 32;
 
-impl Mirror {
-    /// Takes what the hypervisor says, a few times a second. Judges at the end of a stretch.
-    pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<Lag> {
+impl MirrorMonitor {
+    /// Records a progress sample; call it several times per second. Returns the lag status at the
+    /// end of a lagging window.
+    pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<MirrorLag> {
         if now.disk_left == ByteCount::ZERO {
             *self = Self::default();
             return None;
         }
-        let began = *self.began.get_or_insert(*now);
-        let added = now.disk_total.saturating_sub(began.disk_total);
-        let sent = (began.disk_left + added).saturating_sub(now.disk_left);
-        let enough = ByteCount(began.disk_left.0 / STRETCHES).max(began.disk_left.min(UNDER_WAY));
-        let is_over = now.elapsed.saturating_sub(began.elapsed) >= STRETCH_MIN && sent >= enough;
+        let window_start = *self.window_start.get_or_insert(*now);
+        let added = now.disk_total.saturating_sub(window_start.disk_total);
+        let sent = (window_start.disk_left + added).saturating_sub(now.disk_left);
+        let enough = ByteCount(window_start.disk_left.0 / WINDOWS).max(window_start.disk_left.min(IN_FLIGHT_BYTES));
+        let is_over = now.elapsed.saturating_sub(window_start.elapsed) >= WINDOW_MIN && sent >= enough;
         if !is_over {
             return None;
         }
-        self.began = Some(*now);
-        let (least, in_vain) = match self.least {
-            Some((least, in_vain)) if now.disk_left >= least => (least, in_vain + 1),
+        self.window_start = Some(*now);
+        let (least, stalled_windows) = match self.least {
+            Some((least, stalled_windows)) if now.disk_left >= least => (least, stalled_windows + 1),
             _ => (now.disk_left, 0),
         };
-        self.least = Some((least, in_vain));
-        // Once memory is on its way, all that matters is for how much of its disks the guest will stand still.
-        let holds_up = now.memory_sent == ByteCount::ZERO;
-        if added.0 <= sent.0 / 2 || !(holds_up || now.disk_left > sent) {
+        self.least = Some((least, stalled_windows));
+        // Once the memory transfer has started, the disk backlog matters only for the downtime.
+        let blocks_memory = now.memory_sent == ByteCount::ZERO;
+        if added.0 <= sent.0 / 2 || !(blocks_memory || now.disk_left > sent) {
             self.lags = self.lags.saturating_sub(1);
             return None;
         }
         self.lags += 1;
         match self.lags {
-            ..LAGS => None,
-            LAGS => Some(Lag::Begins),
-            _ if holds_up && in_vain >= IN_VAIN => Some(Lag::Stays),
-            _ => Some(Lag::GoesOn),
+            ..LAG_THRESHOLD => None,
+            LAG_THRESHOLD => Some(MirrorLag::Started),
+            _ if blocks_memory && stalled_windows >= STALL_WINDOWS => Some(MirrorLag::Stalled),
+            _ => Some(MirrorLag::Ongoing),
         }
     }
 }
 
-/// The last minute of a guest's way, in which it writes through as soon as its writes take a fifth of the link.
+/// Switches to write-blocking mode in the last minute of a migration if guest writes use a fifth of
+/// the link.
 ///
-/// One that writes the share `s` makes the way of its disks up to `1 / (1 - s)` times as long. What it writes is counted
-/// at its disks: a mirror does not count blocks that it has yet to send anyway, though they could have been named
-/// instead, to a host that has them from before.
+/// A guest that uses the fraction `s` of the link prolongs the disk copy by a factor of up to `1 /
+/// (1 - s)`. Writes are measured at the guest's disks, because the mirror does not count writes to
+/// blocks it has yet to send, although such writes defeat deduplication.
 #[derive(Debug, Clone, Default)]
-pub struct HomeStretch {
-    /// The last look, and what the guest had written by then.
+pub struct WriteBlockingTrigger {
+    /// Time and total bytes written at the previous sample.
     last: Option<(Millis, ByteCount)>,
-    /// For how long it has written much between any two looks.
+    /// How long the write rate has stayed above the threshold.
     busy: Duration,
     has_lagged: bool,
 }
 
-const HOME_STRETCH: Duration = Duration::from_secs(60);
+const FINAL_PERIOD: Duration = Duration::from_secs(60);
 const LINK_SHARE: u64 = 5;
-/// 1 MiB/s. A link that has had little to carry seems slower than it is, and to write a log must not count as much.
+/// Minimum write rate that counts as busy (1 MiB/s). An idle link's bandwidth is underestimated,
+/// and mere logging must not trigger the switch.
 const BUSY_RATE_MIN: Bitrate = Bitrate(8 << 20);
 const BUSY_FOR: Duration = Duration::from_secs(1);
 
-impl HomeStretch {
-    /// Takes all that the guest has `written` to its disks, and what the `link` has shown that it carries, a few times
-    /// a second.
+impl WriteBlockingTrigger {
+    /// Records the total bytes `written` by the guest and the measured `link` bandwidth. Call it
+    /// several times per second.
     pub fn handle_progress(
         &mut self,
         now: &MigrationProgress,
         written: ByteCount,
         link: Bitrate,
-    ) -> Option<Lag> {
+    ) -> Option<MirrorLag> {
         let (at, before) = self.last.replace((now.elapsed, written))?;
         let span = Duration::from(now.elapsed.saturating_sub(at));
-        let much = Bitrate(link.0 / LINK_SHARE).max(BUSY_RATE_MIN) * span;
+        let threshold = Bitrate(link.0 / LINK_SHARE).max(BUSY_RATE_MIN) * span;
         self.busy =
-            if written.saturating_sub(before) >= much { self.busy + span } else { Duration::ZERO };
-        // Pages that shrink, or are only named, say nothing of those to come.
-        let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * HOME_STRETCH;
-        // A mirror says nothing of its disk before it has looked through it.
+            if written.saturating_sub(before) >= threshold { self.busy + span } else { Duration::ZERO };
+        // Compression and deduplication inflate the reported bandwidth, so cap it at the link rate.
+        let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * FINAL_PERIOD;
+        // The mirror reports no total until it has scanned the disk.
         if now.disk_total == ByteCount::ZERO || !is_near || self.busy < BUSY_FOR {
             return None;
         }
-        Some(if std::mem::replace(&mut self.has_lagged, true) { Lag::GoesOn } else { Lag::Begins })
+        Some(if std::mem::replace(&mut self.has_lagged, true) { MirrorLag::Ongoing } else { MirrorLag::Started })
     }
 }
 
@@ -128,9 +136,10 @@ impl HomeStretch {
 mod tests {
     use super::*;
 
-    /// In which second of an hour a mirror of `mib` first lags `so`. `each` second has MiB that are sent, and written.
-    fn first(so: Lag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
-        let (mut mirror, mut total, mut left) = (Mirror::default(), mib, mib);
+    /// Returns the first second within an hour at which a mirror of `mib` MiB reports `expected`.
+    /// `each` gives the MiB sent and written per second.
+    fn first(expected: MirrorLag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
+        let (mut mirror, mut total, mut left) = (MirrorMonitor::default(), mib, mib);
         (0..3_600).find(|&second| {
             let now = MigrationProgress {
                 elapsed: Millis(second * 1_000),
@@ -140,74 +149,74 @@ mod tests {
             };
             let (sent, written) = each(second);
             (total, left) = (total + written, (left + written).saturating_sub(sent));
-            mirror.handle_progress(&now) == Some(so)
+            mirror.handle_progress(&now) == Some(expected)
         })
     }
 
     #[test]
-    fn a_guest_that_writes_little_or_in_a_burst_is_left_alone() {
-        assert_eq!(first(Lag::Begins, 10_000, |_| (12, 5)), None);
+    fn light_or_bursty_writes_do_not_lag() {
+        assert_eq!(first(MirrorLag::Started, 10_000, |_| (12, 5)), None);
         let burst = |second| (12, if (60..80).contains(&second) { 100 } else { 0 });
-        assert_eq!(first(Lag::Begins, 10_000, burst), None);
+        assert_eq!(first(MirrorLag::Started, 10_000, burst), None);
     }
 
     #[test]
-    fn a_guest_that_writes_as_much_as_is_sent_has_to_write_through() {
-        assert_eq!(first(Lag::Begins, 256, |_| (12, 12)), Some(4));
-        assert_eq!(first(Lag::Stays, 256, |_| (12, 12)), Some(66));
+    fn writes_at_link_speed_lag_and_then_stall() {
+        assert_eq!(first(MirrorLag::Started, 256, |_| (12, 12)), Some(4));
+        assert_eq!(first(MirrorLag::Stalled, 256, |_| (12, 12)), Some(66));
     }
 
     #[test]
-    fn so_has_one_on_a_small_disk_whose_writes_are_counted_only_now_and_then() {
+    fn lag_is_detected_when_writes_are_counted_in_batches() {
         let in_lumps = |second| (2, if second % 8 == 7 { 16 } else { 0 });
-        assert_eq!(first(Lag::Begins, 64, in_lumps), Some(16));
+        assert_eq!(first(MirrorLag::Started, 64, in_lumps), Some(16));
     }
 
     #[test]
-    fn a_mirror_that_gains_slowly_is_not_given_up() {
-        assert_eq!(first(Lag::Stays, 5_000, |_| (12, 10)), None);
+    fn slowly_converging_mirror_does_not_stall() {
+        assert_eq!(first(MirrorLag::Stalled, 5_000, |_| (12, 10)), None);
     }
 
     #[test]
-    fn so_has_one_that_always_has_a_block_under_way() {
-        assert_eq!(first(Lag::Begins, 1, |_| (1, 1)), Some(2));
+    fn one_block_always_in_flight_lags() {
+        assert_eq!(first(MirrorLag::Started, 1, |_| (1, 1)), Some(2));
     }
 
     #[test]
-    fn a_link_that_carries_nothing_says_nothing_of_the_guest() {
-        assert_eq!(first(Lag::Begins, 256, |_| (0, 1)), None);
+    fn dead_link_does_not_count_as_lag() {
+        assert_eq!(first(MirrorLag::Started, 256, |_| (0, 1)), None);
     }
 
-    /// At which look, of two a second, a guest with so many MiB of disk and of memory has to write through on a link of
-    /// 10 MiB/s. `each` look has KiB that it wrote.
-    fn on_home_stretch(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
-        let (mut stretch, mut written) = (HomeStretch::default(), ByteCount::gib(7));
+    /// Returns the sample (two per second) at which write-blocking triggers on a 10 MiB/s link.
+    /// `disk` and `memory` are in MiB; `each` gives the KiB written per sample.
+    fn first_trigger(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
+        let (mut trigger, mut written) = (WriteBlockingTrigger::default(), ByteCount::gib(7));
         let link = ByteCount::mib(10) / Duration::from_secs(1);
-        (0..disk / 5).find(|&look| {
+        (0..disk / 5).find(|&sample| {
             let now = MigrationProgress {
-                elapsed: Millis(look * 500),
+                elapsed: Millis(sample * 500),
                 disk_total: ByteCount::mib(disk),
-                disk_left: ByteCount::mib(disk - look * 5),
+                disk_left: ByteCount::mib(disk - sample * 5),
                 memory_left: ByteCount::mib(memory),
-                // As after many pages that were only named.
+                // The reported bandwidth is inflated, as after many deduplicated pages.
                 bandwidth: Bitrate(link.0 * 30),
                 ..MigrationProgress::default()
             };
-            written.0 += each(look) << 10;
-            stretch.handle_progress(&now, written, link) == Some(Lag::Begins)
+            written.0 += each(sample) << 10;
+            trigger.handle_progress(&now, written, link) == Some(MirrorLag::Started)
         })
     }
 
     #[test]
-    fn a_guest_that_takes_a_fifth_of_the_link_writes_through_for_the_last_minute() {
-        assert_eq!(on_home_stretch(250, 250, |_| 1_100), Some(2));
-        assert_eq!(on_home_stretch(10_350, 250, |_| 1_100), Some(2_000));
-        assert_eq!(on_home_stretch(250, 8_000, |_| 1_100), None, "its memory takes long");
+    fn fifth_of_the_link_triggers_write_blocking_in_the_last_minute() {
+        assert_eq!(first_trigger(250, 250, |_| 1_100), Some(2));
+        assert_eq!(first_trigger(10_350, 250, |_| 1_100), Some(2_000));
+        assert_eq!(first_trigger(250, 8_000, |_| 1_100), None, "the memory needs more than a minute");
     }
 
     #[test]
-    fn one_that_takes_less_or_writes_now_and_then_does_not() {
-        assert_eq!(on_home_stretch(250, 250, |_| 1_000), None);
-        assert_eq!(on_home_stretch(250, 250, |look| if look % 10 == 3 { 9_000 } else { 0 }), None);
+    fn light_or_bursty_writes_do_not_trigger_write_blocking() {
+        assert_eq!(first_trigger(250, 250, |_| 1_000), None);
+        assert_eq!(first_trigger(250, 250, |sample| if sample % 10 == 3 { 9_000 } else { 0 }), None);
     }
 }

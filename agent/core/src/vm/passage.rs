@@ -1,194 +1,195 @@
-//! What an owner keeps of its VM's way between hosts.
+//! Tracks which host owns a VM during a migration.
 //!
-//! | the set says | this host | whose copy may run |
+//! | role | this host | owner |
 //! |---|---|---|
-//! | `Leaving` | runs the VM and sends it | this host's, until its journal has [`Verdict::Left`] |
-//! | `Recalled` | finds out whether it still has it | the same |
-//! | `Arriving` | makes room; then something paused is here | the other host's, until [`Reception::Taken`] |
-//! | `Landed` | resumes what is paused here | this host's |
-//! | `Given` | tells the other host, and keeps its copy as it is | the other host's |
+//! | `Source` | runs and sends the VM | this host, until it journals the completion |
+//! | `Cancelling` | determines the outcome | this host, until it journals the completion |
+//! | `Destination` | prepares and receives the paused guest | the source, until it confirms |
+//! | `Received` | resumes the paused guest | this host |
+//! | `HandedOver` | confirms to the destination and keeps its disks | the destination |
 //!
-//! A verdict is journalled before anybody is told, neither the control plane nor the other host: it is
-//! never taken back, whatever loses its power.
+//! The outcome is journaled before the control plane or the destination learns it, so a power loss
+//! cannot reverse it.
 
-use novacron_protocol::migration::{Motion, Verdict};
+use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
 use novacron_protocol::vm::StopMode;
 
-use super::transition::{Goal, State};
+use super::transition::{VmGoal, VmPhase};
 
-/// See the module.
+/// Ownership state of one VM during a migration.
 #[derive(Debug, Default)]
-pub(super) struct Passage {
-    /// What became of the last migration that began here, as the journal has it.
-    verdict: Option<Verdict>,
-    journalling: Journalling,
-    /// Whether the other host knows that a VM that has left is its own.
-    told: bool,
-    reception: Reception,
+pub(super) struct Handover {
+    /// Journaled outcome of the last migration from this host.
+    outcome: Option<MigrationOutcome>,
+    journal_write: JournalWrite,
+    /// Whether the destination has acknowledged the handover.
+    confirmed: bool,
+    inbound: InboundState,
 }
 
-/// How far a new verdict is.
+/// Progress of journaling a migration outcome.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-enum Journalling {
+enum JournalWrite {
     #[default]
     No,
-    Wanted(Verdict),
+    Wanted(MigrationOutcome),
     InFlight,
 }
 
-/// How far a VM that comes to this host is.
+/// Progress of an inbound migration.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Reception {
-    /// Nothing was sent here since this agent runs.
+enum InboundState {
+    /// No transfer has been accepted since the agent started or last cleaned up.
     #[default]
     Fresh,
-    /// Its last host was told that it may send.
+    /// The source has been allowed to send the VM.
     Opened,
-    /// What was sent is void and is being removed.
-    Renewing,
-    /// Its last host has given it away.
-    Taken,
+    /// Data from an earlier transfer is being removed.
+    Discarding,
+    /// The source has handed the VM over to this host.
+    Owned,
 }
 
-/// What the agent of a VM's last host is told when it wants to send the VM.
+/// The destination's response to a source that wants to send a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Opening {
+pub enum DestinationReadiness {
     Ready,
-    /// Room is being made.
-    NotYet,
-    /// Room could not be made, for this reason; it is tried again.
-    Hindered(String),
-    /// The desired set does not say that it comes from there.
+    /// The destination is still creating the disks.
+    Preparing,
+    /// Preparation failed with this error and will be retried.
+    Failed(String),
+    /// The desired set lists no such inbound migration.
     Unexpected,
 }
 
-impl Passage {
-    /// As the journal has it.
-    pub(super) fn new(verdict: Option<Verdict>) -> Self {
-        Self { verdict, ..Self::default() }
+impl Handover {
+    /// Creates the state from the journaled migration outcome.
+    pub(super) fn new(outcome: Option<MigrationOutcome>) -> Self {
+        Self { outcome, ..Self::default() }
     }
 
-    /// What a migration makes of `goal`, which is that of a VM that stays where it is.
-    pub(super) fn goal(&self, motion: &Motion, goal: Goal) -> Goal {
-        let resumed = if goal == Goal::Run { Goal::Resume } else { goal };
-        match motion {
-            Motion::Here => goal,
-            Motion::Leaving(_) | Motion::Recalled(_) => match self.verdict(motion) {
-                None if matches!((motion, goal), (Motion::Leaving(_), Goal::Stop(_))) => {
-                    Goal::LeaveOff
+    /// Adjusts `goal`, the VM's goal without a migration, for this host's migration role.
+    pub(super) fn goal(&self, role: &MigrationRole, goal: VmGoal) -> VmGoal {
+        let resumed = if goal == VmGoal::Run { VmGoal::Resume } else { goal };
+        match role {
+            MigrationRole::Resident => goal,
+            MigrationRole::Source(_) | MigrationRole::Cancelling(_) => match self.outcome(role) {
+                None if matches!((role, goal), (MigrationRole::Source(_), VmGoal::Stop(_))) => {
+                    VmGoal::MigrateCold
                 }
-                None => Goal::Leave,
-                Some(Verdict::Stayed { .. }) => goal,
-                Some(Verdict::Left { .. }) if self.told => Goal::Rest,
-                Some(Verdict::Left { .. }) => Goal::Tell,
+                None => VmGoal::Migrate,
+                Some(MigrationOutcome::Aborted { .. }) => goal,
+                Some(MigrationOutcome::Completed { .. }) if self.confirmed => VmGoal::Idle,
+                Some(MigrationOutcome::Completed { .. }) => VmGoal::Confirm,
             },
-            Motion::Landed => resumed,
-            Motion::Given(_) if self.told => Goal::Rest,
-            Motion::Given(_) => Goal::Tell,
-            Motion::Arriving { .. } => match self.reception {
-                Reception::Fresh => Goal::Receive,
-                // A hypervisor may open the disks at any moment, also when there is no domain now.
-                Reception::Opened => Goal::Rest,
-                Reception::Renewing => Goal::Remove(StopMode::Force),
-                Reception::Taken => resumed,
+            MigrationRole::Received => resumed,
+            MigrationRole::HandedOver(_) if self.confirmed => VmGoal::Idle,
+            MigrationRole::HandedOver(_) => VmGoal::Confirm,
+            MigrationRole::Destination { .. } => match self.inbound {
+                InboundState::Fresh => VmGoal::Receive,
+                // The hypervisor may open the disks at any moment, even if no domain exists yet.
+                InboundState::Opened => VmGoal::Idle,
+                InboundState::Discarding => VmGoal::Remove(StopMode::Force),
+                InboundState::Owned => resumed,
             },
         }
     }
 
-    /// Whether whatever is here of the VM cannot run yet: its last host was told that it may send it, and has not given
-    /// it away.
-    pub(super) fn is_awaiting(&self, motion: &Motion) -> bool {
-        matches!(motion, Motion::Arriving { .. }) && self.reception == Reception::Opened
+    /// Returns whether an inbound transfer was accepted but not yet handed over, so the VM must not
+    /// run here.
+    pub(super) fn is_awaiting(&self, role: &MigrationRole) -> bool {
+        matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
     }
 
-    /// Whether the VM has just become this host's: its last host keeps its disks until it was seen here.
-    pub(super) fn has_landed(&self, motion: &Motion) -> bool {
-        *motion == Motion::Landed || self.reception == Reception::Taken
+    /// Returns whether the VM was just handed over to this host. The source keeps its disks until
+    /// this host reports the VM.
+    pub(super) fn was_received(&self, role: &MigrationRole) -> bool {
+        *role == MigrationRole::Received || self.inbound == InboundState::Owned
     }
 
-    /// Whether the journal is to be written before anything else is done.
+    /// Returns whether an outcome must be journaled before the next step.
     pub(super) fn is_waiting(&self) -> bool {
-        self.journalling != Journalling::No
+        self.journal_write != JournalWrite::No
     }
 
-    /// What became of the migration that `motion` speaks of, once that is on disk.
-    pub(super) fn verdict(&self, motion: &Motion) -> Option<&Verdict> {
-        let (Motion::Leaving(to) | Motion::Recalled(to)) = motion else { return None };
-        self.verdict.as_ref().filter(|verdict| verdict.attempt() == to.attempt)
+    /// Returns the journaled outcome of the migration attempt in `role`.
+    pub(super) fn outcome(&self, role: &MigrationRole) -> Option<&MigrationOutcome> {
+        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to)) = role else { return None };
+        self.outcome.as_ref().filter(|outcome| outcome.attempt() == to.attempt)
     }
 
-    /// The VM has left, or for a reason it stayed.
-    pub(super) fn handle_end(&mut self, motion: &Motion, stayed: Option<String>) {
-        let (Motion::Leaving(to) | Motion::Recalled(to)) = motion else { return };
+    /// Records the end of an outbound migration: completed, or aborted with `abort_reason`.
+    pub(super) fn handle_end(&mut self, role: &MigrationRole, abort_reason: Option<String>) {
+        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to)) = role else { return };
         let attempt = to.attempt;
-        self.told = false;
-        self.journalling = Journalling::Wanted(match stayed {
-            Some(reason) => Verdict::Stayed { attempt, reason },
-            None => Verdict::Left { attempt },
+        self.confirmed = false;
+        self.journal_write = JournalWrite::Wanted(match abort_reason {
+            Some(reason) => MigrationOutcome::Aborted { attempt, reason },
+            None => MigrationOutcome::Completed { attempt },
         });
     }
 
-    /// A verdict for the journal; [`Self::handle_journalled`] answers it.
-    pub(super) fn poll_verdict(&mut self) -> Option<Verdict> {
-        match std::mem::replace(&mut self.journalling, Journalling::InFlight) {
-            Journalling::Wanted(verdict) => Some(verdict),
+    /// Returns an outcome to journal. Call [`Self::handle_journalled`] when it is written.
+    pub(super) fn poll_outcome(&mut self) -> Option<MigrationOutcome> {
+        match std::mem::replace(&mut self.journal_write, JournalWrite::InFlight) {
+            JournalWrite::Wanted(outcome) => Some(outcome),
             other => {
-                self.journalling = other;
+                self.journal_write = other;
                 None
             }
         }
     }
 
-    pub(super) fn handle_journalled(&mut self, verdict: Verdict) {
-        self.verdict = Some(verdict);
-        self.journalling = Journalling::No;
+    pub(super) fn handle_journalled(&mut self, outcome: MigrationOutcome) {
+        self.outcome = Some(outcome);
+        self.journal_write = JournalWrite::No;
     }
 
-    pub(super) fn handle_told(&mut self) {
-        self.told = true;
+    pub(super) fn handle_confirmed(&mut self) {
+        self.confirmed = true;
     }
 
-    /// The agent of the VM's last host, where the guest runs, wants to send it. Whatever of it is here
-    /// is void. Gives what to say, and whether `state` has to be found out anew.
-    pub(super) fn handle_arrive(&mut self, state: State) -> (Opening, Look) {
-        let is_unknown = state.is_busy() || state == State::Unseen;
-        match (self.reception, state) {
-            (Reception::Taken, _) | (_, State::On) => (Opening::Unexpected, Look::No),
-            _ if is_unknown => (Opening::NotYet, Look::No),
-            (Reception::Fresh | Reception::Renewing, State::Absent | State::Removed) => {
-                (Opening::NotYet, Look::No)
+    /// Handles the source's request to start a transfer, discarding data from any earlier one.
+    /// Returns the response and whether to poll the hypervisor again.
+    pub(super) fn handle_prepare(&mut self, state: VmPhase) -> (DestinationReadiness, Repoll) {
+        let is_unknown = state.is_busy() || state == VmPhase::Unknown;
+        match (self.inbound, state) {
+            (InboundState::Owned, _) | (_, VmPhase::On) => (DestinationReadiness::Unexpected, Repoll::No),
+            _ if is_unknown => (DestinationReadiness::Preparing, Repoll::No),
+            (InboundState::Fresh | InboundState::Discarding, VmPhase::Absent | VmPhase::Removed) => {
+                (DestinationReadiness::Preparing, Repoll::No)
             }
-            (Reception::Fresh, State::Prepared) => {
-                self.reception = Reception::Opened;
-                (Opening::Ready, Look::No)
+            (InboundState::Fresh, VmPhase::Prepared) => {
+                self.inbound = InboundState::Opened;
+                (DestinationReadiness::Ready, Repoll::No)
             }
             _ => {
-                self.reception = Reception::Renewing;
-                (Opening::NotYet, Look::Needed)
+                self.inbound = InboundState::Discarding;
+                (DestinationReadiness::Preparing, Repoll::Needed)
             }
         }
     }
 
-    pub(super) fn handle_taken(&mut self) {
-        self.reception = Reception::Taken;
+    pub(super) fn handle_received(&mut self) {
+        self.inbound = InboundState::Owned;
     }
 
-    /// Nothing of the VM is left here.
+    /// Records that the VM's domain and files were removed from this host.
     pub(super) fn handle_removed(&mut self) {
-        if self.reception == Reception::Renewing {
-            self.reception = Reception::Fresh;
+        if self.inbound == InboundState::Discarding {
+            self.inbound = InboundState::Fresh;
         }
     }
 
-    /// The set says something else about where the VM is.
-    pub(super) fn handle_moved(&mut self) {
-        self.reception = Reception::Fresh;
+    /// Resets the inbound state after the migration role changed.
+    pub(super) fn handle_role_changed(&mut self) {
+        self.inbound = InboundState::Fresh;
     }
 }
 
-/// Whether the hypervisor has to be looked at before the next step.
+/// Whether the hypervisor must be polled before the next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum Repoll {
     No,
     Needed,
 }

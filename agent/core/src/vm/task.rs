@@ -1,38 +1,39 @@
-//! What passes between an owner and the shell.
+//! Tasks that a VM reconciler issues, and their outcomes.
 
 use std::sync::Arc;
 
 use novacron_protocol::Generation;
-use novacron_protocol::vm::{DesiredVm, ErrandTask};
+use novacron_protocol::vm::{DesiredVm, OneShotKind};
 
-/// What an owner asks the shell to do. Every task but an errand is safe to repeat.
+/// Work for the agent to perform on one VM. All tasks except one-shot actions are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Task {
-    /// Have the files of the image, and the VM's own disk and directory. Never replaces a disk.
+pub enum VmTask {
+    /// Fetch the image files and create the VM's directory and disks. Never replaces an existing
+    /// disk.
     Prepare(Arc<DesiredVm>),
-    /// Define the domain from this, or define it anew.
+    /// Define or redefine the libvirt domain.
     Define(Arc<DesiredVm>),
     Start,
-    /// Press the power button; done when it is pressed.
+    /// Request an ACPI shutdown, without waiting for the guest.
     Shutdown,
-    /// Force off; done when the domain is off.
+    /// Force the domain off and wait until it has stopped.
     Destroy,
-    /// Undefine the domain, if there is one, and remove the VM's own files, but for the disks that are to stay.
+    /// Undefine the domain and delete the VM's files, except for retained disks.
     Remove(Arc<DesiredVm>),
-    /// Send the guest to where its motion says. Done when it has left; refused, with the reason, when
-    /// it is certain that it stayed.
-    Leave(Arc<DesiredVm>),
-    /// Tell the host that the VM has gone to that it is its own.
-    Tell(Arc<DesiredVm>),
-    /// Let the paused guest run on.
+    /// Migrate the VM to its destination. `Done` means completed, and `Rejected` means definitely
+    /// aborted.
+    Migrate(Arc<DesiredVm>),
+    /// Confirm to the migration destination that it owns the VM.
+    Confirm(Arc<DesiredVm>),
+    /// Resume the paused guest.
     Resume,
-    /// Have the guest stay in memory and not execute.
+    /// Suspend the guest's vCPUs.
     Pause,
-    /// Do what is done once.
-    Errand(ErrandTask, Arc<DesiredVm>),
+    /// Run a one-shot action.
+    Action(OneShotKind, Arc<DesiredVm>),
 }
 
-impl Task {
+impl VmTask {
     pub const fn as_str(&self) -> &'static str {
         match self {
             Self::Prepare(_) => "prepare",
@@ -41,29 +42,29 @@ impl Task {
             Self::Shutdown => "shutdown",
             Self::Destroy => "destroy",
             Self::Remove(_) => "remove",
-            Self::Leave(_) => "leave",
-            Self::Tell(_) => "tell",
+            Self::Migrate(_) => "migrate",
+            Self::Confirm(_) => "confirm",
             Self::Resume => "resume",
             Self::Pause => "pause",
-            Self::Errand(..) => "errand",
+            Self::Action(..) => "action",
         }
     }
 }
 
-/// How a task ended.
+/// The result of a [`VmTask`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum TaskOutcome {
     Done,
-    /// The domain is as it was once, when its definition was of this revision.
+    /// The domain was reverted to a snapshot whose definition has this revision.
     Reverted(Generation),
-    /// It cannot work as asked.
-    Refused(String),
-    /// Something that it needs is not to be had at the moment.
+    /// The task failed with an error that a retry is unlikely to fix.
+    Rejected(String),
+    /// A dependency of the task is temporarily unavailable.
     Unavailable(String),
-    /// The domain is not there any more.
+    /// The domain no longer exists.
     NotFound,
-    /// The hypervisor does not answer; what became of the task is not known.
+    /// The hypervisor did not respond, so the task's result is unknown.
     Unreachable,
-    /// It was given up because [`Action::Abandon`](crate::Action::Abandon) asked for that.
+    /// The task was cancelled by [`HostAction::Abandon`](crate::HostAction::Abandon).
     Abandoned,
 }

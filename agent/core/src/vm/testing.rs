@@ -1,8 +1,8 @@
 //! Desired VMs for tests.
 
 use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
-use novacron_protocol::migration::Motion;
-use novacron_protocol::vm::{DesiredVm, DiskOrigin, Keeps, StopMode, Target, VmSpec};
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount, VmId};
 
 pub(crate) fn vm_id(id: u128) -> VmId {
@@ -21,15 +21,15 @@ pub(crate) fn desired_vm(id: u128) -> DesiredVm {
         id: vm_id(id),
         name: format!("vm{id}").parse().unwrap(),
         revision: Generation(1),
-        target: Target::Running,
+        target: TargetState::Running,
         stop_mode: StopMode::Graceful,
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
         boot: ImageBoot { image, files: vec![file], cmdline: String::new() },
         iso: None,
-        motion: Motion::Here,
-        errand: None,
+        migration_role: MigrationRole::Resident,
+        action: None,
         origin: DiskOrigin::Image,
-        keeps: Keeps::Nothing,
+        retention: DiskRetention::DetachedOnly,
     }
 }

@@ -1,25 +1,24 @@
 //! The transition table of one VM.
 //!
-//! Two pure functions, both printed as tables by the tests below. [`State::after`] says what a
-//! fact makes of a state: facts come from the hypervisor, from tasks that ended, and from the
-//! clock. [`State::towards`] says what to do next to reach a goal. An owner applies the first for
-//! each fact and then the second, which does nothing while a task is in flight.
+//! [`VmPhase::after`] applies an event from the hypervisor, a finished task or a timer.
+//! [`VmPhase::towards`] chooses the next step to a goal, and chooses none while a task is in
+//! flight. Both are pure, and a snapshot test prints them as tables.
 //!
-//! No state is remembered across a restart of the agent: an owner begins at [`State::Unseen`] and
-//! learns the rest from the hypervisor, so every step is safe to repeat.
+//! The phase is not persisted. After an agent restart it begins at [`VmPhase::Unknown`] and is
+//! learned from the hypervisor, so every step must be idempotent.
 
 use novacron_protocol::vm::StopMode;
 
-/// Where a VM is on its way, in lifecycle order.
+/// The reconciler's state for one VM, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
-    /// The hypervisor was not looked at since the agent started, or since something went wrong.
-    Unseen,
-    /// The hypervisor has no such domain; files may be there.
+pub enum VmPhase {
+    /// The hypervisor has not been polled since the agent started or a task failed.
+    Unknown,
+    /// The domain does not exist, but the VM's files may.
     Absent,
-    /// In flight: files are being fetched and made.
+    /// In flight: the image is being fetched and the disks created.
     Preparing,
-    /// All files are there.
+    /// All of the VM's files exist.
     Prepared,
     /// In flight: the domain is being defined from the newest spec.
     Defining,
@@ -32,17 +31,17 @@ pub enum State {
     On,
     /// In flight: the guest is being paused.
     Pausing,
-    /// Somebody has paused it.
+    /// The guest was paused on request.
     Paused,
-    /// The hypervisor keeps it from executing: for want of disk space, or while it works on it.
-    Held,
-    /// In flight: an errand. The hypervisor is asked afterwards what is true.
-    Attending,
-    /// In flight: the guest's power button is being pressed.
-    Pressing,
+    /// The hypervisor paused the guest, because a disk is full or a job is running.
+    Blocked,
+    /// In flight: a one-shot action, after which the hypervisor is polled.
+    InAction,
+    /// In flight: an ACPI shutdown is being requested.
+    Signalling,
     /// The guest was asked to power off and has not yet.
     Stopping,
-    /// The guest had its time to power off.
+    /// The shutdown grace period has expired.
     Overdue,
     /// In flight: the domain is being forced off.
     Destroying,
@@ -50,83 +49,82 @@ pub enum State {
     Removing,
     /// Neither domain nor files are left.
     Removed,
-    /// In flight: the guest is on its way to another host.
-    Leaving,
-    /// The guest is another host's. What is left of it here is kept until somebody asks for its
-    /// removal.
-    Gone,
-    /// In flight: the paused guest is being let run on.
+    /// In flight: the VM is being migrated to another host.
+    Migrating,
+    /// Another host owns the VM. The local files stay until their removal is requested.
+    Migrated,
+    /// In flight: the paused guest is being resumed.
     Resuming,
-    /// In flight: the other host is being told that the VM is its own.
-    Telling,
+    /// In flight: the handover is being confirmed to the destination.
+    Confirming,
 }
 
-/// Something that became known about a VM.
+/// An input of the VM transition table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fact {
+pub enum VmEvent {
     SeenAbsent,
     SeenOff,
     SeenOn,
     SeenPaused,
-    SeenHeld,
-    /// The task in flight did what it was to do.
+    SeenBlocked,
+    /// The task in flight succeeded.
     Done,
-    /// The task in flight did not, or it is not known whether it did.
+    /// The task in flight failed, or its result is unknown.
     Failed,
-    /// The guest's time to power off has passed.
+    /// The shutdown grace period expired.
     GraceOver,
 }
 
-/// What is wanted of a VM.
+/// The state that the reconciler drives a VM towards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
+pub enum VmGoal {
     Run,
-    /// Be off once, then run.
+    /// Stop the VM once, then run it.
     Restart(StopMode),
     Stop(StopMode),
     Remove(StopMode),
-    /// Be on another host, or know for certain that it stays.
-    Leave,
-    /// As `Leave`, for a VM that is off: what is sent is what would start.
-    LeaveOff,
-    /// Have room for a guest that comes; never touch one that is here.
+    /// Complete or definitely abort a live migration.
+    Migrate,
+    /// Migrate a stopped VM, after redefining its domain from the current spec.
+    MigrateCold,
+    /// Prepare disks for an inbound migration, without touching an existing domain.
     Receive,
-    /// As `Run`, for a guest that came paused from another host.
+    /// Like `Run`, for a guest that was received paused from a migration.
     Resume,
-    /// Have the other host know that a VM that has left is its own.
-    Tell,
-    /// Touch nothing: the VM is another host's.
-    Rest,
-    /// Stay in memory; one that is off stays off.
+    /// Confirm the handover to the migration destination.
+    Confirm,
+    /// Take no step, because another host owns the VM.
+    Idle,
+    /// Pause the guest. A stopped VM stays stopped.
     Pause,
 }
 
-/// What an owner may ask for, one at a time.
+/// The kind of task that a transition starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// Have all files; keep those that are there.
+pub enum VmStep {
+    /// Create the VM's missing files.
     Prepare,
-    /// Define the domain, or define it anew.
+    /// Define or redefine the domain.
     Define,
     Start,
-    /// Press the power button.
+    /// Request an ACPI shutdown.
     Shutdown,
-    /// Force off.
+    /// Force the domain off.
     Destroy,
     /// Undefine the domain and remove its files.
     Remove,
-    /// Send the guest to another host; or, where it does not run, find out why.
-    Leave,
-    /// Let a paused guest run on.
+    /// Migrate the VM, or determine the outcome of an interrupted migration.
+    Migrate,
+    /// Resume a paused guest.
     Resume,
-    /// Tell the other host that the VM is its own.
-    Tell,
+    /// Confirm the handover to the migration destination.
+    Confirm,
     Pause,
 }
 
-impl State {
+impl VmPhase {
     pub const ALL: [Self; 23] = [
-        Self::Unseen,
+        Self::Unknown,
         Self::Absent,
         Self::Preparing,
         Self::Prepared,
@@ -137,18 +135,18 @@ impl State {
         Self::On,
         Self::Pausing,
         Self::Paused,
-        Self::Held,
-        Self::Attending,
-        Self::Pressing,
+        Self::Blocked,
+        Self::InAction,
+        Self::Signalling,
         Self::Stopping,
         Self::Overdue,
         Self::Destroying,
         Self::Removing,
         Self::Removed,
-        Self::Leaving,
-        Self::Gone,
+        Self::Migrating,
+        Self::Migrated,
         Self::Resuming,
-        Self::Telling,
+        Self::Confirming,
     ];
 
     /// Whether a task is in flight.
@@ -159,13 +157,13 @@ impl State {
                 | Self::Defining
                 | Self::Starting
                 | Self::Pausing
-                | Self::Attending
-                | Self::Pressing
+                | Self::InAction
+                | Self::Signalling
                 | Self::Destroying
                 | Self::Removing
-                | Self::Leaving
+                | Self::Migrating
                 | Self::Resuming
-                | Self::Telling
+                | Self::Confirming
         )
     }
 
@@ -174,35 +172,35 @@ impl State {
         matches!(self, Self::Absent | Self::Prepared | Self::Defined | Self::Off | Self::Removed)
     }
 
-    /// What `fact` makes of this state.
+    /// Returns the phase that follows `event`.
     #[must_use]
-    pub const fn after(self, fact: Fact) -> Self {
-        match fact {
-            Fact::Done => self.after_done(),
-            Fact::Failed => self.after_failed(),
-            Fact::GraceOver if matches!(self, Self::Stopping) => Self::Overdue,
-            Fact::GraceOver => self,
+    pub const fn after(self, event: VmEvent) -> Self {
+        match event {
+            VmEvent::Done => self.after_done(),
+            VmEvent::Failed => self.after_failed(),
+            VmEvent::GraceOver if matches!(self, Self::Stopping) => Self::Overdue,
+            VmEvent::GraceOver => self,
             _ if self.is_busy() => self,
-            Fact::SeenAbsent => match self {
-                Self::Prepared | Self::Removed | Self::Gone => self,
+            VmEvent::SeenAbsent => match self {
+                Self::Prepared | Self::Removed | Self::Migrated => self,
                 _ => Self::Absent,
             },
-            Fact::SeenOff => match self {
-                Self::Prepared | Self::Defined | Self::Gone => self,
+            VmEvent::SeenOff => match self {
+                Self::Prepared | Self::Defined | Self::Migrated => self,
                 _ => Self::Off,
             },
-            Fact::SeenOn => match self {
+            VmEvent::SeenOn => match self {
                 Self::Stopping | Self::Overdue => self,
                 _ => Self::On,
             },
-            // A hypervisor may list for a moment longer what has left.
-            Fact::SeenPaused => match self {
-                Self::Stopping | Self::Overdue | Self::Gone => self,
+            // libvirt can still list a domain as paused just after it has migrated.
+            VmEvent::SeenPaused => match self {
+                Self::Stopping | Self::Overdue | Self::Migrated => self,
                 _ => Self::Paused,
             },
-            Fact::SeenHeld => match self {
+            VmEvent::SeenBlocked => match self {
                 Self::Stopping | Self::Overdue => self,
-                _ => Self::Held,
+                _ => Self::Blocked,
             },
         }
     }
@@ -213,109 +211,109 @@ impl State {
             Self::Defining => Self::Defined,
             Self::Starting | Self::Resuming => Self::On,
             Self::Pausing => Self::Paused,
-            Self::Attending => Self::Unseen,
-            Self::Pressing => Self::Stopping,
+            Self::InAction => Self::Unknown,
+            Self::Signalling => Self::Stopping,
             Self::Destroying => Self::Off,
             Self::Removing => Self::Removed,
-            Self::Leaving | Self::Telling => Self::Gone,
+            Self::Migrating | Self::Confirming => Self::Migrated,
             resting => resting,
         }
     }
 
-    /// After a failure the hypervisor is asked what is true. A power button that could not be
-    /// pressed only means that the guest will be forced off when its time has passed.
+    /// Returns the phase after a failed task, normally `Unknown` to force a poll. After a failed
+    /// ACPI request the guest is simply forced off when the grace period ends.
     const fn after_failed(self) -> Self {
         match self {
-            Self::Pressing => Self::Stopping,
-            busy if busy.is_busy() => Self::Unseen,
+            Self::Signalling => Self::Stopping,
+            busy if busy.is_busy() => Self::Unknown,
             resting => resting,
         }
     }
 
     /// The next step to `goal` and the state that taking it leads to.
-    pub const fn towards(self, goal: Goal) -> (Self, Option<Step>) {
+    pub const fn towards(self, goal: VmGoal) -> (Self, Option<VmStep>) {
         match goal {
-            Goal::Remove(mode) => return self.towards_removal(mode),
-            Goal::Leave => return self.towards_departure(),
-            Goal::LeaveOff => return self.towards_departure_while_off(),
-            Goal::Receive => return self.towards_arrival(),
-            Goal::Tell => return self.towards_end_of_departure(),
-            Goal::Rest => return (self, None),
+            VmGoal::Remove(mode) => return self.towards_removal(mode),
+            VmGoal::Migrate => return self.towards_migration(),
+            VmGoal::MigrateCold => return self.towards_cold_migration(),
+            VmGoal::Receive => return self.towards_reception(),
+            VmGoal::Confirm => return self.towards_confirmation(),
+            VmGoal::Idle => return (self, None),
             _ => {}
         }
         match (self, goal) {
-            // What came from another host is not replaced by something new.
-            (Self::Absent, Goal::Resume) => (self, None),
-            (Self::Paused, Goal::Run | Goal::Resume) | (Self::Held, Goal::Resume) => {
-                (Self::Resuming, Some(Step::Resume))
+            // Never replace a missing migrated VM with fresh disks.
+            (Self::Absent, VmGoal::Resume) => (self, None),
+            (Self::Paused, VmGoal::Run | VmGoal::Resume) | (Self::Blocked, VmGoal::Resume) => {
+                (Self::Resuming, Some(VmStep::Resume))
             }
-            (Self::Absent | Self::Removed, _) => (Self::Preparing, Some(Step::Prepare)),
-            (Self::Prepared, _) => (Self::Defining, Some(Step::Define)),
-            (Self::Off | Self::Gone, Goal::Run | Goal::Resume | Goal::Restart(_)) => {
-                (Self::Preparing, Some(Step::Prepare))
+            (Self::Absent | Self::Removed, _) => (Self::Preparing, Some(VmStep::Prepare)),
+            (Self::Prepared, _) => (Self::Defining, Some(VmStep::Define)),
+            (Self::Off | Self::Migrated, VmGoal::Run | VmGoal::Resume | VmGoal::Restart(_)) => {
+                (Self::Preparing, Some(VmStep::Prepare))
             }
-            (Self::Defined, Goal::Run | Goal::Resume | Goal::Restart(_)) => {
-                (Self::Starting, Some(Step::Start))
+            (Self::Defined, VmGoal::Run | VmGoal::Resume | VmGoal::Restart(_)) => {
+                (Self::Starting, Some(VmStep::Start))
             }
-            (Self::Defined | Self::Gone, _) => (Self::Off, None),
-            (Self::Overdue, Goal::Run | Goal::Resume | Goal::Pause) => (Self::On, None),
-            (Self::On, Goal::Pause) => (Self::Pausing, Some(Step::Pause)),
-            (_, Goal::Restart(mode) | Goal::Stop(mode)) => self.towards_halt(mode),
+            (Self::Defined | Self::Migrated, _) => (Self::Off, None),
+            (Self::Overdue, VmGoal::Run | VmGoal::Resume | VmGoal::Pause) => (Self::On, None),
+            (Self::On, VmGoal::Pause) => (Self::Pausing, Some(VmStep::Pause)),
+            (_, VmGoal::Restart(mode) | VmGoal::Stop(mode)) => self.towards_halt(mode),
             _ => (self, None),
         }
     }
 
-    const fn towards_removal(self, mode: StopMode) -> (Self, Option<Step>) {
+    const fn towards_removal(self, mode: StopMode) -> (Self, Option<VmStep>) {
         match self {
-            Self::Absent | Self::Prepared | Self::Defined | Self::Off | Self::Gone => {
-                (Self::Removing, Some(Step::Remove))
+            Self::Absent | Self::Prepared | Self::Defined | Self::Off | Self::Migrated => {
+                (Self::Removing, Some(VmStep::Remove))
             }
             _ => self.towards_halt(mode),
         }
     }
 
-    /// Whatever state the guest is in, whoever sends it finds out what to make of that.
-    const fn towards_departure(self) -> (Self, Option<Step>) {
+    /// Starts the migration task from almost any idle phase; the task inspects the domain itself.
+    const fn towards_migration(self) -> (Self, Option<VmStep>) {
         match self {
-            Self::Unseen | Self::Gone | Self::Stopping => (self, None),
+            Self::Unknown | Self::Migrated | Self::Stopping => (self, None),
             Self::Overdue => (Self::On, None),
             busy if busy.is_busy() => (busy, None),
-            _ => (Self::Leaving, Some(Step::Leave)),
+            _ => (Self::Migrating, Some(VmStep::Migrate)),
         }
     }
 
-    const fn towards_departure_while_off(self) -> (Self, Option<Step>) {
+    const fn towards_cold_migration(self) -> (Self, Option<VmStep>) {
         match self {
-            Self::Absent | Self::Removed | Self::Off => (Self::Preparing, Some(Step::Prepare)),
-            Self::Prepared => (Self::Defining, Some(Step::Define)),
-            _ => self.towards_departure(),
+            Self::Absent | Self::Removed | Self::Off => (Self::Preparing, Some(VmStep::Prepare)),
+            Self::Prepared => (Self::Defining, Some(VmStep::Define)),
+            _ => self.towards_migration(),
         }
     }
 
-    const fn towards_end_of_departure(self) -> (Self, Option<Step>) {
+    const fn towards_confirmation(self) -> (Self, Option<VmStep>) {
         match self {
-            Self::Unseen => (self, None),
+            Self::Unknown => (self, None),
             busy if busy.is_busy() => (busy, None),
-            _ => (Self::Telling, Some(Step::Tell)),
+            _ => (Self::Confirming, Some(VmStep::Confirm)),
         }
     }
 
-    /// Files of an earlier try, or of an earlier stay, are not built on.
-    const fn towards_arrival(self) -> (Self, Option<Step>) {
+    /// Prepares for an inbound migration, first removing any stale files of the VM.
+    const fn towards_reception(self) -> (Self, Option<VmStep>) {
         match self {
-            Self::Absent | Self::Gone => (Self::Removing, Some(Step::Remove)),
-            Self::Removed => (Self::Preparing, Some(Step::Prepare)),
+            Self::Absent | Self::Migrated => (Self::Removing, Some(VmStep::Remove)),
+            Self::Removed => (Self::Preparing, Some(VmStep::Prepare)),
             _ => (self, None),
         }
     }
 
-    const fn towards_halt(self, mode: StopMode) -> (Self, Option<Step>) {
+    const fn towards_halt(self, mode: StopMode) -> (Self, Option<VmStep>) {
         match (self, mode) {
-            (Self::On | Self::Paused | Self::Held, StopMode::Graceful | StopMode::Within(_)) => {
-                (Self::Pressing, Some(Step::Shutdown))
+            (Self::On | Self::Paused | Self::Blocked, StopMode::Graceful | StopMode::Within(_)) => {
+                (Self::Signalling, Some(VmStep::Shutdown))
             }
-            (Self::On | Self::Paused | Self::Held | Self::Stopping, StopMode::Force)
-            | (Self::Overdue, _) => (Self::Destroying, Some(Step::Destroy)),
+            (Self::On | Self::Paused | Self::Blocked | Self::Stopping, StopMode::Force)
+            | (Self::Overdue, _) => (Self::Destroying, Some(VmStep::Destroy)),
             _ => (self, None),
         }
     }
@@ -326,44 +324,44 @@ mod tests {
     use super::*;
     use std::fmt::Write as _;
 
-    const FACTS: [Fact; 8] = [
-        Fact::SeenAbsent,
-        Fact::SeenOff,
-        Fact::SeenOn,
-        Fact::SeenPaused,
-        Fact::SeenHeld,
-        Fact::Done,
-        Fact::Failed,
-        Fact::GraceOver,
+    const EVENTS: [VmEvent; 8] = [
+        VmEvent::SeenAbsent,
+        VmEvent::SeenOff,
+        VmEvent::SeenOn,
+        VmEvent::SeenPaused,
+        VmEvent::SeenBlocked,
+        VmEvent::Done,
+        VmEvent::Failed,
+        VmEvent::GraceOver,
     ];
 
-    const GOALS: [Goal; 14] = [
-        Goal::Run,
-        Goal::Restart(StopMode::Graceful),
-        Goal::Restart(StopMode::Force),
-        Goal::Stop(StopMode::Graceful),
-        Goal::Stop(StopMode::Force),
-        Goal::Remove(StopMode::Graceful),
-        Goal::Remove(StopMode::Force),
-        Goal::Leave,
-        Goal::LeaveOff,
-        Goal::Receive,
-        Goal::Resume,
-        Goal::Tell,
-        Goal::Rest,
-        Goal::Pause,
+    const GOALS: [VmGoal; 14] = [
+        VmGoal::Run,
+        VmGoal::Restart(StopMode::Graceful),
+        VmGoal::Restart(StopMode::Force),
+        VmGoal::Stop(StopMode::Graceful),
+        VmGoal::Stop(StopMode::Force),
+        VmGoal::Remove(StopMode::Graceful),
+        VmGoal::Remove(StopMode::Force),
+        VmGoal::Migrate,
+        VmGoal::MigrateCold,
+        VmGoal::Receive,
+        VmGoal::Resume,
+        VmGoal::Confirm,
+        VmGoal::Idle,
+        VmGoal::Pause,
     ];
 
     #[test]
     fn the_whole_table_is_as_reviewed() {
-        insta::assert_snapshot!("transitions", format!("{}\n{}", facts_table(), goals_table()));
+        insta::assert_snapshot!("transitions", format!("{}\n{}", events_table(), goals_table()));
     }
 
-    fn facts_table() -> String {
-        let mut text = String::from("What a fact makes of a state (`.`: nothing)\n\n");
-        row(&mut text, "state", FACTS.iter().map(|fact| format!("{fact:?}")));
-        for state in State::ALL {
-            let cells = FACTS.iter().map(|fact| match state.after(*fact) {
+    fn events_table() -> String {
+        let mut text = String::from("Next phase for each event (`.`: unchanged)\n\n");
+        row(&mut text, "state", EVENTS.iter().map(|event| format!("{event:?}")));
+        for state in VmPhase::ALL {
+            let cells = EVENTS.iter().map(|event| match state.after(*event) {
                 same if same == state => ".".to_owned(),
                 next => format!("{next:?}"),
             });
@@ -373,9 +371,9 @@ mod tests {
     }
 
     fn goals_table() -> String {
-        let mut text = String::from("The step a state takes to a goal (`.`: wait or rest)\n\n");
+        let mut text = String::from("Next step for each goal (`.`: none)\n\n");
         row(&mut text, "state", GOALS.iter().map(|goal| format!("{goal:?}")));
-        for state in State::ALL {
+        for state in VmPhase::ALL {
             let cells = GOALS.iter().map(|goal| match state.towards(*goal) {
                 (same, None) if same == state => ".".to_owned(),
                 (next, None) => format!("-> {next:?}"),
@@ -397,7 +395,7 @@ mod tests {
 
     #[test]
     fn a_step_is_taken_only_at_rest_and_leads_to_a_busy_state() {
-        for state in State::ALL {
+        for state in VmPhase::ALL {
             for goal in GOALS {
                 let (next, step) = state.towards(goal);
                 assert_eq!(
@@ -412,10 +410,10 @@ mod tests {
 
     #[test]
     fn a_vm_that_should_run_is_never_halted_or_removed() {
-        for state in State::ALL {
-            for goal in [Goal::Run, Goal::Leave, Goal::Resume, Goal::Tell, Goal::Rest] {
+        for state in VmPhase::ALL {
+            for goal in [VmGoal::Run, VmGoal::Migrate, VmGoal::Resume, VmGoal::Confirm, VmGoal::Idle] {
                 let step = state.towards(goal).1;
-                let harmful = [Step::Shutdown, Step::Destroy, Step::Remove];
+                let harmful = [VmStep::Shutdown, VmStep::Destroy, VmStep::Remove];
                 assert!(!step.is_some_and(|step| harmful.contains(&step)), "{state:?} {goal:?}");
             }
         }
@@ -424,42 +422,43 @@ mod tests {
     #[test]
     fn every_goal_is_reached_from_every_state() {
         for goal in GOALS {
-            for start in State::ALL {
+            for start in VmPhase::ALL {
                 assert!(reaches(start, goal), "{start:?} never gets to {goal:?}");
             }
         }
     }
 
-    /// Room that is ready, or something that came and may be whole.
-    fn is_something(state: State) -> bool {
-        let nothing = [State::Unseen, State::Absent, State::Removed, State::Gone];
-        !state.is_busy() && !nothing.contains(&state)
+    /// Returns whether prepared disks or a possibly complete inbound domain exist.
+    fn has_inbound_data(state: VmPhase) -> bool {
+        let empty = [VmPhase::Unknown, VmPhase::Absent, VmPhase::Removed, VmPhase::Migrated];
+        !state.is_busy() && !empty.contains(&state)
     }
 
-    /// Plays a hypervisor that does what it is told, with a guest that ignores its power button.
-    fn reaches(start: State, goal: Goal) -> bool {
+    /// Returns whether `goal` is reached when all tasks succeed and the guest ignores ACPI
+    /// shutdowns.
+    fn reaches(start: VmPhase, goal: VmGoal) -> bool {
         let mut state = start;
         let mut halted = false;
         for _ in 0..16 {
             halted |= state.is_halted();
-            let goal = if halted && matches!(goal, Goal::Restart(_)) { Goal::Run } else { goal };
+            let goal = if halted && matches!(goal, VmGoal::Restart(_)) { VmGoal::Run } else { goal };
             match (state, goal) {
-                (State::On | State::Held, Goal::Run) | (State::On, Goal::Resume) => return true,
-                (State::Gone, Goal::Leave | Goal::LeaveOff | Goal::Tell) | (_, Goal::Rest) => {
+                (VmPhase::On | VmPhase::Blocked, VmGoal::Run) | (VmPhase::On, VmGoal::Resume) => return true,
+                (VmPhase::Migrated, VmGoal::Migrate | VmGoal::MigrateCold | VmGoal::Confirm) | (_, VmGoal::Idle) => {
                     return true;
                 }
-                // Nothing came, and nothing takes its place.
-                (State::Absent, Goal::Resume) => return true,
-                (_, Goal::Receive) if is_something(state) => return true,
-                (State::Off | State::Defined, Goal::Stop(_)) => return true,
-                (State::Removed, Goal::Remove(_)) => return true,
-                (State::Paused | State::Held | State::Off, Goal::Pause) => return true,
+                // A missing migrated VM is deliberately not recreated.
+                (VmPhase::Absent, VmGoal::Resume) => return true,
+                (_, VmGoal::Receive) if has_inbound_data(state) => return true,
+                (VmPhase::Off | VmPhase::Defined, VmGoal::Stop(_)) => return true,
+                (VmPhase::Removed, VmGoal::Remove(_)) => return true,
+                (VmPhase::Paused | VmPhase::Blocked | VmPhase::Off, VmGoal::Pause) => return true,
                 _ => {}
             }
             state = match state.towards(goal).0 {
-                State::Unseen => State::Off,
-                State::Stopping => State::Stopping.after(Fact::GraceOver),
-                busy if busy.is_busy() => busy.after(Fact::Done),
+                VmPhase::Unknown => VmPhase::Off,
+                VmPhase::Stopping => VmPhase::Stopping.after(VmEvent::GraceOver),
+                busy if busy.is_busy() => busy.after(VmEvent::Done),
                 other => other,
             };
         }

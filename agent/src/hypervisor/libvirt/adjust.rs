@@ -1,4 +1,5 @@
-//! Gives a guest that runs what its spec has by now, as far as it takes that without a restart.
+//! Applies spec changes to a running guest: vCPU and disk hot-plug, disk resize and memory
+//! ballooning.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -16,65 +17,67 @@ use crate::hypervisor::domain_xml::{self, DeviceNames};
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
-/// How long a guest may take to hand memory over. One that has no driver for it never does.
-const BALLOON_PATIENCE: Duration = Duration::from_secs(5);
-/// The same for a disk that is detached: some guests wait 5 s for somebody who thinks better of it.
-const DETACH_PATIENCE: Duration = Duration::from_secs(15);
+/// Time allowed for the balloon to reach its target. It never does in a guest without a balloon
+/// driver.
+const BALLOON_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for a guest to release a disk. Some guests wait 5 s in case the unplug is
+/// cancelled.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(15);
 const GUEST_POLL: Duration = Duration::from_millis(100);
 
 impl Connection {
-    /// Refuses with all that has to wait for the next start; the rest is done.
+    /// Applies every change that works live, then fails with a list of those that need a restart.
     pub(super) fn adjust(&self, spec: &DomainSpec) -> Result<(), CallError> {
         let domain = self.domain(spec.vm)?;
         if !domain.is_active()? {
             return Ok(());
         }
-        let mut waits = Vec::new();
+        let mut deferred = Vec::new();
         let cpus_max = domain.max_vcpus()?;
-        let has_grown_out = u64::from(spec.cpus.0) > cpus_max;
-        waits.extend(has_grown_out.then(|| format!("cpus: it was started for {cpus_max} at most")));
-        let mut note = |what: &str, done: Result<(), Error>| {
+        let exceeds_max = u64::from(spec.cpus.0) > cpus_max;
+        deferred.extend(exceeds_max.then(|| format!("cpus: the guest was started with a maximum of {cpus_max}")));
+        let mut note = |field: &str, done: Result<(), Error>| {
             if let Err(error) = done {
-                waits.push(format!("{what}: {}", error.message()));
+                deferred.push(format!("{field}: {}", error.message()));
             }
         };
         let info = domain.info()?;
-        if info.nr_virt_cpu != spec.cpus.0 && !has_grown_out {
+        if info.nr_virt_cpu != spec.cpus.0 && !exceeds_max {
             note("cpus", domain.set_vcpus_flags(spec.cpus.0, sys::VIR_DOMAIN_VCPU_LIVE).map(drop));
         }
         let xml = domain.xml_desc(0)?;
         match replaced::check(&xml, spec) {
             Ok(()) => {
-                let held = adjust_disks(&domain, &xml, spec, &mut note)?;
-                waits.extend(held.then(|| "disks: the guest does not let go of one".to_owned()));
+                let still_attached = adjust_disks(&domain, &xml, spec, &mut note)?;
+                deferred.extend(still_attached.then(|| "disks: the guest did not release a detached disk".to_owned()));
             }
-            Err(why) => waits.push(format!("disks: {why}")),
+            Err(why) => deferred.push(format!("disks: {why}")),
         }
         if let Some(why) = adjust_memory(&domain, spec.memory.0.div_ceil(1 << 10))? {
-            waits.push(format!("memory: {why}"));
+            deferred.push(format!("memory: {why}"));
         }
-        match waits.is_empty() {
+        match deferred.is_empty() {
             true => Ok(()),
-            false => Err(CallError::Refused(waits.join("; "))),
+            false => Err(CallError::Refused(deferred.join("; "))),
         }
     }
 }
 
-/// Lets the guest's balloon in or out. Says why the guest does not have `kib` of memory then, if it has not.
+/// Sets the balloon target to `kib`. Returns the reason if the guest does not reach it.
 fn adjust_memory(domain: &Domain, kib: u64) -> Result<Option<String>, CallError> {
-    if asked_memory(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
-        // A guest that has not obeyed by now has no driver for it, and is not waited for with every other change.
+    if configured_memory_kib(&domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?) == Some(kib) {
+        // The target is unchanged, so do not wait again for a guest that lacks a balloon driver.
         return Ok(None);
     }
-    let most = domain.info()?.max_mem;
-    if kib > most {
-        return Ok(Some(format!("the guest was started with {} MiB", most >> 10)));
+    let max_kib = domain.info()?.max_mem;
+    if kib > max_kib {
+        return Ok(Some(format!("the guest was started with {} MiB", max_kib >> 10)));
     }
     let everywhere = sys::VIR_DOMAIN_MEM_LIVE | sys::VIR_DOMAIN_MEM_CONFIG;
     if let Err(error) = domain.set_memory_flags(kib, everywhere) {
         return Ok(Some(error.message().to_owned()));
     }
-    let deadline = Instant::now() + BALLOON_PATIENCE;
+    let deadline = Instant::now() + BALLOON_TIMEOUT;
     loop {
         let memory = domain.info()?.memory;
         if memory == kib {
@@ -88,14 +91,14 @@ fn adjust_memory(domain: &Domain, kib: u64) -> Result<Option<String>, CallError>
     }
 }
 
-/// The memory, in KiB, that a domain was last told to have.
-pub(super) fn asked_memory(defined: &str) -> Option<u64> {
+/// Returns `currentMemory` from a domain's persistent XML, in KiB.
+pub(super) fn configured_memory_kib(defined: &str) -> Option<u64> {
     let (_, rest) = defined.split_once("<currentMemory unit='KiB'>")?;
     rest.split_once('<')?.0.parse().ok()
 }
 
-/// Attaches disks that are new, grows those that should be larger, and detaches those that should leave. Says
-/// whether the guest holds on to something.
+/// Attaches, grows and detaches disks to match `spec`. Returns whether the guest failed to release
+/// a disk.
 fn adjust_disks(
     domain: &Domain,
     xml: &str,
@@ -105,26 +108,26 @@ fn adjust_disks(
     let live: Vec<&str> = disks(xml).collect();
     let mut names =
         DeviceNames::without(live.iter().filter_map(|disk| attribute(disk, "target", "dev")));
-    let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
+    let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
     let attach = |xml: &str| domain.attach_device_flags(xml, sys::VIR_DOMAIN_AFFECT_LIVE).map(drop);
     let mut has_scsi = xml.contains("<controller type='scsi'");
     for disk in own() {
         let path = disk.path.to_string_lossy();
-        // By the field of the spec that it is in.
-        let what = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
+        // Errors are labeled with the disk's field in the spec.
+        let field = &disk.name.as_ref().map_or("disk".to_owned(), |name| format!("disks: {name}"));
         match live.iter().find(|live| attribute(live, "source", "file") == Some(&escape(&path))) {
             None => {
                 if disk.bus == DiskBus::Scsi && !std::mem::replace(&mut has_scsi, true) {
-                    // By itself libvirt would add one that fits no free port.
-                    note(what, attach(&domain_xml::scsi_controller()));
+                    // libvirt's default SCSI controller would not fit a free PCIe port.
+                    note(field, attach(&domain_xml::scsi_controller()));
                 }
-                note(what, attach(&domain_xml::disk(disk, spec, &mut names)));
+                note(field, attach(&domain_xml::disk(disk, spec, &mut names)));
             }
             Some(_) => {
                 let Some(size) = disk.size else { continue };
                 if domain.block_info(&path, 0)?.capacity < size.0 {
                     let bytes = sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES;
-                    note(what, domain.block_resize(&path, size.0, bytes).map(drop));
+                    note(field, domain.block_resize(&path, size.0, bytes).map(drop));
                 }
             }
         }
@@ -132,18 +135,18 @@ fn adjust_disks(
     let mut detached = Vec::new();
     for disk in live {
         let path = attribute(disk, "source", "file").unwrap_or_default();
-        if spec.leaving.iter().any(|own| escape(&own.to_string_lossy()) == path) {
-            let asked = domain.detach_device_flags(disk, sys::VIR_DOMAIN_AFFECT_LIVE);
-            detached.extend(asked.is_ok().then_some(path));
-            note("disks", asked.map(drop));
+        if spec.detaching.iter().any(|own| escape(&own.to_string_lossy()) == path) {
+            let requested = domain.detach_device_flags(disk, sys::VIR_DOMAIN_AFFECT_LIVE);
+            detached.extend(requested.is_ok().then_some(path));
+            note("disks", requested.map(drop));
         }
     }
-    Ok(!are_gone(domain, &detached)?)
+    Ok(!await_detached(domain, &detached)?)
 }
 
-/// Waits until the guest has let go of the disks at `paths`, if it does.
-fn are_gone(domain: &Domain, paths: &[&str]) -> Result<bool, CallError> {
-    let deadline = Instant::now() + DETACH_PATIENCE;
+/// Waits for the guest to release the disks at `paths`. Returns `false` on timeout.
+fn await_detached(domain: &Domain, paths: &[&str]) -> Result<bool, CallError> {
+    let deadline = Instant::now() + DETACH_TIMEOUT;
     while !paths.is_empty() {
         let xml = domain.xml_desc(0)?;
         let is_there =
@@ -159,21 +162,21 @@ fn are_gone(domain: &Domain, paths: &[&str]) -> Result<bool, CallError> {
     Ok(true)
 }
 
-/// Why a guest with the disks in `xml` cannot be sent as one with those in `wanted`: what one of them lacks would
-/// be lost.
+/// Describes how the live disks in `xml` differ from `wanted`. A migration would lose any disk that
+/// is not in both.
 pub(super) fn difference(xml: &str, wanted: &[DomainDisk]) -> Option<&'static str> {
     let writable = disks(xml).filter(|disk| !disk.contains("<readonly/>"));
     let live: BTreeSet<_> = writable.filter_map(|disk| attribute(disk, "source", "file")).collect();
-    let own = wanted.iter().filter(|disk| disk.kind == DiskKind::Own);
+    let own = wanted.iter().filter(|disk| disk.kind == DiskKind::Writable);
     let own: Vec<_> = own.map(|disk| escape(&disk.path.to_string_lossy())).collect();
     if own.iter().any(|path| !live.contains(path.as_str())) {
-        return Some("its guest gets a disk that was attached at its next start only");
+        return Some("a disk was attached but needs a VM restart to take effect");
     }
     (live.len() > own.len())
-        .then_some("its guest has a disk that was detached, or that somebody else attached")
+        .then_some("the guest still uses a disk that was detached, or one attached outside NovaCron")
 }
 
-/// Each `disk` element of a domain's XML, as libvirt writes it.
+/// Returns each `disk` element of domain XML formatted by libvirt.
 pub(super) fn disks(xml: &str) -> impl Iterator<Item = &str> {
     const END: &str = "</disk>";
     xml.match_indices("<disk ").filter_map(|(at, _)| {
@@ -195,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_are_found_with_what_they_stand_on() {
+    fn disks_are_parsed_with_source_and_target() {
         let xml = "<devices>\n<disk type='file' device='disk'>\n<driver name='qemu'/>\n\
                    <source file='/a&apos;b' index='1'/>\n<target dev='vda' bus='virtio'/>\n</disk>\n\
                    <disk type='file' device='cdrom'><target dev='sda'/><readonly/></disk></devices>";
@@ -203,7 +206,7 @@ mod tests {
             .map(|disk| (attribute(disk, "source", "file"), attribute(disk, "target", "dev")))
             .collect();
         assert_eq!(found, [(Some("/a&apos;b"), Some("vda")), (None, Some("sda"))]);
-        let wanted = ["/a'b", "/logs"].map(|path| DomainDisk::own(path.into()));
+        let wanted = ["/a'b", "/logs"].map(|path| DomainDisk::writable(path.into()));
         assert_eq!(difference(xml, &wanted[..1]), None);
         assert!(difference(xml, &wanted).unwrap().contains("was attached"));
         assert!(difference(xml, &[]).unwrap().contains("was detached"));

@@ -1,7 +1,7 @@
-//! One connection to libvirt, with its events.
+//! A libvirt connection and its event callbacks.
 //!
-//! `virt` has safe calls for most of what is needed here. Events, the close callback and the
-//! freeing of bulk statistics it has not, and those are the unsafe parts of this file.
+//! The `virt` crate has no safe wrappers for events, the close callback or freeing bulk statistics,
+//! so those use unsafe FFI.
 
 #![allow(unsafe_code)]
 
@@ -27,32 +27,33 @@ use crate::files;
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{EventSink, HypervisorEvent};
 
-/// An open connection. Dropping it ends its events and closes it.
+/// An open libvirt connection. Dropping it deregisters its callbacks and closes it.
 pub(super) struct Connection {
     connect: Connect,
-    /// Of its callbacks.
+    /// Ids of the registered event callbacks.
     registrations: Vec<c_int>,
 }
 
-/// The host, as libvirt counts it.
-pub(super) struct Node {
+/// Host CPUs and memory as reported by libvirt.
+pub(super) struct NodeInfo {
     pub(super) cpus: u32,
     pub(super) memory_kib: u64,
 }
 
-/// libvirtd that is silent for 3 x 5 s is gone; without this a call could wait for ever.
+/// libvirtd is considered dead after 3 missed keepalives, 5 s apart. Without this, a call could
+/// block forever.
 const KEEPALIVE_INTERVAL_S: i32 = 5;
 const KEEPALIVE_COUNT: u32 = 3;
 
-/// How long a guest is watched to see whether it runs.
-const TRIAL: Duration = Duration::from_millis(200);
+/// How long the probe guest must keep running.
+const PROBE_DURATION: Duration = Duration::from_millis(200);
 
 impl Connection {
     pub(super) fn open(uri: &str, sink: EventSink) -> Result<Self, Error> {
         start_event_loop()?;
         let connect = Connect::open(Some(uri))?;
         let mut connection = Self { connect, registrations: Vec::new() };
-        // Neither is offered by every driver, `test:` for one needs no keep-alive.
+        // Some drivers, such as `test:`, support neither keepalives nor a close callback.
         let _ = connection.connect.set_keep_alive(KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT);
         connection.watch_close(&sink);
         connection.watch_domains(&sink)?;
@@ -63,12 +64,12 @@ impl Connection {
         self.connect.is_alive().unwrap_or(false)
     }
 
-    pub(super) fn node(&self) -> Result<Node, CallError> {
+    pub(super) fn node(&self) -> Result<NodeInfo, CallError> {
         let node = self.connect.node_info()?;
-        Ok(Node { cpus: node.cpus, memory_kib: node.memory })
+        Ok(NodeInfo { cpus: node.cpus, memory_kib: node.memory })
     }
 
-    /// `QEMU 7.2.0 via libvirt 9.0.0`.
+    /// Returns a version string such as `QEMU 7.2.0 via libvirt 9.0.0`.
     pub(super) fn describe(&self) -> Result<String, CallError> {
         let version = |number: u32| {
             format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000)
@@ -79,16 +80,16 @@ impl Connection {
         Ok(format!("{hypervisor} {of_hypervisor} via libvirt {of_libvirt}"))
     }
 
-    /// 7.2.9 is 7,002,009.
+    /// Returns the hypervisor version in libvirt's encoding: 7.2.9 is 7,002,009.
     pub(super) fn hypervisor_version(&self) -> Result<u32, CallError> {
         Ok(self.connect.hyp_version()?)
     }
 
-    /// Whether libvirt would make a KVM domain.
+    /// Checks that libvirt's capabilities include KVM domains.
     pub(super) fn offers_kvm(&self) -> Result<(), String> {
         match self.connect.domain_capabilities(None, None, None, Some("kvm"), 0) {
             Ok(_) => Ok(()),
-            Err(error) => Err(format!("libvirt does not offer it: {}", error.message())),
+            Err(error) => Err(format!("libvirt does not offer KVM: {}", error.message())),
         }
     }
 
@@ -107,7 +108,7 @@ impl Connection {
         found.into_iter().map(id).collect()
     }
 
-    /// Counters of all domains that are on. Never waits for a domain that is busy.
+    /// Returns the counters of all active domains, without waiting for busy ones.
     pub(super) fn stats(&self) -> Result<Vec<StatsRecord>, CallError> {
         let groups = sys::VIR_DOMAIN_STATS_STATE
             | sys::VIR_DOMAIN_STATS_CPU_TOTAL
@@ -124,16 +125,16 @@ impl Connection {
         }
     }
 
-    /// Runs a domain for a moment that lives no longer than this call and this connection.
+    /// Starts a transient domain, checks that it keeps running, and destroys it.
     pub(super) fn try_run(&self, xml: &str) -> Result<(), CallError> {
         let domain = self.connect.create_domain_xml(xml, sys::VIR_DOMAIN_START_AUTODESTROY)?;
         // A virtual CPU that fails stops its domain within its first instructions.
-        std::thread::sleep(TRIAL);
+        std::thread::sleep(PROBE_DURATION);
         let state = domain.state();
         domain.destroy()?;
         match state? {
             (state, _) if state == DomainState::Running.into() => Ok(()),
-            _ => Err(CallError::Refused("a guest that was tried stopped at once".to_owned())),
+            _ => Err(CallError::Refused("the probe guest stopped immediately".to_owned())),
         }
     }
 
@@ -145,13 +146,13 @@ impl Connection {
         }
     }
 
-    /// Names of all of libvirt's networks, those that are off included.
+    /// Returns the names of all libvirt networks, including inactive ones.
     pub(super) fn networks(&self) -> Result<Vec<String>, CallError> {
         let networks = self.connect.list_all_networks(0)?;
         networks.iter().map(|network| Ok(network.name()?)).collect()
     }
 
-    /// Has libvirt's network `name` carry traffic; tells whether there is one.
+    /// Starts the libvirt network `name` if needed. Returns `false` if it does not exist.
     pub(super) fn activate_network(&self, name: &str) -> Result<bool, CallError> {
         let network = match self.connect.lookup_network_by_name(name) {
             Ok(network) => network,
@@ -166,14 +167,14 @@ impl Connection {
 
     pub(super) fn define(&self, xml: &str) -> Result<(), CallError> {
         let domain = self.connect.define_domain_xml(xml)?;
-        // Whoever had it before may have had libvirt start it with the host. That is ours to do.
+        // An adopted domain may have autostart set, but only the agent may start VMs.
         if domain.autostart()? {
             domain.set_autostart(false)?;
         }
         Ok(())
     }
 
-    /// Has a domain called `name`, if there is one: libvirt defines none anew under another name.
+    /// Renames the domain if it exists, because libvirt rejects a redefinition under another name.
     pub(super) fn rename(&self, vm: VmId, name: &str) -> Result<(), CallError> {
         match self.domain(vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => Ok(()),
@@ -184,8 +185,8 @@ impl Connection {
         }
     }
 
-    /// Has the variables of a UEFI be at `path`, unless there are some. Those of a domain that was defined without
-    /// that path are in `dir`, by the domain's name.
+    /// Copies the domain's UEFI variables from libvirt's default location in `dir` to `path`,
+    /// unless `path` exists.
     pub(super) fn take_nvram(&self, vm: VmId, dir: &Path, path: &Path) -> Result<(), CallError> {
         let domain = match self.domain(vm) {
             _ if path.exists() => return Ok(()),
@@ -194,15 +195,16 @@ impl Connection {
         };
         let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
         if defined.contains(&escape(&path.to_string_lossy())) {
-            // It was never started, and what is in `dir` is of another domain that had its name.
+            // The domain never started, so any file in `dir` belongs to an earlier domain of the
+            // same name.
             return Ok(());
         }
         let held = dir.join(format!("{}_VARS.fd", domain.name()?));
-        match fs::read(&held).and_then(|nvram| files::replace(path, &nvram, files::Sync::Yes)) {
-            Ok(()) => files::close_to_others(path),
+        match fs::read(&held).and_then(|nvram| files::replace(path, &nvram, files::Fsync::Yes)) {
+            Ok(()) => files::restrict_access(path),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                let text = format!("cannot take over its UEFI's variables: {error}");
+                let text = format!("cannot import UEFI variables: {error}");
                 return Err(CallError::Refused(text));
             }
         }
@@ -217,7 +219,8 @@ impl Connection {
         }
     }
 
-    /// A domain whose guest hears what it is told: one that does not execute hears no button.
+    /// Returns the domain, resuming it first if needed, because a paused guest ignores the power
+    /// button.
     pub(super) fn awake(&self, vm: VmId) -> Result<Domain, CallError> {
         let domain = self.domain(vm)?;
         let state = domain.state()?.0;
@@ -235,12 +238,13 @@ impl Connection {
         }
     }
 
-    /// Undefines with all that libvirt keeps of a domain beside its definition.
+    /// Undefines a domain and removes its managed save, snapshot and checkpoint metadata, and
+    /// NVRAM.
     pub(super) fn undefine(&self, vm: VmId) -> Result<(), CallError> {
         let domain = self.domain(vm)?;
-        // libvirt would let it run on, and its files are removed next.
+        // libvirt would keep the domain running as transient while the agent deletes its files.
         if domain.is_active()? {
-            return Err(CallError::Refused("the domain is on".to_owned()));
+            return Err(CallError::Refused("cannot undefine a running domain".to_owned()));
         }
         let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
             | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
@@ -275,22 +279,22 @@ impl Connection {
         Ok(self.connect.lookup_domain_by_uuid(vm.as_uuid())?)
     }
 
-    /// All of them, those of others included.
+    /// Lists all domains, including unmanaged ones.
     pub(super) fn domains(&self) -> Result<Vec<Domain>, CallError> {
         Ok(self.connect.list_all_domains(0)?)
     }
 
-    /// For bytes beside a call.
+    /// Creates a blocking libvirt data stream.
     pub(super) fn stream(&self) -> Result<Stream, CallError> {
         Ok(Stream::new(&self.connect, 0)?)
     }
 
-    /// Some groups of one domain's statistics.
+    /// Returns the selected statistics groups of one domain.
     pub(super) fn stats_of(&self, vm: VmId, groups: u32) -> Result<Option<StatsRecord>, CallError> {
         let domain = self.domain(vm)?;
         let mut records: *mut sys::virDomainStatsRecordPtr = std::ptr::null_mut();
-        // SAFETY: the domain is alive as long as `domain`, and a null pointer ends the list of it; `records` is
-        // as below.
+        // SAFETY: `domain` outlives the call and the list is null-terminated. On success libvirt
+        // stores a list that we own in `records`.
         let records = unsafe {
             let mut domains = [domain.as_ptr(), std::ptr::null_mut()];
             let count =
@@ -311,7 +315,8 @@ impl Connection {
         }
     }
 
-    /// For drivers without bulk statistics. Those run in this process, where a call costs little.
+    /// Queries each domain separately, for drivers without bulk statistics. Those run in-process,
+    /// so calls are cheap.
     fn each_info(&self, flags: u32) -> Result<Vec<StatsRecord>, CallError> {
         let mut records = Vec::new();
         for domain in self.connect.list_all_domains(flags)? {
@@ -333,8 +338,8 @@ impl Connection {
         type Any = sys::virConnectDomainEventGenericCallback;
         let lifecycle: sys::virConnectDomainEventCallback = Some(on_lifecycle);
         let device: sys::virConnectDomainEventDeviceAddedCallback = Some(on_device);
-        // SAFETY: each has the signature of its events, as libvirt-domain.h says where it asks for the cast; that of a
-        // device which was removed is the same.
+        // SAFETY: each callback has the signature of its event, and libvirt-domain.h requires this
+        // cast. The device-added and device-removed signatures are identical.
         unsafe {
             let lifecycle = transmute::<sys::virConnectDomainEventCallback, Any>(lifecycle);
             let device = transmute::<sys::virConnectDomainEventDeviceAddedCallback, Any>(device);
@@ -373,10 +378,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Drivers without a daemon have no such callback, and cannot close.
+    /// Registers the close callback. In-process drivers do not support it and never disconnect.
     fn watch_close(&self, sink: &EventSink) {
         let opaque = Box::into_raw(Box::new(EventSink::clone(sink)));
-        // SAFETY: as above; on failure libvirt does not take `opaque`.
+        // SAFETY: the registration owns `opaque` until `free_sink`. On failure, ownership stays
+        // here.
         unsafe {
             let registered = sys::virConnectRegisterCloseCallback(
                 self.connect.as_ptr(),
@@ -391,7 +397,7 @@ impl Connection {
     }
 }
 
-/// Has a guest execute that somebody paused, or that has suspended itself.
+/// Resumes a paused guest, or wakes one that suspended itself.
 fn wake(domain: &Domain) -> Result<(), Error> {
     match domain.state()?.0 {
         state if state == DomainState::PMSuspended.into() => domain.pm_wakeup(0),
@@ -399,11 +405,12 @@ fn wake(domain: &Domain) -> Result<(), Error> {
     }
 }
 
-/// Copies what is used out of a list of records that libvirt made, and frees it.
+/// Converts a statistics list from libvirt and frees it.
 ///
 /// # Safety
 ///
-/// `records` is what a call wrote that gave `count`; nobody frees it.
+/// `records` and `count` must come from the same libvirt call, and the list must not be used or
+/// freed afterwards.
 unsafe fn take_records(
     count: c_int,
     records: *mut sys::virDomainStatsRecordPtr,
@@ -412,8 +419,8 @@ unsafe fn take_records(
     if records.is_null() {
         return Ok(Vec::new());
     }
-    // SAFETY: `records` has `count` pointers to records, all alive until the list is freed;
-    // `stats::read` copies what it wants out of them.
+    // SAFETY: `records` has `count` pointers that stay valid until the list is freed, and
+    // `stats::read` keeps no references to them.
     unsafe {
         let list = std::slice::from_raw_parts(records, count);
         let read = list.iter().filter_map(|record| stats::read(*record)).collect();
@@ -424,8 +431,8 @@ unsafe fn take_records(
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // SAFETY: the connection is still open; registrations hold references to it, which would
-        // keep it open for ever. That one of them is gone already is no harm.
+        // SAFETY: the connection is still open, and deregistering a missing callback is harmless.
+        // Each registration holds a reference that would otherwise keep the connection open.
         unsafe {
             for id in self.registrations.drain(..) {
                 sys::virConnectDomainEventDeregisterAny(self.connect.as_ptr(), id);
@@ -442,12 +449,13 @@ unsafe extern "C" fn on_lifecycle(
     _detail: c_int,
     opaque: *mut c_void,
 ) -> c_int {
-    // SAFETY: libvirt hands in a domain that lives during the call, and what was registered with this callback.
+    // SAFETY: libvirt passes a domain that is valid during the call, and the registered sink as
+    // `opaque`.
     unsafe {
         if event == sys::VIR_DOMAIN_EVENT_DEFINED as c_int {
-            tell(domain, opaque, HypervisorEvent::Changed);
+            emit_event(domain, opaque, HypervisorEvent::Changed);
         }
-        tell(domain, opaque, HypervisorEvent::Domain);
+        emit_event(domain, opaque, HypervisorEvent::Domain);
     }
     0
 }
@@ -458,16 +466,17 @@ unsafe extern "C" fn on_device(
     _alias: *const c_char,
     opaque: *mut c_void,
 ) {
-    // SAFETY: as above.
-    unsafe { tell(domain, opaque, HypervisorEvent::Changed) }
+    // SAFETY: libvirt passes a domain that is valid during the call, and the registered sink as
+    // `opaque`.
+    unsafe { emit_event(domain, opaque, HypervisorEvent::Changed) }
 }
 
 /// # Safety
 ///
 /// `domain` is alive, and `sink` an [`EventSink`].
-unsafe fn tell(domain: sys::virDomainPtr, sink: *mut c_void, event: fn(VmId) -> HypervisorEvent) {
+unsafe fn emit_event(domain: sys::virDomainPtr, sink: *mut c_void, event: fn(VmId) -> HypervisorEvent) {
     let mut uuid = [0_u8; 16];
-    // SAFETY: room for a UUID is 16 bytes (VIR_UUID_BUFLEN).
+    // SAFETY: the buffer has `VIR_UUID_BUFLEN` (16) bytes.
     unsafe {
         if sys::virDomainGetUUID(domain, uuid.as_mut_ptr()) == 0 {
             (*sink.cast::<EventSink>())(event(VmId::from_uuid(Uuid::from_bytes(uuid))));
@@ -476,7 +485,7 @@ unsafe fn tell(domain: sys::virDomainPtr, sink: *mut c_void, event: fn(VmId) -> 
 }
 
 unsafe extern "C" fn on_close(_connect: sys::virConnectPtr, _reason: c_int, opaque: *mut c_void) {
-    // SAFETY: `opaque` is what was registered with this callback.
+    // SAFETY: `opaque` is the sink registered with this callback.
     let sink = unsafe { &*opaque.cast::<EventSink>() };
     sink(HypervisorEvent::Lost);
 }
@@ -486,8 +495,7 @@ unsafe extern "C" fn free_sink(opaque: *mut c_void) {
     drop(unsafe { Box::from_raw(opaque.cast::<EventSink>()) });
 }
 
-/// libvirt delivers events from a loop that the program has to run, one for all connections, and
-/// that must be there before the first one is opened.
+/// Starts libvirt's process-wide event loop, which must run before the first connection opens.
 fn start_event_loop() -> Result<(), Error> {
     static QUIET: Once = Once::new();
     static LOOP: OnceLock<Result<(), String>> = OnceLock::new();
@@ -497,7 +505,7 @@ fn start_event_loop() -> Result<(), Error> {
         std::thread::Builder::new()
             .name("libvirt-events".to_owned())
             .spawn(|| {
-                // An error of one round is an error of one handle; the loop goes on.
+                // An error concerns a single handle, so keep the loop running.
                 loop {
                     let _ = virt::event::event_run_default_impl();
                 }

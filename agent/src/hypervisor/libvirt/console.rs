@@ -1,11 +1,11 @@
-//! Serial consoles and screens as sockets.
+//! Exposes serial consoles and VNC displays as Unix sockets.
 //!
-//! A screen is a socket of QEMU's own. A serial console is a stream inside libvirt's protocol: its
-//! events put what the guest writes into a socket, and a thread takes back what is typed. Each has a
-//! connection of its own, so that a guest which floods its console holds up no other call.
+//! QEMU provides the VNC socket. A serial console is a libvirt stream: an event callback copies
+//! guest output to a socket, and a thread copies input back. Each console has its own libvirt
+//! connection, so a flood of output delays no other call.
 //!
-//! What the socket does not take at once is left out, and said so: it would fill the memory here, and
-//! whoever looks wants to see the present. The log beside the disks has all of it.
+//! Output that the socket cannot take immediately is dropped and replaced by a notice, which bounds
+//! memory and keeps the view current. The VM's console log has the full output.
 
 #![allow(unsafe_code)]
 
@@ -27,77 +27,78 @@ use virt::sys;
 
 use super::CallError;
 
-/// What libvirt's event loop takes from a guest in one turn.
-const PIECE_BYTES: usize = 16 << 10;
-/// A line that somebody types, or a page that somebody pastes.
-const TYPED_BYTES: usize = 4 << 10;
-/// The thread only copies, but for what libvirt's client does.
+/// Maximum guest output read per event.
+const OUTPUT_CHUNK_BYTES: usize = 16 << 10;
+/// Input buffer size; enough for a pasted page of text.
+const INPUT_CHUNK_BYTES: usize = 4 << 10;
+/// Stack size of the input thread, which only copies bytes through libvirt's client.
 const STACK_BYTES: usize = 256 << 10;
-/// What libvirt's calls on a stream that does not block give when they would have to.
+/// Return value of a non-blocking libvirt stream call that would block.
 const WOULD_BLOCK: c_int = -2;
 const PAUSE: Duration = Duration::from_millis(10);
-/// libvirt does not tell a stream that its guest has gone off, so somebody has to look.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval for checking that the guest still runs, because libvirt does not close the stream when
+/// it stops.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Opens a guest's serial console. Whoever had it before loses it: often that was the same person,
-/// before a link broke.
+/// Opens a guest's serial console. Disconnects any previous session, which is often the same user's
+/// broken connection.
 pub(super) fn serial(uri: &str, vm: VmId) -> Result<UnixStream, CallError> {
-    let io = |error: io::Error| CallError::Refused(format!("no way to the console: {error}"));
+    let io = |error: io::Error| CallError::Refused(format!("cannot open console: {error}"));
     let connect = Connect::open(Some(uri))?;
     let domain = connect.lookup_domain_by_uuid(vm.as_uuid())?;
     let stream = Stream::new(&connect, sys::VIR_STREAM_NONBLOCK)?;
     domain.open_console(None, &stream, sys::VIR_DOMAIN_CONSOLE_FORCE)?;
-    let line = Line { stream, vm, run: domain.id(), connect };
+    let line = SerialConsole { stream, vm, domain_id: domain.id(), connect };
     let (near, far) = UnixStream::pair().map_err(io)?;
-    near.set_read_timeout(Some(LOOK_EVERY)).map_err(io)?;
-    line.show_on(Screen { socket: near.try_clone().map_err(io)?, left_out: 0 })?;
+    near.set_read_timeout(Some(LIVENESS_INTERVAL)).map_err(io)?;
+    line.forward_output(ConsoleOutput { socket: near.try_clone().map_err(io)?, dropped_bytes: 0 })?;
     thread::Builder::new()
         .name("console".to_owned())
         .stack_size(STACK_BYTES)
-        .spawn(move || line.take_from(near))
+        .spawn(move || line.forward_input(near))
         .map_err(io)?;
     Ok(far)
 }
 
-/// Opens a guest's screen.
+/// Opens a guest's VNC display.
 pub(super) fn screen(domain: &Domain) -> Result<UnixStream, CallError> {
     let fd = domain.open_graphics_fd(0, 0)?;
     let fd =
-        i32::try_from(fd).map_err(|_| CallError::Refused("no way to the screen".to_owned()))?;
-    // SAFETY: libvirt has just made this socket for us, and nobody else knows of it.
+        i32::try_from(fd).map_err(|_| CallError::Refused("cannot open VNC display: invalid file descriptor".to_owned()))?;
+    // SAFETY: libvirt just created this socket and transferred its ownership to us.
     Ok(UnixStream::from(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
-/// An open serial console. Its stream goes before its connection.
-struct Line {
+/// An open serial console. The field order drops the stream before the connection.
+struct SerialConsole {
     stream: Stream,
     vm: VmId,
-    /// libvirt's number for this run of the guest.
-    run: Option<u32>,
+    /// libvirt's domain id, which changes each time the guest starts.
+    domain_id: Option<u32>,
     connect: Connect,
 }
 
 /// Where a guest's output goes. Owned by libvirt's event loop.
-struct Screen {
+struct ConsoleOutput {
     socket: UnixStream,
-    left_out: usize,
+    dropped_bytes: usize,
 }
 
-impl Line {
-    fn show_on(&self, screen: Screen) -> Result<(), CallError> {
+impl SerialConsole {
+    fn forward_output(&self, screen: ConsoleOutput) -> Result<(), CallError> {
         let events = sys::VIR_STREAM_EVENT_READABLE
             | sys::VIR_STREAM_EVENT_ERROR
             | sys::VIR_STREAM_EVENT_HANGUP;
         let opaque = Box::into_raw(Box::new(screen));
         // SAFETY: the stream is open; `opaque` is owned by the registration, which ends with
-        // `free_screen`, and is ours again when there is none.
+        // `free_output`, and is ours again when there is none.
         unsafe {
             let added = sys::virStreamEventAddCallback(
                 self.stream.as_ptr(),
                 events as c_int,
                 Some(on_event),
                 opaque.cast(),
-                Some(free_screen),
+                Some(free_output),
             );
             if added < 0 {
                 drop(Box::from_raw(opaque));
@@ -107,12 +108,12 @@ impl Line {
         Ok(())
     }
 
-    /// Gives the guest what comes through `near`, until that ends or the guest.
-    fn take_from(self, mut near: UnixStream) {
-        let mut typed = [0; TYPED_BYTES];
+    /// Copies input from `near` to the guest until the socket closes or the guest stops.
+    fn forward_input(self, mut near: UnixStream) {
+        let mut input = [0; INPUT_CHUNK_BYTES];
         loop {
-            let mut rest = match near.read(&mut typed) {
-                Ok(len @ 1..) => &typed[..len],
+            let mut rest = match near.read(&mut input) {
+                Ok(len @ 1..) => &input[..len],
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.is_up() => continue,
                 _ => return,
             };
@@ -132,13 +133,14 @@ impl Line {
 
     fn is_up(&self) -> bool {
         let domain = self.connect.lookup_domain_by_uuid(self.vm.as_uuid());
-        domain.is_ok_and(|domain| domain.id() == self.run)
+        domain.is_ok_and(|domain| domain.id() == self.domain_id)
     }
 }
 
-impl Drop for Line {
+impl Drop for SerialConsole {
     fn drop(&mut self) {
-        // SAFETY: the stream is open. One that has ended, or has no callback, refuses, which is no harm.
+        // SAFETY: the stream pointer is valid. Both calls fail harmlessly if the stream has ended
+        // or has no callback.
         unsafe {
             sys::virStreamEventRemoveCallback(self.stream.as_ptr());
             sys::virStreamAbort(self.stream.as_ptr());
@@ -146,40 +148,40 @@ impl Drop for Line {
     }
 }
 
-impl Screen {
-    fn show(&mut self, piece: &[u8]) {
-        if self.left_out > 0 {
-            let note = format!("\r\n[{} bytes left out]\r\n", self.left_out);
+impl ConsoleOutput {
+    fn show(&mut self, chunk: &[u8]) {
+        if self.dropped_bytes > 0 {
+            let note = format!("\r\n[{} bytes dropped]\r\n", self.dropped_bytes);
             if !self.put(note.as_bytes()) {
-                self.left_out += piece.len();
+                self.dropped_bytes += chunk.len();
                 return;
             }
-            self.left_out = 0;
+            self.dropped_bytes = 0;
         }
-        if !self.put(piece) {
-            self.left_out = piece.len();
+        if !self.put(chunk) {
+            self.dropped_bytes = chunk.len();
         }
     }
 
-    /// Whether there was room for it.
+    /// Sends `bytes` without blocking. Returns `false` if the socket is full.
     fn put(&self, bytes: &[u8]) -> bool {
-        // The kernel takes all of so little, or nothing.
+        // A write this small to a Unix socket is never partial.
         send(&self.socket, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL).is_ok()
     }
 }
 
 unsafe extern "C" fn on_event(stream: sys::virStreamPtr, _events: c_int, opaque: *mut c_void) {
-    let mut piece = [0_u8; PIECE_BYTES];
-    // SAFETY: libvirt calls this one event at a time with an open stream, and with what was registered;
-    // it writes at most `piece.len()` bytes.
+    let mut chunk = [0_u8; OUTPUT_CHUNK_BYTES];
+    // SAFETY: libvirt serializes callbacks and passes an open stream and the registered `opaque`.
+    // It writes at most `chunk.len()` bytes.
     unsafe {
-        let screen = &mut *opaque.cast::<Screen>();
-        let len = sys::virStreamRecv(stream, piece.as_mut_ptr().cast(), piece.len());
+        let screen = &mut *opaque.cast::<ConsoleOutput>();
+        let len = sys::virStreamRecv(stream, chunk.as_mut_ptr().cast(), chunk.len());
         match usize::try_from(len) {
-            Ok(len @ 1..) => screen.show(&piece[..len]),
+            Ok(len @ 1..) => screen.show(&chunk[..len]),
             Err(_) if len == WOULD_BLOCK => {}
             _ => {
-                // It would tell of its end for ever.
+                // Disable the callback, or the hangup event would fire forever.
                 sys::virStreamEventUpdateCallback(stream, 0);
                 let _ = screen.socket.shutdown(Shutdown::Both);
             }
@@ -187,7 +189,7 @@ unsafe extern "C" fn on_event(stream: sys::virStreamPtr, _events: c_int, opaque:
     }
 }
 
-unsafe extern "C" fn free_screen(opaque: *mut c_void) {
+unsafe extern "C" fn free_output(opaque: *mut c_void) {
     // SAFETY: called once per registration, with the box that it was given.
-    drop(unsafe { Box::from_raw(opaque.cast::<Screen>()) });
+    drop(unsafe { Box::from_raw(opaque.cast::<ConsoleOutput>()) });
 }

@@ -1,10 +1,9 @@
-//! Copies of the disks of a domain that runs.
+//! Point-in-time copies of a running domain's disks.
 //!
-//! libvirt mirrors each disk into its copy until both are the same, writes of the guest included. Then the guest
-//! writes out what its file systems have in memory, if there is an agent in it, and stands still for as long as it
-//! takes to part them all, some milliseconds, so that they are of one moment.
-//! Under some versions of QEMU it also stands still while the mirrors begin.
-//! The domain itself stays on its own disks throughout: whatever breaks, it has lost nothing.
+//! libvirt mirrors each disk to its copy until they are in sync. The guest agent, if present, then
+//! freezes the file systems, and the guest is paused for a few milliseconds while all mirrors are
+//! detached, so the copies are mutually consistent. Some QEMU versions also need a pause while the
+//! mirrors start. The domain never switches to the copies, so a failure cannot lose data.
 
 #![allow(unsafe_code)]
 
@@ -25,30 +24,30 @@ use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use super::guest;
-use super::qemu::Qemu;
-use crate::hypervisor::migrations::{BEGUN_WITHIN, NOT_BEGUN};
-use crate::hypervisor::xml::{Xml, escape};
+use super::qemu::QemuMonitor;
+use crate::hypervisor::migrations::{MIRROR_START_TIMEOUT, MIRROR_START_FAILED};
+use crate::hypervisor::xml::{XmlWriter, escape};
 use crate::vm_files::DiskCopy;
 
-/// How often a copy is looked at.
+/// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);
-/// The same while the guest stands still.
-const POLL_STANDING: Duration = Duration::from_millis(2);
-/// How long a guest's disks may take for the last of it, while it runs and while it stands still.
-const EVEN_WITHIN: Duration = Duration::from_secs(10);
+/// Polling interval for mirror progress while the guest is paused.
+const POLL_WHILE_PAUSED: Duration = Duration::from_millis(2);
+/// Time allowed for mirrors to catch up, applied once before the pause and once during it.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Guests that stand still for a copy of their disks. To everybody else they run: whoever saw them paused would
-/// let them go on too early.
+/// Guests that are paused for a disk copy. They are reported as running, or the reconciler would
+/// resume them too early.
 #[derive(Debug, Default)]
-pub(super) struct Standing(Mutex<BTreeSet<VmId>>);
+pub(super) struct CopyPauses(Mutex<BTreeSet<VmId>>);
 
-impl Standing {
+impl CopyPauses {
     pub(super) fn contains(&self, vm: VmId) -> bool {
         self.vms().contains(&vm)
     }
 
-    /// Does `work` while the guest stands still.
-    fn hold(
+    /// Runs `work` with the guest paused.
+    fn while_paused(
         &self,
         vm: VmId,
         domain: &Domain,
@@ -59,7 +58,7 @@ impl Standing {
             work()?;
             match runs()? {
                 true => {
-                    Err(CallError::Busy("it was resumed while it had to stand still".to_owned()))
+                    Err(CallError::Busy("the guest was resumed during a disk copy".to_owned()))
                 }
                 false => Ok(()),
             }
@@ -69,7 +68,7 @@ impl Standing {
         }
         self.vms().insert(vm);
         let done = domain.suspend().map_err(CallError::from).and_then(|()| work());
-        // Where this fails twice, the guest is seen to be paused from now on, as if somebody had done that.
+        // If both attempts fail, the reconciler sees the guest as paused externally.
         let _ = domain.resume().or_else(|_| domain.resume());
         self.vms().remove(&vm);
         done
@@ -85,8 +84,8 @@ impl Connection {
         &self,
         vm: VmId,
         copies: &[DiskCopy],
-        standing: &Standing,
-        is_vain: &dyn Fn() -> bool,
+        copy_pauses: &CopyPauses,
+        should_abort: &dyn Fn() -> bool,
     ) -> Result<Vec<DiskCopy>, CallError> {
         let domain = match self.domain(vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(copies.to_vec()),
@@ -98,27 +97,27 @@ impl Connection {
         let xml = domain.xml_desc(0)?;
         end_mirrors(&domain, &xml)?;
         if copies.is_empty() {
-            // Whoever made the copy that was given up may have ended while they were frozen.
-            guest::thaw_left(&domain);
+            // A previous agent process may have exited while the guest's file systems were frozen.
+            guest::thaw_if_connected(&domain);
             return Ok(Vec::new());
         }
         let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from).is_some();
         let (open, closed): (Vec<_>, Vec<_>) = copies.iter().cloned().partition(is_open);
-        let parted = || {
-            // What the guest has just written out, it need not stand still for.
-            await_even(&domain, &open, POLL)?;
-            standing.hold(vm, &domain, || part(&domain, &open))
+        let finish = || {
+            // Copy the data that the freeze flushed before pausing, to keep the pause short.
+            await_synced(&domain, &open, POLL)?;
+            copy_pauses.while_paused(vm, &domain, || detach_mirrors(&domain, &open))
         };
-        let begun = match Qemu(&domain).version()?.misses_early_writes() {
-            true => begin_standing(vm, &domain, &open, standing, is_vain),
+        let started = match QemuMonitor(&domain).version()?.misses_early_writes() {
+            true => begin_mirrors_paused(vm, &domain, &open, copy_pauses, should_abort),
             false => begin_mirrors(&domain, &open),
         };
-        let copied = begun
-            .and_then(|()| await_ready(&domain, &open, is_vain))
-            .and_then(|()| guest::quieted(&domain, parted));
+        let copied = started
+            .and_then(|()| await_ready(&domain, &open, should_abort))
+            .and_then(|()| guest::with_frozen_file_systems(&domain, finish));
         if copied.is_err() {
             if !domain.is_active()? {
-                return Err(CallError::Busy("it went off while its disks were copied".to_owned()));
+                return Err(CallError::Busy("the VM stopped during a disk copy".to_owned()));
             }
             end_mirrors(&domain, &domain.xml_desc(0)?)?;
         }
@@ -130,62 +129,62 @@ fn begin_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> 
     copies.iter().try_for_each(|copy| begin_mirror(domain, copy))
 }
 
-/// The same while the guest stands still, until each mirror sees what it writes.
-fn begin_standing(
+/// Starts the mirrors with the guest paused until each one tracks writes.
+fn begin_mirrors_paused(
     vm: VmId,
     domain: &Domain,
     copies: &[DiskCopy],
-    standing: &Standing,
-    is_vain: &dyn Fn() -> bool,
+    copy_pauses: &CopyPauses,
+    should_abort: &dyn Fn() -> bool,
 ) -> Result<(), CallError> {
-    // QEMU first zeroes a copy that stands on no image. Most of that time goes into making its tables, so a first try,
-    // for which the guest runs, has them made.
+    // QEMU first zeroes a destination that has no backing image, mostly allocating qcow2 tables. A
+    // throwaway mirror does that while the guest still runs.
     let bare: Vec<DiskCopy> = copies.iter().filter(|copy| copy.base.is_none()).cloned().collect();
     begin_mirrors(domain, &bare)?;
-    await_begun(domain, &bare, || check_wanted(is_vain))?;
+    await_started(domain, &bare, || check_not_cancelled(should_abort))?;
     bare.iter().try_for_each(|copy| end_mirror(domain, &copy.from))?;
-    // As when the guest has begun to migrate: libvirt would not let it go on.
-    check_wanted(is_vain)?;
-    let deadline = Instant::now() + BEGUN_WITHIN;
-    standing.hold(vm, domain, || {
+    // Do not pause if a migration cancelled the copy: libvirt would refuse to resume the guest.
+    check_not_cancelled(should_abort)?;
+    let deadline = Instant::now() + MIRROR_START_TIMEOUT;
+    copy_pauses.while_paused(vm, domain, || {
         begin_mirrors(domain, copies)?;
-        await_begun(domain, copies, || match Instant::now() < deadline {
-            true => check_wanted(is_vain),
-            false => Err(CallError::Refused(NOT_BEGUN.to_owned())),
+        await_started(domain, copies, || match Instant::now() < deadline {
+            true => check_not_cancelled(should_abort),
+            false => Err(CallError::Refused(MIRROR_START_FAILED.to_owned())),
         })
     })
 }
 
-fn await_begun(
+fn await_started(
     domain: &Domain,
     copies: &[DiskCopy],
-    check_patience: impl Fn() -> Result<(), CallError>,
+    check_deadline: impl Fn() -> Result<(), CallError>,
 ) -> Result<(), CallError> {
-    while Qemu(domain).mirrors_begun()? < copies.len() {
-        // Fails when one has ended.
+    while QemuMonitor(domain).mirrors_started()? < copies.len() {
+        // Fails if a mirror job has died.
         is_ready(domain, copies)?;
-        check_patience()?;
-        thread::sleep(POLL_STANDING);
+        check_deadline()?;
+        thread::sleep(POLL_WHILE_PAUSED);
     }
     Ok(())
 }
 
-/// Returns when each copy is the same as its disk, and stays so.
+/// Waits until every mirror is in libvirt's ready state.
 fn await_ready(
     domain: &Domain,
     copies: &[DiskCopy],
-    is_vain: &dyn Fn() -> bool,
+    should_abort: &dyn Fn() -> bool,
 ) -> Result<(), CallError> {
     while !is_ready(domain, copies)? {
-        check_wanted(is_vain)?;
+        check_not_cancelled(should_abort)?;
         thread::sleep(POLL);
     }
     Ok(())
 }
 
-fn check_wanted(is_vain: &dyn Fn() -> bool) -> Result<(), CallError> {
-    match is_vain() {
-        true => Err(CallError::Busy("nobody wants the copy any more".to_owned())),
+fn check_not_cancelled(should_abort: &dyn Fn() -> bool) -> Result<(), CallError> {
+    match should_abort() {
+        true => Err(CallError::Busy("the disk copy was cancelled".to_owned())),
         false => Ok(()),
     }
 }
@@ -193,26 +192,27 @@ fn check_wanted(is_vain: &dyn Fn() -> bool) -> Result<(), CallError> {
 fn is_ready(domain: &Domain, copies: &[DiskCopy]) -> Result<bool, CallError> {
     let xml = domain.xml_desc(0)?;
     copies.iter().try_fold(true, |all, copy| {
-        let text = "a disk could not be copied, as when there is no room for it";
+        let text = "cannot copy disk: the mirror job failed, possibly for lack of disk space";
         let ready =
             mirror_of(&xml, &copy.from).ok_or_else(|| CallError::Refused(text.to_owned()))?;
         Ok(all && ready == Some("yes"))
     })
 }
 
-/// Parts copies and disks, which nobody writes to.
-fn part(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
-    if !await_even(domain, copies, POLL_STANDING)? {
-        return Err(CallError::Busy("its disks take too long for the last of it".to_owned()));
+/// Drains and detaches the mirrors of a paused guest.
+fn detach_mirrors(domain: &Domain, copies: &[DiskCopy]) -> Result<(), CallError> {
+    if !await_synced(domain, copies, POLL_WHILE_PAUSED)? {
+        return Err(CallError::Busy("timed out waiting for disk mirrors to sync".to_owned()));
     }
     copies.iter().try_for_each(|copy| end_mirror(domain, &copy.from))
 }
 
-/// Waits until nothing is left to be copied, which may never be while a guest writes. Says whether it is so.
-fn await_even(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> Result<bool, CallError> {
-    let deadline = Instant::now() + EVEN_WITHIN;
+/// Waits until the mirrors have no pending data. Returns `false` on timeout, which can happen while
+/// the guest writes.
+fn await_synced(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> Result<bool, CallError> {
+    let deadline = Instant::now() + SYNC_TIMEOUT;
     for copy in copies {
-        while !is_even(domain, &copy.from)? {
+        while !is_synced(domain, &copy.from)? {
             if Instant::now() > deadline {
                 return Ok(false);
             }
@@ -222,7 +222,7 @@ fn await_even(domain: &Domain, copies: &[DiskCopy], poll: Duration) -> Result<bo
     Ok(true)
 }
 
-/// Ends all mirrors of a domain; their copies are of no use.
+/// Aborts all mirror jobs of a domain, leaving their copies unusable.
 fn end_mirrors(domain: &Domain, xml: &str) -> Result<(), CallError> {
     for disk in disks(xml).filter(|disk| disk.contains("<mirror ")) {
         if let Some(target) = attribute(disk, "target", "dev") {
@@ -232,8 +232,8 @@ fn end_mirrors(domain: &Domain, xml: &str) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Whether the copy of the disk at `path` is ready to be parted from it, in libvirt's word; `None` without a
-/// copy.
+/// Returns the `ready` attribute of the mirror of the disk at `path`, or `None` if it has no
+/// mirror.
 fn mirror_of<'a>(xml: &'a str, path: &Path) -> Option<Option<&'a str>> {
     let disk = disk_at(xml, path)?;
     disk.contains("<mirror ").then(|| attribute(disk, "mirror", "ready"))
@@ -245,7 +245,7 @@ fn disk_at<'a>(xml: &'a str, path: &Path) -> Option<&'a str> {
 }
 
 fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> Result<(), CallError> {
-    let mut xml = Xml::default();
+    let mut xml = XmlWriter::default();
     xml.open("disk", &[("type", "file")]);
     xml.empty("driver", &[("type", "qcow2")]);
     xml.empty("source", &[("file", &copy.to.to_string_lossy())]);
@@ -254,8 +254,8 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> Result<(), CallError> {
     let flags = sys::VIR_DOMAIN_BLOCK_COPY_SHALLOW
         | sys::VIR_DOMAIN_BLOCK_COPY_REUSE_EXT
         | sys::VIR_DOMAIN_BLOCK_COPY_TRANSIENT_JOB;
-    // SAFETY: the domain is alive as long as `domain`, both texts during the call; there are no parameters.
-    let begun = unsafe {
+    // SAFETY: the domain and both strings outlive the call, and the parameter list is empty.
+    let started = unsafe {
         sys::virDomainBlockCopy(
             domain.as_ptr(),
             disk.as_ptr(),
@@ -265,14 +265,14 @@ fn begin_mirror(domain: &Domain, copy: &DiskCopy) -> Result<(), CallError> {
             flags,
         )
     };
-    if begun < 0 { Err(Error::last_error().into()) } else { Ok(()) }
+    if started < 0 { Err(Error::last_error().into()) } else { Ok(()) }
 }
 
-/// Whether nothing is left to be copied of the disk at `path`.
-fn is_even(domain: &Domain, path: &Path) -> Result<bool, CallError> {
+/// Whether the mirror of the disk at `path` has no pending data.
+fn is_synced(domain: &Domain, path: &Path) -> Result<bool, CallError> {
     let disk = text(path)?;
     let mut info = MaybeUninit::<sys::virDomainBlockJobInfo>::zeroed();
-    // SAFETY: as above; libvirt writes to `info`, which is plain numbers.
+    // SAFETY: the domain and string outlive the call, and `info` holds only integers.
     let info = unsafe {
         let found =
             sys::virDomainGetBlockJobInfo(domain.as_ptr(), disk.as_ptr(), info.as_mut_ptr(), 0);
@@ -284,11 +284,11 @@ fn is_even(domain: &Domain, path: &Path) -> Result<bool, CallError> {
     Ok(info.cur == info.end)
 }
 
-/// Ends the mirror of a disk, which is a path or a name such as `vda`. A copy that was ready has by then all that
-/// the disk has.
+/// Ends the mirror job of `disk`, a path or a target such as `vda`. If the job was ready, the copy
+/// is complete.
 fn end_mirror(domain: &Domain, disk: &Path) -> Result<(), CallError> {
     let disk = text(disk)?;
-    // SAFETY: as above.
+    // SAFETY: the domain and string outlive the call.
     let ended = unsafe { sys::virDomainBlockJobAbort(domain.as_ptr(), disk.as_ptr(), 0) };
     if ended < 0 { Err(Error::last_error().into()) } else { Ok(()) }
 }

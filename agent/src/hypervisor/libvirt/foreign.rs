@@ -1,9 +1,9 @@
-//! Domains that somebody else has made.
+//! Lists unmanaged libvirt domains and reads domain definitions.
 
 use std::collections::BTreeSet;
 
 use novacron_protocol::VmId;
-use novacron_protocol::domain::ForeignDomain;
+use novacron_protocol::domain::UnmanagedDomain;
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::vm::VmState;
 use virt::domain::{Domain, DomainState};
@@ -14,16 +14,16 @@ use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
 use crate::hypervisor::domain_xml::DomainType;
-use crate::hypervisor::foreign::{Reading, read};
+use crate::hypervisor::foreign::{ImportedDomain, read};
 use crate::images::overlay;
 
 impl Connection {
-    /// Those that are wanted; at most as many as a host has VMs.
-    pub(super) fn foreign(
+    /// Describes the domains selected by `is_wanted`, up to [`VMS_PER_HOST_MAX`].
+    pub(super) fn unmanaged(
         &self,
         kind: DomainType,
         is_wanted: &dyn Fn(VmId) -> bool,
-    ) -> Result<Vec<ForeignDomain>, CallError> {
+    ) -> Result<Vec<UnmanagedDomain>, CallError> {
         let mut found = Vec::new();
         for domain in self.domains()? {
             let id = VmId::from_uuid(domain.uuid()?);
@@ -31,7 +31,7 @@ impl Connection {
                 continue;
             }
             match describe(id, &domain, kind) {
-                // It has just gone.
+                // The domain was undefined after it was listed.
                 Err(error) if error.is(ErrorNumber::NoDomain) => {}
                 described => found.push(described?),
             }
@@ -39,7 +39,7 @@ impl Connection {
         Ok(found)
     }
 
-    /// As `virsh define` takes it.
+    /// Returns the persistent XML in the form that `virsh define` accepts.
     pub(super) fn definition(&self, vm: VmId) -> Result<String, CallError> {
         let flags = sys::VIR_DOMAIN_XML_INACTIVE | sys::VIR_DOMAIN_XML_SECURE;
         Ok(self.domain(vm)?.xml_desc(flags)?)
@@ -48,36 +48,36 @@ impl Connection {
     pub(super) fn live_definition(&self, vm: VmId) -> Result<Option<String>, CallError> {
         let domain = self.domain(vm)?;
         let xml = domain.xml_desc(0)?;
-        // Asked afterwards: of one that has just gone off, that was the other definition.
+        // Check after reading: for a domain that just stopped, libvirt returns the persistent XML.
         Ok(domain.is_active()?.then_some(xml))
     }
 }
 
-fn describe(id: VmId, domain: &Domain, kind: DomainType) -> Result<ForeignDomain, CallError> {
+fn describe(id: VmId, domain: &Domain, kind: DomainType) -> Result<UnmanagedDomain, CallError> {
     let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
-    let Reading { spec, disks, mut obstacles } =
+    let ImportedDomain { spec, disks, mut blockers } =
         read(&defined, kind, &overlay::measure).map_err(CallError::Refused)?;
     let state = state_of(domain)?;
-    let mut note = |is_so: bool, why: &str| obstacles.extend(is_so.then(|| why.to_owned()));
-    note(!domain.is_persistent()?, "it is gone once it stops; define it");
-    note(state == VmState::Paused, "it is paused; resume it, or shut it down");
-    // Not every driver keeps any.
-    note(domain.has_managed_save(0).unwrap_or(false), "its memory is saved; start it");
-    // It would be started behind our back, also on a host that its VM has left.
-    let autostart = format!("libvirt starts it with the host: virsh autostart --disable {id}");
+    let mut note = |applies: bool, why: &str| blockers.extend(applies.then(|| why.to_owned()));
+    note(!domain.is_persistent()?, "the domain is transient; define it");
+    note(state == VmState::Paused, "the domain is paused; resume it or shut it down");
+    // Some drivers do not support managed save.
+    note(domain.has_managed_save(0).unwrap_or(false), "the domain has a managed save image; start it");
+    // Autostart would bypass the agent, even on a host that the VM has migrated away from.
+    let autostart = format!("autostart is enabled: virsh autostart --disable {id}");
     note(domain.autostart()?, &autostart);
     let live = domain.xml_desc(0)?;
-    note(live.contains("<mirror "), "a disk of it is being copied; wait, or end that");
+    note(live.contains("<mirror "), "a block copy job is running; wait for it or abort it");
     let is_other = state != VmState::Stopped && files(&live) != files(&defined);
-    note(is_other, "it has other disks from its next start on");
-    Ok(ForeignDomain {
+    note(is_other, "the live and persistent definitions have different disks");
+    Ok(UnmanagedDomain {
         id,
         name: domain.name()?,
         state,
         cpus: spec.cpus,
         memory: spec.memory,
         disks,
-        adoption: if obstacles.is_empty() { Ok(Box::new(spec)) } else { Err(obstacles) },
+        adoption: if blockers.is_empty() { Ok(Box::new(spec)) } else { Err(blockers) },
     })
 }
 
@@ -91,7 +91,7 @@ fn state_of(domain: &Domain) -> Result<VmState, CallError> {
     })
 }
 
-/// What its disks are in.
+/// Returns the source files of a domain's disks.
 fn files(xml: &str) -> BTreeSet<Option<&str>> {
     disks(xml).map(|disk| attribute(disk, "source", "file")).collect()
 }

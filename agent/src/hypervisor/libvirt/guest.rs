@@ -1,7 +1,7 @@
-//! What is asked of the agent inside a guest, `qemu-ga`.
+//! Requests to the QEMU guest agent, `qemu-ga`.
 //!
-//! It may not be there, or be somebody's own. So it has seconds for each answer, and a guest that is to power off
-//! has its power button pressed whenever its agent does not see to that.
+//! The guest agent may be absent and is untrusted, so every request has a short timeout. Shutdown
+//! falls back to the ACPI power button.
 
 #![allow(unsafe_code)]
 
@@ -21,155 +21,154 @@ use virt::sys;
 use super::CallError;
 use super::connection::Connection;
 
-/// Agents that are asked at a time to power their guests off. Each takes one of libvirtd's threads, of which there
-/// are 20, until its guest is off, or for a minute.
+/// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
+/// threads for up to a minute.
 pub(super) const POWERING_OFF_MAX: usize = 8;
-/// It has nothing to look up but its own files.
-const ANSWER_WITHIN_S: i32 = 2;
-/// It has to write what its file systems still have in memory.
-const FREEZE_WITHIN_S: i32 = 10;
-/// Between two tries to thaw them: an agent that never answers is to be left alone for the most part.
+/// Timeout for guest agent queries, which only read local files.
+const QUERY_TIMEOUT_S: i32 = 2;
+/// Timeout for a file system freeze, which flushes the guest's dirty pages.
+const FREEZE_TIMEOUT_S: i32 = 10;
+/// Initial backoff between attempts to thaw the guest's file systems.
 const THAW_PAUSE_MIN: Duration = Duration::from_secs(1);
 const THAW_PAUSE_MAX: Duration = Duration::from_secs(60);
 const OS_NAME: &str = "os.pretty-name";
-/// How libvirt writes that somebody listens in the guest.
-const LISTENS: &str = "name='org.qemu.guest_agent.0' state='connected'";
-/// The thread only waits.
+/// Fragment of the live XML that shows that the guest agent is connected.
+const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
+/// Stack size of the shutdown and thaw threads, which only wait for libvirt.
 const STACK_BYTES: usize = 256 << 10;
 
 impl Connection {
     pub(super) fn identity(&self, vm: VmId) -> Result<GuestIdentity, CallError> {
-        Ok(ask(&self.domain(vm)?, ANSWER_WITHIN_S, |domain| {
-            // The quickest question: an agent that is not there is known at once.
+        Ok(with_agent_timeout(&self.domain(vm)?, QUERY_TIMEOUT_S, |domain| {
+            // Query the hostname first, because it fails fastest if there is no guest agent.
             let hostname = domain.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)?;
-            // Not every agent knows all questions.
+            // Some guest agents do not support the remaining queries.
             let os = os_name(domain).unwrap_or_default();
             let source = sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_AGENT;
-            let cards = domain.interface_addresses(source, 0).unwrap_or_default();
-            let addresses = cards.iter().flat_map(|card| &card.addrs);
+            let nics = domain.interface_addresses(source, 0).unwrap_or_default();
+            let addresses = nics.iter().flat_map(|nic| &nic.addrs);
             let addresses = addresses.filter_map(|address| address.addr.parse().ok());
-            Ok(GuestIdentity::heard(&hostname, &os, addresses))
+            Ok(GuestIdentity::identity(&hostname, &os, addresses))
         })?)
     }
 }
 
-/// Has a guest power off: its agent does that if it can, and else somebody presses its power button. `turns` has
-/// one for each agent that may be asked.
+/// Requests a shutdown through the guest agent, falling back to the ACPI power button. `permits`
+/// limits concurrent guest agent requests.
 pub(super) fn shut_down(
     uri: &str,
     domain: &Domain,
-    turns: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> Result<(), CallError> {
-    let turn = Arc::clone(turns).try_acquire_owned();
-    let Some(turn) = turn.ok().filter(|_| listens(domain)) else { return Ok(press(domain)?) };
+    let permit = Arc::clone(permits).try_acquire_owned();
+    let Some(permit) = permit.ok().filter(|_| is_agent_connected(domain)) else { return Ok(press_power_button(domain)?) };
     let (uri, guest) = (uri.to_owned(), domain.clone());
-    let asked = move || {
-        let _turn = turn;
-        if let Err(error) = have_agent_power_off(&uri, &guest) {
-            tracing::debug!(%error, "a guest's agent did not power it off");
-            if let Err(error) = press(&guest) {
-                tracing::warn!(%error, "a guest is not told to power off");
+    let request_shutdown = move || {
+        let _permit = permit;
+        if let Err(error) = shut_down_via_agent(&uri, &guest) {
+            tracing::debug!(%error, "shutdown through the guest agent failed");
+            if let Err(error) = press_power_button(&guest) {
+                tracing::warn!(%error, "cannot press the guest's ACPI power button");
             }
         }
     };
     let thread = thread::Builder::new().name("shutdown".to_owned()).stack_size(STACK_BYTES);
-    match thread.spawn(asked) {
+    match thread.spawn(request_shutdown) {
         Ok(_) => Ok(()),
-        Err(_) => Ok(press(domain)?),
+        Err(_) => Ok(press_power_button(domain)?),
     }
 }
 
-/// Does `work` while the file systems of a guest that runs are whole on its disks and take no writes, as far as its
-/// agent sees to that.
-pub(super) fn quieted<T>(domain: &Domain, work: impl FnOnce() -> T) -> T {
+/// Runs `work` with the guest's file systems frozen, if its guest agent supports that.
+pub(super) fn with_frozen_file_systems<T>(domain: &Domain, work: impl FnOnce() -> T) -> T {
     let runs = domain.state().is_ok_and(|(state, _)| state == DomainState::Running.into());
-    if !runs || !listens(domain) {
+    if !runs || !is_agent_connected(domain) {
         return work();
     }
     // SAFETY: the domain is alive as long as `domain`; no list of file systems means all.
     let freeze = |domain: &Domain| {
         checked(unsafe { sys::virDomainFSFreeze(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
     };
-    let frozen = ask(domain, FREEZE_WITHIN_S, freeze);
+    let frozen = with_agent_timeout(domain, FREEZE_TIMEOUT_S, freeze);
     let done = work();
     match frozen {
-        Err(error) if !is_silent(&error) => {
-            tracing::debug!(%error, "a guest's file systems were taken as they are");
+        Err(error) if !is_unresponsive(&error) => {
+            tracing::debug!(%error, "cannot freeze guest file systems; the copy is only crash-consistent");
         }
-        // An agent that was too slow may have begun.
+        // Thaw after a timeout too, because the freeze may still take effect.
         _ => thaw(domain),
     }
     done
 }
 
-/// Lets go of file systems that an agent of this host left frozen which has ended.
-pub(super) fn thaw_left(domain: &Domain) {
-    if listens(domain) {
+/// Thaws file systems that a previous agent process may have left frozen.
+pub(super) fn thaw_if_connected(domain: &Domain) {
+    if is_agent_connected(domain) {
         thaw(domain);
     }
 }
 
-/// Lets a guest's file systems take writes again, now or as soon as its agent listens: a guest whose file systems
-/// stay frozen hangs.
+/// Thaws the guest's file systems, retrying in the background until the guest agent responds. A
+/// guest that stays frozen hangs.
 fn thaw(domain: &Domain) {
-    if !is_deaf_to_thaw(domain) {
+    if !thaw_times_out(domain) {
         return;
     }
     let guest = domain.clone();
     let persist = move || {
         let mut pause = THAW_PAUSE_MIN;
-        while guest.is_active().unwrap_or(false) && is_deaf_to_thaw(&guest) {
+        while guest.is_active().unwrap_or(false) && thaw_times_out(&guest) {
             thread::sleep(pause);
             pause = THAW_PAUSE_MAX.min(2 * pause);
         }
     };
     let thread = thread::Builder::new().name("thaw".to_owned()).stack_size(STACK_BYTES);
     if let Err(error) = thread.spawn(persist) {
-        tracing::error!(%error, "a guest's file systems may stay frozen: thaw them in it");
+        tracing::error!(%error, "cannot retry thawing guest file systems; thaw them inside the guest");
     }
 }
 
-/// Whether a guest's agent does not answer when it is to thaw the file systems.
-fn is_deaf_to_thaw(domain: &Domain) -> bool {
-    // SAFETY: as for freezing them.
+/// Attempts a thaw and returns whether the guest agent failed to respond.
+fn thaw_times_out(domain: &Domain) -> bool {
+    // SAFETY: `domain` outlives the call, and a null list selects all file systems.
     let thaw = |domain: &Domain| {
         checked(unsafe { sys::virDomainFSThaw(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
     };
-    let thawed = ask(domain, FREEZE_WITHIN_S, thaw);
-    thawed.is_err_and(|error| is_silent(&error))
+    let thawed = with_agent_timeout(domain, FREEZE_TIMEOUT_S, thaw);
+    thawed.is_err_and(|error| is_unresponsive(&error))
 }
 
-/// Whether an agent has not answered, rather than said no.
-fn is_silent(error: &Error) -> bool {
+/// Whether `error` is a guest agent timeout, as opposed to a rejection.
+fn is_unresponsive(error: &Error) -> bool {
     use ErrorNumber::{AgentCommandTimeout, AgentUnresponsive, AgentUnsynced};
-    let silence = [AgentCommandTimeout, AgentUnresponsive, AgentUnsynced];
-    silence.iter().any(|number| error.code() == (*number).into())
+    let timeouts = [AgentCommandTimeout, AgentUnresponsive, AgentUnsynced];
+    timeouts.iter().any(|number| error.code() == (*number).into())
 }
 
-/// What libvirt says of a call that gives a number.
+/// Converts a libvirt return code to a `Result`.
 fn checked(result: c_int) -> Result<(), Error> {
     if result < 0 { Err(Error::last_error()) } else { Ok(()) }
 }
 
-fn listens(domain: &Domain) -> bool {
-    domain.xml_desc(0).is_ok_and(|xml| xml.contains(LISTENS))
+fn is_agent_connected(domain: &Domain) -> bool {
+    domain.xml_desc(0).is_ok_and(|xml| xml.contains(AGENT_CONNECTED))
 }
 
-/// Returns when the guest is off, and fails when its agent does not do that.
-fn have_agent_power_off(uri: &str, domain: &Domain) -> Result<(), Error> {
-    // This lasts for up to a minute. On the connection that all share it would hold up others.
+/// Shuts the guest down through its guest agent and blocks until it is off.
+fn shut_down_via_agent(uri: &str, domain: &Domain) -> Result<(), Error> {
+    // Use a separate connection, because this call can block for a minute.
     let connect = Connect::open(Some(uri))?;
     let find = || connect.lookup_domain_by_uuid(domain.uuid()?);
     let own = find()?;
-    ask(&own, ANSWER_WITHIN_S, |own| own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT))?;
+    with_agent_timeout(&own, QUERY_TIMEOUT_S, |own| own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT))?;
     match own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT) {
-        // It is off, and may have been started anew: that guest is not the one to power off.
+        // The domain id changed, so the guest did stop. Do not shut down a restarted instance.
         Err(_) if find()?.id() != own.id() => Ok(()),
         other => other,
     }
 }
 
-fn press(domain: &Domain) -> Result<(), Error> {
+fn press_power_button(domain: &Domain) -> Result<(), Error> {
     let unsupported = [ErrorNumber::InvalidArg, ErrorNumber::ArgumentUnsupported];
     match domain.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN) {
         Err(error) if unsupported.iter().any(|number| error.code() == (*number).into()) => {
@@ -179,21 +178,21 @@ fn press(domain: &Domain) -> Result<(), Error> {
     }
 }
 
-/// Asks a guest's agent something that it has to answer within `within_s` seconds. How long that is belongs to the domain: all others
-/// who ask are to wait as they did before, which is for ever.
-fn ask<T>(
+/// Runs a guest agent request with a timeout in seconds. The timeout is a per-domain setting, so
+/// the default (no timeout) is restored for other libvirt clients.
+fn with_agent_timeout<T>(
     domain: &Domain,
-    within_s: i32,
-    question: impl FnOnce(&Domain) -> Result<T, Error>,
+    timeout_s: i32,
+    request: impl FnOnce(&Domain) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    set_patience(domain, within_s)?;
-    let answer = question(domain);
-    // It fails for a domain that is gone.
-    let _ = set_patience(domain, sys::VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK);
-    answer
+    set_agent_timeout(domain, timeout_s)?;
+    let response = request(domain);
+    // This fails only if the domain no longer exists.
+    let _ = set_agent_timeout(domain, sys::VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK);
+    response
 }
 
-fn set_patience(domain: &Domain, seconds: i32) -> Result<(), Error> {
+fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {
     // SAFETY: the domain is alive as long as `domain`.
     match unsafe { sys::virDomainAgentSetResponseTimeout(domain.as_ptr(), seconds, 0) } {
         0.. => Ok(()),
@@ -212,8 +211,8 @@ fn os_name(domain: &Domain) -> Option<String> {
     if result < 0 || params.is_null() {
         return None;
     }
-    // SAFETY: libvirt gave `count` parameters, whose names and strings end with a NUL; nobody else has them
-    // until they are freed.
+    // SAFETY: libvirt returned `count` parameters with NUL-terminated names and strings, which we
+    // own until they are freed.
     unsafe {
         let list = std::slice::from_raw_parts(params, usize::try_from(count).unwrap_or(0));
         let is_it = |param: &&sys::virTypedParameter| {

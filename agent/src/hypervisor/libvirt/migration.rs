@@ -1,9 +1,8 @@
-//! Live migration, as libvirt does it between two daemons.
+//! Peer-to-peer live migration with libvirt.
 //!
-//! The sending daemon talks to the receiving one by itself (peer to peer), through a socket that this
-//! agent carries to the other host; so do the two QEMUs. `VIR_MIGRATE_PAUSED` is what makes it safe:
-//! libvirt alone lets the guest run on the other host before it has heard that it has ended here, and
-//! when that word gets lost, both run.
+//! The two libvirt daemons and the two QEMU processes communicate through Unix sockets that the
+//! agents tunnel. `VIR_MIGRATE_PAUSED` prevents split brain: without it, libvirt resumes the guest
+//! on the destination before the source confirms, and a lost message leaves both running.
 
 #![allow(unsafe_code)]
 
@@ -14,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_agent_core::vm::journey::{Guest, Here};
+use novacron_agent_core::vm::journey::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -27,32 +26,35 @@ use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
 use super::connection::Connection;
-use super::qemu::Qemu;
+use super::qemu::QemuMonitor;
 use super::stats::number;
 use super::{CallError, Libvirt, adjust, network};
 use crate::guard::PIDS_DIR;
-use crate::hypervisor::migrations::{Migrations, Route, Whereabouts};
-use crate::hypervisor::{CardLink, HypervisorError};
+use crate::hypervisor::migrations::{MigrationDriver, MigrationRoute, GuestLocation};
+use crate::hypervisor::{NicLink, HypervisorError};
 use crate::migration::{cards, places};
 
-/// A migration that was called off ends within milliseconds; libvirt waits up to 15 s for QEMU.
+/// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
+/// up to 15 s for QEMU.
 const ABORT_LIMIT: Duration = Duration::from_secs(20);
 const ABORT_PAUSE: Duration = Duration::from_millis(50);
-/// The shortest time that libvirt measures for.
+/// The shortest dirty-rate measurement period that libvirt supports.
 const DIRTY_RATE_SECONDS: c_int = 1;
-/// QEMU 9.0, as libvirt writes versions. Its change "physmem: Fix migration dirty bitmap coherency with TCG
-/// memory access" tells what was wrong.
-const SEES_ALL_WRITES: u32 = 9_000_000;
-/// Sockets of libvirt's daemons, the one for QEMU alone first; both may be there after an upgrade.
+/// QEMU 9.0, the first version with the commit "physmem: Fix migration dirty bitmap coherency with
+/// TCG memory access".
+const TCG_DIRTY_TRACKING_FIXED: u32 = 9_000_000;
+/// libvirt daemon sockets, with the modular `virtqemud` first. Both may exist after an upgrade.
 const CONTROL_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
 
-impl Migrations for Libvirt {
-    fn send(&self, vm: VmId, guest: Guest, route: &Route) -> Result<Duration, HypervisorError> {
-        // On a connection of its own: while one call waits, libvirt's client may not send another before a third comes.
+impl MigrationDriver for Libvirt {
+    fn send(&self, vm: VmId, guest: MigrationMode, route: &MigrationRoute) -> Result<Duration, HypervisorError> {
+        // Use a separate connection: while one call blocks, libvirt's client may delay other calls
+        // on the same connection.
         let connection = self.open(Arc::new(|_| {}))?;
         let default = network::default_name(self.bridge.as_ref());
         connection.send(vm, guest, route, default).map_err(|error| match error {
-            // It may speak of the other daemon's connection, and not of ours.
+            // The error may concern the connection to the destination, so do not treat ours as
+            // lost.
             CallError::Libvirt(error) if connection.is_alive() => {
                 HypervisorError::Refused(error.message().to_owned())
             }
@@ -60,8 +62,8 @@ impl Migrations for Libvirt {
         })
     }
 
-    fn whereabouts(&self, vm: VmId) -> Result<Whereabouts, HypervisorError> {
-        self.call(|connection| connection.whereabouts(vm))
+    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, HypervisorError> {
+        self.call(|connection| connection.guest_location(vm))
     }
 
     fn process(&self, vm: VmId) -> Result<OwnedFd, HypervisorError> {
@@ -74,7 +76,8 @@ impl Migrations for Libvirt {
 
     fn has_arrived(&self, vm: VmId) -> Result<bool, HypervisorError> {
         self.call(|connection| {
-            // Until it has told the other daemon that all is well, libvirt gives the migration as the reason.
+            // The pause reason changes from "migration" to "user" once the destination has reported
+            // success to the source.
             let (_, reason) = connection.domain(vm)?.state()?;
             Ok(matches!(
                 reason,
@@ -100,12 +103,12 @@ impl Migrations for Libvirt {
 
     fn release_after_mirrors(&self, vm: VmId, mirrors: usize) -> Result<bool, HypervisorError> {
         self.call(|connection| {
-            let qemu = Qemu(&connection.domain(vm)?);
-            let have_begun = qemu.mirrors_begun()? >= mirrors;
-            if have_begun {
+            let qemu = QemuMonitor(&connection.domain(vm)?);
+            let have_started = qemu.mirrors_started()? >= mirrors;
+            if have_started {
                 qemu.resume()?;
             }
-            Ok(have_begun)
+            Ok(have_started)
         })
     }
 
@@ -116,12 +119,12 @@ impl Migrations for Libvirt {
     }
 
     fn write_through(&self, vm: VmId) -> Result<(), HypervisorError> {
-        self.call(|connection| Qemu(&connection.domain(vm)?).write_through())
+        self.call(|connection| QemuMonitor(&connection.domain(vm)?).write_through())
     }
 
     fn progress(&self, vm: VmId) -> Result<Option<MigrationProgress>, HypervisorError> {
         self.call(|connection| {
-            let job = Job::of(&connection.domain(vm)?, 0)?;
+            let job = JobStats::of(&connection.domain(vm)?, 0)?;
             Ok(job.sends_guest().then(|| job.progress()))
         })
     }
@@ -137,12 +140,12 @@ impl Migrations for Libvirt {
         })
     }
 
-    fn reclaim(&self, vm: VmId, guest: Guest) -> Result<Here, HypervisorError> {
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, HypervisorError> {
         self.call(|connection| connection.reclaim(vm, guest))
     }
 
-    fn plug(&self, link: &CardLink) -> Result<CardLink, HypervisorError> {
-        self.call(|connection| network::plug(connection, link, self.bridge.as_ref()))
+    fn resolve_link(&self, link: &NicLink) -> Result<NicLink, HypervisorError> {
+        self.call(|connection| network::resolve_link(connection, link, self.bridge.as_ref()))
     }
 
     fn control_socket(&self) -> PathBuf {
@@ -153,16 +156,17 @@ impl Migrations for Libvirt {
 }
 
 impl Connection {
-    /// `default` is the bridge or network that cards are on which ask for none.
+    /// Runs the migration and returns its downtime. `default` names this host's default bridge or
+    /// network.
     fn send(
         &self,
         vm: VmId,
-        guest: Guest,
-        route: &Route,
+        guest: MigrationMode,
+        route: &MigrationRoute,
         default: &str,
     ) -> Result<Duration, CallError> {
         let domain = self.domain(vm)?;
-        if guest == Guest::Off {
+        if guest == MigrationMode::Cold {
             domain.create_with_flags(sys::VIR_DOMAIN_START_PAUSED)?;
         }
         let xml = domain.xml_desc(0)?;
@@ -171,8 +175,8 @@ impl Connection {
         }
         let described = |flags| -> Result<String, CallError> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
-            let xml = places::translate(&domain.xml_desc(flags | secrets)?, &route.places);
-            cards::replug(&xml, default, &route.cards)
+            let xml = places::translate(&domain.xml_desc(flags | secrets)?, &route.path_map);
+            cards::replug(&xml, default, &route.nics)
                 .map_err(|error| CallError::Refused(error.to_string()))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
@@ -194,17 +198,17 @@ impl Connection {
             | sys::VIR_MIGRATE_AUTO_CONVERGE
             | sys::VIR_MIGRATE_ABORT_ON_ERROR
             | route.multifd.map_or(0, |_| sys::VIR_MIGRATE_PARALLEL);
-        let stops_first = guest == Guest::Running && self.misses_writes(&xml)?;
+        let stops_first = guest == MigrationMode::Live && self.misses_writes(&xml)?;
         let stopped = Instant::now();
         if stops_first {
-            tracing::warn!(%vm, "this QEMU loses writes of emulated guests that run meanwhile: it stands still");
+            tracing::warn!(%vm, "pausing guest for the whole migration: QEMU before 9.0 loses memory writes under TCG");
             domain.suspend()?;
         }
         domain.migrate_to_uri3(Some(&other), parameters, flags)?;
         if stops_first {
             return Ok(stopped.elapsed());
         }
-        let job = Job::of(&domain, sys::VIR_DOMAIN_JOB_STATS_COMPLETED).unwrap_or_default();
+        let job = JobStats::of(&domain, sys::VIR_DOMAIN_JOB_STATS_COMPLETED).unwrap_or_default();
         Ok(job.progress.downtime_expected.into())
     }
 
@@ -217,81 +221,82 @@ impl Connection {
         };
         let mirrors = adjust::disks(&domain.xml_desc(0)?).filter(is_mirrored).count();
         let may_write = mirrors > 0 && domain.state()?.0 == DomainState::Running.into();
-        if !may_write || !Qemu(&domain).version()?.misses_early_writes() {
+        if !may_write || !QemuMonitor(&domain).version()?.misses_early_writes() {
             return Ok(0);
         }
         domain.suspend()?;
-        if self.whereabouts(vm)? != Whereabouts::Halted {
-            // Whoever cleared up after it may have found the guest running still.
+        if self.guest_location(vm)? != GuestLocation::Switchover {
+            // The migration has ended, and its cleanup may have run before this pause.
             domain.resume()?;
-            return Err(CallError::Refused("the migration has ended meanwhile".to_owned()));
+            return Err(CallError::Refused("the migration has already ended".to_owned()));
         }
         Ok(mirrors)
     }
 
-    fn whereabouts(&self, vm: VmId) -> Result<Whereabouts, CallError> {
+    fn guest_location(&self, vm: VmId) -> Result<GuestLocation, CallError> {
         let domain = self.domain(vm)?;
         let (_, reason) = domain.state()?;
         Ok(match &reason {
-            // Only who sends it knows how long one has stood still that did so all the while.
+            // For a guest paused throughout, wait for `send` to return, because only it knows the
+            // downtime.
             reason if was_sent(reason) && !self.misses_writes(&domain.xml_desc(0)?)? => {
-                Whereabouts::Left
+                GuestLocation::Destination
             }
             Enum::Known(DomainStateReason::Paused(why))
                 if why.is(DomainPausedReason::Migration) =>
             {
-                Whereabouts::Halted
+                GuestLocation::Switchover
             }
-            _ => Whereabouts::Here,
+            _ => GuestLocation::Source,
         })
     }
 
-    /// Whether the guest described by `xml` would arrive damaged if it ran while it is sent. Emulators before
-    /// [`SEES_ALL_WRITES`] do not notice all that such a guest writes; with KVM the kernel does.
+    /// Whether migrating this guest live would corrupt its memory. TCG misses some writes before
+    /// [`TCG_DIRTY_TRACKING_FIXED`]; KVM is not affected.
     fn misses_writes(&self, xml: &str) -> Result<bool, CallError> {
         let is_emulated = adjust::attribute(xml, "domain", "type") == Some("qemu");
-        Ok(is_emulated && self.hypervisor_version()? < SEES_ALL_WRITES)
+        Ok(is_emulated && self.hypervisor_version()? < TCG_DIRTY_TRACKING_FIXED)
     }
 
-    fn reclaim(&self, vm: VmId, guest: Guest) -> Result<Here, CallError> {
+    fn reclaim(&self, vm: VmId, guest: MigrationMode) -> Result<SourceStatus, CallError> {
         let domain = match self.domain(vm) {
-            Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(Here::Off),
+            Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(SourceStatus::Off),
             other => other?,
         };
         let deadline = Instant::now() + ABORT_LIMIT;
-        while Job::of(&domain, 0)?.sends_guest() {
+        while JobStats::of(&domain, 0)?.sends_guest() {
             if Instant::now() > deadline {
-                return Err(CallError::Refused("an earlier migration does not end".to_owned()));
+                return Err(CallError::Refused("timed out aborting an earlier migration".to_owned()));
             }
-            // Refused when it has just ended.
+            // The abort fails if the job has just ended.
             let _ = abort(&domain);
             std::thread::sleep(ABORT_PAUSE);
         }
         let (state, reason) = domain.state()?;
         if state == DomainState::Paused.into() {
-            // libvirt's own reason for a guest that was running is the migration.
+            // A guest that was running would have the pause reason "migration".
             let was_started_paused = matches!(
                 &reason,
                 Enum::Known(DomainStateReason::Paused(why)) if why.is(DomainPausedReason::User)
             );
-            if guest == Guest::Off && was_started_paused {
+            if guest == MigrationMode::Cold && was_started_paused {
                 domain.destroy()?;
-                return Ok(Here::Off);
+                return Ok(SourceStatus::Off);
             }
             self.resume(vm)?;
-            return Ok(Here::Alive);
+            return Ok(SourceStatus::Alive);
         }
         let is_alive = state == DomainState::Running.into() || state == DomainState::Blocked.into();
         Ok(match was_sent(&reason) {
-            _ if is_alive => Here::Alive,
-            true => Here::Sent,
-            false => Here::Off,
+            _ if is_alive => SourceStatus::Alive,
+            true => SourceStatus::Sent,
+            false => SourceStatus::Off,
         })
     }
 }
 
-/// Whether a domain is off for this reason: all of it is on another host. libvirt gives it only after the other
-/// daemon has said so.
+/// Whether the domain is off because it migrated. libvirt sets this reason only after the
+/// destination confirms.
 fn was_sent(reason: &DomainStateReasonEnum) -> bool {
     matches!(
         reason,
@@ -307,27 +312,27 @@ fn abort(domain: &Domain) -> Result<(), CallError> {
     Ok(())
 }
 
-/// By pages picked at random, whose content is looked at twice: that holds up no guest.
+/// Starts a dirty-rate measurement by page sampling, which does not slow the guest.
 fn measure_dirty_rate(domain: &Domain) -> Result<(), CallError> {
     let by_samples = sys::VIR_DOMAIN_DIRTYRATE_MODE_PAGE_SAMPLING;
     // SAFETY: the domain is alive as long as `domain`.
-    let begun = unsafe {
+    let status = unsafe {
         sys::virDomainStartDirtyRateCalc(domain.as_ptr(), DIRTY_RATE_SECONDS, by_samples)
     };
-    if begun < 0 { Err(Error::last_error().into()) } else { Ok(()) }
+    if status < 0 { Err(Error::last_error().into()) } else { Ok(()) }
 }
 
-/// What libvirt does with a domain in the background.
+/// Statistics of a libvirt domain job.
 #[derive(Debug, Default)]
-struct Job {
+struct JobStats {
     operation: u64,
     progress: MigrationProgress,
     page_bytes: u64,
     dirty_pages_per_s: u64,
 }
 
-impl Job {
-    /// The job that `flags` mean: the one under way, unless they say otherwise.
+impl JobStats {
+    /// Reads the statistics of the current job, or of the job that `flags` select.
     fn of(domain: &Domain, flags: u32) -> Result<Self, CallError> {
         let (mut kind, mut count) = (0, 0);
         let mut params: sys::virTypedParameterPtr = std::ptr::null_mut();
@@ -344,14 +349,14 @@ impl Job {
         };
         if result < 0 {
             let error = CallError::from(Error::last_error());
-            // A domain that is off does nothing.
+            // An inactive domain has no job.
             let idle = error.is(ErrorNumber::OperationInvalid);
             return if idle { Ok(Self::default()) } else { Err(error) };
         }
         let mut job = Self::default();
         if !params.is_null() {
             job.read(params, count);
-            // SAFETY: it was made for us and is read to its end.
+            // SAFETY: we own the parameter list and no longer use it.
             unsafe { sys::virTypedParamsFree(params, count) };
         }
         Ok(job)
@@ -362,7 +367,7 @@ impl Job {
         let params =
             unsafe { std::slice::from_raw_parts(params, usize::try_from(count).unwrap_or(0)) };
         for param in params {
-            // SAFETY: as above.
+            // SAFETY: libvirt's parameter names are NUL-terminated.
             let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
             if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
                 self.take(name, value);
@@ -370,7 +375,7 @@ impl Job {
         }
     }
 
-    /// Takes one named number, as libvirt-domain.h describes it at `VIR_DOMAIN_JOB_...`.
+    /// Stores one parameter; see `VIR_DOMAIN_JOB_*` in libvirt-domain.h.
     fn take(&mut self, name: &str, value: u64) {
         let progress = &mut self.progress;
         match name {

@@ -1,6 +1,7 @@
-//! The QEMU of one guest, spoken to in its own protocol (QMP) where libvirt has no call.
+//! QMP commands for operations that libvirt has no API for.
 //!
-//! Nothing here changes what libvirt keeps of a domain. It notes the domain as tainted all the same, until it is off.
+//! These commands do not change state that libvirt tracks, but libvirt still marks the domain as
+//! tainted until it stops.
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -9,12 +10,12 @@ use virt::domain::Domain;
 
 use super::CallError;
 
-/// Of a domain that is on.
-pub(super) struct Qemu<'a>(pub(super) &'a Domain);
+/// The QEMU monitor of an active domain.
+pub(super) struct QemuMonitor<'a>(pub(super) &'a Domain);
 
-/// That of the process, which may be older than what is installed by now.
+/// Version of the running QEMU process, which may be older than the installed one.
 #[derive(Debug, Clone, Copy, Deserialize)]
-pub(super) struct Version {
+pub(super) struct QemuVersion {
     major: u32,
     minor: u32,
     micro: u32,
@@ -29,70 +30,74 @@ struct BlockJob {
     ready: bool,
 }
 
-impl Qemu<'_> {
-    pub(super) fn version(&self) -> Result<Version, CallError> {
+impl QemuMonitor<'_> {
+    pub(super) fn version(&self) -> Result<QemuVersion, CallError> {
         #[derive(Deserialize)]
         struct Versions {
-            qemu: Version,
+            qemu: QemuVersion,
         }
-        self.ask("query-version", &json!({})).map(|all: Versions| all.qemu)
+        self.execute("query-version", &json!({})).map(|all: Versions| all.qemu)
     }
 
-    /// How many mirrors have looked through their disk. Only then do they say how much there is to copy.
-    pub(super) fn mirrors_begun(&self) -> Result<usize, CallError> {
+    /// Counts the mirror jobs that have finished their initial disk scan, after which they report a
+    /// length.
+    pub(super) fn mirrors_started(&self) -> Result<usize, CallError> {
         Ok(self.mirrors()?.filter(|job| job.len > 0 || job.ready).count())
     }
 
-    /// From now on a write to a disk that is mirrored ends when its copy has it too.
+    /// Switches all mirrors to write-blocking mode, in which a guest write completes only after it
+    /// reaches the copy.
     pub(super) fn write_through(&self) -> Result<(), CallError> {
-        let version @ Version { major, minor, micro } = self.version()?;
+        let version @ QemuVersion { major, minor, micro } = self.version()?;
         if !version.writes_through() {
             let why = format!(
-                "QEMU {major}.{minor}.{micro} cannot safely have its writes wait for the copy"
+                "QEMU {major}.{minor}.{micro} does not safely support write-blocking mirrors"
             );
             return Err(CallError::Refused(why));
         }
         self.mirrors()?.try_for_each(|job| {
             let change =
                 json!({ "id": job.device, "type": "mirror", "copy-mode": "write-blocking" });
-            self.ask::<Value>("block-job-change", &change).map(drop)
+            self.execute::<Value>("block-job-change", &change).map(drop)
         })
     }
 
-    /// libvirt resumes no guest that it is sending; it hears of this by an event.
+    /// Resumes the guest directly, because libvirt refuses to during a migration. A QMP event
+    /// updates libvirt's state.
     pub(super) fn resume(&self) -> Result<(), CallError> {
-        self.ask::<Value>("cont", &json!({})).map(drop)
+        self.execute::<Value>("cont", &json!({})).map(drop)
     }
 
-    /// Takes a snapshot out of each of the guest's disks that has it. libvirt has to be told.
+    /// Deletes an internal snapshot from all disks. The caller must delete libvirt's metadata for
+    /// it.
     pub(super) fn delete_snapshot(&self, name: &str) -> Result<(), CallError> {
         let line = json!({ "command-line": format!("delvm {name}") });
-        match self.ask::<String>("human-monitor-command", &line)?.trim() {
+        match self.execute::<String>("human-monitor-command", &line)?.trim() {
             "" => Ok(()),
-            complaint => Err(CallError::Refused(complaint.to_owned())),
+            message => Err(CallError::Refused(message.to_owned())),
         }
     }
 
     fn mirrors(&self) -> Result<impl Iterator<Item = BlockJob>, CallError> {
-        let jobs: Vec<BlockJob> = self.ask("query-block-jobs", &json!({}))?;
+        let jobs: Vec<BlockJob> = self.execute("query-block-jobs", &json!({}))?;
         Ok(jobs.into_iter().filter(|job| job.kind == "mirror"))
     }
 
-    fn ask<T: DeserializeOwned>(&self, command: &str, arguments: &Value) -> Result<T, CallError> {
+    fn execute<T: DeserializeOwned>(&self, command: &str, arguments: &Value) -> Result<T, CallError> {
         #[derive(Deserialize)]
         struct Success<T> {
             r#return: T,
         }
         let request = json!({ "execute": command, "arguments": arguments });
-        let answer = self.0.qemu_monitor_command(&request.to_string(), 0)?;
-        let refused = |_| CallError::Refused(format!("QEMU answers {command} with {answer}"));
-        serde_json::from_str(&answer).map(|it: Success<T>| it.r#return).map_err(refused)
+        let response = self.0.qemu_monitor_command(&request.to_string(), 0)?;
+        let refused = |_| CallError::Refused(format!("QMP command {command} failed: {response}"));
+        serde_json::from_str(&response).map(|it: Success<T>| it.r#return).map_err(refused)
     }
 }
 
-impl Version {
-    /// Whether a mirror misses what the guest writes to new places while it begins: QEMU's issue 3273, mended by its
-    /// change "mirror: Fix missed dirty bitmap writes during startup".
+impl QemuVersion {
+    /// Whether a starting mirror misses guest writes to unallocated clusters. This is QEMU issue
+    /// 3273, fixed by "mirror: Fix missed dirty bitmap writes during startup".
     pub(super) fn misses_early_writes(self) -> bool {
         matches!(
             (self.major, self.minor, self.micro),
@@ -100,8 +105,9 @@ impl Version {
         )
     }
 
-    /// 8.2 is the first that can change a mirror. Some later ones then crash on a short run of zeros, until QEMU's
-    /// change "block/mirror: check range when setting zero bitmap for sync write".
+    /// Whether a running mirror can be switched to write-blocking mode, which needs QEMU 8.2. Some
+    /// later versions then crash on short zero writes, fixed by "block/mirror: check range when
+    /// setting zero bitmap for sync write".
     fn writes_through(self) -> bool {
         !matches!(
             (self.major, self.minor, self.micro),

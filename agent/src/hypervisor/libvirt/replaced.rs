@@ -1,8 +1,8 @@
-//! Files that somebody else has put in the place of a VM's own disks.
+//! Detects VM disks that were replaced outside NovaCron.
 //!
-//! With a snapshot in a file of its own, or a copy that it was switched to, a guest goes on in another file. The one
-//! that was its disk is old from then on: a guest that boots from it has lost what it wrote since, and whoever
-//! writes to it breaks a snapshot that stands on it.
+//! After an external snapshot or a pivoted block copy, the guest writes to a different file and the
+//! original is stale. Booting from the original would lose the newer writes and corrupt any overlay
+//! that it backs.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use super::connection::Connection;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
 
 impl Connection {
-    /// Refuses when the domain has such a file, now or from its next start on.
+    /// Fails if the live or persistent definition has a replaced disk.
     pub(super) fn check_disks(&self, spec: &DomainSpec) -> Result<(), CallError> {
         let domain = match self.domain(spec.vm) {
             Err(error) if error.is(ErrorNumber::NoDomain) => return Ok(()),
@@ -29,26 +29,27 @@ impl Connection {
     }
 }
 
-/// Says which file is in the place of one of the disks in `spec`, if the domain in `xml` has one.
+/// Fails if the domain in `xml` uses another file in place of a disk in `spec`.
 pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
     let document = Document::parse(xml).map_err(|error| error.to_string())?;
     let found = document.descendants().filter(|node| node.has_tag_name("disk"));
-    let found: Vec<Found<'_>> = found.filter_map(Found::read).collect();
-    let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Own);
+    let found: Vec<AttachedDisk<'_>> = found.filter_map(AttachedDisk::read).collect();
+    let own = || spec.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
     for disk in own().filter(|disk| found.iter().all(|it| it.file != disk.path)) {
         let is_known = |file: &Path| {
-            let others = own().map(|other| &other.path).chain(&spec.leaving);
+            let others = own().map(|other| &other.path).chain(&spec.detaching);
             others.into_iter().any(|other: &PathBuf| other == file)
         };
-        // One that was detached is gone from its place, and may have left its name to this one.
+        // A detached disk's file has been moved away, and a new disk may have reused its name.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);
         let instead = found
             .iter()
-            .find(|it| it.is_called_as(disk) && !is_known(it.file) && is_there(it.file));
-        if let Some(Found { file, .. }) = instead {
+            .find(|it| it.matches(disk) && !is_known(it.file) && is_there(it.file));
+        if let Some(AttachedDisk { file, .. }) = instead {
             return Err(format!(
-                "somebody has put {} in the place of its disk {}, which is old now: bring it back with \
-                 `virsh blockcommit` or `virsh blockcopy`, or give up what is new with `virsh undefine`",
+                "the domain uses {} in place of its disk {}, which is now stale: merge it \
+                 back with `virsh blockcommit` or `virsh blockcopy`, or discard the newer \
+                 data with `virsh undefine`",
                 file.display(),
                 disk.path.display()
             ));
@@ -57,14 +58,14 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// A disk that a guest writes to.
-struct Found<'a> {
+/// A writable disk found in domain XML.
+struct AttachedDisk<'a> {
     file: &'a Path,
     device: &'a str,
     serial: Option<&'a str>,
 }
 
-impl<'a> Found<'a> {
+impl<'a> AttachedDisk<'a> {
     fn read(disk: Node<'a, '_>) -> Option<Self> {
         let child = |tag| disk.children().find(|node| node.has_tag_name(tag));
         if child("readonly").is_some() {
@@ -77,9 +78,9 @@ impl<'a> Found<'a> {
         })
     }
 
-    /// Names are serial numbers. A disk that was adopted may have none before its VM's next start, and is called by
-    /// its device; a root disk never has one.
-    fn is_called_as(&self, disk: &DomainDisk) -> bool {
+    /// Whether this disk takes the role of `disk`, matched by serial number. An adopted disk may
+    /// lack one until the next start and is matched by target; a root disk never has one.
+    fn matches(&self, disk: &DomainDisk) -> bool {
         match (&disk.name, self.serial) {
             (Some(name), Some(serial)) => serial_of(name) == serial,
             (Some(name), None) => name.as_str() == self.device,
@@ -94,11 +95,11 @@ mod tests {
     use crate::hypervisor::testing::domain_spec;
 
     #[test]
-    fn a_file_in_the_place_of_a_disk_is_told_from_a_disk_that_was_detached() {
+    fn replaced_disk_is_distinguished_from_detached_disk() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| dir.path().join(name);
         let newer = file("mail.snapshot");
-        std::fs::write(&newer, "what the guest wrote since").unwrap();
+        std::fs::write(&newer, "newer guest data").unwrap();
         let disk = |file: &Path, serial: &str| {
             let file = file.display();
             format!("<disk><source file='{file}'/><target dev='vda'/>{serial}</disk>")
@@ -106,23 +107,23 @@ mod tests {
         let domain = |disks: &str| format!("<domain><devices>{disks}</devices></domain>");
         let named = |name: &str, file: PathBuf| DomainDisk {
             name: Some(name.parse().unwrap()),
-            ..DomainDisk::own(file)
+            ..DomainDisk::writable(file)
         };
         let spec = |disk| DomainSpec { disks: vec![disk], ..domain_spec(1) };
         let (adopted, root) =
-            (spec(named("vda", file("mail"))), spec(DomainDisk::own(file("disk"))));
+            (spec(named("vda", file("mail"))), spec(DomainDisk::writable(file("disk"))));
 
         let moved = check(&domain(&disk(&newer, "")), &adopted).unwrap_err();
-        assert!(moved.contains("mail.snapshot in the place of"), "{moved}");
+        assert!(moved.contains("mail.snapshot in place of"), "{moved}");
         assert!(check(&domain(&disk(&newer, "<serial>vda</serial>")), &adopted).is_err());
         assert!(check(&domain(&disk(&newer, "")), &root).is_err());
 
         let unmoved = disk(&file("mail"), "") + &disk(&newer, "<serial>more</serial>");
-        assert_eq!(check(&domain(&unmoved), &adopted), Ok(()), "somebody attached another one");
-        assert_eq!(check(&domain(""), &adopted), Ok(()), "it gets a first disk");
+        assert_eq!(check(&domain(&unmoved), &adopted), Ok(()), "an additional disk is not a replacement");
+        assert_eq!(check(&domain(""), &adopted), Ok(()), "the first disk is being added");
         let gone = disk(&file("gone"), "");
-        assert_eq!(check(&domain(&gone), &adopted), Ok(()), "the old one is a volume by now");
-        let detached = DomainSpec { leaving: vec![newer.clone()], ..adopted };
+        assert_eq!(check(&domain(&gone), &adopted), Ok(()), "the previous disk became a volume");
+        let detached = DomainSpec { detaching: vec![newer.clone()], ..adopted };
         assert_eq!(check(&domain(&disk(&newer, "")), &detached), Ok(()));
     }
 }

@@ -1,7 +1,5 @@
-//! Pictures of guests' screens.
-//!
-//! QEMU gives them as PPM (<https://netpbm.sourceforge.net/doc/ppm.html>), which nothing that people look at
-//! pictures with opens; they leave here as PNG.
+//! Guest screenshots, converted from QEMU's PPM (<https://netpbm.sourceforge.net/doc/ppm.html>) to
+//! PNG.
 
 use novacron_protocol::limits::SCREENSHOT_BYTES_MAX;
 use novacron_protocol::{ByteCount, VmId};
@@ -14,7 +12,7 @@ const PIECE_BYTES: usize = 64 << 10;
 const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
 
 impl Connection {
-    /// The first screen of a guest, as PNG.
+    /// Captures the guest's first display as PNG.
     pub(super) fn screenshot(&self, vm: VmId) -> Result<Vec<u8>, CallError> {
         let (domain, stream) = (self.domain(vm)?, self.stream()?);
         domain.screenshot(&stream, 0, 0)?;
@@ -24,7 +22,7 @@ impl Connection {
                 to_png(picture)
             }
             Err(error) => {
-                // libvirtd would keep what is left of it for as long as the connection lives.
+                // Abort the stream, or libvirtd keeps the unread data until the connection closes.
                 let _ = stream.abort();
                 Err(error)
             }
@@ -47,24 +45,24 @@ fn to_png(picture: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if picture.starts_with(PNG) {
         return Ok(picture);
     }
-    let unknown = || CallError::Refused("its screen came in a form that nobody knows".to_owned());
-    let (width, height, points) = read_ppm(&picture).ok_or_else(unknown)?;
+    let unknown = || CallError::Refused("cannot decode screenshot: unknown image format".to_owned());
+    let (width, height, pixels) = read_ppm(&picture).ok_or_else(unknown)?;
     let mut png = Vec::new();
     let mut encoder = png::Encoder::new(&mut png, width, height);
     encoder.set_color(png::ColorType::Rgb);
     encoder.set_depth(png::BitDepth::Eight);
     encoder.set_compression(png::Compression::Fast);
-    let written = encoder.write_header().and_then(|mut writer| writer.write_image_data(points));
-    written.map_err(|error| CallError::Refused(format!("its screen cannot be drawn: {error}")))?;
+    let written = encoder.write_header().and_then(|mut writer| writer.write_image_data(pixels));
+    written.map_err(|error| CallError::Refused(format!("cannot encode screenshot: {error}")))?;
     if png.len() > SCREENSHOT_BYTES_MAX { Err(too_large()) } else { Ok(png) }
 }
 
 fn too_large() -> CallError {
     let max = ByteCount(SCREENSHOT_BYTES_MAX as u64);
-    CallError::Refused(format!("a picture of its screen takes more than {max}"))
+    CallError::Refused(format!("the screenshot is larger than {max}"))
 }
 
-/// Width, height, and three bytes for each point.
+/// Parses a binary PPM image into width, height and RGB pixels.
 fn read_ppm(picture: &[u8]) -> Option<(u32, u32, &[u8])> {
     let mut rest = picture.strip_prefix(b"P6")?;
     let mut numbers = [0_u32; 3];
@@ -74,12 +72,12 @@ fn read_ppm(picture: &[u8]) -> Option<(u32, u32, &[u8])> {
         *number = std::str::from_utf8(&digits[..len]).ok()?.parse().ok()?;
         rest = &digits[len..];
     }
-    let [width, height, brightest] = numbers;
-    // One white space, and then the points.
-    let points = rest.get(1..)?;
+    let [width, height, max_value] = numbers;
+    // A single whitespace byte separates the header from the pixels.
+    let pixels = rest.get(1..)?;
     let len = u128::from(width) * u128::from(height) * 3;
-    let is_whole = width > 0 && height > 0 && brightest == 255 && points.len() as u128 == len;
-    is_whole.then_some((width, height, points))
+    let is_whole = width > 0 && height > 0 && max_value == 255 && pixels.len() as u128 == len;
+    is_whole.then_some((width, height, pixels))
 }
 
 #[cfg(test)]
@@ -87,15 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_qemu_draws_is_a_png_with_the_same_points() {
-        let points = [255, 0, 0, 0, 255, 0, 0, 0, 255, 1, 2, 3, 4, 5, 6, 7, 8, 9];
-        let ppm = [b"P6\n3 2\n255\n".as_slice(), &points].concat();
+    fn ppm_converts_to_png_with_same_pixels() {
+        let pixels = [255, 0, 0, 0, 255, 0, 0, 0, 255, 1, 2, 3, 4, 5, 6, 7, 8, 9];
+        let ppm = [b"P6\n3 2\n255\n".as_slice(), &pixels].concat();
         let png = to_png(ppm.clone()).unwrap();
         let mut reader = png::Decoder::new(std::io::Cursor::new(&png)).read_info().unwrap();
         let mut read = vec![0; reader.output_buffer_size().unwrap()];
         let frame = reader.next_frame(&mut read).unwrap();
-        assert_eq!((frame.width, frame.height, read.as_slice()), (3, 2, points.as_slice()));
-        assert_eq!(to_png(png.clone()).unwrap(), png, "what is one already stays as it is");
+        assert_eq!((frame.width, frame.height, read.as_slice()), (3, 2, pixels.as_slice()));
+        assert_eq!(to_png(png.clone()).unwrap(), png, "PNG input passes through");
         for cut in 0..ppm.len() {
             assert!(to_png(ppm[..cut].to_vec()).is_err(), "{cut}");
         }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use novacron_protocol::vm::Snapshot;
+use novacron_protocol::vm::VmSnapshot;
 use novacron_protocol::{Generation, Timestamp, VmId};
 use roxmltree::{Document, Node};
 use virt::domain::Domain;
@@ -11,27 +11,27 @@ use virt::error::ErrorNumber;
 use virt::sys;
 
 use super::CallError;
-use super::adjust::{asked_memory, attribute, disks};
+use super::adjust::{configured_memory_kib, attribute, disks};
 use super::connection::Connection;
-use super::qemu::Qemu;
+use super::qemu::QemuMonitor;
 use crate::copier::free_in;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
 use crate::hypervisor::xml::element;
 use crate::images::overlay::has_snapshot;
 
-/// A file system that has less left is full.
+/// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
-/// In the XML of a guest that has got a CPU while it ran. libvirt takes a snapshot of it; but to revert it has QEMU load
-/// the guest before it has plugged that in, which ends both.
+/// Marks a hot-plugged vCPU in domain XML. libvirt can snapshot such a guest, but on revert it
+/// loads the state before plugging the vCPU, which kills QEMU.
 const PLUGGED_CPU: &str = "enabled='yes' hotpluggable='yes'";
 
 impl Connection {
-    pub(super) fn snapshots(&self, vm: VmId) -> Result<Vec<Snapshot>, CallError> {
+    pub(super) fn snapshots(&self, vm: VmId) -> Result<Vec<VmSnapshot>, CallError> {
         let mut snapshots = Vec::new();
         for snapshot in self.domain(vm)?.list_all_snapshots(0)? {
             let xml = snapshot.xml_desc(0)?;
             let taken_at_s: u64 = leaf(&xml, "creationTime").parse().unwrap_or_default();
-            snapshots.push(Snapshot {
+            snapshots.push(VmSnapshot {
                 name: snapshot.name()?,
                 taken_at: Timestamp(taken_at_s.saturating_mul(1000)),
                 state: leaf(&xml, "state").to_owned(),
@@ -44,25 +44,27 @@ impl Connection {
     pub(super) fn take_snapshot(&self, vm: VmId, xml: &str) -> Result<(), CallError> {
         let (domain, name) = (self.domain(vm)?, leaf(xml, "name"));
         if find(&domain, name).is_ok() {
-            return Err(CallError::Refused(format!("there is a snapshot {name} already")));
+            return Err(CallError::Refused(format!("snapshot {name} already exists")));
         }
         let now = domain.xml_desc(0)?;
         if domain.is_active()? && now.contains(PLUGGED_CPU) {
-            let why = "it has got CPUs while it ran, and could not be reverted to that; restart or stop it first";
+            let why = "a snapshot of a guest with hot-plugged CPUs cannot be reverted; restart or stop \
+             it first";
             return Err(CallError::Refused(why.to_owned()));
         }
         let own = || disks(&now).filter(|disk| !disk.contains("<readonly/>"));
         let files = || own().filter_map(|disk| attribute(disk, "source", "file"));
-        // One that was a volume meanwhile has what was deleted meanwhile, and would be reverted to that.
+        // A disk that was detached for a while may still hold a deleted snapshot of this name,
+        // which a revert would use.
         if let Some(file) = files().find(|it| has_snapshot(Path::new(it), name) == Some(true)) {
-            let why = format!("{file} has an old snapshot {name} of its own; choose another name");
+            let why = format!("{file} still contains an old snapshot {name}; choose another name");
             return Err(CallError::Refused(why));
         }
         let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
-        // QEMU speaks of an I/O error then.
+        // QEMU reports a full disk only as a generic I/O error.
         match files().find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
             Some(file) => {
-                Err(CallError::Refused(format!("no room is left for {file}: {}", error.message())))
+                Err(CallError::Refused(format!("no disk space is left for {file}: {}", error.message())))
             }
             None => Err(error.into()),
         }
@@ -73,33 +75,34 @@ impl Connection {
         let snapshot = find(&domain, name)?;
         let xml = snapshot.xml_desc(0)?;
         if xml.contains(PLUGGED_CPU) {
-            let why = "its guest had got CPUs while it ran, and QEMU cannot bring that back";
+            let why = "QEMU cannot revert to a snapshot taken with hot-plugged CPUs";
             return Err(CallError::Refused(why.to_owned()));
         }
-        // libvirt would end the guest and revert some of its disks before it finds out.
+        // Check the disks first: libvirt would stop the guest and revert some disks before failing.
         let is_gone = |file: &String| has_snapshot(Path::new(file), name) == Some(false);
         if let Some(file) = files_of(&xml).into_iter().find(is_gone) {
-            let why = format!("a part of it is in a disk that was detached since: {file}");
+            let why = format!("part of the snapshot is in a disk that was detached since: {file}");
             return Err(CallError::Refused(why));
         }
         snapshot.revert(0)?;
         if domain.is_active()? {
-            // libvirt leaves a guest as much memory as it had at that moment, when some may have been on its way out.
+            // Reapply the balloon target, because the snapshot may have caught the balloon in
+            // mid-change.
             let defined = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE)?;
-            let asked = asked_memory(&defined)
+            let result = configured_memory_kib(&defined)
                 .map(|kib| domain.set_memory_flags(kib, sys::VIR_DOMAIN_MEM_LIVE));
-            if let Some(Err(error)) = asked {
-                tracing::debug!(%vm, %error, "a guest keeps the memory that it had");
+            if let Some(Err(error)) = result {
+                tracing::debug!(%vm, %error, "cannot restore the balloon target after a revert");
             }
         }
-        // None is in what was a domain before it was a VM.
+        // A snapshot taken before adoption has no revision.
         let revision = leaf(&domain.xml_desc(0)?, REVISION).parse().unwrap_or_default();
         Ok(Generation(revision))
     }
 
-    /// Replaces our mark on a domain that is on.
-    pub(super) fn note_revision(&self, vm: VmId, revision: Generation) -> Result<(), CallError> {
-        // libvirt puts all of it into the namespace.
+    /// Updates the revision in an active domain's live metadata.
+    pub(super) fn record_revision(&self, vm: VmId, revision: Generation) -> Result<(), CallError> {
+        // libvirt adds the namespace prefix to every element.
         let mark = format!("<vm><id>{vm}</id><revision>{revision}</revision></vm>");
         let kind = sys::VIR_DOMAIN_METADATA_ELEMENT as i32;
         let (key, uri) = (Some("novacron"), Some(NAMESPACE));
@@ -111,13 +114,14 @@ impl Connection {
         let domain = self.domain(vm)?;
         let snapshot = find(&domain, name)?;
         match snapshot.delete(0) {
-            // libvirt looks for its disks by their devices' names, which are others once disks have come or gone.
+            // libvirt finds a snapshot's disks by target name, which changes when disks are
+            // attached or detached.
             Err(error)
                 if error.code() == ErrorNumber::OperationUnsupported.into()
                     && domain.is_active()?
                     && !files_of(&snapshot.xml_desc(0)?).is_empty() =>
             {
-                Qemu(&domain).delete_snapshot(name)?;
+                QemuMonitor(&domain).delete_snapshot(name)?;
                 Ok(snapshot.delete(sys::VIR_DOMAIN_SNAPSHOT_DELETE_METADATA_ONLY)?)
             }
             deleted => Ok(deleted?),
@@ -125,7 +129,7 @@ impl Connection {
     }
 }
 
-/// The disks' files that a snapshot described by `xml` is kept inside of.
+/// Returns the disk files that contain the internal snapshot described by `xml`.
 fn files_of(xml: &str) -> Vec<String> {
     let Ok(document) = Document::parse(xml) else { return Vec::new() };
     let of = |disk, tag, attribute: &str| element(disk, tag)?.attribute(attribute);
@@ -164,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_in_the_disks_that_it_names_as_they_were_then() {
+    fn snapshot_files_come_from_the_definition_at_snapshot_time() {
         let disk = |dev: &str, file: &str| {
             let below = "<backingStore><source file='/image'/></backingStore>";
             format!("<disk><source file='{file}'/>{below}<target dev='{dev}'/></disk>")

@@ -1,4 +1,4 @@
-//! One domain's line of libvirt's bulk statistics.
+//! Parses one domain's record from libvirt's bulk statistics.
 
 #![allow(unsafe_code)]
 
@@ -6,20 +6,20 @@ use std::ffi::CStr;
 use std::time::Duration;
 
 use novacron_agent_core::telemetry::VmCounters;
-use novacron_agent_core::{Domain, DomainState, Ending};
+use novacron_agent_core::{DomainInfo, DomainState, ShutoffReason};
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 use uuid::Uuid;
 use virt::sys;
 
-/// What is used of a domain's statistics. What the driver does not tell is 0.
+/// The domain statistics that the agent uses. Values that the driver omits are 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StatsRecord {
     pub(super) id: VmId,
-    /// A `virDomainState`, and why.
+    /// A `virDomainState` value.
     pub(super) state: u64,
     pub(super) state_reason: u64,
     pub(super) cpu_time_ns: u64,
-    /// Of the process that runs the guest, or else of the guest.
+    /// RSS of the QEMU process, or the guest's memory size if the driver has no bulk statistics.
     pub(super) memory_kib: u64,
     balloon_kib: u64,
     disk_read_bytes: u64,
@@ -46,7 +46,7 @@ impl StatsRecord {
         }
     }
 
-    /// Takes one named number. Disks and network interfaces are numbered, and added up.
+    /// Stores one parameter. Counters are summed over all disks and NICs.
     fn take(&mut self, name: &str, value: u64) {
         let add = |sum: &mut u64| *sum = sum.saturating_add(value);
         match name {
@@ -55,7 +55,7 @@ impl StatsRecord {
             "cpu.time" => self.cpu_time_ns = value,
             "balloon.rss" => self.memory_kib = value,
             "balloon.current" => self.balloon_kib = value,
-            // Only there once it was measured. The unit is 2^20 bytes.
+            // Present only after a measurement. The unit is MiB/s.
             "dirtyrate.megabytes_per_second" => self.dirty_mib_per_s = Some(value),
             _ => match name.rsplit_once('.') {
                 Some((head, "bytes")) if head.ends_with(".rd") => add(&mut self.disk_read_bytes),
@@ -67,44 +67,44 @@ impl StatsRecord {
         }
     }
 
-    pub(super) fn domain(&self) -> Domain {
+    pub(super) fn domain(&self) -> DomainInfo {
         let state = match u32::try_from(self.state).unwrap_or(sys::VIR_DOMAIN_NOSTATE) {
             sys::VIR_DOMAIN_SHUTOFF | sys::VIR_DOMAIN_CRASHED => DomainState::Off,
-            sys::VIR_DOMAIN_PAUSED if self.is_held() => DomainState::Held,
+            sys::VIR_DOMAIN_PAUSED if self.is_held() => DomainState::Blocked,
             sys::VIR_DOMAIN_PAUSED | sys::VIR_DOMAIN_PMSUSPENDED => DomainState::Paused,
-            sys::VIR_DOMAIN_SHUTDOWN => DomainState::Dying,
+            sys::VIR_DOMAIN_SHUTDOWN => DomainState::Terminating,
             _ => DomainState::On,
         };
-        let ending = if state == DomainState::Off { self.ending() } else { Ending::Unknown };
-        Domain { ending, ..Domain::new(self.id, state) }
+        let shutoff_reason = if state == DomainState::Off { self.ending() } else { ShutoffReason::Unknown };
+        DomainInfo { shutoff_reason, ..DomainInfo::new(self.id, state) }
     }
 
-    /// Of a domain that is off.
-    fn ending(&self) -> Ending {
+    /// Returns the reason why an inactive domain stopped.
+    fn ending(&self) -> ShutoffReason {
         if self.state == u64::from(sys::VIR_DOMAIN_CRASHED) {
-            return Ending::Crashed;
+            return ShutoffReason::Crashed;
         }
         match u32::try_from(self.state_reason).unwrap_or_default() {
-            sys::VIR_DOMAIN_SHUTOFF_SHUTDOWN => Ending::PoweredOff,
-            sys::VIR_DOMAIN_SHUTOFF_DESTROYED => Ending::ForcedOff,
-            sys::VIR_DOMAIN_SHUTOFF_CRASHED => Ending::Crashed,
-            sys::VIR_DOMAIN_SHUTOFF_SAVED => Ending::Saved,
-            _ => Ending::Unknown,
+            sys::VIR_DOMAIN_SHUTOFF_SHUTDOWN => ShutoffReason::PoweredOff,
+            sys::VIR_DOMAIN_SHUTOFF_DESTROYED => ShutoffReason::ForcedOff,
+            sys::VIR_DOMAIN_SHUTOFF_CRASHED => ShutoffReason::Crashed,
+            sys::VIR_DOMAIN_SHUTOFF_SAVED => ShutoffReason::Saved,
+            _ => ShutoffReason::Unknown,
         }
     }
 
-    /// Whether nobody asked for the pause.
+    /// Whether the hypervisor paused the guest on its own, for example after an I/O error.
     fn is_held(&self) -> bool {
         let reason = u32::try_from(self.state_reason).unwrap_or_default();
-        let asked = [
+        let user_reasons = [
             sys::VIR_DOMAIN_PAUSED_UNKNOWN,
             sys::VIR_DOMAIN_PAUSED_USER,
             sys::VIR_DOMAIN_PAUSED_FROM_SNAPSHOT,
         ];
-        !asked.contains(&reason)
+        !user_reasons.contains(&reason)
     }
 
-    /// At which a guest wrote to its memory when that was measured last.
+    /// Returns the guest's last measured memory dirty rate.
     pub(super) fn dirty_rate(&self) -> Option<Bitrate> {
         Some(ByteCount::mib(self.dirty_mib_per_s?) / Duration::from_secs(1))
     }
@@ -122,11 +122,11 @@ impl StatsRecord {
     }
 }
 
-/// Copies what is used out of `record`; `None` for a domain without an id.
+/// Converts a raw record. Returns `None` if the domain's UUID cannot be read.
 ///
 /// # Safety
 ///
-/// `record` is one that libvirt gave and that was not freed.
+/// `record` must come from libvirt and must not have been freed.
 pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsRecord> {
     let mut uuid = [0_u8; 16];
     // SAFETY: the record and its domain are alive; a UUID has 16 bytes (VIR_UUID_BUFLEN).
@@ -145,7 +145,7 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
     // SAFETY: a record has `nparams` parameters, whose names end with a NUL.
     let params = unsafe { std::slice::from_raw_parts(record.params, count) };
     for param in params {
-        // SAFETY: as above.
+        // SAFETY: libvirt's parameter names are NUL-terminated.
         let name = unsafe { CStr::from_ptr(param.field.as_ptr()) };
         if let (Ok(name), Some(value)) = (name.to_str(), number(param)) {
             read.take(name, value);
@@ -203,9 +203,9 @@ mod tests {
         record.take("state.state", 3);
         assert_eq!(record.domain().state, DomainState::Paused);
         record.take("state.reason", 5);
-        assert_eq!(record.domain().state, DomainState::Held, "for an I/O error");
+        assert_eq!(record.domain().state, DomainState::Blocked, "for an I/O error");
         record.take("state.state", 4);
-        assert_eq!(record.domain().state, DomainState::Dying);
+        assert_eq!(record.domain().state, DomainState::Terminating);
         record.take("balloon.rss", 50);
         assert_eq!(record.counters().memory_bytes, 50 << 10);
         assert_eq!(record.dirty_rate(), None);
@@ -214,19 +214,19 @@ mod tests {
     }
 
     #[test]
-    fn a_domain_that_somebody_destroyed_has_not_powered_off() {
+    fn shutoff_reasons_are_distinguished() {
         let mut record = StatsRecord::new(VmId::from_uuid(Uuid::nil()));
         record.take("state.state", 5);
         for (reason, ending) in [
-            (0, Ending::Unknown),
-            (1, Ending::PoweredOff),
-            (2, Ending::ForcedOff),
-            (3, Ending::Crashed),
-            (5, Ending::Saved),
+            (0, ShutoffReason::Unknown),
+            (1, ShutoffReason::PoweredOff),
+            (2, ShutoffReason::ForcedOff),
+            (3, ShutoffReason::Crashed),
+            (5, ShutoffReason::Saved),
         ] {
             record.take("state.reason", reason);
             let expected = (DomainState::Off, ending);
-            assert_eq!((record.domain().state, record.domain().ending), expected);
+            assert_eq!((record.domain().state, record.domain().shutoff_reason), expected);
         }
     }
 }

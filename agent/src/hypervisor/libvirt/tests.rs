@@ -1,4 +1,4 @@
-//! The driver against libvirt's own test hypervisor: the real API, no daemon, no guest.
+//! Tests of the driver against libvirt's in-process test hypervisor.
 
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::hypervisor::HypervisorEvent;
 use crate::hypervisor::testing::{domain_spec, recorded, vm_id};
 use novacron_protocol::vm::VmState;
 
-/// A test hypervisor of its own with one foreign domain, `theirs`.
+/// Creates an isolated test hypervisor with one unmanaged domain, `theirs`.
 fn hypervisor(dir: &tempfile::TempDir, sink: EventSink) -> Libvirt {
     let file = dir.path().join("node.xml");
     let node = "<node><domain type='test'><name>theirs</name><memory>8192</memory>\
@@ -25,32 +25,32 @@ fn state(hypervisor: &Libvirt, vm: VmId) -> Option<DomainState> {
 }
 
 #[test]
-fn a_domain_goes_through_its_whole_life() {
+fn domain_lifecycle_works() {
     let dir = tempfile::tempdir().unwrap();
     let (sink, events) = recorded();
     let hypervisor = hypervisor(&dir, sink);
     let spec = domain_spec(1);
-    assert_eq!(hypervisor.domains().unwrap().len(), 1, "the foreign one");
+    assert_eq!(hypervisor.domains().unwrap().len(), 1, "only the unmanaged domain exists");
     assert_eq!(hypervisor.start(spec.vm), Err(HypervisorError::NotFound));
 
     hypervisor.define(&spec).unwrap();
     assert_eq!(state(&hypervisor, spec.vm), Some(DomainState::Off));
     hypervisor.start(spec.vm).unwrap();
-    hypervisor.start(spec.vm).expect("one that is on already is no error");
+    hypervisor.start(spec.vm).expect("start is idempotent");
     assert_eq!(state(&hypervisor, spec.vm), Some(DomainState::On));
     assert!(hypervisor.counters().unwrap().contains_key(&spec.vm));
-    hypervisor.define(&spec).expect("a running domain can be defined anew");
-    assert!(hypervisor.undefine(spec.vm).is_err(), "its disks would be removed under it");
+    hypervisor.define(&spec).expect("a running domain can be redefined");
+    assert!(hypervisor.undefine(spec.vm).is_err(), "a running domain must not be undefined");
 
     hypervisor.shutdown(spec.vm).unwrap();
     assert_eq!(state(&hypervisor, spec.vm), Some(DomainState::Off));
     hypervisor.start(spec.vm).unwrap();
     hypervisor.destroy(spec.vm).unwrap();
-    hypervisor.destroy(spec.vm).expect("one that is off already is no error");
+    hypervisor.destroy(spec.vm).expect("destroy is idempotent");
     hypervisor.undefine(spec.vm).unwrap();
-    hypervisor.undefine(spec.vm).expect("one that is not there is no error");
+    hypervisor.undefine(spec.vm).expect("undefine is idempotent");
     assert_eq!(state(&hypervisor, spec.vm), None);
-    assert_eq!(hypervisor.domains().unwrap().len(), 1, "the foreign one is untouched");
+    assert_eq!(hypervisor.domains().unwrap().len(), 1, "the unmanaged domain is untouched");
 
     let deadline = Instant::now() + Duration::from_secs(10);
     while !events.lock().unwrap().contains(&HypervisorEvent::Domain(spec.vm)) {
@@ -60,7 +60,7 @@ fn a_domain_goes_through_its_whole_life() {
 }
 
 #[test]
-fn a_domain_with_snapshots_is_told_apart() {
+fn domain_reports_whether_it_has_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let spec = domain_spec(1);
@@ -82,25 +82,25 @@ fn a_domain_with_snapshots_is_told_apart() {
 }
 
 #[test]
-fn the_variables_of_a_uefi_come_along_from_where_libvirt_kept_them() {
+fn uefi_variables_are_imported_from_libvirt_default_path() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let ours = dir.path().join("nvram.fd");
     let (spec, connection) = (domain_spec(1), hypervisor.connection().unwrap());
     let take = || connection.take_nvram(spec.vm, dir.path(), &ours);
-    take().expect("a domain that is not there has none");
+    take().expect("a missing domain has no NVRAM");
     hypervisor.define(&spec).unwrap();
-    take().expect("one that was never started has none");
+    take().expect("a domain that never started has no NVRAM");
     assert!(!ours.exists());
     for content in ["first", "later"] {
         std::fs::write(dir.path().join(format!("{}_VARS.fd", spec.name)), content).unwrap();
         take().unwrap();
-        assert_eq!(std::fs::read(&ours).unwrap(), b"first", "its own are never replaced");
+        assert_eq!(std::fs::read(&ours).unwrap(), b"first", "existing NVRAM is never overwritten");
     }
 }
 
 #[test]
-fn a_domain_that_was_reverted_says_which_revision_it_is_of() {
+fn revert_returns_the_revision_of_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let mut spec = domain_spec(1);
@@ -110,14 +110,14 @@ fn a_domain_that_was_reverted_says_which_revision_it_is_of() {
     hypervisor.start(spec.vm).unwrap();
     hypervisor.take_snapshot(spec.vm, &first).unwrap();
     spec.revision = Generation(4);
-    hypervisor.note_revision(&spec).unwrap();
+    hypervisor.record_revision(&spec).unwrap();
     hypervisor.take_snapshot(spec.vm, &second).unwrap();
     assert_eq!(hypervisor.revert(spec.vm, &first), Ok(Generation(3)));
     assert_eq!(hypervisor.revert(spec.vm, &second), Ok(Generation(4)));
 }
 
 #[test]
-fn the_name_of_a_foreign_domain_is_refused_and_the_domain_left_alone() {
+fn the_name_of_a_unmanaged_domain_is_refused_and_the_domain_left_alone() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let spec = DomainSpec { name: "theirs".parse().unwrap(), ..domain_spec(1) };
@@ -131,28 +131,28 @@ fn the_name_of_a_foreign_domain_is_refused_and_the_domain_left_alone() {
 }
 
 #[test]
-fn domains_of_others_are_told_with_what_keeps_them_from_being_vms() {
+fn unmanaged_domains_are_listed_with_blockers() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let ours = domain_spec(1);
     hypervisor.define(&ours).unwrap();
-    let found = hypervisor.foreign(&|id| id != ours.vm).unwrap();
+    let found = hypervisor.unmanaged_domains(&|id| id != ours.vm).unwrap();
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((found[0].name.as_str(), found[0].state), ("theirs", VmState::Running));
-    let obstacles = found[0].adoption.as_ref().unwrap_err();
-    assert!(obstacles.contains(&"no disk to boot from".to_owned()), "{obstacles:?}");
+    let blockers = found[0].adoption.as_ref().unwrap_err();
+    assert!(blockers.contains(&"no disk to boot from".to_owned()), "{blockers:?}");
 }
 
 #[test]
 fn the_host_is_described() {
     let dir = tempfile::tempdir().unwrap();
-    let about = hypervisor(&dir, recorded().0).about().unwrap();
-    assert!(about.description.contains("via libvirt"), "{}", about.description);
-    assert!(about.cpus.0 > 0 && about.memory.0 > 0);
+    let host_info = hypervisor(&dir, recorded().0).host_info().unwrap();
+    assert!(host_info.description.contains("via libvirt"), "{}", host_info.description);
+    assert!(host_info.cpus.0 > 0 && host_info.memory.0 > 0);
 }
 
 #[test]
-fn a_hypervisor_that_is_not_there_is_unreachable_and_asked_again() {
+fn missing_libvirtd_is_unreachable_on_every_call() {
     let dir = tempfile::tempdir().unwrap();
     let uri = format!("qemu+unix:///system?socket={}/none", dir.path().display());
     let hypervisor = Libvirt::new(&uri, Acceleration::Auto, recorded().0);
@@ -162,7 +162,7 @@ fn a_hypervisor_that_is_not_there_is_unreachable_and_asked_again() {
 }
 
 #[test]
-fn a_daemon_that_libvirtd_does_not_reach_is_not_libvirtd_itself() {
+fn unreachable_virtlogd_is_classified_as_busy() {
     let hypervisor = Libvirt::new("test:///default", Acceleration::Auto, recorded().0);
     let dir = tempfile::tempdir().unwrap();
     let uri = format!("qemu+unix:///system?socket={}/virtlogd-sock", dir.path().display());
@@ -173,7 +173,7 @@ fn a_daemon_that_libvirtd_does_not_reach_is_not_libvirtd_itself() {
     assert!(matches!(&sorted, HypervisorError::Busy(why) if why.contains("virtlogd")), "{sorted}");
 }
 
-/// A libvirtd that takes connections and says nothing: the first one is kept, the others are closed.
+/// Fakes a hung libvirtd: keeps the first connection open without responding and closes later ones.
 fn silent_then_gone(socket: &Path) -> Receiver<UnixStream> {
     let listener = UnixListener::bind(socket).unwrap();
     let (first_tx, first_rx) = channel();
@@ -194,18 +194,18 @@ fn a_connection_that_hangs_while_it_is_opened_hangs_no_other_call() {
     let first_rx = silent_then_gone(&socket);
     let uri = format!("qemu+unix:///system?socket={}", socket.display());
     let hypervisor = Arc::new(Libvirt::new(&uri, Acceleration::Tcg, recorded().0));
-    let looks = || {
+    let list_domains = || {
         let hypervisor = Arc::clone(&hypervisor);
-        let (answer_tx, answer_rx) = channel();
-        std::thread::spawn(move || answer_tx.send(hypervisor.domains()));
-        answer_rx
+        let (response_tx, response_rx) = channel();
+        std::thread::spawn(move || response_tx.send(hypervisor.domains()));
+        response_rx
     };
     let limit = Duration::from_secs(20);
-    let hung = looks();
+    let hung = list_domains();
     let first = first_rx.recv_timeout(limit).unwrap();
-    let other = looks().recv_timeout(limit).expect("it hangs behind the first");
+    let other = list_domains().recv_timeout(limit).expect("the second call must not wait for the first");
     assert!(matches!(other, Err(HypervisorError::Unreachable(_))), "{other:?}");
-    assert!(hung.try_recv().is_err(), "the first one hangs");
+    assert!(hung.try_recv().is_err(), "the first call still hangs");
     drop(first);
     let hung = hung.recv_timeout(limit).unwrap();
     assert!(matches!(hung, Err(HypervisorError::Unreachable(_))), "{hung:?}");
@@ -215,7 +215,7 @@ fn a_connection_that_hangs_while_it_is_opened_hangs_no_other_call() {
 fn a_call_after_one_that_hangs_has_a_connection_of_its_own() {
     let hypervisor = Libvirt::new("test:///default", Acceleration::Auto, recorded().0);
     let hung = hypervisor.connection().unwrap();
-    assert!(Arc::ptr_eq(&hung, &hypervisor.connection().unwrap()), "one is kept for all calls");
+    assert!(Arc::ptr_eq(&hung, &hypervisor.connection().unwrap()), "calls share one connection");
     hypervisor.handle_hang();
     assert!(!Arc::ptr_eq(&hung, &hypervisor.connection().unwrap()));
 }

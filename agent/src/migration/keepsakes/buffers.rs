@@ -1,36 +1,36 @@
-//! Buffers for what guests send, which is held until they have left.
+//! Reusable buffers for migration data that is held until the switchover.
 //!
-//! The next guests' content goes into the same ones. Memory that is new to a process takes the kernel a quarter of the
-//! time that an agent has for a guest's content, and more where the host is itself a virtual machine.
+//! Page faults on fresh memory take a quarter of the agent's time during a migration, and more if
+//! the host is itself a VM.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 
-/// Of one buffer: room for many reads.
+/// Size of one buffer, which serves many reads.
 const BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Buffers {
-    pool: Mutex<Pool>,
+pub(super) struct BufferPool {
+    pool: Mutex<FreeList>,
 }
 
 #[derive(Debug, Default)]
-struct Pool {
+struct FreeList {
     free: Vec<BytesMut>,
-    /// Since the last [`Buffers::release_idle`].
+    /// Whether a buffer was taken since the last [`BufferPool::release_idle`].
     was_used: bool,
 }
 
-impl Buffers {
-    /// An empty one.
+impl BufferPool {
+    /// Returns an empty buffer.
     pub(super) fn take(&self) -> BytesMut {
         let mut pool = self.lock();
         pool.was_used = true;
         pool.free.pop().unwrap_or_else(|| BytesMut::with_capacity(BUFFER_BYTES))
     }
 
-    /// Takes a part of a buffer back, and with the last one the buffer.
+    /// Returns a slice of a buffer. The buffer is reused once its last slice is returned.
     pub(super) fn give_back(&self, part: Bytes) {
         if let Ok(mut buffer) = part.try_into_mut() {
             buffer.clear();
@@ -40,7 +40,7 @@ impl Buffers {
         }
     }
 
-    /// Lets go of all when none was needed since the last call. Says whether there were any.
+    /// Frees all buffers if none was taken since the last call. Returns whether any were freed.
     pub(super) fn release_idle(&self) -> bool {
         let mut pool = self.lock();
         let is_idle = !std::mem::take(&mut pool.was_used);
@@ -49,7 +49,7 @@ impl Buffers {
         !free.is_empty()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pool> {
+    fn lock(&self) -> MutexGuard<'_, FreeList> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -58,7 +58,7 @@ impl Buffers {
 mod tests {
     use super::*;
 
-    fn filled(buffers: &Buffers, byte: u8) -> BytesMut {
+    fn filled(buffers: &BufferPool, byte: u8) -> BytesMut {
         let mut buffer = buffers.take();
         buffer.resize(BUFFER_BYTES, byte);
         buffer
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_buffer_is_used_again_when_all_of_it_came_back() {
-        let buffers = Buffers::default();
+        let buffers = BufferPool::default();
         let mut first = filled(&buffers, 1);
         let place = first.as_ptr();
         let parts = [first.split_to(9).freeze(), first.split_to(9).freeze(), first.freeze()];
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn idle_buffers_are_released() {
-        let buffers = Buffers::default();
+        let buffers = BufferPool::default();
         for buffer in [1, 2].map(|byte| filled(&buffers, byte)) {
             buffers.give_back(buffer.freeze());
         }

@@ -1,4 +1,5 @@
-//! The disks of a guest that leaves. Their files have all that is sent of them, so nothing of that is taken down on its way.
+//! Reads a migrated VM's disk pages for the cache directly from its files, so disk streams need no
+//! recording.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -9,25 +10,26 @@ use rustix::fs::{SeekFrom, seek};
 
 const PART_BYTES: usize = 256 * PAGE_BYTES;
 
-/// Open files: they can be read although the VM's old copy is removed meanwhile.
+/// Reads pages from open disk files, which stay readable after the VM's directory is deleted.
 #[derive(Debug)]
-pub(super) struct Disks {
-    /// The one that is being read is last.
+pub(super) struct DiskPages {
+    /// Remaining files; the last one is being read.
     files: Vec<File>,
     offset: u64,
     bytes_left: u64,
     part: Vec<u8>,
 }
 
-impl Disks {
-    /// At most `bytes_max` will be read. What cannot be opened or read is left out: its pool may be why the guest leaves.
+impl DiskPages {
+    /// Opens `paths` to read at most `bytes_max`. Unreadable files are skipped, since a failing
+    /// pool may be the reason for the migration.
     pub(super) fn open(paths: &[PathBuf], bytes_max: u64) -> Self {
         let files = paths.iter().rev().filter_map(|path| File::open(path).ok()).collect();
         Self { files, offset: 0, bytes_left: bytes_max, part: Vec::new() }
     }
 
-    /// The next pages, `None` after the last; holes and zeros are left out. A guest's pages lie in qcow2 where pages of
-    /// the file do.
+    /// Returns the next non-zero pages, or `None` at the end. Guest pages are page-aligned within a
+    /// qcow2 file.
     pub(super) fn next_pages(&mut self) -> Option<Vec<&[u8]>> {
         self.part.resize(PART_BYTES, 0);
         loop {
@@ -60,7 +62,7 @@ mod tests {
         root.write_all_at(&[[1; PAGE_BYTES], [0; PAGE_BYTES]].concat(), 0).unwrap();
         root.write_all_at(&[2; PAGE_BYTES], 1 << 40).unwrap();
         std::fs::write(&paths[2], [3; PAGE_BYTES + 9]).unwrap();
-        let mut disks = Disks::open(&paths, u64::MAX);
+        let mut disks = DiskPages::open(&paths, u64::MAX);
         drop(dir);
         let mut found = Vec::new();
         while let Some(pages) = disks.next_pages() {

@@ -1,11 +1,11 @@
-//! A file that is closed in a thread of its own. Whoever closes one that has no name any more waits until its blocks are
-//! free, and the thread that carries all sessions has no time for that.
+//! Closes large files off the event loop. Closing an unlinked file blocks until its blocks are
+//! freed.
 
 use std::fs::File;
 use std::ops::Deref;
 use std::thread;
 
-/// See the module.
+/// A file that is closed on a background thread when dropped.
 #[derive(Debug)]
 pub(super) struct LargeFile(Option<File>);
 
@@ -19,14 +19,14 @@ impl Deref for LargeFile {
     type Target = File;
 
     fn deref(&self) -> &File {
-        self.0.as_ref().expect("it is open until it is dropped")
+        self.0.as_ref().expect("the file is open until drop")
     }
 }
 
 impl Drop for LargeFile {
     fn drop(&mut self) {
         let file = self.0.take();
-        // Without a thread it is closed here.
-        let _ = thread::Builder::new().name("keepsake".to_owned()).spawn(move || drop(file));
+        // If no thread can be started, the file is closed here.
+        let _ = thread::Builder::new().name("migration-cache".to_owned()).spawn(move || drop(file));
     }
 }

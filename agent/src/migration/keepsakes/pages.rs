@@ -1,5 +1,5 @@
-//! Pages on their way to the disk, past the kernel's cache: copying them there would take a processor that the
-//! guest on its way needs, and push out what others read again.
+//! Writes pages with `O_DIRECT`. The page cache would cost CPU time during the migration and evict
+//! useful data.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write as _};
@@ -15,7 +15,7 @@ const BUFFER_BYTES: usize = 256 * PAGE_BYTES;
 #[derive(Debug)]
 pub(super) struct PageFile {
     file: File,
-    /// Holds [`BUFFER_BYTES`] from `start` on, where memory is aligned as disks want it.
+    /// Write buffer of [`BUFFER_BYTES`], beginning at the page-aligned offset `start`.
     buffer: Box<[u8]>,
     start: usize,
     filled: usize,
@@ -34,7 +34,7 @@ impl PageFile {
                 .open(path)
         };
         let file = match create(OFlags::DIRECT) {
-            // Not every file system can.
+            // Some file systems do not support `O_DIRECT`.
             Err(error) if error.kind() == ErrorKind::InvalidInput => create(OFlags::empty()),
             created => created,
         };
@@ -43,7 +43,7 @@ impl PageFile {
         Ok(Self { file: file?, buffer, start, filled: 0 })
     }
 
-    /// Writes when enough has come together.
+    /// Buffers one page, and flushes when the buffer is full.
     pub(super) fn push(&mut self, page: &[u8]) -> io::Result<()> {
         let at = self.start + self.filled;
         self.buffer[at..at + PAGE_BYTES].copy_from_slice(page);

@@ -1,8 +1,9 @@
-//! Pages that a keepsake gains while its guest comes back.
+//! Extends a cache entry with pages received during an incoming migration.
 //!
-//! What a guest has written since it left is on its disks, and mostly in its page cache too. So pages that come whole are
-//! added to the keepsake, and the sender hears their hashes. It names only what it has heard of: no stream waits for
-//! another, and a supplement may stop growing at any moment.
+//! Data that a guest wrote recently is usually both on its disks and in its page cache. Pages that
+//! arrive in full are added to the entry and their hashes are sent to the source, so the second
+//! occurrence is deduplicated. The source references only hashes that it has received, so streams
+//! never wait for each other and the extension may stop growing at any time.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,63 +11,63 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::sync::{Mutex, OnceLock};
 
 use bytes::{Buf as _, BytesMut};
-use novacron_hde::delta::{Index, PAGE_BYTES, PieceHasher};
-use novacron_hde::limits::SUPPLEMENT_PAGES_MAX;
+use novacron_hde::delta::{ChunkIndex, PAGE_BYTES, ChunkHasher};
+use novacron_hde::limits::EXTENSION_PAGES_MAX;
 use novacron_transport::{ChannelReader, ChannelWriter, SessionError};
 use tokio::sync::watch;
 
-use super::{Keepsakes, LargeFile, MODE};
+use super::{MigrationCache, LargeFile, MODE};
 
-/// Of one keepsake, for one migration.
+/// The pages added to one cache entry during one migration.
 #[derive(Debug)]
-pub(super) struct Supplement {
-    keepsakes: Keepsakes,
-    hasher: PieceHasher,
-    /// Without a name, so nothing is left of it whatever dies.
+pub(super) struct CacheExtension {
+    migration_cache: MigrationCache,
+    hasher: ChunkHasher,
+    /// An unlinked file, so that a crash leaves no data behind.
     file: OnceLock<LargeFile>,
-    /// Pages that may still be added. Held by whoever adds some.
-    room: Mutex<usize>,
-    /// Of the pages that can be read, in their order.
+    /// Remaining capacity in pages. The lock also serializes writers.
+    pages_left: Mutex<usize>,
+    /// Hashes of the stored pages, in file order.
     hashes: watch::Sender<Vec<u64>>,
 }
 
-impl Supplement {
-    /// For a keepsake of `kept_bytes` that was signed by `hasher`.
-    pub(super) fn new(keepsakes: &Keepsakes, kept_bytes: u64, hasher: PieceHasher) -> Self {
-        let room = keepsakes.bytes_max.0.saturating_sub(kept_bytes) / PAGE_BYTES as u64;
+impl CacheExtension {
+    /// Creates an extension for an entry of `entry_bytes` whose signature uses `hasher`.
+    pub(super) fn new(migration_cache: &MigrationCache, entry_bytes: u64, hasher: ChunkHasher) -> Self {
+        let pages_left = migration_cache.bytes_max.0.saturating_sub(entry_bytes) / PAGE_BYTES as u64;
         Self {
-            keepsakes: keepsakes.clone(),
+            migration_cache: migration_cache.clone(),
             hasher,
             file: OnceLock::new(),
-            room: Mutex::new(room.min(SUPPLEMENT_PAGES_MAX as u64) as usize),
+            pages_left: Mutex::new(pages_left.min(EXTENSION_PAGES_MAX as u64) as usize),
             hashes: watch::Sender::default(),
         }
     }
 
-    /// In bytes.
+    /// Returns the size of the stored pages in bytes.
     pub(super) fn len(&self) -> u64 {
         (self.hashes.borrow().len() * PAGE_BYTES) as u64
     }
 
-    /// Pages are added only while somebody follows.
+    /// Subscribes to the page hashes. Pages are stored only while there is a subscriber.
     pub(super) fn follow(&self) -> watch::Receiver<Vec<u64>> {
         self.hashes.subscribe()
     }
 
-    /// Adds as many of `pages` as there is room for, and none while another stream adds some.
+    /// Stores as many of `pages` as fit. Skips them if another stream is writing.
     pub(super) fn add(&self, pages: &[u8]) {
-        let Ok(mut room) = self.room.try_lock() else { return };
-        let pages = &pages[..pages.len().min(*room * PAGE_BYTES)];
+        let Ok(mut pages_left) = self.pages_left.try_lock() else { return };
+        let pages = &pages[..pages.len().min(*pages_left * PAGE_BYTES)];
         if pages.is_empty() || self.hashes.is_closed() {
             return;
         }
         if let Err(error) = self.write(pages) {
-            tracing::info!(%error, "pages that a guest has twice travel twice from now on");
-            *room = 0;
+            tracing::info!(%error, "cannot extend migration cache entry; duplicate pages will be sent in full");
+            *pages_left = 0;
             return;
         }
         let added: Vec<_> = pages.chunks(PAGE_BYTES).map(|page| self.hasher.hash(page)).collect();
-        *room -= added.len();
+        *pages_left -= added.len();
         self.hashes.send_modify(|hashes| hashes.extend(added));
     }
 
@@ -75,7 +76,7 @@ impl Supplement {
     }
 
     fn write(&self, pages: &[u8]) -> io::Result<()> {
-        self.keepsakes.check_disk_free()?;
+        self.migration_cache.check_disk_free()?;
         self.file()?.write_all_at(pages, self.len())
     }
 
@@ -83,7 +84,7 @@ impl Supplement {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
-        let path = self.keepsakes.draft();
+        let path = self.migration_cache.temp_path();
         let file =
             File::options().read(true).write(true).create_new(true).mode(MODE).open(&path)?;
         fs::remove_file(path)?;
@@ -91,66 +92,66 @@ impl Supplement {
     }
 }
 
-/// Tells the sender of a guest all `hashes` of a supplement, until that is dropped.
-pub(crate) async fn tell(
+/// Streams the hashes of added pages to the source until the extension is dropped.
+pub(crate) async fn send_hashes(
     mut hashes: watch::Receiver<Vec<u64>>,
-    mut there: ChannelWriter,
+    mut channel: ChannelWriter,
 ) -> Result<(), SessionError> {
-    let mut told = 0;
-    while hashes.wait_for(|hashes| hashes.len() > told).await.is_ok() {
-        let news: Vec<u8> =
-            hashes.borrow()[told..].iter().flat_map(|it| it.to_be_bytes()).collect();
-        told += news.len() / size_of::<u64>();
-        there.write(news.into()).await?;
+    let mut sent = 0;
+    while hashes.wait_for(|hashes| hashes.len() > sent).await.is_ok() {
+        let encoded: Vec<u8> =
+            hashes.borrow()[sent..].iter().flat_map(|it| it.to_be_bytes()).collect();
+        sent += encoded.len() / size_of::<u64>();
+        channel.write(encoded.into()).await?;
     }
-    there.finish();
+    channel.finish();
     Ok(())
 }
 
-/// The other end of [`tell`]: what is `known` grows as the keepsake there does.
-pub(crate) async fn hear(mut there: ChannelReader, known: &Index) {
-    let mut heard = BytesMut::new();
-    while let Ok(Some(chunk)) = there.chunk().await {
-        heard.extend_from_slice(&chunk);
-        known.supplement(std::iter::from_fn(|| heard.try_get_u64().ok()));
+/// Adds the hashes from [`send_hashes`] to the source's index `known`.
+pub(crate) async fn receive_hashes(mut channel: ChannelReader, known: &ChunkIndex) {
+    let mut received = BytesMut::new();
+    while let Ok(Some(chunk)) = channel.chunk().await {
+        received.extend_from_slice(&chunk);
+        known.extend(std::iter::from_fn(|| received.try_get_u64().ok()));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use novacron_hde::delta::Signature;
+    use novacron_hde::delta::BaseSignature;
     use novacron_protocol::ByteCount;
 
     use super::*;
 
-    fn with_room_for(pages: usize, dir: &tempfile::TempDir) -> Supplement {
+    fn with_capacity(pages: usize, dir: &tempfile::TempDir) -> CacheExtension {
         let bytes_max = ByteCount(((pages + 1) * PAGE_BYTES) as u64);
-        let keepsakes = Keepsakes::open(dir.path().to_owned(), bytes_max);
-        Supplement::new(&keepsakes, PAGE_BYTES as u64, Signature::none().hasher())
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), bytes_max);
+        CacheExtension::new(&migration_cache, PAGE_BYTES as u64, BaseSignature::none().hasher())
     }
 
     #[test]
-    fn it_grows_up_to_its_bound_while_somebody_follows_and_leaves_no_file() {
+    fn grows_to_its_limit_while_subscribed_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let supplement = with_room_for(3, &dir);
-        supplement.add(&[9; PAGE_BYTES]);
-        let hashes = supplement.follow();
-        (1..=3).for_each(|byte| supplement.add(&[byte; 2 * PAGE_BYTES]));
+        let extension = with_capacity(3, &dir);
+        extension.add(&[9; PAGE_BYTES]);
+        let hashes = extension.follow();
+        (1..=3).for_each(|byte| extension.add(&[byte; 2 * PAGE_BYTES]));
         let pages = [1, 1, 2].map(|byte| [byte; PAGE_BYTES]);
-        assert_eq!(*hashes.borrow(), pages.map(|page| supplement.hasher.hash(&page)));
+        assert_eq!(*hashes.borrow(), pages.map(|page| extension.hasher.hash(&page)));
         let mut found = [0; 3 * PAGE_BYTES];
-        supplement.read_at(0, &mut found).unwrap();
+        extension.read_at(0, &mut found).unwrap();
         assert_eq!(found, pages.as_flattened());
-        assert_eq!(supplement.keepsakes.entries(), []);
+        assert_eq!(extension.migration_cache.entries(), []);
     }
 
     #[test]
-    fn nobody_hears_of_what_could_not_be_written() {
+    fn unwritten_pages_are_not_announced() {
         let dir = tempfile::tempdir().unwrap();
-        let supplement = with_room_for(3, &dir);
-        let hashes = supplement.follow();
+        let extension = with_capacity(3, &dir);
+        let hashes = extension.follow();
         drop(dir);
-        supplement.add(&[1; PAGE_BYTES]);
+        extension.add(&[1; PAGE_BYTES]);
         assert!(hashes.borrow().is_empty());
     }
 }

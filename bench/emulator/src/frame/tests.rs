@@ -1,11 +1,11 @@
-//! Frames as a kernel would hand them over, cut and put together.
+//! Tests of frame parsing, segmentation, coalescing and NAT.
 
 use super::*;
 
 const A: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 1);
 const B: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
 
-/// A TCP frame of `payload` bytes (0, 1, 2, ..) to be cut every `segment` bytes, or not at 0.
+/// Builds a TCP frame with `payload` bytes and the given segment size (0 for unsegmented).
 fn tcp(payload: usize, segment: u16) -> Vec<u8> {
     let mut packet = ip(TCP, 20 + payload);
     packet.extend([0x10, 0, 0x20, 0, 0xff, 0xff, 0xff, 0xf0, 0, 0, 0, 1, 0x50]);
@@ -37,7 +37,7 @@ fn finish(mut packet: Vec<u8>, payload: usize, segment: u16, kind: u8, sum_at: u
     packet.extend((0..payload).map(|n| n as u8));
     let pseudo = checksum::pseudo_header(A, B, protocol, (packet.len() - 20) as u16);
     packet[20 + sum_at..22 + sum_at].copy_from_slice(&pseudo.to_be_bytes());
-    let offload = Offload {
+    let offload = VirtioNetHeader {
         flags: NEEDS_CHECKSUM,
         kind: if segment == 0 { KIND_NONE } else { kind },
         segment_bytes: segment,
@@ -47,13 +47,13 @@ fn finish(mut packet: Vec<u8>, payload: usize, segment: u16, kind: u8, sum_at: u
     [offload.write(0).as_slice(), &packet].concat()
 }
 
-/// What a run writes, in one piece.
+/// Returns the bytes written for packets `first..=last` of `frame`.
 fn written(frame: &Arc<Frame>, first: u16, last: u16) -> Vec<u8> {
-    let run = Run { frame: Arc::clone(frame), first, last };
+    let run = PacketRun { frame: Arc::clone(frame), first, last };
     run.write(|parts| parts.iter().flat_map(|part| part.iter().copied()).collect())
 }
 
-/// Checks what a receiver would, and gives the packet.
+/// Verifies the length and checksums and returns the IP packet.
 fn packet_of(written: &[u8]) -> &[u8] {
     let packet = &written[OFFLOAD_BYTES..];
     assert_eq!(checksum::sum(&packet[..20]), 0xffff, "the IPv4 header's sum");
@@ -67,7 +67,7 @@ fn packet_of(written: &[u8]) -> &[u8] {
 }
 
 #[test]
-fn a_frame_is_as_many_packets_as_on_the_wire() {
+fn frame_reports_wire_packet_sizes() {
     let frame = Frame::parse(&tcp(3_000, 1_448)).expect("it is a frame");
     let sizes: Vec<usize> = (0..frame.packets()).map(|n| frame.packet_bytes(n)).collect();
     assert_eq!(sizes, [1_488, 1_488, 40 + 104]);
@@ -91,7 +91,7 @@ fn packets_of_a_frame_have_their_own_sequence_and_flags() {
 }
 
 #[test]
-fn packets_that_arrive_together_leave_as_one() {
+fn consecutive_packets_are_coalesced() {
     let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
     assert_eq!(frame.packets(), 5);
     let middle = written(&frame, 1, 3);
@@ -106,7 +106,7 @@ fn packets_that_arrive_together_leave_as_one() {
 fn a_run_grows_only_by_the_next_packet_of_its_frame() {
     let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
     let other = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
-    let mut run = Run { frame: Arc::clone(&frame), first: 1, last: 1 };
+    let mut run = PacketRun { frame: Arc::clone(&frame), first: 1, last: 1 };
     assert!(!run.extend(&frame, 1), "a duplicate");
     assert!(!run.extend(&frame, 3), "after a loss");
     assert!(!run.extend(&other, 2));
@@ -115,9 +115,9 @@ fn a_run_grows_only_by_the_next_packet_of_its_frame() {
 }
 
 #[test]
-fn a_translated_packet_has_a_right_sum() {
+fn nat_preserves_valid_checksums() {
     let alias = Ipv4Addr::new(10, 78, 0, 77);
-    // With the sum left to the receiver, and with a whole one.
+    // Cover both a partial (offloaded) checksum and a complete one.
     for whole in [false, true] {
         let mut bytes = udp(301, 0);
         if whole {
@@ -143,7 +143,7 @@ fn a_translated_packet_has_a_right_sum() {
 }
 
 #[test]
-fn what_is_no_whole_ipv4_packet_is_refused() {
+fn malformed_frames_are_rejected() {
     assert!(Frame::parse(&[]).is_none());
     assert!(Frame::parse(&[0; 11]).is_none());
     let good = tcp(3_000, 1_448);
@@ -155,5 +155,5 @@ fn what_is_no_whole_ipv4_packet_is_refused() {
     assert!(Frame::parse(&v6).is_none());
     let mut endless = good;
     endless[4..6].copy_from_slice(&[0, 0]);
-    assert!(Frame::parse(&endless).is_none(), "segments of nothing");
+    assert!(Frame::parse(&endless).is_none(), "zero segment size");
 }

@@ -1,4 +1,4 @@
-//! A stream of numbered, stamped UDP datagrams at a steady rate from end A to end B.
+//! Probe that sends numbered, timestamped UDP datagrams from end A to end B at a constant rate.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -13,35 +13,35 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::sleep_until;
 use crate::emulator::Emulator;
-use crate::end::End;
-use crate::precedence::{self, Precedence};
+use crate::end::LinkEnd;
+use crate::precedence::{self, ThreadPriority};
 
-/// What to send.
+/// Parameters of a datagram probe.
 #[derive(Debug, Clone, Copy)]
-pub struct Stream {
-    /// Bits of IP packets a second.
+pub struct DatagramStream {
+    /// Send rate, including IP headers.
     pub bits_per_second: u64,
     /// Size of each IP packet, 44 bytes at least.
     pub packet_bytes: usize,
-    /// Datagrams in each system call, at most; up to 64 that together stay below 64 KiB.
+    /// Maximum datagrams per system call: up to 64, totalling less than 64 KiB.
     pub batch: usize,
     pub length: Duration,
 }
 
-/// What came of it.
+/// Result of a datagram probe.
 #[derive(Debug, Clone, Default)]
-pub struct Outcome {
+pub struct ProbeResult {
     pub sent: u64,
     pub received: u64,
-    /// IP bytes that arrived after the first packet, and in which time.
+    /// IP bytes received after the first packet, over the duration `span`.
     pub bytes: u64,
     pub span: Duration,
-    /// From the sender's stamp to the arrival, of at most 100,000 datagrams.
+    /// One-way delays of the first 100,000 datagrams.
     pub delays: Vec<Duration>,
 }
 
-impl Outcome {
-    /// 10^6 bits of IP packets a second that came out.
+impl ProbeResult {
+    /// Delivered rate in 10^6 bit/s, including IP headers.
     pub fn mbps(&self) -> f64 {
         self.bytes as f64 * 8.0 / self.span.as_secs_f64().max(1e-9) / 1e6
     }
@@ -51,13 +51,16 @@ impl Outcome {
     }
 }
 
-/// Sends a stream from A to B, and waits until no more of it arrives for half a second.
-pub fn run(link: &Emulator, stream: Stream) -> Result<Outcome> {
-    let (sender, receiver) = (Port::open(link.a())?, Port::open(link.b())?);
-    let target = receiver.socket.local_addr().context("ask for an address")?;
+/// Sends a datagram stream from end A to end B and waits for the link to drain.
+///
+/// # Errors
+/// If a socket operation fails.
+pub fn run(link: &Emulator, stream: DatagramStream) -> Result<ProbeResult> {
+    let (sender, receiver) = (ProbeSocket::open(link.a())?, ProbeSocket::open(link.b())?);
+    let target = receiver.socket.local_addr().context("get local address")?;
     let start = Instant::now();
     let is_sending = AtomicBool::new(true);
-    // A receiver that comes late finds a heap, and takes it for a fast link.
+    // A receiver that starts late would read a backlog and overestimate the rate.
     let ready = Barrier::new(2);
     thread::scope(|scope| {
         let receiving = scope.spawn(|| receiver.collect(start, &stream, &is_sending, &ready));
@@ -65,21 +68,21 @@ pub fn run(link: &Emulator, stream: Stream) -> Result<Outcome> {
         let sent = sending.join().expect("the sender does not panic");
         is_sending.store(false, Ordering::SeqCst);
         let outcome = receiving.join().expect("the receiver does not panic");
-        Ok(Outcome { sent: sent.context("send")?, ..outcome.context("receive")? })
+        Ok(ProbeResult { sent: sent.context("send")?, ..outcome.context("receive")? })
     })
 }
 
-/// A socket at an end.
-struct Port {
+/// UDP socket bound at one end of the link.
+struct ProbeSocket {
     socket: UdpSocket,
     state: UdpSocketState,
 }
 
-impl Port {
-    fn open(end: &End) -> Result<Self> {
+impl ProbeSocket {
+    fn open(end: &LinkEnd) -> Result<Self> {
         let socket = end.enter(|| UdpSocket::bind((end.address(), 0)))?.context("bind")?;
         let state = UdpSocketState::new((&socket).into()).context("set a socket up")?;
-        // As much as the kernel gives; it cuts what is too much.
+        // Request large socket buffers; the kernel clamps the size.
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
         let _ = rustix::net::sockopt::set_socket_send_buffer_size_force(&socket, BUFFER_BYTES);
         Ok(Self { socket, state })
@@ -88,11 +91,11 @@ impl Port {
     fn send(
         &self,
         start: Instant,
-        stream: &Stream,
+        stream: &DatagramStream,
         target: SocketAddr,
         ready: &Barrier,
     ) -> io::Result<u64> {
-        precedence::take(Precedence::Probe);
+        precedence::raise(ThreadPriority::Probe);
         ready.wait();
         let begin = Instant::now();
         let size = stream.packet_bytes - super::UDP_HEADER_BYTES;
@@ -136,18 +139,18 @@ impl Port {
     fn collect(
         &self,
         start: Instant,
-        stream: &Stream,
+        stream: &DatagramStream,
         is_sending: &AtomicBool,
         ready: &Barrier,
-    ) -> io::Result<Outcome> {
-        precedence::take(Precedence::Probe);
+    ) -> io::Result<ProbeResult> {
+        precedence::raise(ThreadPriority::Probe);
         ready.wait();
-        let mut outcome = Outcome::default();
+        let mut outcome = ProbeResult::default();
         let mut buffers = vec![vec![0; RECEIVE_BYTES]; quinn_udp::BATCH_SIZE];
         let mut metas = [RecvMeta::default(); quinn_udp::BATCH_SIZE];
         let mut first = None;
         let mut last = start;
-        while is_sending.load(Ordering::SeqCst) || last.elapsed() < SILENCE {
+        while is_sending.load(Ordering::SeqCst) || last.elapsed() < IDLE_TIMEOUT {
             let mut slices: Vec<IoSliceMut<'_>> =
                 buffers.iter_mut().map(|buffer| IoSliceMut::new(buffer)).collect();
             let count = match self.state.recv((&self.socket).into(), &mut slices, &mut metas) {
@@ -175,7 +178,7 @@ impl Port {
     }
 }
 
-impl Outcome {
+impl ProbeResult {
     fn take(&mut self, now: Duration, received: &[u8], stride: usize) {
         for datagram in received.chunks(stride.max(1)) {
             self.received += 1;
@@ -192,7 +195,7 @@ impl Outcome {
 
 const DELAYS_MAX: usize = 100_000;
 const BUFFER_BYTES: usize = 32 << 20;
-/// As much as offload joins.
+/// Maximum size of a GRO batch.
 const RECEIVE_BYTES: usize = 65_536;
-/// After the last datagram, longer than any delay that is measured.
-const SILENCE: Duration = Duration::from_millis(700);
+/// Idle time after which the receiver stops. Exceeds every measured delay.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(700);

@@ -1,4 +1,4 @@
-//! Small datagrams there and back, one by one, while nothing else is on the link.
+//! RTT probe that echoes small datagrams over an idle link.
 
 use std::io;
 use std::net::UdpSocket;
@@ -9,39 +9,42 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::sleep_until;
-use crate::end::End;
-use crate::precedence::{self, Precedence};
+use crate::end::LinkEnd;
+use crate::precedence::{self, ThreadPriority};
 
 /// Size of each IP packet.
 pub const PACKET_BYTES: usize = 16 + super::UDP_HEADER_BYTES;
 
-/// Times of `count` round trips from one end to another (or to itself), one begun every `pause`. Lost
-/// ones are missing.
-pub fn run(from: &End, to: &End, count: u32, pause: Duration) -> Result<Vec<Duration>> {
+/// Sends `count` probes, one every `pause`, and returns the RTTs of those that were not lost.
+/// `from` and `to` may be the same end.
+///
+/// # Errors
+/// If a socket operation fails.
+pub fn run(from: &LinkEnd, to: &LinkEnd, count: u32, pause: Duration) -> Result<Vec<Duration>> {
     let (a, b) = (open(from)?, open(to)?);
     a.connect(b.local_addr()?).context("connect")?;
     let start = Instant::now();
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| echo(&b, &is_over));
-        let answers = scope.spawn(|| collect(&a, start, count, &is_over));
+        let responses = scope.spawn(|| collect(&a, start, count, &is_over));
         let sending = scope.spawn(|| send(&a, start, count, pause));
         let sent = sending.join().expect("the sender does not panic");
-        thread::sleep(LONGEST);
+        thread::sleep(RESPONSE_TIMEOUT);
         is_over.store(true, Ordering::SeqCst);
         sent.context("send")?;
-        answers.join().expect("the receiver does not panic").context("receive")
+        responses.join().expect("the receiver does not panic").context("receive")
     })
 }
 
-fn open(end: &End) -> Result<UdpSocket> {
+fn open(end: &LinkEnd) -> Result<UdpSocket> {
     let socket = end.enter(|| UdpSocket::bind((end.address(), 0)))?.context("bind")?;
     socket.set_read_timeout(Some(Duration::from_millis(50))).context("set a timeout")?;
     Ok(socket)
 }
 
 fn send(socket: &UdpSocket, start: Instant, count: u32, pause: Duration) -> io::Result<()> {
-    precedence::take(Precedence::Probe);
+    precedence::raise(ThreadPriority::Probe);
     let begin = start.elapsed();
     for number in 0..count {
         sleep_until(start + begin + pause * number);
@@ -52,11 +55,11 @@ fn send(socket: &UdpSocket, start: Instant, count: u32, pause: Duration) -> io::
 }
 
 fn echo(socket: &UdpSocket, is_over: &AtomicBool) {
-    precedence::take(Precedence::Probe);
+    precedence::raise(ThreadPriority::Probe);
     let mut buffer = [0; 16];
     while !is_over.load(Ordering::SeqCst) {
         if let Ok((bytes, from)) = socket.recv_from(&mut buffer) {
-            // One that does not get out is one that is lost.
+            // A failed send counts as packet loss.
             let _ = socket.send_to(&buffer[..bytes], from);
         }
     }
@@ -68,7 +71,7 @@ fn collect(
     count: u32,
     is_over: &AtomicBool,
 ) -> io::Result<Vec<Duration>> {
-    precedence::take(Precedence::Probe);
+    precedence::raise(ThreadPriority::Probe);
     let mut times = Vec::new();
     let mut buffer = [0; 16];
     while times.len() < count as usize && !is_over.load(Ordering::SeqCst) {
@@ -86,5 +89,5 @@ fn collect(
     Ok(times)
 }
 
-/// Longer than any round trip that is measured.
-const LONGEST: Duration = Duration::from_millis(700);
+/// Time to wait for the last response. Exceeds every measured RTT.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);

@@ -1,4 +1,4 @@
-//! One bulk transfer of the kernel's TCP from end A to end B.
+//! Bulk transfer probe over kernel TCP from end A to end B.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -11,10 +11,13 @@ use crate::emulator::Emulator;
 
 /// Goodput in 10^6 bit/s of a flow under the named congestion control, over `length` after
 /// `warm_up`.
+///
+/// # Errors
+/// If the congestion control algorithm is unavailable or a socket operation fails.
 pub fn run(link: &Emulator, congestion: &str, warm_up: Duration, length: Duration) -> Result<f64> {
     let listener = link.b().enter(|| TcpListener::bind((link.b().address(), 0)))?;
     let listener = listener.context("bind")?;
-    let address = listener.local_addr().context("ask for an address")?;
+    let address = listener.local_addr().context("get local address")?;
     let stream = link.a().enter(|| -> Result<TcpStream> {
         let stream = TcpStream::connect(address).context("connect")?;
         rustix::net::sockopt::set_tcp_congestion(&stream, congestion)
@@ -25,7 +28,7 @@ pub fn run(link: &Emulator, congestion: &str, warm_up: Duration, length: Duratio
     thread::scope(|scope| {
         let sending = scope.spawn(|| {
             let chunk = vec![0; CHUNK_BYTES];
-            // It ends when the receiver has seen enough.
+            // The write fails once the receiver shuts the connection down.
             while (&stream).write_all(&chunk).is_ok() {}
         });
         let goodput = measure(&received, warm_up, length);
@@ -56,5 +59,5 @@ fn measure(mut stream: &TcpStream, warm_up: Duration, length: Duration) -> Resul
     }
 }
 
-/// Large, so that system calls are not what is measured.
+/// Large enough to make system call overhead negligible.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -1,4 +1,4 @@
-//! A link is as it was asked to be, whatever the numbers and however it is driven.
+//! Property tests: the link model matches its configuration regardless of how it is polled.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn is_within(measured: f64, asked: f64, share: f64) -> bool {
     (measured - asked).abs() <= asked * share
 }
 
-/// Everything at once, and when packets of which size enter.
+/// Generates configurations that combine all impairments.
 fn any_config() -> impl Strategy<Value = LinkConfig> {
     let rate = prop_oneof![
         Just(Rate::Unlimited),
@@ -62,7 +62,8 @@ fn any_packets() -> impl Strategy<Value = Vec<(u64, usize)>> {
     prop::collection::vec((0_u64..2_000, 40_usize..1_500), 1..200)
 }
 
-/// What arrives and when, and the counters after all.
+/// Sends `packets`, polling `polls` times between them. Returns the arrival order and final
+/// counters.
 fn drive(config: &LinkConfig, packets: &[(u64, usize)], polls: u64) -> (Vec<usize>, Counters) {
     let mut link = Link::new(config.clone(), 3);
     let (mut now, mut arrived) = (Duration::ZERO, Vec::new());
@@ -93,7 +94,7 @@ proptest! {
     }
 
     #[test]
-    fn a_trace_carries_what_it_offers(mbps in prop::collection::vec(1.0..400.0_f64, 1..8)) {
+    fn trace_throughput_matches_capacity(mbps in prop::collection::vec(1.0..400.0_f64, 1..8)) {
         let rate = Rate::Trace { mbps, step: MS(50) };
         let config = LinkConfig { rate: rate.clone(), ..LinkConfig::default() };
         let (arrivals, _) = saturate(config, 1, 4_000);
@@ -106,18 +107,18 @@ proptest! {
         let config = LinkConfig { delay: MS(delay), jitter: MS(jitter), ..LinkConfig::default() };
         let mut link = Link::new(config, seed);
         link.handle_packet(MS(3), 100, ());
-        let arrival = link.poll_timeout().expect("it is under way");
-        // Without a delay there is no moment in between, and a link's time does not go back.
+        let arrival = link.poll_timeout().expect("packet is in flight");
+        // With zero delay, polling before the arrival would move the link's clock backwards.
         if arrival > MS(3) {
             prop_assert!(link.poll_delivery(arrival - Duration::from_nanos(1)).is_none());
         }
-        let due = link.poll_timeout().expect("it is under way");
+        let due = link.poll_timeout().expect("packet is in flight");
         prop_assert!(link.poll_delivery(due).is_some());
         prop_assert!((MS(3 + delay)..=MS(3 + delay + jitter)).contains(&due));
     }
 
     #[test]
-    fn the_share_that_was_asked_for_is_lost(probability in 0.001..0.2_f64, seed: u64) {
+    fn loss_matches_configured_probability(probability in 0.001..0.2_f64, seed: u64) {
         let config = LinkConfig {
             rate: Rate::mbps(100.0),
             loss: Loss::Random { probability },
@@ -145,7 +146,7 @@ proptest! {
     }
 
     #[test]
-    fn how_often_it_is_polled_changes_nothing(config in any_config(), packets in any_packets()) {
+    fn polling_frequency_does_not_affect_deliveries(config in any_config(), packets in any_packets()) {
         prop_assert_eq!(drive(&config, &packets, 1), drive(&config, &packets, 7));
     }
 
@@ -159,7 +160,7 @@ proptest! {
 
 #[test]
 fn codel_keeps_the_wait_near_its_target_and_the_link_full() {
-    // A sender that offers what it may, 5 % too much, and backs off by 30 % when it sees a drop.
+    // Model an AIMD sender that increases its rate steadily and backs off by 30 % after a drop.
     let mut link = Link::new(
         LinkConfig {
             rate: Rate::mbps(20.0),

@@ -1,4 +1,4 @@
-//! A cluster of three etcd with its default timings, written to through its HTTP gateway.
+//! Three-member etcd cluster with default timeouts, accessed through its HTTP gateway.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::super::failover::Quorum;
-use super::super::{Bench, say, text};
+use super::super::{ClusterBench, progress, text};
 use super::obtain;
 use crate::http::Http;
 use crate::machine::free_address;
 use crate::program::Program;
 
-/// Runs until it is dropped.
+/// A running etcd cluster, killed on drop.
 #[derive(Debug)]
 pub(crate) struct Etcd {
     pub(crate) version: String,
@@ -26,12 +26,12 @@ pub(crate) struct Etcd {
     http: Http,
 }
 
-/// `POST /v3/maintenance/status`; numbers of 64 bits are strings there.
+/// Response of `POST /v3/maintenance/status`, which encodes 64-bit integers as strings.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Status {
     header: Header,
-    /// Left out when it is zero, which is nobody.
+    /// Leader's member ID, omitted if there is no leader.
     #[serde(default)]
     leader: String,
     raft_applied_index: String,
@@ -43,12 +43,12 @@ struct Header {
 }
 
 impl Etcd {
-    /// `None` where there is no etcd to be had.
-    pub(crate) fn start(bench: &Bench) -> Result<Option<Self>> {
+    /// Starts the cluster, or returns `None` if etcd is unavailable.
+    pub(crate) fn start(bench: &ClusterBench) -> Result<Option<Self>> {
         let Some((program, version)) = obtain(&bench.binaries.target, "etcd-server", "etcd") else {
             return Ok(None);
         };
-        say("starting 3 etcd");
+        progress("starting 3 etcd");
         let dir = bench.dir("etcd")?;
         let address = |_| free_address();
         let clients = (0..MEMBERS).map(address).collect::<Result<Vec<_>>>()?;
@@ -88,7 +88,7 @@ impl Etcd {
             members.push(Program::start(&name, &argv, &[], &dir.join(format!("{name}.log")))?);
         }
         let etcd = Self { version, members, clients, http: Http::plain() };
-        etcd.wait_even()?;
+        etcd.wait_caught_up()?;
         Ok(Some(etcd))
     }
 
@@ -96,7 +96,7 @@ impl Etcd {
         &self.members
     }
 
-    /// Where its members take requests.
+    /// Client listen addresses of the members.
     pub(crate) fn clients(&self) -> &[SocketAddr] {
         &self.clients
     }
@@ -106,12 +106,12 @@ impl Etcd {
         self.http.post(&url, &json!({}))
     }
 
-    /// Waits until every member knows a leader and has applied all that any has applied by now.
-    fn wait_even(&self) -> Result<()> {
+    /// Waits until every member has a leader and has reached the highest applied index.
+    fn wait_caught_up(&self) -> Result<()> {
         let applied = |status: &Status| status.raft_applied_index.parse::<u64>().unwrap_or(0);
         let now = |at| self.status(at).map_or(0, |status| applied(&status));
         let newest = (0..MEMBERS).map(now).max().unwrap_or(0).max(1);
-        wait::for_true("etcd's members to be even", LIMIT, || {
+        wait::for_true("all etcd members to catch up", LIMIT, || {
             let even = |at| {
                 let status = self.status(at)?;
                 Ok(!matches!(&*status.leader, "" | "0") && applied(&status) >= newest)
@@ -126,15 +126,15 @@ impl Quorum for Etcd {
         let leads = |at: &usize| {
             self.status(*at).is_ok_and(|status| status.leader == status.header.member_id)
         };
-        (0..MEMBERS).find(leads).context("no etcd leads")
+        (0..MEMBERS).find(leads).context("etcd has no leader")
     }
 
     fn program(&mut self, at: usize) -> &mut Program {
         &mut self.members[at]
     }
 
-    fn wait_even(&self) -> Result<()> {
-        Self::wait_even(self)
+    fn wait_caught_up(&self) -> Result<()> {
+        Self::wait_caught_up(self)
     }
 
     fn writer(&self, at: usize) -> Box<dyn Fn(u64) -> Result<()> + Send> {

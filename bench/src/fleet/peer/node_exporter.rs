@@ -1,4 +1,4 @@
-//! The agent that most fleets run on every host: Prometheus' node_exporter.
+//! Runs Prometheus node_exporter as a baseline for the agent's resource usage.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_tests::wait;
 
-use super::super::Bench;
+use super::super::ClusterBench;
 use super::super::text;
 use super::obtain;
 use crate::machine::free_address;
 use crate::program::Program;
 
-/// Runs until it is dropped.
+/// A running node_exporter, killed on drop.
 #[derive(Debug)]
 pub(crate) struct NodeExporter {
     pub(crate) version: String,
@@ -22,8 +22,8 @@ pub(crate) struct NodeExporter {
 }
 
 impl NodeExporter {
-    /// `None` where there is none to be had.
-    pub(crate) fn start(bench: &Bench) -> Result<Option<Self>> {
+    /// Starts node_exporter, or returns `None` if it is unavailable.
+    pub(crate) fn start(bench: &ClusterBench) -> Result<Option<Self>> {
         let package = "prometheus-node-exporter";
         let Some((program, version)) = obtain(&bench.binaries.target, package, package) else {
             return Ok(None);
@@ -36,7 +36,7 @@ impl NodeExporter {
         Ok(Some(Self { version, program, address }))
     }
 
-    /// What a Prometheus would do in two and a half minutes.
+    /// Scrapes ten times, as Prometheus would in two and a half minutes.
     pub(crate) fn scrape_a_while(&self) -> Result<()> {
         (0..SCRAPES).try_for_each(|_| self.scrape())
     }
@@ -45,9 +45,9 @@ impl NodeExporter {
         let mut stream = TcpStream::connect(self.address).context("reach node_exporter")?;
         stream.set_read_timeout(Some(LIMIT))?;
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).context("scrape node_exporter")?;
-        ensure!(answer.starts_with(b"HTTP/1.0 200"), "node_exporter does not answer a scrape");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).context("scrape node_exporter")?;
+        ensure!(response.starts_with(b"HTTP/1.0 200"), "node_exporter does not answer a scrape");
         Ok(())
     }
 }

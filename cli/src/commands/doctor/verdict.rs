@@ -1,4 +1,4 @@
-//! What the doctor thinks of what it saw. Pure: from answers to verdicts.
+//! Pure health checks that turn API responses into `doctor` findings.
 
 use std::collections::BTreeSet;
 
@@ -13,38 +13,38 @@ use serde_json::{Value, json};
 
 use crate::commands::cluster;
 use crate::context::Endpoint;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::output::sanitize::one_line;
 use crate::output::table::{Colour, Tone};
 
-/// One thing that was looked at.
+/// Result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct Finding {
     check: &'static str,
-    grade: Grade,
+    grade: Severity,
     text: String,
     hint: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Grade {
+enum Severity {
     Ok,
     Warn,
     Fail,
 }
 
-/// All verdicts, in the order in which the things depend on one another.
+/// All findings, in the order in which the checks ran.
 #[derive(Debug, Default)]
-pub(super) struct Report {
-    verdicts: Vec<Verdict>,
+pub(super) struct DoctorReport {
+    findings: Vec<Finding>,
 }
 
-/// Difference of clocks above which logs and certificates become confusing.
-const CLOCK_APART_MAX_MS: u64 = 5_000;
-/// Most names that a sentence lists.
+/// Clock skew above which `doctor` warns.
+const CLOCK_SKEW_MAX_MS: u64 = 5_000;
+/// Maximum number of names listed in one finding.
 const NAMES_MAX: usize = 5;
 
-impl Grade {
+impl Severity {
     fn as_str(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -62,22 +62,22 @@ impl Grade {
     }
 }
 
-impl Verdict {
+impl Finding {
     pub(super) fn ok(check: &'static str, text: impl Into<String>) -> Self {
-        Self { check, grade: Grade::Ok, text: text.into(), hint: None }
+        Self { check, grade: Severity::Ok, text: text.into(), hint: None }
     }
 
     pub(super) fn warn(check: &'static str, text: String, hint: impl Into<String>) -> Self {
-        Self { check, grade: Grade::Warn, text, hint: Some(hint.into()) }
+        Self { check, grade: Severity::Warn, text, hint: Some(hint.into()) }
     }
 
     pub(super) fn fail(check: &'static str, text: String, hint: Option<&str>) -> Self {
-        Self { check, grade: Grade::Fail, text, hint: hint.map(str::to_owned) }
+        Self { check, grade: Severity::Fail, text, hint: hint.map(str::to_owned) }
     }
 
-    pub(super) fn failure(check: &'static str, failure: Failure) -> Self {
+    pub(super) fn failure(check: &'static str, failure: CliError) -> Self {
         let hint = failure.hint_text().map(str::to_owned);
-        Self { check, grade: Grade::Fail, text: failure.to_string(), hint }
+        Self { check, grade: Severity::Fail, text: failure.to_string(), hint }
     }
 
     fn render(&self, colour: Colour) -> String {
@@ -90,44 +90,44 @@ impl Verdict {
     }
 }
 
-impl Report {
-    pub(super) fn push(&mut self, verdict: Verdict) {
-        self.verdicts.push(verdict);
+impl DoctorReport {
+    pub(super) fn push(&mut self, finding: Finding) {
+        self.findings.push(finding);
     }
 
-    pub(super) fn extend(&mut self, verdicts: Vec<Verdict>) {
-        self.verdicts.extend(verdicts);
+    pub(super) fn extend(&mut self, findings: Vec<Finding>) {
+        self.findings.extend(findings);
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.verdicts.iter().any(|verdict| verdict.grade == Grade::Fail)
+        self.findings.iter().any(|finding| finding.grade == Severity::Fail)
     }
 
     pub(super) fn to_value(&self) -> Value {
-        let value = |verdict: &Verdict| {
+        let value = |finding: &Finding| {
             json!({
-                "check": verdict.check,
-                "grade": verdict.grade.as_str(),
-                "text": verdict.text,
-                "hint": verdict.hint,
+                "check": finding.check,
+                "grade": finding.grade.as_str(),
+                "text": finding.text,
+                "hint": finding.hint,
             })
         };
-        self.verdicts.iter().map(value).collect()
+        self.findings.iter().map(value).collect()
     }
 
     pub(super) fn render(&self, colour: Colour) -> String {
-        let lines: String = self.verdicts.iter().map(|verdict| verdict.render(colour)).collect();
-        let count = |grade| self.verdicts.iter().filter(|verdict| verdict.grade == grade).count();
-        let summary = match (count(Grade::Fail), count(Grade::Warn)) {
-            (0, 0) => "everything is well".to_owned(),
-            (0, warnings) => format!("it works; worth a look: {warnings}"),
-            (failures, warnings) => format!("failed: {failures}, worth a look: {warnings}"),
+        let lines: String = self.findings.iter().map(|finding| finding.render(colour)).collect();
+        let count = |grade| self.findings.iter().filter(|finding| finding.grade == grade).count();
+        let summary = match (count(Severity::Fail), count(Severity::Warn)) {
+            (0, 0) => "all checks passed".to_owned(),
+            (0, warnings) => format!("no failures, {warnings} warning(s)"),
+            (failures, warnings) => format!("{failures} failure(s), {warnings} warning(s)"),
         };
         format!("{lines}\n{summary}\n")
     }
 }
 
-/// `a, b, c and 4 more`.
+/// Joins names, truncating long lists: `a, b, c and 4 more`.
 fn names(names: impl IntoIterator<Item = String>) -> String {
     let names: Vec<String> = names.into_iter().collect();
     let shown = names.iter().take(NAMES_MAX).cloned().collect::<Vec<_>>().join(", ");
@@ -137,189 +137,189 @@ fn names(names: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-pub(super) fn endpoint(endpoint: &Endpoint, cluster: &ClusterView, ahead_ms: i64) -> Verdict {
+pub(super) fn endpoint(endpoint: &Endpoint, cluster: &ClusterView, ahead_ms: i64) -> Finding {
     let member = &cluster.member.name;
-    if ahead_ms.unsigned_abs() > CLOCK_APART_MAX_MS {
+    if ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MS {
         let seconds = ahead_ms.unsigned_abs() / 1000;
-        let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
-        return Verdict::warn(
+        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+        return Finding::warn(
             "endpoint",
-            format!("{endpoint} is {member}, whose clock is {seconds} s {way} this machine's"),
-            "let NTP set both: certificates and ages depend on it",
+            format!("{endpoint} is {member}, whose clock is {seconds} s {direction} this machine's"),
+            "synchronize both clocks with NTP; certificate validation depends on them",
         );
     }
     let text = format!("{endpoint} is {member} of {}, release {}", cluster.name, cluster.version);
-    Verdict::ok("endpoint", text)
+    Finding::ok("endpoint", text)
 }
 
-/// One leader that all who answered agree on.
-pub(super) fn leader(clusters: &[&ClusterView]) -> Verdict {
+/// Checks that all reachable members agree on the leader.
+pub(super) fn leader(clusters: &[&ClusterView]) -> Finding {
     let ids: BTreeSet<_> = clusters.iter().map(|cluster| cluster.id).collect();
     if ids.len() > 1 {
-        return Verdict::fail(
+        return Finding::fail(
             "leader",
-            "the endpoints are of different clusters".to_owned(),
-            Some("keep one cluster's endpoints in one context file"),
+            "the endpoints belong to different clusters".to_owned(),
+            Some("use a separate context file for each cluster"),
         );
     }
     let known: Vec<_> = clusters.iter().filter_map(|cluster| cluster.leader.as_ref()).collect();
     let Some(first) = known.first() else {
-        return Verdict::fail(
+        return Finding::fail(
             "leader",
-            "no member that answers knows a leader: nothing can be changed".to_owned(),
-            Some("a majority of the members must run and reach each other over UDP"),
+            "no reachable member knows a leader; the cluster is read-only".to_owned(),
+            Some("a quorum of members must be running and able to reach each other over UDP"),
         );
     };
     let agree = known.len() == clusters.len() && known.iter().all(|leader| leader.id == first.id);
     match agree {
-        true => Verdict::ok("leader", format!("{} leads, as all who answer say", first.name)),
-        false => Verdict::warn(
+        true => Finding::ok("leader", format!("leader is {}; all reachable members agree", first.name)),
+        false => Finding::warn(
             "leader",
-            format!("{} leads, but not all who answer know it", first.name),
-            "an election may be under way: look again in a few seconds",
+            format!("leader is {}, but some reachable members disagree", first.name),
+            "an election may be in progress; retry in a few seconds",
         ),
     }
 }
 
-pub(super) fn members(members: &[MemberView]) -> Vec<Verdict> {
+pub(super) fn members(members: &[MemberView]) -> Vec<Finding> {
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
     let others = members.iter().filter(|member| member.role != MemberRole::Voter);
     let others: Vec<String> =
         others.map(|member| format!("{} is {}", member.name, member.role)).collect();
-    let mut verdicts = Vec::new();
+    let mut findings = Vec::new();
     if others.is_empty() {
-        verdicts.push(Verdict::ok("members", format!("all {voters} members vote")));
+        findings.push(Finding::ok("members", format!("all {voters} members vote")));
     } else {
         let text = format!("{voters} of {} members vote; {}", members.len(), names(others));
-        let hint = "a learner votes once it has caught up: is its novacron-controlplane running?";
-        verdicts.push(Verdict::warn("members", text, hint));
+        let hint = "a learner is promoted once it has caught up; check that it is running";
+        findings.push(Finding::warn("members", text, hint));
     }
     if voters < 3 {
-        let text = format!("with {voters} voter(s) no loss of a member is survived");
-        let hint = "`novacron member add` lets one more in";
-        verdicts.push(Verdict::warn("members", text, hint));
+        let text = format!("{voters} voter(s) cannot tolerate a member failure");
+        let hint = "add members with `novacron member add`";
+        findings.push(Finding::warn("members", text, hint));
     }
-    let silent = members.iter().filter(|member| member.silent_since.is_some());
-    let silent: Vec<String> = silent.map(|member| member.name.to_string()).collect();
-    if let Some(first) = silent.first().cloned() {
-        let text = format!("the leader does not hear {}", names(silent));
+    let unreachable = members.iter().filter(|member| member.unreachable_since.is_some());
+    let unreachable: Vec<String> = unreachable.map(|member| member.name.to_string()).collect();
+    if let Some(first) = unreachable.first().cloned() {
+        let text = format!("the leader cannot reach {}", names(unreachable));
         let hint =
-            format!("start it; if it is gone for good: `novacron member add --replace {first}`");
-        verdicts.push(Verdict::warn("members", text, hint));
+            format!("restart the member, or replace it with `novacron member add --replace {first}`");
+        findings.push(Finding::warn("members", text, hint));
     }
-    verdicts
+    findings
 }
 
-/// Whether the context file has an endpoint for every member, to go on with when one is lost.
-pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Verdict {
+/// Checks that the context file lists every member, so that the CLI can fail over.
+pub(super) fn coverage(members: &[MemberView], endpoints: &[Endpoint]) -> Finding {
     let all = cluster::endpoints(members);
     if endpoints.len() >= all.len() || all.iter().all(|endpoint| endpoints.contains(endpoint)) {
-        return Verdict::ok("failover", "the context file has an endpoint for each member");
+        return Finding::ok("failover", "the context file has an endpoint for each member");
     }
-    Verdict::warn(
+    Finding::warn(
         "failover",
         format!("the context file has {} endpoint(s) for {} members", endpoints.len(), all.len()),
-        "`novacron cluster endpoints --save` adds those that are missing",
+        "add the missing endpoints with `novacron cluster endpoints --save`",
     )
 }
 
-pub(super) fn hosts(hosts: &[HostView]) -> Vec<Verdict> {
+pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
     if hosts.is_empty() {
         let hint = "`novacron token create --role host`, then `novacron-agent join` on the host";
-        return vec![Verdict::warn("hosts", "no host has joined".to_owned(), hint)];
+        return vec![Finding::warn("hosts", "no host has joined".to_owned(), hint)];
     }
     let in_state = |wanted: &[Connectivity], name: &dyn Fn(&HostView) -> String| -> Vec<String> {
         hosts.iter().filter(|host| wanted.contains(&host.connectivity)).map(name).collect()
     };
-    let mut verdicts = Vec::new();
+    let mut findings = Vec::new();
     let down = in_state(&[Connectivity::Down], &|host| host.name.to_string());
-    let silent = in_state(&[Connectivity::Joining, Connectivity::Disconnected], &|host| {
+    let unreachable = in_state(&[Connectivity::Joining, Connectivity::Disconnected], &|host| {
         format!("{} ({})", host.name, host.connectivity)
     });
     if !down.is_empty() {
         let text = format!("{} of {} hosts are down: {}", down.len(), hosts.len(), names(down));
-        verdicts.push(Verdict::fail(
+        findings.push(Finding::fail(
             "hosts",
             text,
-            Some("bring them back, or `novacron host remove NAME --lost`"),
+            Some("restart the hosts, or remove them with `novacron host remove NAME --lost`"),
         ));
     }
-    if !silent.is_empty() {
+    if !unreachable.is_empty() {
         let text = format!(
-            "{} of {} hosts are not heard: {}; their VMs may well run on",
-            silent.len(),
+            "{} of {} hosts are unreachable: {}; their VMs may still be running",
+            unreachable.len(),
             hosts.len(),
-            names(silent)
+            names(unreachable)
         );
-        let hint = "is novacron-agent running there, and can it reach the members over UDP? If one is \
-                    off for certain: `novacron host confirm-down NAME`";
-        verdicts.push(Verdict::warn("hosts", text, hint));
+        let hint = "check that novacron-agent is running and can reach the members over UDP; if a host \
+         is definitely powered off, run `novacron host confirm-down NAME`";
+        findings.push(Finding::warn("hosts", text, hint));
     }
-    if verdicts.is_empty() {
-        verdicts.push(Verdict::ok("hosts", format!("all {} hosts are connected", hosts.len())));
+    if findings.is_empty() {
+        findings.push(Finding::ok("hosts", format!("all {} hosts are connected", hosts.len())));
     }
     let cordoned = hosts.iter().filter(|host| host.cordon.is_some());
     let cordoned: Vec<String> = cordoned.map(|host| host.name.to_string()).collect();
     if cordoned.len() == hosts.len() {
-        let text = "every host is cordoned: new VMs have no place".to_owned();
-        verdicts.push(Verdict::warn("hosts", text, "`novacron host uncordon NAME`"));
+        let text = "every host is cordoned, so new VMs cannot be placed".to_owned();
+        findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
     }
-    verdicts
+    findings
 }
 
-/// Whether each VM has a host, and does there what it should.
-pub(super) fn vms(vms: &[VmView]) -> Verdict {
+/// Checks for failed and unplaced VMs.
+pub(super) fn vms(vms: &[VmView]) -> Finding {
     let in_state = |state: VmStatus| -> Vec<String> {
         vms.iter().filter(|vm| vm.state == state).map(|vm| vm.name.to_string()).collect()
     };
     let (failed, pending) = (in_state(VmStatus::Failed), in_state(VmStatus::Pending));
     if let Some(first) = failed.first().cloned() {
-        let text = format!("{} of {} have failed: {}", failed.len(), vms.len(), names(failed));
-        return Verdict::warn("vms", text, format!("`novacron vm show {first}` says why"));
+        let text = format!("{} of {} VMs have failed: {}", failed.len(), vms.len(), names(failed));
+        return Finding::warn("vms", text, format!("run `novacron vm show {first}` for the reason"));
     }
     if let Some(first) = pending.first().cloned() {
-        let text = format!("{} of {} have no host: {}", pending.len(), vms.len(), names(pending));
-        return Verdict::warn("vms", text, format!("`novacron vm explain {first}` says why"));
+        let text = format!("{} of {} VMs have no host: {}", pending.len(), vms.len(), names(pending));
+        return Finding::warn("vms", text, format!("run `novacron vm explain {first}` for the reason"));
     }
-    Verdict::ok("vms", format!("each of {} has a host", vms.len()))
+    Finding::ok("vms", format!("all {} VMs are placed", vms.len()))
 }
 
-pub(super) fn ha(ha: &HaView) -> Verdict {
+pub(super) fn ha(ha: &HaView) -> Finding {
     match &ha.reason {
-        None => Verdict::ok("ha", "VMs with `ha: restart` outlive their host"),
+        None => Finding::ok("ha", "automatic failover is armed"),
         Some(reason) => {
-            let text = format!("disarmed, lost hosts are left alone: {reason}");
-            Verdict::warn("ha", text, "`novacron ha arm` when the work is done")
+            let text = format!("automatic failover is disarmed: {reason}");
+            Finding::warn("ha", text, "run `novacron ha arm` after the maintenance")
         }
     }
 }
 
-pub(super) fn images(images: &[ImageView]) -> Verdict {
-    let unsafe_ones = images.iter().filter(|image| !image.safe);
-    let unsafe_ones: Vec<String> = unsafe_ones.map(|image| image.name.to_string()).collect();
-    match (images.len(), unsafe_ones.len()) {
-        (0, _) => Verdict::ok("images", "there are none"),
-        (all, 0) => Verdict::ok("images", format!("a majority of members holds each of {all}")),
-        (all, count) => Verdict::warn(
+pub(super) fn images(images: &[ImageView]) -> Finding {
+    let under_replicated = images.iter().filter(|image| !image.safe);
+    let under_replicated: Vec<String> = under_replicated.map(|image| image.name.to_string()).collect();
+    match (images.len(), under_replicated.len()) {
+        (0, _) => Finding::ok("images", "no images"),
+        (all, 0) => Finding::ok("images", format!("all {all} images are stored on a quorum of members")),
+        (all, count) => Finding::warn(
             "images",
-            format!("no majority of members holds {count} of {all}: {}", names(unsafe_ones)),
-            "members copy them from each other: look again, and at their disk space",
+            format!("{count} of {all} images are not stored on a quorum of members: {}", names(under_replicated)),
+            "replication may be in progress; if this persists, check the members' disk space",
         ),
     }
 }
 
-/// Whether members, agents and this command are of one release.
-pub(super) fn releases(clusters: &[&ClusterView], hosts: &[HostView]) -> Verdict {
+/// Checks that members, agents and the CLI run the same release.
+pub(super) fn releases(clusters: &[&ClusterView], hosts: &[HostView]) -> Finding {
     let own = env!("CARGO_PKG_VERSION");
     let members = clusters.iter().map(|cluster| cluster.version.clone());
     let agents = hosts.iter().filter_map(|host| host.agent_version.clone());
     let others: BTreeSet<String> = members.chain(agents).filter(|version| version != own).collect();
     match others.is_empty() {
-        true => Verdict::ok("releases", format!("everything is of release {own}")),
-        false => Verdict::warn(
+        true => Finding::ok("releases", format!("all components run release {own}")),
+        false => Finding::warn(
             "releases",
-            format!("this command is of release {own}, others are of {}", names(others)),
-            "an upgrade may be under way; neighbouring releases work together",
+            format!("this CLI is release {own}, but other components run {}", names(others)),
+            "an upgrade may be in progress; adjacent releases are compatible",
         ),
     }
 }
@@ -362,31 +362,31 @@ mod tests {
         .unwrap()
     }
 
-    fn render(verdicts: Vec<Verdict>) -> String {
-        let mut report = Report::default();
-        report.extend(verdicts);
+    fn render(findings: Vec<Finding>) -> String {
+        let mut report = DoctorReport::default();
+        report.extend(findings);
         report.render(Colour::Never)
     }
 
     #[test]
-    fn a_healthy_cluster_reads_so() {
+    fn healthy_cluster_passes_all_checks() {
         let own = cluster(Some(1), env!("CARGO_PKG_VERSION"));
         let url: Endpoint = "https://10.0.0.1:7411".parse().unwrap();
         let three = [member(1, "voter"), member(2, "voter"), member(3, "voter")];
-        let mut verdicts = vec![endpoint(&url, &own, -900), leader(&[&own, &own])];
-        verdicts.extend(members(&three));
-        verdicts.push(releases(&[&own], &[]));
-        assert!(verdicts.iter().all(|verdict| verdict.grade == Grade::Ok), "{verdicts:?}");
-        assert!(render(verdicts).ends_with("\neverything is well\n"));
+        let mut findings = vec![endpoint(&url, &own, -900), leader(&[&own, &own])];
+        findings.extend(members(&three));
+        findings.push(releases(&[&own], &[]));
+        assert!(findings.iter().all(|finding| finding.grade == Severity::Ok), "{findings:?}");
+        assert!(render(findings).ends_with("\nall checks passed\n"));
     }
 
     #[test]
-    fn every_trouble_has_words_and_a_hint() {
+    fn every_problem_has_a_hint() {
         let own = cluster(Some(1), "0.0.8");
         let lost = cluster(None, "0.0.8");
         let url: Endpoint = "https://10.0.0.1:7411".parse().unwrap();
         let two = [member(1, "voter"), member(2, "learner")];
-        let mut verdicts = vec![
+        let mut findings = vec![
             endpoint(&url, &own, 61_000),
             endpoint(&url, &own, -7_000),
             leader(&[&own, &lost]),
@@ -394,15 +394,15 @@ mod tests {
             coverage(&two, std::slice::from_ref(&url)),
             releases(&[&own], &[host(1, "connected", None)]),
         ];
-        verdicts.extend(members(&two));
-        verdicts.extend(hosts(&[]));
-        verdicts.extend(hosts(&[
+        findings.extend(members(&two));
+        findings.extend(hosts(&[]));
+        findings.extend(hosts(&[
             host(1, "down", Some("x")),
             host(2, "disconnected", Some("x")),
             host(3, "joining", Some("x")),
         ]));
-        assert!(verdicts.iter().all(|verdict| verdict.hint.is_some()), "{verdicts:?}");
-        let text = render(verdicts).replace(env!("CARGO_PKG_VERSION"), "[release]");
+        assert!(findings.iter().all(|finding| finding.hint.is_some()), "{findings:?}");
+        let text = render(findings).replace(env!("CARGO_PKG_VERSION"), "[release]");
         insta::assert_snapshot!(text, @r#"
         warn  endpoint  https://10.0.0.1:7411 is m1, whose clock is 61 s ahead of this machine's
                         hint: let NTP set both: certificates and ages depend on it
@@ -434,11 +434,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_failure_fails() {
-        let mut report = Report::default();
-        report.push(Verdict::warn("x", String::new(), ""));
+    fn warnings_do_not_fail_the_report() {
+        let mut report = DoctorReport::default();
+        report.push(Finding::warn("x", String::new(), ""));
         assert!(!report.has_failed());
-        report.push(Verdict::fail("x", String::new(), None));
+        report.push(Finding::fail("x", String::new(), None));
         assert!(report.has_failed());
         assert_eq!(report.to_value()[1]["grade"], "fail");
     }

@@ -1,75 +1,76 @@
-//! `novacron host drain` and `host maintenance`: a host without VMs, for whoever works on it.
+//! `novacron host drain` and `host maintenance`: migrate all VMs off a host.
 
 use clap::Args;
 use novacron_protocol::Name;
-use novacron_protocol::api::drain::{DrainAccepted, DrainHost, DrainPlan, PlannedVm, VmOutlook};
+use novacron_protocol::api::drain::{DrainAccepted, DrainHost, DrainPlan, PlannedVm, DrainAction};
 use novacron_protocol::api::host::HostView;
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
-use crate::client::{Answer, Client};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
-use crate::output::Format;
+use crate::output::OutputFormat;
 use crate::output::table::{Cell, Table, Tone};
 use crate::resolve;
 use crate::wait::{self, Detach};
 
-/// How a host is emptied.
+/// Options shared by `drain` and `maintenance`.
 #[derive(Debug, Args)]
-pub(crate) struct How {
-    /// VMs that are on their way at once, up to 16 [default: 1 to 4, by how long each takes]
+pub(crate) struct DrainOptions {
+    /// Limit concurrent migrations, up to 16 [default: 1 to 4, depending on their duration]
     #[arg(long, value_name = "COUNT",
           value_parser = clap::value_parser!(u32).range(1..=i64::from(DRAIN_PARALLEL_MAX)))]
     parallel: Option<u32>,
-    /// Begin although some VMs cannot leave
+    /// Drain even if some VMs cannot be migrated
     #[arg(long)]
-    partly: bool,
+    partial: bool,
     #[command(flatten)]
     detach: Detach,
 }
 
-/// Says what becomes of each VM, and changes nothing.
-pub(super) fn plan(invocation: &Invocation, client: &Client, host: &str) -> Result<(), Failure> {
+/// Prints the drain plan without executing it.
+pub(super) fn plan(invocation: &Invocation, client: &Client, host: &str) -> Result<(), CliError> {
     let host = resolve::find::<HostView>(client, host)?.view;
-    let plan = ask(client, &host)?;
+    let plan = fetch_plan(client, &host)?;
     invocation.output.show(&plan.value, || Ok(table(invocation, &host, &plan.view)))
 }
 
-/// Says what becomes of each VM, and sees to it.
+/// Prints the drain plan and executes it.
 pub(super) fn drain(
     invocation: &Invocation,
     client: &Client,
     host: &str,
     reason: String,
-    how: &How,
-) -> Result<(), Failure> {
+    options: &DrainOptions,
+) -> Result<(), CliError> {
     let host = resolve::find::<HostView>(client, host)?.view;
-    let (name, plan) = (&host.name, ask(client, &host)?.view);
-    if !how.partly {
+    let (name, plan) = (&host.name, fetch_plan(client, &host)?.view);
+    if !options.partial {
         refuse_stuck(&host, &plan)?;
     }
-    if invocation.output.format == Format::Table && !how.detach.is_wanted() {
+    if invocation.output.format == OutputFormat::Table && !options.detach.is_set() {
         invocation.output.text(&table(invocation, &host, &plan))?;
     }
-    let request = DrainHost { reason: Some(reason), parallel: how.parallel };
-    let accepted: Answer<DrainAccepted> =
+    let request = DrainHost { reason: Some(reason), parallel: options.parallel };
+    let accepted: JsonResponse<DrainAccepted> =
         client.post(&format!("/hosts/{}/drain", host.id), &request)?;
-    let operation = wait::part(&accepted.value, accepted.view.operation);
-    wait::conclude(invocation, client, operation, how.detach, |_| {
-        let (took, kept) = (invocation.took(), kept(&host, &plan));
+    let operation = wait::operation_of(&accepted.value, accepted.view.operation);
+    wait::wait_or_detach(invocation, client, operation, options.detach, |_| {
+        let (took, remaining_volumes) = (invocation.took(), remaining_volumes(&host, &plan));
         Ok(format!(
-            "{name} has no VMs and takes none until `novacron host uncordon {name}` ({took})\n{kept}"
+            "{name} is drained and stays cordoned until `novacron host uncordon {name}` \
+             ({took})\n{remaining_volumes}"
         ))
     })
 }
 
-fn ask(client: &Client, host: &HostView) -> Result<Answer<DrainPlan>, Failure> {
+fn fetch_plan(client: &Client, host: &HostView) -> Result<JsonResponse<DrainPlan>, CliError> {
     let target = format!("/hosts/{}/drain?dry_run=true", host.id);
     Ok(client.post(&target, &DrainHost::default())?)
 }
 
-fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), Failure> {
-    let stays = |planned: &&PlannedVm| planned.outlook == VmOutlook::Stays;
+fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), CliError> {
+    let stays = |planned: &&PlannedVm| planned.action == DrainAction::Stays;
     let line = |planned: &PlannedVm| {
         (planned.vm.name.to_string(), planned.reason.clone().unwrap_or_default())
     };
@@ -78,12 +79,12 @@ fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), Failure> {
         return Ok(());
     }
     let (count, all) = (stuck.len(), plan.vms.len());
-    let cause = format!("{count} of {all} VM(s) cannot leave {}; nothing was begun", host.name);
-    Err(Failure::new(cause).fields(stuck).hint("--partly sends away those that can leave"))
+    let cause = format!("cannot drain host {}: {count} of {all} VM(s) cannot be migrated", host.name);
+    Err(CliError::new(cause).fields(stuck).hint("use --partial to migrate the other VMs"))
 }
 
-/// A line about the volumes that stay, if there are any.
-fn kept(host: &HostView, plan: &DrainPlan) -> String {
+/// Lists the detached volumes that remain on the host, if any.
+fn remaining_volumes(host: &HostView, plan: &DrainPlan) -> String {
     if plan.volumes.is_empty() {
         return String::new();
     }
@@ -92,22 +93,22 @@ fn kept(host: &HostView, plan: &DrainPlan) -> String {
 }
 
 fn table(invocation: &Invocation, host: &HostView, plan: &DrainPlan) -> String {
-    let mut table = Table::new(&["VM", "GOES TO", "HOW"]);
+    let mut table = Table::new(&["VM", "DESTINATION", "ACTION"]);
     for planned in &plan.vms {
         let reason = planned.reason.as_deref().unwrap_or_default();
         table.row(vec![
             Cell::new(&planned.vm.name),
             Cell::or_dash(planned.to.as_ref().map(|host| &host.name)),
-            match planned.outlook {
-                VmOutlook::Live => Cell::new("while it runs"),
-                VmOutlook::Cold => Cell::new("it is off; its disks"),
-                VmOutlook::Later => Cell::new(format!("later: {reason}")),
-                VmOutlook::Stays => Cell::toned(format!("stays: {reason}"), Tone::Bad),
+            match planned.action {
+                DrainAction::Live => Cell::new("live migration"),
+                DrainAction::Cold => Cell::new("cold migration"),
+                DrainAction::Later => Cell::new(format!("deferred: {reason}")),
+                DrainAction::Stays => Cell::toned(format!("blocked: {reason}"), Tone::Bad),
             },
         ]);
     }
     let vms = invocation.output.table_or(&table, &format!("no VM is on {}", host.name));
-    vms + &kept(host, plan)
+    vms + &remaining_volumes(host, plan)
 }
 
 #[cfg(test)]
@@ -117,12 +118,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_plan_says_what_becomes_of_each_vm_and_one_that_stays_is_told_first() {
+    fn plan_shows_each_vm_and_a_blocked_vm_prevents_the_drain() {
         let host: HostView = serde_json::from_value(super::super::tests::host_value("h1")).unwrap();
         let id = "0192ab01-0000-7000-8000-000000000000";
-        let planned = |name: &str, outlook: &str, to: Option<&str>, reason: Option<&str>| {
+        let planned = |name: &str, action: &str, to: Option<&str>, reason: Option<&str>| {
             json!({
-                "vm": { "id": id, "name": name }, "outlook": outlook, "reason": reason,
+                "vm": { "id": id, "name": name }, "action": action, "reason": reason,
                 "to": to.map(|to| json!({ "id": id, "name": to })),
             })
         };

@@ -1,4 +1,4 @@
-//! `novacron member add`: a token for one newcomer, and what to do with it.
+//! `novacron member add`: creates a join token and prints setup instructions.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -10,35 +10,35 @@ use novacron_protocol::{MemberId, Millis};
 use serde_json::json;
 
 use super::advice;
-use crate::client::{Answer, Client};
+use crate::client::{JsonResponse, Client};
 use crate::commands::token::ttl;
-use crate::failure::Failure;
-use crate::interrupt::Parting;
+use crate::failure::CliError;
+use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::{self, age};
 use crate::progress::Progress;
 use crate::resolve;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
-    /// The member whose place the new one takes once it has caught up: number or name
+pub(crate) struct AddMemberArgs {
+    /// Replace this member (number or name) once the new member has caught up
     #[arg(long, value_name = "MEMBER")]
     replace: Option<String>,
-    /// How long the token can be used, 1s to 30d
+    /// Set the token's lifetime, 1s to 30d
     #[arg(long, value_name = "SPAN", default_value = "1h", value_parser = ttl)]
     ttl: Millis,
-    /// Stay until the new member votes
+    /// Wait until the new member becomes a voter
     #[arg(long)]
     wait: bool,
 }
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(
     invocation: &Invocation,
     client: &Client,
-    options: &Options,
-) -> Result<(), Failure> {
+    options: &AddMemberArgs,
+) -> Result<(), CliError> {
     let members = client.list::<MemberView>("/members")?.view;
     let old = options.replace.as_deref();
     let old = old.map(|old| resolve::find::<MemberView>(client, old)).transpose()?;
@@ -50,7 +50,7 @@ pub(super) fn run(
         host: None,
         replaces: old.as_ref().map(|old| old.id),
     };
-    let created: Answer<TokenCreated> = client.post("/tokens", &request)?;
+    let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
     let commands = [
         format!("runuser -u novacron -- novacron-controlplane join {}", created.view.text),
         "systemctl start novacron-controlplane".to_owned(),
@@ -58,7 +58,7 @@ pub(super) fn run(
     let mut value = created.value;
     value["commands"] = json!(commands);
     invocation.output.show(&value, || Ok(instructions(&commands, old.as_ref(), options.ttl)))?;
-    if let (None, Some(text)) = (&old, advice::on_silent_voter(&members)) {
+    if let (None, Some(text)) = (&old, advice::on_unreachable_voter(&members)) {
         output::note(&text);
     }
     if options.wait {
@@ -71,40 +71,41 @@ pub(super) fn run(
 fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> String {
     let commands: String = commands.iter().map(|command| format!("  {command}\n")).collect();
     let then = match old {
-        None => "It learns first, and votes once it has caught up.".to_owned(),
+        None => "The member joins as a learner and becomes a voter once it has caught up.".to_owned(),
         Some(old) => format!(
-            "It learns first. Once it has caught up it votes instead of {name}, and {name} is out and \
-             refused for good.",
+            "The member joins as a learner. Once it has caught up, it replaces {name}, which \
+             is removed permanently.",
             name = old.name
         ),
     };
     format!(
-        "On the new machine, as root, once /etc/novacron/controlplane.toml has its addresses:\n\n\
-         {commands}\nThe token lets in one member within {}. {then}\n",
+        "Set the new machine's addresses in /etc/novacron/controlplane.toml, then run as \
+         root:\n\n{commands}\nThe token can be used once within {}. {then}\n",
         age::span(ttl)
     )
 }
 
-/// Returns when a member votes that was let in after `newest`.
-fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), Failure> {
-    let _parting = Parting::say("the token stays good; `novacron member list` shows who has come");
+/// Waits until a member with an ID above `newest` becomes a voter.
+fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), CliError> {
+    let _hint = InterruptHint::set("the token remains valid; check progress with `novacron member list`");
     let progress = Progress::start();
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let members = client.list::<MemberView>("/members")?.view;
         match members.iter().find(|member| member.id > newest) {
             Some(member) if member.role == MemberRole::Voter => {
                 drop(progress);
-                output::note(&format!("{} votes", member.name));
+                output::note(&format!("{} is now a voter", member.name));
                 return Ok(());
             }
             Some(member) => progress.set(format!("{} is {}", member.name, member.role), ""),
-            None if began.elapsed() > Duration::from(ttl) => {
-                return Err(Failure::new("nobody has joined, and the token has expired")
-                    .hint("run it again, and the two commands on the new machine"));
+            None if started.elapsed() > Duration::from(ttl) => {
+                return Err(CliError::new("the token expired before a member joined")
+                    .hint("run `novacron member add` again, then the printed commands on the new \
+                     machine"));
             }
             None => progress.set("waiting for the new member to join", ""),
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,26 +1,27 @@
-//! What an operator should do next about the members. Pure: from what is known to sentences.
+//! Recommended operator actions, derived from the member list.
 
 use novacron_protocol::api::member::{MemberRole, MemberView};
 
-/// Sentences under a table; nothing when all is well.
+/// Formats recommendations for display below a table.
 pub(super) fn paragraph(advice: &[String]) -> String {
     let lines: String = advice.iter().map(|line| format!("{line}\n")).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
 pub(super) fn on_members(members: &[MemberView]) -> Vec<String> {
-    let mut advice: Vec<String> = on_silent_voter(members).into_iter().collect();
+    let mut advice: Vec<String> = on_unreachable_voter(members).into_iter().collect();
     for member in members {
         let name = &member.name;
         match member.role {
-            MemberRole::Joining | MemberRole::Learner if member.silent_since.is_some() => {
+            MemberRole::Joining | MemberRole::Learner if member.unreachable_since.is_some() => {
                 advice.push(format!(
-                    "{name} was let in and is not heard: start novacron-controlplane on it, or \
-                     `novacron member remove {name}`."
+                    "{name} has joined but is unreachable: start novacron-controlplane on it, \
+                     or run `novacron member remove {name}`."
                 ));
             }
             MemberRole::Leaving => advice.push(format!(
-                "{name} is leaving: it is out as soon as the others can go on without it."
+                "{name} is leaving and will be removed once the other members have a quorum \
+                 without it."
             )),
             _ => {}
         }
@@ -30,7 +31,7 @@ pub(super) fn on_members(members: &[MemberView]) -> Vec<String> {
     if !learns && (voters < 3 || voters.is_multiple_of(2)) {
         let (spare, next) = (voters.saturating_sub(1) / 2, (voters + 1) | 1);
         advice.push(format!(
-            "{voters} voter(s) survive the loss of {spare}; {} more would survive that of {}: \
+            "{voters} voter(s) tolerate {spare} failure(s); add {} more to tolerate {}: \
              `novacron member add`.",
             next.max(3) - voters,
             (next.max(3) - 1) / 2
@@ -39,38 +40,40 @@ pub(super) fn on_members(members: &[MemberView]) -> Vec<String> {
     advice
 }
 
-/// What to do about voters that the leader does not hear.
-pub(super) fn on_silent_voter(members: &[MemberView]) -> Option<String> {
+/// Recommends an action for voters that the leader cannot reach.
+pub(super) fn on_unreachable_voter(members: &[MemberView]) -> Option<String> {
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
-    let silent: Vec<&str> = voters
-        .filter(|member| member.silent_since.is_some())
+    let unreachable: Vec<&str> = voters
+        .filter(|member| member.unreachable_since.is_some())
         .map(|member| member.name.as_str())
         .collect();
-    let first = silent.first()?;
-    let are = if silent.len() == 1 { "is" } else { "are" };
+    let first = unreachable.first()?;
+    let are = if unreachable.len() == 1 { "is" } else { "are" };
     Some(format!(
-        "{} {are} not heard. Start it again; if it is gone for good: `novacron member add --replace \
-         {first}`.",
-        silent.join(", ")
+        "{} {are} unreachable. Restart the member, or replace it with `novacron member add \
+         --replace {first}`.",
+        unreachable.join(", ")
     ))
 }
 
-/// What to do when so many `silent` ones of all `voters` do not answer, asked one by one.
-pub(super) fn on_silence(silent: &[&str], voters: usize) -> Option<String> {
-    let first = silent.first()?;
-    let names = silent.join(", ");
-    if silent.len() * 2 < voters {
+/// Recommends an action for voters that the CLI cannot reach, depending on whether a quorum
+/// remains.
+pub(super) fn on_failed_probes(unreachable: &[&str], voters: usize) -> Option<String> {
+    let first = unreachable.first()?;
+    let names = unreachable.join(", ");
+    if unreachable.len() * 2 < voters {
         return Some(format!(
-            "{names} does not answer; the others go on. Start it again; if it is gone for good: \
-             `novacron member add --replace {first}`."
+            "Cannot reach {names}; the cluster still has a quorum. Restart the member, or \
+             replace it with `novacron member add --replace {first}`."
         ));
     }
     Some(format!(
-        "{} of {voters} voters do not answer ({names}): nothing can be changed until more than half \
-         run. VMs run on, but for those with `ha: restart` or `on_disconnect: fence`, which stop. Start them \
-         again. Only if their disks are gone for good: `runuser -u novacron -- novacron-controlplane recover` \
-         on a member that is left says what would be lost.",
-        silent.len()
+        "{} of {voters} voters are unreachable ({names}): the cluster has no quorum and is \
+         read-only. VMs keep running, except those with `ha: restart` or `on_disconnect: \
+         fence`, which stop. Restart the members. Only if their disks are lost, run `runuser \
+         -u novacron -- novacron-controlplane recover` on a surviving member to preview a \
+         forced recovery.",
+        unreachable.len()
     ))
 }
 
@@ -79,26 +82,26 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn member(id: u32, role: &str, silent: bool) -> MemberView {
+    fn member(id: u32, role: &str, unreachable: bool) -> MemberView {
         serde_json::from_value(json!({
             "id": id, "name": format!("m{id}"), "role": role, "leader": id == 1,
             "cluster_address": "10.0.0.1:7410", "api_address": format!("10.0.0.{id}:7411"),
             "joined_at": "2026-11-20T08:40:01.000Z",
-            "silent_since": silent.then_some("2026-11-21T08:40:01.000Z"),
+            "unreachable_since": unreachable.then_some("2026-11-21T08:40:01.000Z"),
         }))
         .unwrap()
     }
 
     #[test]
-    fn three_voters_that_are_heard_need_nothing() {
-        let well = [1, 2, 3].map(|id| member(id, "voter", false));
-        assert_eq!(on_members(&well), Vec::<String>::new());
-        assert_eq!(paragraph(&on_members(&well)), "");
-        assert_eq!(on_silence(&[], 3), None);
+    fn three_reachable_voters_need_no_action() {
+        let healthy = [1, 2, 3].map(|id| member(id, "voter", false));
+        assert_eq!(on_members(&healthy), Vec::<String>::new());
+        assert_eq!(paragraph(&on_members(&healthy)), "");
+        assert_eq!(on_failed_probes(&[], 3), None);
     }
 
     #[test]
-    fn every_trouble_comes_with_the_command_that_ends_it() {
+    fn every_problem_has_a_recommended_command() {
         let four = [
             member(1, "voter", false),
             member(2, "voter", true),
@@ -109,8 +112,8 @@ mod tests {
             on_members(&four),
             on_members(&[member(1, "voter", false)]),
             on_members(&[1, 2, 3, 4].map(|id| member(id, "voter", false))),
-            on_silence(&["m3"], 3).into_iter().collect(),
-            on_silence(&["m2", "m3"], 3).into_iter().collect(),
+            on_failed_probes(&["m3"], 3).into_iter().collect(),
+            on_failed_probes(&["m2", "m3"], 3).into_iter().collect(),
         ];
         insta::assert_snapshot!(advice.concat().join("\n"), @r"
         m2 is not heard. Start it again; if it is gone for good: `novacron member add --replace m2`.

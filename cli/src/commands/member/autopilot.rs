@@ -1,30 +1,30 @@
-//! `novacron member autopilot`: whether the leader takes dead members out by itself.
+//! `novacron member autopilot`: configures automatic removal of dead members.
 
 use novacron_protocol::Millis;
-use novacron_protocol::api::member::{Autopilot, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
-use novacron_protocol::unit::SpanError;
+use novacron_protocol::api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
+use novacron_protocol::unit::DurationError;
 
-use crate::client::{Answer, Client};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Options {
-    /// Take out members that are silent for so long, 1m to 366d, while three voters are left
+pub(crate) struct AutopilotArgs {
+    /// Remove members that are unreachable for this long (1m to 366d), if three voters remain
     #[arg(long, value_name = "SPAN", value_parser = dead_after)]
     remove_dead_after: Option<Millis>,
-    /// Leave all members to people
+    /// Disable automatic removal
     #[arg(long, conflicts_with = "remove_dead_after")]
     off: bool,
 }
 
 fn dead_after(text: &str) -> Result<Millis, String> {
-    let span: Millis = text.parse().map_err(|error: SpanError| error.to_string())?;
+    let span: Millis = text.parse().map_err(|error: DurationError| error.to_string())?;
     match (DEAD_AFTER_MIN..=DEAD_AFTER_MAX).contains(&span) {
         true => Ok(span),
         false => {
-            Err("a member is dead after 1m at the earliest, and 366d at the latest".to_owned())
+            Err("must be between 1m and 366d".to_owned())
         }
     }
 }
@@ -32,21 +32,21 @@ fn dead_after(text: &str) -> Result<Millis, String> {
 pub(super) fn run(
     invocation: &Invocation,
     client: &Client,
-    options: &Options,
-) -> Result<(), Failure> {
+    options: &AutopilotArgs,
+) -> Result<(), CliError> {
     const PATH: &str = "/cluster/autopilot";
-    let policy = Autopilot { remove_dead_after_ms: options.remove_dead_after };
-    let policy: Answer<Autopilot> = match options.off || options.remove_dead_after.is_some() {
+    let policy = AutopilotSettings { remove_dead_after_ms: options.remove_dead_after };
+    let policy: JsonResponse<AutopilotSettings> = match options.off || options.remove_dead_after.is_some() {
         true => client.put(PATH, &policy)?,
         false => client.get(PATH)?,
     };
     let text = match policy.view.remove_dead_after_ms {
         Some(span) => format!(
-            "members that are silent for {} are taken out, while three voters are left\n",
+            "members that are unreachable for {} are removed, if three voters remain\n",
             age::span(span)
         ),
         None => {
-            "off: silent members are reported, and stay until somebody removes them\n".to_owned()
+            "off: unreachable members are reported but not removed\n".to_owned()
         }
     };
     invocation.output.show(&policy.value, || Ok(text))

@@ -1,6 +1,7 @@
-//! `novacron vm console` and `vm vnc`: a guest's console on this terminal, its screen in a viewer.
+//! `novacron vm console` and `vm vnc`: relay a guest's serial console or VNC display over a
+//! WebSocket.
 //!
-//! One thread waits for both ends at once: bytes go from one to the other as they come.
+//! A single thread polls both ends and copies bytes between them.
 
 use std::io::{self, ErrorKind, IsTerminal as _, Read, Write};
 use std::net::{Ipv4Addr, TcpListener};
@@ -16,29 +17,28 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::client::socket::{Heard, Socket};
-use crate::client::{Call, Client};
-use crate::failure::Failure;
+use crate::client::socket::{SocketMessage, ConsoleSocket};
+use crate::client::{ApiRequest, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::{self, sanitize};
 use crate::resolve;
 
-/// What `vm console` does.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Console {
+pub(crate) struct ConsoleArgs {
     /// Name or id of the VM
     vm: String,
-    /// Print the newest part of what the guest wrote, 64KiB or as much as is said, up to 256KiB, and end
+    /// Print recent console output and exit (64KiB by default, at most 256KiB)
     #[arg(long, value_name = "BYTES", value_parser = tail, num_args = 0..=1,
           default_missing_value = "64KiB")]
     tail: Option<ByteCount>,
-    /// With --tail: pass every byte to the terminal as it is
+    /// Do not escape control characters in the output of --tail
     #[arg(long, requires = "tail")]
     raw: bool,
 }
 
-impl Console {
-    /// A host's agent only prints.
+impl ConsoleArgs {
+    /// The local admin socket supports only `--tail`, not interactive consoles.
     pub(super) fn local_request(&self) -> LocalRequest {
         let tail = self.tail.unwrap_or(TAIL_DEFAULT);
         let bytes_max = u32::try_from(tail.0).unwrap_or(u32::MAX);
@@ -46,26 +46,26 @@ impl Console {
     }
 }
 
-/// How much is printed where nobody can type.
+/// Amount of console output printed when there is no terminal.
 const TAIL_DEFAULT: ByteCount = ByteCount(64 << 10);
 /// Ctrl-], as for telnet and virsh.
-const LEAVE: u8 = 0x1d;
+const ESCAPE_BYTE: u8 = 0x1d;
 
 fn tail(text: &str) -> Result<ByteCount, String> {
     let bytes: ByteCount =
         text.parse().map_err(|error: novacron_protocol::unit::SizeError| error.to_string())?;
     match usize::try_from(bytes.0) {
         Ok(1..=CONSOLE_TAIL_BYTES_MAX) => Ok(bytes),
-        _ => Err(format!("1 B to {} can be had", ByteCount(CONSOLE_TAIL_BYTES_MAX as u64))),
+        _ => Err(format!("must be between 1 B and {}", ByteCount(CONSOLE_TAIL_BYTES_MAX as u64))),
     }
 }
 
-/// Puts a guest's serial console on this terminal, or prints what it wrote last.
+/// Attaches the terminal to a guest's serial console, or prints its recent output.
 pub(super) fn console(
     invocation: &Invocation,
     client: &Client,
-    console: &Console,
-) -> Result<(), Failure> {
+    console: &ConsoleArgs,
+) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, &console.vm)?.view;
     let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
     match console.tail {
@@ -80,47 +80,47 @@ fn print(
     vm: &VmView,
     tail: ByteCount,
     raw: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let target = format!("/vms/{}/console?tail_bytes={}", vm.id, tail.0);
     let reply = client
-        .call(&Call::get(&target).accept("application/octet-stream, application/problem+json"))?;
+        .execute(&ApiRequest::get(&target).accept("application/octet-stream, application/problem+json"))?;
     if raw || !io::stdout().is_terminal() {
         return invocation.output.bytes(&reply.body);
     }
     invocation.output.text(&sanitize::lines(&String::from_utf8_lossy(&reply.body)))
 }
 
-fn live(client: &Client, vm: &VmView) -> Result<(), Failure> {
+fn live(client: &Client, vm: &VmView) -> Result<(), CliError> {
     let mut socket = client.connect(&format!("/vms/{}/serial", vm.id))?;
-    output::note(&format!("connected to {}; Ctrl-] leaves, Enter may show a prompt", vm.name));
+    output::note(&format!("connected to {}; press Enter for a prompt and Ctrl-] to disconnect", vm.name));
     if let Some((width, height)) = terminal_size::terminal_size() {
         let (rows, columns) = (height.0, width.0);
-        output::note(&format!("a guest learns this size by `stty rows {rows} cols {columns}`"));
+        output::note(&format!("to set the guest's terminal size, run `stty rows {rows} cols {columns}`"));
     }
-    let raw = Raw::begin()?;
+    let raw = RawMode::begin()?;
     let (stdin, mut stdout) = (io::stdin().lock(), io::stdout().lock());
-    let ended = splice(Typist(stdin), &mut stdout, &mut socket);
+    let ended = splice(TerminalInput(stdin), &mut stdout, &mut socket);
     drop(raw);
     let _ = writeln!(stdout);
     end(vm, ended?)
 }
 
-/// Serves a guest's screen to viewers on this machine, one after the other.
+/// Serves a guest's VNC display on a loopback port, to one viewer at a time.
 pub(super) fn vnc(
     invocation: &Invocation,
     client: &Client,
     vm: &str,
     port: u16,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?.view;
     let target = format!("/vms/{}/vnc", vm.id);
-    // Says now whether there is a screen, and not when a viewer comes.
+    // Fail early if the VM has no display.
     drop(client.connect(&target)?);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-        .map_err(|error| Failure::new(format!("cannot listen on port {port}: {error}")))?;
+        .map_err(|error| CliError::new(format!("cannot listen on port {port}: {error}")))?;
     let port = listener.local_addr()?.port();
     invocation.output.text(&format!(
-        "the screen of {} is at 127.0.0.1:{port} as long as this runs: `vncviewer 127.0.0.1::{port}`\n",
+        "VNC display of {} is at 127.0.0.1:{port}; connect with `vncviewer 127.0.0.1::{port}`\n",
         vm.name
     ))?;
     for viewer in listener.incoming() {
@@ -136,96 +136,96 @@ pub(super) fn vnc(
     Ok(())
 }
 
-/// Who has ended it.
-enum Ended {
-    Here,
-    /// With the member's reason.
-    There(String),
+/// The side that closed a console connection.
+enum ClosedBy {
+    Local,
+    /// The member closed the connection, with this reason.
+    Remote(String),
 }
 
-fn end(vm: &VmView, ended: Ended) -> Result<(), Failure> {
-    let Ended::There(reason) = ended else { return Ok(()) };
-    let why = if reason.is_empty() { "the member has closed it" } else { &reason };
-    Err(Failure::new(format!("the console of {} has ended: {why}", vm.name))
-        .hint(format!("`novacron vm show {}` shows how it is", vm.name)))
+fn end(vm: &VmView, ended: ClosedBy) -> Result<(), CliError> {
+    let ClosedBy::Remote(reason) = ended else { return Ok(()) };
+    let why = if reason.is_empty() { "closed by the member" } else { &reason };
+    Err(CliError::new(format!("the console of {} was disconnected: {why}", vm.name))
+        .hint(format!("check the VM with `novacron vm show {}`", vm.name)))
 }
 
-/// Copies both ways until `local` ends, or the member says that it is over.
+/// Copies bytes in both directions until either side closes.
 fn splice(
     mut local: impl Read + AsFd,
-    shown: &mut impl Write,
-    socket: &mut Socket,
-) -> Result<Ended, Failure> {
+    output: &mut impl Write,
+    socket: &mut ConsoleSocket,
+) -> Result<ClosedBy, CliError> {
     let mut typed = [0; 16 << 10];
-    // What came together with the answer to the handshake is no news to `poll`.
-    let (mut here, mut there) = (false, true);
+    // Read the socket first: `poll` does not report data that was buffered during the handshake.
+    let (mut local_ready, mut remote_ready) = (false, true);
     loop {
-        if here {
+        if local_ready {
             match local.read(&mut typed) {
-                Ok(0) | Err(_) => return Ok(Ended::Here),
+                Ok(0) | Err(_) => return Ok(ClosedBy::Local),
                 Ok(len) => socket.send(&typed[..len])?,
             }
         }
-        while there && let Some(heard) = socket.try_hear()? {
-            match heard {
-                Heard::End(reason) => return Ok(Ended::There(reason)),
-                Heard::Bytes(bytes) => {
-                    if shown.write_all(&bytes).and_then(|()| shown.flush()).is_err() {
-                        return Ok(Ended::Here);
+        while remote_ready && let Some(message) = socket.try_recv()? {
+            match message {
+                SocketMessage::Closed(reason) => return Ok(ClosedBy::Remote(reason)),
+                SocketMessage::Bytes(bytes) => {
+                    if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
+                        return Ok(ClosedBy::Local);
                     }
                 }
             }
         }
-        (here, there) = wait(&local, socket)?;
+        (local_ready, remote_ready) = wait(&local, socket)?;
     }
 }
 
-/// Waits until one of the two has something to say; gives which.
-fn wait(here: &impl AsFd, there: &Socket) -> Result<(bool, bool), Failure> {
-    let mut fds = [PollFd::new(here, PollFlags::IN), PollFd::new(there, PollFlags::IN)];
+/// Blocks until either end is readable. Returns the readiness of each.
+fn wait(local: &impl AsFd, remote: &ConsoleSocket) -> Result<(bool, bool), CliError> {
+    let mut fds = [PollFd::new(local, PollFlags::IN), PollFd::new(remote, PollFlags::IN)];
     match poll(&mut fds, None) {
         Ok(_) | Err(rustix::io::Errno::INTR) => {}
-        Err(error) => return Err(Failure::new(format!("cannot wait for the console: {error}"))),
+        Err(error) => return Err(CliError::new(format!("cannot wait for the console: {error}"))),
     }
-    let [here, there] = fds.map(|fd| !fd.revents().is_empty());
-    Ok((here, there))
+    let [local, remote] = fds.map(|fd| !fd.revents().is_empty());
+    Ok((local, remote))
 }
 
-/// Whoever types on this terminal; [`LEAVE`] is the end.
-struct Typist<'a>(io::StdinLock<'a>);
+/// Unbuffered stdin that ends at [`ESCAPE_BYTE`].
+struct TerminalInput<'a>(io::StdinLock<'a>);
 
-impl Read for Typist<'_> {
+impl Read for TerminalInput<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // Past the buffer of standard input: what waits there would not be heard by `poll`.
+        // Bypass stdin's buffer, because `poll` cannot see buffered bytes.
         let len = loop {
             match rustix::io::read(self.0.as_fd(), &mut *buffer) {
                 Err(rustix::io::Errno::INTR) => {}
                 read => break read?,
             }
         };
-        match buffer[..len].iter().position(|byte| *byte == LEAVE) {
+        match buffer[..len].iter().position(|byte| *byte == ESCAPE_BYTE) {
             Some(_) => Err(ErrorKind::Interrupted.into()),
             None => Ok(len),
         }
     }
 }
 
-impl AsFd for Typist<'_> {
+impl AsFd for TerminalInput<'_> {
     fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
-/// A terminal that passes every key on; as it was again when dropped.
-struct Raw {
+/// Keeps the terminal in raw mode until dropped.
+struct RawMode {
     before: Termios,
 }
 
-impl Raw {
-    fn begin() -> Result<Self, Failure> {
-        let refuse = |error| Failure::new(format!("cannot take the terminal over: {error}"));
+impl RawMode {
+    fn begin() -> Result<Self, CliError> {
+        let refuse = |error| CliError::new(format!("cannot switch the terminal to raw mode: {error}"));
         let before = tcgetattr(io::stdin()).map_err(refuse)?;
-        restore_when_ended(before.clone())?;
+        restore_on_signal(before.clone())?;
         let mut raw = before.clone();
         raw.make_raw();
         tcsetattr(io::stdin(), OptionalActions::Flush, &raw).map_err(refuse)?;
@@ -233,8 +233,8 @@ impl Raw {
     }
 }
 
-/// A terminal must not stay raw when this process is ended from outside.
-fn restore_when_ended(before: Termios) -> io::Result<()> {
+/// Restores the terminal mode on SIGHUP or SIGTERM.
+fn restore_on_signal(before: Termios) -> io::Result<()> {
     let mut signals = Signals::new([SIGHUP, SIGTERM])?;
     thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
@@ -245,7 +245,7 @@ fn restore_when_ended(before: Termios) -> io::Result<()> {
     Ok(())
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &self.before);
     }

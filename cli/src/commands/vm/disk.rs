@@ -1,4 +1,4 @@
-//! `novacron vm disk`: disks of a VM, also of one that runs.
+//! `novacron vm disk`: attaches, detaches and resizes data disks.
 
 use clap::Subcommand;
 use novacron_protocol::api::vm::VmView;
@@ -7,24 +7,25 @@ use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
 use super::edit;
-use crate::client::{Answer, Client};
+use crate::client::{JsonResponse, Client};
 use crate::commands::volume;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
 use crate::wait::Detach;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
+pub(crate) enum DiskCommand {
     /// List the disks of a VM
     List {
         /// Name or id of the VM
         vm: String,
     },
-    /// Give a VM another disk: a new one, or a volume
+    /// Attach a new disk or an existing volume to a VM
     ///
-    /// A guest that runs gets it at once, if it can. Linux finds it as /dev/disk/by-id/virtio-NAME.
+    /// The disk is hot-plugged if the guest supports it. Linux guests see it as
+    /// /dev/disk/by-id/virtio-NAME.
     #[command(after_help = "Examples:
   novacron vm disk attach db1 data --size 40GiB
   novacron vm disk attach db2 data --volume db1-data")]
@@ -33,26 +34,26 @@ pub(crate) enum Verb {
         vm: String,
         /// Name of the disk in this VM
         name: Name,
-        /// Its size, such as 40GiB [default: that of the volume]
+        /// Set the disk size, such as 40GiB [default: the volume's size]
         #[arg(long, value_name = "SIZE", required_unless_present = "volume")]
         size: Option<ByteCount>,
-        /// Name or id of a volume on the VM's host
+        /// Attach this volume (name or id), which must be on the VM's host
         #[arg(long, value_name = "VOLUME")]
         volume: Option<String>,
-        /// One of the pools that hosts name in their configuration
+        /// Create the disk in this storage pool
         #[arg(long, value_name = "POOL", conflicts_with = "volume")]
         pool: Option<Name>,
-        /// How the guest reaches it
+        /// Attach the disk to this bus
         #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata"], default_value = "virtio")]
         bus: String,
         #[command(flatten)]
         detach: Detach,
     },
-    /// Take a disk from a VM; what is on it is kept as a volume
+    /// Detach a disk from a VM and keep it as a volume
     ///
-    /// Unmount it in the guest first.
+    /// Unmount the disk in the guest first.
     #[command(after_help = "Examples:
-  novacron vm disk detach db1 data       # it is the volume db1-data from now on
+  novacron vm disk detach db1 data       # becomes the volume db1-data
   novacron volume list")]
     #[command(name = "detach")]
     Remove {
@@ -63,26 +64,26 @@ pub(crate) enum Verb {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Make a disk larger; `vm resize --disk` does it for the root disk
+    /// Grow a data disk; use `vm resize --disk` for the root disk
     Resize {
         /// Name or id of the VM
         vm: String,
         /// Name of the disk
         name: Name,
-        /// Its new size; it only grows
+        /// New size; disks cannot shrink
         size: ByteCount,
         #[command(flatten)]
         detach: Detach,
     },
 }
 
-pub(super) fn run(invocation: &Invocation, client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::List { vm } => {
+pub(super) fn run(invocation: &Invocation, client: &Client, command: DiskCommand) -> Result<(), CliError> {
+    match command {
+        DiskCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             invocation.output.show(&vm.value["spec"]["disks"], || Ok(list(invocation, &vm.view)))
         }
-        Verb::Attach { vm, name, size, volume, pool, bus, detach } => {
+        DiskCommand::Attach { vm, name, size, volume, pool, bus, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let volume = volume.map(|text| volume::find(client, &text)).transpose()?;
             let volume = volume.map(|volume| volume.view);
@@ -94,43 +95,43 @@ pub(super) fn run(invocation: &Invocation, client: &Client, verb: Verb) -> Resul
                 "volume": volume.as_ref().map(|volume| volume.id),
             });
             if vm.view.spec.disks.iter().any(|disk| disk.name == name) {
-                let text = format!("{} has a disk `{name}` already", vm.view.name);
-                return Err(Failure::new(text).hint("choose another name"));
+                let text = format!("{} already has a disk `{name}`", vm.view.name);
+                return Err(CliError::new(text).hint("choose another name"));
             }
             change(invocation, client, &vm, detach, |disks| disks.push(disk))
         }
-        Verb::Remove { vm, name, detach } => {
+        DiskCommand::Remove { vm, name, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
-            let at = place(&vm.view, &name)?;
+            let at = disk_index(&vm.view, &name)?;
             change(invocation, client, &vm, detach, |disks| drop(disks.remove(at)))
         }
-        Verb::Resize { vm, name, size, detach } => {
+        DiskCommand::Resize { vm, name, size, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
-            let at = place(&vm.view, &name)?;
+            let at = disk_index(&vm.view, &name)?;
             change(invocation, client, &vm, detach, |disks| disks[at]["size"] = size.0.into())
         }
     }
 }
 
-/// Where a disk is in its VM's spec.
-fn place(vm: &VmView, name: &Name) -> Result<usize, Failure> {
+/// Returns the index of a disk in the VM's spec.
+fn disk_index(vm: &VmView, name: &Name) -> Result<usize, CliError> {
     vm.spec.disks.iter().position(|disk| disk.name == *name).ok_or_else(|| {
-        Failure::new(format!("{} has no disk `{name}`", vm.name))
-            .hint(format!("`novacron vm disk list {}` shows what it has", vm.name))
+        CliError::new(format!("{} has no disk `{name}`", vm.name))
+            .hint(format!("list its disks with `novacron vm disk list {}`", vm.name))
     })
 }
 
-/// Gives a VM other disks.
+/// Updates the VM's list of data disks.
 fn change(
     invocation: &Invocation,
     client: &Client,
-    vm: &Answer<VmView>,
+    vm: &JsonResponse<VmView>,
     detach: Detach,
     change: impl FnOnce(&mut Vec<Value>),
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let mut spec: Map<String, Value> = vm.value["spec"].as_object().cloned().unwrap_or_default();
     let disks = spec.entry("disks").or_insert_with(|| json!([]));
-    change(disks.as_array_mut().ok_or_else(|| Failure::new("the answer has no list of disks"))?);
+    change(disks.as_array_mut().ok_or_else(|| CliError::new("the VM spec in the response has no disk list"))?);
     edit::replace(invocation, client, vm, spec, false, detach)
 }
 
@@ -140,18 +141,18 @@ fn list(invocation: &Invocation, vm: &VmView) -> String {
     table.row(vec![
         Cell::dim("root"),
         Cell::or_dash(vm.spec.disk),
-        Cell::new(word(&root.bus)),
+        Cell::new(variant_name(&root.bus)),
         Cell::or_dash(root.pool.as_ref()),
     ]);
     for DataDisk { name, size, bus, pool, .. } in &vm.spec.disks {
-        let (name, size, bus) = (Cell::new(name), Cell::new(size), Cell::new(word(bus)));
+        let (name, size, bus) = (Cell::new(name), Cell::new(size), Cell::new(variant_name(bus)));
         table.row(vec![name, size, bus, Cell::or_dash(pool.as_ref())]);
     }
     invocation.output.table_or(&table, "")
 }
 
-/// As it is written in a spec.
-fn word(value: &impl serde::Serialize) -> String {
+/// Returns the serialized name of an enum variant.
+fn variant_name(value: &impl serde::Serialize) -> String {
     serde_json::to_value(value)
         .ok()
         .and_then(|it| it.as_str().map(str::to_owned))

@@ -1,4 +1,4 @@
-//! Changing what a VM should have: `edit`, `resize`, `plan` and `apply`.
+//! `novacron vm edit` and `vm resize`: update a VM's spec.
 
 use std::env;
 use std::fs::{self, OpenOptions};
@@ -10,29 +10,29 @@ use std::process::Command;
 use clap::Args;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::vm::{SpecChange, VmAccepted, VmPlan, VmView};
-use novacron_protocol::vm::Effect;
+use novacron_protocol::vm::ChangeEffect;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use super::spec_file::SpecFile;
 use super::view;
-use crate::client::{Answer, Call, Client, Reply};
-use crate::failure::Failure;
-use crate::interrupt::Elsewhere;
+use crate::client::{JsonResponse, ApiRequest, Client, RawResponse};
+use crate::failure::CliError;
+use crate::interrupt::IgnoreInterrupt;
 use crate::invocation::Invocation;
 use crate::output;
 use crate::resolve;
 use crate::wait::{self, Detach};
 
 #[derive(Debug, Args)]
-pub(crate) struct Edit {
+pub(crate) struct EditArgs {
     /// Name or id of the VM
     vm: String,
-    /// Take this instead of opening an editor
+    /// Read the new spec from this file instead of opening an editor
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Say what would change, and change nothing
+    /// Show the changes without applying them
     #[arg(long, conflicts_with = "detach")]
     dry_run: bool,
     #[command(flatten)]
@@ -41,53 +41,53 @@ pub(crate) struct Edit {
 
 #[derive(Debug, Args)]
 #[group(id = "sizes", required = true, multiple = true)]
-pub(crate) struct Sizes {
-    /// Virtual CPUs
+pub(crate) struct ResizeArgs {
+    /// Set the number of virtual CPUs
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     cpus: Option<u32>,
-    /// Memory, such as 512MiB or 2GiB
+    /// Set the memory size, such as 512MiB or 2GiB
     #[arg(long, value_name = "SIZE")]
     memory: Option<ByteCount>,
-    /// Memory that it can grow to while it runs; counts from its next start on
+    /// Set the limit for memory hotplug; takes effect at the next start
     #[arg(long, value_name = "SIZE")]
     memory_max: Option<ByteCount>,
-    /// Size of the root disk; it only grows
+    /// Grow the root disk to this size
     #[arg(long, value_name = "SIZE")]
     disk: Option<ByteCount>,
 }
 
-pub(super) fn edit(invocation: &Invocation, client: &Client, edit: &Edit) -> Result<(), Failure> {
+pub(super) fn edit(invocation: &Invocation, client: &Client, edit: &EditArgs) -> Result<(), CliError> {
     let read = resolve::find::<VmView>(client, &edit.vm)?;
-    let (mut file, draft) = match &edit.file {
+    let (mut file, editor_file) = match &edit.file {
         Some(path) => (SpecFile::read(path)?, None),
         None => {
-            let draft = Draft::new(&read.view.name, &read.value["spec"], client)?;
-            if draft.edit()? == Edited::No {
-                let people = || Ok(format!("{} stays as it is\n", read.view.name));
-                return invocation.output.show(&read.value, people);
+            let editor_file = EditorFile::new(&read.view.name, &read.value["spec"], client)?;
+            if editor_file.edit()? == Edited::No {
+                let render = || Ok(format!("{} is unchanged\n", read.view.name));
+                return invocation.output.show(&read.value, render);
             }
-            (SpecFile::read(&draft.path).map_err(|error| draft.keep(error))?, Some(draft))
+            (SpecFile::read(&editor_file.path).map_err(|error| editor_file.keep(error))?, Some(editor_file))
         }
     };
     let mut replace = || {
         if let Some(other) = file.name.as_ref().filter(|name| **name != read.view.name) {
-            let text = format!("the file is about {other}, and not about {}", read.view.name);
+            let text = format!("the file describes VM {other}, not {}", read.view.name);
             return Err(
-                Failure::new(text).hint("a VM keeps its name; name the other one, if it is meant")
+                CliError::new(text).hint("VMs cannot be renamed; check the `name` in the file")
             );
         }
         file.complete(client)?;
         let spec = std::mem::take(&mut file.spec);
         self::replace(invocation, client, &read, spec, edit.dry_run, edit.detach)
     };
-    match (replace(), draft) {
-        (Err(error), Some(draft)) => Err(draft.keep(error)),
-        (Ok(()), Some(draft)) if edit.dry_run => {
-            output::note(&draft.again());
+    match (replace(), editor_file) {
+        (Err(error), Some(editor_file)) => Err(editor_file.keep(error)),
+        (Ok(()), Some(editor_file)) if edit.dry_run => {
+            output::note(&editor_file.retry_hint());
             Ok(())
         }
-        (Ok(()), Some(draft)) => {
-            draft.discard();
+        (Ok(()), Some(editor_file)) => {
+            editor_file.discard();
             Ok(())
         }
         (outcome, None) => outcome,
@@ -98,9 +98,9 @@ pub(super) fn resize(
     invocation: &Invocation,
     client: &Client,
     vm: &str,
-    sizes: &Sizes,
+    sizes: &ResizeArgs,
     detach: Detach,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let read = resolve::find::<VmView>(client, vm)?;
     let mut spec = read.value["spec"].as_object().cloned().unwrap_or_default();
     let wanted = [
@@ -115,18 +115,18 @@ pub(super) fn resize(
     replace(invocation, client, &read, spec, false, detach)
 }
 
-/// Creates or edits the VM of a file; a `dry_run` says what that would do.
+/// Creates or updates the VM described by a file.
 pub(super) fn apply(
     invocation: &Invocation,
     client: &Client,
     path: &Path,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let mut file = SpecFile::read(path)?;
     file.complete(client)?;
     let Some(name) = file.name else {
-        let failure = Failure::new(format!("{} does not say which VM it is about", path.display()));
+        let failure = CliError::new(format!("{} does not say which VM it is about", path.display()));
         return Err(failure.hint("add a line like: name = \"web1\""));
     };
     match client.get::<VmView>(&format!("/vms/{name}")) {
@@ -139,64 +139,64 @@ pub(super) fn apply(
     }
 }
 
-/// Gives a VM another spec, unless somebody else has done so since it was `read`.
+/// Replaces a VM's spec, failing if the spec changed since it was `read`.
 pub(super) fn replace(
     invocation: &Invocation,
     client: &Client,
-    read: &Answer<VmView>,
+    read: &JsonResponse<VmView>,
     spec: Map<String, Value>,
     dry_run: bool,
     detach: Detach,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let (id, name) = (read.view.id, &read.view.name);
-    let plan: Answer<VmPlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
+    let plan: JsonResponse<VmPlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
     if dry_run || plan.view.changes.is_empty() {
-        let people = || Ok(view::plan(invocation, name, &plan.view));
-        return invocation.output.show(&plan.value, people);
+        let render = || Ok(view::plan(invocation, name, &plan.view));
+        return invocation.output.show(&plan.value, render);
     }
-    let accepted: Answer<VmAccepted> = put(client, read, &spec, "")?.json()?;
-    let operation = wait::part(&accepted.value, accepted.view.operation);
-    wait::conclude(invocation, client, operation, detach, |_| {
-        let vm: Answer<VmView> = client.get(&format!("/vms/{id}"))?;
-        let mut text = format!("{} ({})\n", view::sentence(&vm.view), invocation.took());
+    let accepted: JsonResponse<VmAccepted> = put(client, read, &spec, "")?.json()?;
+    let operation = wait::operation_of(&accepted.value, accepted.view.operation);
+    wait::wait_or_detach(invocation, client, operation, detach, |_| {
+        let vm: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
+        let mut text = format!("{} ({})\n", view::state_summary(&vm.view), invocation.took());
         if vm.view.needs_restart {
-            text.push_str(&later(&plan.view.changes, vm.view.restart_reason.as_deref()));
+            text.push_str(&pending_restart(&plan.view.changes, vm.view.restart_reason.as_deref()));
         }
         Ok(text)
     })
 }
 
-/// Sends a spec in the place of the one that was `read`. A VM's ETag changes also with what its host says of it, which is
-/// nobody's edit: then it is sent again.
+/// Sends a conditional update. Retries if the ETag changed only because of a status report.
 fn put(
     client: &Client,
-    read: &Answer<VmView>,
+    read: &JsonResponse<VmView>,
     spec: &Map<String, Value>,
     query: &str,
-) -> Result<Reply, Failure> {
+) -> Result<RawResponse, CliError> {
     let (id, name) = (read.view.id, &read.view.name);
     let mut tries = 0;
     loop {
-        let now: Answer<VmView> = client.get(&format!("/vms/{id}"))?;
+        let now: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
         if now.value["spec"] != read.value["spec"] {
-            let failure = Failure::new(format!("somebody else has changed {name} meanwhile"));
+            let failure = CliError::new(format!("cannot update VM {name}: its spec was changed concurrently"));
             return Err(
-                failure.hint(format!("`novacron vm show {name} -o yaml` shows it as it is"))
+                failure.hint(format!("review the current spec with `novacron vm show {name} -o yaml`"))
             );
         }
         tries += 1;
-        match client.call(&Call::replace(&format!("/vms/{id}/spec{query}"), spec, now.view.etag)) {
+        match client.execute(&ApiRequest::replace(&format!("/vms/{id}/spec{query}"), spec, now.view.etag)) {
             Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
             reply => return Ok(reply?),
         }
     }
 }
 
-/// A VM that starts goes through fewer states.
+/// Attempts per update. Exceeds the number of status changes of a starting VM.
 const TRIES_MAX: u32 = 8;
 
-/// Which of `changes` wait for the next start. A host says why as `cpus: ..; disks: ..`, also of earlier changes.
-fn later(changes: &[SpecChange], reason: Option<&str>) -> String {
+/// Lists the `changes` that need a restart. The host's `reason` has the form `cpus: ..; disks: ..`
+/// and may cover earlier changes too.
+fn pending_restart(changes: &[SpecChange], reason: Option<&str>) -> String {
     let reasons: Vec<&str> = reason.map(|all| all.split("; ").collect()).unwrap_or_default();
     let why = |field: &str| {
         let part = field.split('/').next().unwrap_or_default();
@@ -205,21 +205,21 @@ fn later(changes: &[SpecChange], reason: Option<&str>) -> String {
     let line = |change: &SpecChange| {
         let field = &change.field;
         match (change.effect, why(field)) {
-            (Effect::Now, _) => None,
+            (ChangeEffect::Now, _) => None,
             (_, Some(why)) => Some(format!("{field} ({why})")),
-            (Effect::NextStart, None) => Some(field.clone()),
-            (Effect::Live, None) => reason.is_none().then(|| field.clone()),
+            (ChangeEffect::NextStart, None) => Some(field.clone()),
+            (ChangeEffect::Live, None) => reason.is_none().then(|| field.clone()),
         }
     };
-    let later: Vec<String> = changes.iter().filter_map(line).collect();
-    match later.is_empty() {
+    let pending_restart: Vec<String> = changes.iter().filter_map(line).collect();
+    match pending_restart.is_empty() {
         true => String::new(),
-        false => format!("counts from its next start on: {}\n", later.join(", ")),
+        false => format!("takes effect at the next start: {}\n", pending_restart.join(", ")),
     }
 }
 
-/// A spec in a file of its own, open in an editor.
-struct Draft {
+/// A temporary spec file for the user's editor.
+struct EditorFile {
     name: Name,
     path: PathBuf,
     before: String,
@@ -231,28 +231,28 @@ enum Edited {
     No,
 }
 
-impl Draft {
-    fn new(name: &Name, spec: &Value, client: &Client) -> Result<Self, Failure> {
+impl EditorFile {
+    fn new(name: &Name, spec: &Value, client: &Client) -> Result<Self, CliError> {
         let before = SpecFile::render(name, spec, client)?;
         let path = env::temp_dir().join(format!("novacron-{name}-{}.toml", Uuid::new_v4()));
-        // Nobody else's file or link, and nobody else's to read.
+        // `create_new` rejects planted symlinks, and mode 0600 protects secrets in the spec.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         file.and_then(|mut file| file.write_all(before.as_bytes()))
-            .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))?;
+            .map_err(|error| CliError::new(format!("cannot write {}: {error}", path.display())))?;
         Ok(Self { name: name.clone(), path, before })
     }
 
-    /// Opens the user's editor and waits for its end.
-    fn edit(&self) -> Result<Edited, Failure> {
+    /// Opens the user's editor and waits for it to exit.
+    fn edit(&self) -> Result<Edited, CliError> {
         let editor = env::var("VISUAL").or_else(|_| env::var("EDITOR"));
         let editor = editor.unwrap_or_else(|_| "vi".to_owned());
-        // Through a shell, because people write `code --wait`.
+        // Use a shell, because the editor may include arguments, as in `code --wait`.
         let line = format!("{editor} \"$1\"");
-        let _elsewhere = Elsewhere::begin();
+        let _ignore_interrupt = IgnoreInterrupt::begin();
         let ended = Command::new("sh").args(["-c", &line, "sh"]).arg(&self.path).status();
         if !ended.is_ok_and(|status| status.success()) {
             self.discard();
-            let failure = Failure::new(format!("the editor `{editor}` did not end well"));
+            let failure = CliError::new(format!("the editor `{editor}` failed"));
             return Err(failure.hint("choose another with EDITOR, or give a file with -f"));
         }
         let after = fs::read_to_string(&self.path).unwrap_or_default();
@@ -267,14 +267,14 @@ impl Draft {
         let _ = fs::remove_file(&self.path);
     }
 
-    /// Nobody has to write it again because of one wrong word.
-    fn keep(&self, error: Failure) -> Failure {
-        error.hint(self.again())
+    /// Keeps the file after an error and tells the user how to retry.
+    fn keep(&self, error: CliError) -> CliError {
+        error.hint(self.retry_hint())
     }
 
-    fn again(&self) -> String {
+    fn retry_hint(&self) -> String {
         let (name, path) = (&self.name, self.path.display());
-        format!("what you wrote is kept: `novacron vm edit {name} -f {path}`")
+        format!("your edits are saved; apply them with `novacron vm edit {name} -f {path}`")
     }
 }
 
@@ -283,18 +283,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_this_edit_leaves_for_later_is_told() {
+    fn only_changes_of_this_edit_are_listed_as_pending() {
         let change = |field: &str, effect| SpecChange {
             field: field.to_owned(),
             from: None,
             to: Some("4".to_owned()),
             effect,
         };
-        let (cpus, disk) = (change("cpus", Effect::NextStart), change("disks/0", Effect::Live));
+        let (cpus, disk) = (change("cpus", ChangeEffect::NextStart), change("disks/0", ChangeEffect::Live));
         let why = Some("cpus: it was started for 1 at most");
-        let told = "counts from its next start on: cpus (it was started for 1 at most)\n";
-        assert_eq!(later(&[cpus], why), told);
-        assert_eq!(later(std::slice::from_ref(&disk), why), "", "the guest has it");
-        assert_eq!(later(&[disk], None), "counts from its next start on: disks/0\n");
+        let reported = "takes effect at the next start: cpus (it was started for 1 at most)\n";
+        assert_eq!(pending_restart(&[cpus], why), reported);
+        assert_eq!(pending_restart(std::slice::from_ref(&disk), why), "", "the disk was hot-plugged");
+        assert_eq!(pending_restart(&[disk], None), "takes effect at the next start: disks/0\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `novacron vm screenshot`: a guest's screen as a picture.
+//! `novacron vm screenshot`: saves a guest's display as a PNG file.
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use novacron_protocol::api::vm::VmView;
 
-use crate::client::{Call, Client};
-use crate::failure::Failure;
+use crate::client::{ApiRequest, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::resolve;
 
@@ -16,21 +16,21 @@ pub(super) fn take(
     client: &Client,
     vm: &str,
     file: Option<PathBuf>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
     let file = file.unwrap_or_else(|| PathBuf::from(format!("{}.png", vm.view.name)));
     let is_standard = file.as_os_str() == "-";
     if is_standard && io::stdout().is_terminal() {
-        let failure = Failure::new("a picture is not for the terminal");
+        let failure = CliError::new("cannot write a PNG file to a terminal");
         return Err(failure.hint("name a file instead of `-`"));
     }
     let target = format!("/vms/{}/screenshot", vm.view.id);
-    let png = client.call(&Call::get(&target).accept("image/png, application/problem+json"))?.body;
+    let png = client.execute(&ApiRequest::get(&target).accept("image/png, application/problem+json"))?.body;
     if is_standard {
         return invocation.output.bytes(&png);
     }
     fs::write(&file, png)
-        .map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
-    let people = || Ok(format!("the screen of {} is in {}\n", vm.view.name, file.display()));
-    invocation.output.show(&vm.value, people)
+        .map_err(|error| CliError::new(format!("cannot write {}: {error}", file.display())))?;
+    let render = || Ok(format!("saved a screenshot of {} to {}\n", vm.view.name, file.display()));
+    invocation.output.show(&vm.value, render)
 }

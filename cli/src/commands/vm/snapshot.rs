@@ -1,12 +1,12 @@
-//! `novacron vm snapshot`: what a VM was, and back to it.
+//! `novacron vm snapshot`: manages VM snapshots.
 
 use clap::Subcommand;
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmView};
 
 use super::change;
-use crate::client::{Answer, Client};
-use crate::failure::Failure;
+use crate::client::{JsonResponse, Client};
+use crate::failure::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Table};
@@ -14,8 +14,8 @@ use crate::resolve;
 use crate::wait::Detach;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Verb {
-    /// Keep what a VM's disks hold, and its memory when it runs
+pub(crate) enum SnapshotCommand {
+    /// Snapshot a VM's disks, and its memory if it is running
     #[command(after_help = "Examples:
   novacron vm snapshot create web1 before-upgrade
   novacron vm snapshot revert web1 before-upgrade")]
@@ -32,7 +32,7 @@ pub(crate) enum Verb {
         /// Name or id of the VM
         vm: String,
     },
-    /// Make a VM what it was; what it is now is lost
+    /// Revert a VM to a snapshot, discarding its current state
     Revert {
         /// Name or id of the VM
         vm: String,
@@ -41,7 +41,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         detach: Detach,
     },
-    /// Delete a snapshot; the VM stays as it is
+    /// Delete a snapshot
     Delete {
         /// Name or id of the VM
         vm: String,
@@ -52,28 +52,28 @@ pub(crate) enum Verb {
     },
 }
 
-pub(super) fn run(invocation: &Invocation, client: &Client, verb: Verb) -> Result<(), Failure> {
-    match verb {
-        Verb::Create { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
+pub(super) fn run(invocation: &Invocation, client: &Client, command: SnapshotCommand) -> Result<(), CliError> {
+    match command {
+        SnapshotCommand::Create { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
             client.post(&format!("{target}/snapshots"), &TakeSnapshot { name })
         }),
-        Verb::List { vm } => {
+        SnapshotCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
-            let snapshots: Answer<Vec<SnapshotView>> =
+            let snapshots: JsonResponse<Vec<SnapshotView>> =
                 client.get(&format!("/vms/{}/snapshots", vm.view.id))?;
             invocation.output.show(&snapshots.value, || Ok(list(invocation, &snapshots.view)))
         }
-        Verb::Revert { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
+        SnapshotCommand::Revert { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
             client.post_empty(&format!("{target}/snapshots/{name}/revert"))
         }),
-        Verb::Delete { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
+        SnapshotCommand::Delete { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
             client.delete(&format!("{target}/snapshots/{name}"))?.json()
         }),
     }
 }
 
 fn list(invocation: &Invocation, snapshots: &[SnapshotView]) -> String {
-    let mut table = Table::new(&["NAME", "VM WAS", ">AGE"]);
+    let mut table = Table::new(&["NAME", "VM STATE", ">AGE"]);
     for snapshot in snapshots {
         table.row(vec![
             Cell::new(&snapshot.name),

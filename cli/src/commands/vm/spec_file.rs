@@ -1,8 +1,7 @@
-//! A VM as a file: what `-f vm.toml` reads and `vm edit` opens.
+//! VM spec files, as read by `-f vm.toml` and written by `vm edit`.
 //!
-//! The file has the fields of the API's `VmSpec`, and `name` beside them. Images go by name and sizes
-//! are text; what a field may hold is for the members to say, so that a field of a newer release
-//! passes through.
+//! A file has `name` and the fields of `VmSpec`. Images may be given by name and sizes with units.
+//! Validation is left to the API, so fields of newer releases pass through.
 
 use std::fs;
 use std::path::Path;
@@ -12,30 +11,30 @@ use novacron_protocol::{ByteCount, ImageId, Name};
 use serde_json::{Map, Value};
 
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::resolve;
 
-/// What a file says of a VM.
+/// A parsed VM spec file.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct SpecFile {
     pub(super) name: Option<Name>,
     pub(super) spec: Map<String, Value>,
 }
 
-/// A VM that nobody said more of boots any small Linux.
+/// The default CPU count and memory are enough for a small Linux guest.
 const CPUS: u32 = 1;
 const MEMORY: ByteCount = ByteCount::mib(512);
 /// Fields that hold an image.
 const IMAGES: [&str; 2] = ["image", "iso"];
-/// Fields that hold a number of bytes, wherever they are.
+/// Names of fields, at any depth, that hold a byte count.
 pub(super) const SIZES: [&str; 4] = ["memory", "memory_max", "disk", "size"];
 
 impl SpecFile {
-    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
         let place = path.display();
         let text = fs::read_to_string(path)
-            .map_err(|error| Failure::new(format!("cannot read {place}: {error}")))?;
-        Self::parse(&text).map_err(|error| Failure::new(format!("{place}: {error}")))
+            .map_err(|error| CliError::new(format!("cannot read {place}: {error}")))?;
+        Self::parse(&text).map_err(|error| CliError::new(format!("{place}: {error}")))
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, String> {
@@ -55,8 +54,8 @@ impl SpecFile {
         Ok(Self { name, spec })
     }
 
-    /// Puts ids in the place of images' names, and sizes where nobody said one.
-    pub(super) fn complete(&mut self, client: &Client) -> Result<(), Failure> {
+    /// Resolves image names to IDs and fills in default sizes.
+    pub(super) fn complete(&mut self, client: &Client) -> Result<(), CliError> {
         self.spec.entry("cpus").or_insert(CPUS.into());
         self.spec.entry("memory").or_insert(MEMORY.0.into());
         for field in IMAGES {
@@ -69,8 +68,8 @@ impl SpecFile {
         Ok(())
     }
 
-    /// The file for a VM as the API describes it.
-    pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> Result<String, Failure> {
+    /// Renders a spec from the API as TOML.
+    pub(super) fn render(name: &Name, spec: &Value, client: &Client) -> Result<String, CliError> {
         let mut spec = spec.clone();
         for field in IMAGES {
             if let Some(Value::String(id)) = spec.get_mut(field)
@@ -79,24 +78,24 @@ impl SpecFile {
                 *id = image.view.name.to_string();
             }
         }
-        for_people("", &mut spec);
+        humanize("", &mut spec);
         let text = toml::Value::try_from(spec)
             .and_then(|table| toml::to_string_pretty(&table))
-            .map_err(|error| Failure::new(format!("cannot write {name} as a file: {error}")))?;
+            .map_err(|error| CliError::new(format!("cannot write {name} as a file: {error}")))?;
         Ok(format!("name = \"{name}\"\n{text}"))
     }
 }
 
-/// Drops what is not there, which TOML cannot say, and writes sizes as people do.
-fn for_people(field: &str, value: &mut Value) {
+/// Removes nulls, which TOML cannot represent, and formats sizes with units.
+fn humanize(field: &str, value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());
             for (field, value) in fields {
-                for_people(field, value);
+                humanize(field, value);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| for_people("", item)),
+        Value::Array(items) => items.iter_mut().for_each(|item| humanize("", item)),
         Value::Number(number) if SIZES.contains(&field) => {
             if let Some(bytes) = number.as_u64() {
                 *value = exact(ByteCount(bytes)).into();
@@ -106,7 +105,7 @@ fn for_people(field: &str, value: &mut Value) {
     }
 }
 
-/// A size in the largest unit that it is a whole number of.
+/// Formats a size in the largest unit that divides it exactly.
 fn exact(size: ByteCount) -> String {
     let units = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     let whole = units.into_iter().find(|(_, scale)| size.0 > 0 && size.0.is_multiple_of(*scale));
@@ -120,7 +119,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_file_says_what_the_api_is_told() {
+    fn spec_file_parses_to_api_json() {
         let text = "name = 'web1'\nmemory = '2GiB'\ncpus = 2\n[[networks]]\nbridge = 'br0'\n\
                     [cloud_init]\nuser_data = '''\n#cloud-config\n'''";
         let file = SpecFile::parse(text).unwrap();
@@ -133,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_told_with_its_line() {
+    fn parse_errors_name_the_line() {
         let error = SpecFile::parse("cpus = 1\nmemory = 2GiB\n").unwrap_err();
         assert!(error.starts_with("line 2: "), "{error}");
         assert!(SpecFile::parse("name = 'A B'").unwrap_err().starts_with("name: "));
@@ -141,12 +140,12 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_reads_like_something_a_person_wrote() {
+    fn rendered_spec_has_units_and_no_nulls() {
         let mut spec = json!({
             "memory": 3_u64 << 29, "disk": null, "networks": [], "labels": { "size": "2" },
             "disks": [{ "name": "data", "size": 1_000_001, "pool": null }],
         });
-        for_people("", &mut spec);
+        humanize("", &mut spec);
         let text = toml::to_string_pretty(&toml::Value::try_from(spec).unwrap()).unwrap();
         insta::assert_snapshot!(text, @r#"
         memory = "1536MiB"

@@ -1,13 +1,13 @@
-//! VMs as people read them.
+//! Human-readable rendering of VMs, placement explanations and plans.
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use novacron_protocol::api::migration::MigrationPlan;
 use novacron_protocol::api::vm::{
-    Explanation, HostVerdict, ObservedView, ReplicaView, VmDryRun, VmPlan, VmStatus, VmView,
+    PlacementExplanation, HostEvaluation, ObservedView, ReplicaView, VmDryRun, VmPlan, VmStatus, VmView,
 };
-use novacron_protocol::vm::{Effect, GuestIdentity, MacAddress, NetworkCard};
+use novacron_protocol::vm::{ChangeEffect, GuestIdentity, MacAddress, Nic};
 use novacron_protocol::{ByteCount, ImageId, Name};
 
 use crate::invocation::Invocation;
@@ -33,24 +33,24 @@ fn tone(status: VmStatus) -> Tone {
 }
 
 fn restart(vm: &VmView) -> Option<&str> {
-    let reason = vm.restart_reason.as_deref().unwrap_or("what was changed counts from then on");
+    let reason = vm.restart_reason.as_deref().unwrap_or("required to apply pending changes");
     vm.needs_restart.then_some(reason)
 }
 
-/// Each network card: what it is on, and its address.
+/// Lists each NIC's bridge or network, VLAN and MAC address.
 fn networks(vm: &VmView) -> Option<String> {
-    let card = |(at, card): (usize, &NetworkCard)| {
-        let on = [card.bridge.as_ref(), card.network.as_ref()].into_iter().flatten().next();
+    let nic = |(at, nic): (usize, &Nic)| {
+        let on = [nic.bridge.as_ref(), nic.network.as_ref()].into_iter().flatten().next();
         let on = on.map_or("default", |name| name.as_str());
-        let vlan = card.vlan.map(|vlan| format!(" VLAN {vlan}")).unwrap_or_default();
-        let mac = card.mac.unwrap_or_else(|| MacAddress::of_card(vm.id, at));
+        let vlan = nic.vlan.map(|vlan| format!(" VLAN {vlan}")).unwrap_or_default();
+        let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm.id, at));
         format!("{on}{vlan} {mac}")
     };
-    let cards: Vec<String> = vm.spec.networks.iter().enumerate().map(card).collect();
-    Some(cards.join(", ")).filter(|cards| !cards.is_empty())
+    let nics: Vec<String> = vm.spec.networks.iter().enumerate().map(nic).collect();
+    Some(nics.join(", ")).filter(|nics| !nics.is_empty())
 }
 
-/// Why it is as it is, where somebody said so.
+/// Returns the reason for the VM's state, if its host reported one.
 fn reason(vm: &VmView) -> Option<&str> {
     match &vm.observed {
         ObservedView::Known { reason, .. } => reason.as_deref(),
@@ -78,30 +78,30 @@ pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
             Cell::dim(id),
         ]);
     }
-    invocation.output.table_or(&table, "no VMs; `novacron vm create NAME --image IMAGE` makes one")
+    invocation.output.table_or(&table, "no VMs; create one with `novacron vm create NAME --image IMAGE`")
 }
 
-/// What a guest says of itself.
-fn words(guest: &GuestIdentity) -> Option<String> {
+/// Lists the host name, OS and IP addresses reported by the guest agent.
+fn guest_summary(guest: &GuestIdentity) -> Option<String> {
     let addresses = guest.addresses.iter().map(ToString::to_string);
-    let words = guest.hostname.iter().chain(&guest.os).cloned().chain(addresses);
-    Some(words.collect::<Vec<_>>().join(", ")).filter(|words| !words.is_empty())
+    let guest_summary = guest.hostname.iter().chain(&guest.os).cloned().chain(addresses);
+    Some(guest_summary.collect::<Vec<_>>().join(", ")).filter(|guest_summary| !guest_summary.is_empty())
 }
 
 pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) -> String {
     let mut fields = Fields::default();
     let (image, disk) = match vm.spec.image {
-        ImageId::NONE => ("none: it boots from its own disks".to_owned(), "-"),
-        id => (id.to_string(), "as the image"),
+        ImageId::NONE => ("none (boots from its own disks)".to_owned(), "-"),
+        id => (id.to_string(), "image size"),
     };
     let seen = match &vm.observed {
-        ObservedView::Absent => "nothing on any host".to_owned(),
+        ObservedView::Absent => "not defined on any host".to_owned(),
         ObservedView::Known { state, at, .. } => {
             format!("{state}, {} ago", age::since(*at, invocation.now))
         }
         ObservedView::Unknown { since, last } => {
             let last = last.map_or("never seen".to_owned(), |state| format!("last {state}"));
-            format!("not heard for {}, {last}", age::since(*since, invocation.now))
+            format!("host unreachable for {}, {last}", age::since(*since, invocation.now))
         }
     };
     let disks = vm.spec.disks.iter().map(|disk| format!("{} {}", disk.name, disk.size));
@@ -111,17 +111,17 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("id", Cell::new(vm.id))
         .push("state", Cell::toned(vm.state, tone(vm.state)))
         .push("reason", Cell::or_dash(reason(vm)))
-        .push("should be", Cell::new(vm.target))
+        .push("desired", Cell::new(vm.target))
         .push("restart", Cell::or_dash(restart(vm)))
-        .push("seen", Cell::new(seen))
+        .push("observed", Cell::new(seen))
         .push("host", Cell::or_dash(host(vm)))
-        .push("cpus", Cell::new(growing(vm.spec.cpus, vm.spec.cpus_max)))
-        .push("memory", Cell::new(growing(vm.spec.memory, vm.spec.memory_max)))
+        .push("cpus", Cell::new(with_maximum(vm.spec.cpus, vm.spec.cpus_max)))
+        .push("memory", Cell::new(with_maximum(vm.spec.memory, vm.spec.memory_max)))
         .push("disk", Cell::new(vm.spec.disk.map_or(disk.to_owned(), |d| d.to_string())))
-        .push("more disks", Cell::or_dash(Some(disks.join(", ")).filter(|disks| !disks.is_empty())))
+        .push("data disks", Cell::or_dash(Some(disks.join(", ")).filter(|disks| !disks.is_empty())))
         .push("image", Cell::new(image))
         .push("network", Cell::or_dash(networks(vm)))
-        .push("guest", Cell::or_dash(words(guest)))
+        .push("guest", Cell::or_dash(guest_summary(guest)))
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.created_at));
@@ -129,11 +129,11 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         let (phase, from, to) =
             (migration.phase.as_str(), &migration.from.name, &migration.to.name);
         let forecast = migration.forecast.map(|it| format!(": {it}")).unwrap_or_default();
-        let way = format!("{phase}, from {from} to {to}{forecast}");
-        fields.push("migration", Cell::new(way));
+        let text = format!("{phase}, from {from} to {to}{forecast}");
+        fields.push("migration", Cell::new(text));
     }
     if let Some(replica) = &vm.replica {
-        fields.push("copy", Cell::new(copy(invocation, replica)));
+        fields.push("replica", Cell::new(replica_summary(invocation, replica)));
     }
     if let Some(operation) = &vm.operation {
         fields.push("operation", Cell::new(format!("{} {}", operation.kind, operation.id)));
@@ -141,55 +141,55 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     invocation.output.fields(&fields)
 }
 
-/// Where the copy of its disks is and how old, or why there is none.
-fn copy(invocation: &Invocation, replica: &ReplicaView) -> String {
+/// Describes the replica's host and age, or why there is no replica.
+fn replica_summary(invocation: &Invocation, replica: &ReplicaView) -> String {
     let reason = replica.reason.as_deref();
     match (&replica.host, replica.at) {
         (Some(host), Some(at)) => {
             let age = age::since(at, invocation.now);
             let reason = reason.map(|reason| format!("; {reason}")).unwrap_or_default();
-            format!("on {}, as the disks were {age} ago{reason}", host.name)
+            format!("on {}, synced {age} ago{reason}", host.name)
         }
-        _ => format!("none: {}", reason.unwrap_or("it is being made")),
+        _ => format!("none: {}", reason.unwrap_or("initial sync in progress")),
     }
 }
 
-/// What it has, and what it can grow to while it runs.
-fn growing<T: Display + PartialEq>(now: T, max: Option<T>) -> String {
+/// Formats a value with its hotplug maximum.
+fn with_maximum<T: Display + PartialEq>(now: T, max: Option<T>) -> String {
     match max.filter(|max| *max != now) {
-        Some(max) => format!("{now}, up to {max} while it runs"),
+        Some(max) => format!("{now} (hotplug up to {max})"),
         None => now.to_string(),
     }
 }
 
-/// How a VM is, in a sentence.
-pub(super) fn sentence(vm: &VmView) -> String {
+/// Summarizes a VM's state and host in one line.
+pub(super) fn state_summary(vm: &VmView) -> String {
     match (&vm.host, vm.state) {
         (Some(host), state) => format!("{} is {state} on {}", vm.name, host.name),
         (None, state) => format!("{} is {state}", vm.name),
     }
 }
 
-pub(super) fn explain(invocation: &Invocation, name: &Name, explanation: &Explanation) -> String {
+pub(super) fn explain(invocation: &Invocation, name: &Name, explanation: &PlacementExplanation) -> String {
     let summary = one_line(&explanation.summary);
-    format!("{name}: {summary}\n\n{}", verdicts(invocation, explanation))
+    format!("{name}: {summary}\n\n{}", host_scores(invocation, explanation))
 }
 
 pub(super) fn dry_run(invocation: &Invocation, name: &Name, run: &VmDryRun) -> String {
     let summary = one_line(&run.explanation.summary);
-    format!("{name} (dry run): {summary}\n\n{}", verdicts(invocation, &run.explanation))
+    format!("{name} (dry run): {summary}\n\n{}", host_scores(invocation, &run.explanation))
 }
 
-/// What it would take to migrate a VM, as a few sentences.
+/// Renders the estimate of a migration dry run.
 pub(super) fn migration_plan(name: &Name, plan: &MigrationPlan) -> String {
-    let MigrationPlan { from, to, progress, forecast, outruns_link } = plan;
+    let MigrationPlan { from, to, progress, forecast, non_convergent } = plan;
     let time = match forecast {
         Some(forecast) => format!("at most {forecast}"),
-        None => "it would never arrive".to_owned(),
+        None => "will not converge".to_owned(),
     };
     let mut text = format!(
-        "{name} (dry run): from {} to {}, {time}\n\n{} of memory and {} of disks over a link that carries {}; the \
-         guest writes to {}/s of its memory\n",
+        "{name} (dry run): from {} to {}, {time}\n\n{} of memory and {} of disk data at {}; \
+         the guest dirties {}/s of memory\n",
         from.name,
         to.name,
         progress.memory_left,
@@ -197,19 +197,19 @@ pub(super) fn migration_plan(name: &Name, plan: &MigrationPlan) -> String {
         progress.bandwidth,
         progress.dirty_rate * Duration::from_secs(1),
     );
-    if *outruns_link {
-        text.push_str("That is too fast for the link: it leaves only with --slow-guest\n");
+    if *non_convergent {
+        text.push_str("The dirty rate is too high for the link; use --auto-converge\n");
     }
     text
 }
 
 pub(super) fn plan(invocation: &Invocation, name: &Name, plan: &VmPlan) -> String {
-    let mut table = Table::new(&["FIELD", "FROM", "TO", "COUNTS"]);
+    let mut table = Table::new(&["FIELD", "FROM", "TO", "TAKES EFFECT"]);
     for change in &plan.changes {
         let counts = match change.effect {
-            Effect::Now => Cell::new("at once"),
-            Effect::Live => Cell::new("at once where the guest can"),
-            Effect::NextStart => Cell::toned("from its next start on", Tone::Warn),
+            ChangeEffect::Now => Cell::new("immediately"),
+            ChangeEffect::Live => Cell::new("immediately, if the guest supports it"),
+            ChangeEffect::NextStart => Cell::toned("at the next start", Tone::Warn),
         };
         table.row(vec![
             Cell::new(&change.field),
@@ -218,44 +218,44 @@ pub(super) fn plan(invocation: &Invocation, name: &Name, plan: &VmPlan) -> Strin
             counts,
         ]);
     }
-    invocation.output.table_or(&table, &format!("{name} has all of that already"))
+    invocation.output.table_or(&table, &format!("{name} is unchanged"))
 }
 
-/// A field's value for people: sizes come as numbers of bytes.
+/// Formats a changed value, adding units to byte counts.
 fn value(field: &str, text: Option<&str>) -> Option<String> {
     let is_size = field.rsplit('/').next().is_some_and(|last| SIZES.contains(&last));
     let size = |text: &str| text.parse().ok().filter(|_| is_size).map(ByteCount);
     text.map(|text| size(text).map_or_else(|| text.to_owned(), |size| size.to_string()))
 }
 
-/// Each host with its score, and below it what speaks for or against it.
-fn verdicts(invocation: &Invocation, explanation: &Explanation) -> String {
-    let mut table = Table::new(&["HOST", ">SCORE", "VERDICT"]);
-    for verdict in &explanation.hosts {
-        let score = match verdict.score {
+/// Renders each host's score, with its score components or rejection reasons below.
+fn host_scores(invocation: &Invocation, explanation: &PlacementExplanation) -> String {
+    let mut table = Table::new(&["HOST", ">SCORE", "DETAILS"]);
+    for candidate in &explanation.hosts {
+        let score = match candidate.score {
             Some(score) => Cell::toned(score, Tone::Good),
             None => Cell::toned("no", Tone::Bad),
         };
-        table.row(vec![Cell::new(&verdict.host.name), score, Cell::new(&verdict.sentence)]);
-        for reason in reasons(verdict) {
+        table.row(vec![Cell::new(&candidate.host.name), score, Cell::new(&candidate.summary)]);
+        for reason in reasons(candidate) {
             table.row(vec![Cell::new(""), Cell::new(""), Cell::dim(format!("  {reason}"))]);
         }
     }
     let all = explanation.feasible + explanation.infeasible;
     let shown = explanation.hosts.len();
-    let counts = format!("{} of {all} hosts could take it", explanation.feasible);
+    let counts = format!("{} of {all} hosts are feasible", explanation.feasible);
     let more =
         if (shown as u64) < u64::from(all) { format!("; {shown} shown") } else { String::new() };
     format!("{}{counts}{more}\n", invocation.output.table_or(&table, "no hosts have joined"))
 }
 
-/// What the verdict's sentence does not say already.
-fn reasons(verdict: &HostVerdict) -> Vec<String> {
-    let is_new = |text: &str| !verdict.sentence.contains(text);
-    let parts = verdict.parts.iter().filter(|part| is_new(&part.text));
+/// Returns the details that the host's summary does not already contain.
+fn reasons(candidate: &HostEvaluation) -> Vec<String> {
+    let is_new = |text: &str| !candidate.summary.contains(text);
+    let parts = candidate.parts.iter().filter(|part| is_new(&part.text));
     let parts = parts
         .map(|part| format!("+ {} {} x {}: {}", part.name, part.permille, part.weight, part.text));
-    let against = verdict.against.iter().filter(|reason| is_new(reason));
+    let against = candidate.filter_reasons.iter().filter(|reason| is_new(reason));
     parts.chain(against.map(|reason| format!("- {reason}"))).collect()
 }
 
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn a_vm_is_shown_with_the_reason_for_its_state() {
-        let guest = GuestIdentity::heard("www", "Debian", ["192.0.2.1".parse().unwrap()]);
+        let guest = GuestIdentity::identity("www", "Debian", ["192.0.2.1".parse().unwrap()]);
         insta::assert_snapshot!(show(&invocation(), &vm("web1", "failed", Some("h1"), 1), &guest), @r"
         name:         web1
         id:           0192ab01-0000-7000-8000-000000000000
@@ -317,27 +317,27 @@ mod tests {
         host labels:  -
         created:      2026-11-21T08:37:00.000Z
         ");
-        assert_eq!(sentence(&vm("web1", "running", Some("h1"), 1)), "web1 is running on h1");
+        assert_eq!(state_summary(&vm("web1", "running", Some("h1"), 1)), "web1 is running on h1");
     }
 
     #[test]
-    fn a_copy_is_shown_with_its_age_or_why_there_is_none() {
-        let copy = |replica| copy(&invocation(), &serde_json::from_value(replica).unwrap());
+    fn replica_is_shown_with_its_age_or_failure() {
+        let replica_summary = |replica| replica_summary(&invocation(), &serde_json::from_value(replica).unwrap());
         let host = json!({ "id": "0192ab00-0000-7000-8000-000000000009", "name": "h2" });
         let at = "2026-11-21T08:30:00.000Z";
         let whole = json!({ "host": host, "at": at });
-        assert_eq!(copy(whole), "on h2, as the disks were 10m ago");
+        assert_eq!(replica_summary(whole), "on h2, synced 10m ago");
         let old = json!({ "host": host, "at": at, "reason": "the link broke" });
-        assert_eq!(copy(old), "on h2, as the disks were 10m ago; the link broke");
+        assert_eq!(replica_summary(old), "on h2, synced 10m ago; the link broke");
         let none = json!({ "host": host, "at": null, "reason": "no room" });
-        assert_eq!(copy(none), "none: no room");
+        assert_eq!(replica_summary(none), "none: no room");
     }
 
     #[test]
     fn an_explanation_has_reasons_for_and_against_each_host() {
         let host =
             |name: &str| json!({ "id": "0192ab00-0000-7000-8000-000000000009", "name": name });
-        let explanation: Explanation = serde_json::from_value(json!({
+        let explanation: PlacementExplanation = serde_json::from_value(json!({
             "placed_on": host("h2"),
             "summary": "h2 has the most room",
             "hosts": [
@@ -353,7 +353,7 @@ mod tests {
         insta::assert_snapshot!(explain(&invocation(), &name, &explanation), @r"
         web1: h2 has the most room
 
-        HOST  SCORE  VERDICT
+        HOST  SCORE  DETAILS
         h2      730  fits with half its memory free
                        + memory 500 x 2: 8 GiB of 16 GiB free
         h1       no  cannot take it

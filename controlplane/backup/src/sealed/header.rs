@@ -8,7 +8,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hmac;
 
 use super::{TAG_BYTES, derive, random};
-use crate::{BackupError, Key};
+use crate::{BackupError, BackupKey};
 
 /// What encrypts one file, drawn for it alone.
 pub(super) struct FileKey(pub(super) [u8; KEY_BYTES]);
@@ -35,7 +35,7 @@ impl FileKey {
     }
 }
 
-pub(super) fn write(file_key: &FileKey, key: &Key) -> Vec<u8> {
+pub(super) fn write(file_key: &FileKey, key: &BackupKey) -> Vec<u8> {
     let salt: [u8; SALT_BYTES] = random();
     let mut wrapped = file_key.0.to_vec();
     wrapping(key, &salt, key.work)
@@ -49,14 +49,14 @@ pub(super) fn write(file_key: &FileKey, key: &Key) -> Vec<u8> {
 }
 
 /// Reads a header and unwraps the file's key; gives the header's length too.
-pub(super) fn read(input: &mut impl Read, key: &Key) -> Result<(FileKey, u64), BackupError> {
+pub(super) fn read(input: &mut impl Read, key: &BackupKey) -> Result<(FileKey, u64), BackupError> {
     let text = read_lines(input)?;
     let lines: Vec<&str> = text.lines().collect();
     let [FIRST_LINE, stanza, wrapped, end] = lines[..] else {
-        return Err(BackupError::Foreign("it does not begin as one"));
+        return Err(BackupError::NotABackup("it does not begin as one"));
     };
     let foreign =
-        || BackupError::Foreign("it is an age file that is not encrypted with a passphrase");
+        || BackupError::NotABackup("it is an age file that is not encrypted with a passphrase");
     let (salt, work) =
         stanza.strip_prefix(STANZA).and_then(|rest| rest.split_once(' ')).ok_or_else(foreign)?;
     let work: u8 =
@@ -86,15 +86,15 @@ fn read_lines(input: &mut impl Read) -> Result<String, BackupError> {
             continue;
         }
         if text[line_at..].starts_with(END.as_bytes()) {
-            return String::from_utf8(text).map_err(|_| BackupError::Foreign("it is not text"));
+            return String::from_utf8(text).map_err(|_| BackupError::NotABackup("it is not text"));
         }
         line_at = text.len();
     }
-    Err(BackupError::Foreign("it does not begin as one"))
+    Err(BackupError::NotABackup("it does not begin as one"))
 }
 
 /// The key that scrypt makes of a secret (RFC 7914).
-fn wrapping(key: &Key, salt: &[u8], work: u8) -> LessSafeKey {
+fn wrapping(key: &BackupKey, salt: &[u8], work: u8) -> LessSafeKey {
     let params = scrypt::Params::new(work, 8, 1, 32).expect("the work factor is within its bounds");
     let mut derived = [0; 32];
     let salt = [SALT_LABEL, salt].concat();

@@ -1,44 +1,44 @@
-//! VMs that were somebody else's domains.
+//! Adoption of unmanaged libvirt domains as VMs.
 //!
-//! Such a VM is on its host from the beginning, and what it does there is what it should do: nothing is done to
-//! it. It has no image, and its disks are volumes, which stay when it is deleted and are nowhere else.
+//! Adoption does not touch the domain: its current host and state become the desired ones. The VM
+//! has no image, and its disks are volumes, which survive its deletion.
 
 use novacron_protocol::HostId;
 use novacron_protocol::limits::VMS_MAX;
 
 use super::vm::infeasible;
-use super::{Context, check_room};
+use super::{ApplyContext, check_limit};
 use crate::command::NewVm;
-use crate::event::{EventKind, Object};
-use crate::host::Usage;
-use crate::operation::{OperationKind, Subject};
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::event::{EventKind, EventObject};
+use crate::host::ResourceUsage;
+use crate::operation::{OperationKind, OperationSubject};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::placement;
 use crate::state::State;
 
 impl State {
-    pub(super) fn adopt_vm(&mut self, context: &mut Context, host: HostId, new: &NewVm) -> Applied {
-        check_room(self.vms.len(), VMS_MAX, "VMs")?;
-        let made_of = self.check_spec(&new.spec)?;
+    pub(super) fn adopt_vm(&mut self, context: &mut ApplyContext, host: HostId, new: &NewVm) -> ApplyResult {
+        check_limit(self.vms.len(), VMS_MAX, "VMs")?;
+        let boot_media = self.check_spec(&new.spec)?;
         self.check_unused(new.id, &new.name)?;
         let host =
-            self.hosts.get(&host).ok_or_else(|| Refusal::not_found(format!("host {host}")))?;
-        let vm = self.new_vm(new, made_of);
-        // It is there already; what counts is that others do not count on its room.
-        let reasons = placement::reasons_to_leave(&vm, host, &Usage::default());
+            self.hosts.get(&host).ok_or_else(|| Rejection::not_found(format!("host {host}")))?;
+        let vm = self.new_vm(new, boot_media);
+        // The domain already runs here, so the host may be cordoned but must have the capacity.
+        let reasons = placement::reasons_against_resize(&vm, host, &ResourceUsage::default());
         if !reasons.is_empty() {
             return Err(infeasible(host, &reasons));
         }
-        let message = format!("VM {} was adopted where it is, on host {}", vm.name, host.name);
+        let message = format!("VM {} adopted on host {}", vm.name, host.name);
         let (id, host, operation) = (new.id, host.id, new.operation);
-        self.begin_operation(context, operation, OperationKind::AdoptVm, Subject::Vm(id))?;
-        self.enter_vm(context, vm);
-        self.settle_on(id, host);
+        self.begin_operation(context, operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;
+        self.insert_vm(context, vm);
+        self.assign_host(id, host);
         if let Some(vm) = self.vms.get_mut(&id) {
-            // Its guest has what somebody else gave it, until its next start.
-            vm.hardware = vm.revision;
+            // The guest keeps its original hardware definition until its next start.
+            vm.hardware_revision = vm.revision;
         }
-        self.emit(context, EventKind::VmPlaced, Object::Vm(id), message);
+        self.emit(context, EventKind::VmPlaced, EventObject::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })
     }
 }

@@ -1,18 +1,17 @@
-//! VMs that begin as copies of others.
+//! VM cloning.
 //!
-//! A clone is made on the host of its source, where the disks are, and is a VM like any other as soon as it
-//! is there. One that cannot be made leaves nothing.
+//! A clone is created on the host that has the source VM's disks. A failed clone is deleted.
 
 use novacron_protocol::limits::VMS_MAX;
-use novacron_protocol::vm::{DiskOrigin, StopMode, Target, VmState};
+use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState, VmState};
 use novacron_protocol::{LogIndex, VmId};
 
 use super::vm::infeasible;
-use super::{Context, check_room};
+use super::{ApplyContext, check_limit};
 use crate::command::{NewClone, NewVm};
-use crate::event::{EventKind, Object};
-use crate::operation::{OperationKind, Subject};
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::event::{EventKind, EventObject};
+use crate::operation::{OperationKind, OperationSubject};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::placement;
 use crate::state::State;
 use crate::verb;
@@ -21,23 +20,23 @@ use crate::vm::Vm;
 impl State {
     pub(super) fn clone_vm(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         source: VmId,
         new: &NewClone,
         expected: Option<LogIndex>,
-    ) -> Applied {
-        check_room(self.vms.len(), VMS_MAX, "VMs")?;
+    ) -> ApplyResult {
+        check_limit(self.vms.len(), VMS_MAX, "VMs")?;
         self.check_unused(new.id, &new.name)?;
         let source = self.vm_to_change(source, expected)?;
         let status = source.status(&self.observed(source));
-        if let Some(why) = verb::refusal_to_copy(source.target, status) {
-            return Err(Refusal::conflict(format!("VM {} {why}", source.name)));
+        if let Some(why) = verb::copy_rejection(source.target, status) {
+            return Err(Rejection::conflict(format!("VM {} {why}", source.name)));
         }
-        self.check_arrived(source)?;
+        self.check_not_migrating(source)?;
         let Some(host) = source.host.and_then(|host| self.hosts.get(&host)) else {
-            return Err(Refusal::conflict(format!("VM {} is between two hosts", source.name)));
+            return Err(Rejection::conflict(format!("cannot clone VM {}: it has no host", source.name)));
         };
-        let made_of = (source.boot.clone(), source.iso.clone());
+        let boot_media = (source.boot.clone(), source.iso.clone());
         let (id, operation) = (new.id, new.operation);
         let like_source = NewVm {
             id,
@@ -46,20 +45,20 @@ impl State {
             start: new.start,
             operation,
         };
-        let vm = Vm { origin: DiskOrigin::Vm(source.id), ..self.new_vm(&like_source, made_of) };
+        let vm = Vm { origin: DiskOrigin::Vm(source.id), ..self.new_vm(&like_source, boot_media) };
         let reasons = placement::reasons_against(self, &vm, host);
         if !reasons.is_empty() {
-            let mut refusal = infeasible(host, &reasons);
-            refusal.message.push_str("; a VM is cloned where its disks are");
-            return Err(refusal);
+            let mut rejection = infeasible(host, &reasons);
+            rejection.message.push_str("; a clone is created on the host of its source");
+            return Err(rejection);
         }
         let message =
-            format!("VM {} goes to host {}, as a copy of {}", vm.name, host.name, source.name);
+            format!("VM {} placed on host {} as a clone of {}", vm.name, host.name, source.name);
         let host = host.id;
-        self.begin_operation(context, operation, OperationKind::CloneVm, Subject::Vm(id))?;
-        self.enter_vm(context, vm);
-        self.settle_on(id, host);
-        self.emit(context, EventKind::VmPlaced, Object::Vm(id), message);
+        self.begin_operation(context, operation, OperationKind::CloneVm, OperationSubject::Vm(id))?;
+        self.insert_vm(context, vm);
+        self.assign_host(id, host);
+        self.emit(context, EventKind::VmPlaced, EventObject::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })
     }
 
@@ -68,29 +67,30 @@ impl State {
         source.host.is_some_and(|host| self.vms_on(host).any(|vm| vm.source() == Some(source.id)))
     }
 
-    /// Refuses to take disks away that a clone is still to get.
-    pub(super) fn check_not_cloned(&self, source: &Vm) -> Result<(), Refusal> {
-        let needs = |vm: &&Vm| vm.source() == Some(source.id) && vm.target != Target::Absent;
+    /// Rejects removing disks of `source` while a clone is still copying them.
+    pub(super) fn check_not_cloned(&self, source: &Vm) -> Result<(), Rejection> {
+        let needs = |vm: &&Vm| vm.source() == Some(source.id) && vm.target != TargetState::Absent;
         match source.host.and_then(|host| self.vms_on(host).find(needs)) {
             None => Ok(()),
-            Some(clone) => Err(Refusal::conflict(format!(
-                "VM {} is being cloned; wait until VM {} has its disks, or delete that one",
+            Some(clone) => Err(Rejection::conflict(format!(
+                "VM {} is being cloned; wait for clone {} to finish, or delete the clone",
                 source.name, clone.name
             ))),
         }
     }
 
-    /// What an agent says of a VM in `state` whose disks are being made of others.
-    pub(super) fn handle_news_of_origin(
+    /// Completes or aborts the creation of a VM's disks from a clone source or a replica, given the
+    /// reported `state`.
+    pub(super) fn observe_disk_origin(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: VmId,
         state: VmState,
     ) {
-        let is_open = |vm: &&mut Vm| vm.origin != DiskOrigin::Image && vm.target != Target::Absent;
+        let is_open = |vm: &&mut Vm| vm.origin != DiskOrigin::Image && vm.target != TargetState::Absent;
         let Some(vm) = self.vms.get_mut(&id).filter(is_open) else { return };
         if state == VmState::Failed && vm.source().is_some() {
-            self.retarget(context, id, Target::Absent, StopMode::Force);
+            self.retarget(context, id, TargetState::Absent, StopMode::Force);
         } else if vm.target.is_met_by(state) {
             let was_replica = vm.origin == DiskOrigin::Replica;
             vm.origin = DiskOrigin::Image;

@@ -1,54 +1,57 @@
-//! VMs leave a host that cannot be asked: its lease is over, or somebody vouched that it is off.
+//! Failover of VMs from a host whose lease has expired or that an operator confirmed down.
 //!
-//! What they leave behind is not forgotten. The host's set names it as to be removed, until its
-//! agent has confirmed that; so an old copy never starts again, and its disk is never taken for new. Disks of a VM that
-//! is to begin from a replica stay until it has: the replica may turn out to be of no use.
+//! The old copy of a VM stays in the lost host's desired set as a leftover, until the agent
+//! confirms its removal. This prevents the old copy from starting, and its disks from being reused.
+//! If the VM restarts from a replica, its old disks are kept until that succeeds.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::migration::Motion;
+use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, ErrandTask, Keeps, ObservedVm, OnDrift, StopMode, Target, VmSpec,
+    DesiredVm, DiskOrigin, OneShotKind, DiskRetention, ObservedVm, OnDrift, StopMode, TargetState, VmSpec,
 };
 use novacron_protocol::{Generation, HostId, VmId};
 
-use super::Context;
-use crate::event::{EventKind, Object};
+use super::ApplyContext;
+use crate::event::{EventKind, EventObject};
 use crate::migration::{Migration, Phase};
-use crate::operation::{OperationStatus, Subject};
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::operation::{OperationStatus, OperationSubject};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::placement;
 use crate::snapshot::Beside;
 use crate::state::State;
 use crate::vm::Vm;
 
 impl State {
-    /// Moves VMs as the leader decided on the host's set of `generation`. Decided on another one, it
-    /// is refused. The generation grows in any case, so that the same is never decided twice.
+    /// Applies failover decisions that the leader made at the host's `generation`, and rejects
+    /// stale ones. The generation is incremented even without moves, so a decision applies only
+    /// once.
     pub(super) fn fail_over(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         from: HostId,
         generation: Generation,
         moves: &[(VmId, Option<HostId>)],
-    ) -> Applied {
+    ) -> ApplyResult {
         let host = self.host_mut(from)?;
         if host.generation != generation {
-            return Err(Refusal::conflict(format!("the set of host {} has changed", host.name)));
+            return Err(Rejection::conflict(format!("the desired set of host {} has changed", host.name)));
         }
         host.generation = host.generation.next();
         if host.connectivity != Connectivity::Connected {
             let from_name = host.name.clone();
             for (vm, to) in moves {
-                self.move_away(context, *vm, (from, from_name.as_str()), *to);
+                self.fail_over_vm(context, *vm, (from, from_name.as_str()), *to);
             }
         }
         Ok(Outcome::Done)
     }
 
-    /// Whether nobody but `host` can run `vm`, or will say anything of it soon. Of one that is between two hosts the
-    /// other may have the running copy; one that only has to clear up does so in seconds, unless it is lost as well.
-    pub(crate) fn is_up_to(&self, host: HostId, vm: &Vm) -> bool {
-        let is_over = |it: &Migration| it.phase == Phase::Clearing && !self.is_connected(it.other);
+    /// Whether `host` is the only host that can run `vm` or report on it soon.
+    ///
+    /// During a migration the peer may have the running copy. In the cleanup phase, a connected
+    /// peer reports within seconds.
+    pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
+        let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
         vm.host == Some(host) && vm.migration.as_ref().is_none_or(is_over)
     }
 
@@ -56,122 +59,122 @@ impl State {
         self.hosts.get(&host).is_some_and(|host| host.connectivity == Connectivity::Connected)
     }
 
-    /// Moves one VM, unless something else is wanted by now, or its new host has no room any more.
-    fn move_away(
+    /// Fails one VM over, unless its target has changed or the destination no longer has capacity.
+    fn fail_over_vm(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: VmId,
         (from, from_name): (HostId, &str),
         to: Option<HostId>,
     ) {
-        let Some(vm) = self.vms.get(&id).filter(|vm| self.is_up_to(from, vm)) else { return };
+        let Some(vm) = self.vms.get(&id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
         let to = to.filter(|to| *to != from).and_then(|to| self.hosts.get(&to));
-        // What was known of its copies when this was decided may have changed.
+        // The replica status may have changed since the leader decided.
         let is_only_there = self.hosts.get(&from).is_some_and(|host| vm.is_only_on(host));
         match (vm.target, to) {
-            (Target::Absent, _) => {
-                self.leave_behind(context, id, from);
-                self.forget_vm(context, id);
+            (TargetState::Absent, _) => {
+                self.evict(context, id, from);
+                self.purge_vm(context, id);
             }
             (_, Some(to))
                 if !is_only_there && placement::reasons_against(self, vm, to).is_empty() =>
             {
                 let (name, to) = (vm.name.clone(), (to.id, to.name.clone()));
-                self.leave_behind(context, id, from);
-                let copied_at = self.settle_on(id, to.0);
+                self.evict(context, id, from);
+                let copied_at = self.assign_host(id, to.0);
                 let how =
-                    copied_at.map_or("anew".to_owned(), |at| format!("from its copy of {at}"));
+                    copied_at.map_or("with fresh disks".to_owned(), |at| format!("from its replica of {at}"));
                 let message =
-                    format!("VM {name} goes to host {}, {how}: {from_name} is lost", to.1);
-                self.emit(context, EventKind::VmFailedOver, Object::Vm(id), message);
+                    format!("VM {name} failed over to host {} {how}: host {from_name} is lost", to.1);
+                self.emit(context, EventKind::VmFailedOver, EventObject::Vm(id), message);
             }
             _ => {}
         }
     }
 
-    /// Takes a VM off a host that cannot be asked, and notes there what is to be removed.
-    pub(super) fn leave_behind(&mut self, context: &mut Context, id: VmId, from: HostId) {
-        self.leave_behind_on_other(id);
+    /// Unassigns a VM from an unreachable host, and records the old copy there as a leftover.
+    pub(super) fn evict(&mut self, context: &mut ApplyContext, id: VmId, from: HostId) {
+        self.evict_from_peer(id);
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let usage = vm.usage();
-        let mut left = vm.desired();
-        let (errand, stood) = (vm.errand.take(), vm.standing());
+        let mut leftover = vm.desired();
+        let (action, stood) = (vm.action.take(), vm.indexed_state());
         vm.host = None;
         vm.seen = None;
         vm.detached.clear();
         vm.held_memory = Beside::default();
-        if vm.replicas.0.whole().is_some() {
-            // Should the copy be lost before the VM has a host, nothing empty takes its place.
+        if vm.replicas.0.complete().is_some() {
+            // If the replica is lost before placement, the VM must not start with empty disks.
             vm.origin = DiskOrigin::Replica;
         } else if vm.origin == DiskOrigin::Replica {
-            // It went with that host.
+            // The replica was lost together with this host.
             vm.origin = DiskOrigin::Image;
         }
         vm.changed = self.applied;
         self.index.restand(vm, stood);
         self.index.unplaced.insert(id);
         self.leave_host(id, from, usage);
-        // A VM that is made anew has its spec and runs; of anything else that was to be done once
-        // nobody will know whether it was.
-        if !matches!(errand, None | Some(ErrandTask::Adjust { .. } | ErrandTask::Resume)) {
-            let reason = "its host was lost, and the VM's disk with it".to_owned();
+        // A recreated VM runs with its current spec, which satisfies `LiveUpdate` and `Resume`. The
+        // result of any other one-shot action is unknown.
+        if !matches!(action, None | Some(OneShotKind::LiveUpdate { .. } | OneShotKind::Resume)) {
+            let reason = "the host was lost together with the VM's disks".to_owned();
             let failed = OperationStatus::Failed { reason };
-            self.end_operations_of(context, Subject::Vm(id), &failed);
+            self.end_operations_of(context, OperationSubject::Vm(id), &failed);
         }
-        if left.keeps == Keeps::Nothing {
-            // What was a volume, or was detached, is nowhere else.
-            left.keeps = Keeps::Volumes;
+        if leftover.retention == DiskRetention::DetachedOnly {
+            // Attached volumes and detached disks exist only on this host.
+            leftover.retention = DiskRetention::Volumes;
         }
         let is_spare = self.vms.get(&id).is_some_and(|vm| vm.origin == DiskOrigin::Replica);
-        self.note_leftover(from, left, if is_spare { Target::Stopped } else { Target::Absent });
-        self.tell_keepers(id);
+        self.add_leftover(from, leftover, if is_spare { TargetState::Stopped } else { TargetState::Absent });
+        self.touch_replica_hosts(id);
     }
 
-    /// What the other host of a migration has of a VM is to be removed there, whatever becomes of the VM. Disks that
-    /// were coming stay as volumes: they may be whole, and there are no others.
-    fn leave_behind_on_other(&mut self, id: VmId) {
+    /// Ends a migration and records the peer's copy as a leftover. Disks in transfer are kept as
+    /// volumes, because they may be the only surviving copy.
+    fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
-        let Some(other) = vm.migration.as_ref().map(|migration| migration.other) else { return };
-        let mut left = DesiredVm { motion: Motion::Here, errand: None, ..vm.desired_on(other) };
-        if vm.receiver().is_some() && (vm.target != Target::Absent || vm.keeps_disks) {
-            left.keeps = Keeps::All;
+        let Some(other) = vm.migration.as_ref().map(|migration| migration.peer) else { return };
+        let mut leftover = DesiredVm { migration_role: MigrationRole::Resident, action: None, ..vm.desired_on(other) };
+        if vm.receiver().is_some() && (vm.target != TargetState::Absent || vm.keeps_disks) {
+            leftover.retention = DiskRetention::All;
         }
-        self.forget_other_host(id);
-        self.note_leftover(other, left, Target::Absent);
+        self.finish_migration(id);
+        self.add_leftover(other, leftover, TargetState::Absent);
     }
 
-    /// Has a host remove what it has of a VM that is not its own, or stop it and keep that for now.
-    fn note_leftover(&mut self, host: HostId, mut left: DesiredVm, target: Target) {
+    /// Instructs a host to remove (`Absent`) or to stop and keep (`Stopped`) its old copy of a VM.
+    fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
         let Some(host) = self.hosts.get_mut(&host) else { return };
         host.fence = host.generation;
-        (left.target, left.stop_mode) = (target, StopMode::Force);
-        (left.origin, left.errand, left.revision) = (DiskOrigin::Image, None, host.generation);
-        // Whoever starts it there would have a second copy run.
-        left.spec.on_drift = OnDrift::Reconcile;
-        host.leftovers.push(if target == Target::Absent { abridged(left) } else { left });
+        (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
+        (leftover.origin, leftover.action, leftover.revision) = (DiskOrigin::Image, None, host.generation);
+        // A manual start on that host must be reverted, or two copies would run.
+        leftover.spec.on_drift = OnDrift::Reconcile;
+        host.leftovers.push(if target == TargetState::Absent { strip_for_removal(leftover) } else { leftover });
     }
 
-    /// A VM has what it needs elsewhere, or needs nothing any more: its old disks are removed wherever they were kept.
+    /// Marks all retained old copies of a VM for removal, once it has recovered or been deleted.
     pub(super) fn release_leftovers(&mut self, id: VmId) {
-        let is_kept = |left: &DesiredVm| left.id == id && left.target != Target::Absent;
-        let keepers = self.hosts.values().filter(|host| host.leftovers.iter().any(is_kept));
-        let keepers: Vec<HostId> = keepers.map(|host| host.id).collect();
-        for host_id in keepers {
+        let is_kept = |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
+        let replica_hosts = self.hosts.values().filter(|host| host.leftovers.iter().any(is_kept));
+        let replica_hosts: Vec<HostId> = replica_hosts.map(|host| host.id).collect();
+        for host_id in replica_hosts {
             let revision = self.touch_host(host_id);
             let Some(host) = self.hosts.get_mut(&host_id) else { continue };
-            for left in host.leftovers.iter_mut().filter(|left| is_kept(left)) {
-                *left = DesiredVm { target: Target::Absent, revision, ..abridged(left.clone()) };
+            for leftover in host.leftovers.iter_mut().filter(|leftover| is_kept(leftover)) {
+                *leftover = DesiredVm { target: TargetState::Absent, revision, ..strip_for_removal(leftover.clone()) };
             }
         }
     }
 
-    /// Whether a report is about something that was left behind; forgets it when it is gone.
+    /// Returns whether `report` concerns a leftover, and drops the leftover if it has been removed.
     pub(super) fn observe_leftover(&mut self, host: HostId, report: &ObservedVm) -> bool {
         let Some(host) = self.hosts.get_mut(&host) else { return false };
-        let Some(at) = host.leftovers.iter().position(|left| left.id == report.id) else {
+        let Some(at) = host.leftovers.iter().position(|leftover| leftover.id == report.id) else {
             return false;
         };
-        if host.is_rid_of(report) {
+        if host.confirms_leftover_removed(report) {
             host.leftovers.remove(at);
             host.generation = host.generation.next();
             host.changed = self.applied;
@@ -180,21 +183,21 @@ impl State {
     }
 }
 
-/// Removing takes no more than this of a VM, and a host's set has to fit a frame.
-fn abridged(mut left: DesiredVm) -> DesiredVm {
-    let disks = std::mem::take(&mut left.spec.disks);
-    left.spec = VmSpec {
+/// Drops the fields that removal does not need, because a desired set must fit in one frame.
+fn strip_for_removal(mut leftover: DesiredVm) -> DesiredVm {
+    let disks = std::mem::take(&mut leftover.spec.disks);
+    leftover.spec = VmSpec {
         disks,
-        root: left.spec.root,
-        on_disconnect: left.spec.on_disconnect,
-        ha: left.spec.ha,
-        ..VmSpec::new(left.spec.cpus, left.spec.memory, left.spec.image)
+        root: leftover.spec.root,
+        on_disconnect: leftover.spec.on_disconnect,
+        ha: leftover.spec.ha,
+        ..VmSpec::new(leftover.spec.cpus, leftover.spec.memory, leftover.spec.image)
     };
-    (left.iso, left.boot.files, left.boot.cmdline) = (None, Vec::new(), String::new());
-    left
+    (leftover.iso, leftover.boot.files, leftover.boot.cmdline) = (None, Vec::new(), String::new());
+    leftover
 }
 
-/// What is placed and what is left of others, sorted by id.
+/// Merges placed VMs and leftovers, sorted by id.
 pub(crate) fn merged(
     placed: impl Iterator<Item = DesiredVm>,
     leftovers: &[DesiredVm],

@@ -1,17 +1,17 @@
-//! Hosts: what they have, whether they are heard, whether they take VMs.
+//! Host commands: inventory, connectivity, cordoning and removal.
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{HostId, TokenId};
 
-use super::Context;
-use crate::event::{EventKind, Object};
+use super::ApplyContext;
+use crate::event::{EventKind, EventObject};
 use crate::host::Host;
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::state::State;
 
 impl State {
-    pub(super) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> Applied {
+    pub(super) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
         let applied = self.applied;
         let host = self.host_mut(id)?;
         if host.inventory.as_ref() != Some(inventory) {
@@ -22,12 +22,13 @@ impl State {
         Ok(Outcome::Host(id))
     }
 
-    /// Hosts that are unknown or unchanged are passed over: the report may be older than the state.
+    /// Records host connectivity. Unknown or unchanged hosts are skipped, because the report may be
+    /// stale.
     pub(super) fn set_connectivity(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         hosts: &[(HostId, Connectivity)],
-    ) -> Applied {
+    ) -> ApplyResult {
         #[cfg(feature = "planted")]
         let hosts = &in_hash_order(hosts);
         let (applied, clock) = (self.applied, self.clock);
@@ -45,12 +46,12 @@ impl State {
                 _ => EventKind::HostDisconnected,
             };
             let message = format!("host {} is {connectivity}", host.name);
-            self.emit(context, kind, Object::Host(*id), message);
+            self.emit(context, kind, EventObject::Host(*id), message);
         }
         Ok(Outcome::Done)
     }
 
-    pub(super) fn cordon(&mut self, context: &mut Context, id: HostId, reason: &str) -> Applied {
+    pub(super) fn cordon(&mut self, context: &mut ApplyContext, id: HostId, reason: &str) -> ApplyResult {
         let applied = self.applied;
         let host = self.host_mut(id)?;
         if host.cordon.as_deref() == Some(reason) {
@@ -58,79 +59,79 @@ impl State {
         }
         host.cordon = Some(reason.to_owned());
         host.changed = applied;
-        let message = format!("host {} takes no new VMs: {reason}", host.name);
-        self.emit(context, EventKind::HostCordoned, Object::Host(id), message);
+        let message = format!("host {} cordoned: {reason}", host.name);
+        self.emit(context, EventKind::HostCordoned, EventObject::Host(id), message);
         Ok(Outcome::Host(id))
     }
 
-    pub(super) fn uncordon(&mut self, context: &mut Context, id: HostId) -> Applied {
+    pub(super) fn uncordon(&mut self, context: &mut ApplyContext, id: HostId) -> ApplyResult {
         let applied = self.applied;
         self.host_mut(id)?;
-        self.call_off_drain(context, id, "the host takes VMs again".to_owned());
+        self.cancel_drain(context, id, "the host was uncordoned".to_owned());
         let host = self.host_mut(id)?;
         if host.cordon.take().is_some() {
             host.changed = applied;
-            let message = format!("host {} takes VMs again", host.name);
-            self.emit(context, EventKind::HostUncordoned, Object::Host(id), message);
+            let message = format!("host {} uncordoned", host.name);
+            self.emit(context, EventKind::HostUncordoned, EventObject::Host(id), message);
         }
         Ok(Outcome::Host(id))
     }
 
-    pub(super) fn remove_host(&mut self, context: &mut Context, id: HostId) -> Applied {
+    pub(super) fn remove_host(&mut self, context: &mut ApplyContext, id: HostId) -> ApplyResult {
         let placed = self.vms_on(id).count();
         let only_here = self.replicas_on(id).find(|vm| self.is_only_in_replica(vm, id));
         let only_here = only_here.map(|vm| vm.name.clone());
         let host = self.host_mut(id)?;
         if placed > 0 {
-            let silent = match host.connectivity {
+            let hint = match host.connectivity {
                 Connectivity::Connected => String::new(),
                 other => format!(
-                    "; its agent, which is {other}, must confirm that they are gone. A host that \
-                     never comes back is removed with --lost"
+                    "; its agent is {other} and must confirm the deletion. Use --lost if the \
+                     host is permanently lost"
                 ),
             };
             let message = format!(
-                "{placed} VM(s) are placed on host {}; delete them first{silent}",
+                "{placed} VM(s) are placed on host {}; delete them first{hint}",
                 host.name
             );
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
-        if let Some(volumes) = host.volumes_in_words() {
+        if let Some(volumes) = host.describe_volumes() {
             let message = format!(
-                "host {} keeps {volumes}; delete them first. A host that never comes back is removed \
-                 with --lost",
+                "cannot remove host {}: it has {volumes}; delete them first, or use --lost if \
+                 the host is permanently lost",
                 host.name
             );
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
         if let Some(vm) = only_here {
             let message = format!(
-                "host {} keeps the copy that VM {vm} is to begin from, for that one's own host is not \
-                 heard. A host that never comes back is removed with --lost",
+                "cannot remove host {}: it holds the only replica of VM {vm}, whose host is \
+                 unreachable. Use --lost if the host is permanently lost",
                 host.name
             );
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
-        self.forget_host(context, id);
+        self.purge_host(context, id);
         Ok(Outcome::Host(id))
     }
 
-    /// Removes the last trace of a host that no VM is placed on.
-    pub(super) fn forget_host(&mut self, context: &mut Context, id: HostId) {
-        self.call_off_drain(context, id, "the host was removed".to_owned());
-        self.forget_replicas_on(id);
+    /// Deletes a host that has no VMs and revokes its certificates.
+    pub(super) fn purge_host(&mut self, context: &mut ApplyContext, id: HostId) {
+        self.cancel_drain(context, id, "the host was removed".to_owned());
+        self.remove_replicas_on(id);
         let Some(host) = self.hosts.remove(&id) else { return };
         let name = host.name.clone();
         self.index.hosts_by_name.remove(&name);
         self.index.vms_by_host.remove(&id);
         self.revoke(Peer::Host(id));
-        self.returned.remove(&id);
+        self.rejoined.remove(&id);
         self.forget_returns(id);
-        let message = format!("host {name} removed, its identity revoked");
-        self.emit(context, EventKind::HostRemoved, Object::Host(id), message);
+        let message = format!("host {name} removed and its certificates revoked");
+        self.emit(context, EventKind::HostRemoved, EventObject::Host(id), message);
     }
 
-    /// Tokens with which a host would come back go with it.
+    /// Deletes the rejoin tokens of a host.
     fn forget_returns(&mut self, id: HostId) {
         let its = self.returns.iter().filter(|(_, host)| **host == id);
         let its: Vec<TokenId> = its.map(|(token, _)| *token).collect();
@@ -140,14 +141,14 @@ impl State {
         }
     }
 
-    pub(super) fn host_mut(&mut self, id: HostId) -> Result<&mut Host, Refusal> {
-        self.hosts.get_mut(&id).ok_or_else(|| Refusal::not_found(format!("host {id}")))
+    pub(super) fn host_mut(&mut self, id: HostId) -> Result<&mut Host, Rejection> {
+        self.hosts.get_mut(&id).ok_or_else(|| Rejection::not_found(format!("host {id}")))
     }
 }
 
 #[cfg(feature = "planted")]
 fn in_hash_order(hosts: &[(HostId, Connectivity)]) -> Vec<(HostId, Connectivity)> {
-    use novacron_protocol::planted::{self, Bug};
+    use novacron_protocol::planted::{self, InjectedBug};
     let shuffled = std::collections::HashMap::<_, _>::from_iter(hosts.iter().copied());
-    if planted::is(Bug::HashOrder) { shuffled.into_iter().collect() } else { hosts.to_vec() }
+    if planted::is_injected(InjectedBug::HashOrder) { shuffled.into_iter().collect() } else { hosts.to_vec() }
 }

@@ -1,36 +1,36 @@
-//! Members and their part in Raft.
+//! Member commands and Raft configuration entries.
 //!
-//! The Raft configuration is changed by the leader's membership loop, through Raft's own entries;
-//! applying one brings the roles here in line with it.
+//! The membership controller changes the Raft configuration. Applying a configuration entry updates
+//! the member roles to match.
 
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
-use super::Context;
+use super::ApplyContext;
 use crate::command::Actor;
-use crate::event::{EventKind, Object};
+use crate::event::{EventKind, EventObject};
 use crate::member::{Member, MemberRole};
-use crate::operation::Subject;
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::operation::OperationSubject;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::state::State;
 
-/// Who votes and who learns after a configuration entry, both sorted.
+/// Sorted voters and learners after a Raft configuration entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Configuration {
+pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
 }
 
 impl State {
-    /// Applies the Raft configuration entry at `index`. A member that was in the group and is in no
-    /// part of the configuration any more is forgotten, and its key revoked.
+    /// Applies the Raft configuration entry at `index`. Members that left the group are deleted and
+    /// their certificates revoked.
     ///
     /// # Panics
-    /// As [`State::apply`].
-    pub fn apply_configuration(&mut self, index: LogIndex, configuration: &Configuration) {
+    /// If entries arrive out of order.
+    pub fn apply_configuration(&mut self, index: LogIndex, configuration: &RaftConfiguration) {
         self.advance(index);
-        let mut context = Context { actor: Actor::System, ordinal: 0 };
+        let mut context = ApplyContext { actor: Actor::System, ordinal: 0 };
         let ids: Vec<MemberId> = self.members.keys().copied().collect();
         for id in ids {
             let role = if configuration.voters.contains(&id) {
@@ -42,149 +42,150 @@ impl State {
             };
             self.set_role(&mut context, id, role);
         }
-        // Of fewer voters fewer have to hold an image.
+        // With fewer voters, a pending image import may now have a majority of holders.
         let imports = self.open_operations().filter_map(|operation| match operation.subject {
-            Subject::Image(image) => Some(image),
+            OperationSubject::Image(image) => Some(image),
             _ => None,
         });
         for image in imports.collect::<Vec<_>>() {
-            self.settle_image(&mut context, image);
+            self.finish_import_if_safe(&mut context, image);
         }
     }
 
-    pub(super) fn remove_member(&mut self, context: &mut Context, id: MemberId) -> Applied {
-        let left = self.voters_without(id);
+    pub(super) fn remove_member(&mut self, context: &mut ApplyContext, id: MemberId) -> ApplyResult {
+        let remaining = self.voters_without(id);
         let member = self.member_mut(id)?;
         let name = member.name.clone();
         match member.role {
             MemberRole::Leaving => return Ok(Outcome::Member(id)),
-            MemberRole::Voter if left.all == 0 => {
-                return Err(Refusal::conflict("the last voter cannot be removed"));
+            MemberRole::Voter if remaining.all == 0 => {
+                return Err(Rejection::conflict("the last voter cannot be removed"));
             }
-            MemberRole::Voter if !left.can_go_on() => {
+            MemberRole::Voter if !remaining.has_quorum() => {
                 let message = format!(
-                    "without member {name} only {} of {} voters are heard, and nothing could be \
-                     changed any more",
-                    left.heard, left.all
+                    "cannot remove member {name}: only {} of {} remaining voters are \
+                     reachable, which is no quorum",
+                    remaining.reachable, remaining.all
                 );
-                return Err(Refusal::conflict(message));
+                return Err(Rejection::conflict(message));
             }
-            // The Raft group has nothing to say to it.
+            // The member is not in the Raft group yet, so no configuration change is needed.
             MemberRole::Joining => {
-                self.forget_member(id);
-                let message = format!("member {name} is removed before it took part");
-                self.emit(context, EventKind::MemberRemoved, Object::Member(id), message);
+                self.purge_member(id);
+                let message = format!("member {name} removed before it joined the Raft group");
+                self.emit(context, EventKind::MemberRemoved, EventObject::Member(id), message);
                 return Ok(Outcome::Member(id));
             }
             MemberRole::Voter | MemberRole::Learner => member.role = MemberRole::Leaving,
         }
         let message = match context.actor {
-            Actor::System => format!("member {name} was silent for too long: it is taken out"),
-            _ => format!("member {name} is to be removed"),
+            Actor::System => format!("autopilot is removing member {name}: unreachable for too long"),
+            _ => format!("member {name} is being removed"),
         };
-        self.emit(context, EventKind::MemberRoleChanged, Object::Member(id), message);
+        self.emit(context, EventKind::MemberRoleChanged, EventObject::Member(id), message);
         Ok(Outcome::Member(id))
     }
 
-    /// Members that are unknown or unchanged are passed over: the report may be older than the state.
-    pub(super) fn note_silence(
+    /// Records member reachability. Unknown or unchanged members are skipped, because the report
+    /// may be stale.
+    pub(super) fn set_reachability(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         members: &[(MemberId, Option<Timestamp>)],
-    ) -> Applied {
+    ) -> ApplyResult {
         for (id, since) in members {
             let Some(member) = self.members.get_mut(id) else { continue };
-            if member.silent_since.is_some() == since.is_some() {
+            if member.unreachable_since.is_some() == since.is_some() {
                 continue;
             }
-            member.silent_since = *since;
-            let (kind, what) = match since {
-                Some(_) => (EventKind::MemberSilent, "is not heard any more"),
-                None => (EventKind::MemberHeard, "is heard again"),
+            member.unreachable_since = *since;
+            let (kind, change) = match since {
+                Some(_) => (EventKind::MemberUnreachable, "is unreachable"),
+                None => (EventKind::MemberReachable, "is reachable again"),
             };
-            let message = format!("member {} {what}", member.name);
-            self.emit(context, kind, Object::Member(*id), message);
+            let message = format!("member {} {change}", member.name);
+            self.emit(context, kind, EventObject::Member(*id), message);
         }
         Ok(Outcome::Done)
     }
 
     pub(super) fn set_autopilot(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         remove_dead_after: Option<Millis>,
-    ) -> Applied {
+    ) -> ApplyResult {
         if self.remove_dead_after == remove_dead_after {
             return Ok(Outcome::Done);
         }
         self.remove_dead_after = remove_dead_after;
         let message = match remove_dead_after {
-            Some(span) => format!("members that are silent for {} s are taken out", span.0 / 1000),
-            None => "no member is taken out unless somebody asks for it".to_owned(),
+            Some(span) => format!("autopilot removes members that are unreachable for {} s", span.0 / 1000),
+            None => "autopilot does not remove unreachable members".to_owned(),
         };
-        self.emit(context, EventKind::AutopilotChanged, Object::Cluster, message);
+        self.emit(context, EventKind::AutopilotChanged, EventObject::Cluster, message);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn upgrade(&mut self, context: &mut Context, to: Version) -> Outcome {
+    pub(super) fn upgrade(&mut self, context: &mut ApplyContext, to: Version) -> Outcome {
         if to > self.version {
             self.version = to;
-            let message = format!("all members speak {to}; none can go back to an older release");
-            self.emit(context, EventKind::ClusterUpgraded, Object::Cluster, message);
+            let message = format!("cluster upgraded to {to}; members can no longer be downgraded");
+            self.emit(context, EventKind::ClusterUpgraded, EventObject::Cluster, message);
         }
         Outcome::Done
     }
 
-    pub(super) fn transfer_lead(&mut self, context: &mut Context, to: Option<MemberId>) -> Applied {
+    pub(super) fn transfer_leadership(&mut self, context: &mut ApplyContext, to: Option<MemberId>) -> ApplyResult {
         let Some(id) = to else {
-            let message = "another member is asked to lead";
-            self.emit(context, EventKind::LeadTransfer, Object::Cluster, message);
+            let message = "leadership transfer requested";
+            self.emit(context, EventKind::LeadershipTransfer, EventObject::Cluster, message);
             return Ok(Outcome::Done);
         };
-        let Member { name, role, silent_since, .. } = self.member_mut(id)?.clone();
+        let Member { name, role, unreachable_since, .. } = self.member_mut(id)?.clone();
         if role != MemberRole::Voter {
-            return Err(Refusal::conflict(format!("member {name} is {role}: it cannot lead")));
+            return Err(Rejection::conflict(format!("cannot transfer leadership to member {name}: its role is {role}")));
         }
-        if silent_since.is_some() {
-            let message = format!("member {name} is not heard: it cannot take the lead");
-            return Err(Refusal::conflict(message));
+        if unreachable_since.is_some() {
+            let message = format!("cannot transfer leadership to member {name}: it is unreachable");
+            return Err(Rejection::conflict(message));
         }
-        let message = format!("member {name} is asked to lead");
-        self.emit(context, EventKind::LeadTransfer, Object::Member(id), message);
+        let message = format!("leadership transfer to member {name} requested");
+        self.emit(context, EventKind::LeadershipTransfer, EventObject::Member(id), message);
         Ok(Outcome::Member(id))
     }
 
-    fn set_role(&mut self, context: &mut Context, id: MemberId, role: Option<MemberRole>) {
+    fn set_role(&mut self, context: &mut ApplyContext, id: MemberId, role: Option<MemberRole>) {
         let Some(member) = self.members.get_mut(&id) else { return };
         match (member.role, role) {
-            // Not in the group yet, or not out of it.
+            // The configuration change that adds or removes this member is still pending.
             (MemberRole::Joining, None) | (MemberRole::Leaving, Some(_)) => {}
             (_, None) => {
                 let message = format!("member {} left", member.name);
-                self.forget_member(id);
-                self.emit(context, EventKind::MemberRemoved, Object::Member(id), message);
+                self.purge_member(id);
+                self.emit(context, EventKind::MemberRemoved, EventObject::Member(id), message);
             }
             (old, Some(new)) if old != new => {
                 member.role = new;
                 let message = format!("member {} is a {new} now", member.name);
-                self.emit(context, EventKind::MemberRoleChanged, Object::Member(id), message);
+                self.emit(context, EventKind::MemberRoleChanged, EventObject::Member(id), message);
             }
             (_, Some(_)) => {}
         }
     }
 
-    /// Removes the last trace of a member but that it is refused from now on.
-    pub(super) fn forget_member(&mut self, id: MemberId) {
+    /// Deletes a member and revokes its certificates.
+    pub(super) fn purge_member(&mut self, id: MemberId) {
         self.members.remove(&id);
         self.revoke(Peer::Member(id));
-        let heirs: Vec<MemberId> = self.members.values().map(|member| member.id).collect();
-        for heir in heirs {
-            if let Some(member) = self.members.get_mut(&heir).filter(|m| m.replaces == Some(id)) {
+        let others: Vec<MemberId> = self.members.values().map(|member| member.id).collect();
+        for other in others {
+            if let Some(member) = self.members.get_mut(&other).filter(|m| m.replaces == Some(id)) {
                 member.replaces = None;
             }
         }
     }
 
-    fn member_mut(&mut self, id: MemberId) -> Result<&mut Member, Refusal> {
-        self.members.get_mut(&id).ok_or_else(|| Refusal::not_found(format!("member {id}")))
+    fn member_mut(&mut self, id: MemberId) -> Result<&mut Member, Rejection> {
+        self.members.get_mut(&id).ok_or_else(|| Rejection::not_found(format!("member {id}")))
     }
 }

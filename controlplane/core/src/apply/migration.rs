@@ -1,107 +1,110 @@
-//! VMs that change their host.
+//! Starts migrations and advances them through their phases.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{StopMode, Target, VmState};
+use novacron_protocol::vm::{StopMode, TargetState, VmState};
 use novacron_protocol::{HostId, LogIndex, OperationId, VmId};
 
-use super::Context;
+use super::ApplyContext;
 use crate::command::Actor;
-use crate::event::{EventKind, Object};
-use crate::migration::{Migration, News, Phase, Readiness};
-use crate::operation::{OperationKind, OperationStatus, Subject};
-use crate::outcome::{Applied, Outcome, Refusal, RefusalCode};
+use crate::event::{EventKind, EventObject};
+use crate::migration::{Migration, MigrationEvent, Phase, MigrationReadiness};
+use crate::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
 use crate::placement;
 use crate::state::State;
-use crate::vm::{Seen, Vm};
+use crate::vm::{VmReport, Vm};
 
 impl State {
     pub(super) fn migrate_vm(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: VmId,
         to: Option<HostId>,
         (operation, kind): (OperationId, OperationKind),
         expected: Option<LogIndex>,
-    ) -> Applied {
+    ) -> ApplyResult {
         let vm = self.vm_to_change(id, expected)?;
-        self.check_movable(vm)?;
-        let to = self.find_new_host(vm, to)?;
+        self.check_migratable(vm)?;
+        let to = self.choose_destination(vm, to)?;
         let (usage, name, attempt) = (vm.usage(), vm.name.clone(), vm.attempts + 1);
         let from = self.host_name(vm.host);
         let host = self.host_mut(to)?;
         let address = host.inventory.as_ref().and_then(|inventory| inventory.address);
-        let address = address.ok_or_else(|| Refusal::conflict("the host has no address"))?;
-        let message = format!("VM {name} goes from host {from} to host {}", host.name);
-        self.begin_operation(context, operation, kind, Subject::Vm(id))?;
+        let address = address.ok_or_else(|| Rejection::conflict("the host has no address"))?;
+        let message = format!("VM {name} is migrating from host {from} to host {}", host.name);
+        self.begin_operation(context, operation, kind, OperationSubject::Vm(id))?;
         let host = self.host_mut(to)?;
         host.allocated = host.allocated.plus(&usage);
         self.index.vms_by_host.entry(to).or_default().insert(id);
         let revision = host_generation(self, to);
-        let migration = Migration { attempt, other: to, revision, address, phase: Phase::Moving };
+        let migration = Migration { attempt, peer: to, revision, address, phase: Phase::Transferring };
         self.change_migration(id, Some(migration));
         if let Some(vm) = self.vms.get_mut(&id) {
             vm.attempts = attempt;
-            if vm.target == Target::Stopped {
-                // It travels as a guest that has not executed yet, which hears no power button.
+            if vm.target == TargetState::Stopped {
+                // A stopped VM migrates as a paused guest that never ran and so ignores ACPI
+                // shutdown.
                 vm.stop_mode = StopMode::Force;
             }
         }
-        self.emit(context, EventKind::VmMigrating, Object::Vm(id), message);
+        self.emit(context, EventKind::VmMigrating, EventObject::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })
     }
 
-    /// Refuses what has to wait until the last migration of `vm` is over, and says for what.
-    pub(super) fn check_arrived(&self, vm: &Vm) -> Result<(), Refusal> {
+    /// Rejects a command while `vm` is in any phase of a migration.
+    pub(super) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
         let name = &vm.name;
         if let Some(migration) = &vm.migration {
-            let other = self.host_name(Some(migration.other));
+            let other = self.host_name(Some(migration.peer));
             let message = match migration.phase {
-                Phase::Clearing if !self.is_connected(migration.other) => format!(
-                    "host {other} has an old copy of VM {name} and is not heard; bring it back, or remove it as lost"
+                Phase::Cleanup if !self.is_connected(migration.peer) => format!(
+                    "host {other} has an old copy of VM {name} and is unreachable; reconnect \
+                     the host or remove it with --lost"
                 ),
-                Phase::Clearing => {
+                Phase::Cleanup => {
                     format!(
-                        "host {other} still removes its old copy of VM {name}; that takes seconds"
+                        "host {other} is still removing its old copy of VM {name}; retry in a \
+                         few seconds"
                     )
                 }
-                _ => format!("VM {name} is between two hosts"),
+                _ => format!("VM {name} is migrating"),
             };
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
         Ok(())
     }
 
-    /// Only what is certain to run, or to be off, can be sent; and one thing at a time.
-    fn check_movable(&self, vm: &Vm) -> Result<(), Refusal> {
-        self.check_arrived(vm)?;
+    /// Checks that `vm` is known to be running or stopped and has no other operation in progress.
+    fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.check_not_migrating(vm)?;
         let name = &vm.name;
-        // What a VM is says more than what it was asked for, and is the same in every such case.
-        if let Readiness::Soon(reason) | Readiness::Never(reason) = vm.readiness(&self.observed(vm))
+        // Check the VM's state before its open operation, because it gives the more useful message.
+        if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) = vm.readiness(&self.observed(vm))
         {
             let message = format!("VM {name} cannot migrate: {reason}");
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
         if let Some(open) = self.open_operation_of(vm.id) {
-            let message = format!("{} of VM {name} has not ended; cancel it, or wait", open.kind);
-            return Err(Refusal::conflict(message));
+            let message = format!("{} of VM {name} is in progress; cancel it or wait", open.kind);
+            return Err(Rejection::conflict(message));
         }
         if self.is_being_cloned(vm) {
-            return Err(Refusal::conflict(format!("VM {name} cannot migrate: it is being cloned")));
+            return Err(Rejection::conflict(format!("VM {name} cannot migrate: it is being cloned")));
         }
         let host = vm.host.and_then(|host| self.hosts.get(&host));
         if host.is_some_and(|host| host.connectivity == Connectivity::Down) {
             let message = format!("VM {name} cannot migrate: its host is down");
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
         Ok(())
     }
 
-    /// The host that is asked for, if it can take the VM, or else the best one.
-    fn find_new_host(&self, vm: &Vm, to: Option<HostId>) -> Result<HostId, Refusal> {
-        let infeasible = |message| Refusal::new(RefusalCode::Infeasible, message);
+    /// Validates the requested destination, or picks the best one if `to` is `None`.
+    fn choose_destination(&self, vm: &Vm, to: Option<HostId>) -> Result<HostId, Rejection> {
+        let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
             let host =
-                self.hosts.get(&id).ok_or_else(|| Refusal::not_found(format!("host {id}")))?;
+                self.hosts.get(&id).ok_or_else(|| Rejection::not_found(format!("host {id}")))?;
             let reasons = placement::reasons_against_move(vm, host);
             if reasons.is_empty() {
                 return Ok(id);
@@ -112,120 +115,121 @@ impl State {
             return Err(infeasible(message));
         }
         placement::choose_move(self, vm).ok_or_else(|| {
-            let reasons = placement::why_nowhere(self, vm);
+            let reasons = placement::why_no_destination(self, vm);
             infeasible(format!("no host can take VM {}: {reasons}", vm.name))
         })
     }
 
-    /// Whether the guest of a VM on its way may be slowed down as much as it takes. People have to say so, a drain
-    /// always does.
-    pub fn may_slow(&self, id: VmId) -> bool {
+    /// Whether a migration may throttle the guest's CPUs to converge. Users opt in; a drain always
+    /// allows it.
+    pub fn auto_converges(&self, id: VmId) -> bool {
         let asked = self.open_operation_of(id);
         asked.is_none_or(|it| it.actor == Actor::System || it.kind != OperationKind::MigrateVm)
     }
 
-    /// The VM is to stay where it is, if it has not left yet.
-    pub(super) fn recall(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get(&id).filter(|vm| vm.is_moving()) else { return };
-        let recalled = vm.migration.clone().map(|it| Migration { phase: Phase::Recalled, ..it });
-        self.change_migration(id, recalled);
+    /// Requests that a migration be aborted, unless the switchover has already happened.
+    pub(super) fn cancel_migration(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get(&id).filter(|vm| vm.is_transferring()) else { return };
+        let cancelling = vm.migration.clone().map(|it| Migration { phase: Phase::Cancelling, ..it });
+        self.change_migration(id, cancelling);
     }
 
-    /// Takes in what a report means for a migration.
-    pub(super) fn handle_news_of_migration(&mut self, context: &mut Context, id: VmId, news: News) {
-        match news {
-            News::Left => self.land(context, id),
-            News::Stayed { reason } => {
-                self.stop_drain_for(id, &format!("stayed: {reason}"));
-                let reason = format!("the VM stayed where it was: {reason}");
+    /// Advances a migration in response to an agent's report.
+    pub(super) fn handle_migration_event(&mut self, context: &mut ApplyContext, id: VmId, event: MigrationEvent) {
+        match event {
+            MigrationEvent::Completed => self.switch_over(context, id),
+            MigrationEvent::Aborted { reason } => {
+                self.stop_drain_for(id, &format!("failed to migrate: {reason}"));
+                let reason = format!("migration aborted: {reason}");
                 if self.open_operation_of(id).is_some_and(|it| it.kind.is_migration()) {
                     let failed = OperationStatus::Failed { reason };
-                    self.end_operations_of(context, Subject::Vm(id), &failed);
+                    self.end_operations_of(context, OperationSubject::Vm(id), &failed);
                 }
-                self.clear_other_host(id);
+                self.start_cleanup(id);
             }
-            News::Cleared => {
-                self.forget_other_host(id);
-                self.forget_if_gone(context, id);
+            MigrationEvent::CleanedUp => {
+                self.finish_migration(id);
+                self.purge_if_deleted(context, id);
             }
         }
     }
 
-    /// Forgets a deleted VM that waited for its other host alone.
-    pub(super) fn forget_if_gone(&mut self, context: &mut Context, id: VmId) {
+    /// Purges a deleted VM that was waiting only for the cleanup of a migration.
+    pub(super) fn purge_if_deleted(&mut self, context: &mut ApplyContext, id: VmId) {
         let is_gone = |vm: &Vm| {
             let seen = vm.seen.as_ref().map(|seen| seen.state);
-            vm.target == Target::Absent && seen == Some(VmState::Absent)
+            vm.target == TargetState::Absent && seen == Some(VmState::Absent)
         };
         if self.vms.get(&id).is_some_and(is_gone) {
-            self.forget_vm(context, id);
+            self.purge_vm(context, id);
         }
     }
 
-    /// The VM has a new host.
-    fn land(&mut self, context: &mut Context, id: VmId) {
+    /// Makes the migration destination the VM's host.
+    fn switch_over(&mut self, context: &mut ApplyContext, id: VmId) {
         let clock = self.clock;
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let (Some(from), Some(mut migration)) = (vm.host, vm.migration.take()) else { return };
-        vm.host = Some(migration.other);
-        // They have stayed.
+        vm.host = Some(migration.peer);
+        // Detached disks stay on the source host.
         vm.detached.clear();
         std::mem::swap(&mut vm.revision, &mut migration.revision);
-        let stood = vm.standing();
-        // Of its new host nothing is known yet, but that it has the guest. One that is to be off is
-        // ended there before it executes.
+        let stood = vm.indexed_state();
+        // The destination has not reported yet, so assume the state. It shuts a stopped VM down
+        // before the guest executes.
         let state = match vm.target {
-            Target::Stopped => VmState::Stopping,
+            TargetState::Stopped => VmState::Stopping,
             _ => VmState::Running,
         };
         let none = novacron_protocol::Generation(0);
-        // Revisions are the host's: what the guest still lacks is newer than anything made there.
-        vm.hardware = if vm.needs_restart() { none.next() } else { none };
-        vm.seen = Some(Seen {
+        // Revisions are per host. A pending hardware change must stay newer than the definition on
+        // the destination.
+        vm.hardware_revision = if vm.needs_restart() { none.next() } else { none };
+        vm.seen = Some(VmReport {
             state,
             revision: none,
             restarts: vm.restarts,
             reason: String::new(),
             at: clock,
-            errands: vm.errands,
-            errand_failure: String::new(),
+            actions: vm.actions,
+            action_failure: String::new(),
             defined: none,
             has_snapshots: false,
         });
         self.index.restand(vm, stood);
-        let (name, own) = (vm.name.clone(), migration.other);
-        migration.other = from;
-        migration.phase = Phase::Landing;
+        let (name, own) = (vm.name.clone(), migration.peer);
+        migration.peer = from;
+        migration.phase = Phase::Switchover;
         self.change_migration(id, Some(migration));
-        // A copy where it is now would be lost with it.
+        // A replica on the VM's own host gives no protection.
         self.change_replicas(id, |replicas| replicas.remove(own));
-        self.tell_keepers(id);
+        self.touch_replica_hosts(id);
         if let Some(vm) = self.vms.get_mut(&id) {
-            // Its new host has to say that it knows the VM before anybody counts on its lease.
-            vm.guarded_from = vm.revision;
+            // Rely on the destination's lease only after it has acknowledged the VM.
+            vm.lease_generation = vm.revision;
         }
         let (from, to) = (self.host_name(Some(from)), self.host_name(Some(own)));
-        let message = format!("VM {name} left host {from} and is host {to}'s");
-        self.emit(context, EventKind::VmMigrated, Object::Vm(id), message);
+        let message = format!("VM {name} migrated from host {from} to host {to}");
+        self.emit(context, EventKind::VmMigrated, EventObject::Vm(id), message);
     }
 
-    /// The VM was seen where it should be: what the other host has of it can go.
-    pub(super) fn clear_other_host(&mut self, id: VmId) {
+    /// Enters the cleanup phase, in which the peer removes its copy of the VM.
+    pub(super) fn start_cleanup(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
-        let cleared = vm.migration.clone().map(|it| Migration { phase: Phase::Clearing, ..it });
+        let cleared = vm.migration.clone().map(|it| Migration { phase: Phase::Cleanup, ..it });
         self.change_migration(id, cleared);
     }
 
-    /// Nothing of the VM is left on the other host.
-    pub(super) fn forget_other_host(&mut self, id: VmId) {
+    /// Ends a migration and releases the VM's resources on the peer.
+    pub(super) fn finish_migration(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         let Some(migration) = vm.migration.take() else { return };
         let usage = vm.usage();
         vm.changed = self.applied;
-        self.leave_host(id, migration.other, usage);
+        self.leave_host(id, migration.peer, usage);
     }
 
-    /// Both hosts hear of it, for the entries of both follow from it.
+    /// Updates a migration and the desired sets of both hosts.
     fn change_migration(&mut self, id: VmId, migration: Option<Migration>) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         vm.migration = migration;

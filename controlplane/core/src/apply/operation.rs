@@ -1,51 +1,51 @@
-//! Operations begin with a command and end exactly once.
+//! Lifecycle of operations: each starts with a command and ends exactly once.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::limits::{OPERATIONS_KEPT, OPERATIONS_OPEN_MAX};
-use novacron_protocol::vm::{ErrandTask, StopMode, Target, VmState};
+use novacron_protocol::limits::{OPERATIONS_RETAINED, OPERATIONS_OPEN_MAX};
+use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::{OperationId, VmId};
 
-use super::{Context, check_room};
+use super::{ApplyContext, check_limit};
 use crate::drain;
-use crate::event::{EventKind, Object};
-use crate::operation::{Operation, OperationKind, OperationStatus, Subject};
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::event::{EventKind, EventObject};
+use crate::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::placement;
 use crate::state::State;
 use crate::vm::Vm;
 
 impl State {
-    /// Begins an operation. An open one on the same VM is superseded: its wish is no longer wanted.
+    /// Starts an operation, which supersedes any open operation on the same subject.
     pub(super) fn begin_operation(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: OperationId,
         kind: OperationKind,
-        subject: Subject,
-    ) -> Result<(), Refusal> {
+        subject: OperationSubject,
+    ) -> Result<(), Rejection> {
         let supersedes =
-            matches!(subject, Subject::Vm(vm) if self.index.open_by_vm.contains_key(&vm));
+            matches!(subject, OperationSubject::Vm(vm) if self.index.open_by_vm.contains_key(&vm));
         if !supersedes {
-            check_room(self.index.open.len(), OPERATIONS_OPEN_MAX, "open operations")?;
+            check_limit(self.index.open.len(), OPERATIONS_OPEN_MAX, "open operations")?;
         }
         if self.operations.contains_key(&id) {
-            return Err(Refusal::conflict(format!("operation {id} exists already")));
+            return Err(Rejection::conflict(format!("operation {id} exists already")));
         }
         let reason = format!("superseded by {kind} {id}");
         self.end_operations_of(context, subject, &OperationStatus::Cancelled { reason });
-        let before = match subject {
-            Subject::Vm(vm) => self.vms.get(&vm).map(|vm| vm.target),
-            Subject::Image(_) | Subject::Host(_) => None,
+        let previous_target = match subject {
+            OperationSubject::Vm(vm) => self.vms.get(&vm).map(|vm| vm.target),
+            OperationSubject::Image(_) | OperationSubject::Host(_) => None,
         };
         let operation = Operation {
             id,
             kind,
             subject,
-            before,
+            previous_target,
             actor: context.actor.clone(),
             status: OperationStatus::Running,
             created_at: self.clock,
-            deadline: self.clock + kind.life(),
+            deadline: self.clock + kind.timeout(),
             finished_at: None,
             changed: self.applied,
         };
@@ -56,13 +56,13 @@ impl State {
 
     pub(super) fn end_operations_of(
         &mut self,
-        context: &mut Context,
-        subject: Subject,
+        context: &mut ApplyContext,
+        subject: OperationSubject,
         status: &OperationStatus,
     ) {
         let open: Vec<OperationId> = match subject {
-            Subject::Vm(vm) => self.index.open_by_vm.get(&vm).copied().into_iter().collect(),
-            Subject::Image(_) | Subject::Host(_) => {
+            OperationSubject::Vm(vm) => self.index.open_by_vm.get(&vm).copied().into_iter().collect(),
+            OperationSubject::Image(_) | OperationSubject::Host(_) => {
                 let of_subject = |operation: &&Operation| operation.subject == subject;
                 self.open_operations().filter(of_subject).map(|operation| operation.id).collect()
             }
@@ -72,10 +72,10 @@ impl State {
         }
     }
 
-    /// Ends an open operation; one that has ended stays as it ended.
+    /// Ends an operation. Has no effect if the operation has already ended.
     pub(super) fn end_operation(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: OperationId,
         status: OperationStatus,
     ) {
@@ -93,73 +93,73 @@ impl State {
             message = format!("{message}: {reason}");
         }
         self.index.open.remove(&id);
-        if let Subject::Vm(vm) = subject {
+        if let OperationSubject::Vm(vm) = subject {
             self.index.open_by_vm.remove(&vm);
             if has_failed {
-                self.drop_errand(vm);
+                self.drop_action(vm);
             }
         }
         self.finished.insert((applied, id));
-        self.emit(context, EventKind::OperationEnded, Object::Operation(id), message);
-        self.forget_old_operations();
+        self.emit(context, EventKind::OperationEnded, EventObject::Operation(id), message);
+        self.prune_operations();
     }
 
-    /// What happens once must not happen after it was reported as failed, when a silent host is heard
-    /// again. An edit lasts, and stays.
-    fn drop_errand(&mut self, id: VmId) {
+    /// Withdraws a VM's pending one-shot action, so that a reconnecting host does not run it after
+    /// it was reported as failed. Spec edits are persistent and stay.
+    fn drop_action(&mut self, id: VmId) {
         let applied = self.applied;
         let Some(vm) = self.vms.get_mut(&id) else { return };
-        let is_over = vm.seen.as_ref().is_some_and(|seen| seen.errands >= vm.errands);
-        if is_over || matches!(vm.errand, None | Some(ErrandTask::Adjust { .. })) {
+        let is_over = vm.seen.as_ref().is_some_and(|seen| seen.actions >= vm.actions);
+        if is_over || matches!(vm.action, None | Some(OneShotKind::LiveUpdate { .. })) {
             return;
         }
-        vm.errand = None;
+        vm.action = None;
         vm.changed = applied;
         if let Some(host) = vm.host {
             self.touch(id, host);
         }
     }
 
-    /// Withdraws what was asked for, where that is possible: a VM should be again what it should have
-    /// been before.
-    pub(super) fn cancel_operation(&mut self, context: &mut Context, id: OperationId) -> Applied {
+    /// Cancels an operation and restores the previous target, if the kind of operation allows it.
+    pub(super) fn cancel_operation(&mut self, context: &mut ApplyContext, id: OperationId) -> ApplyResult {
         let operation = self
             .operations
             .get(&id)
-            .ok_or_else(|| Refusal::not_found(format!("operation {id}")))?;
+            .ok_or_else(|| Rejection::not_found(format!("operation {id}")))?;
         if !operation.is_open() {
             let message = format!("the operation has ended: {}", operation.status.as_str());
-            return Err(Refusal::conflict(message));
+            return Err(Rejection::conflict(message));
         }
-        if let (true, Subject::Vm(vm)) = (operation.kind.is_migration(), operation.subject) {
-            if !self.vms.get(&vm).is_some_and(Vm::is_moving) {
-                return Err(Refusal::conflict("the VM has left its old host; migrate it back"));
+        if let (true, OperationSubject::Vm(vm)) = (operation.kind.is_migration(), operation.subject) {
+            if !self.vms.get(&vm).is_some_and(Vm::is_transferring) {
+                return Err(Rejection::conflict("cannot cancel the migration: the switchover has happened; migrate the VM \
+                 back instead"));
             }
-            self.stop_drain_for(vm, &format!("was called back by {}", context.actor));
-            self.recall(vm);
+            self.stop_drain_for(vm, &format!("had its migration cancelled by {}", context.actor));
+            self.cancel_migration(vm);
             let reason = format!("cancelled by {}", context.actor);
             self.end_operation(context, id, OperationStatus::Cancelled { reason });
             return Ok(Outcome::Done);
         }
-        if let Subject::Host(host) = operation.subject {
+        if let OperationSubject::Host(host) = operation.subject {
             let reason = format!("cancelled by {}", context.actor);
-            self.call_off_drain(context, host, reason);
+            self.cancel_drain(context, host, reason);
             return Ok(Outcome::Done);
         }
-        let (vm, target, stop_mode) = match (operation.kind, operation.subject, operation.before) {
-            (OperationKind::CreateVm | OperationKind::CloneVm, Subject::Vm(vm), _) => {
-                (vm, Target::Absent, StopMode::Force)
+        let (vm, target, stop_mode) = match (operation.kind, operation.subject, operation.previous_target) {
+            (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
+                (vm, TargetState::Absent, StopMode::Force)
             }
-            (OperationKind::StartVm, Subject::Vm(vm), Some(before)) => {
+            (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
                 (vm, before, StopMode::Graceful)
             }
             (kind, ..) => {
-                let message = format!("{kind} cannot be undone half-way; wait for its end");
-                return Err(Refusal::conflict(message));
+                let message = format!("{kind} cannot be cancelled; wait for it to finish");
+                return Err(Rejection::conflict(message));
             }
         };
         if let Some(vm) = self.vms.get_mut(&vm) {
-            vm.errand = None;
+            vm.action = None;
         }
         let reason = format!("cancelled by {}", context.actor);
         self.end_operation(context, id, OperationStatus::Cancelled { reason });
@@ -167,30 +167,31 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Ends those of the named operations whose deadline has passed, with what they wait for.
+    /// Fails each of `operations` whose deadline has passed, and records why it was waiting.
     pub(super) fn expire_operations(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         operations: &[OperationId],
-    ) -> Applied {
+    ) -> ApplyResult {
         for id in operations {
             let Some(operation) = self.operations.get(id) else { continue };
             if operation.is_open() && operation.deadline <= self.clock {
-                let reason = format!("not done in time: {}", self.waits_for(operation));
+                let reason = format!("timed out: {}", self.waits_for(operation));
                 let (kind, subject) = (operation.kind, operation.subject);
                 match (kind, subject) {
-                    (kind, Subject::Vm(vm)) if kind.is_migration() => {
-                        self.stop_drain_for(vm, "did not arrive in time");
-                        self.recall(vm);
+                    (kind, OperationSubject::Vm(vm)) if kind.is_migration() => {
+                        self.stop_drain_for(vm, "did not migrate in time");
+                        self.cancel_migration(vm);
                     }
-                    (_, Subject::Host(host)) => drop(self.forget_drain(host)),
+                    (_, OperationSubject::Host(host)) => drop(self.take_drain(host)),
                     _ => {}
                 }
                 self.end_operation(context, *id, OperationStatus::Failed { reason });
                 match (kind, subject) {
-                    // On a host that is not heard it may be done, and its guest may run.
-                    (OperationKind::CloneVm, Subject::Vm(vm)) if self.is_heard(vm) => {
-                        self.retarget(context, vm, Target::Absent, StopMode::Force);
+                    // On an unreachable host the clone may have succeeded and be running, so it is
+                    // kept.
+                    (OperationKind::CloneVm, OperationSubject::Vm(vm)) if self.is_reachable(vm) => {
+                        self.retarget(context, vm, TargetState::Absent, StopMode::Force);
                     }
                     _ => {}
                 }
@@ -199,21 +200,21 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Whether a VM waits for a host, or its host is heard.
-    fn is_heard(&self, vm: VmId) -> bool {
+    /// Whether a VM is unplaced or on a connected host.
+    fn is_reachable(&self, vm: VmId) -> bool {
         let host = self.vms.get(&vm).and_then(|vm| self.hosts.get(&vm.host?));
         host.is_none_or(|host| host.connectivity == Connectivity::Connected)
     }
 
-    /// What an open operation waits for, as a clause for people.
+    /// Describes for users why an open operation has not finished.
     pub fn waits_for(&self, operation: &Operation) -> String {
         let vm = match operation.subject {
-            Subject::Image(_) => return "members copy the image".to_owned(),
-            Subject::Host(host) => {
+            OperationSubject::Image(_) => return "the image is being replicated to the members".to_owned(),
+            OperationSubject::Host(host) => {
                 let host = self.hosts.get(&host);
                 return host.map_or("the host is gone".to_owned(), |it| drain::progress(self, it));
             }
-            Subject::Vm(vm) => match self.vms.get(&vm) {
+            OperationSubject::Vm(vm) => match self.vms.get(&vm) {
                 Some(vm) => vm,
                 None => return "the VM is gone".to_owned(),
             },
@@ -226,32 +227,32 @@ impl State {
                 }
             };
         };
-        if let Some(migration) = vm.migration.as_ref().filter(|_| vm.is_moving()) {
-            let to = self.hosts.get(&migration.other).map(|host| &host.name);
+        if let Some(migration) = vm.migration.as_ref().filter(|_| vm.is_transferring()) {
+            let to = self.hosts.get(&migration.peer).map(|host| &host.name);
             let to = to.map_or_else(|| "?".to_owned(), ToString::to_string);
-            return format!("the VM goes from host {} to host {to}", host.name);
+            return format!("the VM is migrating from host {} to host {to}", host.name);
         }
         match self.observed(vm) {
-            crate::vm::Observed::Unknown { .. } => {
+            crate::vm::ObservedState::Unknown { .. } => {
                 format!("host {} is {}", host.name, host.connectivity)
             }
-            crate::vm::Observed::Known { state: VmState::Preparing, reason, .. }
+            crate::vm::ObservedState::Known { state: VmState::Preparing, reason, .. }
                 if vm.source().is_some() && reason.is_empty() =>
             {
                 format!("its disks are being copied on host {}", host.name)
             }
-            crate::vm::Observed::Known { state, reason, .. } if reason.is_empty() => {
+            crate::vm::ObservedState::Known { state, reason, .. } if reason.is_empty() => {
                 format!("the VM is {state} on host {}", host.name)
             }
-            crate::vm::Observed::Known { state, reason, .. } => {
+            crate::vm::ObservedState::Known { state, reason, .. } => {
                 format!("the VM is {state} on host {}: {reason}", host.name)
             }
-            crate::vm::Observed::Absent => format!("host {} has not begun yet", host.name),
+            crate::vm::ObservedState::Absent => format!("host {} has not reported the VM yet", host.name),
         }
     }
 
-    fn forget_old_operations(&mut self) {
-        while self.finished.len() > OPERATIONS_KEPT {
+    fn prune_operations(&mut self) {
+        while self.finished.len() > OPERATIONS_RETAINED {
             let Some(oldest) = self.finished.get_min().copied() else { return };
             self.finished.remove(&oldest);
             self.operations.remove(&oldest.1);

@@ -1,64 +1,66 @@
-//! A state from a backup, made fit to go on.
+//! Turns the state from a backup into the state of a new cluster.
 //!
-//! The lost members went on after the backup: they counted entries, terms and generations further,
-//! let members in, and told agents what to run. Nothing here says how far. So everything that counts
-//! goes on from the present time, which is more than they can have counted to; agents then take the
-//! restored members for the newer ones, whoever else is still running.
+//! The lost members advanced log indexes, terms and generations by an unknown amount after the
+//! backup. All counters therefore resume at a value derived from the current time, which exceeds
+//! any they reached. Agents then prefer the restored members to any old ones that still run.
 
 use std::collections::BTreeSet;
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::{Generation, ImageId, LogIndex, MemberId, Timestamp, VmId};
 
-use super::Context;
+use super::ApplyContext;
 use crate::command::{Actor, NewMember, NewUser};
-use crate::event::{EventKind, Object};
+use crate::event::{EventKind, EventObject};
 use crate::member::Member;
-use crate::outcome::{Refusal, RefusalCode};
-use crate::restoration::Restoration;
+use crate::outcome::{Rejection, RejectionCode};
+use crate::restoration::RestoreInfo;
 use crate::state::State;
 
-/// What a restored cluster begins with.
+/// Parameters of [`State::restored`].
 #[derive(Debug, Clone)]
-pub struct Beginning {
+pub struct RestoreParams {
     pub at: Timestamp,
-    /// Its only member, with the id that [`State::first_member_after`] gives.
+    /// The only member of the restored cluster, with the id from [`State::first_member_after`].
     pub member: NewMember,
-    /// Takes the place of a user of the same name.
+    /// Administrator to create. Replaces any user of the same name.
     pub admin: NewUser,
     /// Images that the member holds.
     pub images: BTreeSet<ImageId>,
 }
 
-/// Where counters go on: microseconds since 1970. Members count slower than that, and readers of JSON
-/// lose no digit before the year 2255.
+/// The value at which counters resume: microseconds since 1970. Counters grow slower than that, and
+/// the value is exact as a JSON number until the year 2255.
 const fn count_from(at: Timestamp) -> u64 {
     at.0.saturating_mul(1000)
 }
 
 impl State {
-    /// The id of the member with which this state is restored at `at`: seconds since 1970, which no
-    /// member let in by the lost ones can have.
+    /// The member id for a restore at time `at`: seconds since 1970, which exceeds any id that the
+    /// lost members assigned.
     pub fn first_member_after(&self, at: Timestamp) -> MemberId {
         MemberId((at.0 / 1000).max(self.last_member.0 + 1))
     }
 
-    /// This state with a new member, as one entry later than any that was lost.
-    pub fn restored(mut self, beginning: &Beginning) -> Result<Self, Refusal> {
-        let Beginning { at, member, admin, images } = beginning;
+    /// Returns this state with a single new member, at a log index above all lost entries.
+    ///
+    /// # Errors
+    /// If the clock is behind the backup, or the administrator cannot be created.
+    pub fn restored(mut self, params: &RestoreParams) -> Result<Self, Rejection> {
+        let RestoreParams { at, member, admin, images } = params;
         if *at <= self.clock {
-            let message = "this machine's clock is behind the backup; set it right first";
-            return Err(Refusal::new(RefusalCode::Invalid, message));
+            let message = "cannot restore: this machine's clock is behind the backup; correct the clock first";
+            return Err(Rejection::new(RejectionCode::Invalid, message));
         }
         let from = self.applied;
         self.advance(LogIndex(count_from(*at).max(from.0 + 1)));
         self.clock = *at;
         self.replace_members(member);
-        self.forget_holders(images);
-        self.ask_hosts(Restoration { at: *at, from, first_member: member.id });
-        let mut context = Context { actor: Actor::System, ordinal: 0 };
+        self.reset_image_holders(images);
+        self.start_resync(RestoreInfo { at: *at, from, first_member: member.id });
+        let mut context = ApplyContext { actor: Actor::System, ordinal: 0 };
         let message = format!("cluster restored as of entry {from}, with member {}", member.id);
-        self.emit(&mut context, EventKind::ClusterRestored, Object::Cluster, message);
+        self.emit(&mut context, EventKind::ClusterRestored, EventObject::Cluster, message);
         let known = self.users.values().find(|user| user.name == admin.name).map(|user| user.id);
         if let Some(known) = known {
             self.users.remove(&known);
@@ -72,7 +74,7 @@ impl State {
         self.last_member = new.id;
     }
 
-    fn forget_holders(&mut self, held: &BTreeSet<ImageId>) {
+    fn reset_image_holders(&mut self, held: &BTreeSet<ImageId>) {
         let ids: Vec<ImageId> = self.images.keys().copied().collect();
         for id in ids {
             if let Some(image) = self.images.get_mut(&id) {
@@ -83,23 +85,23 @@ impl State {
         }
     }
 
-    /// The hosts know what was done since the state that came back. None is told anything before it has
-    /// said what it runs.
-    pub(super) fn ask_hosts(&mut self, restoration: Restoration) {
-        self.restoration = Some(restoration);
+    /// Marks all hosts for resync. A host gets no desired set until it has reported its VMs.
+    pub(super) fn start_resync(&mut self, restore: RestoreInfo) {
+        self.last_restore = Some(restore);
         let ids: Vec<VmId> = self.vms.keys().copied().collect();
         for id in ids {
             if let Some(vm) = self.vms.get_mut(&id) {
-                vm.attempts = vm.attempts.max(restoration.attempts());
+                vm.attempts = vm.attempts.max(restore.attempts());
             }
         }
         let ids: Vec<_> = self.hosts.keys().copied().collect();
         for id in ids {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
-            host.is_unasked = true;
+            host.needs_resync = true;
             host.generation = host.generation.next().max(Generation(self.applied.0));
             host.accepted = Generation(0);
-            // What it has may name VMs that run elsewhere by now: no lease before it has a new set.
+            // The host's old set may list VMs that now run elsewhere, so it gets no lease with that
+            // set.
             host.fence = host.generation;
             host.changed = self.applied;
             if host.connectivity == Connectivity::Connected {

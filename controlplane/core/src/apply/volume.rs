@@ -1,81 +1,81 @@
-//! Volumes that VMs are to have, and what is done with others.
+//! Validation of volume attachments, and auditing of volume changes.
 //!
-//! A host knows what it keeps, and says so with its inventory; the state has nothing but that word. A volume
-//! is given to a VM by the spec that names it, and the host does the rest.
+//! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
+//! its spec.
 
-use novacron_protocol::vm::{DataDisk, Target, VmSpec};
+use novacron_protocol::vm::{DataDisk, TargetState, VmSpec};
 use novacron_protocol::{HostId, VmId, VolumeId};
 
-use super::Context;
+use super::ApplyContext;
 use super::vm::invalid;
-use crate::event::{EventKind, Object};
-use crate::outcome::{Applied, Outcome, Refusal};
+use crate::event::{EventKind, EventObject};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
 use crate::state::State;
 use crate::vm::Vm;
 
 impl State {
-    /// Checks the volumes that `spec` names beside those of the disks that VM `id` has already: they are
-    /// there, on `host` if it has one, and nobody else's.
+    /// Checks that each volume that `spec` newly attaches exists, is on the VM's `host` and is not
+    /// claimed by another VM.
     pub(super) fn check_volumes(
         &self,
         id: VmId,
         spec: &VmSpec,
         before: &[DataDisk],
         host: Option<HostId>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         for (at, disk) in spec.disks.iter().enumerate() {
             let is_new = !before.iter().any(|known| known.name == disk.name);
             let Some(wanted) = disk.volume.filter(|_| is_new) else { continue };
-            let refuse = |field, message| Err(invalid(&format!("disks/{at}/{field}"), message));
-            let Some((keeper, volume)) = self.volume(wanted) else {
-                return refuse("volume", format!("there is no volume {wanted}"));
+            let reject = |field, message| Err(invalid(&format!("disks/{at}/{field}"), message));
+            let Some((volume_host, volume)) = self.volume(wanted) else {
+                return reject("volume", format!("there is no volume {wanted}"));
             };
             let name = &volume.name;
-            if keeper.deleted.contains(&wanted) {
-                return refuse("volume", format!("volume {name} is being deleted"));
+            if volume_host.deleted.contains(&wanted) {
+                return reject("volume", format!("volume {name} is being deleted"));
             }
             if let Some(user) = self.volume_user(wanted).filter(|user| user.id != id) {
-                return refuse("volume", format!("VM {} is to have volume {name}", user.name));
+                return reject("volume", format!("VM {} has claimed volume {name}", user.name));
             }
-            if host.is_some_and(|host| host != keeper.id) {
-                let (there, here) = (&keeper.name, self.host_name(host));
+            if host.is_some_and(|host| host != volume_host.id) {
+                let (there, here) = (&volume_host.name, self.host_name(host));
                 let message =
-                    format!("volume {name} is on host {there}, and the VM on host {here}");
-                return refuse("volume", message);
+                    format!("volume {name} is on host {there}, but the VM is on host {here}");
+                return reject("volume", message);
             }
             if disk.pool != volume.pool {
                 let pool =
                     volume.pool.as_ref().map_or("no pool".to_owned(), |it| format!("pool {it}"));
-                return refuse("pool", format!("volume {name} is in {pool}"));
+                return reject("pool", format!("volume {name} is in {pool}"));
             }
             if disk.size < volume.size {
-                return refuse(
+                return reject(
                     "size",
-                    format!("a disk only grows; volume {name} has {}", volume.size),
+                    format!("a disk cannot shrink; the size of volume {name} is {}", volume.size),
                 );
             }
         }
         Ok(())
     }
 
-    /// The VM that is to have a volume.
+    /// The VM whose spec claims a volume.
     pub fn volume_user(&self, id: VolumeId) -> Option<&Vm> {
-        let mut stay = self.vms.values().filter(|vm| vm.target != Target::Absent);
-        stay.find(|vm| vm.volumes().any(|its| its == id))
+        let mut live = self.vms.values().filter(|vm| vm.target != TargetState::Absent);
+        live.find(|vm| vm.volumes().any(|its| its == id))
     }
 
     pub(super) fn record_volume(
         &mut self,
-        context: &mut Context,
+        context: &mut ApplyContext,
         id: HostId,
-        what: &str,
+        description: &str,
         deleted: Option<VolumeId>,
-    ) -> Applied {
+    ) -> ApplyResult {
         if let Some(volume) = deleted {
             if let Some(user) = self.volume_user(volume) {
                 let name = self.volume(volume).map_or("", |(_, volume)| volume.name.as_str());
-                let message = format!("VM {} is to have volume {name}", user.name);
-                return Err(Refusal::conflict(format!("{message}; detach it there first")));
+                let message = format!("VM {} has claimed volume {name}", user.name);
+                return Err(Rejection::conflict(format!("{message}; detach it first")));
             }
             let host = self.host_mut(id)?;
             if host.volume(volume).is_some() && !host.deleted.contains(&volume) {
@@ -83,7 +83,7 @@ impl State {
             }
         }
         self.host_mut(id)?;
-        self.emit(context, EventKind::VolumeChanged, Object::Host(id), what);
+        self.emit(context, EventKind::VolumeChanged, EventObject::Host(id), description);
         Ok(Outcome::Done)
     }
 }

@@ -1,22 +1,22 @@
-//! What commands do to the state, told as stories.
+//! Scenario tests of the state machine's commands.
 
-use crate::fixture::{
-    Fixture, SECRET, addresses, code, field, host, name, new_vm, operation, redemption, story, vm,
+use crate::fixture::{self, 
+    Fixture, SECRET, addresses, code, field, host, name, new_vm, operation, redemption, event_lines, vm,
 };
-use novacron_controlplane_core::apply::Configuration;
+use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
     DecodeCommandError, NewImage, Redemption, RequestKey, VmAction,
 };
 use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::operation::{OPERATION_LIFE, OperationStatus};
-use novacron_controlplane_core::outcome::{Outcome, RefusalCode};
-use novacron_controlplane_core::vm::Observed;
+use novacron_controlplane_core::operation::{OPERATION_TIMEOUT, OperationStatus};
+use novacron_controlplane_core::outcome::{Outcome, RejectionCode};
+use novacron_controlplane_core::vm::ObservedState;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, Target, VmSpec, VmState,
+    DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
@@ -46,7 +46,7 @@ fn a_vm_lives_from_create_to_delete() {
     assert!(lab.state.vm(vm(1)).is_none());
     assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 0);
     assert_eq!(lab.state.open_operations().count(), 0, "every operation ended");
-    insta::assert_snapshot!(story(&lab.state));
+    insta::assert_snapshot!(event_lines(&lab.state));
 }
 
 #[test]
@@ -56,15 +56,15 @@ fn placement_is_validated_again_in_apply() {
     lab.create_vm(1, "a").unwrap();
     lab.create_vm(2, "b").unwrap();
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
-    let refusal = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::Infeasible);
-    assert_eq!(refusal.message, "host h1 cannot take it: 2 CPUs wanted, 1 free");
-    assert_eq!(code(lab.apply(Command::Place { vm: vm(1), host: host(1) })), RefusalCode::Conflict);
+    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    assert_eq!(rejection.code, RejectionCode::Infeasible);
+    assert_eq!(rejection.message, "host h1 cannot take the VM: 2 CPUs wanted, 1 free");
+    assert_eq!(code(lab.apply(Command::Place { vm: vm(1), host: host(1) })), RejectionCode::Conflict);
     assert_eq!(lab.state.host(host(1)).unwrap().allocated.cpus.0, 2);
 }
 
 #[test]
-fn a_vm_grows_as_far_as_its_host_has_room_and_its_disks_never_shrink() {
+fn resize_is_limited_by_host_capacity_and_disks_cannot_shrink() {
     let mut lab = Fixture::new();
     lab.add_host(1, 4, 8);
     let mut new = new_vm(1, "web");
@@ -79,25 +79,25 @@ fn a_vm_grows_as_far_as_its_host_has_room_and_its_disks_never_shrink() {
     };
     let before = lab.state.vm(vm(1)).unwrap().revision;
     let too_many = lab.edit(1, edit(&|spec| spec.cpus = VcpuCount(5)), 2).unwrap_err();
-    assert_eq!(too_many.code, RefusalCode::Infeasible);
-    assert_eq!(too_many.message, "host h1 cannot take it: 5 CPUs wanted, 4 free");
+    assert_eq!(too_many.code, RejectionCode::Infeasible);
+    assert_eq!(too_many.message, "host h1 cannot take the VM: 5 CPUs wanted, 4 free");
     let shrunk = lab.edit(1, edit(&|spec| spec.disks[0].size = ByteCount::gib(1)), 2);
     assert_eq!(field(shrunk).0, "disks/0/size");
     let moved = lab.edit(1, edit(&|spec| spec.image.0 = Digest([9; 32])), 2);
     assert_eq!(field(moved).0, "image");
-    assert_eq!(lab.state.vm(vm(1)).unwrap().revision, before, "nothing half-done");
+    assert_eq!(lab.state.vm(vm(1)).unwrap().revision, before, "rejected edits leave the VM unchanged");
 
     lab.apply(Command::Cordon { host: host(1), reason: "full".into() }).unwrap();
     lab.edit(1, edit(&|spec| spec.cpus = VcpuCount(4)), 2).unwrap();
     let (known, on) = (lab.state.vm(vm(1)).unwrap(), lab.state.host(host(1)).unwrap());
     assert_eq!((known.spec.cpus, on.allocated.cpus), (VcpuCount(4), VcpuCount(4)));
-    assert!(known.revision > before, "its host is told");
+    assert!(known.revision > before, "the edit creates a new revision");
     lab.report(1, VmState::Running, "").unwrap();
     assert!(!lab.state.operation(operation(2)).unwrap().is_open());
 }
 
 #[test]
-fn what_a_spec_names_has_to_be_there() {
+fn spec_references_must_exist() {
     let mut lab = Fixture::new();
     lab.add_host(1, 4, 8);
     let mut create = |change: &dyn Fn(&mut VmSpec)| {
@@ -108,13 +108,13 @@ fn what_a_spec_names_has_to_be_there() {
     let pool = create(&|spec| spec.root.pool = Some(name("fast")));
     assert_eq!(pool, ("root/pool".to_owned(), "no host has a pool fast".to_owned()));
     assert_eq!(create(&|spec| spec.iso = Some(ImageId(Digest([9; 32])))).0, "iso");
-    let kernel = create(&|spec| spec.iso = Some(crate::fixture::image()));
-    assert_eq!(kernel.1, "image tiny has no raw disk, which a CD is");
+    let kernel = create(&|spec| spec.iso = Some(fixture::image()));
+    assert_eq!(kernel.1, "image tiny cannot be used as a CD-ROM: it has no raw disk");
     assert_eq!(create(&|spec| spec.memory = ByteCount(1)).0, "memory");
 }
 
 #[test]
-fn no_two_vms_are_given_one_network_address() {
+fn mac_addresses_are_unique() {
     let mut lab = Fixture::new();
     let with = |n: u128, address: &str| {
         let mut new = new_vm(n, &format!("vm-{n}"));
@@ -123,20 +123,20 @@ fn no_two_vms_are_given_one_network_address() {
     };
     let (first, second) = ("52:54:00:00:00:01", "52:54:00:00:00:02");
     lab.apply(Command::CreateVm(with(1, first))).unwrap();
-    let taken = ("networks/0/mac".to_owned(), format!("VM vm-1 has a card with {first}"));
+    let taken = ("networks/0/mac".to_owned(), format!("VM vm-1 already has a NIC with address {first}"));
     assert_eq!(field(lab.apply(Command::CreateVm(with(2, first)))), taken);
     lab.apply(Command::CreateVm(with(2, second))).unwrap();
     assert_eq!(field(lab.edit(2, *with(2, first).spec, 900)), taken);
 
     lab.edit(1, VmSpec { priority: 9, ..*with(1, first).spec }, 901).unwrap();
     lab.edit(1, *new_vm(1, "vm-1").spec, 902).unwrap();
-    lab.edit(2, *with(2, first).spec, 903).expect("nobody has it any more");
+    lab.edit(2, *with(2, first).spec, 903).expect("the address is free again");
 }
 
 #[test]
-fn a_repeated_request_is_answered_and_not_done_again() {
+fn repeated_request_returns_the_cached_response() {
     let mut lab = Fixture::new();
-    let key = RequestKey { id: RequestId::from_uuid(crate::fixture::id(7)), fingerprint: Digest([1; 32]) };
+    let key = RequestKey { id: RequestId::from_uuid(fixture::id(7)), fingerprint: Digest([1; 32]) };
     let create = |n| {
         Envelope::from_actor(Timestamp(0), Actor::System, Command::CreateVm(new_vm(n, "web")))
             .once(key)
@@ -147,11 +147,11 @@ fn a_repeated_request_is_answered_and_not_done_again() {
     assert_eq!(lab.state.vms().count(), 1);
     let other = RequestKey { fingerprint: Digest([2; 32]), ..key };
     let reused = lab.apply_envelope(create(3).once(other));
-    assert_eq!(code(reused), RefusalCode::KeyReused);
+    assert_eq!(code(reused), RejectionCode::KeyReused);
 }
 
 #[test]
-fn words_of_an_agent_older_than_what_is_known_are_passed_over() {
+fn stale_agent_reports_are_ignored() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
@@ -159,14 +159,14 @@ fn words_of_an_agent_older_than_what_is_known_are_passed_over() {
     let old = lab.state.vm(vm(1)).unwrap().revision;
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
-    let mut say = |revision| {
+    let mut report = |revision| {
         let seen = ObservedVm::new(vm(1), revision, VmState::Running);
         lab.apply(Command::Observe { host: host(1), generation: revision, vms: vec![seen] })
             .unwrap();
         lab.state.vm(vm(1)).unwrap().seen.as_ref().unwrap().state
     };
-    assert_eq!(say(old), VmState::Stopped);
-    assert_eq!(say(Generation(99)), VmState::Stopped, "nor words from a future that is not ours");
+    assert_eq!(report(old), VmState::Stopped);
+    assert_eq!(report(Generation(99)), VmState::Stopped, "reports of unknown revisions are ignored");
 }
 
 #[test]
@@ -189,61 +189,61 @@ fn an_old_failure_does_not_fail_a_new_operation() {
 }
 
 #[test]
-fn what_happens_once_ends_with_its_own_verdict() {
+fn one_shot_operation_ends_with_the_result_of_its_action() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(2, "bare").unwrap();
     lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap();
     lab.report(2, VmState::Running, "").unwrap();
     let bare = lab.act(2, VmAction::TakeSnapshot(name("now")), 90).unwrap_err();
-    assert_eq!(bare.message, "VM bare has no disk, which is what a snapshot keeps");
+    assert_eq!(bare.message, "cannot snapshot VM bare: it has no disk");
     let mut new = new_vm(1, "web");
     new.spec.disks = vec![data_disk()];
     lab.apply(Command::CreateVm(new)).unwrap();
-    assert_eq!(code(lab.act(1, VmAction::Reset, 2)), RefusalCode::Conflict, "it has never run");
+    assert_eq!(code(lab.act(1, VmAction::Reset, 2)), RejectionCode::Conflict, "it has never run");
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
-    let mut errand = |action, op, errand_failure: &str| {
+    let mut run_action = |action, op, action_failure: &str| {
         lab.act(1, action, op).unwrap();
         let known = lab.state.vm(vm(1)).unwrap().clone();
-        let mut say = |errands| {
+        let mut report = |actions| {
             let running = ObservedVm::new(vm(1), known.revision, VmState::Running);
-            let seen = ObservedVm { errands, errand_failure: errand_failure.into(), ..running };
+            let seen = ObservedVm { actions, action_failure: action_failure.into(), ..running };
             let generation = known.revision;
             lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
             lab.state.operation(operation(op)).unwrap().status.clone()
         };
-        assert_eq!(say(known.errands - 1), OperationStatus::Running, "that it runs is no answer");
-        say(known.errands)
+        assert_eq!(report(known.actions - 1), OperationStatus::Running, "the action has not run yet");
+        report(known.actions)
     };
-    assert_eq!(errand(VmAction::Reset, 2, ""), OperationStatus::Done);
-    let failed = errand(VmAction::TakeSnapshot(name("a")), 3, "no disk can hold it");
+    assert_eq!(run_action(VmAction::Reset, 2, ""), OperationStatus::Done);
+    let failed = run_action(VmAction::TakeSnapshot(name("a")), 3, "no disk can hold it");
     assert_eq!(failed.reason(), Some("no disk can hold it"));
 }
 
 #[test]
-fn what_happens_once_never_happens_after_it_was_reported_as_failed() {
+fn timed_out_one_shot_action_is_withdrawn() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.act(1, VmAction::Revert(name("monday")), 2).unwrap();
-    let told = lab.state.desired_set(host(1)).unwrap();
-    assert!(told.vms[0].errand.is_some());
+    let before = lab.state.desired_set(host(1)).unwrap();
+    assert!(before.vms[0].action.is_some());
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     lab.apply(Command::SetConnectivity { hosts }).unwrap();
-    lab.now += OPERATION_LIFE.0 / 1000;
+    lab.now += OPERATION_TIMEOUT.0 / 1000;
     lab.apply(Command::ExpireOperations { operations: vec![operation(2)] }).unwrap();
-    let given_up = lab.state.operation(operation(2)).unwrap();
-    assert_eq!(given_up.status.reason(), Some("not done in time: host h1 is disconnected"));
+    let expired = lab.state.operation(operation(2)).unwrap();
+    assert_eq!(expired.status.reason(), Some("timed out: host h1 is disconnected"));
     let now = lab.state.desired_set(host(1)).unwrap();
-    assert_eq!(now.vms[0].errand, None, "the guest has worked on all the time");
-    assert!(now.generation > told.generation, "its host is told when it is heard again");
+    assert_eq!(now.vms[0].action, None, "a late revert would lose the guest's writes");
+    assert!(now.generation > before.generation, "the host gets a new desired set");
 }
 
 #[test]
-fn a_start_that_is_cancelled_leaves_what_should_have_been_before() {
+fn cancelled_start_restores_the_previous_target() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
@@ -256,10 +256,10 @@ fn a_start_that_is_cancelled_leaves_what_should_have_been_before() {
         (known.target, known.stop_mode)
     };
     let needless = start_and_cancel(&mut lab, 2);
-    assert_eq!(needless.0, Target::Running, "it ran, and nobody wanted it stopped");
+    assert_eq!(needless.0, TargetState::Running, "the VM was already running");
     lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
-    assert_eq!(start_and_cancel(&mut lab, 4), (Target::Stopped, StopMode::Graceful));
+    assert_eq!(start_and_cancel(&mut lab, 4), (TargetState::Stopped, StopMode::Graceful));
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().clone();
-    // Has its agent say from which revision the guest was made.
+    // Reports the revision from which the guest was defined.
     let seen = |lab: &mut Fixture, defined| {
         let revision = lab.state.vm(vm(1)).unwrap().revision;
         let seen = ObservedVm { defined, ..ObservedVm::new(vm(1), revision, VmState::Running) };
@@ -280,7 +280,7 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
     };
     let rank = VmSpec { priority: 9, ..first.spec };
     lab.edit(1, rank.clone(), 2).unwrap();
-    assert!(!seen(&mut lab, first.revision), "who goes first is nothing to the guest");
+    assert!(!seen(&mut lab, first.revision), "priority does not affect the guest");
     lab.edit(1, VmSpec { memory: ByteCount::gib(2), ..rank }, 3).unwrap();
     assert!(seen(&mut lab, first.revision));
     let newest = lab.state.vm(vm(1)).unwrap().revision;
@@ -288,7 +288,7 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
 }
 
 #[test]
-fn memory_that_a_guest_may_still_have_goes_to_nobody_else() {
+fn memory_stays_reserved_until_the_guest_releases_it() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 4);
     let mut new = new_vm(1, "web");
@@ -299,34 +299,34 @@ fn memory_that_a_guest_may_still_have_goes_to_nobody_else() {
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().revision;
     let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().allocated.memory;
-    // Has its agent say from which revision the guest was made.
-    let see = |lab: &mut Fixture, state, defined| {
+    // Reports the revision from which the guest was defined.
+    let observe = |lab: &mut Fixture, state, defined| {
         let generation = lab.state.vm(vm(1)).unwrap().revision;
         let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), generation, state) }];
         lab.apply(Command::Observe { host: host(1), generation, vms }).unwrap();
         used(lab)
     };
     lab.edit(1, small.clone(), 2).unwrap();
-    assert_eq!(see(&mut lab, VmState::Running, first), ByteCount::gib(3));
+    assert_eq!(observe(&mut lab, VmState::Running, first), ByteCount::gib(3));
     let mut other = new_vm(2, "db");
     other.spec.memory = ByteCount::gib(2);
     lab.apply(Command::CreateVm(other)).unwrap();
-    let refusal = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
-    assert_eq!(refusal.message, "host h1 cannot take it: 2 GiB memory wanted, 1 GiB free");
-    assert_eq!(see(&mut lab, VmState::Stopped, first), ByteCount::gib(3), "it is being restarted");
+    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    assert_eq!(rejection.message, "host h1 cannot take the VM: 2 GiB memory wanted, 1 GiB free");
+    assert_eq!(observe(&mut lab, VmState::Stopped, first), ByteCount::gib(3), "it is being restarted");
     let newest = lab.state.vm(vm(1)).unwrap().revision;
-    assert_eq!(see(&mut lab, VmState::Running, newest), ByteCount::gib(1));
+    assert_eq!(observe(&mut lab, VmState::Running, newest), ByteCount::gib(1));
     lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap();
 
     lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
-    see(&mut lab, VmState::Stopped, newest);
+    observe(&mut lab, VmState::Stopped, newest);
     lab.edit(1, VmSpec { memory: ByteCount::mib(512), ..small }, 4).unwrap();
     let left = ByteCount::gib(2) + ByteCount::mib(512);
-    assert_eq!(see(&mut lab, VmState::Stopped, newest), left, "one that is off has none");
+    assert_eq!(observe(&mut lab, VmState::Stopped, newest), left, "a stopped VM releases memory immediately");
 }
 
 #[test]
-fn a_host_keeps_free_what_its_guests_can_grow_to() {
+fn host_reserves_memory_max() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 4);
     let mut new = new_vm(1, "web");
@@ -341,21 +341,21 @@ fn a_host_keeps_free_what_its_guests_can_grow_to() {
     let mut other = new_vm(2, "db");
     other.spec.memory = ByteCount::gib(2);
     lab.apply(Command::CreateVm(other)).unwrap();
-    let refusal = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
-    assert_eq!(refusal.message, "host h1 cannot take it: 2 GiB memory wanted, 1 GiB free");
+    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    assert_eq!(rejection.message, "host h1 cannot take the VM: 2 GiB memory wanted, 1 GiB free");
 
     lab.edit(1, VmSpec { memory: ByteCount::gib(3), ..spec.clone() }, 2).unwrap();
     assert_eq!(used(&lab), ByteCount::gib(3));
     let beyond = VmSpec { memory: ByteCount::gib(4), ..spec.clone() };
-    let refusal = lab.edit(1, beyond, 3).unwrap_err();
-    assert_eq!(refusal.message, "memory_max must be 4 GiB to 16 TiB, not 3 GiB");
+    let rejection = lab.edit(1, beyond, 3).unwrap_err();
+    assert_eq!(rejection.message, "memory_max must be 4 GiB to 16 TiB, not 3 GiB");
 
     lab.edit(1, VmSpec { memory_max: None, ..spec }, 4).unwrap();
-    assert_eq!(used(&lab), ByteCount::gib(3), "its guest was started with that");
+    assert_eq!(used(&lab), ByteCount::gib(3), "the guest was started with the old limit");
 }
 
 #[test]
-fn silence_makes_vms_unknown_and_never_stopped() {
+fn vms_on_a_disconnected_host_are_unknown() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
@@ -367,30 +367,30 @@ fn silence_makes_vms_unknown_and_never_stopped() {
     let known = lab.state.vm(vm(1)).unwrap();
     assert_eq!(
         lab.state.observed(known),
-        Observed::Unknown { since: lab.clock(), last: Some(VmState::Running) }
+        ObservedState::Unknown { since: lab.clock(), last: Some(VmState::Running) }
     );
-    assert_eq!(known.target, Target::Running, "nothing is asked of the VM");
+    assert_eq!(known.target, TargetState::Running, "the target is unchanged");
 }
 
 #[test]
-fn a_stuck_operation_ends_with_what_it_waits_for() {
+fn expired_operation_reports_why_it_was_waiting() {
     let mut lab = Fixture::new();
     lab.create_vm(1, "web").unwrap();
     let expire = || Command::ExpireOperations { operations: vec![operation(101)] };
     lab.apply(expire()).unwrap();
     assert!(lab.state.operation(operation(101)).unwrap().is_open(), "not before its deadline");
-    lab.now += OPERATION_LIFE.0 / 1000;
+    lab.now += OPERATION_TIMEOUT.0 / 1000;
     lab.apply(expire()).unwrap();
     let ended = lab.state.operation(operation(101)).unwrap();
     assert_eq!(
         ended.status.reason(),
-        Some("not done in time: no host can take the VM yet: there is none")
+        Some("timed out: no host can take the VM yet: the cluster has no hosts")
     );
     assert!(lab.state.vm(vm(1)).is_some(), "the desired state stays");
 }
 
 #[test]
-fn a_vm_whose_host_is_just_being_chosen_is_not_said_to_have_none() {
+fn pending_placement_is_distinguished_from_infeasible_placement() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
@@ -402,7 +402,7 @@ fn a_vm_whose_host_is_just_being_chosen_is_not_said_to_have_none() {
     assert_eq!(lab.state.waits_for(open), why);
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
     let stopped = &lab.state.operation(operation(2)).unwrap().status;
-    assert_eq!(stopped, &OperationStatus::Done, "it runs nowhere");
+    assert_eq!(stopped, &OperationStatus::Done, "an unplaced VM is already stopped");
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn a_newer_request_supersedes_and_a_cancelled_create_is_withdrawn() {
     assert!(status.reason().unwrap().starts_with("superseded by stop-vm"));
     assert_eq!(
         code(lab.apply(Command::CancelOperation { operation: operation(2) })),
-        RefusalCode::Conflict
+        RejectionCode::Conflict
     );
     lab.create_vm(3, "db").unwrap();
     lab.apply(Command::CancelOperation { operation: operation(103) }).unwrap();
@@ -422,29 +422,29 @@ fn a_newer_request_supersedes_and_a_cancelled_create_is_withdrawn() {
 }
 
 #[test]
-fn tokens_let_in_as_often_as_they_say_and_leave_a_record() {
+fn tokens_enforce_their_use_count_and_are_audited() {
     let mut lab = Fixture::new();
     let token = lab.token(77, JoinRole::Host, 1);
     let mut wrong = redemption(token, 1);
     wrong.secret = Digest([0; 32]);
-    assert_eq!(code(lab.apply(Command::Redeem(wrong))), RefusalCode::TokenUnknown);
+    assert_eq!(code(lab.apply(Command::Redeem(wrong))), RejectionCode::TokenUnknown);
     let member =
         Redemption { role: JoinRole::Member, member: Some(addresses(2)), ..redemption(token, 1) };
-    assert_eq!(code(lab.apply(Command::Redeem(member))), RefusalCode::TokenWrongRole);
+    assert_eq!(code(lab.apply(Command::Redeem(member))), RejectionCode::TokenWrongRole);
     let first = lab.apply(Command::Redeem(redemption(token, 1)));
     assert_eq!(first, Ok(Outcome::Host(host(1))));
-    let lost_answer = Redemption { host: host(99), ..redemption(token, 1) };
-    assert_eq!(lab.apply(Command::Redeem(lost_answer)), first, "the same key gets the same id");
-    assert_eq!(code(lab.apply(Command::Redeem(redemption(token, 2)))), RefusalCode::TokenUsedUp);
+    let retry = Redemption { host: host(99), ..redemption(token, 1) };
+    assert_eq!(lab.apply(Command::Redeem(retry)), first, "the same key gets the same id");
+    assert_eq!(code(lab.apply(Command::Redeem(redemption(token, 2)))), RejectionCode::TokenUsedUp);
     lab.now += 7200;
     let late = lab.token(78, JoinRole::Host, 1);
     lab.now += 7200;
-    assert_eq!(code(lab.apply(Command::Redeem(redemption(late, 3)))), RefusalCode::TokenExpired);
-    insta::assert_snapshot!(story(&lab.state));
+    assert_eq!(code(lab.apply(Command::Redeem(redemption(late, 3)))), RejectionCode::TokenExpired);
+    insta::assert_snapshot!(event_lines(&lab.state));
 }
 
 #[test]
-fn a_known_host_comes_back_as_itself_once_and_its_old_certificates_are_void() {
+fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
@@ -453,39 +453,39 @@ fn a_known_host_comes_back_as_itself_once_and_its_old_certificates_are_void() {
     let generation = lab.state.host(host(1)).unwrap().generation;
     lab.now += 800_000;
     let token = lab.token_for(77, host(1));
-    // With a key of its own, or with that of another host: the token is for this one.
+    // The token determines the host, even if the key is that of another host.
     let back = Redemption { key: Digest([2; 32]), host: host(99), ..redemption(token, 9) };
     assert_eq!(lab.apply(Command::Redeem(back.clone())), Ok(Outcome::Host(host(1))));
-    assert_eq!(lab.apply(Command::Redeem(back)), Ok(Outcome::Host(host(1))), "its answer was lost");
+    assert_eq!(lab.apply(Command::Redeem(back)), Ok(Outcome::Host(host(1))), "a retry is idempotent");
     let other = redemption(token, 8);
-    assert_eq!(code(lab.apply(Command::Redeem(other))), RefusalCode::TokenUsedUp);
+    assert_eq!(code(lab.apply(Command::Redeem(other))), RejectionCode::TokenUsedUp);
 
     let known = lab.state.host(host(1)).unwrap();
     assert_eq!((known.name.as_str(), known.generation), ("h1", generation));
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(1)), "what it runs is still its own");
+    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(1)), "the host keeps its VMs");
     assert_eq!(lab.state.hosts().count(), 2);
-    let returned: Vec<_> = lab.state.returned().collect();
+    let returned: Vec<_> = lab.state.rejoined().collect();
     assert_eq!(returned, [(host(1), lab.clock())]);
-    assert_eq!(lab.state.revoked().count(), 0, "the host itself is welcome");
-    insta::assert_snapshot!(story(&lab.state));
+    assert_eq!(lab.state.revoked().count(), 0, "the host's identity is not revoked");
+    insta::assert_snapshot!(event_lines(&lab.state));
 }
 
 #[test]
-fn a_token_for_a_host_goes_with_that_host() {
+fn removing_a_host_deletes_its_rejoin_tokens() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     let token = lab.token_for(77, host(1));
-    assert_eq!(lab.state.returning_host(token), Some(host(1)));
+    assert_eq!(lab.state.rejoining_host(token), Some(host(1)));
     lab.apply(Command::RemoveHost { host: host(1) }).unwrap();
-    assert_eq!(lab.state.returning_host(token), None);
+    assert_eq!(lab.state.rejoining_host(token), None);
     let back = lab.apply(Command::Redeem(redemption(token, 9)));
-    assert_eq!(code(back), RefusalCode::TokenUnknown, "it lets in nobody else");
-    let gone = Command::AllowReturn { token: crate::fixture::new_token(78, lab.now), host: host(1) };
-    assert_eq!(code(lab.apply(gone)), RefusalCode::NotFound);
+    assert_eq!(code(back), RejectionCode::TokenUnknown, "the token admits no other host");
+    let gone = Command::AllowReturn { token: fixture::new_token(78, lab.now), host: host(1) };
+    assert_eq!(code(lab.apply(gone)), RejectionCode::NotFound);
 }
 
 #[test]
-fn members_come_by_learning_and_go_with_their_identity_revoked() {
+fn members_join_as_learners_and_are_revoked_on_removal() {
     let mut lab = Fixture::new();
     let token = lab.token(77, JoinRole::Member, 1);
     let join = Redemption {
@@ -501,7 +501,7 @@ fn members_come_by_learning_and_go_with_their_identity_revoked() {
     let mut configure = |voters: &[u64], learners: &[u64]| {
         lab.index += 1;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
-        let configuration = Configuration { voters: ids(voters), learners: ids(learners) };
+        let configuration = RaftConfiguration { voters: ids(voters), learners: ids(learners) };
         lab.state.apply_configuration(LogIndex(lab.index), &configuration);
         lab.state.member(MemberId(2)).map(|member| member.role)
     };
@@ -510,18 +510,18 @@ fn members_come_by_learning_and_go_with_their_identity_revoked() {
     lab.apply(Command::RemoveMember { member: MemberId(2) }).unwrap();
     assert_eq!(
         code(lab.apply(Command::RemoveMember { member: MemberId(1) })),
-        RefusalCode::Conflict,
+        RejectionCode::Conflict,
         "the last voter stays"
     );
     lab.index += 1;
-    let alone = Configuration { voters: vec![MemberId(1)], learners: vec![] };
+    let alone = RaftConfiguration { voters: vec![MemberId(1)], learners: vec![] };
     lab.state.apply_configuration(LogIndex(lab.index), &alone);
     assert!(lab.state.member(MemberId(2)).is_none());
     assert_eq!(lab.state.revoked().collect::<Vec<_>>(), [&Peer::Member(MemberId(2))]);
 }
 
 #[test]
-fn a_command_of_a_newer_release_is_told_apart_from_a_damaged_one() {
+fn newer_command_is_distinguished_from_a_corrupt_one() {
     let mut envelope = Envelope::system(Timestamp(0), Command::CreateVm(new_vm(1, "web")));
     envelope.version = Version(999);
     let bytes = envelope.encode().unwrap();
@@ -532,7 +532,7 @@ fn a_command_of_a_newer_release_is_told_apart_from_a_damaged_one() {
 #[test]
 fn importing_an_image_again_adds_a_holder_and_ends_at_once_when_it_is_safe() {
     let mut lab = Fixture::new();
-    let again = NewImage { operation: operation(501), ..crate::fixture::new_image() };
+    let again = NewImage { operation: operation(501), ..fixture::new_image() };
     assert!(lab.apply(Command::CreateImage(again)).is_ok());
     assert!(!lab.state.operation(operation(501)).unwrap().is_open());
     assert_eq!(lab.state.images().count(), 1);

@@ -1,33 +1,33 @@
-//! What becomes of disks that outlive VMs, or go from one to another: volumes, clones, adopted domains.
+//! Tests of volumes, storage pools, clones and adopted domains.
 
 use std::time::Duration;
 
-use crate::fixture::{Fixture, code, field, host, name, new_vm, operation, story, vm};
+use crate::fixture::{self, Fixture, code, field, host, name, new_vm, operation, event_lines, vm};
 use novacron_controlplane_core::command::{NewClone, StartPolicy, VmAction};
-use novacron_controlplane_core::fleet::Fleet;
-use novacron_controlplane_core::operation::{MIGRATION_LIFE, OperationStatus};
-use novacron_controlplane_core::outcome::RefusalCode;
+use novacron_controlplane_core::fleet::FleetController;
+use novacron_controlplane_core::operation::{MIGRATION_TIMEOUT, OperationStatus};
+use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::{Command, State, placement};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{
-    DataDisk, DiskBus, DiskCache, DiskOrigin, Keeps, ObservedVm, Target, VmSpec, VmState,
+    DataDisk, DiskBus, DiskCache, DiskOrigin, DiskRetention, ObservedVm, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::volume::Volume;
 use novacron_protocol::{ByteCount, Generation, ImageId, Labels, VcpuCount, VolumeId};
 
-/// Has host `n` say that it keeps these volumes.
-fn keep(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
+/// Makes host `n` report these volumes.
+fn report_volumes(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
     let mut inventory = lab.state.host(host(n)).unwrap().inventory.clone().unwrap();
     inventory.volumes = volumes.iter().copied().cloned().collect();
     lab.apply(Command::SetInventory { host: host(n), inventory }).unwrap();
 }
 
 fn volume() -> Volume {
-    let (id, size) = (VolumeId::from_uuid(crate::fixture::id(60)), ByteCount::gib(2));
+    let (id, size) = (VolumeId::from_uuid(fixture::id(60)), ByteCount::gib(2));
     Volume { id, name: name("old-data"), size, pool: None }
 }
 
-/// A data disk that begins as [`volume`].
+/// A data disk that attaches [`volume`].
 fn disk_of_volume() -> DataDisk {
     let (bus, cache, volume) = (DiskBus::Virtio, DiskCache::None, volume());
     let (size, volume) = (volume.size, Some(volume.id));
@@ -35,7 +35,7 @@ fn disk_of_volume() -> DataDisk {
 }
 
 #[test]
-fn a_volume_goes_to_one_vm_on_the_host_that_keeps_it() {
+fn volume_attaches_to_one_vm_on_the_same_host() {
     let mut lab = Fixture::new();
     for n in 1..=2 {
         lab.add_host(n, 8, 8);
@@ -54,49 +54,49 @@ fn a_volume_goes_to_one_vm_on_the_host_that_keeps_it() {
     };
     let unknown = field(attach(&mut lab, 1, &|_| {}));
     assert_eq!(unknown.1, format!("there is no volume {}", volume().id));
-    keep(&mut lab, 1, &[&volume()]);
+    report_volumes(&mut lab, 1, &[&volume()]);
     let elsewhere = field(attach(&mut lab, 3, &|_| {}));
     assert_eq!(elsewhere.0, "disks/0/volume");
-    assert_eq!(elsewhere.1, "volume old-data is on host h1, and the VM on host h2");
+    assert_eq!(elsewhere.1, "volume old-data is on host h1, but the VM is on host h2");
     let small = field(attach(&mut lab, 1, &|disk| disk.size = ByteCount::gib(1)));
     assert_eq!(small.0, "disks/0/size");
     let pool = field(attach(&mut lab, 1, &|disk| disk.pool = Some(name("fast"))));
     assert_eq!(pool.0, "disks/0/pool");
     attach(&mut lab, 1, &|_| {}).unwrap();
-    let told = lab.state.desired_set(host(1)).unwrap();
-    assert!(told.vms[0].errand.is_some(), "it has the disk though it is off");
+    let desired = lab.state.desired_set(host(1)).unwrap();
+    assert!(desired.vms[0].action.is_some(), "a stopped VM attaches the disk immediately");
     let taken = field(attach(&mut lab, 2, &|_| {}));
-    assert_eq!(taken.1, "VM web-1 is to have volume old-data");
-    keep(&mut lab, 1, &[]);
+    assert_eq!(taken.1, "VM web-1 has claimed volume old-data");
+    report_volumes(&mut lab, 1, &[]);
     attach(&mut lab, 1, &|disk| disk.size = ByteCount::gib(3))
-        .expect("it is a disk like any other");
+        .expect("an attached volume can be resized");
     let other = field(attach(&mut lab, 1, &|disk| disk.volume = None));
-    assert_eq!(other.1, "disk data is there already; detach it first");
+    assert_eq!(other.1, "disk data is already attached; detach it first");
 }
 
 #[test]
-fn a_new_vm_goes_where_its_volume_is_and_what_is_kept_there_takes_room() {
+fn placement_follows_volumes_and_counts_their_size() {
     let mut lab = Fixture::new();
     lab.add_host(1, 4, 8);
     lab.add_host(2, 8, 8);
-    keep(&mut lab, 1, &[&volume()]);
+    report_volumes(&mut lab, 1, &[&volume()]);
     let mut new = new_vm(1, "web");
     new.spec.disks = vec![disk_of_volume()];
     lab.apply(Command::CreateVm(new)).unwrap();
-    let refusal = lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap_err();
-    let why = format!("host h2 cannot take it: it does not have volume {}", volume().id);
-    assert_eq!(refusal.message, why);
+    let rejection = lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap_err();
+    let why = format!("host h2 cannot take the VM: it does not have volume {}", volume().id);
+    assert_eq!(rejection.message, why);
     assert_eq!(placement::choose(&lab.state, lab.state.vm(vm(1)).unwrap()), Some(host(1)));
 
     let large =
-        Volume { id: VolumeId::from_uuid(crate::fixture::id(61)), size: ByteCount::tib(1), ..volume() };
-    keep(&mut lab, 1, &[&volume(), &large]);
-    let refusal = lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap_err();
-    assert!(refusal.message.contains("2 GiB disk wanted, 0 B free"), "{}", refusal.message);
+        Volume { id: VolumeId::from_uuid(fixture::id(61)), size: ByteCount::tib(1), ..volume() };
+    report_volumes(&mut lab, 1, &[&volume(), &large]);
+    let rejection = lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap_err();
+    assert!(rejection.message.contains("2 GiB disk wanted, 0 B free"), "{}", rejection.message);
 }
 
 #[test]
-fn a_pool_takes_no_more_disks_than_it_has_room_for() {
+fn placement_respects_pool_capacity() {
     let mut lab = Fixture::new();
     lab.add_host(1, 64, 64);
     let create = |lab: &mut Fixture, n: u128, pool: &str, gib: u64| {
@@ -111,9 +111,9 @@ fn a_pool_takes_no_more_disks_than_it_has_room_for() {
     lab.offer_pools(1, &[("fast", 10, 1), ("near", 10, 1), ("old", 1024, 0)]);
     create(&mut lab, 2, "fast", 6).unwrap();
     let full = create(&mut lab, 3, "near", 5).unwrap_err();
-    let why = "host h1 cannot take it: 5 GiB disk wanted in pool near, 4 GiB free";
+    let why = "host h1 cannot take the VM: 5 GiB disk wanted in pool near, 4 GiB free";
     assert_eq!(full.message, why, "both pools are on one file system");
-    create(&mut lab, 4, "old", 1020).expect("that is beside the VMs' files");
+    create(&mut lab, 4, "old", 1020).expect("this pool shares the default file system");
     let full = create(&mut lab, 5, "old", 5).unwrap_err();
     assert!(full.message.contains("disk wanted"), "{}", full.message);
     let free = |pool| {
@@ -124,7 +124,7 @@ fn a_pool_takes_no_more_disks_than_it_has_room_for() {
     lab.offer_pools(1, &[("fast", 5, 1), ("near", 5, 1), ("old", 1024, 0)]);
     let mut spec = lab.state.vm(vm(2)).unwrap().spec.clone();
     spec.labels = Labels::from_pairs(["tier=web"]).unwrap();
-    lab.edit(2, spec.clone(), 901).expect("it takes no more than it has");
+    lab.edit(2, spec.clone(), 901).expect("the edit needs no more space");
     lab.report(2, VmState::Stopped, "").unwrap();
     spec.disks[0].size = ByteCount::gib(7);
     assert!(lab.edit(2, spec, 902).is_err(), "there is no room to grow");
@@ -133,7 +133,7 @@ fn a_pool_takes_no_more_disks_than_it_has_room_for() {
 }
 
 #[test]
-fn disks_stay_when_that_is_asked_for_and_never_as_old_copies() {
+fn delete_keeps_disks_only_on_the_assigned_host() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
@@ -144,10 +144,10 @@ fn disks_stay_when_that_is_asked_for_and_never_as_old_copies() {
     }
     lab.act(1, VmAction::DeleteAndKeepDisks, 700).unwrap();
     lab.act(2, VmAction::Delete, 701).unwrap();
-    let told = lab.state.desired_set(host(1)).unwrap();
+    let desired = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(
-        told.vms.iter().map(|vm| vm.keeps).collect::<Vec<_>>(),
-        [Keeps::All, Keeps::Volumes]
+        desired.vms.iter().map(|vm| vm.retention).collect::<Vec<_>>(),
+        [DiskRetention::All, DiskRetention::Volumes]
     );
     lab.create_vm(3, "db").unwrap();
     lab.apply(Command::Place { vm: vm(3), host: host(1) }).unwrap();
@@ -155,8 +155,8 @@ fn disks_stay_when_that_is_asked_for_and_never_as_old_copies() {
     let (vm, to, operation) = (vm(3), Some(host(2)), operation(702));
     lab.apply(Command::MigrateVm { vm, to, operation, expected: None }).unwrap();
     lab.act(3, VmAction::DeleteAndKeepDisks, 703).unwrap();
-    let told = lab.state.desired_set(host(2)).unwrap();
-    assert_eq!(told.vms[0].keeps, Keeps::Nothing);
+    let desired = lab.state.desired_set(host(2)).unwrap();
+    assert_eq!(desired.vms[0].retention, DiskRetention::DetachedOnly);
 }
 
 /// A running VM `db` on host 1 with empty disks `data` and `logs`.
@@ -172,13 +172,13 @@ fn with_disks(lab: &mut Fixture) -> VmSpec {
     spec
 }
 
-/// The agent has tried to give VM 1, which is in `state`, its disks.
-fn adjusted(lab: &mut Fixture, state: VmState, errand_failure: &str) {
+/// Reports the result of the `LiveUpdate` action of VM 1, which is in `state`.
+fn adjusted(lab: &mut Fixture, state: VmState, action_failure: &str) {
     let known = lab.state.vm(vm(1)).unwrap();
-    let (generation, errands) = (known.revision, known.errands);
+    let (generation, actions) = (known.revision, known.actions);
     let seen = ObservedVm::new(vm(1), generation, state);
-    let (errand_failure, defined) = (errand_failure.to_owned(), Generation(0));
-    let vms = vec![ObservedVm { errands, errand_failure, defined, ..seen }];
+    let (action_failure, defined) = (action_failure.to_owned(), Generation(0));
+    let vms = vec![ObservedVm { actions, action_failure, defined, ..seen }];
     lab.apply(Command::Observe { host: host(1), generation, vms }).unwrap();
 }
 
@@ -198,11 +198,11 @@ fn a_disk_that_was_detached_on_a_lost_host_is_not_removed_there() {
     assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
     let left = &lab.state.host(host(1)).unwrap().leftovers[0];
     let removed: Vec<_> = left.spec.disks.iter().map(|disk| disk.name.as_str()).collect();
-    assert_eq!((left.keeps, removed), (Keeps::Volumes, vec!["data"]));
+    assert_eq!((left.retention, removed), (DiskRetention::Volumes, vec!["data"]));
 }
 
 #[test]
-fn a_disk_has_its_name_until_its_host_has_let_go_of_it() {
+fn detached_disk_name_is_reserved_until_released() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     let spec = with_disks(&mut lab);
@@ -210,11 +210,11 @@ fn a_disk_has_its_name_until_its_host_has_let_go_of_it() {
     without.disks.remove(1);
     lab.edit(1, without.clone(), 700).unwrap();
     let again = lab.edit(1, spec.clone(), 701).unwrap_err();
-    assert!(again.message.starts_with("VM db has not let go of its last disk logs"), "{again:?}");
-    adjusted(&mut lab, VmState::Running, "disks: the guest does not let go of one");
-    assert_eq!(code(lab.edit(1, spec.clone(), 702)), RefusalCode::Conflict);
+    assert!(again.message.starts_with("VM db has not released its previous disk logs"), "{again:?}");
+    adjusted(&mut lab, VmState::Running, "disks: the guest did not release the disk");
+    assert_eq!(code(lab.edit(1, spec.clone(), 702)), RejectionCode::Conflict);
     lab.edit(1, without.clone(), 703).unwrap();
-    assert!(lab.state.vm(vm(1)).unwrap().errand.is_some(), "any edit tries again");
+    assert!(lab.state.vm(vm(1)).unwrap().action.is_some(), "any edit tries again");
     adjusted(&mut lab, VmState::Running, "");
     lab.edit(1, spec.clone(), 704).unwrap();
 
@@ -226,7 +226,7 @@ fn a_disk_has_its_name_until_its_host_has_let_go_of_it() {
 }
 
 #[test]
-fn a_disk_that_a_vm_cannot_have_while_it_is_off_fails_the_edit() {
+fn failed_disk_change_fails_the_edit_only_for_a_stopped_vm() {
     for (state, is_done) in [(VmState::Running, true), (VmState::Stopped, false)] {
         let mut lab = Fixture::new();
         lab.add_host(1, 8, 8);
@@ -247,7 +247,7 @@ fn a_clone_gets_all_disks_before_its_source_loses_any() {
     let mut spec = with_disks(&mut lab);
     lab.apply(clone_of_web(2)).unwrap();
     spec.disks.remove(1);
-    let why = "VM db is being cloned; wait until VM copy-2 has its disks, or delete that one";
+    let why = "VM db is being cloned; wait for clone copy-2 to finish, or delete the clone";
     assert_eq!(lab.edit(1, spec.clone(), 700).unwrap_err().message, why);
     assert_eq!(lab.act(1, VmAction::Delete, 701).unwrap_err().message, why);
     assert_eq!(lab.act(1, VmAction::DeleteAndKeepDisks, 702).unwrap_err().message, why);
@@ -259,13 +259,13 @@ fn a_clone_gets_all_disks_before_its_source_loses_any() {
 }
 
 #[test]
-fn a_volume_that_is_deleted_goes_to_no_vm_and_one_that_a_vm_is_to_have_is_not_deleted() {
+fn deleting_and_claiming_a_volume_exclude_each_other() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    keep(&mut lab, 1, &[&volume()]);
+    report_volumes(&mut lab, 1, &[&volume()]);
     let delete = |lab: &mut Fixture| {
-        let (what, deleted) = ("volume old-data is to be deleted".to_owned(), Some(volume().id));
-        lab.apply(Command::RecordVolume { host: host(1), what, deleted })
+        let (description, deleted) = ("volume old-data is to be deleted".to_owned(), Some(volume().id));
+        lab.apply(Command::RecordVolume { host: host(1), description, deleted })
     };
     let create = |lab: &mut Fixture, n: u128| {
         let mut new = new_vm(n, &format!("web-{n}"));
@@ -274,29 +274,29 @@ fn a_volume_that_is_deleted_goes_to_no_vm_and_one_that_a_vm_is_to_have_is_not_de
     };
     create(&mut lab, 1).unwrap();
     let wanted = delete(&mut lab).unwrap_err();
-    assert_eq!(wanted.message, "VM web-1 is to have volume old-data; detach it there first");
+    assert_eq!(wanted.message, "VM web-1 has claimed volume old-data; detach it first");
     lab.act(1, VmAction::Delete, 700).unwrap();
     delete(&mut lab).unwrap();
-    let other = Volume { id: VolumeId::from_uuid(crate::fixture::id(61)), ..volume() };
-    keep(&mut lab, 1, &[&volume(), &other]);
+    let other = Volume { id: VolumeId::from_uuid(fixture::id(61)), ..volume() };
+    report_volumes(&mut lab, 1, &[&volume(), &other]);
     assert_eq!(field(create(&mut lab, 2)).1, "volume old-data is being deleted");
-    keep(&mut lab, 1, &[&other]);
-    assert_eq!(lab.state.host(host(1)).unwrap().deleted, [], "its host has done it");
+    report_volumes(&mut lab, 1, &[&other]);
+    assert_eq!(lab.state.host(host(1)).unwrap().deleted, [], "the host has deleted the volume");
 }
 
 #[test]
 fn a_host_is_not_removed_with_volumes_unless_it_is_lost() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    keep(&mut lab, 1, &[&volume()]);
+    report_volumes(&mut lab, 1, &[&volume()]);
     let (reason, operation) = ("new disks".to_owned(), operation(700));
     lab.apply(Command::DrainHost { host: host(1), reason, parallel: 2, operation }).unwrap();
     lab.apply(Command::EndDrain { host: host(1) }).unwrap();
-    let story = story(&lab.state);
-    let drained = "host h1 is drained: no VM is left on it, and 1 volume(s): old-data";
-    assert!(story.contains(drained), "{story}");
-    let refusal = lab.apply(Command::RemoveHost { host: host(1) }).unwrap_err();
-    assert!(refusal.message.starts_with("host h1 keeps 1 volume(s): old-data;"), "{refusal:?}");
+    let events = event_lines(&lab.state);
+    let drained = "host h1 is drained: no VMs remain, but it still has 1 volume(s): old-data";
+    assert!(events.contains(drained), "{events}");
+    let rejection = lab.apply(Command::RemoveHost { host: host(1) }).unwrap_err();
+    assert!(rejection.message.starts_with("cannot remove host h1: it has 1 volume(s): old-data;"), "{rejection:?}");
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     lab.apply(Command::SetConnectivity { hosts }).unwrap();
     lab.now += 3_600;
@@ -304,7 +304,7 @@ fn a_host_is_not_removed_with_volumes_unless_it_is_lost() {
 }
 
 #[test]
-fn an_adopted_vm_stays_as_it_was_found_and_so_do_its_disks() {
+fn adoption_preserves_the_domain_and_its_disks() {
     let mut lab = Fixture::new();
     lab.add_host(1, 4, 8);
     let mut new = new_vm(1, "mail");
@@ -315,7 +315,7 @@ fn an_adopted_vm_stays_as_it_was_found_and_so_do_its_disks() {
         bus: DiskBus::Virtio,
         cache: DiskCache::None,
         pool: None,
-        volume: Some(VolumeId::from_uuid(crate::fixture::id(60))),
+        volume: Some(VolumeId::from_uuid(fixture::id(60))),
     }];
     let adopt = |cpus| {
         let mut vm = new.clone();
@@ -323,26 +323,26 @@ fn an_adopted_vm_stays_as_it_was_found_and_so_do_its_disks() {
         Command::AdoptVm { host: host(1), vm }
     };
     let full = lab.apply(adopt(5)).unwrap_err();
-    assert_eq!(full.message, "host h1 cannot take it: 5 CPUs wanted, 4 free");
-    assert_eq!(lab.state.vms().count(), 0, "nothing half-made");
+    assert_eq!(full.message, "host h1 cannot take the VM: 5 CPUs wanted, 4 free");
+    assert_eq!(lab.state.vms().count(), 0, "a rejected adoption creates no VM");
     lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
     lab.apply(adopt(2)).unwrap();
-    assert_eq!(code(lab.apply(adopt(2))), RefusalCode::NameTaken);
-    let told = lab.state.desired_set(host(1)).unwrap().vms[0].clone();
-    assert_eq!((told.id, told.target, told.boot.files), (vm(1), Target::Running, Vec::new()));
+    assert_eq!(code(lab.apply(adopt(2))), RejectionCode::NameTaken);
+    let desired = lab.state.desired_set(host(1)).unwrap().vms[0].clone();
+    assert_eq!((desired.id, desired.target, desired.boot.files), (vm(1), TargetState::Running, Vec::new()));
 
     let seen = ObservedVm {
         defined: Generation(0),
-        ..ObservedVm::new(vm(1), told.revision, VmState::Running)
+        ..ObservedVm::new(vm(1), desired.revision, VmState::Running)
     };
-    let generation = told.revision;
+    let generation = desired.revision;
     lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
     assert!(!lab.state.operation(operation(101)).unwrap().is_open());
-    assert!(lab.state.vm(vm(1)).unwrap().needs_restart(), "it has its old hardware until then");
-    let larger = VmSpec { cpus: VcpuCount(3), ..told.spec };
+    assert!(lab.state.vm(vm(1)).unwrap().needs_restart(), "the guest still has its original hardware");
+    let larger = VmSpec { cpus: VcpuCount(3), ..desired.spec };
     lab.edit(1, larger, 2).unwrap();
     lab.act(1, VmAction::Delete, 3).unwrap();
-    assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].keeps, Keeps::Volumes);
+    assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::Volumes);
 }
 
 fn clone_of_web(n: u128) -> Command {
@@ -356,26 +356,27 @@ fn clone_of_web(n: u128) -> Command {
 }
 
 #[test]
-fn a_clone_begins_beside_its_source_and_is_then_a_vm_like_any_other() {
+fn clone_is_created_on_the_host_of_its_source() {
     let mut lab = Fixture::new();
     lab.add_host(1, 5, 8);
     lab.add_host(2, 8, 8);
     lab.create_vm(1, "web").unwrap();
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
     let early = lab.apply(clone_of_web(2)).unwrap_err();
-    assert_eq!(early.message, "VM web has never run yet");
+    assert_eq!(early.message, "VM web has not been created yet");
     lab.report(1, VmState::Running, "").unwrap();
     lab.apply(clone_of_web(2)).unwrap();
-    assert_eq!(code(lab.apply(clone_of_web(2))), RefusalCode::NameTaken);
-    let told = lab.state.desired_set(host(1)).unwrap();
-    assert_eq!((told.vms[1].id, told.vms[1].origin), (vm(2), DiskOrigin::Vm(vm(1))));
+    assert_eq!(code(lab.apply(clone_of_web(2))), RejectionCode::NameTaken);
+    let desired = lab.state.desired_set(host(1)).unwrap();
+    assert_eq!((desired.vms[1].id, desired.vms[1].origin), (vm(2), DiskOrigin::Vm(vm(1))));
     let full = lab.apply(clone_of_web(3)).unwrap_err();
-    let why = "host h1 cannot take it: 2 CPUs wanted, 1 free; a VM is cloned where its disks are";
-    assert_eq!((full.code, full.message.as_str()), (RefusalCode::Infeasible, why));
+    let why = "host h1 cannot take the VM: 2 CPUs wanted, 1 free; a clone is created on the host of its \
+     source";
+    assert_eq!((full.code, full.message.as_str()), (RejectionCode::Infeasible, why));
     let migrate =
         Command::MigrateVm { vm: vm(1), to: None, operation: operation(9), expected: None };
-    let refusal = lab.apply(migrate.clone()).unwrap_err();
-    assert_eq!(refusal.message, "VM web cannot migrate: it is being cloned");
+    let rejection = lab.apply(migrate.clone()).unwrap_err();
+    assert_eq!(rejection.message, "VM web cannot migrate: it is being cloned");
 
     lab.report(2, VmState::Preparing, "").unwrap();
     let open = lab.state.operation(operation(102)).unwrap();
@@ -384,12 +385,12 @@ fn a_clone_begins_beside_its_source_and_is_then_a_vm_like_any_other() {
     assert_eq!(lab.state.operation(operation(102)).unwrap().status, OperationStatus::Done);
     let now = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(now.vms[1].origin, DiskOrigin::Image);
-    assert!(now.generation > told.generation, "its host is told");
+    assert!(now.generation > desired.generation, "the host gets a new desired set");
     lab.apply(migrate).unwrap();
 }
 
 #[test]
-fn nothing_stays_of_a_clone_that_cannot_be_made_or_is_not_wanted_any_more() {
+fn failed_cancelled_or_expired_clone_is_deleted() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
@@ -401,10 +402,10 @@ fn nothing_stays_of_a_clone_that_cannot_be_made_or_is_not_wanted_any_more() {
     lab.apply(clone_of_web(3)).unwrap();
     lab.apply(Command::CancelOperation { operation: operation(103) }).unwrap();
     lab.apply(clone_of_web(4)).unwrap();
-    lab.now += MIGRATION_LIFE.0 / 1000;
+    lab.now += MIGRATION_TIMEOUT.0 / 1000;
     lab.apply(Command::ExpireOperations { operations: vec![operation(104)] }).unwrap();
     for n in 2..=4 {
-        assert_eq!(lab.state.vm(vm(n)).unwrap().target, Target::Absent, "{n}");
+        assert_eq!(lab.state.vm(vm(n)).unwrap().target, TargetState::Absent, "{n}");
         lab.report(n, VmState::Absent, "").unwrap();
         assert!(lab.state.vm(vm(n)).is_none(), "{n}");
     }
@@ -412,18 +413,18 @@ fn nothing_stays_of_a_clone_that_cannot_be_made_or_is_not_wanted_any_more() {
 }
 
 #[test]
-fn a_vm_that_waits_for_its_volume_holds_up_no_other() {
+fn vm_waiting_for_its_volume_does_not_block_placement() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
-    keep(&mut lab, 1, &[&volume()]);
+    report_volumes(&mut lab, 1, &[&volume()]);
     lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
     for (n, volume) in [(1, Some(volume().id)), (2, None)] {
         let mut new = new_vm(n, &format!("web-{n}"));
         new.spec.disks = vec![DataDisk { volume, ..disk_of_volume() }];
         lab.apply(Command::CreateVm(new)).unwrap();
     }
-    let mut fleet = Fleet::new(Duration::ZERO, Duration::from_secs(10));
+    let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     let next = fleet.reconcile(Duration::ZERO, lab.clock(), &lab.state);
     assert_eq!(next, [Command::Place { vm: vm(2), host: host(2) }]);
 }

@@ -1,16 +1,16 @@
-//! Emptying a host, told as stories: the leader's loop decides, and the hosts' agents are played here.
+//! Drain scenarios, with the real fleet controller and scripted agents.
 
 use std::time::Duration;
 
 use crate::fixture::{Fixture, host, operation, vm};
 use novacron_controlplane_core::command::VmAction;
-use novacron_controlplane_core::drain::{self, Outlook};
-use novacron_controlplane_core::fleet::Fleet;
+use novacron_controlplane_core::drain::{self, DrainAction};
+use novacron_controlplane_core::fleet::FleetController;
 use novacron_controlplane_core::operation::OperationStatus;
-use novacron_controlplane_core::outcome::Applied;
+use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::migration::Verdict;
+use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{ObservedVm, StopMode, VmState};
 use novacron_protocol::{Generation, HostId, Labels, VmId};
 
@@ -36,18 +36,18 @@ fn put(lab: &mut Fixture, n: u128, state: VmState) {
     lab.report(n, state, "").unwrap();
 }
 
-fn drain(lab: &mut Fixture, op: u128) -> Applied {
+fn drain(lab: &mut Fixture, op: u128) -> ApplyResult {
     drain_by(lab, op, 2)
 }
 
-fn drain_by(lab: &mut Fixture, op: u128, parallel: u32) -> Applied {
+fn drain_by(lab: &mut Fixture, op: u128, parallel: u32) -> ApplyResult {
     let (reason, operation) = ("new disks".to_owned(), operation(op));
     lab.apply(Command::DrainHost { host: host(1), reason, parallel, operation })
 }
 
-/// Does what the leader proposes until it waits; gives which VMs it has sent, and where to.
+/// Applies the controller's commands until it is idle. Returns the started migrations.
 fn send(lab: &mut Fixture) -> Vec<(VmId, HostId)> {
-    let mut fleet = Fleet::new(Duration::ZERO, Duration::from_secs(10));
+    let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     let mut sent = Vec::new();
     for _ in 0..10 {
         let commands = fleet.reconcile(Duration::from_secs(1), lab.clock(), &lab.state);
@@ -61,33 +61,33 @@ fn send(lab: &mut Fixture) -> Vec<(VmId, HostId)> {
             lab.apply(command).unwrap();
         }
     }
-    panic!("the leader does not come to rest");
+    panic!("the controller did not converge");
 }
 
 fn observe(lab: &mut Fixture, host: HostId, revision: Generation, seen: ObservedVm) {
     lab.apply(Command::Observe { host, generation: revision, vms: vec![seen] }).unwrap();
 }
 
-fn word(lab: &mut Fixture, n: u128, verdict: Verdict) {
+fn report_outcome(lab: &mut Fixture, n: u128, outcome: MigrationOutcome) {
     let known = lab.state.vm(vm(n)).unwrap();
     let (host, revision) = (known.host.unwrap(), known.revision);
     let seen = ObservedVm::new(vm(n), revision, VmState::Running);
-    observe(lab, host, revision, ObservedVm { verdict: Some(verdict), ..seen });
+    observe(lab, host, revision, ObservedVm { migration_outcome: Some(outcome), ..seen });
 }
 
-/// Both agents' words until a VM is on its new host alone, in `state`.
-fn arrive(lab: &mut Fixture, n: u128, state: VmState) {
+/// Reports a successful migration from both agents, with the VM ending in `state`.
+fn complete_migration(lab: &mut Fixture, n: u128, state: VmState) {
     let attempt = lab.state.vm(vm(n)).unwrap().migration.as_ref().unwrap().attempt;
-    word(lab, n, Verdict::Left { attempt });
+    report_outcome(lab, n, MigrationOutcome::Completed { attempt });
     lab.report(n, state, "").unwrap();
-    clear(lab, n);
+    complete_cleanup(lab, n);
 }
 
-/// What the other host had of a VM is removed.
-fn clear(lab: &mut Fixture, n: u128) {
+/// Reports that the peer has removed its copy of a VM.
+fn complete_cleanup(lab: &mut Fixture, n: u128) {
     let migration = lab.state.vm(vm(n)).unwrap().migration.clone().unwrap();
     let seen = ObservedVm::new(vm(n), migration.revision, VmState::Absent);
-    observe(lab, migration.other, migration.revision, seen);
+    observe(lab, migration.peer, migration.revision, seen);
 }
 
 fn status(state: &State, op: u128) -> &OperationStatus {
@@ -95,46 +95,46 @@ fn status(state: &State, op: u128) -> &OperationStatus {
 }
 
 #[test]
-fn the_quicker_vms_arrive_the_more_of_them_leave_at_once() {
+fn shorter_migrations_raise_drain_concurrency() {
     for (seconds, at_once) in [(5, 4), (60, 2), (300, 1)] {
         let mut lab = lab(8);
-        drain_by(&mut lab, DRAIN, drain::BY_PACE).unwrap();
+        drain_by(&mut lab, DRAIN, drain::ADAPTIVE_PARALLELISM).unwrap();
         let first = send(&mut lab);
-        assert_eq!(first.len(), 2, "nothing is known yet");
+        assert_eq!(first.len(), 2, "the default applies before any migration ends");
         lab.now += seconds;
         for (id, _) in &first {
             let n = (1..=8).find(|n| vm(*n) == *id).unwrap();
-            arrive(&mut lab, n, VmState::Running);
+            complete_migration(&mut lab, n, VmState::Running);
         }
         assert_eq!(send(&mut lab).len(), at_once, "each took {seconds} s");
     }
 }
 
 #[test]
-fn a_few_at_a_time_leave_as_planned_guests_first_until_nothing_is_left() {
+fn drain_follows_its_plan_with_running_vms_first() {
     let mut lab = lab(4);
     lab.act(1, VmAction::Stop(StopMode::Force), 800).unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
     let first = lab.state.host(host(1)).unwrap();
     let planned: Vec<(VmId, HostId)> = drain::plan(&lab.state, first)
-        .map(|(vm, outlook)| match outlook {
-            Outlook::Goes(to) => (vm.id, to),
+        .map(|(vm, action)| match action {
+            DrainAction::Migrate(to) => (vm.id, to),
             other => panic!("{}: {other:?}", vm.name),
         })
         .collect();
     assert_eq!(planned.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [2, 3, 4, 1].map(vm));
     drain(&mut lab, DRAIN).unwrap();
     assert_eq!(send(&mut lab), planned[..2]);
-    assert_eq!(send(&mut lab), [], "two are on their way, and no more may be");
+    assert_eq!(send(&mut lab), [], "the concurrency limit is reached");
     let open = lab.state.operation(operation(DRAIN)).unwrap();
-    assert_eq!(lab.state.waits_for(open), "4 VM(s) left, 2 of them on their way");
-    arrive(&mut lab, 2, VmState::Running);
+    assert_eq!(lab.state.waits_for(open), "4 VM(s) left, 2 of them migrating");
+    complete_migration(&mut lab, 2, VmState::Running);
     assert_eq!(send(&mut lab), planned[2..3]);
-    arrive(&mut lab, 3, VmState::Running);
-    arrive(&mut lab, 4, VmState::Running);
+    complete_migration(&mut lab, 3, VmState::Running);
+    complete_migration(&mut lab, 4, VmState::Running);
     assert_eq!(send(&mut lab), planned[3..]);
     assert_eq!(status(&lab.state, DRAIN), &OperationStatus::Running);
-    arrive(&mut lab, 1, VmState::Stopped);
+    complete_migration(&mut lab, 1, VmState::Stopped);
     assert_eq!(send(&mut lab), []);
     assert_eq!(status(&lab.state, DRAIN), &OperationStatus::Done);
     let drained = lab.state.host(host(1)).unwrap();
@@ -142,25 +142,25 @@ fn a_few_at_a_time_leave_as_planned_guests_first_until_nothing_is_left() {
 }
 
 #[test]
-fn one_that_stays_ends_the_drain_after_those_on_their_way_and_a_new_one_goes_on() {
+fn failed_migration_stops_the_drain_and_a_new_drain_resumes() {
     let mut lab = lab(4);
     drain(&mut lab, DRAIN).unwrap();
     assert_eq!(send(&mut lab).len(), 2);
-    word(&mut lab, 1, Verdict::Stayed { attempt: 1, reason: "no route".to_owned() });
-    clear(&mut lab, 1);
-    assert_eq!(send(&mut lab), [], "whatever broke one will break the next");
+    report_outcome(&mut lab, 1, MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() });
+    complete_cleanup(&mut lab, 1);
+    assert_eq!(send(&mut lab), [], "no migration starts after a failure");
     let open = lab.state.operation(operation(DRAIN)).unwrap();
-    let waits = "VM vm-1 stayed: no route; 1 VM(s) still arrive, and no more follow";
+    let waits = "VM vm-1 failed to migrate: no route; stopping after the 1 migration(s) in progress";
     assert_eq!(lab.state.waits_for(open), waits);
-    arrive(&mut lab, 2, VmState::Running);
+    complete_migration(&mut lab, 2, VmState::Running);
     assert_eq!(send(&mut lab), []);
-    assert_eq!(status(&lab.state, DRAIN).reason(), Some("VM vm-1 stayed: no route"));
+    assert_eq!(status(&lab.state, DRAIN).reason(), Some("VM vm-1 failed to migrate: no route"));
     drain(&mut lab, DRAIN + 1).unwrap();
     assert_eq!(send(&mut lab).iter().map(|(id, _)| *id).collect::<Vec<_>>(), [1, 3].map(vm));
 }
 
 #[test]
-fn what_cannot_leave_is_named_with_its_reason_after_the_rest_has_left() {
+fn blocked_vms_are_listed_after_all_others_have_migrated() {
     let mut lab = lab(2);
     put(&mut lab, 3, VmState::Paused);
     let mut picky = crate::fixture::new_vm(4, "picky");
@@ -170,73 +170,73 @@ fn what_cannot_leave_is_named_with_its_reason_after_the_rest_has_left() {
     lab.apply(Command::SetInventory { host: host(1), inventory: first }).unwrap();
     lab.apply(Command::CreateVm(picky)).unwrap();
     put(&mut lab, 4, VmState::Running);
-    // Its creation has not ended: nobody knows yet that it is paused for good.
+    // Let the paused VM's create operation expire, or the drain would wait for it.
     lab.now += 3600;
     drain(&mut lab, DRAIN).unwrap();
     send(&mut lab);
     for n in [1, 2] {
-        arrive(&mut lab, n, VmState::Running);
+        complete_migration(&mut lab, n, VmState::Running);
     }
     send(&mut lab);
     assert_eq!(
         status(&lab.state, DRAIN).reason(),
         Some(
-            "2 VM(s) cannot leave: picky: no host can take it: host h2: it lacks the label rack=a / \
+            "2 VM(s) cannot migrate: picky: no host can take it: host h2: it lacks the label rack=a / \
              host h3: it lacks the label rack=a; vm-3: it is paused; resume it or stop it first"
         )
     );
 }
 
 #[test]
-fn a_drain_waits_for_a_link_and_ends_when_it_is_called_off() {
+fn drain_waits_for_a_disconnected_host_and_can_be_cancelled() {
     let mut lab = lab(3);
-    let silent = |to| Command::SetConnectivity { hosts: vec![(host(1), to)] };
-    lab.apply(silent(Connectivity::Disconnected)).unwrap();
-    let refusal = drain(&mut lab, DRAIN).unwrap_err();
-    assert_eq!(refusal.message, "host h1 is disconnected: nobody can send its VMs away");
-    lab.apply(silent(Connectivity::Connected)).unwrap();
+    let set_connectivity = |to| Command::SetConnectivity { hosts: vec![(host(1), to)] };
+    lab.apply(set_connectivity(Connectivity::Disconnected)).unwrap();
+    let rejection = drain(&mut lab, DRAIN).unwrap_err();
+    assert_eq!(rejection.message, "cannot drain host h1: it is disconnected");
+    lab.apply(set_connectivity(Connectivity::Connected)).unwrap();
     drain(&mut lab, DRAIN).unwrap();
-    assert!(drain(&mut lab, DRAIN + 1).unwrap_err().message.contains("already, by operation"));
-    lab.apply(silent(Connectivity::Disconnected)).unwrap();
+    assert!(drain(&mut lab, DRAIN + 1).unwrap_err().message.contains("already being drained"));
+    lab.apply(set_connectivity(Connectivity::Disconnected)).unwrap();
     assert_eq!(drain_commands(&lab), []);
-    lab.apply(silent(Connectivity::Connected)).unwrap();
+    lab.apply(set_connectivity(Connectivity::Connected)).unwrap();
     assert_eq!(drain_commands(&lab).len(), 2);
     lab.apply(Command::CancelOperation { operation: operation(DRAIN) }).unwrap();
     assert_eq!(status(&lab.state, DRAIN).as_str(), "cancelled");
     assert_eq!(drain_commands(&lab), []);
-    assert!(lab.state.host(host(1)).unwrap().cordon.is_some(), "it still takes no VMs");
+    assert!(lab.state.host(host(1)).unwrap().cordon.is_some(), "the host stays cordoned");
 
     drain(&mut lab, DRAIN + 2).unwrap();
     lab.apply(Command::Uncordon { host: host(1) }).unwrap();
-    assert_eq!(status(&lab.state, DRAIN + 2).reason(), Some("the host takes VMs again"));
+    assert_eq!(status(&lab.state, DRAIN + 2).reason(), Some("the host was uncordoned"));
 }
 
-/// What a drain would have done now, whoever is heard.
+/// The commands that a new leader would propose now.
 fn drain_commands(lab: &Fixture) -> Vec<Command> {
-    let mut fleet = Fleet::new(Duration::ZERO, Duration::from_secs(10));
+    let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     fleet.reconcile(Duration::from_secs(1), lab.clock(), &lab.state)
 }
 
 #[test]
-fn calling_one_vm_back_ends_its_drain_and_stopping_one_does_not() {
+fn cancelling_a_migration_stops_the_drain_but_stopping_a_vm_does_not() {
     let mut lab = lab(3);
     drain(&mut lab, DRAIN).unwrap();
     send(&mut lab);
     lab.act(1, VmAction::Stop(StopMode::Force), 800).unwrap();
-    assert_eq!(lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().trouble, None);
+    assert_eq!(lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().failure, None);
     let second = lab.state.open_operation_of(vm(2)).unwrap().id;
     lab.apply(Command::CancelOperation { operation: second }).unwrap();
-    let trouble = lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().trouble.clone();
-    assert_eq!(trouble.as_deref(), Some("VM vm-2 was called back by system"));
+    let failure = lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().failure.clone();
+    assert_eq!(failure.as_deref(), Some("VM vm-2 had its migration cancelled by system"));
 }
 
 #[test]
-fn a_plan_names_a_vm_that_its_snapshots_keep_where_it_is() {
+fn plan_reports_snapshots_as_a_blocker() {
     let mut lab = lab(1);
     let revision = lab.state.vm(vm(1)).unwrap().revision;
     let seen = ObservedVm::new(vm(1), revision, VmState::Running);
     observe(&mut lab, host(1), revision, ObservedVm { has_snapshots: true, ..seen });
     let planned = drain::plan(&lab.state, lab.state.host(host(1)).unwrap()).next().unwrap().1;
-    let why = "it has snapshots, which cannot go along; delete them first";
-    assert_eq!(planned, Outlook::Stays(why.to_owned()));
+    let why = "it has snapshots, which cannot be migrated; delete them first";
+    assert_eq!(planned, DrainAction::Blocked(why.to_owned()));
 }

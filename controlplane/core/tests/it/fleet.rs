@@ -1,22 +1,22 @@
-//! The leader's loops, told as stories.
+//! Scenario tests of the fleet controller.
 
 use std::time::Duration;
 
-use crate::fixture::{Fixture, host, vm};
-use novacron_controlplane_core::command::GivenUp;
-use novacron_controlplane_core::fleet::Fleet;
+use crate::fixture::{self, Fixture, host, vm};
+use novacron_controlplane_core::command::FailoverScope;
+use novacron_controlplane_core::fleet::FleetController;
 use novacron_controlplane_core::placement;
 use novacron_controlplane_core::vm::Vm;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::host::{Connectivity, HostSummary, HypervisorHealth};
 use novacron_protocol::lease;
 use novacron_protocol::limits::TEXT_LEN_MAX;
-use novacron_protocol::migration::Verdict;
-use novacron_protocol::vm::{HaPolicy, NetworkCard, ObservedVm, VmState};
-use novacron_protocol::wire::agent::{Heartbeat, Report};
+use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState};
+use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, VcpuCount};
 
-const SILENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn heartbeat(sent_s: u64, generation: u64) -> Heartbeat {
     Heartbeat {
@@ -31,8 +31,8 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Applies what the fleet proposes until it has nothing more to propose; gives all of it.
-fn settle(lab: &mut Fixture, fleet: &mut Fleet, now: Duration) -> Vec<Command> {
+/// Applies the controller's commands until it is idle, and returns them.
+fn settle(lab: &mut Fixture, fleet: &mut FleetController, now: Duration) -> Vec<Command> {
     let mut all = Vec::new();
     for _ in 0..10 {
         let commands = fleet.reconcile(now, lab.clock(), &lab.state);
@@ -44,20 +44,20 @@ fn settle(lab: &mut Fixture, fleet: &mut Fleet, now: Duration) -> Vec<Command> {
             all.push(command);
         }
     }
-    panic!("the loops do not come to rest: {all:?}");
+    panic!("the controller did not converge: {all:?}");
 }
 
 #[test]
-fn a_silent_host_is_disconnected_after_the_timeout_and_connected_when_heard() {
+fn host_disconnects_after_the_timeout_and_reconnects_on_a_heartbeat() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    let mut fleet = Fleet::new(at(100), SILENCE);
-    assert_eq!(settle(&mut lab, &mut fleet, at(109)), [], "a new leader gives everybody time");
+    let mut fleet = FleetController::new(at(100), TIMEOUT);
+    assert_eq!(settle(&mut lab, &mut fleet, at(109)), [], "a new leader waits one timeout");
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(110)));
     let disconnected =
         Command::SetConnectivity { hosts: vec![(host(1), Connectivity::Disconnected)] };
     assert_eq!(settle(&mut lab, &mut fleet, at(110)), [disconnected]);
-    assert_eq!(fleet.poll_timeout(&lab.state), Some(at(100) + lease::OVER_AFTER));
+    assert_eq!(fleet.poll_timeout(&lab.state), Some(at(100) + lease::EXPIRED_AFTER));
     assert_eq!(settle(&mut lab, &mut fleet, at(130)), []);
     assert_eq!(fleet.poll_timeout(&lab.state), None);
     fleet.handle_heartbeat(at(150), host(1), 1, &heartbeat(0, 0));
@@ -72,7 +72,7 @@ fn vms_that_wait_are_spread_over_hosts_in_one_round() {
     for n in 1..=3 {
         lab.add_host(n, 8, 8);
     }
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     for n in 1..=6 {
         lab.create_vm(n, &format!("web-{n}")).unwrap();
     }
@@ -92,15 +92,15 @@ fn vms_that_fit_nowhere_do_not_hold_up_the_others() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     for n in 1..=300 {
-        let mut giant = crate::fixture::new_vm(n, &format!("giant-{n}"));
+        let mut giant = fixture::new_vm(n, &format!("giant-{n}"));
         giant.spec.cpus = VcpuCount(64);
-        giant.operation = crate::fixture::operation(10_000 + n);
+        giant.operation = fixture::operation(10_000 + n);
         lab.apply(Command::CreateVm(giant)).unwrap();
     }
-    let mut small = crate::fixture::new_vm(900, "small");
-    small.operation = crate::fixture::operation(20_000);
+    let mut small = fixture::new_vm(900, "small");
+    small.operation = fixture::operation(20_000);
     lab.apply(Command::CreateVm(small)).unwrap();
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     let placed = settle(&mut lab, &mut fleet, at(1));
     assert_eq!(placed, [Command::Place { vm: vm(900), host: host(1) }]);
 }
@@ -109,33 +109,33 @@ fn vms_that_fit_nowhere_do_not_hold_up_the_others() {
 fn a_report_is_proposed_until_the_state_knows_it_and_then_no_more() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     lab.create_vm(1, "web").unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let known = lab.state.vm(vm(1)).unwrap();
     let seen = ObservedVm::new(vm(1), known.revision, VmState::Running);
-    let report = Report { generation: known.revision, vms: vec![seen], orders: Vec::new() };
+    let report = HostReport { generation: known.revision, vms: vec![seen], overrides: Vec::new() };
     fleet.handle_report(at(2), host(1), report.clone());
     let lost = fleet.reconcile(at(2), lab.clock(), &lab.state);
-    assert_eq!(lost.len(), 1, "and if that proposal is lost:");
+    assert_eq!(lost.len(), 1, "the report is proposed");
     assert_eq!(settle(&mut lab, &mut fleet, at(2)), lost);
     assert_eq!(lab.state.open_operations().count(), 0);
     fleet.handle_report(at(3), host(1), report);
-    assert_eq!(settle(&mut lab, &mut fleet, at(3)), [], "the same again is no news");
+    assert_eq!(settle(&mut lab, &mut fleet, at(3)), [], "an identical report is not proposed");
 }
 
 #[test]
-fn that_a_vm_has_no_snapshots_any_more_is_news() {
+fn change_of_has_snapshots_is_proposed() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     lab.create_vm(1, "web").unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let generation = lab.state.vm(vm(1)).unwrap().revision;
     for has_snapshots in [true, false] {
         let seen = ObservedVm::new(vm(1), generation, VmState::Running);
         let vms = vec![ObservedVm { has_snapshots, ..seen }];
-        fleet.handle_report(at(2), host(1), Report { generation, vms, orders: Vec::new() });
+        fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
         settle(&mut lab, &mut fleet, at(2));
         let known = lab.state.vm(vm(1)).unwrap().seen.clone().unwrap();
         assert_eq!(known.has_snapshots, has_snapshots);
@@ -143,24 +143,24 @@ fn that_a_vm_has_no_snapshots_any_more_is_news() {
 }
 
 #[test]
-fn a_report_from_a_future_that_is_not_ours_is_not_proposed_for_ever() {
+fn report_of_an_unknown_revision_is_not_proposed_forever() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     lab.create_vm(1, "web").unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let never = Generation(u64::MAX);
     let vms = vec![ObservedVm::new(vm(1), never, VmState::Running)];
-    fleet.handle_report(at(2), host(1), Report { generation: never, vms, orders: Vec::new() });
+    fleet.handle_report(at(2), host(1), HostReport { generation: never, vms, overrides: Vec::new() });
     settle(&mut lab, &mut fleet, at(2));
     assert_eq!(lab.state.vm(vm(1)).unwrap().seen, None);
 }
 
 #[test]
-fn whatever_a_host_says_of_its_vms_fits_into_commands() {
+fn largest_reports_fit_into_commands() {
     let mut lab = Fixture::new();
     lab.add_host(1, 1_000, 1_000);
-    let mut fleet = Fleet::new(at(0), SILENCE);
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
     for n in 1..=200 {
         lab.create_vm(n, &format!("vm-{n}")).unwrap();
     }
@@ -168,25 +168,25 @@ fn whatever_a_host_says_of_its_vms_fits_into_commands() {
     let text = "x".repeat(TEXT_LEN_MAX);
     let seen = lab.state.vms_on(host(1)).map(|vm| ObservedVm {
         reason: text.clone(),
-        errand_failure: text.clone(),
-        verdict: Some(Verdict::Stayed { attempt: 1, reason: text.clone() }),
+        action_failure: text.clone(),
+        migration_outcome: Some(MigrationOutcome::Aborted { attempt: 1, reason: text.clone() }),
         ..ObservedVm::new(vm.id, vm.revision, VmState::Failed)
     });
     let vms: Vec<_> = seen.collect();
     assert_eq!(vms.len(), 200);
     let generation = lab.state.host(host(1)).unwrap().generation;
-    fleet.handle_report(at(2), host(1), Report { generation, vms, orders: Vec::new() });
+    fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
     for command in fleet.reconcile(at(2), lab.clock(), &lab.state) {
         Envelope::system(lab.clock(), command).encode().unwrap();
     }
 }
 
 #[test]
-fn a_vm_that_fits_nowhere_speaks_for_no_other_that_would_fit() {
+fn unplaceable_vm_does_not_exclude_smaller_ones() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     let mut create = |n: u128, cpus, memory, labels: &[&str]| {
-        let mut new = crate::fixture::new_vm(n, &format!("vm-{n}"));
+        let mut new = fixture::new_vm(n, &format!("vm-{n}"));
         (new.spec.cpus, new.spec.memory) = (VcpuCount(cpus), ByteCount::gib(memory));
         new.spec.host_labels = Labels::from_pairs(labels.iter().copied()).unwrap();
         lab.apply(Command::CreateVm(new)).unwrap();
@@ -198,12 +198,12 @@ fn a_vm_that_fits_nowhere_speaks_for_no_other_that_would_fit() {
     create(5, 4, 4, &[]);
     create(6, 5, 1, &[]);
     create(7, 4, 4, &[]);
-    let placed = settle(&mut lab, &mut Fleet::new(at(0), SILENCE), at(1));
+    let placed = settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(1));
     assert_eq!(placed, [5, 7].map(|n| Command::Place { vm: vm(n), host: host(1) }));
 }
 
 #[test]
-fn cards_keep_a_vm_from_a_host_that_is_known_not_to_have_what_they_are_on() {
+fn placement_requires_the_bridges_and_networks_of_all_nics() {
     let mut lab = Fixture::new();
     let labels: [&[&str]; 3] =
         [&[], &["networks/known=", "bridge/br0="], &["networks/known=", "network/lan="]];
@@ -213,12 +213,12 @@ fn cards_keep_a_vm_from_a_host_that_is_known_not_to_have_what_they_are_on() {
         inventory.labels = Labels::from_pairs(labels.iter().copied()).unwrap();
         lab.apply(Command::SetInventory { host: host(n), inventory }).unwrap();
     }
-    let on = |bridge: Option<&str>, network: Option<&str>| NetworkCard {
+    let on = |bridge: Option<&str>, network: Option<&str>| Nic {
         bridge: bridge.map(|name| name.parse().unwrap()),
         network: network.map(|name| name.parse().unwrap()),
-        ..NetworkCard::default()
+        ..Nic::default()
     };
-    let mut new = crate::fixture::new_vm(1, "web");
+    let mut new = fixture::new_vm(1, "web");
     new.spec.networks = vec![on(Some("br0"), None), on(None, Some("lan")), on(None, None)];
     lab.apply(Command::CreateVm(new)).unwrap();
     let reasons = [1, 2, 3].map(|n| {
@@ -230,13 +230,13 @@ fn cards_keep_a_vm_from_a_host_that_is_known_not_to_have_what_they_are_on() {
 }
 
 #[test]
-fn the_first_host_that_is_heard_after_a_silence_of_all_does_not_get_everybodys_vms() {
+fn first_host_to_reconnect_after_a_full_outage_does_not_get_all_vms() {
     let mut lab = Fixture::new();
     for n in 1..=2 {
         lab.add_host(n, 8, 8);
     }
-    let mut fleet = Fleet::new(at(0), SILENCE);
-    let mut new = crate::fixture::new_vm(1, "db");
+    let mut fleet = FleetController::new(at(0), TIMEOUT);
+    let mut new = fixture::new_vm(1, "db");
     new.spec.ha = HaPolicy::Restart;
     lab.apply(Command::CreateVm(new)).unwrap();
     settle(&mut lab, &mut fleet, at(1));
@@ -244,7 +244,7 @@ fn the_first_host_that_is_heard_after_a_silence_of_all_does_not_get_everybodys_v
     let (home, vms) = (placed.host.unwrap(), vec![running(placed)]);
     let other = if home == host(1) { host(2) } else { host(1) };
     let generation = lab.state.host(home).unwrap().generation;
-    fleet.handle_report(at(2), home, Report { generation, vms, orders: Vec::new() });
+    fleet.handle_report(at(2), home, HostReport { generation, vms, overrides: Vec::new() });
     settle(&mut lab, &mut fleet, at(2));
     settle(&mut lab, &mut fleet, at(60));
     let mut host_at = |second| {
@@ -253,19 +253,19 @@ fn the_first_host_that_is_heard_after_a_silence_of_all_does_not_get_everybodys_v
         lab.state.vm(vm(1)).unwrap().host
     };
     for second in 60..=80 {
-        assert_eq!(host_at(second), Some(home), "its host may still come back");
+        assert_eq!(host_at(second), Some(home), "the VM's host may still reconnect");
     }
     assert_eq!(host_at(81), Some(other));
 }
 
 #[test]
-fn vms_of_lost_hosts_get_the_room_that_is_left_by_priority() {
+fn failover_assigns_remaining_capacity_by_priority() {
     let mut lab = Fixture::new();
     for n in 1..=2 {
         lab.add_host(n, 8, 8);
     }
     for (n, home, priority) in [(1, 1, 0), (2, 1, 7), (3, 2, 5), (4, 2, 9)] {
-        let mut new = crate::fixture::new_vm(n, &format!("vm-{n}"));
+        let mut new = fixture::new_vm(n, &format!("vm-{n}"));
         (new.spec.ha, new.spec.priority) = (HaPolicy::Restart, priority);
         lab.apply(Command::CreateVm(new)).unwrap();
         lab.apply(Command::Place { vm: vm(n), host: host(home) }).unwrap();
@@ -275,10 +275,10 @@ fn vms_of_lost_hosts_get_the_room_that_is_left_by_priority() {
     for n in 1..=2 {
         let hosts = vec![(host(n), Connectivity::Disconnected)];
         lab.apply(Command::SetConnectivity { hosts }).unwrap();
-        let vms = GivenUp::Protected;
+        let vms = FailoverScope::Protected;
         lab.apply(Command::ConfirmDown { host: host(n), vms }).unwrap();
     }
-    settle(&mut lab, &mut Fleet::new(at(0), SILENCE), at(1));
+    settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(1));
     let homes = [1, 2, 3, 4].map(|n| lab.state.vm(vm(n)).unwrap().host.unwrap());
     assert_eq!(homes, [1, 3, 2, 3].map(host), "two fit, from whichever host they come");
 }

@@ -12,22 +12,22 @@ use crate::fixture::{
     Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
 };
 use novacron_controlplane_core::command::{
-    GivenUp, NewClone, NewMember, NewToken, NewUser, Redemption, RequestKey, StartPolicy, VmAction,
+    FailoverScope, NewClone, NewMember, NewToken, NewUser, Redemption, RequestKey, StartPolicy, VmAction,
 };
-use novacron_controlplane_core::event::{EventKind, Object};
+use novacron_controlplane_core::event::{EventKind, EventObject};
 use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::operation::{OperationKind, OperationStatus, Subject};
-use novacron_controlplane_core::outcome::{Outcome, Refusal, RefusalCode};
+use novacron_controlplane_core::operation::{OperationKind, OperationStatus, OperationSubject};
+use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::user::Role;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::codec;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
-use novacron_protocol::replica::{Every, ObservedReplica, ReplicaNews};
+use novacron_protocol::replica::{ReplicationInterval, ObservedReplica, ReplicaStatus};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DataDisk, DesiredVm, DiskBus, DiskCache, LocalOrder, ObservedVm, Port, StopMode, Target,
+    DataDisk, DesiredVm, DiskBus, DiskCache, LocalOverride, ObservedVm, ConsoleKind, StopMode, TargetState,
     VmState,
 };
 use novacron_protocol::{
@@ -72,9 +72,9 @@ samples!(commands: Command {
     "create-token": Command::CreateToken(_) => Command::CreateToken(new_token()),
     "revoke-token": Command::RevokeToken { .. } => Command::RevokeToken { token: token() },
     "redeem": Command::Redeem(_) => Command::Redeem(redemption()),
-    "record-refusal": Command::RecordRefusal { .. } => Command::RecordRefusal {
-        what: "join of h1".to_owned(),
-        why: "no such token".to_owned(),
+    "record-refusal": Command::RecordRejection { .. } => Command::RecordRejection {
+        request: "join of h1".to_owned(),
+        reason: "no such token".to_owned(),
     },
     "remove-member": Command::RemoveMember { .. } => Command::RemoveMember { member: MemberId(3) },
     "set-inventory": Command::SetInventory { .. } => Command::SetInventory {
@@ -128,13 +128,13 @@ samples!(commands: Command {
         operation: operation(2),
         expected: None,
     },
-    "note-silence": Command::NoteSilence { .. } => Command::NoteSilence {
+    "note-silence": Command::SetReachability { .. } => Command::SetReachability {
         members: vec![(MemberId(2), Some(Timestamp(1_000))), (MemberId(3), None)],
     },
     "set-autopilot": Command::SetAutopilot { .. } => Command::SetAutopilot {
         remove_dead_after: Some(Millis(86_400_000)),
     },
-    "transfer-lead": Command::TransferLead { .. } => Command::TransferLead {
+    "transfer-lead": Command::TransferLeadership { .. } => Command::TransferLeadership {
         to: Some(MemberId(2)),
     },
     "recover": Command::Recover { .. } => Command::Recover {
@@ -152,11 +152,11 @@ samples!(commands: Command {
         host: host(1),
         inventory: inventory(),
     },
-    "recall": Command::Recall { .. } => Command::Recall {
+    "recall": Command::ResyncVms { .. } => Command::ResyncVms {
         host: host(1),
         held: vec![(held_vm(), VmState::Running)],
     },
-    "end-recall": Command::EndRecall { .. } => Command::EndRecall {
+    "end-recall": Command::FinishResync { .. } => Command::FinishResync {
         host: host(1),
         generation: Generation(300),
         vms: vec![vm(1)],
@@ -168,16 +168,16 @@ samples!(commands: Command {
     },
     "confirm-down": Command::ConfirmDown { .. } => Command::ConfirmDown {
         host: host(1),
-        vms: GivenUp::All,
+        vms: FailoverScope::All,
     },
     "remove-lost-host": Command::RemoveLostHost { .. } => Command::RemoveLostHost { host: host(1) },
     "disarm": Command::Disarm { .. } => Command::Disarm { reason: "new switch".to_owned() },
     "arm": Command::Arm => Command::Arm,
-    "adopt-order": Command::AdoptOrder { .. } => Command::AdoptOrder {
+    "adopt-order": Command::AdoptOverride { .. } => Command::AdoptOverride {
         host: host(1),
         vm: vm(1),
-        order: LocalOrder {
-            target: Target::Stopped,
+        order: LocalOverride {
+            target: TargetState::Stopped,
             stop_mode: StopMode::Graceful,
             revision: Generation(5),
         },
@@ -191,7 +191,7 @@ samples!(commands: Command {
     "end-drain": Command::EndDrain { .. } => Command::EndDrain { host: host(1) },
     "record-console": Command::RecordConsole { .. } => Command::RecordConsole {
         vm: vm(1),
-        port: Port::Serial,
+        port: ConsoleKind::Serial,
     },
     "clone-vm": Command::CloneVm { .. } => Command::CloneVm {
         source: vm(1),
@@ -205,7 +205,7 @@ samples!(commands: Command {
     },
     "record-volume": Command::RecordVolume { .. } => Command::RecordVolume {
         host: host(1),
-        what: "volume web-data is to be deleted".to_owned(),
+        description: "volume web-data is to be deleted".to_owned(),
         deleted: Some(VolumeId::from_uuid(id(60))),
     },
     "adopt-vm": Command::AdoptVm { .. } => Command::AdoptVm {
@@ -222,7 +222,7 @@ samples!(commands: Command {
         vm: vm(1),
         host: host(2),
     },
-    "recall-replicas": Command::RecallReplicas { .. } => Command::RecallReplicas {
+    "recall-replicas": Command::ResyncReplicas { .. } => Command::ResyncReplicas {
         host: host(2),
         vms: vec![vm(1)],
     },
@@ -230,7 +230,7 @@ samples!(commands: Command {
         host: host(2),
         replicas: vec![ObservedReplica {
             vm: vm(1),
-            news: ReplicaNews::Kept(Some(Timestamp(1_700_000_000_000))),
+            status: ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
         }],
     },
     "upgrade": Command::Upgrade { .. } => Command::Upgrade { to: Version(7) },
@@ -288,20 +288,20 @@ samples!(outcomes: Outcome {
     "drain": Outcome::Drain { .. } => Outcome::Drain { host: host(1), operation: operation(2) },
 });
 
-samples!(refusal_codes: RefusalCode {
-    "not-found": RefusalCode::NotFound => RefusalCode::NotFound,
-    "name-taken": RefusalCode::NameTaken => RefusalCode::NameTaken,
-    "conflict": RefusalCode::Conflict => RefusalCode::Conflict,
-    "precondition-failed": RefusalCode::PreconditionFailed => RefusalCode::PreconditionFailed,
-    "key-reused": RefusalCode::KeyReused => RefusalCode::KeyReused,
-    "limit-reached": RefusalCode::LimitReached => RefusalCode::LimitReached,
-    "infeasible": RefusalCode::Infeasible => RefusalCode::Infeasible,
-    "token-unknown": RefusalCode::TokenUnknown => RefusalCode::TokenUnknown,
-    "token-expired": RefusalCode::TokenExpired => RefusalCode::TokenExpired,
-    "token-used-up": RefusalCode::TokenUsedUp => RefusalCode::TokenUsedUp,
-    "token-wrong-role": RefusalCode::TokenWrongRole => RefusalCode::TokenWrongRole,
-    "wrong-phase": RefusalCode::WrongPhase => RefusalCode::WrongPhase,
-    "invalid": RefusalCode::Invalid => RefusalCode::Invalid,
+samples!(rejection_codes: RejectionCode {
+    "not-found": RejectionCode::NotFound => RejectionCode::NotFound,
+    "name-taken": RejectionCode::NameTaken => RejectionCode::NameTaken,
+    "conflict": RejectionCode::Conflict => RejectionCode::Conflict,
+    "precondition-failed": RejectionCode::PreconditionFailed => RejectionCode::PreconditionFailed,
+    "key-reused": RejectionCode::KeyReused => RejectionCode::KeyReused,
+    "limit-reached": RejectionCode::LimitReached => RejectionCode::LimitReached,
+    "infeasible": RejectionCode::Infeasible => RejectionCode::Infeasible,
+    "token-unknown": RejectionCode::TokenUnknown => RejectionCode::TokenUnknown,
+    "token-expired": RejectionCode::TokenExpired => RejectionCode::TokenExpired,
+    "token-used-up": RejectionCode::TokenUsedUp => RejectionCode::TokenUsedUp,
+    "token-wrong-role": RejectionCode::TokenWrongRole => RejectionCode::TokenWrongRole,
+    "wrong-phase": RejectionCode::WrongPhase => RejectionCode::WrongPhase,
+    "invalid": RejectionCode::Invalid => RejectionCode::Invalid,
 });
 
 samples!(operation_kinds: OperationKind {
@@ -333,21 +333,21 @@ samples!(operation_statuses: OperationStatus {
         OperationStatus::Cancelled { reason: "no".to_owned() },
 });
 
-samples!(subjects: Subject {
-    "vm": Subject::Vm(_) => Subject::Vm(vm(1)),
-    "image": Subject::Image(_) => Subject::Image(image()),
-    "host": Subject::Host(_) => Subject::Host(host(1)),
+samples!(subjects: OperationSubject {
+    "vm": OperationSubject::Vm(_) => OperationSubject::Vm(vm(1)),
+    "image": OperationSubject::Image(_) => OperationSubject::Image(image()),
+    "host": OperationSubject::Host(_) => OperationSubject::Host(host(1)),
 });
 
-samples!(objects: Object {
-    "cluster": Object::Cluster => Object::Cluster,
-    "member": Object::Member(_) => Object::Member(MemberId(2)),
-    "host": Object::Host(_) => Object::Host(host(1)),
-    "vm": Object::Vm(_) => Object::Vm(vm(1)),
-    "image": Object::Image(_) => Object::Image(image()),
-    "token": Object::Token(_) => Object::Token(token()),
-    "user": Object::User(_) => Object::User(user()),
-    "operation": Object::Operation(_) => Object::Operation(operation(2)),
+samples!(objects: EventObject {
+    "cluster": EventObject::Cluster => EventObject::Cluster,
+    "member": EventObject::Member(_) => EventObject::Member(MemberId(2)),
+    "host": EventObject::Host(_) => EventObject::Host(host(1)),
+    "vm": EventObject::Vm(_) => EventObject::Vm(vm(1)),
+    "image": EventObject::Image(_) => EventObject::Image(image()),
+    "token": EventObject::Token(_) => EventObject::Token(token()),
+    "user": EventObject::User(_) => EventObject::User(user()),
+    "operation": EventObject::Operation(_) => EventObject::Operation(operation(2)),
 });
 
 samples!(event_kinds: EventKind {
@@ -374,18 +374,18 @@ samples!(event_kinds: EventKind {
     "user.created": EventKind::UserCreated => EventKind::UserCreated,
     "user.deleted": EventKind::UserDeleted => EventKind::UserDeleted,
     "access.refused": EventKind::AccessRefused => EventKind::AccessRefused,
-    "host.returned": EventKind::HostReturned => EventKind::HostReturned,
-    "member.silent": EventKind::MemberSilent => EventKind::MemberSilent,
-    "member.heard": EventKind::MemberHeard => EventKind::MemberHeard,
-    "cluster.lead-transfer": EventKind::LeadTransfer => EventKind::LeadTransfer,
+    "host.returned": EventKind::HostRejoined => EventKind::HostRejoined,
+    "member.silent": EventKind::MemberUnreachable => EventKind::MemberUnreachable,
+    "member.heard": EventKind::MemberReachable => EventKind::MemberReachable,
+    "cluster.lead-transfer": EventKind::LeadershipTransfer => EventKind::LeadershipTransfer,
     "cluster.autopilot-changed": EventKind::AutopilotChanged => EventKind::AutopilotChanged,
     "cluster.recovered": EventKind::ClusterRecovered => EventKind::ClusterRecovered,
     "vm.migrating": EventKind::VmMigrating => EventKind::VmMigrating,
     "vm.migrated": EventKind::VmMigrated => EventKind::VmMigrated,
     "cluster.backed-up": EventKind::ClusterBackedUp => EventKind::ClusterBackedUp,
     "cluster.restored": EventKind::ClusterRestored => EventKind::ClusterRestored,
-    "host.recalled": EventKind::HostRecalled => EventKind::HostRecalled,
-    "vm.recalled": EventKind::VmRecalled => EventKind::VmRecalled,
+    "host.recalled": EventKind::HostResynced => EventKind::HostResynced,
+    "vm.recalled": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
@@ -393,7 +393,7 @@ samples!(event_kinds: EventKind {
     "host.drained": EventKind::HostDrained => EventKind::HostDrained,
     "host.drain-stopped": EventKind::HostDrainStopped => EventKind::HostDrainStopped,
     "vm.console-opened": EventKind::VmConsoleOpened => EventKind::VmConsoleOpened,
-    "vm.ordered": EventKind::VmOrdered => EventKind::VmOrdered,
+    "vm.ordered": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
     "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
@@ -429,12 +429,12 @@ fn an_entry_of_the_log_has_not_changed() {
 
 #[test]
 fn answers_to_commands_have_not_changed() {
-    let refusal = Refusal::new(RefusalCode::NameTaken, "taken").on("name");
+    let rejection = Rejection::new(RejectionCode::NameTaken, "taken").on("name");
     insta::assert_snapshot!(
         [
             bytes_of("outcome", outcomes()),
-            bytes_of("code", refusal_codes()),
-            bytes_of("refusal", vec![("on-a-field", refusal)]),
+            bytes_of("code", rejection_codes()),
+            bytes_of("refusal", vec![("on-a-field", rejection)]),
         ]
         .concat()
     );
@@ -509,7 +509,7 @@ fn a_snapshot_of_the_fourth_version_has_not_changed_and_gives_its_state_back() {
         pool: None,
         volume: None,
     }];
-    copied.replicate = Some(Every(Millis(900_000)));
+    copied.replicate = Some(ReplicationInterval(Millis(900_000)));
     lab.edit(1, copied, 90).unwrap();
     lab.add_host(3, 8, 8);
     lab.apply(Command::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();

@@ -1,14 +1,14 @@
-//! Random histories: what must hold after every command, whatever came before.
+//! Property tests: invariants that hold after every command of a random history.
 
-use crate::fixture::{Fixture, host, operation, vm};
+use crate::fixture::{self, Fixture, host, operation, vm};
 use novacron_controlplane_core::command::VmAction;
-use novacron_controlplane_core::selection::Trait;
-use novacron_controlplane_core::vm::Observed;
+use novacron_controlplane_core::selection::VmFilter;
+use novacron_controlplane_core::vm::ObservedState;
 use novacron_controlplane_core::{Command, State, placement};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::replica::{Every, ObservedReplica, ReplicaNews};
+use novacron_protocol::replica::{ReplicationInterval, ObservedReplica, ReplicaStatus};
 use novacron_protocol::vm::{
-    DataDisk, DesiredSet, DiskOrigin, ObservedVm, StopMode, Target, VmSpec, VmState,
+    DataDisk, DesiredSet, DiskOrigin, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, Timestamp, VcpuCount, codec};
 use proptest::prelude::*;
@@ -18,47 +18,47 @@ const HOSTS: u128 = 3;
 const VMS: u128 = 8;
 
 #[derive(Debug, Clone)]
-enum Move {
+enum TestStep {
     Create(u128),
     Act(u128, u8),
     Edit(u128, u32, u64),
     Place(u128, u128),
     Report(u128, usize),
-    /// Its guest runs with what it had when it was made first.
+    /// Reports that the guest still runs with its original hardware.
     Lag(u128),
     Connectivity(u128, bool),
     Cordon(u128, bool),
     Cancel(u128),
     Expire(u64),
     PlaceReplica(u128, u128),
-    /// What a host has of a VM's disks.
-    Keep(u128, u128, bool),
+    /// Reports whether a host has a complete replica of a VM.
+    ReportReplica(u128, u128, bool),
     FailOver(u128, u128),
 }
 
-fn a_move() -> impl Strategy<Value = Move> {
+fn test_step() -> impl Strategy<Value = TestStep> {
     let (vms, hosts) = (1..=VMS, 1..=HOSTS);
     prop_oneof![
-        vms.clone().prop_map(Move::Create),
-        (vms.clone(), 0..5_u8).prop_map(|(vm, action)| Move::Act(vm, action)),
+        vms.clone().prop_map(TestStep::Create),
+        (vms.clone(), 0..5_u8).prop_map(|(vm, action)| TestStep::Act(vm, action)),
         (vms.clone(), 1..5_u32, 1..4_u64)
-            .prop_map(|(vm, cpus, memory)| Move::Edit(vm, cpus, memory)),
-        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| Move::Place(vm, host)),
-        (vms.clone(), 0..VmState::ALL.len()).prop_map(|(vm, state)| Move::Report(vm, state)),
-        vms.clone().prop_map(Move::Lag),
-        (hosts.clone(), any::<bool>()).prop_map(|(host, up)| Move::Connectivity(host, up)),
-        (hosts.clone(), any::<bool>()).prop_map(|(host, on)| Move::Cordon(host, on)),
-        (0..60_u128).prop_map(Move::Cancel),
-        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| Move::PlaceReplica(vm, host)),
+            .prop_map(|(vm, cpus, memory)| TestStep::Edit(vm, cpus, memory)),
+        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| TestStep::Place(vm, host)),
+        (vms.clone(), 0..VmState::ALL.len()).prop_map(|(vm, state)| TestStep::Report(vm, state)),
+        vms.clone().prop_map(TestStep::Lag),
+        (hosts.clone(), any::<bool>()).prop_map(|(host, up)| TestStep::Connectivity(host, up)),
+        (hosts.clone(), any::<bool>()).prop_map(|(host, on)| TestStep::Cordon(host, on)),
+        (0..60_u128).prop_map(TestStep::Cancel),
+        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| TestStep::PlaceReplica(vm, host)),
         (vms.clone(), hosts.clone(), any::<bool>())
-            .prop_map(|(vm, host, whole)| Move::Keep(vm, host, whole)),
-        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| Move::FailOver(vm, host)),
-        (0..1_000_u64).prop_map(Move::Expire),
+            .prop_map(|(vm, host, complete)| TestStep::ReportReplica(vm, host, complete)),
+        (vms.clone(), hosts.clone()).prop_map(|(vm, host)| TestStep::FailOver(vm, host)),
+        (0..1_000_u64).prop_map(TestStep::Expire),
     ]
 }
 
-/// Some VMs have a disk, which is copied elsewhere.
-fn dress(n: u128, size: u64, spec: &mut VmSpec) {
+/// Gives odd-numbered VMs a data disk, replicated unless it is large.
+fn add_disk(n: u128, size: u64, spec: &mut VmSpec) {
     if n.is_multiple_of(2) {
         return;
     }
@@ -70,21 +70,21 @@ fn dress(n: u128, size: u64, spec: &mut VmSpec) {
         pool: (n % 4 == 3).then(|| "fast".parse().unwrap()),
         volume: None,
     }];
-    spec.replicate = (size < 4).then_some(Every(Millis(60_000)));
+    spec.replicate = (size < 4).then_some(ReplicationInterval(Millis(60_000)));
 }
 
-fn play(lab: &mut Fixture, step: usize, a_move: &Move) {
+fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
     let op = 1_000 + step as u128;
-    let _ = match *a_move {
-        Move::Create(n) => {
-            let mut new = crate::fixture::new_vm(n, &format!("vm-{n}"));
+    let _ = match *test_step {
+        TestStep::Create(n) => {
+            let mut new = fixture::new_vm(n, &format!("vm-{n}"));
             new.operation = operation(op);
             let app = format!("app=a{}", n % 3);
             new.spec.labels = Labels::from_pairs([app.as_str(), "tier=web"]).unwrap();
-            dress(n, 1, &mut new.spec);
+            add_disk(n, 1, &mut new.spec);
             lab.apply(Command::CreateVm(new))
         }
-        Move::Act(n, action) => {
+        TestStep::Act(n, action) => {
             let action = match action {
                 0 => VmAction::Start,
                 1 => VmAction::Stop(StopMode::Graceful),
@@ -94,60 +94,60 @@ fn play(lab: &mut Fixture, step: usize, a_move: &Move) {
             };
             lab.act(n, action, op)
         }
-        Move::Edit(n, cpus, memory) => {
-            let mut spec = *crate::fixture::new_vm(n, "any").spec;
+        TestStep::Edit(n, cpus, memory) => {
+            let mut spec = *fixture::new_vm(n, "any").spec;
             (spec.cpus, spec.memory) = (VcpuCount(cpus), ByteCount::gib(memory));
-            dress(n, cpus.into(), &mut spec);
+            add_disk(n, cpus.into(), &mut spec);
             lab.edit(n, spec, op)
         }
-        Move::Place(n, on) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
-        Move::Report(n, state) => match lab.state.vm(vm(n)).is_some_and(|vm| vm.host.is_some()) {
+        TestStep::Place(n, on) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
+        TestStep::Report(n, state) => match lab.state.vm(vm(n)).is_some_and(|vm| vm.host.is_some()) {
             true => lab.report(n, VmState::ALL[state], "because"),
             false => return,
         },
-        Move::Lag(n) => {
+        TestStep::Lag(n) => {
             let known = lab.state.vm(vm(n)).and_then(|vm| Some((vm.host?, vm.revision)));
             let Some((host, generation)) = known else { return };
             let seen = ObservedVm::new(vm(n), generation, VmState::Running);
             let vms = vec![ObservedVm { defined: Generation(0), ..seen }];
             lab.apply(Command::Observe { host, generation, vms })
         }
-        Move::Connectivity(n, up) => {
+        TestStep::Connectivity(n, up) => {
             let to = if up { Connectivity::Connected } else { Connectivity::Disconnected };
             lab.apply(Command::SetConnectivity { hosts: vec![(host(n), to)] })
         }
-        Move::Cordon(n, true) => {
+        TestStep::Cordon(n, true) => {
             lab.apply(Command::Cordon { host: host(n), reason: "work".into() })
         }
-        Move::Cordon(n, false) => lab.apply(Command::Uncordon { host: host(n) }),
-        Move::PlaceReplica(n, on) => lab.apply(Command::PlaceReplica { vm: vm(n), host: host(on) }),
-        Move::Keep(n, on, whole) => {
-            let news = ReplicaNews::Kept(whole.then_some(Timestamp(step as u64)));
-            let replicas = vec![ObservedReplica { vm: vm(n), news }];
+        TestStep::Cordon(n, false) => lab.apply(Command::Uncordon { host: host(n) }),
+        TestStep::PlaceReplica(n, on) => lab.apply(Command::PlaceReplica { vm: vm(n), host: host(on) }),
+        TestStep::ReportReplica(n, on, complete) => {
+            let report = ReplicaStatus::Receiver(complete.then_some(Timestamp(step as u64)));
+            let replicas = vec![ObservedReplica { vm: vm(n), status: report }];
             lab.apply(Command::ObserveReplicas { host: host(on), replicas })
         }
-        Move::FailOver(n, to) => {
+        TestStep::FailOver(n, to) => {
             let Some(from) = lab.state.vm(vm(n)).and_then(|vm| vm.host) else { return };
             let generation = lab.state.host(from).unwrap().generation;
             let before = lab.state.vm(vm(n)).unwrap().clone();
-            let moves = vec![(vm(n), Some(host(to)))];
-            let moved = lab.apply(Command::FailOver { host: from, generation, moves });
+            let steps = vec![(vm(n), Some(host(to)))];
+            let moved = lab.apply(Command::FailOver { host: from, generation, moves: steps });
             let after = lab.state.vm(vm(n));
             if let Some(after) = after.filter(|after| after.host != before.host) {
-                let whole = before.replicas.0.whole().map(|replica| replica.host);
+                let complete = before.replicas.0.complete().map(|replica| replica.host);
                 assert!(
-                    before.spec.replicate.is_none() || whole == after.host,
+                    before.spec.replicate.is_none() || complete == after.host,
                     "it lost its disks"
                 );
-                assert_eq!(after.origin == DiskOrigin::Replica, whole.is_some());
+                assert_eq!(after.origin == DiskOrigin::Replica, complete.is_some());
             }
             moved
         }
-        Move::Cancel(back) => {
+        TestStep::Cancel(back) => {
             let operation = operation(op.saturating_sub(back));
             lab.apply(Command::CancelOperation { operation })
         }
-        Move::Expire(later) => {
+        TestStep::Expire(later) => {
             lab.now += later;
             let operations = lab.state.open_operations().map(|operation| operation.id).collect();
             lab.apply(Command::ExpireOperations { operations })
@@ -155,57 +155,57 @@ fn play(lab: &mut Fixture, step: usize, a_move: &Move) {
     };
 }
 
-fn check(state: &State, told: &mut BTreeMap<u128, DesiredSet>) {
+fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
     for n in 1..=HOSTS {
         let host = state.host(host(n)).unwrap();
         let used = state.usage_of(host.id);
-        assert_eq!(host.allocated, used, "allocation is what its VMs use");
+        assert_eq!(host.allocated, used, "allocation equals the usage of the host's VMs");
         let capacity = host.capacity();
         assert!(used.cpus <= capacity.cpus && used.memory <= capacity.memory);
         assert!(used.disk <= capacity.disk);
         let set = state.desired_set(host.id).unwrap();
-        let before = told.insert(n, set.clone()).unwrap_or_default();
+        let before = previous_sets.insert(n, set.clone()).unwrap_or_default();
         assert!(host.generation >= before.generation, "a generation went back");
         assert!(host.generation > before.generation || set == before, "two sets of one generation");
         assert!(set.vms.iter().all(|vm| vm.revision <= set.generation));
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
         let set = codec::encode(&set).unwrap().len() as u64;
-        // What is to be removed of others has room of its own.
+        // Leftovers have their own allowance in the frame.
         assert!(
-            !host.leftovers.is_empty() || set <= used.described.0 + 16,
+            !host.leftovers.is_empty() || set <= used.desired_set_bytes.0 + 16,
             "{set} bytes were counted as {}",
-            used.described
+            used.desired_set_bytes
         );
     }
     for vm in state.vms() {
         let waits = state.unplaced().any(|other| other.id == vm.id);
         assert_eq!(waits, vm.host.is_none(), "{} waits or is placed", vm.name);
-        assert!(vm.host.is_some() || vm.target != Target::Absent, "nothing absent waits");
+        assert!(vm.host.is_some() || vm.target != TargetState::Absent, "a deleted VM is never unplaced");
         assert_eq!(state.vm_by_name(&vm.name).map(|vm| vm.id), Some(vm.id));
     }
 }
 
-/// A list that is narrowed to anything that a VM is, has that VM.
+/// Checks that every filter that matches a VM also finds it.
 fn check_lists(state: &State) {
     for vm in state.vms() {
-        let labels = vm.spec.labels.iter().map(|(key, value)| Trait::Label(key, value));
-        let mut traits: Vec<Trait<'_>> = labels.collect();
-        traits.extend([Trait::NamePrefix("vm-"), Trait::NamePrefix(vm.name.as_str())]);
-        traits
-            .extend([Trait::Standing(vm.standing()), vm.host.map_or(Trait::Unplaced, Trait::Host)]);
-        if matches!(state.observed(vm), Observed::Unknown { .. }) {
-            traits.push(Trait::Unheard);
+        let labels = vm.spec.labels.iter().map(|(key, value)| VmFilter::Label(key, value));
+        let mut filters: Vec<VmFilter<'_>> = labels.collect();
+        filters.extend([VmFilter::NamePrefix("vm-"), VmFilter::NamePrefix(vm.name.as_str())]);
+        filters
+            .extend([VmFilter::State(vm.indexed_state()), vm.host.map_or(VmFilter::Unplaced, VmFilter::Host)]);
+        if matches!(state.observed(vm), ObservedState::Unknown { .. }) {
+            filters.push(VmFilter::Unreachable);
         }
         let has =
-            |traits: &[Trait<'_>]| state.vms_like(traits, None).any(|found| found.id == vm.id);
-        for one in &traits {
+            |filters: &[VmFilter<'_>]| state.vms_like(filters, None).any(|found| found.id == vm.id);
+        for one in &filters {
             assert!(has(&[*one]), "{one:?} does not find {}", vm.name);
             assert!(state.vms_like(&[*one], Some(vm.id)).all(|found| found.id > vm.id));
         }
-        assert!(has(&traits), "{traits:?}");
-        let by_name = state.vms_like(&[Trait::NamePrefix(vm.name.as_str())], None);
-        assert_eq!(by_name.count(), 1, "nothing else is looked at");
+        assert!(has(&filters), "{filters:?}");
+        let by_name = state.vms_like(&[VmFilter::NamePrefix(vm.name.as_str())], None);
+        assert_eq!(by_name.count(), 1, "the name index yields no other candidates");
     }
 }
 
@@ -213,20 +213,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn every_history_keeps_the_invariants(moves in prop::collection::vec(a_move(), 1..120)) {
+    fn every_history_keeps_the_invariants(steps in prop::collection::vec(test_step(), 1..120)) {
         let mut lab = Fixture::new();
         for n in 1..=HOSTS {
             lab.add_host(n, 6, 4);
             lab.offer_pools(n, &[("fast", 500, 1)]);
         }
-        let mut told = BTreeMap::new();
-        for (step, a_move) in moves.iter().enumerate() {
-            play(&mut lab, step, a_move);
-            check(&lab.state, &mut told);
+        let mut previous_sets = BTreeMap::new();
+        for (step, test_step) in steps.iter().enumerate() {
+            play(&mut lab, step, test_step);
+            check(&lab.state, &mut previous_sets);
             check_lists(&lab.state);
         }
         let restored = State::from_snapshot(&lab.state.to_snapshot().unwrap()).unwrap();
-        prop_assert_eq!(&restored, &lab.state, "a snapshot loses nothing, derived maps included");
+        prop_assert_eq!(&restored, &lab.state, "a snapshot round trip preserves the state and its indexes");
         prop_assert_eq!(restored.digest(), lab.state.digest());
     }
 
@@ -255,7 +255,7 @@ proptest! {
         prop_assert_eq!(chosen.is_some(), (1..=3).any(fits));
         let explained = placement::explain(&lab.state, &new);
         let best = match explained.hosts.first() {
-            Some((id, placement::Verdict::Feasible(_))) => Some(*id),
+            Some((id, placement::HostEvaluation::Feasible(_))) => Some(*id),
             _ => None,
         };
         prop_assert_eq!(chosen, best);

@@ -1,43 +1,42 @@
-//! A small world in which the cores of both sides play: one replicated log, leaders that come and go,
-//! machines with agents, guards and guests. Time passes in steps; everything random is drawn from a
-//! seed.
+//! A seeded, fixed-step simulation of leases: one replicated log, changing leaders, and hosts with
+//! agents, fencers and guests.
 
 mod machine;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_controlplane_core::fleet::Fleet;
-use novacron_controlplane_core::lease::Grant;
+use novacron_controlplane_core::fleet::FleetController;
+use novacron_controlplane_core::lease::LeaseGrant;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{DesiredSet, HaPolicy};
-use novacron_protocol::wire::agent::{Heartbeat, Report};
+use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, Timestamp, VmId};
 
 use crate::fixture::{self, Fixture, host, operation, vm};
 use machine::Machine;
 
-/// Milliseconds that pass at once.
+/// Length of one simulation step in milliseconds.
 pub(crate) const STEP: u64 = 50;
 const HOSTS: u128 = 3;
 const VMS: u128 = 6;
-const SILENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Numbers from a seed (xorshift).
+/// A seeded random number generator.
 #[derive(Debug)]
-pub(crate) struct Dice {
+pub(crate) struct SimRng {
     state: u64,
-    /// Whether things may take very long, or get lost.
-    pub(crate) rough: bool,
+    /// Whether long delays and lost proposals are injected.
+    pub(crate) faulty: bool,
 }
 
-impl Dice {
+impl SimRng {
     fn new(seed: u64) -> Self {
-        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, rough: false }
+        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, faulty: false }
     }
 
-    /// Below `end`.
+    /// A random number in `0..end`.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
@@ -49,20 +48,20 @@ impl Dice {
         self.below(count) == 0
     }
 
-    /// Mostly short; now and then long, when times are rough.
+    /// A random delay of up to `usual`, or occasionally up to `longest` while faults are injected.
     pub(crate) fn span(&mut self, usual: u64, longest: u64) -> u64 {
-        let end = if self.rough && self.one_in(20) { longest } else { usual };
+        let end = if self.faulty && self.one_in(20) { longest } else { usual };
         self.below(end) + 1
     }
 }
 
 /// A clock that is off by up to 0.45 %.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Drift(u64);
+pub(crate) struct DriftingClock(u64);
 
-impl Drift {
-    pub(crate) fn new(dice: &mut Dice) -> Self {
-        Self(99_550 + dice.below(901))
+impl DriftingClock {
+    pub(crate) fn new(rng: &mut SimRng) -> Self {
+        Self(99_550 + rng.below(901))
     }
 
     pub(crate) fn after(self, ms: u64) -> Duration {
@@ -70,49 +69,49 @@ impl Drift {
     }
 }
 
-/// A member that leads, or believes so.
+/// A current leader, or a deposed one that has not noticed yet.
 struct Leader {
-    fleet: Fleet,
-    clock: Drift,
-    /// What it has applied, if that is no longer everything.
+    fleet: FleetController,
+    clock: DriftingClock,
+    /// The last state that a deposed leader applied.
     frozen: Option<State>,
-    /// When it was replaced, and when it finds out.
+    /// The times at which this leader was deposed and at which it notices.
     deposed: Option<(u64, u64)>,
-    /// When the confirmation under way began, and when its answer is there.
+    /// Start and end time of the leadership confirmation in progress.
     confirming: Option<(u64, u64)>,
-    /// It waits for its proposals until then.
+    /// Time until which the leader waits for its proposals.
     busy_until: u64,
-    told: BTreeMap<usize, (u32, Generation)>,
+    sent_sets: BTreeMap<usize, (u32, Generation)>,
 }
 
-/// What is on its way, to be there at a time.
-pub(crate) enum Mail {
-    Heartbeat { to: usize, from: usize, life: u32, heartbeat: Heartbeat },
-    Report { to: usize, from: usize, report: Report },
-    Lease { to: usize, life: u32, sent: Duration },
-    Desired { to: usize, life: u32, set: DesiredSet },
+/// A message in flight.
+pub(crate) enum Packet {
+    Heartbeat { to: usize, from: usize, incarnation: u32, heartbeat: Heartbeat },
+    Report { to: usize, from: usize, report: HostReport },
+    Lease { to: usize, incarnation: u32, sent: Duration },
+    Desired { to: usize, incarnation: u32, set: DesiredSet },
 }
 
 pub(crate) struct World {
     seed: u64,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SimRng,
     pub(crate) now: u64,
     lab: Fixture,
-    /// In the order of their terms.
+    /// All leaders so far, in term order.
     leaders: Vec<Leader>,
-    /// Proposed by the last of them, with when it is committed.
+    /// Proposals of the current leader, with their commit times.
     log: Vec<(u64, Command)>,
-    mail: Vec<(u64, Mail)>,
+    packets: Vec<(u64, Packet)>,
     machines: Vec<Machine>,
 }
 
 impl World {
     pub(crate) fn new(seed: u64) -> Self {
-        let (mut lab, mut dice) = (Fixture::new(), Dice::new(seed));
+        let (mut lab, mut rng) = (Fixture::new(), SimRng::new(seed));
         let mut machines = Vec::new();
         for n in 1..=HOSTS {
             lab.add_host(n, 8, 8);
-            machines.push(Machine::new(&mut dice));
+            machines.push(Machine::new(&mut rng));
         }
         for n in 1..=VMS {
             let mut new = fixture::new_vm(n, &format!("vm-{n}"));
@@ -122,15 +121,15 @@ impl World {
             }
             lab.apply(Command::CreateVm(new)).unwrap();
         }
-        let (leaders, log, mail) = (Vec::new(), Vec::new(), Vec::new());
-        let mut world = Self { seed, dice, now: 0, lab, leaders, log, mail, machines };
+        let (leaders, log, packets) = (Vec::new(), Vec::new(), Vec::new());
+        let mut world = Self { seed, rng, now: 0, lab, leaders, log, packets, machines };
         world.elect();
         world
     }
 
-    /// Lets `ms` pass in which nothing goes wrong.
-    pub(crate) fn calm(&mut self, ms: u64) {
-        self.dice.rough = false;
+    /// Simulates `ms` milliseconds without faults.
+    pub(crate) fn run_without_faults(&mut self, ms: u64) {
+        self.rng.faulty = false;
         self.apply(Command::Arm);
         for machine in &mut self.machines {
             machine.heal();
@@ -141,15 +140,15 @@ impl World {
         }
     }
 
-    /// Lets `ms` pass in which everything may go wrong.
-    pub(crate) fn adversity(&mut self, ms: u64) {
-        self.dice.rough = true;
+    /// Simulates `ms` milliseconds with random faults.
+    pub(crate) fn run_with_faults(&mut self, ms: u64) {
+        self.rng.faulty = true;
         let end = self.now + ms;
         while self.now < end {
-            if self.dice.one_in(100) {
-                let at = self.dice.below(HOSTS as u64) as usize;
-                let (what, until) = (self.dice.below(7), self.now + self.dice.span(8_000, 60_000));
-                match what {
+            if self.rng.one_in(100) {
+                let at = self.rng.below(HOSTS as u64) as usize;
+                let (fault, until) = (self.rng.below(7), self.now + self.rng.span(8_000, 60_000));
+                match fault {
                     0 => self.elect(),
                     1 | 2 => self.machines[at].cut_until = until,
                     3 => self.machines[at].frozen_until = until,
@@ -157,7 +156,7 @@ impl World {
                     5 => {
                         let reason = "work".to_owned();
                         let disarm = Command::Disarm { reason };
-                        let command = if self.dice.one_in(2) { disarm } else { Command::Arm };
+                        let command = if self.rng.one_in(2) { disarm } else { Command::Arm };
                         self.log.push((self.now + STEP, command));
                     }
                     _ => self.machines[at].lose_power(until),
@@ -167,8 +166,8 @@ impl World {
         }
     }
 
-    /// Takes the power of a machine for ever; how long until all that ran there and is protected runs
-    /// elsewhere, and how much that was. None of it may before the machine's lease is over.
+    /// Powers a host off permanently, and checks that its VMs restart only after its lease expires.
+    /// Returns the failover time in milliseconds and the number of moved VMs.
     pub(crate) fn lose_a_host(&mut self) -> (u64, usize) {
         let runs = |machine: &Machine| (2..=VMS).filter(|n| machine.runs(vm(*n))).count();
         let at = (0..self.machines.len()).max_by_key(|at| runs(&self.machines[*at])).unwrap();
@@ -176,8 +175,8 @@ impl World {
         let (lost_at, lease_ends) = (self.now, self.machines[at].lease_ends());
         let before = self.running();
         self.machines[at].lose_power(u64::MAX);
-        if self.dice.one_in(2) {
-            // The leader was on it.
+        if self.rng.one_in(2) {
+            // The leader ran on the lost host.
             self.elect();
         }
         while self.running() < before {
@@ -189,14 +188,14 @@ impl World {
         (self.now - lost_at, moved)
     }
 
-    /// Every VM runs once, and no host has anything left of another's.
+    /// Checks that every VM runs exactly once and that no host has leftovers.
     pub(crate) fn check_all_run(&self) {
         for n in 1..=VMS {
             assert_eq!(self.copies(vm(n)), 1, "seed {}: VM {n} does not run", self.seed);
         }
         for host in self.lab.state.hosts() {
             assert_eq!(host.connectivity, Connectivity::Connected, "seed {}", self.seed);
-            assert!(host.leftovers.is_empty(), "seed {}: {} is not tidy", self.seed, host.name);
+            assert!(host.leftovers.is_empty(), "seed {}: {} has leftovers", self.seed, host.name);
         }
     }
 
@@ -217,7 +216,7 @@ impl World {
         }
         for at in 0..self.machines.len() {
             let leader = self.leaders.len() - 1;
-            self.machines[at].step(at, self.now, leader, &mut self.dice, &mut self.mail);
+            self.machines[at].step(at, self.now, leader, &mut self.rng, &mut self.packets);
         }
         for n in 2..=VMS {
             let copies = self.copies(vm(n));
@@ -225,28 +224,28 @@ impl World {
         }
     }
 
-    /// Another member leads from now on. What the last one proposed is committed before, or never.
+    /// Elects a new leader. A random prefix of the pending proposals commits; the rest is lost.
     fn elect(&mut self) {
         let seen = self.lab.state.clone();
         let mut left = std::mem::take(&mut self.log);
-        let kept = self.dice.below(left.len() as u64 + 1) as usize;
+        let kept = self.rng.below(left.len() as u64 + 1) as usize;
         left.truncate(kept);
         for (_, command) in left {
             self.apply(command);
         }
         if let Some(last) = self.leaders.last_mut() {
-            last.deposed = Some((self.now, self.now + self.dice.span(1_000, 20_000)));
+            last.deposed = Some((self.now, self.now + self.rng.span(1_000, 20_000)));
             last.frozen = Some(seen);
         }
-        let clock = Drift::new(&mut self.dice);
+        let clock = DriftingClock::new(&mut self.rng);
         self.leaders.push(Leader {
-            fleet: Fleet::new(clock.after(self.now), SILENCE),
+            fleet: FleetController::new(clock.after(self.now), TIMEOUT),
             clock,
             frozen: None,
             deposed: None,
             confirming: None,
             busy_until: 0,
-            told: BTreeMap::new(),
+            sent_sets: BTreeMap::new(),
         });
     }
 
@@ -263,31 +262,31 @@ impl World {
 
     fn apply(&mut self, command: Command) {
         let at = Timestamp(1_000_000 + self.now);
-        // The state may have moved on.
+        // Stale commands may be rejected.
         let _ = self.lab.apply_envelope(Envelope::system(at, command));
     }
 
     fn deliver(&mut self) {
         let now = self.now;
         let (due, later) =
-            std::mem::take(&mut self.mail).into_iter().partition(|(at, _)| *at <= now);
-        self.mail = later;
-        let due: Vec<(u64, Mail)> = due;
-        for (_, mail) in due {
-            match mail {
-                Mail::Heartbeat { to, from, life, heartbeat } => {
+            std::mem::take(&mut self.packets).into_iter().partition(|(at, _)| *at <= now);
+        self.packets = later;
+        let due: Vec<(u64, Packet)> = due;
+        for (_, packets) in due {
+            match packets {
+                Packet::Heartbeat { to, from, incarnation, heartbeat } => {
                     if let Some((leader, at)) = self.listening(to) {
                         let from = host(from as u128 + 1);
-                        leader.fleet.handle_heartbeat(at, from, life.into(), &heartbeat);
+                        leader.fleet.handle_heartbeat(at, from, incarnation.into(), &heartbeat);
                     }
                 }
-                Mail::Report { to, from, report } => {
+                Packet::Report { to, from, report } => {
                     if let Some((leader, at)) = self.listening(to) {
                         leader.fleet.handle_report(at, host(from as u128 + 1), report);
                     }
                 }
-                Mail::Lease { to, life, sent } => self.machines[to].hear_lease(life, sent),
-                Mail::Desired { to, life, set } => self.machines[to].hear_desired(life, set),
+                Packet::Lease { to, incarnation, sent } => self.machines[to].receive_lease(incarnation, sent),
+                Packet::Desired { to, incarnation, set } => self.machines[to].receive_desired(incarnation, set),
             }
         }
     }
@@ -309,8 +308,8 @@ impl World {
         }
         let state = self.leaders[at].frozen.clone().unwrap_or_else(|| self.lab.state.clone());
         self.confirm(at, &state);
-        self.tell(at, &state);
-        if now < self.leaders[at].busy_until || self.dice.one_in(3) {
+        self.send_desired_sets(at, &state);
+        if now < self.leaders[at].busy_until || self.rng.one_in(3) {
             return;
         }
         let commands = self.leaders[at].fleet.reconcile(clock, Timestamp(0), &state);
@@ -318,13 +317,13 @@ impl World {
             return;
         }
         for command in commands {
-            let committed_at = now + self.dice.span(200, 4_000);
+            let committed_at = now + self.rng.span(200, 4_000);
             self.leaders[at].busy_until = self.leaders[at].busy_until.max(committed_at);
-            if !self.dice.rough || !self.dice.one_in(30) {
+            if !self.rng.faulty || !self.rng.one_in(30) {
                 self.log.push((committed_at, command));
             }
         }
-        // A log has one order.
+        // Entries commit in log order.
         let mut last = 0;
         for (at, _) in &mut self.log {
             last = last.max(*at);
@@ -332,38 +331,38 @@ impl World {
         }
     }
 
-    /// A majority confirms a leader that none had replaced when it was asked.
+    /// Runs leadership confirmations. One succeeds if it started before the leader was deposed.
     fn confirm(&mut self, at: usize, state: &State) {
         let now = self.now;
         let leader = &mut self.leaders[at];
-        if let Some((begun, _)) = leader.confirming.filter(|(_, until)| *until <= now) {
+        if let Some((started, _)) = leader.confirming.filter(|(_, until)| *until <= now) {
             leader.confirming = None;
-            if leader.deposed.is_some_and(|(deposed, _)| deposed <= begun) {
+            if leader.deposed.is_some_and(|(deposed, _)| deposed <= started) {
                 leader.fleet.leases().handle_unconfirmed();
             } else {
-                for Grant { host, session, sent } in leader.fleet.leases().handle_confirmed(state) {
+                for LeaseGrant { host, session, sent } in leader.fleet.leases().handle_confirmed(state) {
                     let to = (1..=HOSTS).position(|n| fixture::host(n) == host).unwrap();
-                    let life = session.try_into().unwrap();
-                    let mail = Mail::Lease { to, life, sent: sent.into() };
-                    self.machines[to].send(now, &mut self.dice, &mut self.mail, mail);
+                    let incarnation = session.try_into().unwrap();
+                    let packets = Packet::Lease { to, incarnation, sent: sent.into() };
+                    self.machines[to].send(now, &mut self.rng, &mut self.packets, packets);
                 }
             }
         }
         let leader = &mut self.leaders[at];
         if leader.confirming.is_none() && leader.fleet.leases().poll_confirmation() {
-            leader.confirming = Some((now, now + self.dice.span(100, 1_000)));
+            leader.confirming = Some((now, now + self.rng.span(100, 1_000)));
         }
     }
 
-    /// Sends hosts what they should have; again after a while, as after a new session.
-    fn tell(&mut self, at: usize, state: &State) {
+    /// Sends each host its desired set when the set or the session has changed.
+    fn send_desired_sets(&mut self, at: usize, state: &State) {
         for to in 0..self.machines.len() {
             let set = state.desired_set(host(to as u128 + 1)).unwrap();
-            let told = (self.machines[to].session(), set.generation);
-            if self.leaders[at].told.get(&to) != Some(&told) {
-                let mail = Mail::Desired { to, life: self.machines[to].life, set };
-                if self.machines[to].send(self.now, &mut self.dice, &mut self.mail, mail) {
-                    self.leaders[at].told.insert(to, told);
+            let sent_sets = (self.machines[to].session(), set.generation);
+            if self.leaders[at].sent_sets.get(&to) != Some(&sent_sets) {
+                let packets = Packet::Desired { to, incarnation: self.machines[to].incarnation, set };
+                if self.machines[to].send(self.now, &mut self.rng, &mut self.packets, packets) {
+                    self.leaders[at].sent_sets.insert(to, sent_sets);
                 }
             }
         }

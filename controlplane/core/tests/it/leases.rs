@@ -1,9 +1,8 @@
-//! Leases, both sides of them: the leader's loops and the agents' cores over random histories.
+//! Randomised tests of leases, with the real fleet controller and agent core.
 //!
-//! Clocks run at different speeds. Messages are late or lost, leaders change and old ones go on for a
-//! while, agents freeze, die and start anew, libvirt is slow, machines lose their power. Whatever
-//! comes: no VM that needs a lease runs on two machines, and when calm returns each runs on one.
-//! `LEASE_SEEDS=10000` plays more histories, `LEASE_SEED=17` that one.
+//! Faults include clock drift, late and lost messages, stale leaders, agent hangs and crashes, slow
+//! libvirt calls and power cuts. A VM that needs a lease must never run twice, and must run again
+//! once the faults end. Set `LEASE_SEEDS=10000` for more histories, or `LEASE_SEED=17` for one.
 
 use crate::lease::World;
 
@@ -19,20 +18,20 @@ fn no_protected_vm_ever_runs_twice_and_each_runs_again() {
     };
     for seed in seeds {
         let mut world = World::new(seed);
-        world.calm(20_000);
-        world.adversity(90_000);
-        world.calm(90_000);
+        world.run_without_faults(20_000);
+        world.run_with_faults(90_000);
+        world.run_without_faults(90_000);
         world.check_all_run();
     }
 }
 
 #[test]
-fn the_vms_of_a_host_that_is_lost_for_good_run_elsewhere_within_its_lease_and_ten_seconds() {
+fn failover_completes_within_ten_seconds_of_lease_expiry() {
     for seed in 0..100 {
         let mut world = World::new(seed);
-        world.calm(20_000);
+        world.run_without_faults(20_000);
         let (took_ms, moved) = world.lose_a_host();
-        assert!(moved > 0, "seed {seed}: nothing ran there");
+        assert!(moved > 0, "seed {seed}: the lost host had no VMs");
         assert!(took_ms <= 30_000, "seed {seed}: after {took_ms} ms");
     }
 }

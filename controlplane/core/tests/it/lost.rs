@@ -1,18 +1,18 @@
-//! Hosts that are lost for good, or not heard, while something was under way with their VMs.
+//! Tests of hosts that are lost or unreachable during a migration or clone.
 
-use crate::fixture::{Fixture, host, operation, vm};
-use novacron_controlplane_core::command::{GivenUp, NewClone, StartPolicy, VmAction};
+use crate::fixture::{self, Fixture, host, operation, vm};
+use novacron_controlplane_core::command::{FailoverScope, NewClone, StartPolicy, VmAction};
 use novacron_controlplane_core::{Command, failover, placement};
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::migration::{Motion, Verdict};
-use novacron_protocol::vm::{Keeps, ObservedVm, Target, VmState};
+use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
+use novacron_protocol::vm::{DiskRetention, ObservedVm, TargetState, VmState};
 
 fn set(lab: &mut Fixture, host: HostId, connectivity: Connectivity) {
     lab.apply(Command::SetConnectivity { hosts: vec![(host, connectivity)] }).unwrap();
 }
 
-/// The first of two hosts has a VM that runs, and is on its way to the second.
+/// A cluster with one running VM that is migrating from host 1 to host 2.
 fn moving() -> Fixture {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
@@ -24,50 +24,50 @@ fn moving() -> Fixture {
     lab
 }
 
-/// A host says that nothing is left of the VM that it was to get or to keep.
+/// Reports that `host` has removed its copy of the VM.
 fn report_absent(lab: &mut Fixture, host: HostId) {
-    let told = lab.state.desired_set(host).unwrap();
-    let entry = told.vms.iter().find(|it| it.id == vm(1)).unwrap();
-    assert_eq!(entry.target, Target::Absent);
+    let desired = lab.state.desired_set(host).unwrap();
+    let entry = desired.vms.iter().find(|it| it.id == vm(1)).unwrap();
+    assert_eq!(entry.target, TargetState::Absent);
     let vms = vec![ObservedVm::new(vm(1), entry.revision, VmState::Absent)];
-    lab.apply(Command::Observe { host, generation: told.generation, vms }).unwrap();
+    lab.apply(Command::Observe { host, generation: desired.generation, vms }).unwrap();
 }
 
 #[test]
-fn a_host_that_dies_while_a_vm_leaves_it_can_be_removed() {
+fn lost_migration_source_can_be_removed() {
     let mut lab = moving();
     set(&mut lab, host(1), Connectivity::Disconnected);
     lab.now += 60;
     set(&mut lab, host(2), Connectivity::Disconnected);
-    let refusal = lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap_err();
-    assert!(refusal.message.contains("bring one of them back first"), "{refusal:?}");
+    let rejection = lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap_err();
+    assert!(rejection.message.contains("reconnect one of the two hosts first"), "{rejection:?}");
     set(&mut lab, host(2), Connectivity::Connected);
     lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
 
     let known = lab.state.vm(vm(1)).unwrap();
-    assert_eq!((known.host, known.target, known.migration.clone()), (None, Target::Stopped, None));
+    assert_eq!((known.host, known.target, known.migration.clone()), (None, TargetState::Stopped, None));
     assert_eq!(lab.state.host(host(2)).unwrap().allocated.vms, 0);
     let reasons = placement::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
-    assert_eq!(reasons, [placement::Against::Leftover]);
-    assert_eq!(lab.state.desired_set(host(2)).unwrap().vms[0].keeps, Keeps::All, "it may be whole");
+    assert_eq!(reasons, [placement::FilterReason::Leftover]);
+    assert_eq!(lab.state.desired_set(host(2)).unwrap().vms[0].retention, DiskRetention::All, "the transferred disks may be complete");
     report_absent(&mut lab, host(2));
     lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap();
 }
 
 #[test]
-fn a_vm_returns_to_its_old_disks_when_the_host_that_it_was_given_to_is_lost() {
+fn vm_returns_to_the_source_when_the_destination_is_lost_during_switchover() {
     let mut lab = moving();
     set(&mut lab, host(2), Connectivity::Disconnected);
-    let told = lab.state.desired_set(host(1)).unwrap();
-    let ran = ObservedVm::new(vm(1), told.vms[0].revision, VmState::Running);
-    let vms = vec![ObservedVm { verdict: Some(Verdict::Left { attempt: 1 }), ..ran }];
-    lab.apply(Command::Observe { host: host(1), generation: told.generation, vms }).unwrap();
+    let desired = lab.state.desired_set(host(1)).unwrap();
+    let ran = ObservedVm::new(vm(1), desired.vms[0].revision, VmState::Running);
+    let vms = vec![ObservedVm { migration_outcome: Some(MigrationOutcome::Completed { attempt: 1 }), ..ran }];
+    lab.apply(Command::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
     assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
     lab.now += 60;
     lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
 
     let entry = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
-    assert_eq!((entry.motion, entry.target), (Motion::Here, Target::Stopped));
+    assert_eq!((entry.migration_role, entry.target), (MigrationRole::Resident, TargetState::Stopped));
     assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
     assert!(!lab.state.operation(operation(50)).unwrap().is_open());
     lab.act(1, VmAction::Start, 51).unwrap();
@@ -76,17 +76,17 @@ fn a_vm_returns_to_its_old_disks_when_the_host_that_it_was_given_to_is_lost() {
 }
 
 #[test]
-fn a_vm_that_stayed_because_its_next_host_died_outlives_its_own_host_too() {
+fn vm_fails_over_after_losing_both_destination_and_source() {
     let mut lab = moving();
     lab.add_host(3, 8, 8);
     set(&mut lab, host(2), Connectivity::Disconnected);
-    let told = lab.state.desired_set(host(1)).unwrap();
-    let verdict = Some(Verdict::Stayed { attempt: 1, reason: "no answer".to_owned() });
-    let runs = ObservedVm::new(vm(1), told.vms[0].revision, VmState::Running);
-    let vms = vec![ObservedVm { verdict, ..runs }];
-    lab.apply(Command::Observe { host: host(1), generation: told.generation, vms }).unwrap();
+    let desired = lab.state.desired_set(host(1)).unwrap();
+    let outcome = Some(MigrationOutcome::Aborted { attempt: 1, reason: "no answer".to_owned() });
+    let runs = ObservedVm::new(vm(1), desired.vms[0].revision, VmState::Running);
+    let vms = vec![ObservedVm { migration_outcome: outcome, ..runs }];
+    lab.apply(Command::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
     set(&mut lab, host(1), Connectivity::Disconnected);
-    lab.apply(Command::ConfirmDown { host: host(1), vms: GivenUp::All }).unwrap();
+    lab.apply(Command::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
 
     let lost = lab.state.host(host(1)).unwrap();
     let moves = failover::moves(&mut lab.state.clone(), &[lost]).remove(&host(1)).unwrap();
@@ -97,12 +97,12 @@ fn a_vm_that_stayed_because_its_next_host_died_outlives_its_own_host_too() {
 }
 
 #[test]
-fn a_deleted_vm_is_forgotten_when_the_host_that_it_was_to_go_to_is_lost() {
+fn deleted_vm_is_purged_when_its_destination_is_lost() {
     let mut lab = moving();
     set(&mut lab, host(2), Connectivity::Disconnected);
     lab.act(1, VmAction::Delete, 51).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
-    assert!(lab.state.vm(vm(1)).is_some(), "the other host may have something of it");
+    assert!(lab.state.vm(vm(1)).is_some(), "the destination may still have a copy");
     lab.now += 60;
     lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
     assert_eq!(lab.state.vm(vm(1)), None);
@@ -110,14 +110,14 @@ fn a_deleted_vm_is_forgotten_when_the_host_that_it_was_to_go_to_is_lost() {
 }
 
 #[test]
-fn a_clone_on_a_host_that_is_not_heard_is_not_removed_for_being_late() {
+fn expired_clone_on_an_unreachable_host_is_kept() {
     for (connectivity, target) in
-        [(Connectivity::Connected, Target::Absent), (Connectivity::Disconnected, Target::Running)]
+        [(Connectivity::Connected, TargetState::Absent), (Connectivity::Disconnected, TargetState::Running)]
     {
         let mut lab = Fixture::new();
         lab.add_host(1, 8, 8);
         lab.run_vm(1, "web", 1);
-        let name = crate::fixture::name("copy");
+        let name = fixture::name("copy");
         let new = NewClone { id: vm(2), name, start: StartPolicy::Start, operation: operation(60) };
         lab.apply(Command::CloneVm { source: vm(1), new, expected: None }).unwrap();
         set(&mut lab, host(1), connectivity);

@@ -1,34 +1,34 @@
-//! A state that comes back from a backup, and what the hosts make of it.
+//! Tests of restoring a backup and resyncing from the agents.
 
 use std::collections::BTreeSet;
 
-use crate::fixture::{Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
-use novacron_controlplane_core::apply::Beginning;
+use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
+use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::{NewMember, NewUser, VmAction};
 use novacron_controlplane_core::user::Role;
 use novacron_controlplane_core::{Command, State, placement};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::replica::Every;
-use novacron_protocol::vm::{DataDisk, DesiredSet, DesiredVm, StopMode, Target, VmState};
+use novacron_protocol::replica::ReplicationInterval;
+use novacron_protocol::vm::{DataDisk, DesiredSet, DesiredVm, StopMode, TargetState, VmState};
 use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
 use proptest::prelude::*;
 
 const HOSTS: u128 = 3;
-/// Long after anything that a fixture does.
+/// A time in seconds, later than any that the fixture uses.
 const LATER_S: u64 = 1_763_713_201;
 
-/// The cluster as it comes back from `backup`.
+/// A cluster restored from `backup`.
 fn restored(backup: &State) -> Fixture {
-    let state = backup.clone().restored(&beginning(backup, LATER_S)).unwrap();
+    let state = backup.clone().restored(&restore_params(backup, LATER_S)).unwrap();
     Fixture { index: state.applied().0, state, now: LATER_S + 1 }
 }
 
-fn beginning(backup: &State, at_s: u64) -> Beginning {
+fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
     let at = Timestamp(at_s * 1000);
     let member = NewMember {
         id: backup.first_member_after(at),
         name: name("m1"),
-        addresses: crate::fixture::addresses(1),
+        addresses: fixture::addresses(1),
         key: Digest([21; 32]),
     };
     let admin = NewUser {
@@ -37,51 +37,51 @@ fn beginning(backup: &State, at_s: u64) -> Beginning {
         role: Role::Admin,
         secret: SECRET,
     };
-    Beginning { at, member, admin, images: BTreeSet::from([image()]) }
+    RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
-/// What an agent that followed `set` finds on its host.
+/// The VM states on a host that has converged to `set`.
 fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
     let state = |vm: &DesiredVm| match vm.target {
-        Target::Running => VmState::Running,
-        Target::Stopped | Target::Absent => VmState::Stopped,
-        Target::Paused => VmState::Paused,
+        TargetState::Running => VmState::Running,
+        TargetState::Stopped | TargetState::Absent => VmState::Stopped,
+        TargetState::Paused => VmState::Paused,
     };
     set.vms.iter().map(|vm| (vm.clone(), state(vm))).collect()
 }
 
-/// Host `n` says what it holds.
-fn recall(lab: &mut Fixture, n: u128, held: &DesiredSet) {
-    lab.apply(Command::Recall { host: host(n), held: states_of(held) }).unwrap();
+/// Resyncs host `n`, whose persisted desired set is `held`.
+fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
+    lab.apply(Command::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
     let vms = held.vms.iter().map(|vm| vm.id).collect();
-    lab.apply(Command::EndRecall { host: host(n), generation: held.generation, vms }).unwrap();
+    lab.apply(Command::FinishResync { host: host(n), generation: held.generation, vms }).unwrap();
 }
 
 #[test]
-fn everything_counts_on_from_where_no_lost_member_can_have_got_to() {
+fn counters_resume_above_any_value_of_the_lost_cluster() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     let backup = lab.state.clone();
-    let came_back = restored(&backup).state;
-    let members: Vec<MemberId> = came_back.members().map(|member| member.id).collect();
-    assert_eq!(members, [MemberId(LATER_S)], "the old ones are gone");
-    let restoration = came_back.restoration().unwrap();
-    assert_eq!((restoration.from, restoration.first_member), (backup.applied(), members[0]));
-    let counts = [came_back.applied().0, came_back.host(host(1)).unwrap().generation.0];
+    let after_restore = restored(&backup).state;
+    let members: Vec<MemberId> = after_restore.members().map(|member| member.id).collect();
+    assert_eq!(members, [MemberId(LATER_S)], "the old members are removed");
+    let restore = after_restore.last_restore().unwrap();
+    assert_eq!((restore.from, restore.first_member), (backup.applied(), members[0]));
+    let counts = [after_restore.applied().0, after_restore.host(host(1)).unwrap().generation.0];
     assert_eq!(counts, [LATER_S * 1_000_000; 2]);
-    assert!(counts[0] < 1 << 53, "a reader of JSON loses digits");
-    let again = came_back.clone().restored(&beginning(&came_back, LATER_S + 1)).unwrap();
-    assert!(again.applied().0 >= came_back.applied().0 + 1_000_000);
-    assert_eq!(again.users().count(), 2, "a second restoration makes no third user");
+    assert!(counts[0] < 1 << 53, "the index is not exact as a JSON number");
+    let again = after_restore.clone().restored(&restore_params(&after_restore, LATER_S + 1)).unwrap();
+    assert!(again.applied().0 >= after_restore.applied().0 + 1_000_000);
+    assert_eq!(again.users().count(), 2, "a second restore replaces the administrator");
 }
 
 #[test]
-fn a_copy_that_was_made_after_the_backup_is_kept_and_begun_from() {
+fn replica_placed_after_the_backup_is_kept() {
     let mut lab = Fixture::new();
     for n in 1..=3 {
         lab.add_host(n, 8, 8);
     }
-    let mut new = crate::fixture::new_vm(1, "db");
+    let mut new = fixture::new_vm(1, "db");
     new.spec.disks = vec![DataDisk {
         name: name("data"),
         size: ByteCount::gib(1),
@@ -90,7 +90,7 @@ fn a_copy_that_was_made_after_the_backup_is_kept_and_begun_from() {
         pool: None,
         volume: None,
     }];
-    new.spec.replicate = Some(Every(Millis(900_000)));
+    new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
     lab.apply(Command::CreateVm(new)).unwrap();
     lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
@@ -101,15 +101,15 @@ fn a_copy_that_was_made_after_the_backup_is_kept_and_begun_from() {
     assert_eq!(held.replicas.len(), 1);
 
     let mut after = restored(&backup);
-    after.apply(Command::RecallReplicas { host: host(2), vms: vec![vm(1)] }).unwrap();
-    recall(&mut after, 2, &held);
+    after.apply(Command::ResyncReplicas { host: host(2), vms: vec![vm(1)] }).unwrap();
+    resync(&mut after, 2, &held);
     assert_eq!(after.state.desired_set(host(2)).unwrap().replicas, held.replicas);
-    let late = after.apply(Command::RecallReplicas { host: host(2), vms: vec![vm(1)] });
-    assert!(late.is_err(), "it was asked already");
+    let late = after.apply(Command::ResyncReplicas { host: host(2), vms: vec![vm(1)] });
+    assert!(late.is_err(), "the host has already resynced");
 }
 
 #[test]
-fn a_vm_between_two_hosts_is_whose_it_was_whichever_host_speaks_first() {
+fn owner_of_a_migrating_vm_does_not_depend_on_resync_order() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
@@ -118,7 +118,7 @@ fn a_vm_between_two_hosts_is_whose_it_was_whichever_host_speaks_first() {
     let (to, operation) = (Some(host(2)), operation(50));
     lab.apply(Command::MigrateVm { vm: vm(1), to, operation, expected: None }).unwrap();
     let held = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
-    // It is still on the first host; or the second one runs what the first has given away.
+    // The two cases are before and after the switchover.
     for (states, owner) in
         [([VmState::Running, VmState::Preparing], 1), ([VmState::Stopped, VmState::Running], 2)]
     {
@@ -127,27 +127,27 @@ fn a_vm_between_two_hosts_is_whose_it_was_whichever_host_speaks_first() {
             for at in order {
                 let (set, host) = (&held[at], host(at as u128 + 1));
                 let held = set.vms.iter().map(|vm| (vm.clone(), states[at])).collect();
-                lab.apply(Command::Recall { host, held }).unwrap();
+                lab.apply(Command::ResyncVms { host, held }).unwrap();
                 let (generation, vms) = (set.generation, vec![vm(1)]);
-                lab.apply(Command::EndRecall { host, generation, vms }).unwrap();
+                lab.apply(Command::FinishResync { host, generation, vms }).unwrap();
             }
             let known = lab.state.vm(vm(1)).unwrap();
             assert_eq!(known.host, Some(host(owner)), "{states:?} in order {order:?}");
-            assert!(u64::from(known.attempts) >= LATER_S, "no number of a migration comes again");
-            let told = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap().vms);
+            assert!(u64::from(known.attempts) >= LATER_S, "migration numbers are not reused");
+            let desired = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap().vms);
             match owner {
                 1 => {
-                    assert_eq!(told[0], held[0].vms);
-                    assert_eq!(told[1][0].motion, held[1].vms[0].motion);
+                    assert_eq!(desired[0], held[0].vms);
+                    assert_eq!(desired[1][0].migration_role, held[1].vms[0].migration_role);
                 }
-                _ => assert_eq!((told[0].len(), told[1].len()), (0, 1)),
+                _ => assert_eq!((desired[0].len(), desired[1].len()), (0, 1)),
             }
         }
     }
 }
 
 #[test]
-fn what_the_last_member_has_lost_is_learned_from_the_hosts() {
+fn recovery_reimports_lost_changes_from_the_hosts() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
@@ -164,10 +164,10 @@ fn what_the_last_member_has_lost_is_learned_from_the_hosts() {
     let mut lab = Fixture { index: last.0 + 1_000_000_000, state: left, now: lab.now };
     lab.apply(Command::Recover { survivor: MemberId(1), last }).unwrap();
     for n in [1, 2] {
-        assert_eq!(lab.state.desired_set(host(n)), None, "host {n} is asked first");
-        recall(&mut lab, n, &held[n as usize - 1]);
-        let told = lab.state.desired_set(host(n)).unwrap();
-        assert_eq!(told.vms, held[n as usize - 1].vms, "host {n}");
+        assert_eq!(lab.state.desired_set(host(n)), None, "host {n} must resync first");
+        resync(&mut lab, n, &held[n as usize - 1]);
+        let desired = lab.state.desired_set(host(n)).unwrap();
+        assert_eq!(desired.vms, held[n as usize - 1].vms, "host {n}");
     }
 }
 
@@ -176,12 +176,12 @@ fn a_clock_that_is_behind_the_backup_is_refused() {
     let mut lab = Fixture::new();
     lab.now = LATER_S + 10;
     lab.create_vm(1, "web").unwrap();
-    let refused = lab.state.clone().restored(&beginning(&lab.state, LATER_S));
+    let refused = lab.state.clone().restored(&restore_params(&lab.state, LATER_S));
     assert!(refused.unwrap_err().message.contains("clock"));
 }
 
 #[test]
-fn a_host_is_told_and_given_nothing_before_it_has_said_what_it_runs() {
+fn host_gets_no_desired_set_or_vm_before_resync() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "placed").unwrap();
@@ -196,15 +196,15 @@ fn a_host_is_told_and_given_nothing_before_it_has_said_what_it_runs() {
     let chosen = |lab: &Fixture, n| placement::choose(&lab.state, lab.state.vm(vm(n)).unwrap());
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [None, None]);
     let place = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
-    assert!(place.message.contains("may run already"), "{place}");
-    recall(&mut lab, 1, &held);
-    let told = lab.state.desired_set(host(1)).unwrap();
-    assert!(told.generation > held.generation && told.vms == held.vms, "as it has it");
+    assert!(place.message.contains("may already run"), "{place}");
+    resync(&mut lab, 1, &held);
+    let desired = lab.state.desired_set(host(1)).unwrap();
+    assert!(desired.generation > held.generation && desired.vms == held.vms, "the VMs are unchanged");
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [Some(host(1)); 2]);
 }
 
 #[test]
-fn what_the_host_had_not_heard_of_and_what_was_asked_for_since_both_stay() {
+fn resync_keeps_changes_that_the_host_has_not_received() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     for n in [1, 2] {
@@ -212,46 +212,46 @@ fn what_the_host_had_not_heard_of_and_what_was_asked_for_since_both_stay() {
         lab.apply(Command::Place { vm: vm(n), host: host(1) }).unwrap();
     }
     let held = lab.state.desired_set(host(1)).unwrap();
-    lab.create_vm(3, "unheard").unwrap();
+    lab.create_vm(3, "unsent").unwrap();
     lab.apply(Command::Place { vm: vm(3), host: host(1) }).unwrap();
     let mut lab = restored(&lab.state);
     lab.act(2, VmAction::Stop(StopMode::Graceful), 900).unwrap();
-    recall(&mut lab, 1, &held);
-    let told = lab.state.desired_set(host(1)).unwrap().vms;
-    let targets: Vec<_> = told.iter().map(|vm| (vm.name.as_str(), vm.target)).collect();
-    let (running, stopped) = (Target::Running, Target::Stopped);
-    assert_eq!(targets, [("vm-1", running), ("vm-2", stopped), ("unheard", running)]);
+    resync(&mut lab, 1, &held);
+    let desired = lab.state.desired_set(host(1)).unwrap().vms;
+    let targets: Vec<_> = desired.iter().map(|vm| (vm.name.as_str(), vm.target)).collect();
+    let (running, stopped) = (TargetState::Running, TargetState::Stopped);
+    assert_eq!(targets, [("vm-1", running), ("vm-2", stopped), ("unsent", running)]);
 }
 
 #[test]
-fn what_is_asked_for_once_after_a_restoration_is_new_to_the_host() {
+fn one_shot_action_numbers_are_not_reused_after_a_restore() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.run_vm(1, "web", 1);
     let backup = lab.state.clone();
-    let errand = |lab: &Fixture| lab.state.desired_set(host(1)).unwrap().vms[0].errand.clone();
+    let action = |lab: &Fixture| lab.state.desired_set(host(1)).unwrap().vms[0].action.clone();
     for op in 900..905 {
         lab.act(1, VmAction::Reset, op).unwrap();
     }
-    let last = errand(&lab).unwrap();
-    // The host's set has the last reset, or something that was asked for later.
+    let last = action(&lab).unwrap();
+    // The host's set has either the last reset or a later request.
     for is_covered in [false, true] {
         if is_covered {
             lab.act(1, VmAction::Restart(StopMode::Force), 905).unwrap();
         }
         let mut after = restored(&backup);
-        recall(&mut after, 1, &lab.state.desired_set(host(1)).unwrap());
-        assert_eq!(errand(&after), (!is_covered).then(|| last.clone()), "it is not done again");
+        resync(&mut after, 1, &lab.state.desired_set(host(1)).unwrap());
+        assert_eq!(action(&after), (!is_covered).then(|| last.clone()), "it is not done again");
         let hosts = vec![(host(1), Connectivity::Connected)];
         after.apply(Command::SetConnectivity { hosts }).unwrap();
         after.report(1, VmState::Running, "").unwrap();
         after.act(1, VmAction::Reset, 950).unwrap();
-        assert!(errand(&after).unwrap().number > last.number);
+        assert!(action(&after).unwrap().number > last.number);
     }
 }
 
 #[test]
-fn a_host_that_joined_after_the_backup_is_taken_in_again_and_a_removed_one_is_not() {
+fn host_that_joined_after_the_backup_reregisters_unless_removed() {
     let mut lab = Fixture::new();
     let backup = lab.state.clone();
     lab.add_host(1, 8, 8);
@@ -260,14 +260,14 @@ fn a_host_that_joined_after_the_backup_is_taken_in_again_and_a_removed_one_is_no
     let held = lab.state.desired_set(host(1)).unwrap();
     let inventory = lab.state.host(host(1)).unwrap().inventory.clone().unwrap();
     let adopt = Command::AdoptHost { host: host(1), inventory };
-    assert!(lab.apply(adopt.clone()).is_err(), "only after a restoration");
+    assert!(lab.apply(adopt.clone()).is_err(), "only after a restore");
     let mut lab = restored(&backup);
     lab.apply(adopt.clone()).unwrap();
-    recall(&mut lab, 1, &held);
+    resync(&mut lab, 1, &held);
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms, held.vms);
     assert_eq!(lab.state.vm_by_name(&name("web")).unwrap().host, Some(host(1)));
-    lab.apply(Command::EndRecall { host: host(1), generation: held.generation, vms: vec![] })
-        .expect_err("a host is asked once");
+    lab.apply(Command::FinishResync { host: host(1), generation: held.generation, vms: vec![] })
+        .expect_err("a host resyncs once");
     lab.act(1, VmAction::Delete, 900).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     lab.apply(Command::RemoveHost { host: host(1) }).unwrap();
@@ -275,8 +275,8 @@ fn a_host_that_joined_after_the_backup_is_taken_in_again_and_a_removed_one_is_no
 }
 
 #[derive(Debug, Clone)]
-enum Move {
-    /// Names are used again and again.
+enum TestStep {
+    /// Creates a VM with one of four names, so that names are reused.
     Create,
     Place(usize, u128),
     Stop(usize),
@@ -284,37 +284,37 @@ enum Move {
     Delete(usize),
 }
 
-fn a_move() -> impl Strategy<Value = Move> {
+fn test_step() -> impl Strategy<Value = TestStep> {
     prop_oneof![
-        3 => Just(Move::Create),
-        4 => (0..12_usize, 1..=HOSTS).prop_map(|(vm, host)| Move::Place(vm, host)),
-        1 => (0..12_usize).prop_map(Move::Stop),
-        1 => (0..12_usize).prop_map(Move::Start),
-        2 => (0..12_usize).prop_map(Move::Delete),
+        3 => Just(TestStep::Create),
+        4 => (0..12_usize, 1..=HOSTS).prop_map(|(vm, host)| TestStep::Place(vm, host)),
+        1 => (0..12_usize).prop_map(TestStep::Stop),
+        1 => (0..12_usize).prop_map(TestStep::Start),
+        2 => (0..12_usize).prop_map(TestStep::Delete),
     ]
 }
 
-fn play(lab: &mut Fixture, step: usize, a_move: &Move) {
+fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
     let op = 1_000 + step as u128;
     let pick = |lab: &Fixture, nth: usize| {
         let vms: Vec<u128> = lab.state.vms().map(|vm| vm.id.as_uuid().as_u128()).collect();
         vms.get(nth % vms.len().max(1)).copied()
     };
-    let _ = match *a_move {
-        Move::Create => {
+    let _ = match *test_step {
+        TestStep::Create => {
             let mut new = new_vm(100 + step as u128, &format!("vm-{}", step % 4));
             new.operation = operation(op);
             lab.apply(Command::CreateVm(new))
         }
-        Move::Place(nth, on) => match pick(lab, nth) {
+        TestStep::Place(nth, on) => match pick(lab, nth) {
             Some(n) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
             None => return,
         },
-        Move::Stop(nth) | Move::Start(nth) | Move::Delete(nth) => {
+        TestStep::Stop(nth) | TestStep::Start(nth) | TestStep::Delete(nth) => {
             let Some(n) = pick(lab, nth) else { return };
-            let action = match a_move {
-                Move::Stop(_) => VmAction::Stop(StopMode::Graceful),
-                Move::Start(_) => VmAction::Start,
+            let action = match test_step {
+                TestStep::Stop(_) => VmAction::Stop(StopMode::Graceful),
+                TestStep::Start(_) => VmAction::Start,
                 _ => VmAction::Delete,
             };
             let is_deleted = action == VmAction::Delete;
@@ -330,11 +330,10 @@ fn play(lab: &mut Fixture, step: usize, a_move: &Move) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Whatever was done between the backup and the loss: once all hosts were asked, in any order,
-    /// each is told exactly what it was told last. So no VM is touched.
+    /// After all hosts have resynced, in any order, each gets the same VMs as before the loss.
     #[test]
-    fn every_host_is_told_what_it_was_told_last(
-        moves in prop::collection::vec(a_move(), 1..60),
+    fn resync_reproduces_every_desired_set(
+        moves in prop::collection::vec(test_step(), 1..60),
         backup_at in any::<prop::sample::Index>(),
         order in Just([1, 2, 3_u128]).prop_shuffle(),
     ) {
@@ -344,26 +343,26 @@ proptest! {
         }
         let backup_at = backup_at.index(moves.len());
         let mut backup = lab.state.clone();
-        for (step, a_move) in moves.iter().enumerate() {
+        for (step, test_step) in moves.iter().enumerate() {
             if step == backup_at {
                 backup = lab.state.clone();
             }
-            play(&mut lab, step, a_move);
+            play(&mut lab, step, test_step);
         }
         let held = |n| lab.state.desired_set(host(n)).unwrap();
         let mut after = restored(&backup);
         for n in order {
-            recall(&mut after, n, &held(n));
+            resync(&mut after, n, &held(n));
         }
         for n in 1..=HOSTS {
-            let told = after.state.desired_set(host(n)).unwrap();
+            let desired = after.state.desired_set(host(n)).unwrap();
             let mut expected = held(n);
-            // Names alone may differ, where one is used again: a domain that runs keeps its own.
-            for (vm, told) in expected.vms.iter_mut().zip(&told.vms) {
-                vm.name = told.name.clone();
+            // A VM may be renamed if its name was reused.
+            for (vm, desired) in expected.vms.iter_mut().zip(&desired.vms) {
+                vm.name = desired.name.clone();
             }
-            prop_assert_eq!(&told.vms, &expected.vms);
-            prop_assert!(told.generation > expected.generation);
+            prop_assert_eq!(&desired.vms, &expected.vms);
+            prop_assert!(desired.generation > expected.generation);
             let known = after.state.host(host(n)).unwrap();
             let used = after.state.usage_of(known.id);
             prop_assert_eq!(&known.allocated, &used);
@@ -389,11 +388,11 @@ fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
     assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
 
     let mut lab = restored(&lab.state);
-    recall(&mut lab, 1, &old);
+    resync(&mut lab, 1, &old);
     assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
-    let told = lab.state.desired_set(host(1)).unwrap().vms;
+    let desired = lab.state.desired_set(host(1)).unwrap().vms;
     assert_eq!(
-        told.iter().map(|it| (it.id, it.target)).collect::<Vec<_>>(),
-        [(vm(1), Target::Absent)]
+        desired.iter().map(|it| (it.id, it.target)).collect::<Vec<_>>(),
+        [(vm(1), TargetState::Absent)]
     );
 }

@@ -1,4 +1,4 @@
-//! The cluster's version rises when all members speak a newer one, and only then.
+//! Tests of cluster version upgrades.
 
 use crate::fixture::{Fixture, addresses, name, redemption};
 use novacron_controlplane_core::command::Redemption;
@@ -8,15 +8,15 @@ use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::version::Version;
 
 #[test]
-fn the_version_is_that_of_the_oldest_member_waits_for_a_silent_one_and_never_goes_back() {
+fn cluster_version_follows_the_oldest_member_and_never_decreases() {
     let mut lab = Fixture::new();
     let token = lab.token(70, JoinRole::Member, 1);
     let (role, member) = (JoinRole::Member, Some(addresses(2)));
     let second = Redemption { role, member, name: name("m2"), ..redemption(token, 42) };
     lab.apply(Command::Redeem(second)).unwrap();
     let next = |lab: &Fixture, second: Option<u16>| {
-        let speaks = |id| if id == MemberId(1) { Some(9) } else { second };
-        upgrade::reconcile(&lab.state, |id| speaks(id).map(Version))
+        let negotiated = |id| if id == MemberId(1) { Some(9) } else { second };
+        upgrade::reconcile(&lab.state, |id| negotiated(id).map(Version))
     };
     assert_eq!(next(&lab, None), None);
     assert_eq!(next(&lab, Some(6)), None, "that one could not read the upgrade itself");

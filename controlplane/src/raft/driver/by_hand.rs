@@ -1,5 +1,5 @@
-//! A driver without threads: whoever turns it does their work as well, and says what time it is. So a
-//! simulator has all that happens in its hand.
+//! Manual driving for the simulator: no threads, and the caller supplies the time and runs the
+//! background work.
 
 use std::time::Instant;
 
@@ -7,48 +7,52 @@ use novacron_controlplane_core::State;
 use novacron_protocol::Term;
 
 use super::{Driver, DriverError, DriverOptions, Outbound};
-use crate::raft::handle::Handle;
+use crate::raft::handle::RaftHandle;
 use crate::raft::store::LogStore;
 
-/// Is shown the state after each entry, with the term of that, and after a snapshot took its place.
-pub type Witness = Box<dyn FnMut(&State, Option<Term>) + Send>;
+/// Callback that receives the state after each applied entry (with the entry's term) and after each
+/// installed snapshot (with `None`).
+pub type ApplyObserver = Box<dyn FnMut(&State, Option<Term>) + Send>;
 
 impl<O: Outbound> Driver<O> {
-    /// As [`Driver::open`]. [`Driver::turn`] then moves it on, [`Self::write_log`] and
-    /// [`Self::make_snapshot`] do what else threads do.
-    pub fn open_by_hand(
+    /// Like [`Driver::open`], but without background threads. The caller invokes [`Driver::turn`],
+    /// [`Self::write_log`] and [`Self::make_snapshot`].
+    ///
+    /// # Errors
+    /// As for [`Driver::open`].
+    pub fn open_manual(
         now: Instant,
         options: DriverOptions,
         store: Box<dyn LogStore>,
         outbound: O,
-        witness: Witness,
-    ) -> Result<(Self, Handle), DriverError> {
-        Self::open_with(None, now, options, store, outbound, Some(witness))
+        observer: ApplyObserver,
+    ) -> Result<(Self, RaftHandle), DriverError> {
+        Self::open_with(None, now, options, store, outbound, Some(observer))
     }
 
-    pub(super) fn show_witness(&mut self, entry: Option<Term>) {
-        if let Some(witness) = &mut self.witness {
-            witness(&self.state, entry);
+    pub(super) fn notify_observer(&mut self, entry: Option<Term>) {
+        if let Some(observer) = &mut self.observer {
+            observer(&self.state, entry);
         }
     }
 
-    /// Whether something waits to be written.
+    /// Returns whether WAL writes are queued.
     pub fn has_log_work(&self) -> bool {
-        self.log.waits()
+        self.log.has_queued_jobs()
     }
 
-    /// Writes and syncs what waits; the next turn learns what came of it.
+    /// Writes and fsyncs the queued WAL records. The next turn picks up the result.
     pub fn write_log(&mut self) {
-        self.log.work();
+        self.log.run_jobs();
     }
 
-    /// Whether a snapshot waits to be made.
+    /// Returns whether a snapshot job is queued.
     pub fn has_snapshot_work(&self) -> bool {
-        self.snapshots.waits()
+        self.snapshots.has_queued_job()
     }
 
-    /// Makes and keeps the snapshot that waits; the next turn learns what came of it.
+    /// Runs the queued snapshot job. The next turn picks up the result.
     pub fn make_snapshot(&mut self) {
-        self.snapshots.make_waiting();
+        self.snapshots.run_queued_job();
     }
 }

@@ -1,21 +1,21 @@
-//! What was given to the log and is not durable yet, with the messages that wait for it.
+//! Tracks WAL writes that are not yet durable and the messages held back for them.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use raft::eraftpb;
 
-/// Readies on their way to the disk, oldest first.
+/// Queue of raft-rs `Ready` batches awaiting fsync, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    queue: VecDeque<Flight>,
+    queue: VecDeque<PendingReady>,
 }
 
-/// One ready of raft-rs.
+/// A raft-rs `Ready` batch awaiting fsync.
 #[derive(Debug)]
-pub(super) struct Flight {
+pub(super) struct PendingReady {
     pub(super) number: u64,
-    /// Promise what the ready had to keep, or what those before it had.
+    /// Messages that may be sent only once this batch and all earlier ones are durable.
     pub(super) messages: Vec<eraftpb::Message>,
     needs_disk: bool,
     changes_vote: bool,
@@ -32,23 +32,24 @@ impl InFlight {
         now: Instant,
     ) {
         let since = now;
-        self.queue.push_back(Flight { number, messages, needs_disk, changes_vote, since });
+        self.queue.push_back(PendingReady { number, messages, needs_disk, changes_vote, since });
     }
 
-    /// Since when the disk has something to keep and has not done so.
-    pub(super) fn waits_since(&self) -> Option<Instant> {
-        self.queue.iter().find(|flight| flight.needs_disk).map(|flight| flight.since)
+    /// Returns when the oldest unfinished WAL write was submitted.
+    pub(super) fn oldest_write_at(&self) -> Option<Instant> {
+        self.queue.iter().find(|pending| pending.needs_disk).map(|pending| pending.since)
     }
 
-    /// The oldest, when all that it waits for is durable: its own, and what came before it.
-    pub(super) fn pop_done(&mut self, persisted: u64) -> Option<Flight> {
-        let is_done = |flight: &Flight| !flight.needs_disk || flight.number <= persisted;
+    /// Removes the oldest batch if it is durable. `persisted` is the number of the last fsynced
+    /// batch.
+    pub(super) fn pop_done(&mut self, persisted: u64) -> Option<PendingReady> {
+        let is_done = |pending: &PendingReady| !pending.needs_disk || pending.number <= persisted;
         if self.queue.front().is_some_and(is_done) { self.queue.pop_front() } else { None }
     }
 
-    /// Whether a vote or a term is not durable yet.
+    /// Returns whether a change of vote or term is awaiting fsync.
     pub(super) fn has_vote(&self) -> bool {
-        self.queue.iter().any(|flight| flight.changes_vote)
+        self.queue.iter().any(|pending| pending.changes_vote)
     }
 }
 
@@ -59,20 +60,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_overtakes_what_is_on_its_way_to_the_disk() {
+    fn batches_complete_in_submission_order() {
         let mut in_flight = InFlight::default();
         let [begin, later] = [0, 1].map(|s| Instant::now() + Duration::from_secs(s));
         in_flight.push(1, vec![], true, false, begin);
         in_flight.push(2, vec![], false, false, begin);
         in_flight.push(3, vec![], true, true, later);
         assert!(in_flight.pop_done(0).is_none());
-        assert_eq!(in_flight.waits_since(), Some(begin));
+        assert_eq!(in_flight.oldest_write_at(), Some(begin));
         assert!(in_flight.has_vote());
         let done: Vec<u64> =
-            std::iter::from_fn(|| in_flight.pop_done(1)).map(|flight| flight.number).collect();
+            std::iter::from_fn(|| in_flight.pop_done(1)).map(|pending| pending.number).collect();
         assert_eq!(done, [1, 2]);
-        assert_eq!(in_flight.waits_since(), Some(later));
-        assert_eq!(in_flight.pop_done(3).map(|flight| flight.number), Some(3));
+        assert_eq!(in_flight.oldest_write_at(), Some(later));
+        assert_eq!(in_flight.pop_done(3).map(|pending| pending.number), Some(3));
         assert!(!in_flight.has_vote());
     }
 }

@@ -1,51 +1,51 @@
-//! Commands, or reads, that wait for their round.
+//! Batches proposals or reads into Raft rounds (group commit).
 //!
-//! A round between the members costs dozens of times what one more command in it does. So while one is under way,
-//! those that come wait, wake nobody, and go together in the next: group commit. Who comes alone waits for nothing.
-//! A round that takes long, because members are far away or a message was lost, is not waited for. Nor does a
-//! crowd wait, which is worth a round of its own.
+//! A round costs dozens of times more than one extra request in it. Requests that arrive during a
+//! round are therefore queued without waking the driver, and share the next round. A request on an
+//! idle member starts immediately. The next round also starts early if the current one is slow or a
+//! large batch has built up.
 
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc::Receiver;
 
-/// How long a round holds up the next: several times what it takes in one building.
-const PATIENCE: Duration = Duration::from_millis(2);
-/// Taken for one round.
+/// Maximum time that a round delays the next one: several LAN round trips.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(2);
+/// Maximum number of requests per round.
 const BATCH_MAX: usize = 1_024;
 
 #[derive(Debug)]
-pub(super) struct Intake<T> {
+pub(super) struct BatchQueue<T> {
     queue: Receiver<T>,
-    /// What ended the driver's wait.
+    /// The request received by `poll_ready`, which heads the next batch.
     first: Option<T>,
-    /// While a round is under way.
+    /// Set during a round: the time at which the next batch starts regardless.
     closed_until: Option<Instant>,
 }
 
-impl<T> Intake<T> {
+impl<T> BatchQueue<T> {
     pub(super) fn new(queue: Receiver<T>) -> Self {
         Self { queue, first: None, closed_until: None }
     }
 
-    /// No round is under way, or the next is not to wait for it.
+    /// Allows the next batch to start immediately.
     pub(super) fn open(&mut self) {
         self.closed_until = None;
     }
 
-    /// All of the next round, if it is time for one.
+    /// Takes the next batch, which is empty while the current round delays it.
     pub(super) fn take(&mut self, now: Instant) -> Vec<T> {
         if self.closed_until.is_some_and(|until| now < until) {
             return Vec::new();
         }
         let next = || self.first.take().or_else(|| self.queue.try_recv().ok());
         let batch: Vec<T> = std::iter::from_fn(next).take(BATCH_MAX).collect();
-        self.closed_until = (!batch.is_empty()).then(|| now + PATIENCE);
+        self.closed_until = (!batch.is_empty()).then(|| now + BATCH_DELAY_MAX);
         batch
     }
 
-    /// Ready when [`Self::take`] has something before its timeout.
+    /// Polls for a request that can start a round now.
     pub(super) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.closed_until.is_none()
             && self.first.is_none()
@@ -56,7 +56,7 @@ impl<T> Intake<T> {
         if self.first.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// When to look again.
+    /// Returns when [`Self::take`] should be called next.
     pub(super) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         self.closed_until.or_else(|| (!self.queue.is_empty()).then_some(now))
     }
@@ -67,23 +67,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_during_a_round_goes_with_the_next_and_waits_for_no_slow_one() {
+    fn requests_during_a_round_join_the_next_batch_with_bounded_delay() {
         let (queue_tx, queue) = tokio::sync::mpsc::channel(8);
-        let (mut intake, now) = (Intake::new(queue), Instant::now());
-        let come = |n: u8| queue_tx.try_send(n).unwrap();
-        come(1);
-        assert_eq!(intake.take(now), [1]);
-        come(2);
-        assert!(intake.take(now).is_empty());
-        come(3);
-        intake.open();
-        assert_eq!(intake.poll_timeout(now), Some(now));
-        assert_eq!(intake.take(now), [2, 3]);
+        let (mut batches, now) = (BatchQueue::new(queue), Instant::now());
+        let submit = |n: u8| queue_tx.try_send(n).unwrap();
+        submit(1);
+        assert_eq!(batches.take(now), [1]);
+        submit(2);
+        assert!(batches.take(now).is_empty());
+        submit(3);
+        batches.open();
+        assert_eq!(batches.poll_timeout(now), Some(now));
+        assert_eq!(batches.take(now), [2, 3]);
 
-        come(4);
-        assert_eq!(intake.poll_timeout(now), Some(now + PATIENCE));
-        assert_eq!(intake.take(now + PATIENCE), [4]);
-        assert!(intake.take(now + 2 * PATIENCE).is_empty());
-        assert_eq!(intake.poll_timeout(now), None);
+        submit(4);
+        assert_eq!(batches.poll_timeout(now), Some(now + BATCH_DELAY_MAX));
+        assert_eq!(batches.take(now + BATCH_DELAY_MAX), [4]);
+        assert!(batches.take(now + 2 * BATCH_DELAY_MAX).is_empty());
+        assert_eq!(batches.poll_timeout(now), None);
     }
 }

@@ -1,43 +1,43 @@
-//! When followers hear what is committed.
+//! Delays the broadcast of the commit index so that it can piggyback on the next append.
 //!
-//! Raft would tell each of them at once, in a message that is answered. Where writes follow writes that
-//! is half of all messages, and the next entries, which are about to leave, carry the same news. So it
-//! waits for them, but not for long: who reads at a follower waits with it.
+//! By default Raft sends every new commit index in its own acknowledged message, which under steady
+//! writes is half of all traffic. The delay is short because follower reads wait for the commit
+//! index.
 
 use std::time::{Duration, Instant};
 
 use novacron_protocol::LogIndex;
 
-/// The news goes alone after so long.
-const PATIENCE: Duration = Duration::from_millis(2);
+/// Maximum wait for an append before the commit index is sent on its own.
+const DELAY_MAX: Duration = Duration::from_millis(2);
 
-/// What a leader has to tell its followers.
+/// Tracks whether the leader still has to send its commit index to the followers.
 #[derive(Debug, Default)]
-pub(super) struct CommitNews {
+pub(super) struct CommitBroadcast {
     committed: LogIndex,
-    /// The newest commit index in any message.
-    told: LogIndex,
+    /// Highest commit index sent in any message.
+    sent: LogIndex,
     due: Option<Instant>,
 }
 
-impl CommitNews {
-    /// A message has left that says so.
-    pub(super) fn handle_told(&mut self, committed: LogIndex) {
-        self.told = self.told.max(committed);
+impl CommitBroadcast {
+    /// Records that a message carrying commit index `committed` was sent.
+    pub(super) fn handle_sent(&mut self, committed: LogIndex) {
+        self.sent = self.sent.max(committed);
     }
 
-    /// The leader knows so much to be committed.
+    /// Records the leader's current commit index.
     pub(super) fn handle_committed(&mut self, now: Instant, committed: LogIndex) {
         self.committed = committed;
-        self.due = (committed > self.told).then(|| self.due.unwrap_or(now + PATIENCE));
+        self.due = (committed > self.sent).then(|| self.due.unwrap_or(now + DELAY_MAX));
     }
 
-    /// Whether to tell it alone now.
+    /// Returns whether the commit index must be broadcast now.
     pub(super) fn poll_due(&mut self, now: Instant) -> bool {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {
-            // Also where nobody is there to hear it.
-            self.told = self.committed;
+            // Count the index as sent even if there are no followers.
+            self.sent = self.committed;
         }
         is_due
     }
@@ -52,17 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn news_wait_for_entries_and_go_alone_when_none_come() {
-        let (mut news, now) = (CommitNews::default(), Instant::now());
-        news.handle_committed(now, LogIndex(5));
-        news.handle_told(LogIndex(5));
-        news.handle_committed(now, LogIndex(5));
-        assert_eq!(news.poll_timeout(), None, "entries took it along");
+    fn commit_index_piggybacks_on_appends_or_is_sent_after_delay() {
+        let (mut broadcast, now) = (CommitBroadcast::default(), Instant::now());
+        broadcast.handle_committed(now, LogIndex(5));
+        broadcast.handle_sent(LogIndex(5));
+        broadcast.handle_committed(now, LogIndex(5));
+        assert_eq!(broadcast.poll_timeout(), None, "an append carried the commit index");
 
-        news.handle_committed(now, LogIndex(6));
-        let later = now + PATIENCE / 2;
-        news.handle_committed(later, LogIndex(7));
-        assert!(!news.poll_due(later));
-        assert!(news.poll_due(now + PATIENCE), "what is newer does not put it off");
+        broadcast.handle_committed(now, LogIndex(6));
+        let later = now + DELAY_MAX / 2;
+        broadcast.handle_committed(later, LogIndex(7));
+        assert!(!broadcast.poll_due(later));
+        assert!(broadcast.poll_due(now + DELAY_MAX), "a later commit must not extend the delay");
     }
 }

@@ -1,47 +1,47 @@
-//! What the rest of the member, and its operator, get to see.
+//! Publishes the driver's state, status and follower progress, and logs leader changes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_controlplane_core::membership::Progress;
+use novacron_controlplane_core::membership::MemberProgress;
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::StateRole;
 
 use super::{Driver, Outbound};
-use crate::cluster::Status;
-use crate::raft::proposals::ProposeRefusal;
+use crate::cluster::RaftStatus;
+use crate::raft::proposals::ProposeRejection;
 
-/// A change of the leader, as its three lines in the log tell it: it fell silent, somebody else
-/// leads, writes go on.
+/// State for logging the three steps of a leader change: election started, leader elected, writes
+/// resumed.
 #[derive(Debug)]
-pub(super) struct Story {
+pub(super) struct StatusLog {
     role: StateRole,
-    /// When there was a leader that could do its work last.
+    /// Last time the cluster was known to have a working leader.
     led_until: Instant,
 }
 
-impl Story {
-    pub(super) fn begin(now: Instant) -> Self {
+impl StatusLog {
+    pub(super) fn new(now: Instant) -> Self {
         Self { role: StateRole::Follower, led_until: now }
     }
 }
 
 impl<O: Outbound> Driver<O> {
-    /// The members of the group as this one sees them, if it leads.
-    pub(super) fn progress(&self) -> Vec<Progress> {
-        if !self.leads() {
+    /// Returns the replication progress of every member, or an empty list on a follower.
+    pub(super) fn progress(&self) -> Vec<MemberProgress> {
+        if !self.is_leader() {
             return Vec::new();
         }
         let group = self.node.raft.prs();
-        let silence_max = self.tick * self.options.election_ticks as u32;
+        let inactivity_max = self.tick * self.options.election_ticks as u32;
         let is_active = |id| {
-            let heard = self.heard.get(&id);
+            let last_seen = self.last_seen.get(&id);
             id == self.options.member
-                || heard.is_some_and(|at| self.now.duration_since(*at) < silence_max)
+                || last_seen.is_some_and(|at| self.now.duration_since(*at) < inactivity_max)
         };
-        let mut progress: Vec<Progress> = group
+        let mut progress: Vec<MemberProgress> = group
             .iter()
-            .map(|(id, progress)| Progress {
+            .map(|(id, progress)| MemberProgress {
                 member: MemberId(*id),
                 matched: LogIndex(progress.matched),
                 votes: group.conf().voters().contains(*id),
@@ -52,75 +52,75 @@ impl<O: Outbound> Driver<O> {
         progress
     }
 
-    /// Shows the outside what has changed, and lets go of who waits when the lead is lost.
+    /// Updates the watch channels, and fails pending requests if leadership was lost.
     pub(super) fn publish(&mut self) {
-        let (raft, leads) = (&self.node.raft, self.leads());
-        let status = Status {
+        let (raft, leads) = (&self.node.raft, self.is_leader());
+        let status = RaftStatus {
             member: self.options.member,
             term: Term(raft.term),
             leader: self.leader(),
             applied: self.state.applied(),
             committed: LogIndex(raft.raft_log.committed),
-            // A leader is one to the outside once it has applied all that its forerunners committed.
+            // A leader is ready only once it has applied all entries of earlier terms.
             ready: leads && raft.apply_to_current_term(),
-            leader_heard: self.leader_heard,
+            leader_last_seen: self.leader_last_seen,
         };
         if self.state_tx.borrow().applied() != status.applied {
             self.state_tx.send_replace(Arc::new(self.state.clone()));
         }
         let before = *self.status_tx.borrow();
         if before.leader == Some(self.options.member) && !leads {
-            self.waiters.abandon(&ProposeRefusal::Lost);
+            self.waiters.fail_all(&ProposeRejection::Lost);
         }
-        self.tell_story(before, status);
-        self.heard.retain(|id, _| self.node.raft.prs().get(id.0).is_some());
+        self.log_status_change(before, status);
+        self.last_seen.retain(|id, _| self.node.raft.prs().get(id.0).is_some());
         let progress = self.progress();
         self.progress_tx.send_if_modified(|current| {
-            let is_news = !outline(current).eq(outline(&progress));
+            let changed = !membership_fields(current).eq(membership_fields(&progress));
             *current = progress;
-            is_news
+            changed
         });
-        // Many wait for another leader, and none of them for what changes with every entry.
+        // Wake the many status watchers on leadership changes only, not on every applied entry.
         self.status_tx.send_if_modified(|current| {
             let before = std::mem::replace(current, status);
-            !before.is_led_as(&status) || before.ready != status.ready
+            !before.has_same_leader(&status) || before.ready != status.ready
         });
     }
 
-    fn tell_story(&mut self, before: Status, now: Status) {
+    fn log_status_change(&mut self, before: RaftStatus, now: RaftStatus) {
         let role = self.node.raft.state;
-        let stands = matches!(role, StateRole::PreCandidate | StateRole::Candidate);
-        let stood = matches!(self.story.role, StateRole::PreCandidate | StateRole::Candidate);
+        let is_candidate = matches!(role, StateRole::PreCandidate | StateRole::Candidate);
+        let was_candidate = matches!(self.status_log.role, StateRole::PreCandidate | StateRole::Candidate);
         let term = now.term;
-        if stands && !stood {
+        if is_candidate && !was_candidate {
             self.metrics.elections.increment();
-            let silent_ms = millis(self.now.duration_since(self.leader_heard));
+            let unreachable_ms = millis(self.now.duration_since(self.leader_last_seen));
             let leader = before.leader.map(|id| id.0);
-            tracing::info!(%term, ?leader, silent_ms, "no word from the leader: an election begins");
+            tracing::info!(%term, ?leader, unreachable_ms, "leader is unreachable; starting an election");
         }
         if before.leader != now.leader {
             self.metrics.leader_changes.increment();
             match now.leader {
-                Some(leader) => tracing::info!(%term, %leader, "a leader is elected"),
-                // The election that follows tells what came of it.
-                None if stands => {}
-                None => tracing::info!(%term, "there is no leader"),
+                Some(leader) => tracing::info!(%term, %leader, "leader elected"),
+                // Already logged as the start of an election.
+                None if is_candidate => {}
+                None => tracing::info!(%term, "cluster has no leader"),
             }
         }
         if now.ready && !before.ready {
-            let gap_ms = millis(self.now.duration_since(self.story.led_until));
+            let gap_ms = millis(self.now.duration_since(self.status_log.led_until));
             let applied = now.applied;
-            tracing::info!(%term, %applied, gap_ms, "this member leads and takes writes");
+            tracing::info!(%term, %applied, gap_ms, "became leader; accepting writes");
         }
         if now.leader.is_some() && before.leader == now.leader {
-            self.story.led_until = if now.leads() { self.now } else { self.leader_heard };
+            self.status_log.led_until = if now.is_leader() { self.now } else { self.leader_last_seen };
         }
-        self.story.role = role;
+        self.status_log.role = role;
     }
 }
 
-/// What of a group may call for a change of its members: how far those who vote are does not.
-fn outline(group: &[Progress]) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {
+/// Selects the progress fields that can trigger a membership change. A voter's match index cannot.
+fn membership_fields(group: &[MemberProgress]) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {
     group
         .iter()
         .map(|one| (one.member, one.votes, one.is_active, (!one.votes).then_some(one.matched)))

@@ -1,101 +1,108 @@
-//! Lease reads: a leader answers without asking while a majority has promised to elect nobody else (Ongaro's thesis,
-//! section 6.4.1; decision 26).
+//! Lease reads: the leader serves reads locally while a quorum has promised not to elect another
+//! leader (Ongaro's thesis, section 6.4.1).
 //!
-//! A heartbeat has the leader's clock in its `index`, which Raft does not use there. The answer has, in the same place,
-//! until when on that clock the follower's promise holds. One that promises nothing leaves it 0, as raft-rs does. So
-//! members need not agree on a length, and no two clocks are compared.
+//! A heartbeat carries the leader's clock in its otherwise unused `index` field. The response
+//! carries, in the same field and on the same clock, the expiry of the follower's promise; 0, the
+//! raft-rs default, means no promise. Members thus need not agree on the lease length, and clocks
+//! of different members are never compared.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::{Message, MessageType};
 
-/// A promise is kept for longer than it is told, so that clocks may differ in speed by a tenth.
-const TOLD_PERCENT: u32 = 90;
+/// Share of the lease that a follower advertises. The margin tolerates 10 % clock drift.
+const ADVERTISED_PERCENT: u32 = 90;
 
-/// What one member has promised, and was promised.
+/// The read lease promises that one member has given and received.
 #[derive(Debug)]
 pub(super) struct ReadLease {
-    /// For how long after a heartbeat this member elects nobody; zero where lease reads are off.
+    /// How long after a heartbeat this member refuses to vote. Zero disables lease reads.
     length: Duration,
     started: Instant,
     now: Instant,
-    /// `None` in the turn in which a heartbeat came: the process may have stood still since `now` was read.
-    heard_at: Option<Instant>,
-    /// Term and clock of the newest heartbeat.
-    heard: (u64, u64),
-    /// Term and end of each follower's promise.
+    /// Start of this member's promise. `None` until the turn after a heartbeat, because the process
+    /// may have been suspended since `now` was read.
+    heartbeat_at: Option<Instant>,
+    /// Term and leader clock of the latest heartbeat.
+    last_heartbeat: (u64, u64),
+    /// Term and expiry of each follower's promise.
     promises: BTreeMap<u64, (u64, u64)>,
-    /// The term in which another was told to take the lead. That may come to it at any time, and needs no promise to end.
-    ceded: u64,
+    /// The term in which a leadership transfer was started. The lease is void for that term,
+    /// because the target may campaign at any time regardless of promises.
+    transfer_term: u64,
 }
 
 impl ReadLease {
-    /// A member that starts may have promised just before.
+    /// Starts with an active promise, because the member may have given one just before it
+    /// restarted.
     pub(super) fn new(now: Instant, length: Duration) -> Self {
         Self {
             length,
             started: now,
             now,
-            heard_at: Some(now),
-            heard: (0, 0),
+            heartbeat_at: Some(now),
+            last_heartbeat: (0, 0),
             promises: BTreeMap::new(),
-            ceded: 0,
+            transfer_term: 0,
         }
     }
 
-    /// A turn begins.
+    /// Advances the clock at the start of a turn.
     pub(super) fn handle_now(&mut self, now: Instant) {
         self.now = now;
-        self.heard_at.get_or_insert(now);
+        self.heartbeat_at.get_or_insert(now);
     }
 
-    /// Whether Raft, which is in `term`, may see a message: not one that leads to a vote against a promise.
+    /// Returns whether Raft, currently in `term`, may process `message`. Filters out messages that
+    /// could cause a vote during a promise.
     pub(super) fn admit(&mut self, term: u64, message: &Message) -> bool {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
             MessageType::MsgHeartbeat if message.term >= term => {
-                self.heard = self.heard.max((message.term, message.index));
-                self.heard_at = None;
+                self.last_heartbeat = self.last_heartbeat.max((message.term, message.index));
+                self.heartbeat_at = None;
             }
             MessageType::MsgHeartbeatResponse if message.term == term => {
                 self.promises.retain(|_, (of, _)| *of == term);
                 self.promises.insert(message.from, (term, message.index));
             }
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {}
-            // The last would have it vote for itself.
+            // A pre-vote response could make this member vote for itself.
             MessageType::MsgRequestVote
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestPreVoteResponse => {
-                return self.heard_at.is_some_and(|at| self.now >= at + self.length);
+                return self.heartbeat_at.is_some_and(|at| self.now >= at + self.length);
             }
             _ => {}
         }
         true
     }
 
-    /// Completes a message that leaves.
+    /// Adds the lease timestamp to an outgoing message.
     pub(super) fn stamp(&mut self, message: &mut Message) {
         match message.get_msg_type() {
             _ if self.length.is_zero() => {}
             MessageType::MsgHeartbeat => message.index = self.clock(),
-            MessageType::MsgHeartbeatResponse if message.term == self.heard.0 => {
-                let told = self.length * TOLD_PERCENT / 100;
-                message.index = self.heard.1.saturating_add(told.as_micros() as u64);
+            MessageType::MsgHeartbeatResponse if message.term == self.last_heartbeat.0 => {
+                let advertised = self.length * ADVERTISED_PERCENT / 100;
+                message.index = self.last_heartbeat.1.saturating_add(advertised.as_micros() as u64);
             }
-            MessageType::MsgTimeoutNow => self.ceded = message.term,
+            MessageType::MsgTimeoutNow => self.transfer_term = message.term,
             _ => {}
         }
     }
 
-    /// Who had elected no successor of the leader of `term` when this turn began.
-    pub(super) fn loyal(&self, term: u64) -> impl Iterator<Item = u64> {
+    /// Returns the followers whose promise to the leader of `term` was valid at the start of this
+    /// turn.
+    pub(super) fn grantors(&self, term: u64) -> impl Iterator<Item = u64> {
         let clock = self.clock();
-        let holds = move |(of, end): (u64, u64)| of == term && clock < end && self.ceded != term;
+        let holds = move |(of, end): (u64, u64)| of == term && clock < end && self.transfer_term != term;
         self.promises.iter().filter(move |(_, promise)| holds(**promise)).map(|(from, _)| *from)
     }
 
-    /// In microseconds. Nobody leads one term in two lives.
+    /// Microseconds since the driver started. A restart cannot confuse it, because a restarted
+    /// leader needs a new term.
     fn clock(&self) -> u64 {
         self.now.duration_since(self.started).as_micros() as u64
     }
@@ -123,7 +130,7 @@ mod tests {
         assert!(to.admit(TERM, &message));
     }
 
-    /// A leader and a follower that promises for `length`, after a heartbeat; and when that was.
+    /// Returns a leader, a follower with lease `length`, and the time of their heartbeat exchange.
     fn pair(length: Duration) -> (ReadLease, ReadLease, Instant) {
         let now = Instant::now();
         let (mut leader, mut follower) =
@@ -134,17 +141,17 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_counts_on_less_than_each_has_promised_and_in_that_term_only() {
+    fn leader_lease_is_shorter_than_promise_and_limited_to_its_term() {
         let (mut leader, _, sent) = pair(100 * MS);
         leader.handle_now(sent + 89 * MS);
-        assert_eq!((leader.loyal(TERM).count(), leader.loyal(TERM + 1).count()), (1, 0));
+        assert_eq!((leader.grantors(TERM).count(), leader.grantors(TERM + 1).count()), (1, 0));
         leader.handle_now(sent + 90 * MS);
-        assert_eq!(leader.loyal(TERM).count(), 0);
-        assert_eq!(pair(Duration::ZERO).0.loyal(TERM).count(), 0);
+        assert_eq!(leader.grantors(TERM).count(), 0);
+        assert_eq!(pair(Duration::ZERO).0.grantors(TERM).count(), 0);
     }
 
     #[test]
-    fn a_promise_counts_from_the_next_turn_and_from_a_start() {
+    fn promise_starts_at_next_turn_and_at_startup() {
         let (_, follower, sent) = pair(100 * MS);
         let next = sent + 5_000 * MS;
         for mut member in [follower, ReadLease::new(next, 100 * MS)] {
@@ -158,11 +165,11 @@ mod tests {
     }
 
     #[test]
-    fn who_hands_over_has_no_lease_in_that_term_and_its_heir_waits_for_none() {
+    fn leadership_transfer_voids_lease_and_bypasses_promises() {
         let (mut leader, mut follower, _) = pair(100 * MS);
         leader.stamp(&mut message(MsgTimeoutNow));
         pass(MsgHeartbeatResponse, &mut follower, &mut leader);
-        assert_eq!(leader.loyal(TERM).count(), 0);
+        assert_eq!(leader.grantors(TERM).count(), 0);
         let context = raft::CAMPAIGN_TRANSFER.into();
         assert!(follower.admit(TERM, &Message { context, ..message(MsgRequestVote) }));
     }

@@ -1,19 +1,20 @@
-//! What raft-rs wants done: send, keep, apply.
+//! Processes raft-rs's `Ready`: sends messages, persists entries and applies committed ones.
 //!
-//! Keeping is begun here and ends in [`Driver::handle_persisted`]. A follower applies only what is durable on its own
-//! disk too, so one that hangs shows as lag; a leader applies what any majority has.
+//! Persistence is asynchronous and completes in [`Driver::handle_persisted`]. A follower applies
+//! only entries that are durable on its own disk, so a stalled disk shows up as lag. The leader
+//! applies entries as soon as any quorum has them.
 
 use bytes::Bytes;
 use novacron_controlplane_core::Envelope;
-use novacron_controlplane_core::apply::Configuration;
+use novacron_controlplane_core::apply::RaftConfiguration;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{LogIndex, Term};
 use raft::{SnapshotStatus, eraftpb};
 
 use super::{Driver, DriverError, Outbound};
-use crate::cluster::Written;
+use crate::cluster::WriteResult;
 use crate::raft::store::StoredSnapshot;
 use crate::raft::{configuration, convert};
 
@@ -21,45 +22,45 @@ impl<O: Outbound> Driver<O> {
     pub(super) fn handle_ready(&mut self) -> Result<(), DriverError> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            self.keep_own_vote(ready.hs())?;
+            self.persist_own_vote(ready.hs())?;
             self.send(ready.take_messages());
             for read in ready.take_read_states() {
                 self.waiters.read_ready(&read.request_ctx, LogIndex(read.index));
             }
             let committed = ready.take_committed_entries();
             let brings_snapshot = !ready.snapshot().is_empty();
-            self.keep(&mut ready)?;
+            self.persist(&mut ready)?;
             self.node.advance_append_async(ready);
             if brings_snapshot {
-                // It counts as applied at once, and only what is durable may.
+                // raft-rs treats a snapshot as applied immediately, so it must be durable first.
                 let hard_state = self.node.store().hard_state();
                 self.log.flush(convert::hard_state_to_wire(hard_state))?;
                 self.handle_persisted()?;
             }
             self.apply(committed)?;
             self.node.advance_apply();
-            // Where nothing is in flight, what needs no disk counts as kept at once.
+            // A batch that needs no fsync completes immediately if no earlier write is in flight.
             self.handle_persisted()?;
         }
-        if self.leads() {
+        if self.is_leader() {
             self.apply_ahead_of_disk()?;
-            self.news.handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
+            self.commit_broadcast.handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
         }
         self.make_snapshot_when_due();
         self.publish();
-        self.waiters.answer_applied();
+        self.waiters.send_results();
         Ok(())
     }
 
-    /// Who votes alone leads at once. If it then forgot the term, it would lead in it once more, and a
-    /// learner could hold another entry for the same one: so the disk comes first, as it does for a vote
-    /// that others wait for.
-    fn keep_own_vote(
+    /// Synchronously persists the term and vote of a sole voter, which becomes leader without
+    /// sending a message. If it crashed and forgot the term, it could lead that term again and
+    /// write an entry that conflicts with a learner's.
+    fn persist_own_vote(
         &mut self,
         hard_state: Option<&eraftpb::HardState>,
     ) -> Result<(), DriverError> {
         match hard_state {
-            Some(state) if self.leads() && self.changes_vote(state) => {
+            Some(state) if self.is_leader() && self.changes_vote(state) => {
                 Ok(self.log.flush(convert::hard_state_to_wire(state))?)
             }
             _ => Ok(()),
@@ -71,7 +72,7 @@ impl<O: Outbound> Driver<O> {
         (state.term, state.vote) != (before.term, before.vote)
     }
 
-    /// Tells raft-rs what has become durable, and sends what waited for it.
+    /// Reports finished fsyncs to raft-rs and sends the messages held for them.
     pub(super) fn handle_persisted(&mut self) -> Result<(), DriverError> {
         let persisted = self.log.progress()?;
         while let Some(done) = self.in_flight.pop_done(persisted) {
@@ -81,8 +82,8 @@ impl<O: Outbound> Driver<O> {
         Ok(())
     }
 
-    /// Has everything of `ready` kept. Raft reads from memory what the disk does not have yet.
-    fn keep(&mut self, ready: &mut raft::Ready) -> Result<(), DriverError> {
+    /// Starts persisting `ready`. Raft reads the entries from memory in the meantime.
+    fn persist(&mut self, ready: &mut raft::Ready) -> Result<(), DriverError> {
         if !ready.snapshot().is_empty() {
             self.install(ready)?;
         }
@@ -100,7 +101,7 @@ impl<O: Outbound> Driver<O> {
         memory.append(&entries);
         let messages = match changes_vote || self.in_flight.has_vote() {
             true => messages,
-            false => self.send_what_promises_nothing(messages),
+            false => self.send_heartbeat_responses(messages),
         };
         if needs_disk {
             let hard_state = hard_state.as_ref().map(convert::hard_state_to_wire);
@@ -109,26 +110,27 @@ impl<O: Outbound> Driver<O> {
             self.log.append(number, entries, hard_state);
         }
         #[cfg(feature = "planted")]
-        let needs_disk = needs_disk && !planted::is(planted::Bug::AcknowledgeBeforeSync);
+        let needs_disk = needs_disk && !planted::is_injected(planted::InjectedBug::AcknowledgeBeforeSync);
         self.in_flight.push(number, messages, needs_disk, changes_vote, self.now);
         Ok(())
     }
 
-    /// Answers to heartbeats speak of the term alone. While that is durable they need not wait for
-    /// entries: a disk that stalls on two members would cost the third its lead.
-    fn send_what_promises_nothing(
+    /// Sends heartbeat responses immediately and returns the other messages. They depend only on
+    /// the term, which is already durable. Holding them would cost the leader its leadership when
+    /// two followers' disks stall.
+    fn send_heartbeat_responses(
         &mut self,
         messages: Vec<eraftpb::Message>,
     ) -> Vec<eraftpb::Message> {
-        let is_alive = |message: &eraftpb::Message| {
+        let is_heartbeat_response = |message: &eraftpb::Message| {
             message.get_msg_type() == eraftpb::MessageType::MsgHeartbeatResponse
         };
-        let (now, later) = messages.into_iter().partition(is_alive);
+        let (now, later) = messages.into_iter().partition(is_heartbeat_response);
         self.send(now);
         later
     }
 
-    /// Puts a snapshot from the leader in the place of everything this member knew.
+    /// Replaces this member's log and state with a snapshot from the leader.
     fn install(&mut self, ready: &raft::Ready) -> Result<(), DriverError> {
         let snapshot = StoredSnapshot {
             meta: convert::snapshot_to_wire(ready.snapshot().get_metadata()),
@@ -136,20 +138,22 @@ impl<O: Outbound> Driver<O> {
         };
         let hard_state = ready.hs().unwrap_or(self.node.store().hard_state());
         let mut hard_state = convert::hard_state_to_wire(hard_state);
-        // Entries beyond it come with the next sync: nothing durable may speak of them before.
+        // Later entries are written by the next fsync, so the durable commit index must not cover
+        // them yet.
         hard_state.commit = snapshot.meta.index;
         self.log.install(snapshot.clone(), hard_state)?;
-        let arrived = self.arrived.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
-        self.state = arrived.expect("Raft was shown it in this turn").0.clone();
-        self.show_witness(None);
+        let arrived = self.received_snapshots.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
+        self.state = arrived.expect("the snapshot was received in this turn").0.clone();
+        self.notify_observer(None);
         tracing::info!(index = %snapshot.meta.index, "installed a snapshot from the leader");
         self.snapshots.note_installed(&snapshot);
         self.node.mut_store().install(snapshot);
         Ok(())
     }
 
-    /// raft-rs holds committed entries back until they are durable here, and a leader's disk that stalls would hold up
-    /// every write (Ongaro's thesis, section 10.2.1). Only a change of members has to wait for it.
+    /// Applies committed commands before the leader's own fsync (Ongaro's thesis, section 10.2.1).
+    /// raft-rs would wait for it, so a stalled leader disk would block every write. Membership
+    /// changes still wait.
     fn apply_ahead_of_disk(&mut self) -> Result<(), DriverError> {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         let entries = self.node.store().between(self.state.applied(), committed);
@@ -172,7 +176,7 @@ impl<O: Outbound> Driver<O> {
                     let envelope = Envelope::decode(&entry.data)
                         .map_err(|source| DriverError::Entry { index, source })?;
                     let applied = self.state.apply(index, &envelope);
-                    let took = self.waiters.applied(self.now, term, Written { index, applied });
+                    let took = self.waiters.applied(self.now, term, WriteResult { index, applied });
                     if let Some(took) = took {
                         self.metrics.commits.observe(took);
                     }
@@ -181,7 +185,7 @@ impl<O: Outbound> Driver<O> {
                     self.apply_configuration(index, &entry.context)?;
                 }
             }
-            self.show_witness(Some(term));
+            self.notify_observer(Some(term));
         }
         Ok(())
     }
@@ -190,7 +194,7 @@ impl<O: Outbound> Driver<O> {
         let change = configuration::change_from_context(context)
             .map_err(|source| DriverError::Entry { index, source: source.into() })?;
         self.persist_commit(index)?;
-        self.make_snapshot_that_was_put_off();
+        self.make_deferred_snapshot();
         let configuration = self
             .node
             .apply_conf_change(&change)
@@ -201,13 +205,13 @@ impl<O: Outbound> Driver<O> {
         voters.extend(wire.voters_outgoing);
         let mut learners = wire.learners.clone();
         learners.extend(wire.learners_next);
-        tracing::info!(%index, voters = ?wire.voters, learners = ?wire.learners, "members changed");
-        self.state.apply_configuration(index, &Configuration { voters, learners });
+        tracing::info!(%index, voters = ?wire.voters, learners = ?wire.learners, "Raft membership changed");
+        self.state.apply_configuration(index, &RaftConfiguration { voters, learners });
         Ok(())
     }
 
-    /// Makes it durable that the log is committed up to `index`. A configuration takes effect only
-    /// then: a member that forgot one could, after a restart, elect itself by an older one.
+    /// Persists a commit index of at least `index`. Required before a configuration takes effect:
+    /// otherwise a restarted member could be elected under an older configuration.
     fn persist_commit(&mut self, index: LogIndex) -> Result<(), DriverError> {
         let mut hard_state = convert::hard_state_to_wire(self.node.store().hard_state());
         hard_state.commit = hard_state.commit.max(index);
@@ -217,17 +221,18 @@ impl<O: Outbound> Driver<O> {
     pub(super) fn send(&mut self, messages: Vec<eraftpb::Message>) {
         for mut message in messages {
             self.lease.stamp(&mut message);
-            if self.leads() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
-                self.news.handle_told(LogIndex(message.commit));
+            if self.is_leader() && message.get_msg_type() == eraftpb::MessageType::MsgAppend {
+                self.commit_broadcast.handle_sent(LogIndex(message.commit));
             }
             let raft = &self.node.raft;
-            let are_enough = |others: &[u64]| {
+            let is_quorum = |others: &[u64]| {
                 raft.prs().has_quorum(&others.iter().copied().chain([raft.id]).collect())
             };
-            // While the lead changes hands nothing is written, until the heir has caught up.
-            let may_wait = self.leads() && raft.lead_transferee.is_none();
-            let is_spare = may_wait && self.thrift.is_spare(&message, are_enough);
-            self.thrift.pass(self.now, message, is_spare).for_each(|it| self.transmit(it));
+            // Never delay messages during a leadership transfer, which blocks writes until the
+            // target catches up.
+            let may_wait = self.is_leader() && raft.lead_transferee.is_none();
+            let is_spare = may_wait && self.thrifty.is_spare(&message, is_quorum);
+            self.thrifty.submit(self.now, message, is_spare).for_each(|it| self.transmit(it));
         }
     }
 
@@ -242,11 +247,11 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    fn send_snapshot(&mut self, message: Message, state: Bytes) {
+    fn send_snapshot(&mut self, message: RaftMessage, state: Bytes) {
         let to = message.to.0;
         match self.deliveries.begin(self.now, message, state) {
             Some(delivery) => self.outbound.send_snapshot(delivery),
-            // Raft comes back to it when it hears from that member.
+            // Raft retries after that member's next response.
             None => self.node.report_snapshot(to, SnapshotStatus::Failure),
         }
     }
@@ -254,6 +259,6 @@ impl<O: Outbound> Driver<O> {
 
 #[cfg(feature = "planted")]
 fn forget_vote(hard_state: crate::raft::HardState) -> crate::raft::HardState {
-    let vote = hard_state.vote.filter(|_| !planted::is(planted::Bug::ForgetVote));
+    let vote = hard_state.vote.filter(|_| !planted::is_injected(planted::InjectedBug::ForgetVote));
     crate::raft::HardState { vote, ..hard_state }
 }

@@ -1,35 +1,36 @@
-//! Rounds between the members: one for all commands that wait, one for all reads.
+//! Starts Raft rounds: one append for all queued commands and one `ReadIndex` for all queued reads.
 
 use novacron_controlplane_core::Envelope;
 use novacron_protocol::{LogIndex, Term};
 use raft::eraftpb;
 
 use super::{Driver, Outbound};
-use crate::raft::handle::{Input, Proof, Proposal};
-use crate::raft::proposals::{Answers, ProposeRefusal, ReadRefusal, ReadReply};
+use crate::raft::handle::{DriverInput, LeadershipProof, Proposal};
+use crate::raft::proposals::{ProposalResponses, ProposeRejection, ReadRejection, ReadReply};
 
-/// Commands, and reads, that may wait for their end.
+/// Maximum number of pending commands, and of pending reads.
 const WAITERS_MAX: usize = 4_096;
 
 impl<O: Outbound> Driver<O> {
     pub(super) fn begin_rounds(&mut self) {
-        self.note_ended_rounds();
+        self.reopen_idle_queues();
         let proposals = self.proposals.take(self.now);
         self.propose(proposals);
-        self.answer_leased();
+        self.serve_lease_reads();
         let reads = self.reads.take(self.now);
-        let may_lease = !reads.is_empty() && reads.iter().all(|read| read.proof == Proof::Any);
+        let may_lease = !reads.is_empty() && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
         let replies = reads.into_iter().map(|read| read.reply).collect();
         if may_lease && self.has_lease() {
-            // They may have come long after this turn began, to a process that stood still.
+            // Check the lease again next turn: if the process was suspended, these reads may be
+            // much newer than `self.now`.
             self.leased = replies;
-            let _ = self.inbox_tx.try_send(Input::Wake);
+            let _ = self.inbox_tx.try_send(DriverInput::Wake);
         } else {
             self.read(replies);
         }
     }
 
-    fn answer_leased(&mut self) {
+    fn serve_lease_reads(&mut self) {
         let replies = std::mem::take(&mut self.leased);
         if replies.is_empty() || !self.has_lease() {
             return self.read(replies);
@@ -39,19 +40,20 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Whether nobody else can have led when this turn began, and this member knows all that is committed.
+    /// Returns whether this member held a valid read lease at the start of the turn and knows the
+    /// latest commit index.
     fn has_lease(&self) -> bool {
         let raft = &self.node.raft;
-        let mut loyal = self.lease.loyal(raft.term).peekable();
-        self.leads()
-            && loyal.peek().is_some()
+        let mut grantors = self.lease.grantors(raft.term).peekable();
+        self.is_leader()
+            && grantors.peek().is_some()
             && raft.commit_to_current_term()
-            && raft.prs().has_quorum(&loyal.chain([raft.id]).collect())
+            && raft.prs().has_quorum(&grantors.chain([raft.id]).collect())
     }
 
-    pub(super) fn note_ended_rounds(&mut self) {
+    pub(super) fn reopen_idle_queues(&mut self) {
         let log = &self.node.raft.raft_log;
-        if !self.leads() || log.committed == log.last_index() {
+        if !self.is_leader() || log.committed == log.last_index() {
             self.proposals.open();
         }
         if self.waiters.reads() == 0 {
@@ -59,37 +61,37 @@ impl<O: Outbound> Driver<O> {
         }
     }
 
-    /// Proposes all at once: one message to each follower, not one per command.
+    /// Proposes a batch, so that each follower gets one message for all commands.
     fn propose(&mut self, proposals: Vec<Proposal>) {
         let mut entries = Vec::with_capacity(proposals.iter().map(|it| it.commands.len()).sum());
         let admit = |Proposal { commands, reply }| {
-            let refusals =
+            let rejections =
                 commands.into_iter().map(|command| self.admit(command, &mut entries).err());
-            Answers::new(reply, refusals)
+            ProposalResponses::new(reply, rejections)
         };
-        let answers: Vec<Answers> = proposals.into_iter().map(admit).collect();
+        let responses: Vec<ProposalResponses> = proposals.into_iter().map(admit).collect();
         let raft = &self.node.raft;
         let first = (Term(raft.term), LogIndex(raft.raft_log.last_index()).next());
         match self.append(entries) {
-            Ok(()) => self.waiters.expect_entries(self.now, first, answers),
-            Err(refusal) => answers.into_iter().for_each(|answers| answers.send(&refusal)),
+            Ok(()) => self.waiters.expect_entries(self.now, first, responses),
+            Err(rejection) => responses.into_iter().for_each(|responses| responses.send(&rejection)),
         }
     }
 
-    /// Adds the entry for a command to those of its round, unless that is refused.
+    /// Validates a command and adds its entry to `round`.
     fn admit(
         &self,
         command: Vec<u8>,
         round: &mut Vec<eraftpb::Entry>,
-    ) -> Result<(), ProposeRefusal> {
-        self.check_room(round.len())?;
+    ) -> Result<(), ProposeRejection> {
+        self.check_capacity(round.len())?;
         self.check_version(&command)?;
         round.push(eraftpb::Entry { data: command.into(), ..eraftpb::Entry::default() });
         Ok(())
     }
 
-    /// Has Raft put all of `entries` at the end of the log, or none.
-    fn append(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeRefusal> {
+    /// Appends `entries` to the Raft log, all or none.
+    fn append(&mut self, entries: Vec<eraftpb::Entry>) -> Result<(), ProposeRejection> {
         if entries.is_empty() {
             return Ok(());
         }
@@ -100,82 +102,87 @@ impl<O: Outbound> Driver<O> {
         if self.node.step(message).is_ok() {
             Ok(())
         } else if self.node.raft.lead_transferee.is_some() {
-            Err(ProposeRefusal::HandingOver)
+            Err(ProposeRejection::TransferringLeadership)
         } else {
-            // Too many bytes wait for their commit.
-            self.metrics.refused.increment();
-            Err(ProposeRefusal::Busy)
+            // `UNCOMMITTED_BYTES_MAX` is exceeded.
+            self.metrics.rejected.increment();
+            Err(ProposeRejection::Busy)
         }
     }
 
-    /// For one more command beside so many of its round.
-    fn check_room(&self, admitted: usize) -> Result<(), ProposeRefusal> {
-        // A follower's raft-rs would pass it on in its own way.
-        if !self.leads() {
-            Err(ProposeRefusal::NotLeader { leader: self.leader() })
+    /// Checks that one more command can be accepted after the `admitted` ones of this round.
+    fn check_capacity(&self, admitted: usize) -> Result<(), ProposeRejection> {
+        // Reject here, because a follower's raft-rs would forward the proposal itself.
+        if !self.is_leader() {
+            Err(ProposeRejection::NotLeader { leader: self.leader() })
         } else if self.waiters.commands() + admitted >= WAITERS_MAX {
-            self.metrics.refused.increment();
-            Err(ProposeRefusal::Busy)
-        } else if self.ends_at.is_some() {
-            Err(ProposeRefusal::NotLeader { leader: None })
+            self.metrics.rejected.increment();
+            Err(ProposeRejection::Busy)
+        } else if self.stop_deadline.is_some() {
+            Err(ProposeRejection::NotLeader { leader: None })
         } else {
             Ok(())
         }
     }
 
-    /// An entry that a member cannot read ends it, and would end all older ones at once.
-    fn check_version(&self, command: &[u8]) -> Result<(), ProposeRefusal> {
+    /// Rejects commands newer than the cluster version. An undecodable entry would stop all members
+    /// that run an older release.
+    fn check_version(&self, command: &[u8]) -> Result<(), ProposeRejection> {
         #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::WriteTooNew) {
+        if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::WriteTooNew) {
             return Ok(());
         }
         match Envelope::version_of(command).unwrap_or_default() {
             version if version <= self.state.version() => Ok(()),
             version if self.node.raft.apply_to_current_term() => {
-                Err(ProposeRefusal::TooNew(version))
+                Err(ProposeRejection::TooNew(version))
             }
-            // The upgrade may be among what this new leader has yet to apply.
-            _ => Err(ProposeRefusal::NotLeader { leader: None }),
+            // This new leader may not have applied the version upgrade yet.
+            _ => Err(ProposeRejection::NotLeader { leader: None }),
         }
     }
 
-    /// Asks once for all `reads`: each began before the question is asked.
+    /// Issues one `ReadIndex` request for all `reads`. This is linearizable because each read
+    /// arrived before the request.
     fn read(&mut self, mut reads: Vec<ReadReply>) {
         if self.leader().is_none() {
-            return reads.into_iter().for_each(|reply| _ = reply.send(Err(ReadRefusal::NoLeader)));
+            return reads.into_iter().for_each(|reply| _ = reply.send(Err(ReadRejection::NoLeader)));
         }
-        let room = WAITERS_MAX.saturating_sub(self.waiters.reads());
-        for reply in reads.split_off(room.min(reads.len())) {
-            self.metrics.refused.increment();
-            let _ = reply.send(Err(ReadRefusal::Busy));
+        let capacity = WAITERS_MAX.saturating_sub(self.waiters.reads());
+        for reply in reads.split_off(capacity.min(reads.len())) {
+            self.metrics.rejected.increment();
+            let _ = reply.send(Err(ReadRejection::Busy));
         }
         if reads.is_empty() {
             return;
         }
         #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is(novacron_protocol::planted::Bug::ReadWithoutAsking) {
+        if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::ReadWithoutQuorum) {
             return reads.into_iter().for_each(|reply| _ = reply.send(Ok(self.state.applied())));
         }
-        let mark = self.waiters.mark();
-        self.waiters.expect_reads(mark, reads);
-        self.node.read_index(mark.to_context());
+        let context = self.waiters.next_read_context();
+        self.waiters.expect_reads(context, reads);
+        self.node.read_index(context.to_bytes());
     }
 
-    /// Tells a follower what its reads have to wait for. Where the two are a majority nobody else is asked: the follower
-    /// takes no answer of an older term than its own, so neither had voted in a newer one when the reads began.
-    pub(super) fn answer_read(&mut self, question: eraftpb::Message) {
+    /// Responds to a follower's `ReadIndex` request.
+    ///
+    /// If the leader and that follower form a quorum, no heartbeat round is needed. The follower
+    /// ignores responses from older terms, so neither of them had voted in a newer term when the
+    /// reads arrived.
+    pub(super) fn handle_read_index(&mut self, request: eraftpb::Message) {
         let raft = &self.node.raft;
-        let both = [raft.id, question.from].into_iter().collect();
+        let both = [raft.id, request.from].into_iter().collect();
         if !raft.commit_to_current_term() || !raft.prs().has_quorum(&both) {
-            return self.step(question);
+            return self.step(request);
         }
         self.send(vec![eraftpb::Message {
             msg_type: eraftpb::MessageType::MsgReadIndexResp,
             from: raft.id,
-            to: question.from,
+            to: request.from,
             term: raft.term,
             index: raft.raft_log.committed,
-            entries: question.entries,
+            entries: request.entries,
             ..eraftpb::Message::default()
         }]);
     }

@@ -1,8 +1,8 @@
-//! Snapshots of the member's own making: serialised and written beside the driver, from a clone of the
-//! state.
+//! Creates local snapshots in the background, from a clone of the state, and compacts the log.
 //!
-//! One costs as much as thousands of writes. In a burst they would follow each other several times a second, so the next
-//! is put off (decision 31): entries leave the memory as if it had been made, and stay on the disk until it is.
+//! A snapshot costs as much as thousands of writes, and a write burst would trigger several per
+//! second. Snapshots are therefore rate limited. While one is deferred, old entries are evicted
+//! from memory but stay in the WAL.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,60 +13,60 @@ use novacron_protocol::codec::CodecError;
 use novacron_protocol::wire::raft::SnapshotMeta;
 use tokio::sync::oneshot;
 
-use super::{Driver, DriverError, Hands, Outbound};
+use super::{Driver, DriverError, ExecutionMode, Outbound};
 use crate::raft::convert;
-use crate::raft::handle::{Input, LogCopy, SnapshotFault};
-use crate::raft::store::{Loaded, SnapshotStore, StoredSnapshot};
+use crate::raft::handle::{DriverInput, LogCopy, SnapshotJobError};
+use crate::raft::store::{LoadedLog, SnapshotStore, StoredSnapshot};
 
-/// Entries weigh this much more than the last snapshot, which is compressed, before the next is made: what
-/// snapshots cost stays a fraction of what writing costs, however large the state is.
-const WEIGHT: u64 = 5;
-/// Entries of this weight are cut in any case: they are in memory.
+/// The log must be this many times larger than the last (compressed) snapshot before the next one.
+/// This keeps snapshot cost a fraction of write cost for any state size.
+const LOG_TO_SNAPSHOT_RATIO: u64 = 5;
+/// Log size at which a snapshot is due regardless of the ratio, to bound memory use.
 const LOG_BYTES_MAX: u64 = 8 << 20;
-/// With entries of this weight no snapshot is put off: a start has to read and apply them.
+/// WAL size at which a snapshot is no longer deferred, to bound the replay time at startup.
 const LOG_BYTES_ON_DISK_MAX: u64 = 96 << 20;
 
-/// Entries of this weight are kept for members that are behind; with more they need a snapshot.
-const LOG_BYTES_KEPT_MAX: u64 = 64 << 20;
+/// Maximum log size retained for lagging followers. Beyond it they are sent a snapshot.
+const LOG_BYTES_RETAINED_MAX: u64 = 64 << 20;
 
-/// Makes a snapshot, keeps it, and tells the driver.
-type Making = Box<dyn FnOnce() + Send>;
+/// Encodes and saves a snapshot, then notifies the driver.
+type SnapshotJob = Box<dyn FnOnce() + Send>;
 
-/// When to make the next snapshot, who does it, and where it goes.
+/// Scheduling state for local snapshots.
 pub(super) struct SnapshotMaker {
     store: Arc<dyn SnapshotStore>,
-    hands: Hands,
-    /// Waits for whoever turns the driver.
-    waiting: Option<Making>,
-    is_under_way: bool,
-    /// The newest index of which one was tried.
-    tried: LogIndex,
-    /// Bytes of the last one.
+    mode: ExecutionMode,
+    /// The job queued in inline mode.
+    waiting: Option<SnapshotJob>,
+    is_running: bool,
+    /// Log index of the latest snapshot attempt.
+    last_attempted: LogIndex,
+    /// Size of the last snapshot.
     last_bytes: u64,
-    /// When the last one of this life was begun.
-    last_begun: Option<Instant>,
+    /// When this process last started a snapshot.
+    last_started: Option<Instant>,
 }
 
 impl SnapshotMaker {
-    pub(super) fn new(loaded: &Loaded, store: Arc<dyn SnapshotStore>, hands: Hands) -> Self {
+    pub(super) fn new(loaded: &LoadedLog, store: Arc<dyn SnapshotStore>, mode: ExecutionMode) -> Self {
         let last_bytes = loaded.snapshot.state.len() as u64;
-        let tried = LogIndex(0);
+        let last_attempted = LogIndex(0);
         Self {
             store,
-            hands,
+            mode,
             waiting: None,
-            is_under_way: false,
-            tried,
+            is_running: false,
+            last_attempted,
             last_bytes,
-            last_begun: None,
+            last_started: None,
         }
     }
 
-    pub(super) fn waits(&self) -> bool {
+    pub(super) fn has_queued_job(&self) -> bool {
         self.waiting.is_some()
     }
 
-    pub(super) fn make_waiting(&mut self) {
+    pub(super) fn run_queued_job(&mut self) {
         if let Some(make) = self.waiting.take() {
             make();
         }
@@ -81,71 +81,73 @@ impl<O: Outbound> Driver<O> {
     pub(super) fn make_snapshot_when_due(&mut self) {
         let applied = self.state.applied();
         let memory = self.node.store();
-        let newest = memory.snapshot_index().max(self.snapshots.tried);
+        let newest = memory.snapshot_index().max(self.snapshots.last_attempted);
         let since = applied.0.saturating_sub(newest.0);
-        // A snapshot's configuration is never joint: that lasts for some round trips only.
-        if self.snapshots.is_under_way || since == 0 || self.is_joint() {
+        // Never snapshot a joint configuration; it lasts only a few round trips.
+        if self.snapshots.is_running || since == 0 || self.is_joint() {
             return;
         }
         let bytes = memory.bytes_on_disk();
-        let outweighs = bytes >= (self.snapshots.last_bytes * WEIGHT).min(LOG_BYTES_MAX);
-        let is_due = since >= self.options.snapshot_every && outweighs;
-        let is_recent = |begun| self.now < begun + self.options.snapshot_pause;
-        let is_put_off =
-            self.snapshots.last_begun.is_some_and(is_recent) && bytes < LOG_BYTES_ON_DISK_MAX;
-        if memory.take_snapshot_wanted() || (is_due && !is_put_off) {
+        let is_large_enough = bytes >= (self.snapshots.last_bytes * LOG_TO_SNAPSHOT_RATIO).min(LOG_BYTES_MAX);
+        let is_due = since >= self.options.snapshot_every && is_large_enough;
+        let is_recent = |started| self.now < started + self.options.snapshot_pause;
+        let is_deferred =
+            self.snapshots.last_started.is_some_and(is_recent) && bytes < LOG_BYTES_ON_DISK_MAX;
+        if memory.take_snapshot_wanted() || (is_due && !is_deferred) {
             self.begin_snapshot(self.snapshot_meta());
         } else if is_due {
-            // Members may be as late as they may on average between two snapshots.
-            let cut = self.cut_for(LogIndex(applied.0 - self.options.snapshot_every / 2));
-            self.node.mut_store().forget(cut);
+            // Retain as many entries for lagging followers as they would have on average between
+            // two snapshots.
+            let cut = self.compaction_index(LogIndex(applied.0 - self.options.snapshot_every / 2));
+            self.node.mut_store().evict(cut);
         }
     }
 
-    /// Before the members change: none can be made while they are exchanged, and the end of that may need the vote of
-    /// one that needs a snapshot.
-    pub(super) fn make_snapshot_that_was_put_off(&mut self) {
-        if !self.node.store().follows_snapshot() && !self.snapshots.is_under_way {
+    /// Starts a deferred snapshot before a membership change. No snapshot is possible in a joint
+    /// configuration, and leaving it may require the vote of a member that needs one.
+    pub(super) fn make_deferred_snapshot(&mut self) {
+        if !self.node.store().follows_snapshot() && !self.snapshots.is_running {
             self.begin_snapshot(self.snapshot_meta());
         }
     }
 
-    /// Of a snapshot of what is applied.
+    /// Returns the metadata for a snapshot at the applied index.
     fn snapshot_meta(&self) -> SnapshotMeta {
         let (index, memory) = (self.state.applied(), self.node.store());
         let term =
-            raft::Storage::term(memory, index.0).expect("no cut goes beyond what is applied");
+            raft::Storage::term(memory, index.0).expect("compaction never passes the applied index");
         let configuration = convert::configuration_to_wire(memory.configuration());
         SnapshotMeta { index, term: Term(term), configuration }
     }
 
     fn begin_snapshot(&mut self, meta: SnapshotMeta) {
-        let began = Instant::now();
-        self.snapshots.is_under_way = true;
-        (self.snapshots.tried, self.snapshots.last_begun) = (meta.index, Some(self.now));
+        let started_at = Instant::now();
+        self.snapshots.is_running = true;
+        (self.snapshots.last_attempted, self.snapshots.last_started) = (meta.index, Some(self.now));
         let (state, inbox) = (self.state.clone(), self.inbox_tx.clone());
         let (store, metrics) = (Arc::clone(&self.snapshots.store), Arc::clone(&self.metrics));
         let make = move || {
-            let began = Instant::now();
-            // Where processors are short, each step of a write would wait for the end of a time slice.
+            let started_at = Instant::now();
+            // Yield regularly. Otherwise, with few CPUs, every step of a write waits for this
+            // thread's time slice to end.
             let encoded = state.to_snapshot_with_pauses(std::thread::yield_now);
-            let made = encoded.map_err(SnapshotFault::State).and_then(|state| {
+            let made = encoded.map_err(SnapshotJobError::State).and_then(|state| {
                 let snapshot = StoredSnapshot { meta, state: state.into() };
-                store.save(&snapshot).map_err(SnapshotFault::Disk)?;
+                store.save(&snapshot).map_err(SnapshotJobError::Disk)?;
                 Ok(snapshot)
             });
-            metrics.snapshots.observe(began.elapsed());
-            let _ = inbox.blocking_send(Input::SnapshotMade(made));
+            metrics.snapshots.observe(started_at.elapsed());
+            let _ = inbox.blocking_send(DriverInput::SnapshotMade(made));
         };
-        match self.snapshots.hands {
-            Hands::Threads => drop(std::thread::spawn(make)),
-            Hands::Callers => self.snapshots.waiting = Some(Box::new(make)),
+        match self.snapshots.mode {
+            ExecutionMode::Background => drop(std::thread::spawn(make)),
+            ExecutionMode::Inline => self.snapshots.waiting = Some(Box::new(make)),
         }
-        self.metrics.snapshot_pauses.observe(began.elapsed());
+        self.metrics.snapshot_pauses.observe(started_at.elapsed());
     }
 
-    /// For a backup. Entries are taken apart beside the driver: here they are only counted once more. Where some are on the
-    /// disk only, the copy has a snapshot of its own and no entries.
+    /// Copies the log for a backup. Entries are reference-counted here and converted in the
+    /// background. If some were evicted from memory, the copy consists of a fresh snapshot only.
     pub(super) fn copy_log(&self, reply: oneshot::Sender<Result<LogCopy, CodecError>>) {
         let (state, meta) = (self.state.clone(), self.snapshot_meta());
         let log = self.node.store().after_snapshot(state.applied());
@@ -157,47 +159,49 @@ impl<O: Outbound> Driver<O> {
             let entries = entries.into_iter().map(convert::entry_to_wire).collect();
             Ok(LogCopy { snapshot, entries, state })
         };
-        self.do_aside(move || _ = reply.send(copy()));
+        self.run_in_background(move || _ = reply.send(copy()));
     }
 
-    /// A state too large for a snapshot is not fatal: the log is still whole, and no more of it is forgotten. A disk that fails is.
-    pub(super) fn keep_snapshot(
+    /// Compacts the log after a snapshot job. A disk error is fatal. An oversized state is not: the
+    /// log stays complete and eviction stops.
+    pub(super) fn finish_snapshot(
         &mut self,
-        made: Result<StoredSnapshot, SnapshotFault>,
+        made: Result<StoredSnapshot, SnapshotJobError>,
     ) -> Result<(), DriverError> {
-        self.snapshots.is_under_way = false;
+        self.snapshots.is_running = false;
         let snapshot = match made {
             Ok(snapshot) => snapshot,
-            Err(SnapshotFault::Disk(error)) => return Err(error.into()),
-            Err(SnapshotFault::State(error)) => {
-                tracing::error!(%error, "cannot make a snapshot; the log grows");
-                self.snapshots.last_begun = None;
+            Err(SnapshotJobError::Disk(error)) => return Err(error.into()),
+            Err(SnapshotJobError::State(error)) => {
+                tracing::error!(%error, "cannot create a snapshot; the Raft log will keep growing");
+                self.snapshots.last_started = None;
                 return Ok(());
             }
         };
         if snapshot.meta.index <= self.node.store().snapshot_index() {
             return Ok(());
         }
-        let began = Instant::now();
-        let cut = self.cut_for(snapshot.meta.index).max(self.node.store().base());
+        let started_at = Instant::now();
+        let cut = self.compaction_index(snapshot.meta.index).max(self.node.store().base());
         self.log.compact(snapshot.meta.clone(), cut);
-        tracing::debug!(index = %snapshot.meta.index, "made a snapshot");
+        tracing::debug!(index = %snapshot.meta.index, "created snapshot");
         self.snapshots.last_bytes = snapshot.state.len() as u64;
         self.metrics.note_snapshot(self.now.duration_since(self.started));
         let outdated = self.node.mut_store().compact(snapshot, cut);
-        self.do_aside(move || drop(outdated));
-        self.metrics.snapshot_pauses.observe(began.elapsed());
+        self.run_in_background(move || drop(outdated));
+        self.metrics.snapshot_pauses.observe(started_at.elapsed());
         Ok(())
     }
 
-    /// Up to where the log is not needed any more once there is a snapshot of `index`. Members that are behind, or are
-    /// being sent an older snapshot, go on with the entries after that: they would never catch up by one snapshot
-    /// after the other.
-    fn cut_for(&self, index: LogIndex) -> LogIndex {
-        // raft-rs has yet to read what was applied ahead of the disk.
+    /// Returns the index up to which the log can be compacted, given a snapshot at `index`.
+    ///
+    /// Retains the entries needed by lagging followers and running snapshot transfers, which would
+    /// otherwise need one snapshot after another.
+    fn compaction_index(&self, index: LogIndex) -> LogIndex {
+        // raft-rs still has to read the entries that were applied ahead of the fsync.
         let read = self.node.raft.raft_log.applied;
         let cut = LogIndex(index.0.saturating_sub(self.options.keep_entries).min(read));
-        if !self.leads() || self.node.store().bytes() >= LOG_BYTES_KEPT_MAX {
+        if !self.is_leader() || self.node.store().bytes() >= LOG_BYTES_RETAINED_MAX {
             return cut;
         }
         let others = self.progress().into_iter().filter(|it| it.member != self.options.member);
@@ -205,11 +209,10 @@ impl<O: Outbound> Driver<O> {
         behind.chain(self.deliveries.indices()).fold(cut, LogIndex::min)
     }
 
-    /// Has somebody else do what nobody waits for.
-    fn do_aside(&self, work: impl FnOnce() + Send + 'static) {
-        match self.snapshots.hands {
-            Hands::Threads => drop(std::thread::spawn(work)),
-            Hands::Callers => work(),
+    fn run_in_background(&self, work: impl FnOnce() + Send + 'static) {
+        match self.snapshots.mode {
+            ExecutionMode::Background => drop(std::thread::spawn(work)),
+            ExecutionMode::Inline => work(),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Who has to hear of a round at once: a majority (*thriftiness* in Moraru, Andersen and Kaminsky, "There is more consensus
-//! in egalitarian parliaments", 2013; decision 30).
+//! Thrifty replication: sends each round immediately to a quorum only (Moraru, Andersen and
+//! Kaminsky, "There is more consensus in egalitarian parliaments", SOSP 2013).
 //!
-//! While rounds follow each other closely, members that the majority does not need get several of them in one message, for
-//! one sync and one answer. A round after a pause goes to all. To Raft that is a network which takes its time, so safety
-//! does not rest on anything here.
+//! Under load, *spare* members, those outside the fastest quorum, receive several rounds merged
+//! into one message, which costs one fsync and one response. The first round after an idle period
+//! goes to all. To Raft this looks like network delay, so safety does not depend on it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,91 +12,92 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::APPEND_BYTES_MAX;
 
-/// Between two messages to a spare member: what it is behind at most, and what one round takes longer when a member
-/// that is needed stalls.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Interval between messages to a spare member. It bounds that member's lag, and the extra latency
+/// when a quorum member stalls.
+const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a leader keeps back.
+/// Delays and merges the leader's messages to spare members.
 #[derive(Debug, Default)]
-pub(super) struct Thrift {
-    /// Members whose answers came in time to count, the latest first: to entries, and to heartbeats. These are answered
-    /// also by a member whose disk hangs.
-    quickest_writers: Vec<u64>,
-    quickest_hearers: Vec<u64>,
-    pauses: BTreeMap<u64, Pause>,
+pub(super) struct ThriftySender {
+    /// Members whose responses counted toward a quorum, most recent first. Appends and heartbeats
+    /// are ranked separately, because a member with a stalled disk still responds to heartbeats.
+    append_ranking: Vec<u64>,
+    heartbeat_ranking: Vec<u64>,
+    buffers: BTreeMap<u64, HeldMessages>,
 }
 
-/// What waits for a member that has just been sent something.
+/// Messages held for one member until its send interval ends.
 #[derive(Debug)]
-struct Pause {
+struct HeldMessages {
     until: Instant,
     append: Option<Message>,
     heartbeat: Option<Message>,
 }
 
-impl Thrift {
-    /// `answer` has come before its round was over.
-    pub(super) fn handle_in_time(&mut self, answer: &Message) {
-        let quickest = match answer.get_msg_type() {
-            MessageType::MsgAppendResponse => &mut self.quickest_writers,
-            _ => &mut self.quickest_hearers,
+impl ThriftySender {
+    /// Records a response that arrived before its round reached a quorum.
+    pub(super) fn handle_timely_response(&mut self, response: &Message) {
+        let fastest = match response.get_msg_type() {
+            MessageType::MsgAppendResponse => &mut self.append_ranking,
+            _ => &mut self.heartbeat_ranking,
         };
-        quickest.retain(|other| *other != answer.from);
-        quickest.insert(0, answer.from);
+        fastest.retain(|other| *other != response.from);
+        fastest.insert(0, response.from);
     }
 
-    /// Whether those are enough for the leader who were quicker than the receiver of `message`, in answering such a one.
+    /// Returns whether the members ranked ahead of the recipient of `message` form a quorum with
+    /// the leader.
     pub(super) fn is_spare(
         &self,
         message: &Message,
-        are_enough: impl FnOnce(&[u64]) -> bool,
+        is_quorum: impl FnOnce(&[u64]) -> bool,
     ) -> bool {
-        let quickest = match message.get_msg_type() {
-            MessageType::MsgAppend => &self.quickest_writers,
-            MessageType::MsgHeartbeat => &self.quickest_hearers,
+        let fastest = match message.get_msg_type() {
+            MessageType::MsgAppend => &self.append_ranking,
+            MessageType::MsgHeartbeat => &self.heartbeat_ranking,
             _ => return false,
         };
-        let place = quickest.iter().position(|other| *other == message.to);
-        are_enough(&quickest[..place.unwrap_or(quickest.len())])
+        let rank = fastest.iter().position(|other| *other == message.to);
+        is_quorum(&fastest[..rank.unwrap_or(fastest.len())])
     }
 
-    /// Gives what leaves now, in order: nothing when `message` waits.
-    pub(super) fn pass(
+    /// Submits `message` and returns the messages to send now, in order. Empty if it is held.
+    pub(super) fn submit(
         &mut self,
         now: Instant,
         message: Message,
         is_spare: bool,
     ) -> impl Iterator<Item = Message> + use<> {
-        let pause = self.pauses.entry(message.to).or_insert_with(|| Pause::until(now));
-        let unkept = pause.keep(message);
-        let waits = is_spare && unkept.is_none() && now < pause.until;
-        (!waits).then(|| pause.end(now)).into_iter().flatten().chain(unkept)
+        let buffer = self.buffers.entry(message.to).or_insert_with(|| HeldMessages::until(now));
+        let unmerged = buffer.merge(message);
+        let waits = is_spare && unmerged.is_none() && now < buffer.until;
+        (!waits).then(|| buffer.flush(now)).into_iter().flatten().chain(unmerged)
     }
 
-    /// Gives what has waited for long enough.
+    /// Returns the held messages whose send interval has ended.
     pub(super) fn poll_due(&mut self, now: Instant) -> Vec<Message> {
-        let due = self.pauses.values_mut().filter(|pause| pause.keeps() && pause.until <= now);
-        due.flat_map(|pause| pause.end(now)).collect()
+        let due = self.buffers.values_mut().filter(|buffer| buffer.has_messages() && buffer.until <= now);
+        due.flat_map(|buffer| buffer.flush(now)).collect()
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.pauses.values().filter(|pause| pause.keeps()).map(|pause| pause.until).min()
+        self.buffers.values().filter(|buffer| buffer.has_messages()).map(|buffer| buffer.until).min()
     }
 }
 
-impl Pause {
+impl HeldMessages {
     fn until(until: Instant) -> Self {
         Self { until, append: None, heartbeat: None }
     }
 
-    fn keeps(&self) -> bool {
+    fn has_messages(&self) -> bool {
         self.append.is_some() || self.heartbeat.is_some()
     }
 
-    /// Makes one message of this and the one before it. Gives it back where that cannot be done.
-    fn keep(&mut self, mut message: Message) -> Option<Message> {
+    /// Merges `message` into the held ones, or returns it if it cannot be merged.
+    fn merge(&mut self, mut message: Message) -> Option<Message> {
         match (message.get_msg_type(), &mut self.append) {
-            // Its answer is one to all earlier ones.
+            // The response to the latest heartbeat also acknowledges all earlier ones.
             (MessageType::MsgHeartbeat, _) => self.heartbeat = Some(message),
             (MessageType::MsgAppend, None) => self.append = Some(message),
             (MessageType::MsgAppend, Some(before)) if continues(before, &message) => {
@@ -108,9 +109,9 @@ impl Pause {
         None
     }
 
-    /// Gives what it kept, and begins the next.
-    fn end(&mut self, now: Instant) -> impl Iterator<Item = Message> + use<> {
-        let Self { append, heartbeat, .. } = std::mem::replace(self, Self::until(now + PAUSE));
+    /// Takes the held messages and starts the next send interval.
+    fn flush(&mut self, now: Instant) -> impl Iterator<Item = Message> + use<> {
+        let Self { append, heartbeat, .. } = std::mem::replace(self, Self::until(now + SEND_INTERVAL));
         append.into_iter().chain(heartbeat)
     }
 }
@@ -133,7 +134,7 @@ mod tests {
         Message { msg_type: kind, to: 2, term: 1, ..Message::default() }
     }
 
-    /// Of one entry, after all before it are committed.
+    /// Builds an append of one entry, with all earlier entries committed.
     fn append(index: u64, bytes: usize) -> Message {
         let entries = vec![Entry { index, data: vec![0; bytes].into(), ..Entry::default() }];
         let before = index - 1;
@@ -149,30 +150,30 @@ mod tests {
         Message { context: context.into(), ..message(MessageType::MsgHeartbeat) }
     }
 
-    /// Just after the first entry has left for a spare member.
-    fn busy(now: Instant) -> Thrift {
-        let mut thrift = Thrift::default();
-        assert_eq!(thrift.pass(now, append(1, 9), true).count(), 1, "after a rest nothing waits");
-        thrift
+    /// Returns a sender that has just sent the first entry to a spare member.
+    fn busy(now: Instant) -> ThriftySender {
+        let mut sender = ThriftySender::default();
+        assert_eq!(sender.submit(now, append(1, 9), true).count(), 1, "first message is not held");
+        sender
     }
 
     #[test]
-    fn a_spare_member_gets_the_rounds_of_a_pause_at_once() {
+    fn rounds_for_spare_member_are_merged() {
         let now = Instant::now();
-        let mut thrift = busy(now);
+        let mut sender = busy(now);
         for message in [append(2, 9), heartbeat(b"a"), append(3, 9), heartbeat(b"b")] {
-            assert_eq!(thrift.pass(now, message, true).count(), 0);
+            assert_eq!(sender.submit(now, message, true).count(), 0);
         }
-        assert_eq!(thrift.poll_timeout(), Some(now + PAUSE));
-        assert_eq!(thrift.poll_due(now + PAUSE / 2), []);
+        assert_eq!(sender.poll_timeout(), Some(now + SEND_INTERVAL));
+        assert_eq!(sender.poll_due(now + SEND_INTERVAL / 2), []);
         let mut both = Message { commit: 2, ..append(2, 9) };
         both.entries.extend(append(3, 9).take_entries());
-        assert_eq!(thrift.poll_due(now + PAUSE), [both, heartbeat(b"b")]);
-        assert_eq!(thrift.poll_timeout(), None);
+        assert_eq!(sender.poll_due(now + SEND_INTERVAL), [both, heartbeat(b"b")]);
+        assert_eq!(sender.poll_timeout(), None);
     }
 
     #[test]
-    fn what_cannot_wait_takes_along_what_did() {
+    fn unmergeable_or_urgent_message_flushes_held_ones() {
         let cases = [
             (message(MessageType::MsgReadIndexResp), true),
             (message(MessageType::MsgTimeoutNow), true),
@@ -183,33 +184,33 @@ mod tests {
         ];
         for (next, is_spare) in cases {
             let now = Instant::now();
-            let mut thrift = busy(now);
-            assert_eq!(thrift.pass(now, append(2, 9), true).count(), 0);
-            let sent: Vec<_> = thrift.pass(now, next.clone(), is_spare).collect();
+            let mut sender = busy(now);
+            assert_eq!(sender.submit(now, append(2, 9), true).count(), 0);
+            let sent: Vec<_> = sender.submit(now, next.clone(), is_spare).collect();
             assert_eq!(sent, [append(2, 9), next]);
         }
     }
 
     #[test]
-    fn who_answers_in_time_takes_the_place_of_who_did_not() {
+    fn timely_responder_replaces_slow_member_in_quorum() {
         use MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse};
-        let mut thrift = Thrift::default();
-        let spare = |thrift: &Thrift, kind| -> Vec<u64> {
+        let mut sender = ThriftySender::default();
+        let spare = |sender: &ThriftySender, kind| -> Vec<u64> {
             let is_spare =
-                |to| thrift.is_spare(&Message { to, ..message(kind) }, |it| it.len() >= 2);
+                |to| sender.is_spare(&Message { to, ..message(kind) }, |it| it.len() >= 2);
             (2..=5).filter(|member| is_spare(*member)).collect()
         };
-        let answer = |from, kind| Message { from, ..message(kind) };
-        thrift.handle_in_time(&answer(2, MsgAppendResponse));
-        assert_eq!(spare(&thrift, MsgAppend), [0; 0], "no majority is known yet");
-        thrift.handle_in_time(&answer(3, MsgAppendResponse));
-        assert_eq!(spare(&thrift, MsgAppend), [4, 5]);
-        thrift.handle_in_time(&answer(5, MsgAppendResponse));
-        assert_eq!(spare(&thrift, MsgAppend), [2, 4]);
+        let response = |from, kind| Message { from, ..message(kind) };
+        sender.handle_timely_response(&response(2, MsgAppendResponse));
+        assert_eq!(spare(&sender, MsgAppend), [0; 0], "no majority is known yet");
+        sender.handle_timely_response(&response(3, MsgAppendResponse));
+        assert_eq!(spare(&sender, MsgAppend), [4, 5]);
+        sender.handle_timely_response(&response(5, MsgAppendResponse));
+        assert_eq!(spare(&sender, MsgAppend), [2, 4]);
 
-        thrift.handle_in_time(&answer(2, MsgHeartbeatResponse));
-        thrift.handle_in_time(&answer(4, MsgHeartbeatResponse));
-        assert_eq!(spare(&thrift, MsgHeartbeat), [3, 5]);
-        assert_eq!(spare(&thrift, MsgAppend), [2, 4], "that says nothing of their disks");
+        sender.handle_timely_response(&response(2, MsgHeartbeatResponse));
+        sender.handle_timely_response(&response(4, MsgHeartbeatResponse));
+        assert_eq!(spare(&sender, MsgHeartbeat), [3, 5]);
+        assert_eq!(spare(&sender, MsgAppend), [2, 4], "heartbeats must not affect append ranking");
     }
 }

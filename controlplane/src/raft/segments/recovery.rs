@@ -1,9 +1,8 @@
-//! Reading a log after a stop of any kind.
+//! WAL recovery at startup.
 //!
-//! What a power cut can leave, and only that, is taken: the last write of the last segment may have
-//! sectors that did not get there. It was promised to nobody, and is wiped before anything is written
-//! after it. Everything else that is not as it was written is refused, with file and offset: a damaged
-//! sector wherever it is, a gap before something that is there, a segment that is gone.
+//! The only tolerated damage is a torn final write in the last segment, which power loss can cause.
+//! That write was never acknowledged, and is zeroed before writing resumes. Any other damage (a bad
+//! checksum, a gap, a missing segment) is reported with its file and offset.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,46 +10,46 @@ use std::ops::Range;
 use std::path::Path;
 
 use novacron_protocol::LogIndex;
-use novacron_protocol::wire::raft::Entry;
+use novacron_protocol::wire::raft::RaftEntry;
 
-use super::Files;
-use super::record::{self, Beginning, MalformedRecord, Record, Standing};
+use super::WalFiles;
+use super::record::{self, SegmentHeader, MalformedRecord, WalRecord, WalSummary};
 use super::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES, Sector};
-use super::writing::{Older, Segment, Writing, segment_name, segment_number};
+use super::writing::{FullSegment, ActiveSegment, SegmentWriter, segment_name, segment_number};
 use crate::raft::store::StoreError;
 
-/// What a log holds, and where it goes on.
+/// The contents of a recovered WAL and the position at which writing resumes.
 #[derive(Debug)]
-pub(super) struct Recovered {
-    pub(super) standing: Standing,
-    pub(super) entries: Vec<Entry>,
+pub(super) struct RecoveredWal {
+    pub(super) summary: WalSummary,
+    pub(super) entries: Vec<RaftEntry>,
     log: u64,
-    older: VecDeque<Older>,
-    end: End,
+    older: VecDeque<FullSegment>,
+    end: WalTail,
 }
 
-/// Where the last segment ends.
+/// The write position in the last segment.
 #[derive(Debug)]
-struct End {
-    segment: Older,
-    /// Where the last whole batch begins; with none, the segment's beginning.
+struct WalTail {
+    segment: FullSegment,
+    /// First sector of the last complete batch, or 0 if there is none.
     last_batch: u32,
     next_sector: u32,
     next_batch: u32,
-    /// Sectors of a write that did not get there as a whole.
+    /// Sectors of an incomplete final write.
     torn: Range<u32>,
 }
 
-/// Why a segment is not taken.
+/// Why a segment cannot be replayed.
 #[derive(Debug)]
-enum Refusal {
+enum SegmentError {
     Damaged { sector: u32, why: String },
     TooNew(String),
 }
 
-/// Reads all segments.
-pub(super) fn recover(files: &Files, path: &Path) -> Result<Recovered, StoreError> {
-    let corrupt = |what| StoreError::Corrupt { path: path.to_owned(), what };
+/// Replays all segments in order.
+pub(super) fn recover(files: &WalFiles, path: &Path) -> Result<RecoveredWal, StoreError> {
+    let corrupt = |detail| StoreError::Corrupt { path: path.to_owned(), detail };
     let unreadable = |error: io::Error| StoreError::Unavailable {
         path: path.to_owned(),
         detail: error.to_string(),
@@ -68,21 +67,21 @@ pub(super) fn recover(files: &Files, path: &Path) -> Result<Recovered, StoreErro
     {
         let name = segment_name(number);
         let bytes = files.disk.read(&name).map_err(unreadable)?;
-        let position = if is_last { Position::Last } else { Position::Inner };
-        let read = Replay::read_segment(replay, number, &bytes, position);
-        replay = Some(read.map_err(|refusal| match refusal {
-            Refusal::Damaged { sector, why } => {
+        let position = if is_last { SegmentPosition::Last } else { SegmentPosition::Inner };
+        let read = WalReplay::read_segment(replay, number, &bytes, position);
+        replay = Some(read.map_err(|rejection| match rejection {
+            SegmentError::Damaged { sector, why } => {
                 let offset = u64::from(sector) * SECTOR_BYTES as u64;
                 corrupt(format!("{name} at byte {offset}: {why}"))
             }
-            Refusal::TooNew(why) => {
+            SegmentError::TooNew(why) => {
                 StoreError::TooNew { path: path.to_owned(), detail: format!("{name} has {why}") }
             }
         })?);
     }
-    let replay = replay.ok_or_else(|| corrupt("it is gone".to_owned()))?;
-    Ok(Recovered {
-        standing: replay.standing,
+    let replay = replay.ok_or_else(|| corrupt("all segments are missing".to_owned()))?;
+    Ok(RecoveredWal {
+        summary: replay.summary,
         entries: replay.entries,
         log: replay.log,
         older: replay.older,
@@ -90,23 +89,23 @@ pub(super) fn recover(files: &Files, path: &Path) -> Result<Recovered, StoreErro
     })
 }
 
-impl Recovered {
-    /// Goes on where the log ends; gives the entries as well.
-    pub(super) fn into_writing(self, files: &Files) -> io::Result<(Writing, Vec<Entry>)> {
-        let End { segment, last_batch, next_sector, next_batch, torn } = self.end;
+impl RecoveredWal {
+    /// Repairs the tail, and returns a writer positioned there and the recovered entries.
+    pub(super) fn into_writer(self, files: &WalFiles) -> io::Result<(SegmentWriter, Vec<RaftEntry>)> {
+        let WalTail { segment, last_batch, next_sector, next_batch, torn } = self.end;
         let name = segment_name(segment.sequence);
         let mut file = files.disk.open(&name)?;
-        // Whoever wrote the last batch may have ended before it was synced, or because it could not be: it is read
-        // from the kernel's memory, and must not count before it is on the disk.
+        // Rewrite and fsync the last batch. The previous process may have died before its fsync
+        // succeeded, leaving the batch only in the page cache.
         let bytes = files.disk.read(&name)?;
         let [from, to] = [last_batch, next_sector].map(|sector| sector as usize * SECTOR_BYTES);
         file.write_at(from as u64, &bytes[from..to])?;
         file.sync()?;
-        files.disk.sync_names()?;
+        files.disk.sync_dir()?;
         if !torn.is_empty() {
             tracing::info!(
                 sectors = torn.len(),
-                "wiped a write that a power cut or a kill has torn"
+                "discarded a torn WAL write left by a crash or power loss"
             );
             let zeros = vec![0; torn.len() * SECTOR_BYTES];
             file.write_at(u64::from(torn.start) * SECTOR_BYTES as u64, &zeros)?;
@@ -114,118 +113,118 @@ impl Recovered {
         }
         files.spares.remove_leftovers();
         files.spares.prepare();
-        let Older { sequence, sectors, last } = segment;
-        let segment = Segment { file, sequence, sectors, next_sector, next_batch, last };
-        Ok((Writing::resume(self.log, segment, self.older, self.standing), self.entries))
+        let FullSegment { sequence, sectors, last } = segment;
+        let segment = ActiveSegment { file, sequence, sectors, next_sector, next_batch, last };
+        Ok((SegmentWriter::resume(self.log, segment, self.older, self.summary), self.entries))
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Position {
+enum SegmentPosition {
     Inner,
     Last,
 }
 
-/// The log as far as it was read.
+/// The WAL state accumulated during replay.
 #[derive(Debug)]
-struct Replay {
+struct WalReplay {
     log: u64,
-    standing: Standing,
-    entries: Vec<Entry>,
-    older: VecDeque<Older>,
-    end: End,
+    summary: WalSummary,
+    entries: Vec<RaftEntry>,
+    older: VecDeque<FullSegment>,
+    end: WalTail,
 }
 
-impl Replay {
+impl WalReplay {
     fn read_segment(
         before: Option<Self>,
         number: u32,
         bytes: &[u8],
-        position: Position,
-    ) -> Result<Self, Refusal> {
-        let beginning = read_beginning(number, bytes)?;
+        position: SegmentPosition,
+    ) -> Result<Self, SegmentError> {
+        let header = read_header(number, bytes)?;
         let mut replay = match before {
-            None => Self::begin(&beginning),
-            Some(before) => before.follow(&beginning)?,
+            None => Self::begin(&header),
+            Some(before) => before.follow(&header)?,
         };
-        let mut reader = Reader { bytes, life: number, place: 1, batch: 1 };
+        let mut reader = SegmentReader { bytes, epoch: number, at: 1, batch: 1 };
         while let Some(content) = reader.next_batch()? {
-            let refuse = |malformed| Refusal::from_malformed(reader.place, malformed);
+            let refuse = |malformed| SegmentError::from_malformed(reader.at, malformed);
             for record in record::parse(&content.records).map_err(refuse)? {
-                let damaged = |why| Refusal::Damaged { sector: reader.place, why };
+                let damaged = |why| SegmentError::Damaged { sector: reader.at, why };
                 replay.apply(record).map_err(damaged)?;
             }
-            replay.end.last_batch = reader.place;
-            reader.place += content.sectors;
+            replay.end.last_batch = reader.at;
+            reader.at += content.sectors;
             reader.batch += 1;
         }
         let torn = reader.torn()?;
-        if position == Position::Inner && !torn.is_empty() {
-            let why = "a write is torn, and something was written after it";
-            return Err(Refusal::Damaged { sector: torn.start, why: why.to_owned() });
+        if position == SegmentPosition::Inner && !torn.is_empty() {
+            let why = "torn write in a segment that is not the last";
+            return Err(SegmentError::Damaged { sector: torn.start, why: why.to_owned() });
         }
-        replay.end.next_sector = reader.place;
+        replay.end.next_sector = reader.at;
         replay.end.next_batch = reader.batch;
         replay.end.torn = torn;
         Ok(replay)
     }
 
-    fn begin(beginning: &Beginning) -> Self {
+    fn begin(header: &SegmentHeader) -> Self {
         Self {
-            log: beginning.log,
-            standing: beginning.standing,
+            log: header.log,
+            summary: header.summary,
             entries: Vec::new(),
             older: VecDeque::new(),
-            end: End::of(beginning),
+            end: WalTail::of(header),
         }
     }
 
-    /// A segment says where the one before it has ended.
-    fn follow(mut self, beginning: &Beginning) -> Result<Self, Refusal> {
-        let why = if beginning.log != self.log {
-            "it is part of another log"
-        } else if beginning.batches_before != self.end.next_batch - 1 {
-            "the segment before it has lost its end"
-        } else if beginning.standing != self.standing {
-            "it does not follow the segment before it"
+    /// Advances to the next segment, checking its header against the end of the previous one.
+    fn follow(mut self, header: &SegmentHeader) -> Result<Self, SegmentError> {
+        let why = if header.log != self.log {
+            "segment belongs to another log"
+        } else if header.batches_before != self.end.next_batch - 1 {
+            "previous segment is truncated"
+        } else if header.summary != self.summary {
+            "segment header does not match the previous segment"
         } else {
             self.older.push_back(self.end.segment);
-            self.end = End::of(beginning);
+            self.end = WalTail::of(header);
             return Ok(self);
         };
-        Err(Refusal::Damaged { sector: 0, why: why.to_owned() })
+        Err(SegmentError::Damaged { sector: 0, why: why.to_owned() })
     }
 
-    fn apply(&mut self, record: Record) -> Result<(), String> {
-        let standing = &mut self.standing;
-        let hard_state = &mut standing.hard_state;
+    fn apply(&mut self, record: WalRecord) -> Result<(), String> {
+        let summary = &mut self.summary;
+        let hard_state = &mut summary.hard_state;
         match record {
-            Record::Entry(entry) => {
-                if entry.index != standing.last.next() {
-                    return Err(format!("entry {} comes after {}", entry.index, standing.last));
+            WalRecord::Entry(entry) => {
+                if entry.index != summary.last.next() {
+                    return Err(format!("entry {} comes after {}", entry.index, summary.last));
                 }
-                standing.last = entry.index;
+                summary.last = entry.index;
                 self.end.segment.last = self.end.segment.last.max(entry.index);
                 self.entries.push(entry);
             }
-            Record::Vote(vote) => (hard_state.term, hard_state.vote) = (vote.term, vote.vote),
-            Record::Commit(index) => {
-                if index > standing.last || index < hard_state.commit {
-                    return Err(format!("{index} is committed, of {}", standing.last));
+            WalRecord::Vote(vote) => (hard_state.term, hard_state.vote) = (vote.term, vote.vote),
+            WalRecord::Commit(index) => {
+                if index > summary.last || index < hard_state.commit {
+                    return Err(format!("invalid commit index {index}; the last entry is {}", summary.last));
                 }
                 hard_state.commit = index;
             }
-            Record::Cut(from) => {
-                if from <= hard_state.commit || from > standing.last {
-                    return Err(format!("entries from {from} are cut off"));
+            WalRecord::Truncate(from) => {
+                if from <= hard_state.commit || from > summary.last {
+                    return Err(format!("invalid truncation at entry {from}"));
                 }
-                standing.last = LogIndex(from.0 - 1);
+                summary.last = LogIndex(from.0 - 1);
                 while self.entries.pop_if(|entry| entry.index >= from).is_some() {}
             }
-            Record::Kept(place) => standing.snapshot = place,
-            Record::Installed(place) => {
-                standing.snapshot = place;
-                standing.last = place.index;
+            WalRecord::SnapshotSaved(at) => summary.snapshot = at,
+            WalRecord::SnapshotInstalled(at) => {
+                summary.snapshot = at;
+                summary.last = at.index;
                 self.entries.clear();
                 for older in &mut self.older {
                     older.last = LogIndex(0);
@@ -236,15 +235,15 @@ impl Replay {
     }
 }
 
-impl End {
-    fn of(beginning: &Beginning) -> Self {
-        let Beginning { sequence, sectors, .. } = *beginning;
-        let segment = Older { sequence, sectors, last: LogIndex(0) };
+impl WalTail {
+    fn of(header: &SegmentHeader) -> Self {
+        let SegmentHeader { sequence, sectors, .. } = *header;
+        let segment = FullSegment { sequence, sectors, last: LogIndex(0) };
         Self { segment, last_batch: 0, next_sector: 1, next_batch: 1, torn: 0..0 }
     }
 }
 
-impl Refusal {
+impl SegmentError {
     fn from_malformed(sector: u32, malformed: MalformedRecord) -> Self {
         match malformed {
             newer @ (MalformedRecord::UnknownKind(_) | MalformedRecord::Newer(_)) => {
@@ -255,107 +254,107 @@ impl Refusal {
     }
 }
 
-fn read_beginning(number: u32, bytes: &[u8]) -> Result<Beginning, Refusal> {
-    let damaged = |why: &str| Refusal::Damaged { sector: 0, why: why.to_owned() };
-    let first = bytes.get(..SECTOR_BYTES).ok_or_else(|| damaged("it is cut short"))?;
+fn read_header(number: u32, bytes: &[u8]) -> Result<SegmentHeader, SegmentError> {
+    let damaged = |why: &str| SegmentError::Damaged { sector: 0, why: why.to_owned() };
+    let first = bytes.get(..SECTOR_BYTES).ok_or_else(|| damaged("segment is truncated"))?;
     let payload = match sector::read(0, first) {
-        Sector::Written { life, batch: 0, payload } if life == number => payload,
-        Sector::Blank => return Err(damaged("its beginning is missing")),
-        _ => return Err(damaged("its beginning is damaged")),
+        Sector::Written { epoch, batch: 0, payload } if epoch == number => payload,
+        Sector::Blank => return Err(damaged("segment header is missing")),
+        _ => return Err(damaged("segment header is damaged")),
     };
-    let beginning =
-        Beginning::decode(payload).map_err(|malformed| Refusal::from_malformed(0, malformed))?;
-    if beginning.sequence != number {
-        return Err(damaged("it says that it is another"));
+    let header =
+        SegmentHeader::decode(payload).map_err(|malformed| SegmentError::from_malformed(0, malformed))?;
+    if header.sequence != number {
+        return Err(damaged("segment header does not match the file name"));
     }
-    if bytes.len() as u64 != u64::from(beginning.sectors) * SECTOR_BYTES as u64 {
-        return Err(damaged("it is not as long as it was made"));
+    if bytes.len() as u64 != u64::from(header.sectors) * SECTOR_BYTES as u64 {
+        return Err(damaged("segment has the wrong length"));
     }
-    Ok(beginning)
+    Ok(header)
 }
 
-/// Goes through the batches of one segment.
-struct Reader<'a> {
+/// Iterates over the batches of one segment.
+struct SegmentReader<'a> {
     bytes: &'a [u8],
-    life: u32,
-    /// Where the next batch must be, and its number.
-    place: u32,
+    epoch: u32,
+    /// Sector at which the next batch starts.
+    at: u32,
     batch: u32,
 }
 
-/// A batch that is whole.
-struct Content {
+/// A completely written batch.
+struct CompleteBatch {
     records: Vec<u8>,
     sectors: u32,
 }
 
-/// A sector in the place where one of the next batch belongs.
-enum Found<'a> {
-    /// Of that batch.
+/// The contents of a sector in which the next batch is expected.
+enum BatchSector<'a> {
+    /// The payload of a sector of that batch.
     Part(&'a [u8]),
-    /// The batch did not get here.
-    Nothing,
+    /// The sector is blank or left over from a recycled segment.
+    Unwritten,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> SegmentReader<'a> {
     fn end(&self) -> u32 {
         u32::try_from(self.bytes.len() / SECTOR_BYTES).unwrap_or(u32::MAX)
     }
 
-    fn look(&self, place: u32) -> Result<Found<'a>, Refusal> {
-        let damaged = |why: String| Refusal::Damaged { sector: place, why };
-        let start = place as usize * SECTOR_BYTES;
-        match sector::read(place, &self.bytes[start..start + SECTOR_BYTES]) {
+    fn read_sector(&self, at: u32) -> Result<BatchSector<'a>, SegmentError> {
+        let damaged = |why: String| SegmentError::Damaged { sector: at, why };
+        let start = at as usize * SECTOR_BYTES;
+        match sector::read(at, &self.bytes[start..start + SECTOR_BYTES]) {
             Sector::Damaged => Err(damaged("a sector is damaged".to_owned())),
-            Sector::Blank => Ok(Found::Nothing),
-            Sector::Written { life, batch, payload } if life == self.life => {
+            Sector::Blank => Ok(BatchSector::Unwritten),
+            Sector::Written { epoch, batch, payload } if epoch == self.epoch => {
                 if batch == self.batch {
-                    return Ok(Found::Part(payload));
+                    return Ok(BatchSector::Part(payload));
                 }
                 Err(damaged(format!(
-                    "write {batch} is here, but write {} is not whole",
+                    "found batch {batch} after incomplete batch {}",
                     self.batch
                 )))
             }
-            Sector::Written { life, .. } if life < self.life => Ok(Found::Nothing),
-            Sector::Written { life, .. } => Err(damaged(format!("a sector of segment {life}"))),
+            Sector::Written { epoch, .. } if epoch < self.epoch => Ok(BatchSector::Unwritten),
+            Sector::Written { epoch, .. } => Err(damaged(format!("sector belongs to segment {epoch}"))),
         }
     }
 
-    /// The next batch if it is whole.
-    fn next_batch(&self) -> Result<Option<Content>, Refusal> {
-        if self.place >= self.end() {
+    /// Returns the next batch, or `None` if it is absent or incomplete.
+    fn next_batch(&self) -> Result<Option<CompleteBatch>, SegmentError> {
+        if self.at >= self.end() {
             return Ok(None);
         }
-        let Found::Part(first) = self.look(self.place)? else { return Ok(None) };
+        let BatchSector::Part(first) = self.read_sector(self.at)? else { return Ok(None) };
         let [l0, l1, l2, l3, ..] = *first else { unreachable!("a sector has more than 4 bytes") };
         let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         let sectors = u32::try_from((len + 4).div_ceil(PAYLOAD_BYTES)).unwrap_or(u32::MAX);
-        if sectors > self.end() - self.place {
-            let why = "a write is longer than the segment".to_owned();
-            return Err(Refusal::Damaged { sector: self.place, why });
+        if sectors > self.end() - self.at {
+            let why = "batch extends beyond the segment".to_owned();
+            return Err(SegmentError::Damaged { sector: self.at, why });
         }
         let mut records = Vec::with_capacity(sectors as usize * PAYLOAD_BYTES);
-        for place in self.place..self.place + sectors {
-            match self.look(place)? {
-                Found::Part(payload) => records.extend_from_slice(payload),
-                Found::Nothing => return Ok(None),
+        for at in self.at..self.at + sectors {
+            match self.read_sector(at)? {
+                BatchSector::Part(payload) => records.extend_from_slice(payload),
+                BatchSector::Unwritten => return Ok(None),
             }
         }
         records.drain(..4);
         records.truncate(len);
-        Ok(Some(Content { records, sectors }))
+        Ok(Some(CompleteBatch { records, sectors }))
     }
 
-    /// The sectors, from the end of the log on, that hold parts of one more batch. Whatever else is
-    /// there is refused.
-    fn torn(&self) -> Result<Range<u32>, Refusal> {
-        let mut end = self.place;
-        for place in self.place..self.end() {
-            if let Found::Part(_) = self.look(place)? {
-                end = place + 1;
+    /// Returns the sectors of an incomplete batch at the end of the segment. Any other data there
+    /// is an error.
+    fn torn(&self) -> Result<Range<u32>, SegmentError> {
+        let mut end = self.at;
+        for at in self.at..self.end() {
+            if let BatchSector::Part(_) = self.read_sector(at)? {
+                end = at + 1;
             }
         }
-        Ok(self.place..end)
+        Ok(self.at..end)
     }
 }

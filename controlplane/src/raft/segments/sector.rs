@@ -1,73 +1,76 @@
-//! The log's smallest unit: what a disk writes whole or not at all.
+//! WAL sector framing. A sector is the unit that a disk writes atomically.
 //!
 //! ```text
 //! 0        4       8        12                                512
-//! | crc32c | life  | batch  | payload ...                     |
+//! | crc32c | epoch | batch  | payload ...                     |
 //! ```
-//! Every sector says by itself whether it was written and when, so after a power cut each is one of
-//! three: blank or of a former life of the file (the write did not get there), written, or damaged.
-//! A torn write leaves the first two; the third is no power cut's doing, wherever it is. The checksum
-//! (CRC-32C, RFC 3720 appendix B.4) covers the sector's place in its file as well, so that one that
-//! strayed is damaged too. A sector that was synced is never written again in the same life.
+//! Each sector is self-describing, so recovery can classify it as unwritten (blank, or from an
+//! earlier epoch of a recycled file), written, or damaged.
+//! A torn write leaves only the first two, so damage always means corruption. The checksum
+//! (CRC-32C, RFC 3720 appendix B.4) covers the sector's position in its file as well, which detects
+//! misdirected writes. A synced sector is never modified within its epoch.
 
-/// Bytes of a sector: the least that a disk writes at once. Larger ones are multiples of it.
+/// Sector size in bytes: the smallest atomic disk write. Larger physical sectors are multiples of
+/// it.
 pub const SECTOR_BYTES: usize = 512;
 /// Bytes of a sector that carry content.
 pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - HEADER_BYTES;
 const HEADER_BYTES: usize = 12;
 
-/// What is found in the place of a sector.
+/// A decoded sector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sector<'a> {
     Blank,
     Written {
-        /// Which life of the file it belongs to: a file is used again for a later segment.
-        life: u32,
-        /// Number of the write that it is part of, in that life.
+        /// Sequence number of the segment that wrote the sector. Files are recycled for later
+        /// segments.
+        epoch: u32,
+        /// Number of the batch, within that segment, that the sector belongs to.
         batch: u32,
         payload: &'a [u8],
     },
     Damaged,
 }
 
-/// The sector at `place`, counted in sectors from the file's beginning.
-pub(super) fn read(place: u32, bytes: &[u8]) -> Sector<'_> {
+/// Decodes the sector at `position`, counted in sectors from the start of the file.
+pub(super) fn read(position: u32, bytes: &[u8]) -> Sector<'_> {
     let [c0, c1, c2, c3, rest @ ..] = bytes else { return Sector::Damaged };
     if bytes.len() != SECTOR_BYTES {
         return Sector::Damaged;
     }
-    if u32::from_le_bytes([*c0, *c1, *c2, *c3]) != checksum(place, rest) {
-        // The checksum of an all-zero sector is not zero, so no written one is taken for blank.
+    if u32::from_le_bytes([*c0, *c1, *c2, *c3]) != checksum(position, rest) {
+        // An all-zero sector has a non-zero checksum, so it cannot be confused with a written one.
         let is_blank = bytes.iter().all(|byte| *byte == 0);
         return if is_blank { Sector::Blank } else { Sector::Damaged };
     }
     let [l0, l1, l2, l3, b0, b1, b2, b3, payload @ ..] = rest else { return Sector::Damaged };
     Sector::Written {
-        life: u32::from_le_bytes([*l0, *l1, *l2, *l3]),
+        epoch: u32::from_le_bytes([*l0, *l1, *l2, *l3]),
         batch: u32::from_le_bytes([*b0, *b1, *b2, *b3]),
         payload,
     }
 }
 
-/// Appends `content` to `out` as the sectors of one write that begins at `place`; how many.
-pub(super) fn frame(life: u32, batch: u32, place: u32, content: &[u8], out: &mut Vec<u8>) -> u32 {
+/// Frames `content` as sectors starting at `position`, appends them to `out` and returns their
+/// number.
+pub(super) fn frame(epoch: u32, batch: u32, position: u32, content: &[u8], out: &mut Vec<u8>) -> u32 {
     let mut count = 0;
     for chunk in content.chunks(PAYLOAD_BYTES) {
         let start = out.len();
         out.extend([0; 4]);
-        out.extend(life.to_le_bytes());
+        out.extend(epoch.to_le_bytes());
         out.extend(batch.to_le_bytes());
         out.extend(chunk);
         out.resize(start + SECTOR_BYTES, 0);
-        let sum = checksum(place + count, &out[start + 4..]);
+        let sum = checksum(position + count, &out[start + 4..]);
         out[start..start + 4].copy_from_slice(&sum.to_le_bytes());
         count += 1;
     }
     count
 }
 
-fn checksum(place: u32, rest: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&place.to_le_bytes()), rest)
+fn checksum(position: u32, rest: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&position.to_le_bytes()), rest)
 }
 
 #[cfg(test)]
@@ -75,14 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sector_is_blank_written_or_damaged_and_nothing_turns_one_into_another() {
+    fn any_bit_flip_or_misdirected_write_is_detected() {
         let mut bytes = Vec::new();
         assert_eq!(frame(7, 3, 9, &[5; PAYLOAD_BYTES + 1], &mut bytes), 2);
         let (first, second) = bytes.split_at(SECTOR_BYTES);
-        let expected = Sector::Written { life: 7, batch: 3, payload: &[5; PAYLOAD_BYTES] };
+        let expected = Sector::Written { epoch: 7, batch: 3, payload: &[5; PAYLOAD_BYTES] };
         assert_eq!(read(9, first), expected);
-        assert!(matches!(read(10, second), Sector::Written { life: 7, batch: 3, .. }));
-        assert_eq!(read(10, first), Sector::Damaged, "it strayed");
+        assert!(matches!(read(10, second), Sector::Written { epoch: 7, batch: 3, .. }));
+        assert_eq!(read(10, first), Sector::Damaged, "wrong position");
         assert_eq!(read(9, &[0; SECTOR_BYTES]), Sector::Blank);
         for bit in 0..SECTOR_BYTES * 8 {
             let mut flipped = first.to_vec();

@@ -1,9 +1,9 @@
-//! Snapshots, each in a file of its own that is whole or not there.
+//! Snapshot files, each written atomically.
 //!
 //! ```text
-//! | length of meta: u32 | meta (sealed record) | the state (sealed record) |
+//! | length of meta: u32 | meta (checksummed record) | state (checksummed record) |
 //! ```
-//! The log names the one that counts; a file that it does not name is a leftover.
+//! The WAL refers to the current snapshot. Any other snapshot file is a leftover.
 
 use std::io;
 use std::sync::Arc;
@@ -12,31 +12,31 @@ use bytes::Bytes;
 use novacron_protocol::record::{self, RecordError};
 use novacron_protocol::wire::raft::SnapshotMeta;
 
-use super::record::Place;
+use super::record::LogPosition;
 use crate::raft::disk::{self, Disk};
 use crate::raft::store::{SnapshotStore, StoreError, StoredSnapshot};
 
-/// Newest format of what is around the state that this build writes and reads.
+/// Format version of a snapshot file's metadata.
 const FORMAT: u16 = 1;
 const SUFFIX: &str = ".snapshot";
 
-/// The snapshots of one log. Used beside it, from any thread.
+/// The snapshot files of one WAL. Usable from any thread.
 #[derive(Debug, Clone)]
 pub(super) struct SnapshotFiles {
     disk: Arc<dyn Disk>,
 }
 
-/// Why a snapshot that the log names cannot be had.
+/// Why a snapshot file cannot be loaded.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SnapshotDamage {
+pub(super) enum SnapshotFileError {
     #[error(transparent)]
     File(#[from] io::Error),
     #[error(transparent)]
     Record(#[from] RecordError),
-    #[error("it is cut short")]
+    #[error("file is truncated")]
     Short,
-    #[error("it says that it is another")]
-    Another,
+    #[error("snapshot metadata does not match the file name")]
+    Mismatch,
 }
 
 impl SnapshotFiles {
@@ -44,39 +44,40 @@ impl SnapshotFiles {
         Self { disk }
     }
 
-    /// The snapshot at `place`; a log without one stands at 0.
-    pub(super) fn load(&self, place: Place) -> Result<StoredSnapshot, SnapshotDamage> {
-        if place == Place::default() {
+    /// Loads the snapshot at `position`. Position 0 yields the empty snapshot.
+    pub(super) fn load(&self, position: LogPosition) -> Result<StoredSnapshot, SnapshotFileError> {
+        if position == LogPosition::default() {
             return Ok(StoredSnapshot::default());
         }
-        let bytes = Bytes::from(self.disk.read(&file_name(place))?);
-        let [l0, l1, l2, l3, ..] = *bytes else { return Err(SnapshotDamage::Short) };
+        let bytes = Bytes::from(self.disk.read(&file_name(position))?);
+        let [l0, l1, l2, l3, ..] = *bytes else { return Err(SnapshotFileError::Short) };
         let meta_len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         let state_at = meta_len.checked_add(4).filter(|at| *at <= bytes.len());
-        let state_at = state_at.ok_or(SnapshotDamage::Short)?;
-        let meta: SnapshotMeta = record::open(FORMAT, &bytes[4..state_at])?;
-        if (meta.index, meta.term) != (place.index, place.term) {
-            return Err(SnapshotDamage::Another);
+        let state_at = state_at.ok_or(SnapshotFileError::Short)?;
+        let meta: SnapshotMeta = record::decode(FORMAT, &bytes[4..state_at])?;
+        if (meta.index, meta.term) != (position.index, position.term) {
+            return Err(SnapshotFileError::Mismatch);
         }
         let state = bytes.slice(state_at..);
-        // Of which version the state is, is for whoever reads it.
+        // Verify only the checksum. The state's decoder checks the version.
         record::verify(u16::MAX, &state)?;
         Ok(StoredSnapshot { meta, state })
     }
 
-    /// Removes snapshots from before `place`. A later one may be on its way: it is left alone.
-    pub(super) fn remove_older(&self, place: Place) {
-        let kept = file_name(place);
-        self.remove(|name| name.ends_with(SUFFIX) && name < kept.as_str());
+    /// Removes snapshots older than `position`. Newer ones may still be being written.
+    pub(super) fn remove_older(&self, position: LogPosition) {
+        let current = file_name(position);
+        self.remove(|name| name.ends_with(SUFFIX) && name < current.as_str());
     }
 
-    /// Removes every snapshot but that at `place`: at a start nothing else is on its way.
-    pub(super) fn remove_others(&self, place: Place) {
-        let kept = file_name(place);
-        self.remove(|name| name.contains(SUFFIX) && name != kept);
+    /// Removes every snapshot except the one at `position`. Safe only at startup, when none is
+    /// being written.
+    pub(super) fn remove_others(&self, position: LogPosition) {
+        let current = file_name(position);
+        self.remove(|name| name.contains(SUFFIX) && name != current);
     }
 
-    /// As far as it can be: leftovers do no harm.
+    /// Removes matching files, best effort, because leftovers are harmless.
     fn remove(&self, is_old: impl Fn(&str) -> bool) {
         let names = self.disk.names().unwrap_or_default();
         for name in names.iter().filter(|name| is_old(name)) {
@@ -87,14 +88,14 @@ impl SnapshotFiles {
     }
 
     pub(super) fn write(&self, snapshot: &StoredSnapshot) -> io::Result<()> {
-        let place = place_of(snapshot);
-        if place == Place::default() {
+        let position = position_of(snapshot);
+        if position == LogPosition::default() {
             return Ok(());
         }
-        let meta = record::seal(FORMAT, &snapshot.meta).map_err(io::Error::other)?;
+        let meta = record::encode(FORMAT, &snapshot.meta).map_err(io::Error::other)?;
         let meta_len = u32::try_from(meta.len()).map_err(io::Error::other)?;
         let parts = [&meta_len.to_le_bytes(), meta.as_slice(), &snapshot.state];
-        disk::replace(&*self.disk, &file_name(place), &parts)
+        disk::replace(&*self.disk, &file_name(position), &parts)
     }
 }
 
@@ -104,10 +105,10 @@ impl SnapshotStore for SnapshotFiles {
     }
 }
 
-pub(super) fn place_of(snapshot: &StoredSnapshot) -> Place {
-    Place { index: snapshot.meta.index, term: snapshot.meta.term }
+pub(super) fn position_of(snapshot: &StoredSnapshot) -> LogPosition {
+    LogPosition { index: snapshot.meta.index, term: snapshot.meta.term }
 }
 
-pub(super) fn file_name(place: Place) -> String {
-    format!("{:020}-{}{SUFFIX}", place.index.0, place.term.0)
+pub(super) fn file_name(position: LogPosition) -> String {
+    format!("{:020}-{}{SUFFIX}", position.index.0, position.term.0)
 }

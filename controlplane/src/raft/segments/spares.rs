@@ -1,135 +1,138 @@
-//! What the next segment is made of: a file of the right length whose blocks are allocated, so that
-//! a write into it changes nothing but its own sectors.
+//! Preallocated files (*spares*) for future WAL segments. Writing into allocated blocks changes no
+//! file metadata, which keeps fsyncs fast.
 //!
-//! It is made, old segments are turned into it, and old snapshots removed, on a thread of its own: that takes longer than
-//! anybody who waits for a write should. A member that is out of spares makes one on the spot.
+//! A background thread creates spares, recycles old segments and removes old snapshots. If no spare
+//! is ready, the writer creates one itself.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::record::Place;
+use super::record::LogPosition;
 use super::sector::SECTOR_BYTES;
 use super::snapshots::SnapshotFiles;
-use super::writing::{Older, segment_name};
+use super::writing::{FullSegment, segment_name};
 use crate::raft::disk::Disk;
 
 const PREFIX: &str = "spare-";
-/// Zeros written at once. What the log has to write meanwhile waits for one such piece.
+/// Size of one zero-filling write. A concurrent WAL write waits for one chunk at most.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Old segments kept as spares. While as many become free as are filled, none has to be made: so many are filled
-/// between two snapshots in a burst of writes.
-const KEPT_MAX: usize = 7;
+/// Maximum number of recycled segments: as many as a write burst fills between two snapshots.
+const SPARES_MAX: usize = 7;
 
-/// The spares of one log, and who makes them.
+/// The pool of preallocated segment files of one WAL.
 #[derive(Debug)]
-pub(super) struct Spares {
-    maker: Maker,
-    /// `None` where everything is done on the spot. There are at most a few for each segment.
-    jobs: Option<Sender<Job>>,
+pub(super) struct SparePool {
+    allocator: SpareAllocator,
+    /// Queue of the background thread, or `None` to run jobs inline. Each segment causes only a few
+    /// jobs.
+    jobs: Option<Sender<SpareJob>>,
 }
 
 #[derive(Debug)]
-enum Job {
+enum SpareJob {
     Prepare,
-    Retire(Older),
-    /// Snapshots from before this one.
-    RemoveSnapshots(Place),
+    Retire(FullSegment),
+    /// Removes the snapshots older than this position.
+    RemoveSnapshots(LogPosition),
 }
 
 #[derive(Debug, Clone)]
-struct Maker {
+struct SpareAllocator {
     disk: Arc<dyn Disk>,
     sectors: u32,
-    ready: Arc<Mutex<Ready>>,
+    ready: Arc<Mutex<ReadySpares>>,
 }
 
 #[derive(Debug, Default)]
-struct Ready {
+struct ReadySpares {
     names: Vec<String>,
-    /// How many were made; each gets a name of its own.
+    /// Counter for unique file names.
     made: u64,
-    /// A segment could not be removed: later ones must stay as well, until the next start.
+    /// Set when removing a segment failed. Later segments must then stay until restart, to avoid a
+    /// gap.
     is_stuck: bool,
 }
 
-impl Spares {
-    /// Work is done by a thread that ends with this.
+impl SparePool {
+    /// Creates a pool with a background thread, which exits when the pool is dropped.
     pub(super) fn in_background(disk: Arc<dyn Disk>, sectors: u32) -> Self {
-        let maker = Maker::new(disk, sectors);
+        let allocator = SpareAllocator::new(disk, sectors);
         let (jobs, todo) = channel();
-        let worker = maker.clone();
+        let worker = allocator.clone();
         let started = std::thread::Builder::new().name("log-spares".to_owned()).spawn(move || {
             for job in todo {
                 worker.work(job);
             }
         });
-        // Without a thread the work is done on the spot, as without a spare.
-        Self { maker, jobs: started.ok().map(|_| jobs) }
+        // Fall back to inline work if the thread cannot be started.
+        Self { allocator, jobs: started.ok().map(|_| jobs) }
     }
 
-    /// Work is done by who asks for it.
-    pub(super) fn on_the_spot(disk: Arc<dyn Disk>, sectors: u32) -> Self {
-        Self { maker: Maker::new(disk, sectors), jobs: None }
+    /// Creates a pool that runs its jobs on the calling thread.
+    pub(super) fn inline(disk: Arc<dyn Disk>, sectors: u32) -> Self {
+        Self { allocator: SpareAllocator::new(disk, sectors), jobs: None }
     }
 
-    /// The name of a file to make a segment of.
+    /// Returns the name of a spare file, creating one if none is ready.
     pub(super) fn take(&self) -> io::Result<String> {
-        let ready = self.maker.ready().names.pop();
-        ready.map_or_else(|| self.maker.make(), Ok)
+        let ready = self.allocator.ready().names.pop();
+        ready.map_or_else(|| self.allocator.make(), Ok)
     }
 
-    /// Sees to it that there will be a spare.
+    /// Schedules the creation of a spare unless one is ready.
     pub(super) fn prepare(&self) {
-        self.give(Job::Prepare);
+        self.submit(SpareJob::Prepare);
     }
 
-    /// Turns a segment that nobody needs into a spare, or removes it.
-    pub(super) fn retire(&self, segment: Older) {
-        self.give(Job::Retire(segment));
+    /// Recycles an obsolete segment as a spare, or removes it.
+    pub(super) fn retire(&self, segment: FullSegment) {
+        self.submit(SpareJob::Retire(segment));
     }
 
-    /// Removes snapshots from before `place`: to give their blocks back takes milliseconds.
-    pub(super) fn remove_snapshots_before(&self, place: Place) {
-        self.give(Job::RemoveSnapshots(place));
+    /// Schedules the removal of snapshots older than `position`. Freeing their blocks takes
+    /// milliseconds.
+    pub(super) fn remove_snapshots_before(&self, position: LogPosition) {
+        self.submit(SpareJob::RemoveSnapshots(position));
     }
 
-    /// Removes spares that an earlier life has left: how far they were made, nobody knows.
+    /// Removes spares left by an earlier process, which may be incomplete.
     pub(super) fn remove_leftovers(&self) {
-        let names = self.maker.disk.names().unwrap_or_default();
+        let names = self.allocator.disk.names().unwrap_or_default();
         for name in names.iter().filter(|name| name.starts_with(PREFIX)) {
-            let _ = self.maker.disk.remove(name);
+            let _ = self.allocator.disk.remove(name);
         }
     }
 
-    fn give(&self, job: Job) {
+    fn submit(&self, job: SpareJob) {
         match &self.jobs {
             Some(jobs) => drop(jobs.send(job)),
-            None => self.maker.work(job),
+            None => self.allocator.work(job),
         }
     }
 }
 
-impl Maker {
+impl SpareAllocator {
     fn new(disk: Arc<dyn Disk>, sectors: u32) -> Self {
         Self { disk, sectors, ready: Arc::default() }
     }
 
-    /// Failing costs speed, no data: the next segment is made on the spot, and says why it cannot.
-    fn work(&self, job: Job) {
+    /// Runs a job. Failures are only logged: the writer then allocates the segment itself and
+    /// reports any error.
+    fn work(&self, job: SpareJob) {
         let done = match job {
-            Job::Prepare if !self.ready().names.is_empty() => Ok(()),
-            Job::Prepare => self.make().map(|name| self.offer(name)),
-            Job::Retire(_) if self.ready().is_stuck => Ok(()),
-            Job::Retire(segment) => self.retire(segment).inspect_err(|_| {
+            SpareJob::Prepare if !self.ready().names.is_empty() => Ok(()),
+            SpareJob::Prepare => self.make().map(|name| self.offer(name)),
+            SpareJob::Retire(_) if self.ready().is_stuck => Ok(()),
+            SpareJob::Retire(segment) => self.retire(segment).inspect_err(|_| {
                 self.ready().is_stuck = true;
             }),
-            Job::RemoveSnapshots(place) => {
-                return SnapshotFiles::new(Arc::clone(&self.disk)).remove_older(place);
+            SpareJob::RemoveSnapshots(position) => {
+                return SnapshotFiles::new(Arc::clone(&self.disk)).remove_older(position);
             }
         };
         if let Err(error) = done {
-            tracing::warn!(%error, "cannot prepare room for the log");
+            tracing::warn!(%error, "cannot preallocate or recycle a WAL segment");
         }
     }
 
@@ -145,18 +148,19 @@ impl Maker {
         Ok(name)
     }
 
-    /// Durable before the next: what is left of a log must be without gaps.
-    fn retire(&self, segment: Older) -> io::Result<()> {
+    /// Recycles or removes a segment. Fsyncs the directory each time, so that a crash leaves no gap
+    /// between segments.
+    fn retire(&self, segment: FullSegment) -> io::Result<()> {
         let name = segment_name(segment.sequence);
-        if segment.sectors == self.sectors && self.ready().names.len() < KEPT_MAX {
+        if segment.sectors == self.sectors && self.ready().names.len() < SPARES_MAX {
             let spare = self.fresh_name();
             self.disk.rename(&name, &spare)?;
-            self.disk.sync_names()?;
+            self.disk.sync_dir()?;
             self.offer(spare);
             return Ok(());
         }
         self.disk.remove(&name)?;
-        self.disk.sync_names()
+        self.disk.sync_dir()
     }
 
     fn offer(&self, name: String) {
@@ -169,7 +173,7 @@ impl Maker {
         format!("{PREFIX}{}", ready.made)
     }
 
-    fn ready(&self) -> std::sync::MutexGuard<'_, Ready> {
+    fn ready(&self) -> std::sync::MutexGuard<'_, ReadySpares> {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,5 +1,4 @@
-//! A log is found again as it was written, whatever the moment at which the power went; and damage is
-//! refused by name.
+//! WAL tests: recovery after power loss at any point, and detection of corruption.
 
 mod crash;
 mod damage;
@@ -12,12 +11,12 @@ use novacron_protocol::{MemberId, Term};
 
 use super::*;
 
-fn entry(index: u64, term: u64) -> Entry {
+fn entry(index: u64, term: u64) -> RaftEntry {
     sized_entry(index, term, 100)
 }
 
-fn sized_entry(index: u64, term: u64, len: usize) -> Entry {
-    Entry {
+fn sized_entry(index: u64, term: u64, len: usize) -> RaftEntry {
+    RaftEntry {
         kind: EntryKind::Normal,
         term: Term(term),
         index: LogIndex(index),
@@ -33,18 +32,18 @@ fn hard(term: u64, commit: u64) -> HardState {
 fn snapshot(index: u64, term: u64, len: usize) -> StoredSnapshot {
     let configuration = Default::default();
     let meta = SnapshotMeta { index: LogIndex(index), term: Term(term), configuration };
-    StoredSnapshot { meta, state: record::seal(1, &vec![index as u8; len]).unwrap().into() }
+    StoredSnapshot { meta, state: record::encode(1, &vec![index as u8; len]).unwrap().into() }
 }
 
-/// Small, so that a few writes fill a segment.
+/// Sizes small enough that a few writes fill a segment.
 const SMALL: LogSizes = LogSizes { segment_sectors: 16, batch_bytes: 2_048 };
 
 fn small_log(disk: Arc<dyn Disk>) -> SegmentStore {
     SegmentStore::open_on(disk, SMALL)
 }
 
-/// A log as a member that joins begins with.
-fn begin_small(disk: Arc<dyn Disk>) -> SegmentStore {
+/// Creates an empty WAL, as a joining member does.
+fn create_small(disk: Arc<dyn Disk>) -> SegmentStore {
     let (snapshot, hard_state) = (StoredSnapshot::default(), HardState::default());
     SegmentStore::create_on(disk, SMALL, 1, &snapshot, hard_state).unwrap()
 }

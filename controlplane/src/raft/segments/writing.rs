@@ -1,51 +1,51 @@
-//! A log that is being written: what is staged, where it goes, what becomes of old segments.
+//! The WAL's write path: buffers records, appends batches, and rotates and retires segments.
 
 use std::collections::VecDeque;
 use std::io;
 
 use novacron_protocol::LogIndex;
-use novacron_protocol::wire::raft::Entry;
+use novacron_protocol::wire::raft::RaftEntry;
 
-use super::record::{self, Beginning, Place, Record, Standing, Vote};
+use super::record::{self, SegmentHeader, LogPosition, WalRecord, WalSummary, Vote};
 use super::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES};
-use super::{Files, LogSizes};
+use super::{WalFiles, LogSizes};
 use crate::raft::disk::DiskFile;
 use crate::raft::store::HardState;
 
-/// What it takes to write on.
+/// Appends records to an open WAL.
 #[derive(Debug)]
-pub(super) struct Writing {
+pub(super) struct SegmentWriter {
     log: u64,
-    segment: Segment,
-    /// Segments before it, oldest first.
-    older: VecDeque<Older>,
-    /// Where the log stands once everything staged is written, and where it stands on disk.
-    standing: Standing,
-    written: Standing,
-    staged: Vec<Batch>,
-    /// Entries up to here may go once what is staged is durable.
+    segment: ActiveSegment,
+    /// Full segments, oldest first.
+    older: VecDeque<FullSegment>,
+    /// The WAL's state including staged records. `written` excludes them.
+    summary: WalSummary,
+    written: WalSummary,
+    staged: Vec<StagedBatch>,
+    /// Entries up to this index may be removed once the staged records are durable.
     cut: Option<LogIndex>,
-    /// Reused from write to write.
+    /// Buffers reused between writes.
     content: Vec<u8>,
     frames: Vec<u8>,
 }
 
-/// The segment that is written.
+/// The segment currently being appended to.
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(super) struct ActiveSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) sequence: u32,
     pub(super) sectors: u32,
-    /// Where the next batch goes, and its number.
+    /// Sector at which the next batch starts.
     pub(super) next_sector: u32,
     pub(super) next_batch: u32,
-    /// The last entry that it holds or held.
+    /// Highest entry index ever written to this segment.
     pub(super) last: LogIndex,
 }
 
 /// A segment that is full.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Older {
+pub(super) struct FullSegment {
     pub(super) sequence: u32,
     pub(super) sectors: u32,
     pub(super) last: LogIndex,
@@ -53,35 +53,35 @@ pub(super) struct Older {
 
 /// Records of one write.
 #[derive(Debug)]
-struct Batch {
-    /// Begins with its own length.
+struct StagedBatch {
+    /// The records, after a four-byte length prefix.
     content: Vec<u8>,
-    /// Where the log stands after it, and the last entry in it.
-    standing: Standing,
+    /// The WAL's state after this batch.
+    summary: WalSummary,
     last: LogIndex,
 }
 
-impl Writing {
-    /// Begins a log with its first segment.
-    pub(super) fn begin(files: &Files, log: u64, standing: Standing) -> io::Result<Self> {
-        let segment = Segment::begin(files, log, 1, 0, standing)?;
-        Ok(Self::resume(log, segment, VecDeque::new(), standing))
+impl SegmentWriter {
+    /// Creates the first segment of a new WAL.
+    pub(super) fn create(files: &WalFiles, log: u64, summary: WalSummary) -> io::Result<Self> {
+        let segment = ActiveSegment::create(files, log, 1, 0, summary)?;
+        Ok(Self::resume(log, segment, VecDeque::new(), summary))
     }
 
-    /// Goes on with a log that was read.
+    /// Resumes writing to a recovered WAL.
     pub(super) fn resume(
         log: u64,
-        segment: Segment,
-        older: VecDeque<Older>,
-        standing: Standing,
+        segment: ActiveSegment,
+        older: VecDeque<FullSegment>,
+        summary: WalSummary,
     ) -> Self {
         let (staged, content, frames) = (Vec::new(), Vec::new(), Vec::new());
         Self {
             log,
             segment,
             older,
-            standing,
-            written: standing,
+            summary,
+            written: summary,
             staged,
             cut: None,
             content,
@@ -89,28 +89,28 @@ impl Writing {
         }
     }
 
-    /// Where the log stands once everything staged is written.
-    pub(super) fn standing(&self) -> Standing {
-        self.standing
+    /// Returns the WAL's state including staged records.
+    pub(super) fn summary(&self) -> WalSummary {
+        self.summary
     }
 
-    /// A vote comes before entries of its term, a commit index after what it speaks of: between two
-    /// writes the log must make sense as well.
+    /// Stages the vote, then the entries, then the commit index. That order keeps the WAL
+    /// consistent if a crash splits them.
     pub(super) fn stage(
         &mut self,
-        entries: &[Entry],
+        entries: &[RaftEntry],
         hard_state: Option<HardState>,
         sizes: LogSizes,
     ) {
         if let Some(hard_state) = hard_state {
             self.stage_vote(hard_state, sizes);
         }
-        if let Some(first) = entries.first().filter(|first| first.index <= self.standing.last) {
-            self.standing.last = LogIndex(first.index.0.saturating_sub(1));
-            self.push(&Record::Cut(first.index), sizes);
+        if let Some(first) = entries.first().filter(|first| first.index <= self.summary.last) {
+            self.summary.last = LogIndex(first.index.0.saturating_sub(1));
+            self.push(&WalRecord::Truncate(first.index), sizes);
         }
         for entry in entries {
-            self.standing.last = entry.index;
+            self.summary.last = entry.index;
             let batch = self.batch(sizes);
             record::push_entry(entry, &mut batch.content);
             batch.last = batch.last.max(entry.index);
@@ -120,21 +120,22 @@ impl Writing {
         }
     }
 
-    /// A durable snapshot of the member's own: what it covers, up to `cut`, may go after the sync.
-    pub(super) fn stage_kept(&mut self, place: Place, cut: LogIndex, sizes: LogSizes) {
-        self.standing.snapshot = place;
-        self.push(&Record::Kept(place), sizes);
+    /// Stages a reference to a durable local snapshot. Entries up to `cut` may be removed after the
+    /// next sync.
+    pub(super) fn stage_snapshot(&mut self, position: LogPosition, cut: LogIndex, sizes: LogSizes) {
+        self.summary.snapshot = position;
+        self.push(&WalRecord::SnapshotSaved(position), sizes);
         self.cut = self.cut.max(Some(cut));
     }
 
-    /// A durable snapshot from the leader: no entry stays.
-    pub(super) fn stage_installed(&mut self, place: Place, hard_state: HardState, sizes: LogSizes) {
+    /// Stages a reference to a durable snapshot from the leader, which replaces all entries.
+    pub(super) fn stage_installed(&mut self, position: LogPosition, hard_state: HardState, sizes: LogSizes) {
         self.stage_vote(hard_state, sizes);
-        self.standing.last = place.index;
-        self.standing.snapshot = place;
-        self.push(&Record::Installed(place), sizes);
+        self.summary.last = position.index;
+        self.summary.snapshot = position;
+        self.push(&WalRecord::SnapshotInstalled(position), sizes);
         self.stage_commit(hard_state, sizes);
-        self.cut = Some(place.index);
+        self.cut = Some(position.index);
         for older in &mut self.older {
             older.last = LogIndex(0);
         }
@@ -142,119 +143,119 @@ impl Writing {
 
     fn stage_vote(&mut self, hard_state: HardState, sizes: LogSizes) {
         let HardState { term, vote, .. } = hard_state;
-        let own = &mut self.standing.hard_state;
+        let own = &mut self.summary.hard_state;
         if (own.term, own.vote) != (term, vote) {
             (own.term, own.vote) = (term, vote);
-            self.push(&Record::Vote(Vote { term, vote }), sizes);
+            self.push(&WalRecord::Vote(Vote { term, vote }), sizes);
         }
     }
 
     fn stage_commit(&mut self, hard_state: HardState, sizes: LogSizes) {
-        if self.standing.hard_state.commit < hard_state.commit {
-            self.standing.hard_state.commit = hard_state.commit;
-            self.push(&Record::Commit(hard_state.commit), sizes);
+        if self.summary.hard_state.commit < hard_state.commit {
+            self.summary.hard_state.commit = hard_state.commit;
+            self.push(&WalRecord::Commit(hard_state.commit), sizes);
         }
     }
 
-    fn push(&mut self, record: &Record, sizes: LogSizes) {
+    fn push(&mut self, record: &WalRecord, sizes: LogSizes) {
         record::push(record, &mut self.batch(sizes).content);
     }
 
-    /// The batch that takes the next record, which brings the log to where it stands now.
-    fn batch(&mut self, sizes: LogSizes) -> &mut Batch {
+    /// Returns the batch for the next record. `self.summary` must already reflect that record.
+    fn batch(&mut self, sizes: LogSizes) -> &mut StagedBatch {
         if self.staged.last().is_none_or(|batch| batch.content.len() >= sizes.batch_bytes) {
-            self.staged.push(Batch::new(std::mem::take(&mut self.content)));
+            self.staged.push(StagedBatch::new(std::mem::take(&mut self.content)));
         }
-        let batch = self.staged.last_mut().expect("one was just made");
-        batch.standing = self.standing;
+        let batch = self.staged.last_mut().expect("a batch was just pushed");
+        batch.summary = self.summary;
         batch
     }
 
-    /// Writes what is staged, each batch with a sync of its own. When it gives `Some`, entries up to
-    /// there may go.
-    pub(super) fn sync(&mut self, files: &Files) -> io::Result<Option<LogIndex>> {
+    /// Writes and fsyncs each staged batch. Returns the index up to which entries may now be
+    /// removed, if any.
+    pub(super) fn sync(&mut self, files: &WalFiles) -> io::Result<Option<LogIndex>> {
         for batch in std::mem::take(&mut self.staged) {
             self.write(files, batch)?;
         }
         Ok(self.cut.take())
     }
 
-    fn write(&mut self, files: &Files, batch: Batch) -> io::Result<()> {
-        let batch = batch.sealed();
+    fn write(&mut self, files: &WalFiles, batch: StagedBatch) -> io::Result<()> {
+        let batch = batch.finish();
         let sectors = batch.content.len().div_ceil(PAYLOAD_BYTES) as u64;
         if u64::from(self.segment.next_sector) + sectors > u64::from(self.segment.sectors) {
             self.rotate(files)?;
         }
         let segment = &mut self.segment;
         self.frames.clear();
-        let (life, number, place) = (segment.sequence, segment.next_batch, segment.next_sector);
-        let count = sector::frame(life, number, place, &batch.content, &mut self.frames);
-        segment.file.write_at(u64::from(place) * SECTOR_BYTES as u64, &self.frames)?;
+        let (epoch, number, position) = (segment.sequence, segment.next_batch, segment.next_sector);
+        let count = sector::frame(epoch, number, position, &batch.content, &mut self.frames);
+        segment.file.write_at(u64::from(position) * SECTOR_BYTES as u64, &self.frames)?;
         segment.file.sync()?;
         segment.next_sector += count;
         segment.next_batch += 1;
         segment.last = segment.last.max(batch.last);
-        self.written = batch.standing;
+        self.written = batch.summary;
         self.content = batch.content;
-        if self.frames.capacity() > FRAMES_KEPT_BYTES {
+        if self.frames.capacity() > REUSED_BUFFER_BYTES_MAX {
             (self.content, self.frames) = Default::default();
         }
         Ok(())
     }
 
-    fn rotate(&mut self, files: &Files) -> io::Result<()> {
+    fn rotate(&mut self, files: &WalFiles) -> io::Result<()> {
         let full = &self.segment;
-        let older = Older { sequence: full.sequence, sectors: full.sectors, last: full.last };
+        let older = FullSegment { sequence: full.sequence, sectors: full.sectors, last: full.last };
         let (sequence, batches) = (full.sequence + 1, full.next_batch - 1);
-        self.segment = Segment::begin(files, self.log, sequence, batches, self.written)?;
+        self.segment = ActiveSegment::create(files, self.log, sequence, batches, self.written)?;
         self.older.push_back(older);
         Ok(())
     }
 
-    /// Lets go of segments all of whose entries are at or below `cut`, oldest first: between two of
-    /// them the log must be whole as well.
-    pub(super) fn retire(&mut self, files: &Files, cut: LogIndex) {
+    /// Retires segments whose entries are all at or below `cut`, oldest first so that a crash
+    /// leaves no gap.
+    pub(super) fn retire(&mut self, files: &WalFiles, cut: LogIndex) {
         while self.older.front().is_some_and(|oldest| oldest.last <= cut) {
-            files.spares.retire(self.older.pop_front().expect("it was just looked at"));
+            files.spares.retire(self.older.pop_front().expect("the queue is not empty"));
         }
     }
 }
 
-impl Segment {
-    /// Makes the segment of that number out of a spare; its name is durable when this returns.
-    fn begin(
-        files: &Files,
+impl ActiveSegment {
+    /// Turns a spare file into segment `sequence` and makes its name durable.
+    fn create(
+        files: &WalFiles,
         log: u64,
         sequence: u32,
         batches_before: u32,
-        standing: Standing,
+        summary: WalSummary,
     ) -> io::Result<Self> {
         let sectors = files.sizes.segment_sectors;
         let format = record::FORMAT;
-        let beginning = Beginning { format, log, sequence, sectors, batches_before, standing };
+        let header = SegmentHeader { format, log, sequence, sectors, batches_before, summary };
         let spare = files.spares.take()?;
         let mut file = files.disk.open(&spare)?;
         let mut frames = Vec::new();
-        sector::frame(sequence, 0, 0, &beginning.encode(), &mut frames);
+        sector::frame(sequence, 0, 0, &header.encode(), &mut frames);
         file.write_at(0, &frames)?;
         file.sync()?;
         files.disk.rename(&spare, &segment_name(sequence))?;
-        files.disk.sync_names()?;
+        files.disk.sync_dir()?;
         files.spares.prepare();
         Ok(Self { file, sequence, sectors, next_sector: 1, next_batch: 1, last: LogIndex(0) })
     }
 }
 
-impl Batch {
-    /// In the memory of `content`.
+impl StagedBatch {
+    /// Creates an empty batch that reuses the allocation of `content`.
     fn new(mut content: Vec<u8>) -> Self {
         content.clear();
         content.resize(4, 0);
-        Self { content, standing: Standing::default(), last: LogIndex(0) }
+        Self { content, summary: WalSummary::default(), last: LogIndex(0) }
     }
 
-    /// The whole content, its length in front.
-    fn sealed(mut self) -> Self {
+    /// Fills in the length prefix.
+    fn finish(mut self) -> Self {
         let len = u32::try_from(self.content.len() - 4).expect("a batch is far below 4 GiB");
         self.content[..4].copy_from_slice(&len.to_le_bytes());
         self
@@ -265,12 +266,12 @@ pub(super) fn segment_name(sequence: u32) -> String {
     format!("{sequence:010}{SEGMENT_SUFFIX}")
 }
 
-/// The number of the segment with this name, if it is one.
+/// Parses the sequence number from a segment's file name.
 pub(super) fn segment_number(name: &str) -> Option<u32> {
     let number = name.strip_suffix(SEGMENT_SUFFIX)?.parse().ok()?;
     (segment_name(number) == name).then_some(number)
 }
 
 const SEGMENT_SUFFIX: &str = ".segment";
-/// A buffer that a rare large batch has blown up beyond this is given back.
-const FRAMES_KEPT_BYTES: usize = 1 << 20;
+/// Write buffers that grew beyond this size are freed instead of reused.
+const REUSED_BUFFER_BYTES_MAX: usize = 1 << 20;

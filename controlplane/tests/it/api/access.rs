@@ -1,4 +1,4 @@
-//! Who is let in, what they may do, and what is put on record.
+//! Tests of authentication, authorization and auditing.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,22 +9,22 @@ use novacron_protocol::join_token::JoinToken;
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::api::fixture::{Member, eventually};
+use crate::api::fixture::{TestMember, eventually};
 
-fn refusals(member: &Member) -> Vec<String> {
+fn denials(member: &TestMember) -> Vec<String> {
     let state = member.state();
     let refused = state.events().iter().filter(|event| event.kind.as_str() == "access.refused");
     refused.map(|event| format!("{}: {}", event.actor, event.message)).collect()
 }
 
 #[test]
-fn who_cannot_prove_who_they_are_is_refused_and_audited() {
-    let member = Member::start();
-    // The secret may have underscores of its own.
+fn invalid_credentials_are_rejected_and_audited() {
+    let member = TestMember::start();
+    // Split by position, because the secret may contain underscores.
     let (user, secret) = member.admin.split_at("nc_".len() + 32);
     let secret = &secret[1..];
     let forged = URL_SAFE_NO_PAD.encode([0; 32]);
-    let other_cluster = Member::start().admin.clone();
+    let other_cluster = TestMember::start().admin.clone();
     for token in [
         String::new(),
         "Basic YWRtaW46YWRtaW4=".to_owned(),
@@ -41,14 +41,14 @@ fn who_cannot_prove_who_they_are_is_refused_and_audited() {
         assert_eq!(reply.header("www-authenticate"), Some("Bearer"));
         assert!(!String::from_utf8_lossy(&reply.body).contains(secret));
     }
-    let recorded = eventually(|| Some(refusals(&member)).filter(|found| !found.is_empty()));
+    let recorded = eventually(|| Some(denials(&member)).filter(|found| !found.is_empty()));
     assert!(recorded[0].starts_with("somebody at 127.0.0.1: GET /api/v1/vms"), "{recorded:?}");
     assert!(!recorded.concat().contains(secret));
 }
 
 #[test]
-fn an_address_that_goes_on_guessing_is_told_to_wait_but_a_valid_token_is_let_in() {
-    let member = Member::start();
+fn failed_logins_are_rate_limited_but_valid_tokens_are_not() {
+    let member = TestMember::start();
     let reply = eventually(|| {
         let reply = member.request("GET", "/vms").bearer("nc_guess").send(None);
         (reply.status == 429).then_some(reply)
@@ -57,47 +57,47 @@ fn an_address_that_goes_on_guessing_is_told_to_wait_but_a_valid_token_is_let_in(
     let wait: u64 = reply.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=60).contains(&wait));
     member.get("/vms").expect(200);
-    assert!(refusals(&member).len() <= 4, "a burst is not written out one by one");
+    assert!(denials(&member).len() <= 4, "audit events are throttled");
 }
 
-/// Asks for every operation of the document as nobody, and as each role.
+/// Calls every documented operation anonymously and with each role.
 #[test]
-fn every_route_lets_in_its_role_and_nobody_below() {
-    let member = Member::start();
+fn every_route_enforces_its_role() {
+    let member = TestMember::start();
     let rank =
-        |role: &str| ["anybody", "viewer", "operator", "admin"].iter().position(|r| *r == role);
+        |role: &str| ["public", "viewer", "operator", "admin"].iter().position(|r| *r == role);
     let tokens =
         [("viewer", member.user("vera", "viewer")), ("operator", member.user("olga", "operator"))];
     let document = member.get("/openapi.json").expect(200).json;
-    let mut asked = 0;
+    let mut checked = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
-            let needs = operation["x-novacron-role"].as_str().unwrap_or("anybody");
+            let needs = operation["x-novacron-role"].as_str().unwrap_or("public");
             let path = path.replace("{digest}", &"0".repeat(64)).replace(['{', '}'], "");
             let path = path.strip_prefix("/api/v1").unwrap_or(&path);
             let method = method.to_uppercase();
-            let as_nobody = member.request(&method, path).header("authorization", "").send(None);
-            let let_in = as_nobody.status != 401 && as_nobody.status != 429;
+            let anonymous = member.request(&method, path).header("authorization", "").send(None);
+            let admitted = anonymous.status != 401 && anonymous.status != 429;
             assert_eq!(
-                let_in,
-                needs == "anybody",
-                "{method} {path} as nobody: {}",
-                as_nobody.status
+                admitted,
+                needs == "public",
+                "{method} {path} anonymously: {}",
+                anonymous.status
             );
             for (role, token) in &tokens {
                 let reply = member.request(&method, path).bearer(token).send(None);
                 let allowed = rank(role) >= rank(needs);
                 assert_eq!(reply.status != 403, allowed, "{method} {path} as {role}");
-                asked += 1;
+                checked += 1;
             }
         }
     }
-    assert!(asked > 60, "{asked}");
+    assert!(checked > 60, "{checked}");
 }
 
 #[test]
-fn a_user_is_shown_its_token_once_and_is_out_when_deleted() {
-    let member = Member::start();
+fn user_token_is_shown_once_and_revoked_on_delete() {
+    let member = TestMember::start();
     let token = member.user("vera", "viewer");
     member.request("GET", "/vms").bearer(&token).send(None).expect(200);
     let listed = member.get("/users").expect(200);
@@ -114,15 +114,15 @@ fn a_user_is_shown_its_token_once_and_is_out_when_deleted() {
 
 #[test]
 fn a_join_token_carries_the_clusters_fingerprint_and_is_shown_once() {
-    let member = Member::start();
-    let made = member.post("/tokens", json!({ "role": "host", "uses": 3 })).expect(201);
-    let text = made.json["text"].as_str().unwrap();
+    let member = TestMember::start();
+    let created = member.post("/tokens", json!({ "role": "host", "uses": 3 })).expect(201);
+    let text = created.json["text"].as_str().unwrap();
     let token: JoinToken = text.parse().unwrap();
     assert_eq!(token.ca_fingerprint, member.authority.fingerprint());
     assert_eq!(token.members, ["127.0.0.1:7410".parse().unwrap()]);
     let state = member.state();
-    let kept = state.token(token.id).unwrap();
-    assert_eq!((kept.secret, kept.uses_left), (token.secret.digest(), 3));
+    let stored = state.token(token.id).unwrap();
+    assert_eq!((stored.secret, stored.uses_left), (token.secret.digest(), 3));
     let listed = member.get("/tokens").expect(200);
     assert!(!String::from_utf8_lossy(&listed.body).contains(text));
     assert_eq!(listed.json["items"][0]["created_by"], "admin");
@@ -136,8 +136,8 @@ fn a_join_token_carries_the_clusters_fingerprint_and_is_shown_once() {
 }
 
 #[test]
-fn a_repeat_that_would_show_a_secret_again_is_refused() {
-    let member = Member::start();
+fn retry_does_not_return_the_secret_again() {
+    let member = TestMember::start();
     let create = || {
         let request = member.request("POST", "/tokens").header("idempotency-key", "k");
         request.send(Some(json!({ "role": "host" })))
@@ -148,29 +148,29 @@ fn a_repeat_that_would_show_a_secret_again_is_refused() {
 }
 
 #[test]
-fn plain_http_gets_no_answer() {
-    let member = Member::start();
+fn plain_http_gets_no_response() {
+    let member = TestMember::start();
     let mut stream = TcpStream::connect(member.address).unwrap();
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    assert!(!answer.starts_with(b"HTTP"), "{}", String::from_utf8_lossy(&answer));
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    assert!(!response.starts_with(b"HTTP"), "{}", String::from_utf8_lossy(&response));
 }
 
 #[test]
 fn a_certificate_of_another_cluster_is_not_trusted() {
-    let member = Member::start();
-    let other = crate::api::fixture::agent(&Member::start().authority);
+    let member = TestMember::start();
+    let other = crate::api::fixture::agent(&TestMember::start().authority);
     let error = other.get(format!("https://{}/health", member.address)).call().unwrap_err();
     assert!(error.to_string().to_lowercase().contains("certificate"), "{error}");
 }
 
 #[test]
-fn a_token_for_one_host_says_so_and_is_for_a_known_host_and_one_use() {
-    let member = Member::start();
+fn rejoin_token_needs_a_known_host_and_a_single_use() {
+    let member = TestMember::start();
     let host = member.host("h1");
-    let made = member.post("/tokens", json!({ "role": "host", "host": host })).expect(201);
-    assert_eq!(made.json["token"]["host"], json!(host));
+    let created = member.post("/tokens", json!({ "role": "host", "host": host })).expect(201);
+    assert_eq!(created.json["token"]["host"], json!(host));
     let listed = member.get("/tokens").expect(200).json;
     assert!(listed["items"].as_array().unwrap().iter().any(|token| token["host"] == json!(host)));
     let bad = json!({ "role": "member", "host": host, "uses": 2 });
@@ -182,8 +182,8 @@ fn a_token_for_one_host_says_so_and_is_for_a_known_host_and_one_use() {
 }
 
 #[test]
-fn a_repeated_delete_is_answered_as_the_first_time() {
-    let member = Member::start();
+fn retried_delete_returns_the_first_result() {
+    let member = TestMember::start();
     let image = member.image("tiny");
     member.user("ann", "viewer");
     member.create_vm("web", image);
@@ -195,7 +195,7 @@ fn a_repeated_delete_is_answered_as_the_first_time() {
         member.call("DELETE", path, None).expect(404);
     };
     again("/users/ann", 204);
-    // No host has it yet: it is gone at once.
+    // The VM is not placed yet, so it is deleted immediately.
     again("/vms/web", 202);
     again("/images/tiny", 204);
 }

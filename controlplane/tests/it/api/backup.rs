@@ -1,8 +1,8 @@
-//! A backup as the API gives it, and what comes back from it.
+//! Tests of backing up through the API and restoring.
 
 use std::io::Write as _;
 
-use novacron_backup::{BackupWriter, Images, Key, check};
+use novacron_backup::{BackupWriter, ImageInclusion, BackupKey, check};
 use novacron_controlplane::bootstrap;
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::config::Config;
@@ -12,13 +12,13 @@ use novacron_controlplane_core::State;
 use novacron_protocol::LogIndex;
 use serde_json::json;
 
-use crate::api::fixture::Member;
+use crate::api::fixture::TestMember;
 
 const KEY: &[u8] = b"a key of at least thirty-two characters";
 
-/// What a member begins with that is restored from `archive`.
+/// Restores `archive` and returns the new member's initial state.
 fn restored(archive: &[u8], to: Option<LogIndex>) -> State {
-    let key = Key::from_file_content(KEY).unwrap();
+    let key = BackupKey::from_file_content(KEY).unwrap();
     let mut writer = BackupWriter::new(Vec::new(), &key).unwrap();
     writer.write_all(archive).unwrap();
     let backup = writer.finish().unwrap();
@@ -37,8 +37,8 @@ fn restored(archive: &[u8], to: Option<LogIndex>) -> State {
 }
 
 #[test]
-fn a_backup_is_on_record_and_comes_back_as_of_any_of_its_entries() {
-    let member = Member::start();
+fn backup_is_audited_and_restores_at_any_index() {
+    let member = TestMember::start();
     let image = member.image("tiny");
     let mut indexes = Vec::new();
     for name in ["one", "two"] {
@@ -47,7 +47,7 @@ fn a_backup_is_on_record_and_comes_back_as_of_any_of_its_entries() {
     }
     let archive = member.call("POST", "/cluster/backup", None).expect(200).body;
     let about = check(&archive[..], |_, _| {}).unwrap();
-    assert_eq!((about.counts.vms, about.blobs, about.images), (2, 2, Images::Included));
+    assert_eq!((about.counts.vms, about.blobs, about.images), (2, 2, ImageInclusion::Included));
     let state = member.state();
     let newest = state.events().iter().last().unwrap();
     assert_eq!((newest.kind.as_str(), newest.index), ("cluster.backed-up", about.last_index));
@@ -57,14 +57,14 @@ fn a_backup_is_on_record_and_comes_back_as_of_any_of_its_entries() {
     let last = restored(&archive, None);
     assert_eq!(names(&last), ["one", "two"]);
     let members: Vec<_> = last.members().map(|member| member.id).collect();
-    assert_eq!(last.image(image).unwrap().holders, members, "its content came along");
+    assert_eq!(last.image(image).unwrap().holders, members, "the image contents were restored");
     assert_eq!(names(&restored(&archive, Some(indexes[0]))), ["one"]);
     assert_eq!(names(&restored(&archive, Some(about.first_index))), [""; 0]);
 }
 
 #[test]
-fn images_can_be_left_out_and_are_then_held_by_nobody() {
-    let member = Member::start();
+fn omitted_images_have_no_holders_after_restore() {
+    let member = TestMember::start();
     let image = member.image("tiny");
     let path = "/cluster/backup?without_images=true";
     let archive = member.call("POST", path, None).expect(200).body;

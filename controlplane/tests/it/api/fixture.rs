@@ -1,4 +1,4 @@
-//! A real member of one, reached over real HTTPS.
+//! Test fixture: an in-process single-member cluster, accessed over HTTPS.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,21 +11,21 @@ use novacron_controlplane::audit::Auditor;
 use novacron_controlplane::blobs::{self, BlobStore};
 use novacron_controlplane::bootstrap;
 use novacron_controlplane::clock::Clock;
-use novacron_controlplane::cluster::Cluster;
+use novacron_controlplane::cluster::ClusterHandle;
 use novacron_controlplane::config::Config;
-use novacron_controlplane::peers::Peers;
+use novacron_controlplane::peers::PeerSessions;
 use novacron_controlplane::raft::{
-    Driver, DriverOptions, Handle, Outbound, Pair, SegmentStore, SnapshotDelivery,
+    Driver, DriverOptions, RaftHandle, Outbound, Pair, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane::telemetry::MetricStore;
 use novacron_controlplane_core::command::{NewToken, Redemption};
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::Problem;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
-use novacron_protocol::image::{Chunk, FileRole, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::vm::{ObservedVm, VmState};
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{
     ByteCount, Digest, HostId, ImageId, Labels, MemberId, Timestamp, TokenId, VcpuCount, VmId,
 };
@@ -36,11 +36,11 @@ use tokio::sync::oneshot;
 use ureq::http;
 use uuid::Uuid;
 
-/// How long anything here may take before the test is failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for any single wait or request in a test.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) struct Member {
-    pub(crate) cluster: Cluster,
+pub(crate) struct TestMember {
+    pub(crate) cluster: ClusterHandle,
     pub(crate) metrics: MetricStore,
     pub(crate) admin: String,
     pub(crate) authority: ClusterAuthority,
@@ -51,24 +51,24 @@ pub(crate) struct Member {
     blobs: BlobStore,
     runtime: tokio::runtime::Runtime,
     agent: ureq::Agent,
-    handle: Handle,
+    handle: RaftHandle,
     driver: Option<thread::JoinHandle<()>>,
     server: Option<(oneshot::Sender<()>, tokio::task::JoinHandle<()>)>,
     _dir: tempfile::TempDir,
 }
 
-/// A member alone sends nothing.
-struct Nowhere;
+/// Raft transport for a single member, which sends no messages.
+struct NoPeers;
 
-impl Outbound for Nowhere {
-    fn send(&mut self, _: Message) -> bool {
+impl Outbound for NoPeers {
+    fn send(&mut self, _: RaftMessage) -> bool {
         false
     }
 
     fn send_snapshot(&mut self, _: SnapshotDelivery) {}
 }
 
-impl Member {
+impl TestMember {
     pub(crate) fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -82,7 +82,7 @@ impl Member {
         }))
         .unwrap();
         let clock = Clock::start();
-        let made = bootstrap::init(&config, "test".parse().unwrap(), &clock).unwrap();
+        let created = bootstrap::init(&config, "test".parse().unwrap(), &clock).unwrap();
 
         let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir)).unwrap();
         let options = DriverOptions {
@@ -97,14 +97,14 @@ impl Member {
             nonce: rand::random(),
         };
         let pair = Pair::start().unwrap();
-        let (driver, handle) = Driver::open(&pair, options, Box::new(store), Nowhere).unwrap();
+        let (driver, handle) = Driver::open(&pair, options, Box::new(store), NoPeers).unwrap();
         let driver = thread::spawn(move || {
             pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap().unwrap();
         });
 
         let authority = ClusterAuthority::load(&config.data_dir).unwrap();
-        let peers = Peers::default();
-        let cluster = Cluster::new(handle.clone(), peers.clone(), clock);
+        let peers = PeerSessions::default();
+        let cluster = ClusterHandle::new(handle.clone(), peers.clone(), clock);
         let blobs = BlobStore::open(&config.data_dir).unwrap();
         let metrics = MetricStore::new(clock);
         let router = api::router(ApiContext {
@@ -127,7 +127,7 @@ impl Member {
             agent: agent(&authority),
             cluster,
             metrics,
-            admin: made.admin.to_string(),
+            admin: created.admin.to_string(),
             authority,
             address,
             clock,
@@ -146,26 +146,26 @@ impl Member {
         self.cluster.state()
     }
 
-    /// Calls as the admin.
-    pub(crate) fn call(&self, method: &str, path: &str, body: Option<Value>) -> Reply {
+    /// Sends a request as the admin.
+    pub(crate) fn call(&self, method: &str, path: &str, body: Option<Value>) -> TestResponse {
         self.request(method, path).send(body)
     }
 
-    pub(crate) fn get(&self, path: &str) -> Reply {
+    pub(crate) fn get(&self, path: &str) -> TestResponse {
         self.call("GET", path, None)
     }
 
-    pub(crate) fn post(&self, path: &str, body: Value) -> Reply {
+    pub(crate) fn post(&self, path: &str, body: Value) -> TestResponse {
         self.call("POST", path, Some(body))
     }
 
-    /// A request as the admin, to be changed before it is sent.
-    pub(crate) fn request(&self, method: &str, path: &str) -> Request<'_> {
+    /// Starts building a request with the admin's token.
+    pub(crate) fn request(&self, method: &str, path: &str) -> TestRequest<'_> {
         let path = match path.starts_with("/health") || path.starts_with("/metrics") {
             true => path.to_owned(),
             false => format!("/api/v1{path}"),
         };
-        Request {
+        TestRequest {
             member: self,
             method: method.to_owned(),
             path,
@@ -173,13 +173,13 @@ impl Member {
         }
     }
 
-    /// Makes a user and gives its token.
+    /// Creates a user and returns their token.
     pub(crate) fn user(&self, name: &str, role: &str) -> String {
         let reply = self.post("/users", json!({ "name": name, "role": role }));
         reply.expect(201).json["token"].as_str().unwrap().to_owned()
     }
 
-    /// Proposes past the API, as sessions and the leader's loops do.
+    /// Proposes a command directly, bypassing the API.
     pub(crate) fn propose(&self, command: Command) -> Outcome {
         let envelope = Envelope::system(self.clock.timestamp(), command);
         let written = self.runtime.block_on(self.cluster.propose(envelope)).unwrap();
@@ -187,7 +187,7 @@ impl Member {
         written.applied.unwrap()
     }
 
-    /// A connected host of 8 CPUs and 16 GiB.
+    /// Registers a connected host with 8 CPUs and 16 GiB of memory.
     pub(crate) fn host(&self, name: &str) -> HostId {
         let (token, key) = (TokenId::from_uuid(Uuid::new_v4()), Digest::of(name.as_bytes()));
         self.propose(Command::CreateToken(NewToken {
@@ -227,7 +227,7 @@ impl Member {
         host
     }
 
-    /// Does for a VM what leader and agent do: places it and reports it.
+    /// Places a VM and reports its state, in place of the leader and the agent.
     pub(crate) fn run_vm(&self, vm: VmId, host: HostId, state: VmState) {
         let known = self.state().vm(vm).cloned().unwrap();
         if known.host.is_none() {
@@ -236,14 +236,14 @@ impl Member {
         let known = self.state().vm(vm).cloned().unwrap();
         let report = ObservedVm {
             restarts: known.restarts,
-            errands: known.errands,
+            actions: known.actions,
             ..ObservedVm::new(vm, known.revision, state)
         };
         let generation = self.state().host(host).unwrap().generation;
         self.propose(Command::Observe { host, generation, vms: vec![report] });
     }
 
-    /// Uploads a kernel and makes an image of it.
+    /// Uploads a kernel and creates an image from it.
     pub(crate) fn image(&self, name: &str) -> ImageId {
         let content = name.repeat(100);
         let (manifest, bytes) = kernel_manifest(content.as_bytes());
@@ -253,22 +253,22 @@ impl Member {
         manifest
     }
 
-    pub(crate) fn put_blob(&self, content: &[u8]) -> Reply {
+    pub(crate) fn put_blob(&self, content: &[u8]) -> TestResponse {
         let path = format!("/blobs/{}", Digest::of(content));
         let stored = zstd::encode_all(content, 1).unwrap();
         self.request("PUT", &path).header("content-type", "application/zstd").send_bytes(stored)
     }
 
-    /// Where a blob is, if it is here.
+    /// Returns the path of a blob in this member's store.
     pub(crate) fn blob_path(&self, digest: Digest) -> PathBuf {
         let name = digest.to_string();
         self.data.join("blobs").join(&name[..2]).join(name)
     }
 
-    /// Cares for the blobs from now on, as a whole member does.
-    pub(crate) fn tend_blobs(&self) {
+    /// Starts the blob replication and garbage collection task.
+    pub(crate) fn start_blob_replication(&self) {
         let (blobs, cluster) = (self.blobs.clone(), self.cluster.clone());
-        self.runtime.spawn(blobs::replicate(blobs, cluster, Peers::default(), self.clock));
+        self.runtime.spawn(blobs::replicate(blobs, cluster, PeerSessions::default(), self.clock));
     }
 
     pub(crate) fn vm_body(&self, name: &str, image: ImageId) -> Value {
@@ -280,17 +280,17 @@ impl Member {
         reply.json["vm"]["id"].as_str().unwrap().parse().unwrap()
     }
 
-    /// Stops serving; gives how long that took.
+    /// Shuts down the server and returns how long that took.
     pub(crate) fn stop_serving(&mut self) -> Duration {
         let (stop, server) = self.server.take().unwrap();
-        let began = Instant::now();
+        let started_at = Instant::now();
         stop.send(()).unwrap();
         self.runtime.block_on(server).unwrap();
-        began.elapsed()
+        started_at.elapsed()
     }
 }
 
-impl Drop for Member {
+impl Drop for TestMember {
     fn drop(&mut self) {
         if let Some((stop, _)) = self.server.take() {
             let _ = stop.send(());
@@ -302,15 +302,15 @@ impl Drop for Member {
     }
 }
 
-pub(crate) struct Request<'a> {
-    member: &'a Member,
+pub(crate) struct TestRequest<'a> {
+    member: &'a TestMember,
     method: String,
     path: String,
     headers: Vec<(String, String)>,
 }
 
-impl Request<'_> {
-    /// Sets a header; an empty value takes it out.
+impl TestRequest<'_> {
+    /// Sets a header, or removes it if `value` is empty.
     pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
         self.headers.retain(|(known, _)| known != name);
         if !value.is_empty() {
@@ -323,7 +323,7 @@ impl Request<'_> {
         self.header("authorization", &format!("Bearer {token}"))
     }
 
-    pub(crate) fn send(self, body: Option<Value>) -> Reply {
+    pub(crate) fn send(self, body: Option<Value>) -> TestResponse {
         match body {
             Some(body) => {
                 let text = serde_json::to_vec(&body).unwrap();
@@ -333,11 +333,11 @@ impl Request<'_> {
         }
     }
 
-    pub(crate) fn send_bytes(self, body: Vec<u8>) -> Reply {
+    pub(crate) fn send_bytes(self, body: Vec<u8>) -> TestResponse {
         let mut response = self.open(body);
         let headers = response.headers().clone();
         let body = response.body_mut().with_config().limit(64 << 20).read_to_vec().unwrap();
-        Reply {
+        TestResponse {
             status: response.status().as_u16(),
             json: serde_json::from_slice(&body).unwrap_or(Value::Null),
             headers,
@@ -345,12 +345,12 @@ impl Request<'_> {
         }
     }
 
-    /// Sends, and gives the answer unread.
+    /// Sends the request and returns the response with its body unread.
     pub(crate) fn open(self, body: Vec<u8>) -> http::Response<ureq::Body> {
         self.try_open(body).unwrap()
     }
 
-    /// The same, when there may be no answer.
+    /// Like [`Self::open`], but returns connection errors.
     pub(crate) fn try_open(self, body: Vec<u8>) -> Result<http::Response<ureq::Body>, ureq::Error> {
         let url = format!("https://{}{}", self.member.address, self.path);
         let mut request = http::Request::builder().method(self.method.as_str()).uri(url);
@@ -365,14 +365,14 @@ impl Request<'_> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Reply {
+pub(crate) struct TestResponse {
     pub(crate) status: u16,
     pub(crate) headers: http::HeaderMap,
     pub(crate) json: Value,
     pub(crate) body: Vec<u8>,
 }
 
-impl Reply {
+impl TestResponse {
     #[track_caller]
     pub(crate) fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", String::from_utf8_lossy(&self.body));
@@ -383,7 +383,7 @@ impl Reply {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    /// The problem, which every answer that is no success must be, whole and consistent.
+    /// Parses the problem document and checks that it is complete and consistent with the headers.
     #[track_caller]
     pub(crate) fn problem(&self) -> Problem {
         let text = String::from_utf8_lossy(&self.body);
@@ -397,7 +397,7 @@ impl Reply {
     }
 }
 
-/// Client of a cluster: trusts its CA and nothing else.
+/// Builds an HTTP client that trusts only the cluster's CA.
 pub(crate) fn agent(authority: &ClusterAuthority) -> ureq::Agent {
     let ca = ureq::tls::Certificate::from_der(authority.certificate()).to_owned();
     let tls = ureq::tls::TlsConfig::builder()
@@ -409,7 +409,7 @@ pub(crate) fn agent(authority: &ClusterAuthority) -> ureq::Agent {
         .http_status_as_error(false)
         .allow_non_standard_methods(true)
         .proxy(None)
-        .timeout_global(Some(PATIENCE))
+        .timeout_global(Some(TIMEOUT))
         .build()
         .new_agent()
 }
@@ -418,21 +418,21 @@ pub(crate) fn kernel_manifest(content: &[u8]) -> (ImageId, Vec<u8>) {
     let size = ByteCount(content.len() as u64);
     let digest = Digest::of(content);
     let file = ImageFile { role: FileRole::Kernel, digest, size, virtual_size: ByteCount(0) };
-    let chunks = vec![Chunk { digest, len: u32::try_from(content.len()).unwrap() }];
+    let chunks = vec![ImageChunk { digest, len: u32::try_from(content.len()).unwrap() }];
     let manifest =
-        Manifest { files: vec![ManifestFile { file, chunks }], cmdline: "quiet".to_owned() };
-    manifest.seal().unwrap()
+        ImageManifest { files: vec![ManifestFile { file, chunks }], cmdline: "quiet".to_owned() };
+    manifest.to_blob().unwrap()
 }
 
-/// Polls until `found` gives something.
+/// Polls until `found` returns a value.
 #[track_caller]
 pub(crate) fn eventually<T>(mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = found() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "not within {TIMEOUT:?}");
         thread::sleep(Duration::from_millis(10));
     }
 }

@@ -1,13 +1,13 @@
-//! Hosts that are emptied.
+//! Tests of draining hosts.
 
 use novacron_protocol::vm::VmState;
 use serde_json::json;
 
-use crate::api::fixture::Member;
+use crate::api::fixture::TestMember;
 
 #[test]
-fn a_drain_is_planned_begun_and_called_off() {
-    let member = Member::start();
+fn drain_can_be_planned_started_and_cancelled() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     member.host("h2");
     let vm = member.create_vm("web", image);
@@ -15,16 +15,16 @@ fn a_drain_is_planned_begun_and_called_off() {
 
     let plan = member.call("POST", "/hosts/h1/drain?dry_run=true", None).expect(200);
     let planned = &plan.json["vms"][0];
-    assert_eq!((&planned["vm"]["name"], &planned["outlook"]), (&json!("web"), &json!("stays")));
+    assert_eq!((&planned["vm"]["name"], &planned["action"]), (&json!("web"), &json!("stays")));
     let reason = "no host can take it: host h2: other hosts cannot reach its agent";
     assert_eq!(planned["reason"], reason);
-    assert_eq!(member.get("/hosts/h1").json["cordon"], json!(null), "a plan changes nothing");
+    assert_eq!(member.get("/hosts/h1").json["cordon"], json!(null), "a dry run does not cordon");
 
-    let begun = member.post("/hosts/h1/drain", json!({ "reason": "new disks" })).expect(202);
-    let operation = begun.json["operation"]["id"].clone();
-    assert_eq!(begun.json["operation"]["subject"]["name"], "h1");
-    assert_eq!(begun.json["host"]["drain"], operation);
-    assert_eq!(begun.json["host"]["cordon"], "new disks");
+    let started = member.post("/hosts/h1/drain", json!({ "reason": "new disks" })).expect(202);
+    let operation = started.json["operation"]["id"].clone();
+    assert_eq!(started.json["operation"]["subject"]["name"], "h1");
+    assert_eq!(started.json["host"]["drain"], operation);
+    assert_eq!(started.json["host"]["cordon"], "new disks");
     let again = member.call("POST", "/hosts/h1/drain", None).expect(409).problem();
     assert!(again.detail.contains(operation.as_str().unwrap()), "{}", again.detail);
     let cancel = format!("/operations/{}/cancel", operation.as_str().unwrap());

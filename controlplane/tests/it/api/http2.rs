@@ -1,4 +1,4 @@
-//! The same API by HTTP/2: many requests on one connection, and the bounds of that.
+//! Tests of HTTP/2 multiplexing and its limits.
 
 use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
@@ -21,18 +21,18 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::api::fixture::{Member, PATIENCE};
+use crate::api::fixture::{TestMember, TIMEOUT};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-fn within_patience<T>(work: impl Future<Output = T>) -> T {
-    runtime().block_on(async { timeout(PATIENCE, work).await.unwrap() })
+fn with_timeout<T>(work: impl Future<Output = T>) -> T {
+    runtime().block_on(async { timeout(TIMEOUT, work).await.unwrap() })
 }
 
-/// Offers both protocols, as browsers and curl do.
-async fn dial(member: &Member, address: SocketAddr) -> TlsStream<TcpStream> {
+/// Connects with ALPN for HTTP/2 and HTTP/1.1, like browsers and curl.
+async fn dial(member: &TestMember, address: SocketAddr) -> TlsStream<TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(member.authority.certificate().to_vec().into()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -44,19 +44,19 @@ async fn dial(member: &Member, address: SocketAddr) -> TlsStream<TcpStream> {
     TlsConnector::from(Arc::new(tls)).connect(address.ip().into(), tcp).await.unwrap()
 }
 
-/// The admin; clones share its connection.
+/// An HTTP/2 client with the admin's token. Clones share the connection.
 #[derive(Clone)]
-struct Client {
+struct Http2Client {
     sender: SendRequest<Bytes>,
     token: String,
 }
 
-impl Client {
-    async fn connect(member: &Member) -> Self {
+impl Http2Client {
+    async fn connect(member: &TestMember) -> Self {
         Self::connect_to(member, member.address).await
     }
 
-    async fn connect_to(member: &Member, address: SocketAddr) -> Self {
+    async fn connect_to(member: &TestMember, address: SocketAddr) -> Self {
         let stream = dial(member, address).await;
         let (sender, connection) = h2::client::handshake(stream).await.unwrap();
         tokio::spawn(connection);
@@ -91,7 +91,7 @@ impl Client {
         (status.as_u16(), serde_json::from_slice(&text).unwrap())
     }
 
-    /// Follows the events.
+    /// Opens the event stream.
     async fn listen(&self) -> RecvStream {
         self.send("GET", "/events", ("accept", "text/event-stream"), Vec::new()).await.into_body()
     }
@@ -104,30 +104,30 @@ async fn next(body: &mut RecvStream) -> Option<Bytes> {
 }
 
 #[test]
-fn more_requests_than_fit_one_connection_each_get_their_own_answer() {
-    let member = Member::start();
-    within_patience(async {
-        let client = &Client::connect(&member).await;
+fn requests_beyond_the_stream_limit_all_complete() {
+    let member = TestMember::start();
+    with_timeout(async {
+        let client = &Http2Client::connect(&member).await;
         let create = |number| async move {
             let name = format!("user-{number}");
             let user = json!({ "name": name, "role": "viewer" });
-            let (status, made) = client.call("POST", "/users", Some(user)).await;
-            assert_eq!((status, &made["user"]["name"]), (201, &json!(name)), "{made}");
+            let (status, created) = client.call("POST", "/users", Some(user)).await;
+            assert_eq!((status, &created["user"]["name"]), (201, &json!(name)), "{created}");
         };
         let (status, problem) = client.call("GET", "/hosts/none", None).await;
         assert_eq!((status, &problem["code"]), (404, &json!("not-found")));
         join_all((0..200).map(create)).await;
-        let stranger = Client { token: "wrong".to_owned(), ..client.clone() };
-        assert_eq!(stranger.call("GET", "/users", None).await.0, 401, "each shows its own token");
+        let unauthenticated = Http2Client { token: "wrong".to_owned(), ..client.clone() };
+        assert_eq!(unauthenticated.call("GET", "/users", None).await.0, 401, "authentication is per request");
     });
 }
 
 #[test]
-fn events_come_beside_more_uploads_than_have_their_turn_at_once() {
-    let member = Member::start();
+fn queued_uploads_do_not_block_the_event_stream() {
+    let member = TestMember::start();
     member.host("h1");
-    within_patience(async {
-        let client = &Client::connect(&member).await;
+    with_timeout(async {
+        let client = &Http2Client::connect(&member).await;
         let mut events = client.listen().await;
         let upload = |_| async move {
             let mut content = vec![0; 3 << 19];
@@ -147,22 +147,22 @@ fn events_come_beside_more_uploads_than_have_their_turn_at_once() {
 }
 
 #[test]
-fn a_member_that_stops_ends_its_streams_regularly() {
-    let mut member = Member::start();
+fn shutdown_closes_streams_cleanly() {
+    let mut member = TestMember::start();
     let runtime = Runtime::new().unwrap();
-    let mut events = runtime.block_on(async { Client::connect(&member).await.listen().await });
-    let heard = runtime.spawn(async move { while next(&mut events).await.is_some() {} });
+    let mut events = runtime.block_on(async { Http2Client::connect(&member).await.listen().await });
+    let reader = runtime.spawn(async move { while next(&mut events).await.is_some() {} });
     member.stop_serving();
-    within_patience(heard).unwrap();
+    with_timeout(reader).unwrap();
 }
 
 #[test]
-fn connections_beyond_the_first_have_few_requests_under_way() {
-    let member = Member::start();
-    within_patience(async {
+fn later_connections_get_fewer_streams() {
+    let member = TestMember::start();
+    with_timeout(async {
         let mut clients = Vec::new();
         for _ in 0..65 {
-            let client = Client::connect(&member).await;
+            let client = Http2Client::connect(&member).await;
             client.call("GET", "/hosts", None).await;
             clients.push(client);
         }
@@ -172,31 +172,31 @@ fn connections_beyond_the_first_have_few_requests_under_way() {
 }
 
 #[test]
-fn only_a_user_keeps_a_connection() {
-    let member = Member::start();
+fn unauthenticated_connections_are_closed() {
+    let member = TestMember::start();
     let identity = IdentityStore::new(Identity::load(&member.data).unwrap());
-    // A server on this runtime, whose clock can be hurried.
+    // Run a server on this runtime, so that the test can advance its clock.
     runtime().block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let tls = move || identity.https_server_config();
         tokio::spawn(api::serve(listener, tls, member.router.clone(), pending()));
-        let mut rude = dial(&member, address).await;
-        rude.write_all(&[0xff; 100]).await.unwrap();
-        let _ = timeout(PATIENCE / 2, rude.read_to_end(&mut Vec::new())).await.unwrap();
+        let mut malformed = dial(&member, address).await;
+        malformed.write_all(&[0xff; 100]).await.unwrap();
+        let _ = timeout(TIMEOUT / 2, malformed.read_to_end(&mut Vec::new())).await.unwrap();
 
-        let mut silent = dial(&member, address).await;
-        let user = Client::connect_to(&member, address).await;
-        let stranger =
-            Client { token: "wrong".to_owned(), ..Client::connect_to(&member, address).await };
+        let mut idle = dial(&member, address).await;
+        let user = Http2Client::connect_to(&member, address).await;
+        let unauthenticated =
+            Http2Client { token: "wrong".to_owned(), ..Http2Client::connect_to(&member, address).await };
         assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
-        assert_eq!(stranger.call("GET", "/hosts", None).await.0, 401);
+        assert_eq!(unauthenticated.call("GET", "/hosts", None).await.0, 401);
         tokio::time::pause();
         sleep(Duration::from_secs(34)).await;
         tokio::time::resume();
 
-        let _ = timeout(PATIENCE / 2, silent.read_to_end(&mut Vec::new())).await.unwrap();
+        let _ = timeout(TIMEOUT / 2, idle.read_to_end(&mut Vec::new())).await.unwrap();
         assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
-        stranger.sender.ready().await.expect_err("its connection has ended");
+        unauthenticated.sender.ready().await.expect_err("its connection has ended");
     });
 }

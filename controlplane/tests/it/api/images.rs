@@ -1,4 +1,4 @@
-//! Uploads, and images made of them.
+//! Tests of blob uploads and image creation.
 
 use std::fs::File;
 use std::time::SystemTime;
@@ -11,11 +11,11 @@ use novacron_protocol::{ByteCount, Digest, ImageId, MemberId, OperationId};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::api::fixture::{Member, eventually, kernel_manifest};
+use crate::api::fixture::{TestMember, eventually, kernel_manifest};
 
 #[test]
-fn an_image_is_made_of_what_was_uploaded_and_nothing_less() {
-    let member = Member::start();
+fn image_creation_requires_all_blobs() {
+    let member = TestMember::start();
     let content = b"a kernel".repeat(1000);
     let (image, manifest) = kernel_manifest(&content);
     let create = || member.post("/images", json!({ "name": "alpine", "manifest": image }));
@@ -33,14 +33,14 @@ fn an_image_is_made_of_what_was_uploaded_and_nothing_less() {
     member.put_blob(&content).expect(200);
     assert_eq!(member.post("/blobs/missing", ask).json, json!({ "missing": [] }));
 
-    let made = create().expect(202);
-    assert_eq!(made.json["operation"]["status"], "done", "one member of one is a majority");
+    let created = create().expect(202);
+    assert_eq!(created.json["operation"]["status"], "done", "one member of one is a majority");
     let shown = member.get("/images/alpine").expect(200);
     assert_eq!(shown.json["id"], json!(image));
     assert_eq!((&shown.json["safe"], &shown.json["holders"]), (&json!(true), &json!([1])));
     assert_eq!(shown.json["files"][0]["role"], "kernel");
     let again = create().expect(202);
-    assert_eq!(again.json["image"]["id"], json!(image), "the same again is no mistake");
+    assert_eq!(again.json["image"]["id"], json!(image), "creating the same image again succeeds");
 
     member.create_vm("web", image);
     let used = member.call("DELETE", "/images/alpine", None).expect(409).problem();
@@ -51,8 +51,8 @@ fn an_image_is_made_of_what_was_uploaded_and_nothing_less() {
 }
 
 #[test]
-fn blobs_that_are_not_what_they_claim_are_refused() {
-    let member = Member::start();
+fn invalid_blobs_are_rejected() {
+    let member = TestMember::start();
     let content = b"content".repeat(100);
     let digest = Digest::of(&content);
     let put = |digest: &str, stored: Vec<u8>| {
@@ -78,11 +78,11 @@ fn blobs_that_are_not_what_they_claim_are_refused() {
         .send_bytes(stored.clone());
     assert_eq!(wrong_type.problem().code, "unsupported-media-type");
     let missing = member.post("/blobs/missing", json!({ "digests": [digest] }));
-    assert_eq!(missing.json, json!({ "missing": [digest] }), "nothing of all that was kept");
+    assert_eq!(missing.json, json!({ "missing": [digest] }), "no rejected upload was stored");
     put(&right, stored).expect(201);
 }
 
-/// Valid zstd that expands to nothing, of any length.
+/// Builds a zstd skippable frame with `len` bytes of payload.
 fn skippable(len: usize) -> Vec<u8> {
     let mut frame = 0x184d_2a50_u32.to_le_bytes().to_vec();
     frame.extend(u32::try_from(len).unwrap().to_le_bytes());
@@ -91,8 +91,8 @@ fn skippable(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_blob_that_is_no_manifest_makes_no_image() {
-    let member = Member::start();
+fn invalid_manifest_is_rejected() {
+    let member = TestMember::start();
     let garbage = b"no manifest";
     member.put_blob(garbage).expect(201);
     let create =
@@ -109,11 +109,11 @@ fn a_blob_that_is_no_manifest_makes_no_image() {
 }
 
 #[test]
-fn what_no_image_needs_goes_although_another_image_cannot_be_copied() {
-    let member = Member::start();
+fn gc_runs_while_an_image_cannot_be_replicated() {
+    let member = TestMember::start();
     let (needed, old) = (member.image("needed").0, Digest::of(b"of a deleted image"));
     member.put_blob(b"of a deleted image").expect(201);
-    // Its only holder is gone for good.
+    // This image's only holder does not exist.
     let image = ImageId(Digest::of(b"lost"));
     member.propose(Command::CreateImage(NewImage {
         name: "lost".parse().unwrap(),
@@ -126,7 +126,7 @@ fn what_no_image_needs_goes_although_another_image_cannot_be_copied() {
         let blob = File::options().write(true).open(member.blob_path(digest)).unwrap();
         blob.set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
-    member.tend_blobs();
+    member.start_blob_replication();
     eventually(|| (!member.blob_path(old).exists()).then_some(()));
     assert!(member.blob_path(needed).exists());
 }

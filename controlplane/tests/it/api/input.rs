@@ -1,20 +1,20 @@
-//! Bad input of every kind: each is answered with a problem that names it, and changes nothing.
+//! Tests that invalid input gets a precise problem document and does not change the state.
 
 use serde_json::{Value, json};
 
-use crate::api::fixture::{Member, Reply};
+use crate::api::fixture::{TestMember, TestResponse};
 
-fn line(what: &str, reply: &Reply) -> String {
+fn line(case: &str, reply: &TestResponse) -> String {
     let problem = reply.problem();
     let errors: Vec<String> =
         problem.errors.iter().map(|error| format!("{:?}", error.pointer)).collect();
-    let line = format!("{what}: {} {} {}", problem.status, problem.code, errors.join(" "));
+    let line = format!("{case}: {} {} {}", problem.status, problem.code, errors.join(" "));
     format!("{}\n", line.trim_end())
 }
 
 #[test]
 fn bad_bodies_are_named_by_code_and_pointer() {
-    let member = Member::start();
+    let member = TestMember::start();
     let image = member.image("kernel");
     let before = member.state().vms().count();
     let with = |pointer: &str, value: Value| {
@@ -24,7 +24,7 @@ fn bad_bodies_are_named_by_code_and_pointer() {
         serde_json::to_string(&body).unwrap()
     };
     let bodies = [
-        ("nothing", String::new()),
+        ("empty", String::new()),
         ("not json", "{\"name\": web}".to_owned()),
         ("cut", with("/name", json!("a"))[..40].to_owned()),
         ("two values", format!("{} {{}}", with("/name", json!("a")))),
@@ -46,14 +46,14 @@ fn bad_bodies_are_named_by_code_and_pointer() {
         ("deep", with("/spec", json!(null)).replace("null", &"[".repeat(5_000))),
     ];
     let mut table = String::new();
-    for (what, body) in bodies {
+    for (case, body) in bodies {
         let request = member.request("POST", "/vms").header("content-type", "application/json");
-        table += &line(what, &request.send_bytes(body.into_bytes()));
+        table += &line(case, &request.send_bytes(body.into_bytes()));
     }
     let both = json!({ "name": "a", "spec": { "cpus": 0, "memory": 0, "image": image } });
     table += &line("two fields", &member.post("/vms", both));
     insta::assert_snapshot!(table, @r#"
-    nothing: 400 malformed-json ""
+    empty: 400 malformed-json ""
     not json: 400 malformed-json "/name"
     cut: 400 malformed-json "/spec/image"
     two values: 400 malformed-json ""
@@ -80,7 +80,7 @@ fn bad_bodies_are_named_by_code_and_pointer() {
 
 #[test]
 fn bad_parameters_headers_and_paths_are_named() {
-    let member = Member::start();
+    let member = TestMember::start();
     let ask = |method: &str, path: &str| member.call(method, path, None);
     let id = "0".repeat(32);
     let mut table = String::new();
@@ -164,7 +164,7 @@ fn bad_parameters_headers_and_paths_are_named() {
 
 #[test]
 fn a_huge_body_is_413_with_the_limit_and_the_connection_lives() {
-    let member = Member::start();
+    let member = TestMember::start();
     let request = member.request("POST", "/vms").header("content-type", "application/json");
     let reply = request.send_bytes(vec![b' '; 8 << 20]).expect(413);
     assert_eq!(reply.problem().code, "body-too-large");
@@ -173,10 +173,10 @@ fn a_huge_body_is_413_with_the_limit_and_the_connection_lives() {
 }
 
 #[test]
-fn a_huge_head_is_refused() {
-    let member = Member::start();
+fn oversized_headers_are_rejected() {
+    let member = TestMember::start();
     let long = "x".repeat(64 << 10);
-    // The server may have closed before the client has sent it all, and so before it reads 431.
+    // The server may close the connection before the client finishes sending and reads the 431.
     if let Ok(reply) = member.request("GET", "/vms").header("x-long", &long).try_open(Vec::new()) {
         assert_eq!(reply.status(), 431);
     }
@@ -184,8 +184,8 @@ fn a_huge_head_is_refused() {
 }
 
 #[test]
-fn a_key_used_again_is_answered_from_the_first_or_refused_for_another_request() {
-    let member = Member::start();
+fn idempotency_key_replays_the_same_request_and_rejects_another() {
+    let member = TestMember::start();
     let image = member.image("kernel");
     let send = |body: Value| {
         member.request("POST", "/vms").header("idempotency-key", "once").send(Some(body))
@@ -197,7 +197,7 @@ fn a_key_used_again_is_answered_from_the_first_or_refused_for_another_request() 
     assert_eq!(member.state().vms().count(), 1);
     let other = send(member.vm_body("db", image)).expect(422);
     assert_eq!(other.problem().code, "idempotency-key-reused");
-    // Another user's keys are their own.
+    // Idempotency keys are scoped per user.
     let olga = member.user("olga", "operator");
     let request = member.request("POST", "/vms").bearer(&olga).header("idempotency-key", "once");
     request.send(Some(member.vm_body("db", image))).expect(202);

@@ -1,16 +1,16 @@
-//! What can be read: the cluster, hosts, metrics, events.
+//! Tests of reading the cluster, hosts, metrics and events.
 
 use std::io::{BufRead as _, BufReader};
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::wire::telemetry::{Batch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
 use serde_json::json;
 
-use crate::api::fixture::Member;
+use crate::api::fixture::TestMember;
 
 #[test]
-fn the_cluster_says_who_leads_and_how_far_it_is() {
-    let member = Member::start();
+fn cluster_view_shows_the_leader_and_counts() {
+    let member = TestMember::start();
     member.host("h1");
     let cluster = member.get("/cluster").expect(200).json;
     assert_eq!((&cluster["name"], &cluster["leader"]["name"]), (&json!("test"), &json!("one")));
@@ -29,8 +29,8 @@ fn the_cluster_says_who_leads_and_how_far_it_is() {
 
 #[test]
 fn health_needs_no_token_and_metrics_do() {
-    let member = Member::start();
-    // Whoever answers this has won its election.
+    let member = TestMember::start();
+    // A linearizable read waits for the election.
     member.get("/cluster").expect(200);
     for path in ["/health", "/health/ready"] {
         let reply = member.request("GET", path).header("authorization", "").send(None);
@@ -54,8 +54,8 @@ fn health_needs_no_token_and_metrics_do() {
 }
 
 #[test]
-fn a_host_shows_what_it_has_and_takes_a_cordon() {
-    let member = Member::start();
+fn host_shows_its_resources_and_can_be_cordoned() {
+    let member = TestMember::start();
     member.host("h1");
     let host = member.get("/hosts/h1").expect(200).json;
     assert_eq!((&host["connectivity"], &host["cordon"]), (&json!("connected"), &json!(null)));
@@ -68,7 +68,7 @@ fn a_host_shows_what_it_has_and_takes_a_cordon() {
 
 #[test]
 fn metrics_of_a_host_and_of_its_vms_are_read_back() {
-    let member = Member::start();
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let vm = member.create_vm("web", image);
     assert_eq!(member.get("/vms/web/metrics").expect(409).problem().code, "conflict");
@@ -86,7 +86,7 @@ fn metrics_of_a_host_and_of_its_vms_are_read_back() {
         };
         let at = Timestamp(now.0 - back * 60_000);
         let host_sample = HostSample { cpu_busy_permille: 7, ..HostSample::default() };
-        member.metrics.push(host, Batch { at, host: host_sample, vms: vec![sample] });
+        member.metrics.push(host, SampleBatch { at, host: host_sample, vms: vec![sample] });
     }
     let of_host = member.get("/hosts/h1/metrics").expect(200).json;
     assert_eq!(of_host["samples"].as_array().unwrap().len(), 3);
@@ -99,7 +99,7 @@ fn metrics_of_a_host_and_of_its_vms_are_read_back() {
 
 #[test]
 fn events_are_paged_by_log_index() {
-    let member = Member::start();
+    let member = TestMember::start();
     member.host("h1");
     let all = member.get("/events?after=0").expect(200).json;
     let count = all["items"].as_array().unwrap().len();
@@ -117,13 +117,13 @@ fn events_are_paged_by_log_index() {
     let newest = member.get("/events?limit=1").expect(200).json;
     assert_eq!(newest["items"][0]["kind"], "host.connected");
     member.post("/hosts/h1/cordon", json!({ "reason": "fan" })).expect(200);
-    let deeds = member.get("/events?after=0&audit=true").expect(200).json;
-    let kinds = deeds["items"].as_array().unwrap().iter().map(|event| &event["kind"]);
+    let audit = member.get("/events?after=0&audit=true").expect(200).json;
+    let kinds = audit["items"].as_array().unwrap().iter().map(|event| &event["kind"]);
     assert_eq!(kinds.collect::<Vec<_>>(), ["cluster.initialised", "host.cordoned"]);
 }
 
-/// Reads a stream of events up to one of `kind`; gives its id and the kinds on the way.
-fn read_until(member: &Member, last_event_id: Option<&str>, kind: &str) -> (String, Vec<String>) {
+/// Reads the event stream up to an event of `kind`. Returns its id and all kinds read.
+fn read_until(member: &TestMember, last_event_id: Option<&str>, kind: &str) -> (String, Vec<String>) {
     let mut request =
         member.request("GET", "/events?after=0").header("accept", "text/event-stream");
     if let Some(id) = last_event_id {
@@ -147,8 +147,8 @@ fn read_until(member: &Member, last_event_id: Option<&str>, kind: &str) -> (Stri
 }
 
 #[test]
-fn a_stream_of_events_goes_on_as_they_happen_and_resumes_without_gap_or_repeat() {
-    let member = Member::start();
+fn event_stream_is_live_and_resumes_without_gaps_or_duplicates() {
+    let member = TestMember::start();
     let (id, kinds) = std::thread::scope(|scope| {
         let reader = scope.spawn(|| read_until(&member, None, "host.connected"));
         member.host("h1");

@@ -1,4 +1,4 @@
-//! VMs from wish to end.
+//! Tests of the VM lifecycle through the API.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use novacron_protocol::vm::VmState;
 use serde_json::json;
 
-use crate::api::fixture::Member;
+use crate::api::fixture::TestMember;
 
 #[test]
 fn a_vm_is_created_placed_run_stopped_and_gone() {
-    let member = Member::start();
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let created = member.post("/vms", member.vm_body("web", image)).expect(202);
     let operation = created.json["operation"]["id"].as_str().unwrap();
@@ -54,8 +54,8 @@ fn a_vm_is_created_placed_run_stopped_and_gone() {
 }
 
 #[test]
-fn a_vm_is_cloned_under_a_name_that_is_one() {
-    let member = Member::start();
+fn clone_requires_a_valid_unused_name() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let vm = member.create_vm("web", image);
     member.run_vm(vm, host, VmState::Running);
@@ -73,12 +73,12 @@ fn a_vm_is_cloned_under_a_name_that_is_one() {
     let clone = &accepted.json["vm"];
     assert_eq!((&clone["name"], &clone["target"]), (&json!("web-2"), &json!("stopped")));
     assert_eq!(clone["host"]["name"], "h1");
-    assert_eq!(member.get("/vms/web").header("etag"), Some(etag.as_str()), "it is as it was");
+    assert_eq!(member.get("/vms/web").header("etag"), Some(etag.as_str()), "the source VM is unchanged");
 }
 
 #[test]
-fn a_stale_etag_is_412_and_the_right_one_is_taken() {
-    let member = Member::start();
+fn stale_etag_is_412_and_current_etag_succeeds() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let vm = member.create_vm("web", image);
     let old = member.get("/vms/web").header("etag").unwrap().to_owned();
@@ -100,8 +100,8 @@ fn a_stale_etag_is_412_and_the_right_one_is_taken() {
 }
 
 #[test]
-fn a_dry_run_says_where_and_why_and_changes_nothing() {
-    let member = Member::start();
+fn dry_run_explains_placement_without_changes() {
+    let member = TestMember::start();
     let image = member.image("kernel");
     member.host("h1");
     member.host("h2");
@@ -115,10 +115,10 @@ fn a_dry_run_says_where_and_why_and_changes_nothing() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|verdict| verdict["sentence"].as_str().unwrap())
+        .map(|evaluation| evaluation["sentence"].as_str().unwrap())
         .collect();
     assert!(sentences[0].starts_with("host h2 scores "), "{sentences:?}");
-    assert_eq!(sentences[1], "host h1 cannot take it: it is cordoned: broken fan");
+    assert_eq!(sentences[1], "host h1 is not eligible: it is cordoned: broken fan");
     assert_eq!(member.state().vms().count(), 0);
     assert_eq!(member.state().applied(), before);
 
@@ -126,7 +126,7 @@ fn a_dry_run_says_where_and_why_and_changes_nothing() {
     huge["spec"]["memory"] = json!(1_u64 << 40);
     let waits = member.post("/vms?dry_run=true", huge).expect(200);
     assert_eq!(waits.json["host"], json!(null));
-    assert_eq!(waits.json["explanation"]["summary"], "waits: none of 2 hosts can take it");
+    assert_eq!(waits.json["explanation"]["summary"], "pending: none of 2 hosts is eligible");
     member.create_vm("web", image);
     let taken = member.post("/vms?dry_run=true", member.vm_body("web", image)).expect(409);
     assert_eq!(
@@ -134,13 +134,13 @@ fn a_dry_run_says_where_and_why_and_changes_nothing() {
         ("name-taken", "/name")
     );
     let explained = member.get("/vms/web/explain?limit=1").expect(200);
-    assert_eq!(explained.json["summary"], "goes to host h2, best of 1");
+    assert_eq!(explained.json["summary"], "would be placed on host h2, the best of 1 eligible hosts");
     assert_eq!(explained.json["hosts"].as_array().unwrap().len(), 1);
 }
 
 #[test]
 fn lists_are_filtered_and_paged() {
-    let member = Member::start();
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     for n in 0..5 {
         let mut body = member.vm_body(&format!("web-{n}"), image);
@@ -179,8 +179,8 @@ fn lists_are_filtered_and_paged() {
 }
 
 #[test]
-fn waiting_for_an_operation_ends_with_it_or_with_the_time() {
-    let member = Member::start();
+fn operation_wait_returns_on_completion_or_timeout() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let created = member.post("/vms", member.vm_body("web", image)).expect(202);
     let path = format!("/operations/{}", created.json["operation"]["id"].as_str().unwrap());
@@ -198,7 +198,7 @@ fn waiting_for_an_operation_ends_with_it_or_with_the_time() {
 
 #[test]
 fn a_creation_that_is_cancelled_leaves_no_vm() {
-    let member = Member::start();
+    let member = TestMember::start();
     let image = member.image("kernel");
     let created = member.post("/vms", member.vm_body("web", image)).expect(202);
     let path = format!("/operations/{}", created.json["operation"]["id"].as_str().unwrap());
@@ -212,7 +212,7 @@ fn a_creation_that_is_cancelled_leaves_no_vm() {
 
 #[test]
 fn the_console_of_a_host_that_is_not_connected_here_is_503_with_a_hint() {
-    let member = Member::start();
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let vm = member.create_vm("web", image);
     assert_eq!(member.get("/vms/web/console").expect(409).problem().code, "conflict");
@@ -224,8 +224,8 @@ fn the_console_of_a_host_that_is_not_connected_here_is_503_with_a_hint() {
 }
 
 #[test]
-fn a_live_console_takes_a_websocket_and_a_guest_that_is_up() {
-    let member = Member::start();
+fn live_console_requires_a_websocket_and_a_running_guest() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let vm = member.create_vm("web", image);
     let plain = member.get("/vms/web/serial").expect(400).problem();
@@ -239,7 +239,7 @@ fn a_live_console_takes_a_websocket_and_a_guest_that_is_up() {
     let waits = open("serial").expect(409).problem();
     assert_eq!(waits.detail, "VM web has never run yet");
     member.run_vm(vm, host, VmState::Running);
-    assert_eq!(open("vnc").expect(409).problem().detail, "VM web has no screen");
+    assert_eq!(open("vnc").expect(409).problem().detail, "VM web has no display");
     assert_eq!(open("serial").expect(503).problem().code, "not-connected");
     member.run_vm(vm, host, VmState::Stopped);
     assert_eq!(open("serial").status, 409);
@@ -247,7 +247,7 @@ fn a_live_console_takes_a_websocket_and_a_guest_that_is_up() {
 
 #[test]
 fn a_server_that_stops_ends_its_streams_at_once() {
-    let mut member = Member::start();
+    let mut member = TestMember::start();
     let stream = member
         .request("GET", "/events?after=0")
         .header("accept", "text/event-stream")

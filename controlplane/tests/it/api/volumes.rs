@@ -1,4 +1,4 @@
-//! Disks that no VM has.
+//! Tests of detached volumes.
 
 use novacron_controlplane_core::Command;
 use novacron_protocol::volume::Volume;
@@ -6,11 +6,11 @@ use novacron_protocol::{ByteCount, Digest, VolumeId};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::api::fixture::Member;
+use crate::api::fixture::TestMember;
 
 #[test]
-fn volumes_are_listed_and_only_sound_orders_reach_their_host() {
-    let member = Member::start();
+fn volumes_are_listed_and_requests_are_validated() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     member.host("h2");
     let volume = Volume {
@@ -58,10 +58,10 @@ fn volumes_are_listed_and_only_sound_orders_reach_their_host() {
 }
 
 #[test]
-fn a_repeated_request_finds_what_came_of_the_first() {
-    let member = Member::start();
+fn volume_requests_are_idempotent() {
+    let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
-    let keep = |volumes: &[&Volume]| {
+    let report = |volumes: &[&Volume]| {
         let mut inventory = member.state().host(host).unwrap().inventory.clone().unwrap();
         inventory.volumes = volumes.iter().copied().cloned().collect();
         member.propose(Command::SetInventory { host, inventory });
@@ -72,31 +72,31 @@ fn a_repeated_request_finds_what_came_of_the_first() {
     };
     let size = 60 << 30;
     create(size).expect(503);
-    // Its host has heard it all the same, and has no room for another.
+    // Simulate that the host created the volume anyway and has no space for a second one.
     let admin = member.state().users().next().unwrap().id;
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();
-    let made = Volume {
+    let created = Volume {
         id: VolumeId::from_uuid(uuid::Builder::from_custom_bytes(id).into_uuid()),
         name: "data".parse().unwrap(),
         size: ByteCount(size),
         pool: None,
     };
-    keep(&[&made]);
-    assert_eq!(create(size).expect(201).json["id"], json!(made.id));
+    report(&[&created]);
+    assert_eq!(create(size).expect(201).json["id"], json!(created.id));
     assert_eq!(create(1 << 30).expect(422).problem().code, "idempotency-key-reused");
     let mut body = member.vm_body("web", image);
-    body["spec"]["disks"] = json!([{ "name": "data", "size": size, "volume": made.id }]);
+    body["spec"]["disks"] = json!([{ "name": "data", "size": size, "volume": created.id }]);
     member.post("/vms", body).expect(202);
-    keep(&[]);
+    report(&[]);
     assert_eq!(create(size).expect(201).json["vm"]["name"], "web");
 
     member.call("DELETE", "/vms/web", None).expect(202);
-    keep(&[&made]);
-    let path = format!("/volumes/{}", made.id);
+    report(&[&created]);
+    let path = format!("/volumes/{}", created.id);
     let delete = || member.request("DELETE", &path).header("idempotency-key", "drop").send(None);
     delete().expect(503);
-    keep(&[]);
+    report(&[]);
     delete().expect(204);
     member.call("DELETE", &path, None).expect(404);
 }

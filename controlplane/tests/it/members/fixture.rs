@@ -1,4 +1,4 @@
-//! Real member processes on loopback addresses of their own, and clients that write to them.
+//! Test fixture: member processes on loopback ports, and clients that write to them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,57 +11,56 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::api::{INDEX_HEADER, PREFIX};
-use novacron_protocol::image::{Chunk, FileRole, ImageFile, Manifest, ManifestFile};
+use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::{ByteCount, Digest};
 use novacron_transport::ClusterAuthority;
 use serde_json::{Value, json};
 use ureq::http;
 use uuid::Uuid;
 
-/// How long anything here may take before the test is failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-/// Numbers of a fleet's members are smaller.
+/// Timeout for any single wait in a test.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+/// Exclusive upper bound of member numbers.
 const MEMBERS_MAX: u16 = 16;
 
-/// A cluster of processes; gone when it is dropped.
-pub(crate) struct Fleet {
+/// A cluster of member processes, killed on drop.
+pub(crate) struct MemberFleet {
     dir: tempfile::TempDir,
     ports: Ports,
-    members: BTreeMap<u8, Member>,
-    pub(crate) client: Client,
+    members: BTreeMap<u8, MemberProcess>,
+    pub(crate) client: RetryingClient,
 }
 
-struct Member {
+struct MemberProcess {
     config: PathBuf,
     data: PathBuf,
     log: PathBuf,
     child: Option<Child>,
 }
 
-impl Fleet {
-    /// One member that leads.
+impl MemberFleet {
+    /// Starts a single-member cluster.
     pub(crate) fn begin() -> Self {
         let ports = Ports::free();
         let dir = tempfile::tempdir().unwrap();
-        let mut members = BTreeMap::from([(1, Member::prepare(&dir, ports, 1))]);
-        let made = members[&1].run(&["init", "--cluster-name", "lab"]);
-        let said = String::from_utf8(made.stdout).unwrap();
-        let token = said.lines().find_map(|line| line.strip_prefix("admin ")).unwrap().trim();
+        let mut members = BTreeMap::from([(1, MemberProcess::prepare(&dir, ports, 1))]);
+        let output = members[&1].run(&["init", "--cluster-name", "lab"]);
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        let token = stdout.lines().find_map(|line| line.strip_prefix("admin ")).unwrap().trim();
         let authority = ClusterAuthority::load(&members[&1].data).unwrap();
-        let client = Client::new(&authority, token);
+        let client = RetryingClient::new(&authority, token);
         members.get_mut(&1).unwrap().start();
         let fleet = Self { dir, ports, members, client };
         fleet.client.add(fleet.api(1));
         fleet
     }
 
-    /// Lets member `number` in, in the place of `replaces` if that is somebody, and waits until it
-    /// votes.
+    /// Joins member `number`, optionally replacing another, and waits until it is a voter.
     pub(crate) fn add(&mut self, number: u8, replaces: Option<u8>) {
         let old = replaces.map(|old| self.id_of(old).unwrap());
         let request = json!({ "role": "member", "replaces": old });
         let token = self.client.call("POST", "/tokens", Some(&request));
-        let mut member = Member::prepare(&self.dir, self.ports, number);
+        let mut member = MemberProcess::prepare(&self.dir, self.ports, number);
         let joined = member.run(&["join", token["text"].as_str().unwrap()]);
         assert!(joined.status.success(), "{}", String::from_utf8_lossy(&joined.stderr));
         member.start();
@@ -82,15 +81,16 @@ impl Fleet {
         self.wait_until_gone(number);
     }
 
-    /// A member that was removed ends by itself, and says why.
+    /// Waits until a removed member exits with the "removed" status.
     fn wait_until_gone(&mut self, number: u8) {
         eventually(&format!("m{number} to be out"), || self.id_of(number).is_none().then_some(()));
-        let status = self.wait_for_end(number);
+        let status = self.wait_for_exit(number);
         self.client.remove(self.api(number));
         assert_eq!(status.code(), Some(77), "{}", self.log_of(number));
     }
 
-    /// Has a member take a backup by itself; gives that and its key.
+    /// Enables scheduled backups on a member, and returns the paths of the first backup and its
+    /// key.
     pub(crate) fn back_up(&mut self, number: u8) -> (PathBuf, PathBuf) {
         let (backups, key) = (self.dir.path().join("backups"), self.dir.path().join("backup.key"));
         fs::create_dir(&backups).unwrap();
@@ -109,9 +109,9 @@ impl Fleet {
         (backup, key)
     }
 
-    /// Makes member `number` the first of the cluster again, from a backup.
+    /// Restores a backup as member `number`.
     pub(crate) fn restore(&mut self, number: u8, backup: &Path, key: &Path) {
-        let mut member = Member::prepare(&self.dir, self.ports, number);
+        let mut member = MemberProcess::prepare(&self.dir, self.ports, number);
         let [backup, key] = [backup, key].map(|path| path.to_str().unwrap());
         let restored = member.run(&["restore", "--key-file", key, backup]);
         assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
@@ -120,13 +120,13 @@ impl Fleet {
         self.client.only(self.api(number));
     }
 
-    /// Where a member keeps a blob, if it has it.
+    /// Returns the path of a blob in a member's store.
     pub(crate) fn blob(&self, number: u8, digest: Digest) -> PathBuf {
         let name = digest.to_string();
         self.members[&number].data.join("blobs").join(&name[..2]).join(name)
     }
 
-    pub(crate) fn wait_for_end(&mut self, number: u8) -> ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self, number: u8) -> ExitStatus {
         let child = self.members.get_mut(&number).unwrap().child.as_mut().unwrap();
         eventually(&format!("m{number} to end"), || child.try_wait().unwrap())
     }
@@ -150,7 +150,7 @@ impl Fleet {
         fs::read_to_string(&self.members[&number].log).unwrap()
     }
 
-    /// The members, as one of them knows them.
+    /// Lists the members with a stale read.
     pub(crate) fn members_seen(&self) -> Vec<Value> {
         let list = self.client.call("GET", "/members?consistency=stale", None);
         list["items"].as_array().unwrap().clone()
@@ -167,9 +167,9 @@ impl Fleet {
     }
 }
 
-impl Member {
+impl MemberProcess {
     fn prepare(dir: &tempfile::TempDir, ports: Ports, number: u8) -> Self {
-        let path = |what: &str| dir.path().join(format!("{}{what}", name(number)));
+        let path = |label: &str| dir.path().join(format!("{}{label}", name(number)));
         let (config, data, log) = (path(".toml"), path(""), path(".log"));
         let (quic, api, data_dir) = (ports.quic(number), ports.api(number), data.display());
         let text = format!(
@@ -202,7 +202,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
             let _ = child.kill();
@@ -215,14 +215,14 @@ pub(crate) fn name(number: u8) -> String {
     format!("m{number}")
 }
 
-/// Where a fleet's members listen: they have to know it before they begin.
+/// A block of ports for a fleet. Members need their addresses before they start.
 #[derive(Debug, Clone, Copy)]
 struct Ports {
     first: u16,
 }
 
 impl Ports {
-    /// Below those that the kernel gives to outgoing connections.
+    /// Finds a free block below the kernel's ephemeral port range.
     fn free() -> Self {
         let is_free = |port| {
             let address = (Ipv4Addr::LOCALHOST, port);
@@ -245,17 +245,17 @@ impl Ports {
     }
 }
 
-/// Calls whichever member answers, as the admin; a repeat is the same request.
+/// An admin client that retries on other members with the same idempotency key.
 #[derive(Clone)]
-pub(crate) struct Client {
+pub(crate) struct RetryingClient {
     agent: ureq::Agent,
     authorization: String,
     endpoints: Arc<RwLock<Vec<SocketAddr>>>,
-    /// Answers other than the last one, which was good.
-    pub(crate) detours: Arc<AtomicU64>,
+    /// Number of retried attempts.
+    pub(crate) retries: Arc<AtomicU64>,
 }
 
-impl Client {
+impl RetryingClient {
     fn new(authority: &ClusterAuthority, token: &str) -> Self {
         let ca = ureq::tls::Certificate::from_der(authority.certificate()).to_owned();
         let tls = ureq::tls::TlsConfig::builder()
@@ -271,7 +271,7 @@ impl Client {
             .build()
             .new_agent();
         let authorization = format!("Bearer {token}");
-        Self { agent, authorization, endpoints: Arc::default(), detours: Arc::default() }
+        Self { agent, authorization, endpoints: Arc::default(), retries: Arc::default() }
     }
 
     fn add(&self, endpoint: SocketAddr) {
@@ -286,15 +286,15 @@ impl Client {
         *self.endpoints.write().unwrap() = vec![endpoint];
     }
 
-    /// Makes an image at the only member there is; gives its blobs.
+    /// Imports an image into a single-member cluster and returns its blob digests.
     pub(crate) fn import(&self, name: &str) -> [Digest; 2] {
         let kernel = name.repeat(100).into_bytes();
         let (digest, size) = (Digest::of(&kernel), ByteCount(kernel.len() as u64));
         let file =
             ImageFile { role: FileRole::Kernel, digest, size, virtual_size: ByteCount::ZERO };
-        let chunks = vec![Chunk { digest, len: u32::try_from(kernel.len()).unwrap() }];
+        let chunks = vec![ImageChunk { digest, len: u32::try_from(kernel.len()).unwrap() }];
         let files = vec![ManifestFile { file, chunks }];
-        let (image, manifest) = Manifest { files, cmdline: String::new() }.seal().unwrap();
+        let (image, manifest) = ImageManifest { files, cmdline: String::new() }.to_blob().unwrap();
         self.upload(&kernel);
         self.upload(&manifest);
         self.call("POST", "/images", Some(&json!({ "name": name, "manifest": image })));
@@ -311,40 +311,40 @@ impl Client {
         assert_eq!(self.agent.run(request.unwrap()).unwrap().status(), 201);
     }
 
-    /// The answer, which has to come and to be good.
+    /// Sends a request and returns the response body. Panics on failure.
     #[track_caller]
     pub(crate) fn call(&self, method: &str, path: &str, body: Option<&Value>) -> Value {
-        match self.try_call(method, path, body, PATIENCE) {
+        match self.try_call(method, path, body, TIMEOUT) {
             Ok((_, value)) => value,
-            Err(why) => panic!("{method} {path}: {why}"),
+            Err(reason) => panic!("{method} {path}: {reason}"),
         }
     }
 
-    /// The answer with the log index that it was given at, or why there is none.
+    /// Sends a request, retrying until `timeout`. Returns the response's log index and body.
     pub(crate) fn try_call(
         &self,
         method: &str,
         path: &str,
         body: Option<&Value>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(u64, Value), String> {
-        let (key, began) = (Uuid::new_v4().to_string(), Instant::now());
-        for turn in 0.. {
+        let (key, started_at) = (Uuid::new_v4().to_string(), Instant::now());
+        for attempt in 0.. {
             let endpoints = self.endpoints.read().unwrap().clone();
-            let endpoint = endpoints[turn % endpoints.len()];
-            let why = match self.once(endpoint, method, path, body, &key) {
+            let endpoint = endpoints[attempt % endpoints.len()];
+            let reason = match self.once(endpoint, method, path, body, &key) {
                 Ok((status, index, value)) if status < 300 => return Ok((index, value)),
                 Ok((503, _, value)) => value.to_string(),
                 Ok((_, _, problem)) => return Err(problem.to_string()),
                 Err(error) => format!("{endpoint}: {error}"),
             };
-            if began.elapsed() > patience {
-                return Err(why);
+            if started_at.elapsed() > timeout {
+                return Err(reason);
             }
-            self.detours.fetch_add(1, Ordering::Relaxed);
+            self.retries.fetch_add(1, Ordering::Relaxed);
             thread::sleep(Duration::from_millis(10));
         }
-        unreachable!("it tries until it returns")
+        unreachable!("the loop only ends by returning")
     }
 
     fn once(
@@ -374,28 +374,28 @@ impl Client {
     }
 }
 
-/// Clients that write for as long as it lives, each write with a number of its own.
-pub(crate) struct Load {
+/// Background clients that issue numbered writes until dropped.
+pub(crate) struct WriteLoad {
     is_on: Arc<AtomicBool>,
-    writers: Vec<JoinHandle<Vec<Write>>>,
+    writers: Vec<JoinHandle<Vec<AckedWrite>>>,
 }
 
 /// An acknowledged write.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Write {
+pub(crate) struct AckedWrite {
     pub(crate) number: u64,
     pub(crate) index: u64,
     pub(crate) at: Instant,
 }
 
-/// Enough that one which waits for a new leader does not hold up the rest.
+/// Enough writers to sustain the load while some wait for a new leader.
 const WRITERS: u64 = 16;
-/// Far above what the policy does anything at.
+/// Base autopilot timeout in seconds, so large that it never triggers.
 const FIRST_SPAN_S: u64 = 10_000_000;
 
-impl Load {
-    /// About `per_second` writes, from several clients.
-    pub(crate) fn start(client: &Client, per_second: u64) -> Self {
+impl WriteLoad {
+    /// Starts about `per_second` writes per second.
+    pub(crate) fn start(client: &RetryingClient, per_second: u64) -> Self {
         let (is_on, next) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicU64::new(0)));
         let pause = Duration::from_micros(1_000_000 * WRITERS / per_second);
         let writers = (0..WRITERS).map(|_| {
@@ -414,39 +414,41 @@ impl Load {
         Self { is_on, writers }
     }
 
-    /// Every acknowledged write, in the order of their acknowledgement.
-    pub(crate) fn stop(mut self) -> Vec<Write> {
+    /// Stops the load and returns all writes in acknowledgement order.
+    pub(crate) fn stop(mut self) -> Vec<AckedWrite> {
         self.is_on.store(false, Ordering::Relaxed);
         let writers = std::mem::take(&mut self.writers);
-        let mut all: Vec<Write> =
+        let mut all: Vec<AckedWrite> =
             writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
         all.sort_by_key(|write| write.at);
         all
     }
 }
 
-impl Drop for Load {
+impl Drop for WriteLoad {
     fn drop(&mut self) {
         self.is_on.store(false, Ordering::Relaxed);
     }
 }
 
-/// The smallest write that leaves a mark of its own: each sets the policy to another span.
-fn write(client: &Client, number: u64) -> Write {
+/// Issues a small write that is identifiable in the event log: each sets a distinct autopilot
+/// timeout.
+fn write(client: &RetryingClient, number: u64) -> AckedWrite {
     let policy = json!({ "remove_dead_after_ms": (FIRST_SPAN_S + number) * 1000 });
-    let put = client.try_call("PUT", "/cluster/autopilot", Some(&policy), PATIENCE);
-    let (index, _) = put.unwrap_or_else(|why| panic!("write {number} failed: {why}"));
-    Write { number, index, at: Instant::now() }
+    let put = client.try_call("PUT", "/cluster/autopilot", Some(&policy), TIMEOUT);
+    let (index, _) = put.unwrap_or_else(|reason| panic!("write {number} failed: {reason}"));
+    AckedWrite { number, index, at: Instant::now() }
 }
 
-/// How often each write was done, of those whose events are still kept; and the first index of these.
-pub(crate) fn writes_done(client: &Client) -> (BTreeMap<u64, u32>, u64) {
+/// Counts how often each write appears in the retained events. Also returns the index after which
+/// events are retained.
+pub(crate) fn writes_done(client: &RetryingClient) -> (BTreeMap<u64, u32>, u64) {
     let (mut done, mut first, mut after) = (BTreeMap::new(), None, 0);
     loop {
         let path = format!("/events?after={after}&limit=1000");
-        let page = match client.try_call("GET", &path, None, PATIENCE) {
+        let page = match client.try_call("GET", &path, None, TIMEOUT) {
             Ok((_, page)) => page,
-            // The oldest are forgotten: begin where they are kept.
+            // The oldest events have expired; resume at the first retained one.
             Err(problem) => {
                 let problem: Value = serde_json::from_str(&problem).unwrap();
                 after = problem["resume_after"].as_u64().unwrap();
@@ -468,15 +470,15 @@ pub(crate) fn writes_done(client: &Client) -> (BTreeMap<u64, u32>, u64) {
     }
 }
 
-/// Polls until `found` gives something.
+/// Polls until `found` returns a value.
 #[track_caller]
-pub(crate) fn eventually<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn eventually<T>(label: &str, mut found: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = found() {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited {PATIENCE:?} for {what}");
+        assert!(Instant::now() < deadline, "waited {TIMEOUT:?} for {label}");
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,4 +1,4 @@
-//! Drivers whose peers, disk or log are not as they should be.
+//! Raft drivers under faults: hostile peers, failing or stalled disks, and undecodable entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use novacron_controlplane::raft::{
-    DriverError, Handle, HardState, Loaded, LogStore, MembershipChange, ProposeRefusal,
-    SegmentStore, SnapshotRefusal, SnapshotStore, StoreError, StoredSnapshot,
+    DriverError, RaftHandle, HardState, LoadedLog, LogStore, MembershipChange, ProposeRejection,
+    SegmentStore, SnapshotRejection, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::version::{SUPPORTED, Version};
-use novacron_protocol::wire::raft::{Configuration, Entry, EntryKind, Kind, Message, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessageKind, RaftMessage, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term, Timestamp};
 
 use crate::raft::fixture::{
-    FIRST_INDEX, Group, Kept, Net, PATIENCE, create_user, eventually, first_snapshot, initialise,
+    FIRST_INDEX, RaftGroup, MemoryStore, TestNetwork, TIMEOUT, create_user, eventually, first_snapshot, initialise,
     open, run,
 };
 
-fn message(kind: Kind, from: MemberId, to: MemberId, term: Term) -> Message {
-    Message {
+fn message(kind: RaftMessageKind, from: MemberId, to: MemberId, term: Term) -> RaftMessage {
+    RaftMessage {
         kind,
         to,
         from,
@@ -40,41 +40,41 @@ fn message(kind: Kind, from: MemberId, to: MemberId, term: Term) -> Message {
     }
 }
 
-fn entry(index: LogIndex, term: Term, envelope: &Envelope) -> Entry {
+fn entry(index: LogIndex, term: Term, envelope: &Envelope) -> RaftEntry {
     let data = envelope.encode().unwrap();
-    Entry { kind: EntryKind::Normal, term, index, data, context: vec![] }
+    RaftEntry { kind: EntryKind::Normal, term, index, data, context: vec![] }
 }
 
-fn standing(index: LogIndex, term: Term, voters: &[u64]) -> SnapshotMeta {
+fn snapshot_meta(index: LogIndex, term: Term, voters: &[u64]) -> SnapshotMeta {
     let voters = voters.iter().copied().map(MemberId).collect();
-    SnapshotMeta { index, term, configuration: Configuration { voters, ..Default::default() } }
+    SnapshotMeta { index, term, configuration: RaftConfiguration { voters, ..Default::default() } }
 }
 
-/// One of each that would end raft-rs, or leave its log with a hole.
-fn hostile(from: MemberId, to: MemberId, term: Term) -> Vec<Message> {
-    let say = |kind| message(kind, from, to, term);
+/// Returns malformed messages that would panic raft-rs or leave a gap in its log.
+fn hostile(from: MemberId, to: MemberId, term: Term) -> Vec<RaftMessage> {
+    let build = |kind| message(kind, from, to, term);
     let far = LogIndex(u64::MAX);
     let gap = entry(far, term, &create_user(99));
     vec![
-        Message { commit: far, ..say(Kind::Heartbeat) },
-        Message { term: Term(0), commit: far, ..say(Kind::Heartbeat) },
-        Message { index: far, ..say(Kind::AppendResponse) },
-        Message { reject: true, reject_hint: far, ..say(Kind::AppendResponse) },
-        Message { term: Term(0), ..say(Kind::ReadIndex) },
-        Message { entries: vec![gap.clone()], ..say(Kind::Append) },
-        Message { index: LogIndex(far.0 - 1), entries: vec![gap], ..say(Kind::Append) },
-        Message { snapshot: Some(standing(far, term, &[to.0])), ..say(Kind::Snapshot) },
-        Message { snapshot: Some(standing(far, term, &[])), ..say(Kind::Append) },
-        say(Kind::Snapshot),
-        say(Kind::Propose),
-        Message { term: Term(u64::MAX), ..say(Kind::RequestVote) },
-        Message { to: from, commit: far, ..say(Kind::Heartbeat) },
+        RaftMessage { commit: far, ..build(RaftMessageKind::Heartbeat) },
+        RaftMessage { term: Term(0), commit: far, ..build(RaftMessageKind::Heartbeat) },
+        RaftMessage { index: far, ..build(RaftMessageKind::AppendResponse) },
+        RaftMessage { reject: true, reject_hint: far, ..build(RaftMessageKind::AppendResponse) },
+        RaftMessage { term: Term(0), ..build(RaftMessageKind::ReadIndex) },
+        RaftMessage { entries: vec![gap.clone()], ..build(RaftMessageKind::Append) },
+        RaftMessage { index: LogIndex(far.0 - 1), entries: vec![gap], ..build(RaftMessageKind::Append) },
+        RaftMessage { snapshot: Some(snapshot_meta(far, term, &[to.0])), ..build(RaftMessageKind::Snapshot) },
+        RaftMessage { snapshot: Some(snapshot_meta(far, term, &[])), ..build(RaftMessageKind::Append) },
+        build(RaftMessageKind::Snapshot),
+        build(RaftMessageKind::Propose),
+        RaftMessage { term: Term(u64::MAX), ..build(RaftMessageKind::RequestVote) },
+        RaftMessage { to: from, commit: far, ..build(RaftMessageKind::Heartbeat) },
     ]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hostile_messages_are_passed_over_and_the_members_live() {
-    let group = Group::of_three().await;
+async fn hostile_messages_are_ignored() {
+    let group = RaftGroup::of_three().await;
     let before = group.write(1).await;
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         let (from, to) = (MemberId(from), MemberId(to));
@@ -85,12 +85,12 @@ async fn hostile_messages_are_passed_over_and_the_members_live() {
             handle.handle_message(message);
         }
         for voters in [vec![], vec![0, to.0], vec![to.0, to.0]] {
-            let message = message(Kind::Snapshot, from, to, term);
-            let meta = standing(state.applied(), term, &voters);
+            let message = message(RaftMessageKind::Snapshot, from, to, term);
+            let meta = snapshot_meta(state.applied(), term, &voters);
             let body = Bytes::from(state.to_snapshot().unwrap());
-            let message = Message { snapshot: Some(meta), ..message };
+            let message = RaftMessage { snapshot: Some(meta), ..message };
             let refused = handle.handle_snapshot(message, body).await;
-            assert!(matches!(refused, Err(SnapshotRefusal::Unusable(_))), "{refused:?}");
+            assert!(matches!(refused, Err(SnapshotRejection::Unusable(_))), "{refused:?}");
         }
     }
     let after = group.write(2).await;
@@ -99,26 +99,26 @@ async fn hostile_messages_are_passed_over_and_the_members_live() {
     }
 }
 
-/// Fills a driver's inbox for as long as it lives.
-struct Flood {
+/// Keeps a driver's inbox full until dropped.
+struct InboxFlood {
     on: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Flood {
-    fn of(handle: Handle, to: MemberId) -> Self {
+impl InboxFlood {
+    fn of(handle: RaftHandle, to: MemberId) -> Self {
         let on = Arc::new(AtomicBool::new(true));
         let still_on = Arc::clone(&on);
         let thread = std::thread::spawn(move || {
             while still_on.load(Ordering::Relaxed) {
-                handle.handle_message(message(Kind::Hup, MemberId(9), to, Term(1)));
+                handle.handle_message(message(RaftMessageKind::Hup, MemberId(9), to, Term(1)));
             }
         });
         Self { on, thread: Some(thread) }
     }
 }
 
-impl Drop for Flood {
+impl Drop for InboxFlood {
     fn drop(&mut self) {
         self.on.store(false, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap();
@@ -126,15 +126,15 @@ impl Drop for Flood {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flooded_leader_learns_that_a_snapshot_got_lost_and_hears_that_it_must_stop() {
-    let mut group = Group::of_three().await;
+async fn full_inbox_loses_neither_snapshot_failure_nor_stop_request() {
+    let mut group = RaftGroup::of_three().await;
     let leader = group.net.leader().unwrap();
     let late = if leader == MemberId(3) { MemberId(2) } else { MemberId(3) };
-    group.net.cut_for_long(late).await;
+    group.net.isolate_until_inactive(late).await;
     for n in 1..=250 {
         group.write(n).await;
     }
-    let flood = Flood::of(group.net.handle(leader), leader);
+    let flood = InboxFlood::of(group.net.handle(leader), leader);
     let before = {
         let mut inner = group.net.inner.lock().unwrap();
         inner.lose_snapshots = true;
@@ -148,64 +148,65 @@ async fn a_flooded_leader_learns_that_a_snapshot_got_lost_and_hears_that_it_must
     group.wait_applied(late, last).await;
 
     let leader = group.net.leader().unwrap();
-    let flood = Flood::of(group.net.handle(leader), leader);
-    let asked = Instant::now();
+    let flood = InboxFlood::of(group.net.handle(leader), leader);
+    let started = Instant::now();
     group.stop(leader);
-    assert!(asked.elapsed() < PATIENCE / 2);
+    assert!(started.elapsed() < TIMEOUT / 2);
     drop(flood);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_is_acknowledged_when_it_is_durable_and_alone_if_a_crash_comes_next() {
-    let kept = Kept::default();
+async fn snapshot_is_durable_and_self_consistent_when_acknowledged() {
+    let store = MemoryStore::default();
     let id = MemberId(2);
-    let (driver, handle) = open(&Net::default(), id, Box::new(kept.clone()));
+    let (driver, handle) = open(&TestNetwork::default(), id, Box::new(store.clone()));
     let mut state = State::default();
     state.apply(FIRST_INDEX, &Envelope::system(Timestamp(1), initialise())).unwrap();
     state.apply(LogIndex(20), &create_user(1)).unwrap();
     let (leader, term) = (MemberId(1), Term(5));
-    let say = |kind| message(kind, leader, id, term);
-    let meta = standing(LogIndex(20), term, &[1, 2]);
-    let snapshot = Message { snapshot: Some(meta), ..say(Kind::Snapshot) };
-    let next = Message {
+    let build = |kind| message(kind, leader, id, term);
+    let meta = snapshot_meta(LogIndex(20), term, &[1, 2]);
+    let snapshot = RaftMessage { snapshot: Some(meta), ..build(RaftMessageKind::Snapshot) };
+    let next = RaftMessage {
         index: LogIndex(20),
         log_term: term,
         commit: LogIndex(21),
         entries: vec![entry(LogIndex(21), term, &create_user(2))],
-        ..say(Kind::Append)
+        ..build(RaftMessageKind::Append)
     };
-    // Both are there before the driver runs: one turn takes them, and its log is looked at after
-    // each call.
+    // Queue both before the driver starts, so that one turn handles them. The store checks its
+    // consistency after each sync.
     let body = Bytes::from(state.to_snapshot().unwrap());
-    let mut taken = Box::pin(handle.handle_snapshot(snapshot, body));
-    assert!(futures_util::poll!(&mut taken).is_pending());
+    let mut installed = Box::pin(handle.handle_snapshot(snapshot, body));
+    assert!(futures_util::poll!(&mut installed).is_pending());
     handle.handle_message(next);
     let thread = std::thread::spawn(move || run(driver));
-    taken.await.unwrap();
-    assert_eq!(kept.loaded().snapshot.meta.index, LogIndex(20));
+    installed.await.unwrap();
+    assert_eq!(store.loaded().snapshot.meta.index, LogIndex(20));
     let mut applied = handle.state();
     applied.wait_for(|state| state.applied() == LogIndex(21)).await.unwrap();
     handle.stop();
     thread.join().unwrap().unwrap();
 }
 
-/// Its forerunner may have committed more than it knows of, also who votes.
+/// The previous leader may have committed entries, including membership changes, that the new one
+/// does not know to be committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_answers_no_read_and_changes_no_member_before_its_own_entry_is_committed() {
+async fn new_leader_defers_reads_and_membership_changes_until_it_commits() {
     let (id, voter, other) = (MemberId(1), MemberId(2), MemberId(3));
     let (mut snapshot, hard_state) = first_snapshot();
     snapshot.meta.configuration.voters = vec![id, voter, other];
-    let kept = Kept::of(Loaded { hard_state, snapshot, entries: Vec::new() });
-    let (driver, handle) = open(&Net::default(), id, Box::new(kept.clone()));
+    let store = MemoryStore::of(LoadedLog { hard_state, snapshot, entries: Vec::new() });
+    let (driver, handle) = open(&TestNetwork::default(), id, Box::new(store.clone()));
     let thread = std::thread::spawn(move || run(driver));
-    let hear = |kind, index| {
+    let receive = |kind, index| {
         let Term(term) = handle.status().borrow().term;
-        let term = Term(term + u64::from(kind == Kind::RequestPreVoteResponse));
-        handle.handle_message(Message { index, ..message(kind, voter, id, term) });
+        let term = Term(term + u64::from(kind == RaftMessageKind::RequestPreVoteResponse));
+        handle.handle_message(RaftMessage { index, ..message(kind, voter, id, term) });
     };
     eventually(|| {
-        hear(Kind::RequestPreVoteResponse, LogIndex(0));
-        hear(Kind::RequestVoteResponse, LogIndex(0));
+        receive(RaftMessageKind::RequestPreVoteResponse, LogIndex(0));
+        receive(RaftMessageKind::RequestVoteResponse, LogIndex(0));
         (handle.status().borrow().leader == Some(id)).then_some(())
     })
     .await;
@@ -216,18 +217,18 @@ async fn a_new_leader_answers_no_read_and_changes_no_member_before_its_own_entry
     let mut write = Box::pin(handle.propose(create_user(1).encode().unwrap()));
     assert!(futures_util::poll!(&mut write).is_pending());
     let log = eventually(|| {
-        hear(Kind::HeartbeatResponse, LogIndex(0));
-        let log = kept.loaded().entries;
+        receive(RaftMessageKind::HeartbeatResponse, LogIndex(0));
+        let log = store.loaded().entries;
         log.last().is_some_and(|last| !last.data.is_empty()).then_some(log)
     })
     .await;
-    assert!(log.iter().all(|entry| entry.kind == EntryKind::Normal), "a member was taken out");
-    assert!(futures_util::poll!(&mut read).is_pending(), "answered without knowing");
+    assert!(log.iter().all(|entry| entry.kind == EntryKind::Normal), "a member was removed too early");
+    assert!(futures_util::poll!(&mut read).is_pending(), "the read was served too early");
 
     eventually(|| {
-        hear(Kind::AppendResponse, LogIndex(log.len() as u64 + 1));
+        receive(RaftMessageKind::AppendResponse, LogIndex(log.len() as u64 + 1));
         handle.change_membership(change);
-        let log = kept.loaded().entries;
+        let log = store.loaded().entries;
         log.iter().any(|entry| entry.kind != EntryKind::Normal).then_some(())
     })
     .await;
@@ -236,25 +237,25 @@ async fn a_new_leader_answers_no_read_and_changes_no_member_before_its_own_entry
     thread.join().unwrap().unwrap();
 }
 
-/// A log whose disk does something else before each sync, and keeps its snapshots elsewhere.
-struct Faulty {
+/// A WAL with a hook before each sync and a replaceable snapshot store.
+struct FaultyStore {
     inner: SegmentStore,
     before_sync: Box<dyn FnMut() -> Result<(), StoreError> + Send>,
     snapshots: Arc<dyn SnapshotStore>,
 }
 
-impl std::fmt::Debug for Faulty {
+impl std::fmt::Debug for FaultyStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Faulty").field(&self.inner).finish()
+        f.debug_tuple("FaultyStore").field(&self.inner).finish()
     }
 }
 
-impl LogStore for Faulty {
-    fn load(&mut self) -> Result<Loaded, StoreError> {
+impl LogStore for FaultyStore {
+    fn load(&mut self) -> Result<LoadedLog, StoreError> {
         self.inner.load()
     }
 
-    fn append(&mut self, entries: &[Entry], hard: Option<HardState>) {
+    fn append(&mut self, entries: &[RaftEntry], hard: Option<HardState>) {
         self.inner.append(entries, hard);
     }
 
@@ -280,17 +281,17 @@ impl LogStore for Faulty {
     }
 }
 
-/// A disk that has no room for a snapshot.
+/// A snapshot store whose disk is full.
 #[derive(Debug)]
-struct NoRoom;
+struct FullDisk;
 
-impl SnapshotStore for NoRoom {
+impl SnapshotStore for FullDisk {
     fn save(&self, _: &StoredSnapshot) -> Result<(), StoreError> {
         Err(StoreError::Failed("the disk is full".to_owned()))
     }
 }
 
-fn first_log(dir: &Path, mut syncs_left: u32) -> Faulty {
+fn first_log(dir: &Path, mut syncs_left: u32) -> FaultyStore {
     let (snapshot, hard_state) = first_snapshot();
     drop(SegmentStore::create(dir, &snapshot, hard_state).unwrap());
     let before_sync = move || {
@@ -299,12 +300,12 @@ fn first_log(dir: &Path, mut syncs_left: u32) -> Faulty {
         Ok(())
     };
     let inner = SegmentStore::open(dir).unwrap();
-    Faulty { inner, before_sync: Box::new(before_sync), snapshots: Arc::new(NoRoom) }
+    FaultyStore { inner, before_sync: Box::new(before_sync), snapshots: Arc::new(FullDisk) }
 }
 
-/// Writes until the driver ends; how it ended.
+/// Proposes commands until the driver stops, and returns its result.
 async fn run_to_end(store: impl LogStore + 'static) -> Result<(), DriverError> {
-    let (driver, handle) = open(&Net::default(), MemberId(1), Box::new(store));
+    let (driver, handle) = open(&TestNetwork::default(), MemberId(1), Box::new(store));
     let thread = std::thread::spawn(move || run(driver));
     for n in 1.. {
         let written = handle.propose(create_user(n).encode().unwrap()).await;
@@ -316,16 +317,16 @@ async fn run_to_end(store: impl LogStore + 'static) -> Result<(), DriverError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_fails_to_keep_a_snapshot_ends_the_driver() {
+async fn snapshot_write_failure_stops_driver() {
     let dir = tempfile::tempdir().unwrap();
     let end = run_to_end(first_log(dir.path(), u32::MAX)).await.unwrap_err();
     assert!(end.to_string().contains("the disk is full"), "{end}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sync_that_fails_ends_the_driver_and_nothing_is_acknowledged_after_it() {
+async fn fsync_failure_stops_driver_without_further_acknowledgements() {
     let dir = tempfile::tempdir().unwrap();
-    let (driver, handle) = open(&Net::default(), MemberId(1), Box::new(first_log(dir.path(), 6)));
+    let (driver, handle) = open(&TestNetwork::default(), MemberId(1), Box::new(first_log(dir.path(), 6)));
     let thread = std::thread::spawn(move || run(driver));
     let mut acknowledged = 0;
     for n in 1.. {
@@ -337,23 +338,23 @@ async fn a_sync_that_fails_ends_the_driver_and_nothing_is_acknowledged_after_it(
     }
     let end = thread.join().unwrap().unwrap_err();
     assert!(end.to_string().contains("input/output error"), "{end}");
-    let kept = SegmentStore::open(dir.path()).unwrap().load().unwrap();
-    assert!(acknowledged > 0 && kept.entries.len() as u64 > acknowledged, "{acknowledged}");
+    let store = SegmentStore::open(dir.path()).unwrap().load().unwrap();
+    assert!(acknowledged > 0 && store.entries.len() as u64 > acknowledged, "{acknowledged}");
 }
 
-/// A log whose disk stalls whenever it is told to.
+/// A log store whose sync blocks while `stalled` is set.
 #[derive(Debug)]
-struct Stalling {
-    inner: Kept,
+struct StallingStore {
+    inner: MemoryStore,
     stalled: Arc<AtomicBool>,
 }
 
-impl LogStore for Stalling {
-    fn load(&mut self) -> Result<Loaded, StoreError> {
+impl LogStore for StallingStore {
+    fn load(&mut self) -> Result<LoadedLog, StoreError> {
         self.inner.load()
     }
 
-    fn append(&mut self, entries: &[Entry], hard: Option<HardState>) {
+    fn append(&mut self, entries: &[RaftEntry], hard: Option<HardState>) {
         self.inner.append(entries, hard);
     }
 
@@ -381,38 +382,38 @@ impl LogStore for Stalling {
     }
 }
 
-/// Three members of which the first leads, and what stalls the disk of each.
-async fn group_with_stalling_disks() -> (Group, [Arc<AtomicBool>; 3]) {
-    let mut group = Group::of_three().await;
+/// Returns a group of three led by member 1, and a stall switch for each member's disk.
+async fn group_with_stalling_disks() -> (RaftGroup, [Arc<AtomicBool>; 3]) {
+    let mut group = RaftGroup::of_three().await;
     group.write(1).await;
     for id in 1..=3 {
         group.stop(MemberId(id));
     }
     let stalls = [1, 2, 3].map(MemberId).map(|id| {
         let stalled = Arc::new(AtomicBool::new(false));
-        let inner = Kept::of(SegmentStore::open(&group.log(id)).unwrap().load().unwrap());
-        group.start_on(id, Box::new(Stalling { inner, stalled: Arc::clone(&stalled) }));
+        let inner = MemoryStore::of(SegmentStore::open(&group.log(id)).unwrap().load().unwrap());
+        group.start_on(id, Box::new(StallingStore { inner, stalled: Arc::clone(&stalled) }));
         stalled
     });
     group.write(2).await;
-    group.net.handle(group.net.leader().unwrap()).transfer_lead(MemberId(1));
+    group.net.handle(group.net.leader().unwrap()).transfer_leadership(MemberId(1));
     eventually(|| (group.net.leader() == Some(MemberId(1))).then_some(())).await;
     group.write(3).await;
     (group, stalls)
 }
 
-/// So many that a snapshot is made meanwhile, of more than the leader's log has.
+/// Writes enough to trigger a snapshot that is ahead of the leader's durable log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_acknowledges_what_both_others_have() {
+async fn leader_with_stalled_disk_acknowledges_entries_durable_on_followers() {
     let (group, [stalled, ..]) = group_with_stalling_disks().await;
     let handle = group.net.handle(MemberId(1));
     stalled.store(true, Ordering::Relaxed);
     let commands = (4..300).map(|n| create_user(n).encode().unwrap()).collect();
-    let made = || handle.metrics().snapshots.distribution().count;
-    let before = made();
-    let written = tokio::time::timeout(PATIENCE, async {
+    let snapshot_count = || handle.metrics().snapshots.distribution().count;
+    let before = snapshot_count();
+    let written = tokio::time::timeout(TIMEOUT, async {
         let written = handle.propose_all(commands).await;
-        while made() == before {
+        while snapshot_count() == before {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         written
@@ -426,31 +427,31 @@ async fn a_leader_whose_disk_stalls_acknowledges_what_both_others_have() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_disks_that_stall_cost_no_election_and_nothing_is_acknowledged_meanwhile() {
+async fn two_stalled_disks_block_writes_without_causing_an_election() {
     let (group, stalls) = group_with_stalling_disks().await;
     let handle = group.net.handle(MemberId(1));
     let term = handle.status().borrow().term;
     let stall = |is| stalls[..2].iter().for_each(|stalled| stalled.store(is, Ordering::Relaxed));
     stall(true);
     let proposal = handle.propose(create_user(4).encode().unwrap());
-    // Several elections' worth.
+    // Wait for several election timeouts.
     let early = tokio::time::timeout(Duration::from_secs(2), proposal).await;
     let status = *handle.status().borrow();
-    // Before anything is judged: a driver whose disk stalls never ends.
+    // Resume the disks before asserting, because a stalled driver cannot shut down.
     stall(false);
     assert!(early.is_err(), "acknowledged before it was durable: {early:?}");
-    assert!(status.leads() && status.term == term, "a stalled disk cost an election: {status:?}");
+    assert!(status.is_leader() && status.term == term, "a stalled disk cost an election: {status:?}");
     group.write(5).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_of_a_newer_release_ends_the_driver_with_what_to_install() {
+async fn entry_from_newer_release_stops_driver_with_upgrade_hint() {
     let (snapshot, hard_state) = first_snapshot();
     let mut newer = create_user(1);
     newer.version = Version(SUPPORTED.newest.0 + 1);
     let entries = vec![entry(LogIndex(2), hard_state.term, &newer)];
-    let kept = Kept::of(Loaded { hard_state, snapshot, entries });
-    let end = anyhow::Error::new(run_to_end(kept).await.unwrap_err());
+    let store = MemoryStore::of(LoadedLog { hard_state, snapshot, entries });
+    let end = anyhow::Error::new(run_to_end(store).await.unwrap_err());
     let expected = format!(
         "entry 2 is of a newer release; install it on this member: a command of version {}; this \
          release knows up to {}",
@@ -460,20 +461,20 @@ async fn an_entry_of_a_newer_release_ends_the_driver_with_what_to_install() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_newer_than_the_cluster_is_refused_until_that_is_upgraded() {
-    let group = Group::of_three().await;
+async fn command_newer_than_cluster_version_is_rejected_until_upgrade() {
+    let group = RaftGroup::of_three().await;
     group.write(1).await;
     let newer = Envelope { version: SUPPORTED.newest, ..create_user(2) };
     let leader = group.net.handle(eventually(|| group.net.leader()).await);
     let refused = leader.propose(newer.encode().unwrap()).await.unwrap_err();
-    assert_eq!(refused, ProposeRefusal::TooNew(SUPPORTED.newest));
+    assert_eq!(refused, ProposeRejection::TooNew(SUPPORTED.newest));
     group.propose(Envelope::system(Timestamp(1), Command::Upgrade { to: SUPPORTED.newest })).await;
     group.propose(newer).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_hangs_has_another_member_lead() {
-    let mut group = Group::new();
+async fn leader_with_stalled_disk_transfers_leadership() {
+    let mut group = RaftGroup::new();
     let hangs = Arc::new(AtomicBool::new(false));
     let inner = SegmentStore::open(&group.log(MemberId(1))).unwrap();
     let (snapshots, disk_hangs) = (inner.snapshots(), Arc::clone(&hangs));
@@ -483,14 +484,14 @@ async fn a_leader_whose_disk_hangs_has_another_member_lead() {
         }
         Ok(())
     });
-    group.start_on(MemberId(1), Box::new(Faulty { inner, before_sync, snapshots }));
+    group.start_on(MemberId(1), Box::new(FaultyStore { inner, before_sync, snapshots }));
     group.grow(&[MemberId(2), MemberId(3)]).await;
     assert_eq!(group.net.leader(), Some(MemberId(1)));
     hangs.store(true, Ordering::Relaxed);
     let written = group.write(1).await;
     let mut status = group.net.handle(MemberId(2)).status();
     let another = status.wait_for(|now| now.leader.is_some_and(|leader| leader != MemberId(1)));
-    let has_changed = tokio::time::timeout(PATIENCE, another).await.is_ok();
+    let has_changed = tokio::time::timeout(TIMEOUT, another).await.is_ok();
     hangs.store(false, Ordering::Relaxed);
     assert!(has_changed);
     group.wait_applied(MemberId(1), written).await;

@@ -1,4 +1,5 @@
-//! Drivers over real logs, joined by channels that a test can cut.
+//! Test fixture: Raft drivers with real WALs, connected by an in-process network that can be
+//! partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -6,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::{
-    Driver, DriverError, DriverOptions, Handle, HardState, Loaded, LogStore, MembershipChange,
+    Driver, DriverError, DriverOptions, RaftHandle, HardState, LoadedLog, LogStore, MembershipChange,
     Outbound, Pair, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::command::{NewMember, NewToken, NewUser, Redemption, RequestKey};
@@ -15,84 +16,85 @@ use novacron_controlplane_core::user::Role;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::wire::join::MemberAddresses;
-use novacron_protocol::wire::raft::{Entry, Message, SnapshotMeta};
+use novacron_protocol::wire::raft::{RaftEntry, RaftMessage, SnapshotMeta};
 use novacron_protocol::{
     ClusterId, Digest, HostId, LogIndex, MemberId, RequestId, Term, Timestamp, TokenId, UserId,
 };
 use uuid::Uuid;
 
-/// Where the first member of a test's group begins.
+/// Log index of the first member's initial snapshot.
 pub(crate) const FIRST_INDEX: LogIndex = LogIndex(1);
 pub(crate) const FIRST_TERM: Term = Term(1);
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Delivers messages between drivers, but for those that are cut off.
+/// Delivers messages between drivers, except for isolated ones.
 #[derive(Clone, Default)]
-pub(crate) struct Net {
-    pub(crate) inner: Arc<Mutex<Inner>>,
+pub(crate) struct TestNetwork {
+    pub(crate) inner: Arc<Mutex<NetworkState>>,
 }
 
 #[derive(Default)]
-pub(crate) struct Inner {
-    handles: BTreeMap<MemberId, Handle>,
-    cut: BTreeSet<MemberId>,
+pub(crate) struct NetworkState {
+    handles: BTreeMap<MemberId, RaftHandle>,
+    isolated: BTreeSet<MemberId>,
     pub(crate) snapshots: u32,
-    /// Snapshots get lost, known to their sender.
+    /// Drops snapshots and reports the failure to the sender.
     pub(crate) lose_snapshots: bool,
-    /// Of members that start from now on.
+    /// Minimum time between snapshots, for members started from now on.
     pub(crate) snapshot_pause: Duration,
-    /// Snapshots are on their way for as long as this is set.
+    /// Delays snapshot delivery while set.
     pub(crate) hold_snapshots: bool,
 }
 
-impl Net {
-    pub(crate) fn handle(&self, id: MemberId) -> Handle {
+impl TestNetwork {
+    pub(crate) fn handle(&self, id: MemberId) -> RaftHandle {
         self.inner.lock().unwrap().handles[&id].clone()
     }
 
-    pub(crate) fn cut(&self, id: MemberId) {
-        self.inner.lock().unwrap().cut.insert(id);
+    pub(crate) fn isolate(&self, id: MemberId) {
+        self.inner.lock().unwrap().isolated.insert(id);
     }
 
-    /// The same until the leader has noticed: for members that it hears it keeps the log.
-    pub(crate) async fn cut_for_long(&self, id: MemberId) {
-        self.cut(id);
+    /// Isolates a member and waits until the leader considers it inactive and stops retaining
+    /// entries for it.
+    pub(crate) async fn isolate_until_inactive(&self, id: MemberId) {
+        self.isolate(id);
         eventually(|| {
             let progress = self.handle(self.leader()?).progress();
-            let is_silent = progress.borrow().iter().any(|one| one.member == id && !one.is_active);
-            is_silent.then_some(())
+            let is_inactive = progress.borrow().iter().any(|one| one.member == id && !one.is_active);
+            is_inactive.then_some(())
         })
         .await;
     }
 
     pub(crate) fn heal(&self) {
-        self.inner.lock().unwrap().cut.clear();
+        self.inner.lock().unwrap().isolated.clear();
     }
 
-    pub(crate) fn route(&self, from: MemberId, to: MemberId) -> Option<Handle> {
+    pub(crate) fn route(&self, from: MemberId, to: MemberId) -> Option<RaftHandle> {
         let inner = self.inner.lock().unwrap();
-        let open = !inner.cut.contains(&from) && !inner.cut.contains(&to);
+        let open = !inner.isolated.contains(&from) && !inner.isolated.contains(&to);
         inner.handles.get(&to).filter(|_| open).cloned()
     }
 
     pub(crate) fn leader(&self) -> Option<MemberId> {
         let inner = self.inner.lock().unwrap();
-        let leads = |(id, handle): (&MemberId, &Handle)| {
+        let leads = |(id, handle): (&MemberId, &RaftHandle)| {
             let status = *handle.status().borrow();
-            (status.ready && !inner.cut.contains(id)).then_some(*id)
+            (status.ready && !inner.isolated.contains(id)).then_some(*id)
         };
         inner.handles.iter().find_map(leads)
     }
 }
 
-pub(crate) struct Wire {
-    net: Net,
+pub(crate) struct TestOutbound {
+    net: TestNetwork,
     own: MemberId,
     runtime: tokio::runtime::Handle,
 }
 
-impl Outbound for Wire {
-    fn send(&mut self, message: Message) -> bool {
+impl Outbound for TestOutbound {
+    fn send(&mut self, message: RaftMessage) -> bool {
         match self.net.route(self.own, message.to) {
             Some(handle) => {
                 handle.handle_message(message);
@@ -115,57 +117,56 @@ impl Outbound for Wire {
             eventually(|| (!net.inner.lock().unwrap().hold_snapshots).then_some(())).await;
             let (message, state) = (delivery.message.clone(), delivery.state.clone());
             if handle.handle_snapshot(message, state).await.is_ok() {
-                delivery.settle();
+                delivery.complete();
             }
         });
     }
 }
 
-/// A log in memory that can be looked at in the middle of a life, as a `kill -9` would leave it:
-/// whole after every sync.
+/// An in-memory log store. Its synced contents can be inspected at any time, as after `kill -9`.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Kept(pub(crate) Arc<Mutex<Loaded>>, Arc<Mutex<Vec<Staged>>>);
+pub(crate) struct MemoryStore(pub(crate) Arc<Mutex<LoadedLog>>, Arc<Mutex<Vec<StagedChange>>>);
 
-/// What the next sync keeps.
+/// A change buffered until the next sync.
 #[derive(Debug)]
-enum Staged {
-    Append(Vec<Entry>, Option<HardState>),
+enum StagedChange {
+    Append(Vec<RaftEntry>, Option<HardState>),
     Compact(LogIndex),
 }
 
-impl Kept {
-    pub(crate) fn of(loaded: Loaded) -> Self {
+impl MemoryStore {
+    pub(crate) fn of(loaded: LoadedLog) -> Self {
         Self(Arc::new(Mutex::new(loaded)), Arc::default())
     }
 
-    /// What a start would find now.
-    pub(crate) fn loaded(&self) -> Loaded {
-        let Loaded { hard_state, snapshot, entries } = self.0.lock().unwrap().clone();
-        Loaded::assemble(hard_state, snapshot, entries).unwrap()
+    /// Returns the log that a restart would load.
+    pub(crate) fn loaded(&self) -> LoadedLog {
+        let LoadedLog { hard_state, snapshot, entries } = self.0.lock().unwrap().clone();
+        LoadedLog::assemble(hard_state, snapshot, entries).unwrap()
     }
 }
 
-impl LogStore for Kept {
-    fn load(&mut self) -> Result<Loaded, StoreError> {
+impl LogStore for MemoryStore {
+    fn load(&mut self) -> Result<LoadedLog, StoreError> {
         Ok(self.loaded())
     }
 
-    fn append(&mut self, entries: &[Entry], hard: Option<HardState>) {
-        self.1.lock().unwrap().push(Staged::Append(entries.to_vec(), hard));
+    fn append(&mut self, entries: &[RaftEntry], hard: Option<HardState>) {
+        self.1.lock().unwrap().push(StagedChange::Append(entries.to_vec(), hard));
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
         for staged in self.1.lock().unwrap().drain(..) {
-            let mut kept = self.0.lock().unwrap();
+            let mut durable = self.0.lock().unwrap();
             match staged {
-                Staged::Append(entries, hard) => {
+                StagedChange::Append(entries, hard) => {
                     if let Some(first) = entries.first() {
-                        kept.entries.retain(|entry| entry.index < first.index);
-                        kept.entries.extend_from_slice(&entries);
+                        durable.entries.retain(|entry| entry.index < first.index);
+                        durable.entries.extend_from_slice(&entries);
                     }
-                    kept.hard_state = hard.unwrap_or(kept.hard_state);
+                    durable.hard_state = hard.unwrap_or(durable.hard_state);
                 }
-                Staged::Compact(cut) => kept.entries.retain(|entry| entry.index > cut),
+                StagedChange::Compact(cut) => durable.entries.retain(|entry| entry.index > cut),
             }
         }
         self.loaded();
@@ -179,7 +180,7 @@ impl LogStore for Kept {
     ) -> Result<(), StoreError> {
         self.sync()?;
         let snapshot = snapshot.clone();
-        *self.0.lock().unwrap() = Loaded { hard_state, snapshot, entries: Vec::new() };
+        *self.0.lock().unwrap() = LoadedLog { hard_state, snapshot, entries: Vec::new() };
         Ok(())
     }
 
@@ -188,11 +189,11 @@ impl LogStore for Kept {
     }
 
     fn compact(&mut self, _: &SnapshotMeta, cut: LogIndex) {
-        self.1.lock().unwrap().push(Staged::Compact(cut));
+        self.1.lock().unwrap().push(StagedChange::Compact(cut));
     }
 }
 
-impl SnapshotStore for Kept {
+impl SnapshotStore for MemoryStore {
     fn save(&self, snapshot: &StoredSnapshot) -> Result<(), StoreError> {
         self.0.lock().unwrap().snapshot = snapshot.clone();
         Ok(())
@@ -200,17 +201,17 @@ impl SnapshotStore for Kept {
 }
 
 /// A group of drivers, each with a log in a directory of its own.
-pub(crate) struct Group {
-    pub(crate) net: Net,
+pub(crate) struct RaftGroup {
+    pub(crate) net: TestNetwork,
     dir: tempfile::TempDir,
     threads: BTreeMap<MemberId, std::thread::JoinHandle<()>>,
 }
 
-impl Group {
-    /// Member 1 alone, as `init` makes it.
+impl RaftGroup {
+    /// Creates the log of member 1 as the only voter, as `init` does.
     pub(crate) fn new() -> Self {
         let group = Self {
-            net: Net::default(),
+            net: TestNetwork::default(),
             dir: tempfile::tempdir().unwrap(),
             threads: BTreeMap::new(),
         };
@@ -242,7 +243,7 @@ impl Group {
         assert!(end.is_ok() || std::thread::panicking(), "the driver of {id} panicked");
     }
 
-    /// Three voters.
+    /// Starts a group of three voters.
     pub(crate) async fn of_three() -> Self {
         let mut group = Self::new();
         group.start(MemberId(1));
@@ -250,16 +251,16 @@ impl Group {
         group
     }
 
-    /// Lets further members in.
+    /// Adds members as voters.
     pub(crate) async fn grow(&mut self, ids: &[MemberId]) {
         for id in ids.iter().copied() {
-            self.teach(id).await;
+            self.add_learner(id).await;
             self.change(MembershipChange::Promote(id), Some(MemberRole::Voter)).await;
         }
     }
 
-    /// Lets a member in that learns until it has caught up.
-    pub(crate) async fn teach(&mut self, id: MemberId) {
+    /// Adds a learner and waits until it has caught up.
+    pub(crate) async fn add_learner(&mut self, id: MemberId) {
         let hard_state = HardState::default();
         SegmentStore::create(&self.log(id), &StoredSnapshot::default(), hard_state).unwrap();
         self.start(id);
@@ -271,21 +272,21 @@ impl Group {
         self.wait_applied(id, known).await;
     }
 
-    /// Asks until the member's role in the state is `wanted`; `None` is gone.
+    /// Retries `change` until the member's role is `wanted`. `None` means removed.
     pub(crate) async fn change(&self, change: MembershipChange, wanted: Option<MemberRole>) {
         let (MembershipChange::AddLearner(id)
         | MembershipChange::Promote(id)
         | MembershipChange::Remove(id)
         | MembershipChange::Replace { new: id, .. }) = change;
-        let mut asked: Option<Instant> = None;
+        let mut requested_at: Option<Instant> = None;
         eventually(|| {
             let leader = self.net.handle(self.net.leader()?);
             let role = leader.state().borrow().member(id).map(|member| member.role);
             if role == wanted {
                 return Some(());
             }
-            if asked.is_none_or(|at| at.elapsed() > PATIENCE / 20) {
-                asked = Some(Instant::now());
+            if requested_at.is_none_or(|at| at.elapsed() > TIMEOUT / 20) {
+                requested_at = Some(Instant::now());
                 leader.change_membership(change);
             }
             None
@@ -297,15 +298,15 @@ impl Group {
         self.propose(create_user(n)).await
     }
 
-    /// Proposes at whoever leads until it is applied.
+    /// Proposes on the current leader, retrying until the command is applied.
     pub(crate) async fn propose(&self, envelope: Envelope) -> LogIndex {
         let command = envelope.encode().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if let Some(leader) = self.net.leader() {
                 let leader = self.net.handle(leader);
                 let proposal = leader.propose(command.clone());
-                if let Ok(Ok(written)) = tokio::time::timeout(PATIENCE / 10, proposal).await {
+                if let Ok(Ok(written)) = tokio::time::timeout(TIMEOUT / 10, proposal).await {
                     written.applied.unwrap();
                     return written.index;
                 }
@@ -325,30 +326,30 @@ impl Group {
 }
 
 /// A driver that is not running yet, and its threads.
-pub(crate) type Opened = (Driver<Wire>, Pair);
+pub(crate) type Opened = (Driver<TestOutbound>, Pair);
 
-pub(crate) fn open(net: &Net, id: MemberId, store: Box<dyn LogStore>) -> (Opened, Handle) {
+pub(crate) fn open(net: &TestNetwork, id: MemberId, store: Box<dyn LogStore>) -> (Opened, RaftHandle) {
     let pair = Pair::start().unwrap();
     let (driver, handle) = Driver::open(&pair, options(net, id), store, wire(net, id)).unwrap();
     ((driver, pair), handle)
 }
 
-/// Waits for the driver's end.
+/// Runs the driver until it stops.
 pub(crate) fn run((driver, pair): Opened) -> Result<(), DriverError> {
     pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap()
 }
 
-/// A driver without threads: nothing is written before the test says so.
-pub(crate) fn open_by_hand(
-    net: &Net,
+/// Opens a driver without threads, which writes its log only when the test tells it to.
+pub(crate) fn open_manual(
+    net: &TestNetwork,
     id: MemberId,
     store: Box<dyn LogStore>,
-) -> (Driver<Wire>, Handle) {
-    let witness = Box::new(|_: &State, _| {});
-    Driver::open_by_hand(Instant::now(), options(net, id), store, wire(net, id), witness).unwrap()
+) -> (Driver<TestOutbound>, RaftHandle) {
+    let observer = Box::new(|_: &State, _| {});
+    Driver::open_manual(Instant::now(), options(net, id), store, wire(net, id), observer).unwrap()
 }
 
-fn options(net: &Net, id: MemberId) -> DriverOptions {
+fn options(net: &TestNetwork, id: MemberId) -> DriverOptions {
     DriverOptions {
         member: id,
         tick: Duration::from_millis(10),
@@ -362,18 +363,18 @@ fn options(net: &Net, id: MemberId) -> DriverOptions {
     }
 }
 
-fn wire(net: &Net, own: MemberId) -> Wire {
-    Wire { net: net.clone(), own, runtime: tokio::runtime::Handle::current() }
+fn wire(net: &TestNetwork, own: MemberId) -> TestOutbound {
+    TestOutbound { net: net.clone(), own, runtime: tokio::runtime::Handle::current() }
 }
 
-/// What a member of its own begins with: a voter, alone.
+/// Returns the initial snapshot and hard state of a single-member cluster.
 pub(crate) fn first_snapshot() -> (StoredSnapshot, HardState) {
     let mut state = State::default();
     state.apply(FIRST_INDEX, &Envelope::system(Timestamp(1), initialise())).unwrap();
-    StoredSnapshot::alone(&state, MemberId(1), FIRST_TERM).unwrap()
+    StoredSnapshot::single_voter(&state, MemberId(1), FIRST_TERM).unwrap()
 }
 
-impl Drop for Group {
+impl Drop for RaftGroup {
     fn drop(&mut self) {
         let ids: Vec<MemberId> = self.threads.keys().copied().collect();
         for id in ids {
@@ -382,13 +383,13 @@ impl Drop for Group {
     }
 }
 
-pub(crate) async fn eventually<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) async fn eventually<T>(mut probe: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = probe() {
             return found;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "condition not met within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,16 +1,16 @@
-//! Shows that the checks can fail: builds each planted mistake into the product, and counts the seeds
-//! until one finds it. The name of one as an argument: that alone.
+//! Verifies the simulator's checks: injects each known bug and counts the seeds needed to detect
+//! it. An optional argument names a single bug.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use novacron_protocol::planted::{self, Bug};
+use novacron_protocol::planted::{self, InjectedBug};
 use novacron_simulator::batch::run_seeds;
-use novacron_simulator::case::Limits;
+use novacron_simulator::case::CaseLimits;
 
-/// Each must be found within so many seeds.
+/// Maximum number of seeds allowed for detecting a bug.
 const SEEDS_MAX: u64 = 200;
-/// Seeds that are run before anybody looks.
+/// Number of seeds run in parallel before the results are checked.
 const BATCH: u64 = 4;
 /// Virtual time of a run.
 const LENGTH: Duration = Duration::from_secs(600);
@@ -18,10 +18,10 @@ const LENGTH: Duration = Duration::from_secs(600);
 fn main() -> ExitCode {
     let first = u64::from(rand::random::<u32>());
     let named = std::env::args().nth(1);
-    let is_wanted = |bug: &Bug| named.as_ref().is_none_or(|name| *name == format!("{bug:?}"));
-    let bugs: Vec<Bug> = Bug::ALL.into_iter().filter(is_wanted).collect();
+    let is_wanted = |bug: &InjectedBug| named.as_ref().is_none_or(|name| *name == format!("{bug:?}"));
+    let bugs: Vec<InjectedBug> = InjectedBug::ALL.into_iter().filter(is_wanted).collect();
     if bugs.is_empty() {
-        eprintln!("no such bug; there are {:?}", Bug::ALL);
+        eprintln!("no such bug; there are {:?}", InjectedBug::ALL);
         return ExitCode::FAILURE;
     }
     let missed = bugs.iter().filter(|bug| !is_found(**bug, first)).count();
@@ -29,19 +29,19 @@ fn main() -> ExitCode {
     if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn is_found(bug: Bug, first: u64) -> bool {
-    planted::plant(bug);
-    let (began, name) = (Instant::now(), format!("{bug:?}"));
-    let limits = Limits { length: LENGTH, clients: None, faults: None };
+fn is_found(bug: InjectedBug, first: u64) -> bool {
+    planted::inject(bug);
+    let (started, name) = (Instant::now(), format!("{bug:?}"));
+    let limits = CaseLimits { length: LENGTH, clients: None, faults: None };
     for batch in (first..first + SEEDS_MAX).step_by(BATCH as usize) {
         let mut found = Vec::new();
         run_seeds(batch, BATCH, &limits, |(case, result)| {
             found.extend(result.err().map(|failure| (case.seed, failure.violation.to_string())));
         });
         if let Some((seed, violation)) = found.into_iter().min() {
-            let (seeds, took) = (seed - first + 1, began.elapsed().as_secs_f64());
-            let what = violation.lines().next().unwrap_or_default();
-            println!("{name:<22} seed {seeds:>3}, {took:>5.1} s  {what}");
+            let (seeds, took) = (seed - first + 1, started.elapsed().as_secs_f64());
+            let summary = violation.lines().next().unwrap_or_default();
+            println!("{name:<22} seed {seeds:>3}, {took:>5.1} s  {summary}");
             return true;
         }
     }

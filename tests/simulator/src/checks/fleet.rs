@@ -1,50 +1,50 @@
-//! The fleet as the state has it: hosts are never overbooked, VMs go to hosts that can take them, also
-//! when theirs is lost, and operations that were accepted end.
+//! Checks on the replicated state: hosts are not overbooked, placements and failovers are feasible,
+//! and accepted operations end.
 
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::event::{EventKind, Object, Scope};
+use novacron_controlplane_core::event::{EventKind, EventObject, EventScope};
 use novacron_controlplane_core::host::Host;
 use novacron_controlplane_core::member::{Member, MemberRole};
 use novacron_controlplane_core::vm::Vm;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::vm::{HaPolicy, Target};
+use novacron_protocol::vm::{HaPolicy, TargetState};
 use novacron_protocol::{LogIndex, MemberId, OperationId};
 
-use super::{Rule, Violation};
+use super::{Invariant, Violation};
 
 #[derive(Debug, Default)]
-pub struct Fleet {
-    /// The newest state that any member has shown.
+pub struct FleetChecks {
+    /// The newest state that any member has applied.
     latest: State,
     accepted: BTreeSet<OperationId>,
     failovers: u64,
 }
 
-impl Fleet {
-    /// A client was told that this operation has begun.
-    pub fn see_accepted(&mut self, operation: OperationId) {
+impl FleetChecks {
+    /// Records an operation whose start was acknowledged to a client.
+    pub fn observe_accepted(&mut self, operation: OperationId) {
         self.accepted.insert(operation);
     }
 
-    /// VMs that went elsewhere as their host was lost.
+    /// Number of VMs that failed over.
     pub fn failovers(&self) -> u64 {
         self.failovers
     }
 
-    /// Members that vote since this state, if it is news.
+    /// Members that became voters between the newest known state and `state`.
     pub(super) fn new_voters(&self, state: &State) -> Vec<MemberId> {
-        let is_news = state.applied() > self.latest.applied();
+        let is_newer = state.applied() > self.latest.applied();
         let votes = |member: &Member| member.role == MemberRole::Voter;
         let is_new = |member: &&Member| {
             votes(member) && self.latest.member(member.id).is_some_and(|before| !votes(before))
         };
-        let new = state.members().filter(|_| is_news).filter(is_new);
+        let new = state.members().filter(|_| is_newer).filter(is_new);
         new.map(|member| member.id).collect()
     }
 
-    pub(super) fn see_state(&mut self, state: &State) -> Result<(), Violation> {
+    pub(super) fn observe_state(&mut self, state: &State) -> Result<(), Violation> {
         if state.applied() <= self.latest.applied() {
             return Ok(());
         }
@@ -54,10 +54,10 @@ impl Fleet {
             return Ok(());
         }
         let events =
-            state.events().after(Scope::Everything, before.applied()).into_iter().flatten();
+            state.events().after(EventScope::Everything, before.applied()).into_iter().flatten();
         let places = |kind| matches!(kind, EventKind::VmPlaced | EventKind::VmFailedOver);
         for event in events.filter(|event| places(event.kind)) {
-            let Object::Vm(id) = event.object else { continue };
+            let EventObject::Vm(id) = event.object else { continue };
             self.failovers += u64::from(event.kind == EventKind::VmFailedOver);
             if let Some(vm) = state.vm(id) {
                 check_placement(&before, state.applied(), vm)?;
@@ -66,21 +66,21 @@ impl Fleet {
         Ok(())
     }
 
-    /// After a long calm only what no host can take may still wait.
+    /// Checks that the only open operations left concern unplaceable VMs or VMs on lost hosts.
     pub(super) fn check_ended(&self, state: &State) -> Result<(), Violation> {
         if let Some(lost) = self.accepted.iter().find(|id| state.operation(**id).is_none()) {
             let detail = format!("operation {lost} was accepted and is not known");
-            return Err(Rule::OperationsEnd.broken(detail));
+            return Err(Invariant::OperationsEnd.violated(detail));
         }
         let could_go = |vm: &Vm| state.hosts().any(|host| can_take(host, vm));
         let lost = |vm: &Vm| {
             let host = vm.host.and_then(|id| state.host(id));
             host.filter(|host| host.connectivity != Connectivity::Connected)
         };
-        let is_left = |vm: &&Vm| lost(vm).is_some_and(|host| may_leave(state, host, vm));
+        let is_left = |vm: &&Vm| lost(vm).is_some_and(|host| may_fail_over(state, host, vm));
         if let Some(vm) = state.vms().filter(is_left).find(|vm| could_go(vm)) {
             let detail = format!("{} is still on a host that is gone", vm.name);
-            return Err(Rule::LostHostsAreReplaced.broken(detail));
+            return Err(Invariant::LostHostsAreReplaced.violated(detail));
         }
         for operation in state.open_operations() {
             let vm = state.vms().find(|vm| {
@@ -90,7 +90,7 @@ impl Fleet {
             if !vm.is_some_and(waits) {
                 let (id, kind, waits) = (operation.id, operation.kind, state.waits_for(operation));
                 let detail = format!("{kind} {id} is still open: {waits}");
-                return Err(Rule::OperationsEnd.broken(detail));
+                return Err(Invariant::OperationsEnd.violated(detail));
             }
         }
         Ok(())
@@ -101,36 +101,36 @@ fn check_host(before: &State, state: &State, host: &Host) -> Result<(), Violatio
     let used = state.usage_of(host.id);
     if used != host.allocated {
         let detail = format!("{} has {:?} allocated and uses {used:?}", host.name, host.allocated);
-        return Err(Rule::HostsAreNotOverbooked.broken(detail));
+        return Err(Invariant::HostsAreNotOverbooked.violated(detail));
     }
     let known = before.host(host.id).map(|before| before.generation);
     if known.is_some_and(|known| known > host.generation) {
-        let detail = format!("that of {} in the state went back to {}", host.name, host.generation);
-        return Err(Rule::GenerationsGrow.broken(detail));
+        let detail = format!("the generation of host {} decreased to {}", host.name, host.generation);
+        return Err(Invariant::GenerationsGrow.violated(detail));
     }
     Ok(())
 }
 
 fn check_placement(before: &State, index: LogIndex, vm: &Vm) -> Result<(), Violation> {
     let was_on = before.vm(vm.id).and_then(|vm| before.host(vm.host?));
-    let was_free = was_on.is_none_or(|host| may_leave(before, host, vm));
+    let was_free = was_on.is_none_or(|host| may_fail_over(before, host, vm));
     let host = vm.host.and_then(|host| before.host(host));
     if was_free && host.is_some_and(|host| can_take(host, vm)) {
         return Ok(());
     }
     let host = host.map_or("nowhere".to_owned(), |host| host.name.to_string());
     let detail = format!("entry {index} places {} on {host}, which cannot take it", vm.name);
-    Err(Rule::HostsAreNotOverbooked.broken(detail))
+    Err(Invariant::HostsAreNotOverbooked.violated(detail))
 }
 
-/// Whether `vm`, which is on `host`, is one that goes elsewhere when that is lost.
-fn may_leave(state: &State, host: &Host, vm: &Vm) -> bool {
-    let is_protected = vm.spec.ha == HaPolicy::Restart && host.accepted >= vm.guarded_from;
+/// Whether `vm` is eligible for failover from `host`.
+fn may_fail_over(state: &State, host: &Host, vm: &Vm) -> bool {
+    let is_protected = vm.spec.ha == HaPolicy::Restart && host.accepted >= vm.lease_generation;
     let is_gone = host.connectivity == Connectivity::Disconnected && state.disarmed().is_none();
-    is_protected && is_gone && vm.target == Target::Running
+    is_protected && is_gone && vm.target == TargetState::Running
 }
 
-/// Whether `host` can take one more, which is not there yet.
+/// Whether `host` is available and has capacity for `vm`.
 fn can_take(host: &Host, vm: &Vm) -> bool {
     let (capacity, after) = (host.capacity(), host.allocated.plus(&vm.usage()));
     let fits = after.cpus <= capacity.cpus

@@ -1,40 +1,40 @@
-//! Logs: they match, what was applied anywhere never changes, and a member forgets nothing that its
-//! disk has confirmed.
+//! Checks on Raft logs: they match, applied entries never change, and fsynced entries are never
+//! lost.
 
 use novacron_controlplane::raft::HardState;
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
-use super::{Rule, Violation};
-use crate::recorder::{Note, Print};
+use super::{Invariant, Violation};
+use crate::recorder::{LogWrite, EntryFingerprint};
 
-/// Entries that a new voter may lack: what the product allows, and what came while it decided.
+/// Maximum lag of a new voter: the promotion threshold plus entries added during the promotion.
 const VOTER_BEHIND_MAX: u64 = 300;
 
 #[derive(Debug)]
-pub(super) struct Logs {
-    members: Vec<Log>,
-    /// By index: every entry that any log has had there. Those of one term are the same.
-    seen: Vec<Vec<Print>>,
-    /// By index: what was applied. Unknown where everybody has it from a snapshot.
-    committed: Vec<Option<Print>>,
+pub(super) struct LogChecks {
+    members: Vec<MemberLog>,
+    /// For each index, every entry that any log has held there.
+    seen: Vec<Vec<EntryFingerprint>>,
+    /// For each index, the applied entry. `None` if all members got it from a snapshot.
+    committed: Vec<Option<EntryFingerprint>>,
 }
 
-/// The log of one member as its disk was told it.
+/// A member's log, reconstructed from its disk writes.
 #[derive(Debug, Clone, Default)]
-struct Log {
+struct MemberLog {
     base: u64,
-    entries: Vec<Print>,
-    /// The last entry that the member has applied and this disk has for good.
+    entries: Vec<EntryFingerprint>,
+    /// The last applied entry that is durable on this disk.
     applied: u64,
-    /// The last that it has applied in this life: the next sync brings it.
+    /// The last entry applied by the current process. The next fsync makes it durable.
     ahead: u64,
     hard_state: HardState,
-    /// The member's, of which the disk may not have heard yet.
+    /// The member's in-memory term, which may be ahead of the disk.
     term: Term,
 }
 
-impl Log {
-    fn get(&self, index: u64) -> Option<&Print> {
+impl MemberLog {
+    fn get(&self, index: u64) -> Option<&EntryFingerprint> {
         self.entries.get(usize::try_from(index.checked_sub(self.base + 1)?).ok()?)
     }
 
@@ -43,119 +43,120 @@ impl Log {
     }
 }
 
-impl Logs {
+impl LogChecks {
     pub(super) fn new(members: usize) -> Self {
-        Self { members: vec![Log::default(); members], seen: Vec::new(), committed: Vec::new() }
+        Self { members: vec![MemberLog::default(); members], seen: Vec::new(), committed: Vec::new() }
     }
 
-    pub(super) fn see(&mut self, place: usize, note: Note) -> Result<(), Violation> {
+    pub(super) fn observe(&mut self, node: usize, note: LogWrite) -> Result<(), Violation> {
         match note {
-            Note::Begins(index) => {
-                let log = &mut self.members[place];
+            LogWrite::Reset(index) => {
+                let log = &mut self.members[node];
                 (log.base, log.ahead) = (index.0, 0);
                 log.entries.clear();
                 Ok(())
             }
-            Note::Entry { index, print } => self.see_entry(place, index.0, print),
-            Note::Synced(hard_state) => self.see_synced(place, hard_state),
+            LogWrite::Entry { index, fingerprint } => self.observe_entry(node, index.0, fingerprint),
+            LogWrite::Synced(hard_state) => self.observe_synced(node, hard_state),
         }
     }
 
-    fn see_entry(&mut self, place: usize, index: u64, print: Print) -> Result<(), Violation> {
-        let log = &mut self.members[place];
-        let member = place + 1;
-        let is_changed = log.get(index).is_some_and(|before| *before != print);
+    fn observe_entry(&mut self, node: usize, index: u64, fingerprint: EntryFingerprint) -> Result<(), Violation> {
+        let log = &mut self.members[node];
+        let member = node + 1;
+        let is_changed = log.get(index).is_some_and(|before| *before != fingerprint);
         if is_changed && index <= log.applied {
             let detail = format!("member {member} replaces entry {index}, which it has applied");
-            return Err(Rule::CommittedStays.broken(detail));
+            return Err(Invariant::CommittedStays.violated(detail));
         }
         if index <= log.base || index > log.last() + 1 {
             let detail = format!("member {member} writes entry {index} after {}", log.last());
-            return Err(Rule::LogsMatch.broken(detail));
+            return Err(Invariant::LogsMatch.violated(detail));
         }
         log.entries.truncate((index - log.base - 1) as usize);
-        log.entries.push(print);
+        log.entries.push(fingerprint);
         let seen = at(&mut self.seen, index);
-        match seen.iter().find(|other| other.term == print.term) {
-            Some(other) if *other != print => {
-                let detail = format!("there are two entries {index} of term {}", print.term);
-                Err(Rule::LogsMatch.broken(detail))
+        match seen.iter().find(|other| other.term == fingerprint.term) {
+            Some(other) if *other != fingerprint => {
+                let detail = format!("there are two entries {index} of term {}", fingerprint.term);
+                Err(Invariant::LogsMatch.violated(detail))
             }
             Some(_) => Ok(()),
             None => {
-                seen.push(print);
+                seen.push(fingerprint);
                 Ok(())
             }
         }
     }
 
-    /// Everything up to here is durable.
-    fn see_synced(&mut self, place: usize, now: HardState) -> Result<(), Violation> {
-        let log = &mut self.members[place];
-        let member = place + 1;
+    /// Checks the hard state and the log after an fsync.
+    fn observe_synced(&mut self, node: usize, now: HardState) -> Result<(), Violation> {
+        let log = &mut self.members[node];
+        let member = node + 1;
         let before = std::mem::replace(&mut log.hard_state, now);
         let forgot_vote =
             now.term == before.term && before.vote.is_some() && now.vote != before.vote;
         if now.term < before.term || forgot_vote {
             let detail = format!("member {member} had {before:?} on its disk and has {now:?}");
-            return Err(Rule::OneVotePerTerm.broken(detail));
+            return Err(Invariant::OneVotePerTerm.violated(detail));
         }
         log.applied = log.applied.max(log.ahead);
         if log.last() < log.applied {
             let (last, applied) = (log.last(), log.applied);
             let detail =
                 format!("the log of member {member} ends at {last}, and {applied} was applied");
-            return Err(Rule::CommittedStays.broken(detail));
+            return Err(Invariant::CommittedStays.violated(detail));
         }
         Ok(())
     }
 
-    pub(super) fn see_term(&mut self, place: usize, term: Term) {
-        self.members[place].term = term;
+    pub(super) fn observe_term(&mut self, node: usize, term: Term) {
+        self.members[node].term = term;
     }
 
-    /// An entry of the term `entry`, or a snapshot. The member's own disk needs not have that entry yet.
-    pub(super) fn see_applied(
+    /// Checks an applied entry of term `entry`, or a snapshot. The entry need not be on the
+    /// member's own disk yet.
+    pub(super) fn observe_applied(
         &mut self,
-        place: usize,
+        node: usize,
         index: LogIndex,
         entry: Option<Term>,
     ) -> Result<(), Violation> {
-        let (log, member) = (&mut self.members[place], place + 1);
+        let (log, member) = (&mut self.members[node], node + 1);
         let Some(term) = entry else {
             log.applied = log.applied.max(index.0);
             return Ok(());
         };
-        let seen = at(&mut self.seen, index.0).iter().find(|print| print.term == term);
-        let Some(print) = seen.copied() else {
+        let seen = at(&mut self.seen, index.0).iter().find(|fingerprint| fingerprint.term == term);
+        let Some(fingerprint) = seen.copied() else {
             let detail = format!("member {member} applies entry {index}, which no disk has");
-            return Err(Rule::CommittedStays.broken(detail));
+            return Err(Invariant::CommittedStays.violated(detail));
         };
         log.ahead = index.0;
-        // A disk that is terms behind may yet be told to replace it, and then to put it back.
-        if log.get(index.0) == Some(&print) && log.hard_state.term == log.term {
+        // A disk that lags by several terms may still overwrite the entry and then restore it.
+        if log.get(index.0) == Some(&fingerprint) && log.hard_state.term == log.term {
             log.applied = log.applied.max(index.0);
         }
         let committed = at(&mut self.committed, index.0);
-        match committed.replace(print) {
-            Some(before) if before != print => {
+        match committed.replace(fingerprint) {
+            Some(before) if before != fingerprint => {
                 let detail =
-                    format!("member {member} applies another entry {index} than others did");
-                Err(Rule::CommittedStays.broken(detail))
+                    format!("member {member} applied a different entry at {index} than other members");
+                Err(Invariant::CommittedStays.violated(detail))
             }
             _ => Ok(()),
         }
     }
 
-    /// `voter` votes from the entry at `index` on: it has to follow closely by then.
+    /// Checks that a member promoted at `index` has caught up.
     pub(super) fn check_voter(&self, voter: MemberId, index: LogIndex) -> Result<(), Violation> {
-        let log = voter.0.checked_sub(1).and_then(|place| self.members.get(place as usize));
-        let Some(last) = log.map(Log::last) else { return Ok(()) };
+        let log = voter.0.checked_sub(1).and_then(|node| self.members.get(node as usize));
+        let Some(last) = log.map(MemberLog::last) else { return Ok(()) };
         if last > 0 && last + VOTER_BEHIND_MAX >= index.0 {
             return Ok(());
         }
         let detail = format!("member {voter} votes from {index} on, and its log ends at {last}");
-        Err(Rule::VotersHaveCaughtUp.broken(detail))
+        Err(Invariant::VotersHaveCaughtUp.violated(detail))
     }
 
     pub(super) fn check_acknowledged(
@@ -165,16 +166,16 @@ impl Logs {
     ) -> Result<(), Violation> {
         let committed = self.committed.get(index.0 as usize).copied().flatten();
         match committed {
-            Some(print) if print.request == Some(key) => Ok(()),
+            Some(fingerprint) if fingerprint.request == Some(key) => Ok(()),
             _ => {
-                let detail = format!("request {key} is not the entry {index} that it was told of");
-                Err(Rule::AcknowledgedIsKept.broken(detail))
+                let detail = format!("request {key} was acknowledged at {index}, but that entry differs");
+                Err(Invariant::AcknowledgedIsKept.violated(detail))
             }
         }
     }
 }
 
-/// The place of `index`, made where there is none.
+/// Returns the element at `index`, and grows the list if needed.
 fn at<T: Default>(list: &mut Vec<T>, index: u64) -> &mut T {
     let index = index as usize;
     if list.len() <= index {

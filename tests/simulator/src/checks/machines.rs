@@ -1,36 +1,36 @@
-//! Hosts: a VM runs on one of them and under the lease of one, generations never go back, and nothing is
-//! halted that nobody wanted halted.
+//! Checks on hosts: a VM runs on one host under one lease, generations never decrease, and no VM
+//! stops without a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::{Generation, VmId};
 
-use super::{Rule, Violation};
+use super::{Invariant, Violation};
 
 #[derive(Debug, Default)]
-pub struct Machines {
+pub struct HostChecks {
     generations: BTreeMap<usize, Generation>,
     /// Which machine runs a VM.
     running: BTreeMap<VmId, usize>,
-    /// Until when a machine may run a protected VM.
+    /// Lease expiry for each protected VM and host.
     leases: BTreeMap<(VmId, usize), Duration>,
     may_halt: BTreeSet<VmId>,
 }
 
-impl Machines {
-    /// An agent acts on the desired set of this generation.
-    pub fn see_generation(&mut self, machine: usize, now: Generation) -> Result<(), Violation> {
+impl HostChecks {
+    /// Checks that the generation of an agent's desired set has not decreased.
+    pub fn observe_generation(&mut self, machine: usize, now: Generation) -> Result<(), Violation> {
         let before = self.generations.insert(machine, now).unwrap_or_default();
         if before <= now {
             return Ok(());
         }
         let detail = format!("host {} went from {before} to {now}", machine + 1);
-        Err(Rule::GenerationsGrow.broken(detail))
+        Err(Invariant::GenerationsGrow.violated(detail))
     }
 
-    /// These VMs run on a machine now, and no others.
-    pub fn see_running(
+    /// Records the VMs running on a host, and checks that none runs elsewhere.
+    pub fn observe_running(
         &mut self,
         machine: usize,
         vms: impl Iterator<Item = VmId>,
@@ -39,14 +39,14 @@ impl Machines {
         for vm in vms {
             if let Some(other) = self.running.insert(vm, machine) {
                 let detail = format!("{vm} runs on hosts {} and {}", other + 1, machine + 1);
-                return Err(Rule::VmsRunOnce.broken(detail));
+                return Err(Invariant::VmsRunOnce.violated(detail));
             }
         }
         Ok(())
     }
 
-    /// A machine may run these protected VMs, each until then, and no others.
-    pub fn see_leases(
+    /// Records the leases of a host, and checks that none overlaps with another host's.
+    pub fn observe_leases(
         &mut self,
         machine: usize,
         now: Duration,
@@ -58,26 +58,27 @@ impl Machines {
             if let Some(((_, other), until)) = others {
                 let (one, other) = (machine + 1, other + 1);
                 let detail = format!(
-                    "{vm} is host {other}'s until {until:.1?} and host {one}'s until {end:.1?}"
+                    "{vm} is leased to host {other} until {until:.1?} and to host {one} until \
+                     {end:.1?}"
                 );
-                return Err(Rule::LeasesDoNotMeet.broken(detail));
+                return Err(Invariant::LeasesDoNotOverlap.violated(detail));
             }
             self.leases.insert((vm, machine), end);
         }
         Ok(())
     }
 
-    /// A client asks for something that halts a VM, at least for a moment.
+    /// Records a client request that may stop a VM.
     pub fn allow_halt(&mut self, vm: VmId) {
         self.may_halt.insert(vm);
     }
 
-    /// An agent halts a VM.
-    pub fn see_halt(&self, machine: usize, vm: VmId) -> Result<(), Violation> {
+    /// Checks that a VM being stopped had a matching request.
+    pub fn observe_halt(&self, machine: usize, vm: VmId) -> Result<(), Violation> {
         if self.may_halt.contains(&vm) {
             return Ok(());
         }
-        let detail = format!("host {} halts {vm}, and nobody asked for that", machine + 1);
-        Err(Rule::NothingIsHaltedUnasked.broken(detail))
+        let detail = format!("host {} stopped {vm} without a request", machine + 1);
+        Err(Invariant::NoUnrequestedStop.violated(detail))
     }
 }

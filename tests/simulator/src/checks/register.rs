@@ -1,58 +1,56 @@
-//! Linearizability: what clients were told fits one order of what they asked, in which each request
-//! takes effect between its beginning and its end (Herlihy, Wing 1990).
+//! Linearizability checker (Herlihy and Wing, 1990).
 //!
-//! User names are registers: one is free or somebody's. Names have nothing to do with each other, so
-//! each is checked by itself. The search goes through beginnings and ends in the order of time and
-//! keeps every way in which things can stand (Lowe 2017, just-in-time linearisation); as few requests
-//! overlap, there are few.
+//! Each user name is an independent register that is either free or owned. The checker walks
+//! invocations and responses in time order and tracks every possible state (just-in-time
+//! linearization; Lowe, 2017). Few requests overlap, so there are few states.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use novacron_protocol::UserId;
 
-use super::{Rule, Violation};
+use super::{Invariant, Violation};
 
-/// What a client wants of a name.
+/// An operation on a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Act {
-    /// Be this user's, if it is free.
+pub enum RegisterOp {
+    /// Assigns the name to this user if it is free.
     Take(UserId),
-    /// Be free again, if it is this user's.
+    /// Frees the name if this user owns it.
     Free(UserId),
-    Look,
+    Read,
 }
 
-/// What it was told.
+/// The result that a client received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answer {
+pub enum RegisterResult {
     Done,
-    /// It is taken, or not that user's.
-    Refused,
+    /// The name was taken, or not owned by the user.
+    Rejected,
     Seen(Option<UserId>),
 }
 
-/// One request, from the first try to the answer.
+/// One request, from its first attempt to its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deed {
+pub struct RequestRecord {
     pub client: usize,
-    pub begun: Duration,
-    pub act: Act,
-    /// `None` when the client gave up: it may have been done, or be done yet.
-    pub end: Option<(Duration, Answer)>,
+    pub started: Duration,
+    pub op: RegisterOp,
+    /// `None` if the client gave up. The request may still take effect at any time.
+    pub end: Option<(Duration, RegisterResult)>,
 }
 
-/// All that clients have asked, by name.
+/// All client requests, by name.
 #[derive(Debug, Default)]
 pub struct History {
-    names: BTreeMap<String, Vec<Deed>>,
+    names: BTreeMap<String, Vec<RequestRecord>>,
 }
 
 impl History {
-    pub fn add(&mut self, name: &str, deed: Deed) {
-        // A look of which nothing is known proves nothing.
-        if deed.act != Act::Look || deed.end.is_some() {
-            self.names.entry(name.to_owned()).or_default().push(deed);
+    pub fn add(&mut self, name: &str, record: RequestRecord) {
+        // A read without a response constrains no ordering.
+        if record.op != RegisterOp::Read || record.end.is_some() {
+            self.names.entry(name.to_owned()).or_default().push(record);
         }
     }
 
@@ -61,50 +59,49 @@ impl History {
     }
 
     pub fn check(&self) -> Result<(), Violation> {
-        self.names.iter().try_for_each(|(name, deeds)| check(name, deeds))
+        self.names.iter().try_for_each(|(name, records)| check(name, records))
     }
 }
 
-/// One way in which things can stand: whose the name is, and which of the open requests have taken
-/// effect already.
-type Standing = (Option<UserId>, BTreeSet<usize>);
+/// A possible state: the name's owner, and the open requests that have already taken effect.
+type Linearization = (Option<UserId>, BTreeSet<usize>);
 
-fn check(name: &str, deeds: &[Deed]) -> Result<(), Violation> {
-    let mut moments: Vec<(Duration, bool, usize)> = Vec::new();
-    for (number, deed) in deeds.iter().enumerate() {
-        // At the same moment beginnings come first: that allows more.
-        moments.push((deed.begun, false, number));
-        moments.extend(deed.end.map(|(at, _)| (at, true, number)));
+fn check(name: &str, records: &[RequestRecord]) -> Result<(), Violation> {
+    let mut timeline: Vec<(Duration, bool, usize)> = Vec::new();
+    for (number, record) in records.iter().enumerate() {
+        // Invocations sort before simultaneous responses, so those requests count as concurrent.
+        timeline.push((record.started, false, number));
+        timeline.extend(record.end.map(|(at, _)| (at, true, number)));
     }
-    moments.sort_unstable();
+    timeline.sort_unstable();
     let mut open = BTreeSet::new();
-    let mut standings: BTreeSet<Standing> = BTreeSet::from([(None, BTreeSet::new())]);
-    for (at, is_end, number) in moments {
+    let mut candidates: BTreeSet<Linearization> = BTreeSet::from([(None, BTreeSet::new())]);
+    for (at, is_end, number) in timeline {
         if !is_end {
             open.insert(number);
             continue;
         }
-        standings = done_by_now(standings, deeds, &open, number);
+        candidates = done_by_now(candidates, records, &open, number);
         open.remove(&number);
-        if standings.is_empty() {
-            let deed = &deeds[number];
-            let told = story(deeds, deed.begun, at);
-            let detail = format!("no order of requests explains what was told of {name}:\n{told}");
-            return Err(Rule::Linearizable.broken(detail));
+        if candidates.is_empty() {
+            let record = &records[number];
+            let observed = format_history(records, record.started, at);
+            let detail = format!("the history of {name} is not linearizable:\n{observed}");
+            return Err(Invariant::Linearizable.violated(detail));
         }
     }
     Ok(())
 }
 
-/// All that can be the case now that `ended` has taken effect.
+/// All possible states in which request `ended` has taken effect.
 fn done_by_now(
-    standings: BTreeSet<Standing>,
-    deeds: &[Deed],
+    candidates: BTreeSet<Linearization>,
+    records: &[RequestRecord],
     open: &BTreeSet<usize>,
     ended: usize,
-) -> BTreeSet<Standing> {
-    let mut known = standings.clone();
-    let mut todo: Vec<Standing> = standings.into_iter().collect();
+) -> BTreeSet<Linearization> {
+    let mut known = candidates.clone();
+    let mut todo: Vec<Linearization> = candidates.into_iter().collect();
     let mut after = BTreeSet::new();
     while let Some((owner, mut done)) = todo.pop() {
         if done.contains(&ended) {
@@ -113,7 +110,7 @@ fn done_by_now(
             continue;
         }
         for number in open.iter().filter(|number| !done.contains(number)) {
-            let Some(next) = effect(owner, &deeds[*number]) else { continue };
+            let Some(next) = effect(owner, &records[*number]) else { continue };
             let mut done = done.clone();
             done.insert(*number);
             if known.insert((next, done.clone())) {
@@ -124,30 +121,30 @@ fn done_by_now(
     after
 }
 
-/// Whose the name is after `deed`, if that could take effect now and be answered as it was.
-fn effect(owner: Option<UserId>, deed: &Deed) -> Option<Option<UserId>> {
-    let (next, answer) = match deed.act {
-        Act::Take(user) if owner.is_none() => (Some(user), Answer::Done),
-        Act::Free(user) if owner == Some(user) => (None, Answer::Done),
-        Act::Take(_) | Act::Free(_) => (owner, Answer::Refused),
-        Act::Look => (owner, Answer::Seen(owner)),
+/// The owner after `record` takes effect, or `None` if that contradicts its response.
+fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId>> {
+    let (next, result) = match record.op {
+        RegisterOp::Take(user) if owner.is_none() => (Some(user), RegisterResult::Done),
+        RegisterOp::Free(user) if owner == Some(user) => (None, RegisterResult::Done),
+        RegisterOp::Take(_) | RegisterOp::Free(_) => (owner, RegisterResult::Rejected),
+        RegisterOp::Read => (owner, RegisterResult::Seen(owner)),
     };
-    deed.end.is_none_or(|(_, told)| told == answer).then_some(next)
+    record.end.is_none_or(|(_, observed)| observed == result).then_some(next)
 }
 
-/// What clients did from a while before `from` until `until`.
-fn story(deeds: &[Deed], from: Duration, until: Duration) -> String {
+/// Formats the requests from five seconds before `from` up to `until`.
+fn format_history(records: &[RequestRecord], from: Duration, until: Duration) -> String {
     let from = from.saturating_sub(Duration::from_secs(5));
-    let near = |deed: &&Deed| deed.begun <= until && deed.end.is_none_or(|(at, _)| at >= from);
-    let line = |deed: &Deed| {
-        let begun = deed.begun.as_secs_f64();
-        let end = match deed.end {
-            Some((at, answer)) => format!("{:.6}: {answer:?}", at.as_secs_f64()),
+    let near = |record: &&RequestRecord| record.started <= until && record.end.is_none_or(|(at, _)| at >= from);
+    let line = |record: &RequestRecord| {
+        let started = record.started.as_secs_f64();
+        let end = match record.end {
+            Some((at, result)) => format!("{:.6}: {result:?}", at.as_secs_f64()),
             None => "no answer".to_owned(),
         };
-        format!("    client {} {:?}, {begun:.6} to {end}", deed.client + 1, deed.act)
+        format!("    client {} {:?}, {started:.6} to {end}", record.client + 1, record.op)
     };
-    deeds.iter().filter(near).map(line).collect::<Vec<_>>().join("\n")
+    records.iter().filter(near).map(line).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
@@ -159,51 +156,51 @@ mod tests {
         UserId::from_uuid(Uuid::from_u128(n))
     }
 
-    fn history(deeds: &[(u64, Option<u64>, Act, Answer)]) -> Result<(), Violation> {
+    fn history(records: &[(u64, Option<u64>, RegisterOp, RegisterResult)]) -> Result<(), Violation> {
         let mut history = History::default();
-        for (client, (begun, ended, act, answer)) in deeds.iter().enumerate() {
-            let end = ended.map(|at| (Duration::from_secs(at), *answer));
-            let begun = Duration::from_secs(*begun);
-            history.add("name", Deed { client, begun, act: *act, end });
+        for (client, (started, ended, op, result)) in records.iter().enumerate() {
+            let end = ended.map(|at| (Duration::from_secs(at), *result));
+            let started = Duration::from_secs(*started);
+            history.add("name", RequestRecord { client, started, op: *op, end });
         }
         history.check()
     }
 
     #[test]
-    fn what_overlaps_may_have_happened_in_any_order() {
+    fn concurrent_requests_may_take_effect_in_any_order() {
         let (one, two) = (user(1), user(2));
         let overlapping = [
-            (0, Some(10), Act::Take(one), Answer::Refused),
-            (1, Some(9), Act::Take(two), Answer::Done),
-            (2, Some(3), Act::Look, Answer::Seen(None)),
-            (4, Some(5), Act::Look, Answer::Seen(Some(two))),
+            (0, Some(10), RegisterOp::Take(one), RegisterResult::Rejected),
+            (1, Some(9), RegisterOp::Take(two), RegisterResult::Done),
+            (2, Some(3), RegisterOp::Read, RegisterResult::Seen(None)),
+            (4, Some(5), RegisterOp::Read, RegisterResult::Seen(Some(two))),
         ];
         assert_eq!(history(&overlapping), Ok(()));
     }
 
     #[test]
-    fn a_look_that_misses_what_was_done_before_is_found() {
+    fn stale_read_is_detected() {
         let stale = [
-            (0, Some(1), Act::Take(user(1)), Answer::Done),
-            (2, Some(3), Act::Look, Answer::Seen(None)),
+            (0, Some(1), RegisterOp::Take(user(1)), RegisterResult::Done),
+            (2, Some(3), RegisterOp::Read, RegisterResult::Seen(None)),
         ];
-        assert_eq!(history(&stale).unwrap_err().rule, Rule::Linearizable);
+        assert_eq!(history(&stale).unwrap_err().invariant, Invariant::Linearizable);
     }
 
     #[test]
     fn a_request_without_an_answer_may_take_effect_late_or_never_but_not_twice() {
-        let (one, look) = (user(1), Act::Look);
+        let (one, read) = (user(1), RegisterOp::Read);
         let late = [
-            (0, None, Act::Take(one), Answer::Done),
-            (5, Some(6), look, Answer::Seen(None)),
-            (7, Some(8), look, Answer::Seen(Some(one))),
+            (0, None, RegisterOp::Take(one), RegisterResult::Done),
+            (5, Some(6), read, RegisterResult::Seen(None)),
+            (7, Some(8), read, RegisterResult::Seen(Some(one))),
         ];
         assert_eq!(history(&late), Ok(()));
         let twice = [
-            (0, None, Act::Take(one), Answer::Done),
-            (1, Some(2), look, Answer::Seen(Some(one))),
-            (3, Some(4), Act::Free(one), Answer::Done),
-            (5, Some(6), look, Answer::Seen(Some(one))),
+            (0, None, RegisterOp::Take(one), RegisterResult::Done),
+            (1, Some(2), read, RegisterResult::Seen(Some(one))),
+            (3, Some(4), RegisterOp::Free(one), RegisterResult::Done),
+            (5, Some(6), read, RegisterResult::Seen(Some(one))),
         ];
         assert!(history(&twice).is_err());
     }

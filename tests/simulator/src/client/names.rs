@@ -1,58 +1,58 @@
-//! A client that fights with others for names of users: whoever comes first has one.
+//! A workload in which clients contend for a few user names.
 
 use std::time::Duration;
 
-use novacron_controlplane::cluster::Written;
+use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane_core::command::NewUser;
 use novacron_controlplane_core::user::Role;
-use novacron_controlplane_core::{Command, Outcome, RefusalCode, State};
+use novacron_controlplane_core::{Command, Outcome, RejectionCode, State};
 use novacron_protocol::{Digest, Name, UserId};
 
-use super::{Reply, Wish};
-use crate::checks::{Act, Answer};
-use crate::dice::Dice;
+use super::{ClientReply, ClientIntent};
+use crate::checks::{RegisterOp, RegisterResult};
+use crate::dice::SimRng;
 
-/// Names at a time, and for how long: the history of each stays short.
+/// Number of names in use at a time. Names rotate, which keeps each history short.
 const NAMES: u64 = 3;
-const NAMES_LAST: Duration = Duration::from_secs(40);
+const NAME_ROTATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Default)]
-pub(super) struct Names {
-    /// Whose the last name is, as far as is known.
+pub(super) struct NameWorkload {
+    /// The last name used and its owner, if known.
     known: Option<(String, UserId)>,
 }
 
-impl Names {
-    pub(super) fn think(&mut self, now: Duration, dice: &mut Dice) -> (Wish, Option<Command>) {
-        let age = now.as_secs() / NAMES_LAST.as_secs();
-        let name = format!("user-{age}-{}", dice.below(NAMES));
+impl NameWorkload {
+    pub(super) fn next_request(&mut self, now: Duration, rng: &mut SimRng) -> (ClientIntent, Option<Command>) {
+        let age = now.as_secs() / NAME_ROTATION.as_secs();
+        let name = format!("user-{age}-{}", rng.below(NAMES));
         let known = self.known.take().filter(|(known, _)| *known == name);
-        let act = match (dice.below(4), known) {
-            (0, _) => Act::Take(UserId::from_uuid(dice.uuid())),
-            (1 | 2, Some((_, user))) => Act::Free(user),
-            _ => Act::Look,
+        let op = match (rng.below(4), known) {
+            (0, _) => RegisterOp::Take(UserId::from_uuid(rng.uuid())),
+            (1 | 2, Some((_, user))) => RegisterOp::Free(user),
+            _ => RegisterOp::Read,
         };
-        let command = match act {
-            Act::Look => None,
-            Act::Free(user) => Some(Command::DeleteUser { user }),
-            Act::Take(id) => Some(Command::CreateUser(new_user(id, &name))),
+        let command = match op {
+            RegisterOp::Read => None,
+            RegisterOp::Free(user) => Some(Command::DeleteUser { user }),
+            RegisterOp::Take(id) => Some(Command::CreateUser(new_user(id, &name))),
         };
-        (Wish::Name { name, act }, command)
+        (ClientIntent::Name { name, op }, command)
     }
 
-    pub(super) fn learn(&mut self, name: &str, act: Act, reply: &Reply) -> Answer {
-        let answer = match reply {
-            Reply::State(state) => Answer::Seen(owner(state, name)),
-            Reply::Written(written) => judge(written),
-            Reply::Unavailable => unreachable!("it is asked again"),
-            Reply::TooNew => unreachable!("names are as old as the protocol"),
+    pub(super) fn handle_reply(&mut self, name: &str, op: RegisterOp, reply: &ClientReply) -> RegisterResult {
+        let result = match reply {
+            ClientReply::State(state) => RegisterResult::Seen(owner(state, name)),
+            ClientReply::Written(written) => result_of(written),
+            ClientReply::Unavailable => unreachable!("unavailable requests are retried"),
+            ClientReply::TooNew => unreachable!("every release supports user commands"),
         };
-        self.known = match (act, answer) {
-            (Act::Take(user), Answer::Done) => Some((name.to_owned(), user)),
-            (Act::Look, Answer::Seen(owner)) => owner.map(|owner| (name.to_owned(), owner)),
+        self.known = match (op, result) {
+            (RegisterOp::Take(user), RegisterResult::Done) => Some((name.to_owned(), user)),
+            (RegisterOp::Read, RegisterResult::Seen(owner)) => owner.map(|owner| (name.to_owned(), owner)),
             _ => None,
         };
-        answer
+        result
     }
 }
 
@@ -65,12 +65,12 @@ fn owner(state: &State, name: &str) -> Option<UserId> {
     state.users().find(|user| user.name.as_str() == name).map(|user| user.id)
 }
 
-fn judge(written: &Written) -> Answer {
+fn result_of(written: &WriteResult) -> RegisterResult {
     match &written.applied {
-        Ok(Outcome::User(_) | Outcome::Done) => Answer::Done,
-        Err(refusal) if matches!(refusal.code, RefusalCode::NameTaken | RefusalCode::NotFound) => {
-            Answer::Refused
+        Ok(Outcome::User(_) | Outcome::Done) => RegisterResult::Done,
+        Err(rejection) if matches!(rejection.code, RejectionCode::NameTaken | RejectionCode::NotFound) => {
+            RegisterResult::Rejected
         }
-        other => panic!("an answer of another kind than asked for: {other:?}"),
+        other => panic!("unexpected response: {other:?}"),
     }
 }

@@ -1,71 +1,71 @@
-//! The guard beside an agent, and the file that both know. It outlives the agent, and ends protected VMs
-//! when their lease is over, past agent and hypervisor.
+//! The simulated fencer and its lease file. It outlives the agent and kills protected VMs when
+//! their lease expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_agent_core::Host;
+use novacron_agent_core::HostReconciler;
 use novacron_protocol::VmId;
-use novacron_protocol::lease::{self, FENCE_LEAD, KILL_LEAD};
-use novacron_protocol::vm::{DesiredVm, Target};
+use novacron_protocol::lease::{self, FENCE_MARGIN, KILL_MARGIN};
+use novacron_protocol::vm::{DesiredVm, TargetState};
 
 #[derive(Debug, Default)]
-pub(super) struct Guard {
-    /// When the newest heartbeat was sent that a leader answered, since the machine has power.
-    answered: Option<Duration>,
-    guarded: BTreeMap<VmId, Guarded>,
+pub(super) struct Fencer {
+    /// Send time of the latest heartbeat that a leader answered during this boot.
+    lease_start: Option<Duration>,
+    protected: BTreeMap<VmId, ProtectedVm>,
 }
 
 #[derive(Debug)]
-struct Guarded {
-    /// When it became known that the VM, which ran already, needs a lease.
+struct ProtectedVm {
+    /// The time at which an already running VM started to need a lease.
     since: Option<Duration>,
-    /// It is to be removed: another host may have it.
+    /// Whether the VM is being removed, possibly after a failover.
     is_leaving: bool,
 }
 
-impl Guard {
-    pub(super) fn answered(&self) -> Option<Duration> {
-        self.answered
+impl Fencer {
+    pub(super) fn lease_start(&self) -> Option<Duration> {
+        self.lease_start
     }
 
     pub(super) fn renew(&mut self, sent: Duration) {
-        self.answered = self.answered.max(Some(sent));
+        self.lease_start = self.lease_start.max(Some(sent));
     }
 
-    /// The agent acts on another desired set.
-    pub(super) fn note(&mut self, core: &Host) {
-        let guarded = |(vm, since): (&DesiredVm, _)| {
-            (vm.id, Guarded { since, is_leaving: vm.target == Target::Absent })
+    /// Updates the protected VMs from the agent's desired set.
+    pub(super) fn update(&mut self, core: &HostReconciler) {
+        let protected = |(vm, since): (&DesiredVm, _)| {
+            (vm.id, ProtectedVm { since, is_leaving: vm.target == TargetState::Absent })
         };
-        self.guarded = core.guarded().map(guarded).collect();
+        self.protected = core.protected().map(protected).collect();
     }
 
-    /// The machine has lost its power: leases are of one boot.
+    /// Drops the lease, which does not survive a reboot.
     pub(super) fn handle_power_lost(&mut self) {
-        self.answered = None;
-        self.guarded.values_mut().for_each(|vm| vm.since = None);
+        self.lease_start = None;
+        self.protected.values_mut().for_each(|vm| vm.since = None);
     }
 
-    /// Until when each VM may run here.
+    /// The lease expiry of each protected VM.
     pub(super) fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
-        let held = self.guarded.iter().filter(|(_, vm)| !vm.is_leaving);
+        let held = self.protected.iter().filter(|(_, vm)| !vm.is_leaving);
         held.map(|(id, vm)| (*id, self.end_of(vm)))
     }
 
-    /// VMs that may not be left running.
+    /// VMs that the fencer must kill now.
     pub(super) fn overdue(&self, now: Duration) -> impl Iterator<Item = VmId> {
-        let is_over = move |vm: &Guarded| now + KILL_LEAD >= self.end_of(vm);
-        self.guarded.iter().filter(move |(_, vm)| is_over(vm)).map(|(id, _)| *id)
+        let is_over = move |vm: &ProtectedVm| now + KILL_MARGIN >= self.end_of(vm);
+        self.protected.iter().filter(move |(_, vm)| is_over(vm)).map(|(id, _)| *id)
     }
 
-    /// Whether the agent has a reason of its own to halt `vm`.
+    /// Whether the agent may stop `vm` without a client request.
     pub(super) fn may_halt(&self, now: Duration, vm: VmId) -> bool {
-        let vm = self.guarded.get(&vm);
-        vm.is_some_and(|vm| vm.is_leaving || now + FENCE_LEAD >= self.end_of(vm))
+        let vm = self.protected.get(&vm);
+        vm.is_some_and(|vm| vm.is_leaving || now + FENCE_MARGIN >= self.end_of(vm))
     }
 
-    fn end_of(&self, vm: &Guarded) -> Duration {
-        lease::end(self.answered, vm.since)
+    fn end_of(&self, vm: &ProtectedVm) -> Duration {
+        lease::expiry(self.lease_start, vm.since)
     }
 }

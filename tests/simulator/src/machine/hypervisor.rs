@@ -1,33 +1,33 @@
-//! A hypervisor as a value: domains that are on or off.
+//! An in-memory hypervisor that tracks only domain states.
 
 use std::collections::BTreeMap;
 
-use novacron_agent_core::{Domain, DomainState, Outcome, Task};
+use novacron_agent_core::{DomainInfo, DomainState, TaskOutcome, VmTask};
 use novacron_protocol::VmId;
-use novacron_protocol::vm::ErrandTask;
+use novacron_protocol::vm::OneShotKind;
 
 #[derive(Debug, Default)]
 pub struct Hypervisor {
     domains: BTreeMap<VmId, DomainState>,
-    /// Counts the starts of each.
+    /// Number of starts of each domain.
     boots: BTreeMap<VmId, u64>,
-    is_away: bool,
+    is_unreachable: bool,
 }
 
 impl Hypervisor {
-    /// All domains; `None` when it does not answer.
-    pub fn domains(&self) -> Option<Vec<Domain>> {
-        let domain = |(id, state): (&VmId, &DomainState)| Domain::new(*id, *state);
-        (!self.is_away).then(|| self.domains.iter().map(domain).collect())
+    /// All domains, or `None` while the hypervisor is unreachable.
+    pub fn domains(&self) -> Option<Vec<DomainInfo>> {
+        let domain = |(id, state): (&VmId, &DomainState)| DomainInfo::new(*id, *state);
+        (!self.is_unreachable).then(|| self.domains.iter().map(domain).collect())
     }
 
-    /// Domains that are on, whether it answers or not.
+    /// The running domains, even while the hypervisor is unreachable.
     pub fn running(&self) -> impl Iterator<Item = VmId> {
         self.domains.iter().filter(|(_, state)| **state != DomainState::Off).map(|(id, _)| *id)
     }
 
-    pub fn set_away(&mut self, is_away: bool) {
-        self.is_away = is_away;
+    pub fn set_unreachable(&mut self, is_unreachable: bool) {
+        self.is_unreachable = is_unreachable;
     }
 
     /// The machine loses its power, and its domains with it.
@@ -35,12 +35,12 @@ impl Hypervisor {
         self.domains.values_mut().for_each(|state| *state = DomainState::Off);
     }
 
-    /// The number of its last start.
+    /// How often `vm` has been started.
     pub fn boot(&self, vm: VmId) -> u64 {
         self.boots.get(&vm).copied().unwrap_or(0)
     }
 
-    /// A guest goes off by itself, unless it was started anew since.
+    /// Powers a guest off, unless it has been restarted since `boot`.
     pub fn power_off(&mut self, vm: VmId, boot: u64) {
         if self.boot(vm) == boot
             && let Some(state) = self.domains.get_mut(&vm)
@@ -49,35 +49,35 @@ impl Hypervisor {
         }
     }
 
-    pub fn carry_out(&mut self, vm: VmId, task: &Task) -> Outcome {
-        if self.is_away {
-            return Outcome::Unreachable;
+    pub fn execute(&mut self, vm: VmId, task: &VmTask) -> TaskOutcome {
+        if self.is_unreachable {
+            return TaskOutcome::Unreachable;
         }
         match task {
-            Task::Prepare(_) => Outcome::Done,
-            Task::Define(_) => {
+            VmTask::Prepare(_) => TaskOutcome::Done,
+            VmTask::Define(_) => {
                 self.domains.entry(vm).or_insert(DomainState::Off);
-                Outcome::Done
+                TaskOutcome::Done
             }
-            Task::Start => {
+            VmTask::Start => {
                 *self.boots.entry(vm).or_default() += 1;
                 self.switch(vm, DomainState::On)
             }
-            Task::Resume | Task::Pause | Task::Errand(..) if !self.is_on(vm) => {
-                Outcome::Refused("the domain is off".to_owned())
+            VmTask::Resume | VmTask::Pause | VmTask::Action(..) if !self.is_on(vm) => {
+                TaskOutcome::Rejected("the domain is off".to_owned())
             }
-            Task::Resume | Task::Errand(ErrandTask::Resume, _) => self.switch(vm, DomainState::On),
-            Task::Pause => self.switch(vm, DomainState::Paused),
-            Task::Errand(..) => Outcome::Done,
-            // Nobody asks for migrations here yet.
-            Task::Leave(_) | Task::Tell(_) => Outcome::Refused("no host takes VMs".to_owned()),
-            Task::Shutdown if self.domains.contains_key(&vm) => Outcome::Done,
-            Task::Shutdown => Outcome::NotFound,
-            Task::Destroy => self.switch(vm, DomainState::Off),
-            Task::Remove(_) if self.is_on(vm) => Outcome::Refused("the domain is on".to_owned()),
-            Task::Remove(_) => {
+            VmTask::Resume | VmTask::Action(OneShotKind::Resume, _) => self.switch(vm, DomainState::On),
+            VmTask::Pause => self.switch(vm, DomainState::Paused),
+            VmTask::Action(..) => TaskOutcome::Done,
+            // The workloads do not request migrations.
+            VmTask::Migrate(_) | VmTask::Confirm(_) => TaskOutcome::Rejected("no host takes VMs".to_owned()),
+            VmTask::Shutdown if self.domains.contains_key(&vm) => TaskOutcome::Done,
+            VmTask::Shutdown => TaskOutcome::NotFound,
+            VmTask::Destroy => self.switch(vm, DomainState::Off),
+            VmTask::Remove(_) if self.is_on(vm) => TaskOutcome::Rejected("the domain is on".to_owned()),
+            VmTask::Remove(_) => {
                 self.domains.remove(&vm);
-                Outcome::Done
+                TaskOutcome::Done
             }
         }
     }
@@ -86,13 +86,13 @@ impl Hypervisor {
         self.domains.get(&vm).is_some_and(|state| *state != DomainState::Off)
     }
 
-    fn switch(&mut self, vm: VmId, to: DomainState) -> Outcome {
+    fn switch(&mut self, vm: VmId, to: DomainState) -> TaskOutcome {
         match self.domains.get_mut(&vm) {
             Some(state) => {
                 *state = to;
-                Outcome::Done
+                TaskOutcome::Done
             }
-            None => Outcome::NotFound,
+            None => TaskOutcome::NotFound,
         }
     }
 }

@@ -1,98 +1,98 @@
-//! What others have asked of a member and wait for: as `cluster.rs` answers, without sessions.
+//! Pending client requests and snapshot installs on a member.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use novacron_controlplane::cluster::Written;
+use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane::raft::{
-    Handle, ProposeRefusal, ReadRefusal, SnapshotDelivery, SnapshotRefusal,
+    RaftHandle, ProposeRejection, ReadRejection, SnapshotDelivery, SnapshotRejection,
 };
 use novacron_controlplane_core::Envelope;
 use novacron_controlplane_core::State;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
-use super::Turn;
-use crate::client::{Ask, Reply};
+use super::MemberTurn;
+use crate::client::{Send, ClientReply};
 
-/// Who asked, and which of its requests that is.
+/// Identifies a client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
     pub client: usize,
     pub request: u64,
-    /// The member that has passed it on, and passes the answer back.
-    pub by: Option<usize>,
+    /// The member that forwarded the request and relays the reply.
+    pub forwarded_by: Option<usize>,
 }
 
-/// What became of a request that came in.
+/// How a member handled an incoming request.
 #[derive(Debug)]
-pub enum Heard {
-    Taken,
-    /// The leader has to answer that.
-    PassOn(MemberId, Ask),
-    Refused,
+pub enum Admission {
+    Accepted,
+    /// The request must be forwarded to the leader.
+    Forward(MemberId, Send),
+    Rejected,
 }
 
 #[derive(Default)]
-pub struct Calls {
-    waiting: Vec<Waiting>,
+pub struct PendingCalls {
+    waiting: Vec<PendingCall>,
 }
 
-/// An answer of the driver.
-pub(super) enum Answer<T> {
+/// A response from the Raft driver, polled manually.
+pub(super) enum DriverResponse<T> {
     Ready(T),
     Pending(Pin<Box<dyn Future<Output = T>>>),
 }
 
-enum Waiting {
-    Write { caller: Caller, answer: Answer<Result<Written, ProposeRefusal>> },
-    Index { caller: Caller, until: Duration, answer: Answer<Result<LogIndex, ReadRefusal>> },
+enum PendingCall {
+    Write { caller: Caller, response: DriverResponse<Result<WriteResult, ProposeRejection>> },
+    Index { caller: Caller, until: Duration, response: DriverResponse<Result<LogIndex, ReadRejection>> },
     Read { caller: Caller, index: LogIndex },
-    Snapshot { delivery: Box<SnapshotDelivery>, answer: Answer<Result<(), SnapshotRefusal>> },
+    Snapshot { delivery: Box<SnapshotDelivery>, response: DriverResponse<Result<(), SnapshotRejection>> },
 }
 
-impl Calls {
-    /// Takes a request that came in at `now`, which is `at` by the member's wall clock.
+impl PendingCalls {
+    /// Accepts a request at simulation time `now`. `at` is the member's wall-clock time.
     pub fn begin(
         &mut self,
         now: Duration,
         at: Timestamp,
-        handle: &Handle,
+        handle: &RaftHandle,
         caller: Caller,
-        ask: Ask,
-    ) -> Heard {
+        payload: Send,
+    ) -> Admission {
         let status = *handle.status().borrow();
         let handle = handle.clone();
-        match ask {
-            Ask::Read => {
-                let answer = Answer::of(async move { handle.read_index().await });
-                self.waiting.push(Waiting::Index { caller, until: now + READ_TRY, answer });
+        match payload {
+            Send::Read => {
+                let response = DriverResponse::of(async move { handle.read_index().await });
+                self.waiting.push(PendingCall::Index { caller, until: now + READ_TIMEOUT, response });
             }
-            Ask::Write(envelope) if status.leads() => {
+            Send::Write(envelope) if status.is_leader() => {
                 let envelope = Envelope { at, ..*envelope };
-                let command = envelope.encode().expect("clients ask for little");
-                let answer = Answer::of(async move { handle.propose(command).await });
-                self.waiting.push(Waiting::Write { caller, answer });
+                let command = envelope.encode().expect("client commands are small");
+                let response = DriverResponse::of(async move { handle.propose(command).await });
+                self.waiting.push(PendingCall::Write { caller, response });
             }
-            ask @ Ask::Write(_) => {
-                return match status.leader.filter(|_| caller.by.is_none()) {
-                    Some(leader) => Heard::PassOn(leader, ask),
-                    None => Heard::Refused,
+            payload @ Send::Write(_) => {
+                return match status.leader.filter(|_| caller.forwarded_by.is_none()) {
+                    Some(leader) => Admission::Forward(leader, payload),
+                    None => Admission::Rejected,
                 };
             }
         }
-        Heard::Taken
+        Admission::Accepted
     }
 
-    pub fn take_snapshot(&mut self, handle: &Handle, delivery: SnapshotDelivery) {
+    pub fn take_snapshot(&mut self, handle: &RaftHandle, delivery: SnapshotDelivery) {
         let handle = handle.clone();
         let (message, state) = (delivery.message.clone(), delivery.state.clone());
-        let answer = Answer::of(async move { handle.handle_snapshot(message, state).await });
-        self.waiting.push(Waiting::Snapshot { delivery: Box::new(delivery), answer });
+        let response = DriverResponse::of(async move { handle.handle_snapshot(message, state).await });
+        self.waiting.push(PendingCall::Snapshot { delivery: Box::new(delivery), response });
     }
 
-    /// Asks for all answers; those that are there go into `turn`.
-    pub(super) fn poll(&mut self, now: Duration, handle: &Handle, turn: &mut Turn) {
+    /// Polls all pending calls and adds the completed ones to `turn`.
+    pub(super) fn poll(&mut self, now: Duration, handle: &RaftHandle, turn: &mut MemberTurn) {
         if self.waiting.is_empty() {
             return;
         }
@@ -105,65 +105,65 @@ impl Calls {
     }
 }
 
-impl Waiting {
-    /// Gives itself back as long as there is no answer.
+impl PendingCall {
+    /// Polls the call, and returns it if it is still pending.
     fn poll(
         self,
         now: Duration,
-        handle: &Handle,
+        handle: &RaftHandle,
         applied: LogIndex,
-        turn: &mut Turn,
+        turn: &mut MemberTurn,
     ) -> Option<Self> {
         match self {
-            Self::Write { caller, answer } => match answer.poll() {
-                Answer::Ready(Ok(written)) => turn.replies.push((caller, Reply::Written(written))),
-                Answer::Ready(Err(ProposeRefusal::TooNew(_))) => {
-                    turn.replies.push((caller, Reply::TooNew));
+            Self::Write { caller, response } => match response.poll() {
+                DriverResponse::Ready(Ok(written)) => turn.replies.push((caller, ClientReply::Written(written))),
+                DriverResponse::Ready(Err(ProposeRejection::TooNew(_))) => {
+                    turn.replies.push((caller, ClientReply::TooNew));
                 }
-                Answer::Ready(Err(_)) => turn.replies.push((caller, Reply::Unavailable)),
-                answer => return Some(Self::Write { caller, answer }),
+                DriverResponse::Ready(Err(_)) => turn.replies.push((caller, ClientReply::Unavailable)),
+                response => return Some(Self::Write { caller, response }),
             },
-            Self::Index { caller, until, answer } => match answer.poll() {
-                Answer::Ready(Ok(index)) => {
+            Self::Index { caller, until, response } => match response.poll() {
+                DriverResponse::Ready(Ok(index)) => {
                     return Self::Read { caller, index }.poll(now, handle, applied, turn);
                 }
-                answer @ Answer::Pending(_) if now < until => {
-                    return Some(Self::Index { caller, until, answer });
+                response @ DriverResponse::Pending(_) if now < until => {
+                    return Some(Self::Index { caller, until, response });
                 }
-                _ => turn.replies.push((caller, Reply::Unavailable)),
+                _ => turn.replies.push((caller, ClientReply::Unavailable)),
             },
             Self::Read { caller, index } if applied < index => {
                 return Some(Self::Read { caller, index });
             }
             Self::Read { caller, .. } => {
                 let state = Box::new(State::clone(&handle.state().borrow()));
-                turn.replies.push((caller, Reply::State(state)));
+                turn.replies.push((caller, ClientReply::State(state)));
             }
-            Self::Snapshot { delivery, answer } => match answer.poll() {
-                Answer::Ready(Ok(())) => turn.installed.push(*delivery),
-                // Dropped, it counts as lost.
-                Answer::Ready(Err(_)) => {}
-                answer => return Some(Self::Snapshot { delivery, answer }),
+            Self::Snapshot { delivery, response } => match response.poll() {
+                DriverResponse::Ready(Ok(())) => turn.installed.push(*delivery),
+                // Dropping a delivery reports it as failed.
+                DriverResponse::Ready(Err(_)) => {}
+                response => return Some(Self::Snapshot { delivery, response }),
             },
         }
         None
     }
 }
 
-impl std::fmt::Debug for Calls {
+impl std::fmt::Debug for PendingCalls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Calls").field("waiting", &self.waiting.len()).finish()
     }
 }
 
-impl<T> std::fmt::Debug for Answer<T> {
+impl<T> std::fmt::Debug for DriverResponse<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(if self.is_pending() { "Pending" } else { "Ready" })
     }
 }
 
-impl<T> Answer<T> {
-    /// Asks at once.
+impl<T> DriverResponse<T> {
+    /// Wraps a future and polls it once.
     pub(super) fn of(future: impl Future<Output = T> + 'static) -> Self {
         Self::Pending(Box::pin(future)).poll()
     }
@@ -175,11 +175,11 @@ impl<T> Answer<T> {
     pub(super) fn poll(self) -> Self {
         let Self::Pending(mut future) = self else { return self };
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => Self::Ready(answer),
+            Poll::Ready(response) => Self::Ready(response),
             Poll::Pending => Self::Pending(future),
         }
     }
 }
 
-/// How long a member waits for the index of a read before it gives up.
-const READ_TRY: Duration = Duration::from_millis(500);
+/// Timeout of a ReadIndex request.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,83 +1,82 @@
-//! What a leader does beside answering: the loop of `leader.rs`, in virtual time. All deciding is the
-//! product's.
+//! The leader's loop in virtual time. All decisions come from the real controllers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_controlplane::cluster::Written;
-use novacron_controlplane::raft::{Handle, ProposeRefusal, ReadRefusal};
+use novacron_controlplane::cluster::WriteResult;
+use novacron_controlplane::raft::{RaftHandle, ProposeRejection, ReadRejection};
 use novacron_controlplane_core::autopilot::Autopilot;
-use novacron_controlplane_core::fleet::Fleet;
-use novacron_controlplane_core::lease::Grant;
+use novacron_controlplane_core::fleet::FleetController;
+use novacron_controlplane_core::lease::LeaseGrant;
 use novacron_controlplane_core::{Command, Envelope, State, upgrade};
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
-use super::calls::Answer;
+use super::calls::DriverResponse;
 
-/// As the product's defaults.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
-const CONFIRMATION_PATIENCE: Duration = Duration::from_secs(1);
+/// These timeouts match the production defaults.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// One spell of leadership.
+/// The state of one term as leader.
 #[derive(Debug)]
-pub(super) struct Lead {
+pub(super) struct LeaderTerm {
     term: Term,
-    fleet: Fleet,
+    fleet: FleetController,
     autopilot: Autopilot,
-    /// Per host: the session and generation that it was last told.
-    told: BTreeMap<HostId, (u64, Generation)>,
-    proposals: Vec<Answer<Result<Written, ProposeRefusal>>>,
-    /// Proposals are given up then.
-    patient_until: Duration,
-    /// Whether a majority follows still, for heartbeats that wait for an answer; given up then.
-    confirmation: Option<(Answer<Result<LogIndex, ReadRefusal>>, Duration)>,
-    /// The state that was acted on, and when to look again at the latest.
+    /// The session and generation of the last desired set sent to each host.
+    sent_sets: BTreeMap<HostId, (u64, Generation)>,
+    proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
+    /// Time at which the leader stops waiting for its proposals.
+    proposal_deadline: Duration,
+    /// The leadership confirmation in progress, with its deadline.
+    confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
+    /// Index of the last reconciled state.
     acted_on: LogIndex,
-    look_at: Duration,
+    reconcile_at: Duration,
 }
 
-/// What one step of a leader led to.
+/// The output of one leader step.
 #[derive(Debug, Default)]
-pub struct Led {
-    /// What machines are to be told.
-    pub words: Vec<(usize, ToAgent)>,
-    /// The driver has something to do.
-    pub has_asked: bool,
+pub struct LeaderOutput {
+    /// Outgoing messages, each with the index of the receiving host.
+    pub messages: Vec<(usize, ToAgent)>,
+    /// Whether the step gave the Raft driver new work.
+    pub wakes_driver: bool,
 }
 
 /// A machine that has a session with the leader.
 #[derive(Debug, Clone, Copy)]
-pub struct Connected {
+pub struct AgentSession {
     pub machine: usize,
     pub host: HostId,
     pub session: u64,
 }
 
-/// Whom a leader speaks with.
+/// The hosts and members connected to a leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Peers<'a> {
-    pub hosts: &'a [Connected],
-    /// By place: in which version, if it runs.
+    pub hosts: &'a [AgentSession],
+    /// The version negotiated with each member, or `None` if it is not running.
     pub members: &'a [Option<Version>],
 }
 
-impl Lead {
+impl LeaderTerm {
     /// `now` is the member's own clock.
     pub(super) fn new(term: Term, now: Duration) -> Self {
         Self {
             term,
-            fleet: Fleet::new(now, SILENCE_MAX),
-            autopilot: Autopilot::new(now, SILENCE_MAX),
-            told: BTreeMap::new(),
+            fleet: FleetController::new(now, UNREACHABLE_AFTER),
+            autopilot: Autopilot::new(now, UNREACHABLE_AFTER),
+            sent_sets: BTreeMap::new(),
             proposals: Vec::new(),
-            patient_until: now,
+            proposal_deadline: now,
             confirmation: None,
             acted_on: LogIndex(0),
-            look_at: now,
+            reconcile_at: now,
         }
     }
 
@@ -85,113 +84,113 @@ impl Lead {
         self.term
     }
 
-    pub(super) fn hear(&mut self, now: Duration, from: Connected, word: FromAgent) {
-        let Connected { host, session, .. } = from;
-        match word {
+    pub(super) fn receive(&mut self, now: Duration, from: AgentSession, message: FromAgent) {
+        let AgentSession { host, session, .. } = from;
+        match message {
             FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, session, &beat),
             FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, inventory),
             FromAgent::Report(report) => self.fleet.handle_report(now, host, report),
-            // Samples, and what the transport wants to know.
+            // Telemetry and transport messages are not simulated.
             _ => return,
         }
-        self.look_at = self.look_at.min(now);
+        self.reconcile_at = self.reconcile_at.min(now);
     }
 
-    /// Does what is due.
+    /// Grants leases and runs the controllers if they are due.
     pub(super) fn step(
         &mut self,
         now: Duration,
         at: Timestamp,
-        handle: &Handle,
+        handle: &RaftHandle,
         peers: Peers<'_>,
-    ) -> Led {
-        let mut led = Led::default();
-        self.give_leases(now, handle, peers.hosts, &mut led);
-        self.act(now, at, handle, peers, &mut led);
-        led
+    ) -> LeaderOutput {
+        let mut output = LeaderOutput::default();
+        self.grant_leases(now, handle, peers.hosts, &mut output);
+        self.reconcile(now, at, handle, peers, &mut output);
+        output
     }
 
-    fn act(
+    fn reconcile(
         &mut self,
         now: Duration,
         at: Timestamp,
-        handle: &Handle,
+        handle: &RaftHandle,
         peers: Peers<'_>,
-        led: &mut Led,
+        output: &mut LeaderOutput,
     ) {
-        let proposals = std::mem::take(&mut self.proposals).into_iter().map(Answer::poll);
-        self.proposals = proposals.filter(Answer::is_pending).collect();
-        if !self.proposals.is_empty() && now < self.patient_until {
+        let proposals = std::mem::take(&mut self.proposals).into_iter().map(DriverResponse::poll);
+        self.proposals = proposals.filter(DriverResponse::is_pending).collect();
+        if !self.proposals.is_empty() && now < self.proposal_deadline {
             return;
         }
         let states = handle.state();
-        if states.borrow().applied() == self.acted_on && now < self.look_at {
+        if states.borrow().applied() == self.acted_on && now < self.reconcile_at {
             return;
         }
         let state = states.borrow().clone();
         self.acted_on = state.applied();
-        self.tell(&state, peers.hosts, led);
+        self.send_desired_sets(&state, peers.hosts, output);
         handle.step_membership(&state);
         self.autopilot.handle_group(now, &handle.progress().borrow());
         let mut commands = self.fleet.reconcile(now, at, &state);
         commands.extend(self.autopilot.reconcile(now, at, &state));
         commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
         self.propose(at, handle, commands);
-        self.patient_until = now + PROPOSAL_PATIENCE;
+        self.proposal_deadline = now + PROPOSAL_TIMEOUT;
         let next = self.fleet.poll_timeout(&state).unwrap_or(Duration::MAX);
-        self.look_at = next.clamp(now + Duration::from_millis(10), now + LOOK_EVERY);
-        led.has_asked = true;
+        self.reconcile_at = next.clamp(now + Duration::from_millis(10), now + RECONCILE_INTERVAL);
+        output.wakes_driver = true;
     }
 
-    /// Answers heartbeats, once a majority has confirmed that this member leads still.
-    fn give_leases(
+    /// Answers heartbeats once a quorum has confirmed leadership.
+    fn grant_leases(
         &mut self,
         now: Duration,
-        handle: &Handle,
-        connected: &[Connected],
-        led: &mut Led,
+        handle: &RaftHandle,
+        connected: &[AgentSession],
+        output: &mut LeaderOutput,
     ) {
         let leases = self.fleet.leases();
-        if let Some((answer, until)) = self.confirmation.take() {
+        if let Some((response, until)) = self.confirmation.take() {
             let state = handle.state().borrow().clone();
-            match answer.poll() {
-                Answer::Ready(Ok(index)) if index <= state.applied() => {
-                    for Grant { host, session, sent } in leases.handle_confirmed(&state) {
+            match response.poll() {
+                DriverResponse::Ready(Ok(index)) if index <= state.applied() => {
+                    for LeaseGrant { host, session, sent } in leases.handle_confirmed(&state) {
                         let machine =
                             connected.iter().find(|it| (it.host, it.session) == (host, session));
                         let lease = ToAgent::Lease { sent };
-                        led.words.extend(machine.map(|connected| (connected.machine, lease)));
+                        output.messages.extend(machine.map(|connected| (connected.machine, lease)));
                     }
                 }
-                Answer::Ready(Err(_)) => leases.handle_unconfirmed(),
+                DriverResponse::Ready(Err(_)) => leases.handle_unconfirmed(),
                 _ if now >= until => leases.handle_unconfirmed(),
-                answer => self.confirmation = Some((answer, until)),
+                response => self.confirmation = Some((response, until)),
             }
         }
         if leases.poll_confirmation() {
             let handle = handle.clone();
-            let answer = Answer::of(async move { handle.confirmed_index().await });
-            self.confirmation = Some((answer, now + CONFIRMATION_PATIENCE));
-            led.has_asked = true;
+            let response = DriverResponse::of(async move { handle.confirmed_index().await });
+            self.confirmation = Some((response, now + CONFIRMATION_TIMEOUT));
+            output.wakes_driver = true;
         }
     }
 
-    fn propose(&mut self, at: Timestamp, handle: &Handle, commands: Vec<Command>) {
+    fn propose(&mut self, at: Timestamp, handle: &RaftHandle, commands: Vec<Command>) {
         let proposals = commands.into_iter().map(|command| {
-            let command = Envelope::system(at, command).encode().expect("the loops keep it short");
+            let command = Envelope::system(at, command).encode().expect("controllers bound their command size");
             let handle = handle.clone();
-            Answer::of(async move { handle.propose(command).await })
+            DriverResponse::of(async move { handle.propose(command).await })
         });
         self.proposals = proposals.collect();
     }
 
-    /// The whole desired set, for each connected host that has not been told the newest.
-    fn tell(&mut self, state: &State, connected: &[Connected], led: &mut Led) {
-        for Connected { machine, host, session } in connected {
+    /// Sends the desired set to each connected host that lacks the latest one.
+    fn send_desired_sets(&mut self, state: &State, connected: &[AgentSession], output: &mut LeaderOutput) {
+        for AgentSession { machine, host, session } in connected {
             let Some(set) = state.desired_set(*host) else { continue };
-            let news = (*session, set.generation);
-            if self.told.insert(*host, news) != Some(news) {
-                led.words.push((*machine, ToAgent::Desired { set, seal: Vec::new() }));
+            let latest = (*session, set.generation);
+            if self.sent_sets.insert(*host, latest) != Some(latest) {
+                output.messages.push((*machine, ToAgent::Desired { set, signature: Vec::new() }));
             }
         }
     }

@@ -1,28 +1,28 @@
-//! Where a driver puts what it sends, until the network takes it.
+//! Buffers a driver's outgoing messages for the simulated network.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use novacron_controlplane::raft::{Outbound, SnapshotDelivery};
-use novacron_protocol::wire::raft::Message;
+use novacron_protocol::wire::raft::RaftMessage;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Outbox(Arc<Mutex<Waiting>>);
+pub(super) struct Outbox(Arc<Mutex<OutboxState>>);
 
 #[derive(Debug, Default)]
-struct Waiting {
-    sent: Sent,
+struct OutboxState {
+    sent: SentMessages,
     round_trip: Duration,
 }
 
 #[derive(Debug, Default)]
-pub struct Sent {
-    pub messages: Vec<Message>,
+pub struct SentMessages {
+    pub messages: Vec<RaftMessage>,
     pub snapshots: Vec<SnapshotDelivery>,
 }
 
 impl Outbox {
-    pub(super) fn take(&self) -> Sent {
+    pub(super) fn take(&self) -> SentMessages {
         std::mem::take(&mut self.lock().sent)
     }
 
@@ -30,13 +30,13 @@ impl Outbox {
         self.lock().round_trip = round_trip;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, OutboxState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Outbound for Outbox {
-    fn send(&mut self, message: Message) -> bool {
+    fn send(&mut self, message: RaftMessage) -> bool {
         self.lock().sent.messages.push(message);
         true
     }

@@ -1,59 +1,59 @@
-//! Clients and the members that they ask.
+//! Event handlers for clients.
 
-use super::{Event, Load, World};
+use super::{Event, Payload, World};
 use crate::checks::Violation;
-use crate::client::{Move, Reply, Wish};
+use crate::client::{ClientStep, ClientReply, ClientIntent};
 use crate::member::Caller;
 use crate::network::Node;
 
 impl World {
-    pub(super) fn move_client(&mut self, place: usize) {
-        let (last, members) = (self.case.calm_at(), self.case.members);
+    pub(super) fn step_client(&mut self, node: usize) {
+        let (last, members) = (self.case.quiet_at(), self.case.members);
         loop {
-            let client = &mut self.clients[place];
+            let client = &mut self.clients[node];
             match client.poll(self.now, members, last) {
-                Move::Ask { member, ask, until } => {
-                    if let Some(Wish::Fleet { halts: Some(vm), .. }) = client.wish() {
+                ClientStep::Send { member, payload, until } => {
+                    if let Some(ClientIntent::Fleet { halts: Some(vm), .. }) = client.intent() {
                         self.checks.machines.allow_halt(*vm);
                     }
                     let turn = client.turn;
-                    let caller = Caller { client: place, request: client.request, by: None };
-                    let load = Load::Ask(caller, ask);
-                    self.send(Node::Client(place), Node::Member(member), load);
-                    return self.agenda.plan(until, Event::Client { client: place, turn });
+                    let caller = Caller { client: node, request: client.request, forwarded_by: None };
+                    let load = Payload::Request(caller, payload);
+                    self.send(Node::Client(node), Node::Member(member), load);
+                    return self.queue.schedule(until, Event::Client { client: node, turn });
                 }
-                Move::Rest => return,
-                Move::GiveUp { name, deed } => self.checks.history.add(&name, deed),
+                ClientStep::Stop => return,
+                ClientStep::GiveUp { name, record } => self.checks.history.add(&name, record),
             }
         }
     }
 
-    pub(super) fn tell_client(
+    pub(super) fn reply_to_client(
         &mut self,
-        place: usize,
+        node: usize,
         caller: Caller,
-        reply: Reply,
+        reply: ClientReply,
     ) -> Result<(), Violation> {
-        let client = &mut self.clients[place];
+        let client = &mut self.clients[node];
         if client.request != caller.request {
             return Ok(());
         }
-        let (told, next) = client.handle_reply(self.now, reply);
-        self.agenda.plan(next, Event::Client { client: place, turn: client.turn });
-        let Some(told) = told else { return Ok(()) };
-        self.story.tell(self.now, || {
-            let answer = told.written.as_ref().map(|(written, _)| written);
-            format!("client {}: {:?} {:?} {answer:?}", place + 1, told.wish, told.deed)
+        let (completed, next) = client.handle_reply(self.now, reply);
+        self.queue.schedule(next, Event::Client { client: node, turn: client.turn });
+        let Some(completed) = completed else { return Ok(()) };
+        self.trace_log.record(self.now, || {
+            let result = completed.written.as_ref().map(|(written, _)| written);
+            format!("client {}: {:?} {:?} {result:?}", node + 1, completed.intent, completed.record)
         });
-        if let (Wish::Name { name, .. }, Some(deed)) = (&told.wish, told.deed) {
-            self.checks.history.add(name, deed);
+        if let (ClientIntent::Name { name, .. }, Some(record)) = (&completed.intent, completed.record) {
+            self.checks.history.add(name, record);
         }
-        let Some((written, key)) = told.written else { return Ok(()) };
-        if let (Wish::Fleet { operation: Some(operation), .. }, Ok(_)) =
-            (&told.wish, &written.applied)
+        let Some((written, key)) = completed.written else { return Ok(()) };
+        if let (ClientIntent::Fleet { operation: Some(operation), .. }, Ok(_)) =
+            (&completed.intent, &written.applied)
         {
-            self.checks.fleet.see_accepted(*operation);
+            self.checks.fleet.observe_accepted(*operation);
         }
-        self.checks.see_acknowledged(written.index, key)
+        self.checks.observe_acknowledged(written.index, key)
     }
 }

@@ -1,4 +1,4 @@
-//! Faults: how they begin, what they do to the network, and how they end.
+//! Event handlers that start and end faults.
 
 use std::time::Duration;
 
@@ -6,44 +6,44 @@ use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
 
 use super::{Event, World};
 use crate::checks::Violation;
-use crate::disk::Leftover;
-use crate::faults::{Kind, Whom};
-use crate::network::Weather;
+use crate::disk::SurvivingWrites;
+use crate::faults::{FaultKind, FaultTarget};
+use crate::network::NetworkConditions;
 
 impl World {
     pub(super) fn begin_fault(&mut self, number: usize) -> Result<(), Violation> {
         let fault = self.case.faults[number];
-        let struck = self.struck(fault.kind);
-        self.active.push((number, struck));
-        self.story.tell(self.now, || format!("fault {fault} (member {})", struck + 1));
-        self.set_weather();
+        let affected = self.affected(fault.kind);
+        self.active.push((number, affected));
+        self.trace_log.record(self.now, || format!("fault {fault} (member {})", affected + 1));
+        self.set_conditions();
         let now = self.now;
-        let member = &mut self.members[struck];
+        let member = &mut self.members[affected];
         match fault.kind {
-            Kind::Crash(_, leftover) => self.crash(struck, leftover),
-            Kind::CrashInWrite { changes, .. } => member.disk.die_after(changes),
-            Kind::Blackout(leftover) => {
+            FaultKind::Crash(_, leftover) => self.crash(affected, leftover),
+            FaultKind::CrashInWrite { changes, .. } => member.disk.die_after(changes),
+            FaultKind::Blackout(leftover) => {
                 for place in 0..self.members.len() {
                     self.crash(place, leftover);
                 }
             }
-            Kind::Pause(_) => member.paused_until = member.paused_until.max(fault.until),
-            Kind::FullDisk(_) => member.disk.set_full(true),
-            Kind::ClockRate { permille, .. } => member.clock.set_rate(now, permille),
-            Kind::WallClock { ahead_s, .. } => member.clock.set_wall(ahead_s * 1000),
-            Kind::OlderRelease(_) => member.speaks = Version(CLUSTER_VERSION.0 - 1),
-            Kind::AgentStops { host } => self.stop_agent(host),
-            Kind::HostFalls { host } => {
-                self.machines[host].fall();
+            FaultKind::Pause(_) => member.paused_until = member.paused_until.max(fault.until),
+            FaultKind::FullDisk(_) => member.disk.set_full(true),
+            FaultKind::ClockRate { permille, .. } => member.clock.set_rate(now, permille),
+            FaultKind::WallClock { ahead_s, .. } => member.clock.set_wall(ahead_s * 1000),
+            FaultKind::OlderRelease(_) => member.version = Version(CLUSTER_VERSION.0 - 1),
+            FaultKind::AgentStops { host } => self.stop_agent(host),
+            FaultKind::HostPowerCut { host } => {
+                self.machines[host].cut_power();
                 self.stop_agent(host);
-                self.see_vms(host)?;
+                self.observe_vms(host)?;
             }
-            Kind::HostLost { host } => {
+            FaultKind::HostLost { host } => {
                 self.machines[host].lose();
                 self.stop_agent(host);
-                self.see_vms(host)?;
+                self.observe_vms(host)?;
             }
-            Kind::HypervisorAway { host } => self.machines[host].hypervisor.set_away(true),
+            FaultKind::HypervisorUnreachable { host } => self.machines[host].hypervisor.set_unreachable(true),
             _ => {}
         }
         Ok(())
@@ -53,76 +53,76 @@ impl World {
         let Some(at) = self.active.iter().position(|(active, _)| *active == number) else {
             return Ok(());
         };
-        let (_, struck) = self.active.remove(at);
+        let (_, affected) = self.active.remove(at);
         let fault = self.case.faults[number];
-        if matches!(fault.kind, Kind::HostLost { .. }) {
+        if matches!(fault.kind, FaultKind::HostLost { .. }) {
             return Ok(());
         }
-        self.story.tell(self.now, || format!("fault {} is over", fault.number));
-        self.set_weather();
+        self.trace_log.record(self.now, || format!("fault {} is over", fault.number));
+        self.set_conditions();
         let now = self.now;
-        let member = &mut self.members[struck];
+        let member = &mut self.members[affected];
         match fault.kind {
-            Kind::Crash(..) => self.agenda.plan(now, Event::Start(struck)),
-            Kind::CrashInWrite { .. } if member.disk.is_dead() => {
-                self.crash(struck, Leftover::Some);
-                self.agenda.plan(now, Event::Start(struck));
+            FaultKind::Crash(..) => self.queue.schedule(now, Event::Start(affected)),
+            FaultKind::CrashInWrite { .. } if member.disk.is_dead() => {
+                self.crash(affected, SurvivingWrites::Some);
+                self.queue.schedule(now, Event::Start(affected));
             }
-            Kind::CrashInWrite { .. } => {
-                member.disk.spare();
-                self.agenda.plan(now, Event::Start(struck));
+            FaultKind::CrashInWrite { .. } => {
+                member.disk.cancel_power_cut();
+                self.queue.schedule(now, Event::Start(affected));
             }
-            Kind::Blackout(_) => {
+            FaultKind::Blackout(_) => {
                 for place in 0..self.members.len() {
-                    let at = now + self.dice.duration(Duration::ZERO..Duration::from_secs(1));
-                    self.agenda.plan(at, Event::Start(place));
+                    let at = now + self.rng.duration(Duration::ZERO..Duration::from_secs(1));
+                    self.queue.schedule(at, Event::Start(place));
                 }
             }
-            Kind::FullDisk(_) => member.disk.set_full(false),
-            Kind::ClockRate { .. } => member.clock.set_rate(now, 1000),
-            Kind::WallClock { .. } => member.clock.set_wall(0),
-            Kind::OlderRelease(_) => {
-                member.speaks = SUPPORTED.newest;
-                if member.life.is_some() && !member.disk.is_dead() {
-                    self.end_life(struck);
-                    self.agenda.plan(now, Event::Start(struck));
+            FaultKind::FullDisk(_) => member.disk.set_full(false),
+            FaultKind::ClockRate { .. } => member.clock.set_rate(now, 1000),
+            FaultKind::WallClock { .. } => member.clock.set_wall(0),
+            FaultKind::OlderRelease(_) => {
+                member.version = SUPPORTED.newest;
+                if member.process.is_some() && !member.disk.is_dead() {
+                    self.kill_process(affected);
+                    self.queue.schedule(now, Event::Start(affected));
                 }
             }
-            Kind::AgentStops { host } | Kind::HostFalls { host } => {
-                self.agenda.plan(now, Event::StartAgent(host));
+            FaultKind::AgentStops { host } | FaultKind::HostPowerCut { host } => {
+                self.queue.schedule(now, Event::StartAgent(host));
             }
-            Kind::HypervisorAway { host } => self.machines[host].hypervisor.set_away(false),
+            FaultKind::HypervisorUnreachable { host } => self.machines[host].hypervisor.set_unreachable(false),
             _ => {}
         }
         Ok(())
     }
 
-    /// Whom a fault strikes; some strike nobody in particular.
-    fn struck(&self, kind: Kind) -> usize {
+    /// The member that a fault affects, or 0 if it targets no single member.
+    fn affected(&self, kind: FaultKind) -> usize {
         let kind = match kind {
-            Kind::LeaderLostLast => Kind::CutOff(Whom::Leader),
+            FaultKind::FinalLeaderPartition => FaultKind::Partition(FaultTarget::Leader),
             kind => kind,
         };
-        let (Kind::CutOff(whom)
-        | Kind::Unheard(whom)
-        | Kind::Deaf(whom)
-        | Kind::Crash(whom, _)
-        | Kind::CrashInWrite { whom, .. }
-        | Kind::Pause(whom)
-        | Kind::SlowDisk { whom, .. }
-        | Kind::FullDisk(whom)
-        | Kind::OlderRelease(whom)
-        | Kind::ClockRate { whom, .. }
-        | Kind::WallClock { whom, .. }
-        | Kind::HostApartFrom { whom, .. }
-        | Kind::LateToHosts { whom, .. }) = kind
+        let (FaultKind::Partition(target)
+        | FaultKind::OutboundLoss(target)
+        | FaultKind::InboundLoss(target)
+        | FaultKind::Crash(target, _)
+        | FaultKind::CrashInWrite { target, .. }
+        | FaultKind::Pause(target)
+        | FaultKind::SlowDisk { target, .. }
+        | FaultKind::FullDisk(target)
+        | FaultKind::OlderRelease(target)
+        | FaultKind::ClockRate { target, .. }
+        | FaultKind::WallClock { target, .. }
+        | FaultKind::HostPartitionFrom { target, .. }
+        | FaultKind::LateToHosts { target, .. }) = kind
         else {
             return 0;
         };
-        let leads = |status: novacron_controlplane::cluster::Status| status.leads();
-        match whom {
-            Whom::Member(place) => place,
-            Whom::Leader => self
+        let leads = |status: novacron_controlplane::cluster::RaftStatus| status.is_leader();
+        match target {
+            FaultTarget::Member(place) => place,
+            FaultTarget::Leader => self
                 .members
                 .iter()
                 .position(|member| member.status().is_some_and(leads))
@@ -130,31 +130,31 @@ impl World {
         }
     }
 
-    fn set_weather(&mut self) {
-        let mut weather = Weather::default();
-        for (number, struck) in &self.active {
+    fn set_conditions(&mut self) {
+        let mut conditions = NetworkConditions::default();
+        for (number, affected) in &self.active {
             match self.case.faults[*number].kind {
-                Kind::CutOff(_) | Kind::LeaderLostLast => {
-                    weather.unheard.push(*struck);
-                    weather.deaf.push(*struck);
+                FaultKind::Partition(_) | FaultKind::FinalLeaderPartition => {
+                    conditions.outbound_blocked.push(*affected);
+                    conditions.inbound_blocked.push(*affected);
                 }
-                Kind::Unheard(_) => weather.unheard.push(*struck),
-                Kind::Deaf(_) => weather.deaf.push(*struck),
-                Kind::Lossy { permille } => {
-                    weather.lost_permille = weather.lost_permille.max(permille);
+                FaultKind::OutboundLoss(_) => conditions.outbound_blocked.push(*affected),
+                FaultKind::InboundLoss(_) => conditions.inbound_blocked.push(*affected),
+                FaultKind::Lossy { permille } => {
+                    conditions.lost_permille = conditions.lost_permille.max(permille);
                 }
-                Kind::Doubled { permille } => {
-                    weather.doubled_permille = weather.doubled_permille.max(permille);
+                FaultKind::Duplicated { permille } => {
+                    conditions.doubled_permille = conditions.doubled_permille.max(permille);
                 }
-                Kind::HostApart { host } => weather.apart.push((host, None)),
-                Kind::HostApartFrom { host, .. } => weather.apart.push((host, Some(*struck))),
-                Kind::LateToHosts { ms, .. } => {
-                    weather.late_to_hosts.push((*struck, Duration::from_millis(ms)));
+                FaultKind::HostPartition { host } => conditions.partitioned_hosts.push((host, None)),
+                FaultKind::HostPartitionFrom { host, .. } => conditions.partitioned_hosts.push((host, Some(*affected))),
+                FaultKind::LateToHosts { ms, .. } => {
+                    conditions.late_to_hosts.push((*affected, Duration::from_millis(ms)));
                 }
-                Kind::Late { ms } => weather.late = weather.late.max(Duration::from_millis(ms)),
+                FaultKind::Late { ms } => conditions.late = conditions.late.max(Duration::from_millis(ms)),
                 _ => {}
             }
         }
-        self.network.set_weather(weather);
+        self.network.set_conditions(conditions);
     }
 }

@@ -1,32 +1,32 @@
-//! Hosts: their agents, what those have begun, and their sessions with members.
+//! Event handlers for hosts and their sessions with members.
 
 use std::time::Duration;
 
-use novacron_agent_core::Task;
+use novacron_agent_core::VmTask;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_transport_core::backoff::Backoff;
 
 use super::{Event, World};
 use crate::checks::Violation;
-use crate::machine::{Turn, Work};
-use crate::member::Connected;
+use crate::machine::{AgentTurn, AgentWork};
+use crate::member::AgentSession;
 use crate::network::Node;
-use crate::sessions::{Flow, Pair};
+use crate::sessions::{Delivery, SessionKey};
 
-/// How long a dial takes that nobody answers.
+/// Timeout of a connection attempt.
 const DIAL_MAX: Duration = Duration::from_secs(4);
-/// As the product's guard.
-const GUARD_EVERY: Duration = Duration::from_millis(200);
+/// Poll interval of the real fencer.
+const FENCER_INTERVAL: Duration = Duration::from_millis(200);
 
 impl World {
     pub(super) fn start_agent(&mut self, machine: usize) -> Result<(), Violation> {
         if !self.machines[machine].can_start() {
             return Ok(());
         }
-        self.story.tell(self.now, || format!("the agent of host {} starts", machine + 1));
+        self.trace_log.record(self.now, || format!("the agent of host {} starts", machine + 1));
         self.machines[machine].start(self.now);
         for member in 0..self.members.len() {
-            self.plan_dial((machine, member), 0, Duration::ZERO);
+            self.schedule_dial((machine, member), 0, Duration::ZERO);
         }
         self.turn_agent(machine)
     }
@@ -34,7 +34,7 @@ impl World {
     pub(super) fn stop_agent(&mut self, machine: usize) {
         self.machines[machine].stop();
         for member in 0..self.members.len() {
-            self.hang_up((machine, member));
+            self.disconnect((machine, member));
         }
     }
 
@@ -43,24 +43,24 @@ impl World {
         let session =
             |member: novacron_protocol::MemberId| sessions.number((machine, member.0 as usize - 1));
         let agent = &mut self.machines[machine];
-        let Turn { begun, words, next } = agent.turn(self.now, session);
-        let (turn, life, generation) = (agent.turns, agent.lives, agent.generation());
+        let AgentTurn { started, messages, next } = agent.turn(self.now, session);
+        let (turn, incarnation, generation) = (agent.turns, agent.incarnation, agent.generation());
         if next < Duration::MAX {
-            self.agenda.plan(next.max(self.now), Event::Agent { machine, turn });
+            self.queue.schedule(next.max(self.now), Event::Agent { machine, turn });
         }
-        for (takes, work) in begun {
-            if let Work::Task { vm, task: Task::Shutdown | Task::Destroy } = &work
+        for (takes, work) in started {
+            if let AgentWork::Task { vm, task: VmTask::Shutdown | VmTask::Destroy } = &work
                 && !self.machines[machine].may_halt(self.now, *vm)
             {
-                self.checks.machines.see_halt(machine, *vm)?;
+                self.checks.machines.observe_halt(machine, *vm)?;
             }
-            self.agenda.plan(self.now + takes, Event::Done { machine, life, work });
+            self.queue.schedule(self.now + takes, Event::Done { machine, incarnation, work });
         }
-        for (member, word) in words {
-            self.say_up((machine, member), word);
+        for (member, message) in messages {
+            self.send_to_member((machine, member), message);
         }
         match generation {
-            Some(generation) => self.checks.machines.see_generation(machine, generation),
+            Some(generation) => self.checks.machines.observe_generation(machine, generation),
             None => Ok(()),
         }
     }
@@ -68,83 +68,83 @@ impl World {
     pub(super) fn finish(
         &mut self,
         machine: usize,
-        life: u32,
-        work: Work,
+        incarnation: u32,
+        work: AgentWork,
     ) -> Result<(), Violation> {
-        self.story.tell(self.now, || format!("host {}: {work:?} ends", machine + 1));
-        let follows = self.machines[machine].finish(self.now, life, work);
+        self.trace_log.record(self.now, || format!("host {}: {work:?} ends", machine + 1));
+        let follows = self.machines[machine].finish(self.now, incarnation, work);
         if let Some((takes, work)) = follows {
-            self.agenda.plan(self.now + takes, Event::Done { machine, life, work });
+            self.queue.schedule(self.now + takes, Event::Done { machine, incarnation, work });
         }
-        self.see_vms(machine)?;
+        self.observe_vms(machine)?;
         self.turn_agent(machine)
     }
 
-    pub(super) fn guard(&mut self, machine: usize) -> Result<(), Violation> {
-        self.agenda.plan(self.now + GUARD_EVERY, Event::Guard(machine));
-        if !self.machines[machine].guard(self.now) {
+    pub(super) fn fence(&mut self, machine: usize) -> Result<(), Violation> {
+        self.queue.schedule(self.now + FENCER_INTERVAL, Event::Fence(machine));
+        if !self.machines[machine].fence(self.now) {
             return Ok(());
         }
-        self.story.tell(self.now, || format!("the guard of host {} kills VMs", machine + 1));
-        self.see_vms(machine)?;
+        self.trace_log.record(self.now, || format!("the fencer of host {} kills VMs", machine + 1));
+        self.observe_vms(machine)?;
         self.turn_agent(machine)
     }
 
-    /// Shows the checks which VMs run on a machine, and which may.
-    pub(super) fn see_vms(&mut self, machine: usize) -> Result<(), Violation> {
+    /// Passes a host's running VMs and leases to the checks.
+    pub(super) fn observe_vms(&mut self, machine: usize) -> Result<(), Violation> {
         let (seen, checks) = (&self.machines[machine], &mut self.checks.machines);
-        checks.see_running(machine, seen.hypervisor.running())?;
-        checks.see_leases(machine, self.now, seen.leases())
+        checks.observe_running(machine, seen.hypervisor.running())?;
+        checks.observe_leases(machine, self.now, seen.leases())
     }
 
-    /// Has the agent dial a member, after the pause that the transport makes.
-    fn plan_dial(&mut self, pair: Pair, attempt: u32, tried: Duration) {
-        let life = self.machines[pair.0].lives;
-        let pause = Backoff::LINK.delay(attempt, self.dice.roll());
-        self.agenda.plan(self.now + tried + pause, Event::Dial { pair, life, attempt });
+    /// Schedules a connection attempt with the transport's backoff.
+    fn schedule_dial(&mut self, pair: SessionKey, attempt: u32, tried: Duration) {
+        let incarnation = self.machines[pair.0].incarnation;
+        let pause = Backoff::LINK.delay(attempt, self.rng.next_u64());
+        self.queue.schedule(self.now + tried + pause, Event::Dial { pair, incarnation, attempt });
     }
 
-    pub(super) fn dial(&mut self, pair: Pair, life: u32, attempt: u32) -> Result<(), Violation> {
+    pub(super) fn dial(&mut self, pair: SessionKey, incarnation: u32, attempt: u32) -> Result<(), Violation> {
         let (machine, member) = pair;
-        if !self.machines[machine].runs() || self.machines[machine].lives != life {
+        if !self.machines[machine].runs() || self.machines[machine].incarnation != incarnation {
             return Ok(());
         }
         let is_open = self.network.is_open(Node::Machine(machine), Node::Member(member));
-        let Some(life) = self.members[member].life.as_ref().filter(|_| is_open) else {
-            // A dead process refuses at once, a dead way says nothing.
+        let Some(incarnation) = self.members[member].process.as_ref().filter(|_| is_open) else {
+            // A stopped member refuses the connection immediately; a partition causes a timeout.
             let tried = if is_open { Duration::ZERO } else { DIAL_MAX };
-            self.plan_dial(pair, attempt + 1, tried);
+            self.schedule_dial(pair, attempt + 1, tried);
             return Ok(());
         };
-        let briefing = life.briefing();
+        let leadership_message = incarnation.leadership_message();
         self.sessions.open(pair);
-        self.say_down(pair, briefing);
+        self.send_to_agent(pair, leadership_message);
         self.machines[machine].handle_connected(self.now);
         self.turn_agent(machine)
     }
 
     /// Ends the session of a pair, if it has one; the agent dials again.
-    pub(super) fn hang_up(&mut self, pair: Pair) {
+    pub(super) fn disconnect(&mut self, pair: SessionKey) {
         if self.sessions.close(pair) && self.machines[pair.0].runs() {
-            self.plan_dial(pair, 0, Duration::ZERO);
+            self.schedule_dial(pair, 0, Duration::ZERO);
         }
     }
 
-    pub(super) fn say_down(&mut self, pair: Pair, word: ToAgent) {
-        let at = self.now + self.network.travel_time_down(pair.1);
+    pub(super) fn send_to_agent(&mut self, pair: SessionKey, message: ToAgent) {
+        let at = self.now + self.network.delay_to_host(pair.1);
         let Some(session) = self.sessions.get(pair) else { return };
-        let (at, session) = (session.down.push(at, word), session.number);
-        self.agenda.plan(at, Event::Flow { pair, session });
+        let (at, session) = (session.down.push(at, message), session.number);
+        self.queue.schedule(at, Event::Deliver { pair, session });
     }
 
-    fn say_up(&mut self, pair: Pair, word: FromAgent) {
-        let at = self.now + self.network.travel_time();
+    fn send_to_member(&mut self, pair: SessionKey, message: FromAgent) {
+        let at = self.now + self.network.delay();
         let Some(session) = self.sessions.get(pair) else { return };
-        let (at, session) = (session.up.push(at, word), session.number);
-        self.agenda.plan(at, Event::Flow { pair, session });
+        let (at, session) = (session.up.push(at, message), session.number);
+        self.queue.schedule(at, Event::Deliver { pair, session });
     }
 
-    pub(super) fn flow(&mut self, pair: Pair, number: u64) -> Result<(), Violation> {
+    pub(super) fn deliver(&mut self, pair: SessionKey, number: u64) -> Result<(), Violation> {
         let (machine, member) = pair;
         let Some(session) = self.sessions.get(pair).filter(|session| session.number == number)
         else {
@@ -154,31 +154,31 @@ impl World {
         let up = session.up.poll(self.now, is_open);
         let down = session.down.poll(self.now, is_open);
         let blocked = match (&up, &down) {
-            (Flow::Broken, _) | (_, Flow::Broken) => {
-                self.hang_up(pair);
+            (Delivery::Broken, _) | (_, Delivery::Broken) => {
+                self.disconnect(pair);
                 return self.turn_agent(machine);
             }
-            (Flow::Blocked(until), _) | (_, Flow::Blocked(until)) => Some(*until),
+            (Delivery::Blocked(until), _) | (_, Delivery::Blocked(until)) => Some(*until),
             _ => None,
         };
         if let Some(until) = blocked {
-            self.agenda.plan(until, Event::Flow { pair, session: number });
+            self.queue.schedule(until, Event::Deliver { pair, session: number });
         }
-        if let Flow::Arrives(words) = up
-            && !words.is_empty()
+        if let Delivery::Arrives(messages) = up
+            && !messages.is_empty()
         {
-            let from = Connected { machine, host: self.machines[machine].id, session: number };
-            if let Some(life) = &mut self.members[member].life {
-                words.into_iter().for_each(|word| life.hear_agent(from, word));
+            let from = AgentSession { machine, host: self.machines[machine].id, session: number };
+            if let Some(process) = &mut self.members[member].process {
+                messages.into_iter().for_each(|message| process.receive_agent(from, message));
             }
             self.wake(member, self.now);
         }
         match down {
-            Flow::Arrives(words) if !words.is_empty() => {
-                for word in words {
-                    self.machines[machine].hear(self.now, word);
+            Delivery::Arrives(messages) if !messages.is_empty() => {
+                for message in messages {
+                    self.machines[machine].receive(self.now, message);
                 }
-                self.see_vms(machine)?;
+                self.observe_vms(machine)?;
                 self.turn_agent(machine)
             }
             _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Members: how they begin, are turned, fall and come back.
+//! Event handlers that start, run and crash members.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,305 +9,305 @@ use novacron_controlplane::raft::{
 };
 use novacron_protocol::MemberId;
 
-use super::{Event, Load, World};
-use crate::case::Case;
-use crate::checks::{Rule, Violation};
-use crate::client::Reply;
-use crate::dice::Dice;
-use crate::disk::Leftover;
-use crate::faults::Kind;
-use crate::member::{Connected, Heard, Led, Life, Member, Peers, Turn};
+use super::{Event, Payload, World};
+use crate::case::TestCase;
+use crate::checks::{Invariant, Violation};
+use crate::client::ClientReply;
+use crate::dice::SimRng;
+use crate::disk::SurvivingWrites;
+use crate::faults::FaultKind;
+use crate::member::{AgentSession, Admission, LeaderOutput, MemberProcess, Member, Peers, MemberTurn};
 use crate::network::Node;
 use crate::origin;
 
-/// From a message's arrival to the turn that takes it: what comes together is taken together.
+/// Delay between a message's arrival and the next driver iteration, which batches messages.
 const REACTION: Duration = Duration::from_micros(40);
-/// A process that ended is started again after this, as systemd does.
+/// Restart delay after a process exits, as under systemd.
 const RESTART: Duration = Duration::from_secs(1);
 
-/// How fast their clocks go, in thousandths, beside those of hosts: leases allow for so much.
+/// Member clock rates relative to hosts, in permille. Leases tolerate this much drift.
 const DRIFT: Range<u64> = 991..1_010;
 
-/// The machines of all members, with what `init` and `join` leave on their disks.
-pub(super) fn found(case: &Case, dice: &mut Dice) -> Vec<Member> {
-    let tick = Duration::from_millis([20, 50, 100][dice.index(3)]);
-    let sizes = LogSizes { segment_sectors: 128 << dice.below(3), batch_bytes: 8 << 10 };
-    let (snapshot_every, keep_entries) = (dice.within(20..400), dice.within(0..100));
-    // Members need not agree on it, and may promise for longer than they wait for a leader.
-    let lease_ticks = |place: usize| match case.has_leases && case.seed.is_multiple_of(2) {
-        true => [0, 6, 9, 14][(case.seed / 2 + place as u64) as usize % 4],
+/// Creates all members, with their disks as after `init` and `join`.
+pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
+    let tick = Duration::from_millis([20, 50, 100][rng.index(3)]);
+    let sizes = LogSizes { segment_sectors: 128 << rng.below(3), batch_bytes: 8 << 10 };
+    let (snapshot_every, keep_entries) = (rng.within(20..400), rng.within(0..100));
+    // Members may use different read leases, even longer than the election timeout.
+    let lease_ticks = |node: usize| match case.has_leases && case.seed.is_multiple_of(2) {
+        true => [0, 6, 9, 14][(case.seed / 2 + node as u64) as usize % 4],
         false => 0,
     };
-    let options = |place: usize| DriverOptions {
-        member: MemberId(place as u64 + 1),
+    let options = |node: usize| DriverOptions {
+        member: MemberId(node as u64 + 1),
         tick,
         election_ticks: 10,
         heartbeat_ticks: 3,
-        read_lease: tick * lease_ticks(place),
+        read_lease: tick * lease_ticks(node),
         snapshot_every,
         snapshot_pause: Duration::from_secs(case.seed % 3 * 40),
         keep_entries,
         nonce: 0,
     };
     let (first, hard_state) = origin::first_snapshot(case.members, case.hosts);
-    let mut found = |place: usize| {
-        let mut member = Member::new(place, options(place), sizes, dice.fork());
-        member.clock.set_rate(Duration::ZERO, dice.within(DRIFT) as u32);
-        let (snapshot, hard_state) = match place {
+    let mut create = |node: usize| {
+        let mut member = Member::new(node, options(node), sizes, rng.fork());
+        member.clock.set_rate(Duration::ZERO, rng.within(DRIFT) as u32);
+        let (snapshot, hard_state) = match node {
             0 => (first.clone(), hard_state),
             _ => (StoredSnapshot::default(), HardState::default()),
         };
         let disk = Arc::new(member.disk.clone());
-        SegmentStore::create_on(disk, sizes, dice.roll(), &snapshot, hard_state)
-            .expect("an empty disk takes a log");
+        SegmentStore::create_on(disk, sizes, rng.next_u64(), &snapshot, hard_state)
+            .expect("creating a WAL on an empty disk succeeds");
         member
     };
-    (0..case.members).map(&mut found).collect()
+    (0..case.members).map(&mut create).collect()
 }
 
 impl World {
-    pub(super) fn start(&mut self, place: usize) -> Result<(), Violation> {
-        if self.members[place].life.is_some() {
+    pub(super) fn start(&mut self, node: usize) -> Result<(), Violation> {
+        if self.members[node].process.is_some() {
             return Ok(());
         }
-        let started = self.members[place].start(self.now, self.epoch);
-        let notes = self.members[place].take_notes();
+        let started = self.members[node].start(self.now, self.epoch);
+        let notes = self.members[node].take_notes();
         match started {
             Ok(()) => {
-                self.story.tell(self.now, || format!("member {} starts", place + 1));
-                self.checks.see_notes(place, notes)?;
-                self.wake(place, self.now);
+                self.trace_log.record(self.now, || format!("member {} starts", node + 1));
+                self.checks.observe_notes(node, notes)?;
+                self.wake(node, self.now);
                 Ok(())
             }
-            Err(error) => self.handle_end(place, &error, Rule::MembersStart),
+            Err(error) => self.handle_exit(node, &error, Invariant::MembersStart),
         }
     }
 
-    /// Sees to it that the member is turned at `at` or before.
-    pub(super) fn wake(&mut self, place: usize, at: Duration) {
-        let at = at.max(self.members[place].paused_until);
-        if let Some(life) = &mut self.members[place].life
-            && at < life.due
+    /// Schedules a driver iteration at `at`, unless an earlier one is pending.
+    pub(super) fn wake(&mut self, node: usize, at: Duration) {
+        let at = at.max(self.members[node].paused_until);
+        if let Some(process) = &mut self.members[node].process
+            && at < process.due
         {
-            life.due = at;
-            self.agenda.plan(at, Event::Turn(place));
+            process.due = at;
+            self.queue.schedule(at, Event::Turn(node));
         }
     }
 
-    pub(super) fn turn(&mut self, place: usize) -> Result<(), Violation> {
-        let member = &mut self.members[place];
-        let Some(life) = member.life.as_mut().filter(|life| life.due == self.now) else {
+    pub(super) fn turn(&mut self, node: usize) -> Result<(), Violation> {
+        let member = &mut self.members[node];
+        let Some(process) = member.process.as_mut().filter(|process| process.due == self.now) else {
             return Ok(());
         };
-        life.due = Duration::MAX;
+        process.due = Duration::MAX;
         if self.now < member.paused_until {
             let at = member.paused_until;
-            self.wake(place, at);
+            self.wake(node, at);
             return Ok(());
         }
-        life.set_round_trip(self.network.round_trip());
+        process.set_round_trip(self.network.round_trip());
         let turned = member.turn(self.now, self.epoch);
-        self.judge(place)?;
+        self.check_member(node)?;
         match turned {
-            Ok(turn) => self.follow(place, turn),
-            Err(error) => self.handle_end(place, &error, Rule::MembersRunOn),
+            Ok(turn) => self.dispatch(node, turn),
+            Err(error) => self.handle_exit(node, &error, Invariant::MembersKeepRunning),
         }
     }
 
-    /// Shows the checks what the member has done.
-    fn judge(&mut self, place: usize) -> Result<(), Violation> {
-        let member = &self.members[place];
-        self.checks.see_notes(place, member.take_notes())?;
-        let Some(life) = &member.life else { return Ok(()) };
-        self.checks.see_status(place, &life.handle.status().borrow())?;
-        for (state, entry) in life.take_states() {
-            if state.version() > member.speaks {
-                let detail = format!("member {} at {}", place + 1, state.applied());
-                return Err(Rule::MembersCanRead.broken(detail));
+    /// Passes a member's log writes, status and applied states to the checks.
+    fn check_member(&mut self, node: usize) -> Result<(), Violation> {
+        let member = &self.members[node];
+        self.checks.observe_notes(node, member.take_notes())?;
+        let Some(process) = &member.process else { return Ok(()) };
+        self.checks.observe_status(node, &process.handle.status().borrow())?;
+        for (state, entry) in process.take_states() {
+            if state.version() > member.version {
+                let detail = format!("member {} at {}", node + 1, state.applied());
+                return Err(Invariant::MembersCanRead.violated(detail));
             }
-            self.checks.see_state(place, &state, entry)?;
+            self.checks.observe_state(node, &state, entry)?;
         }
         Ok(())
     }
 
-    /// Carries out what a turn led to.
-    fn follow(&mut self, place: usize, turn: Turn) -> Result<(), Violation> {
-        let own = Node::Member(place);
+    /// Sends the output of a driver iteration and schedules the next one.
+    fn dispatch(&mut self, node: usize, turn: MemberTurn) -> Result<(), Violation> {
+        let own = Node::Member(node);
         for message in turn.sent.messages {
-            self.checks.see_message(&message)?;
+            self.checks.observe_message(&message)?;
             let to = Node::Member(message.to.0 as usize - 1);
-            self.send(own, to, Load::Raft(message));
+            self.send(own, to, Payload::Raft(message));
         }
         for snapshot in turn.sent.snapshots {
             let to = Node::Member(snapshot.message.to.0 as usize - 1);
-            self.send(own, to, Load::Snapshot(snapshot));
+            self.send(own, to, Payload::Snapshot(snapshot));
         }
         for (caller, reply) in turn.replies {
-            let to = caller.by.map_or(Node::Client(caller.client), Node::Member);
-            self.send(own, to, Load::Reply(caller, reply));
+            let to = caller.forwarded_by.map_or(Node::Client(caller.client), Node::Member);
+            self.send(own, to, Payload::Reply(caller, reply));
         }
         for delivery in turn.installed {
             let to = Node::Member(delivery.message.from.0 as usize - 1);
-            self.send(own, to, Load::Installed(delivery));
+            self.send(own, to, Payload::Installed(delivery));
         }
         let Some(next) = turn.next else {
-            return Err(Rule::MembersRunOn.broken(format!("member {} ended by itself", place + 1)));
+            return Err(Invariant::MembersKeepRunning.violated(format!("member {} ended by itself", node + 1)));
         };
-        self.work_beside(place);
-        self.lead(place);
-        self.wake(place, next);
+        self.start_background_work(node);
+        self.lead(node);
+        self.wake(node, next);
         Ok(())
     }
 
-    /// Begins what is done beside the driver.
-    fn work_beside(&mut self, place: usize) {
-        let slow = self.slow_disk(place);
-        let member = &mut self.members[place];
-        let Some(life) = &mut member.life else { return };
-        if life.begins_writing() {
-            let takes = self.dice.duration(Duration::from_micros(100)..Duration::from_millis(3));
-            let event = Event::Write { member: place, life: member.lives };
-            self.agenda.plan(self.now + takes + slow, event);
+    /// Schedules pending WAL writes and snapshots.
+    fn start_background_work(&mut self, node: usize) {
+        let slow = self.slow_disk(node);
+        let member = &mut self.members[node];
+        let Some(process) = &mut member.process else { return };
+        if process.begins_writing() {
+            let takes = self.rng.duration(Duration::from_micros(100)..Duration::from_millis(3));
+            let event = Event::Write { member: node, incarnation: member.incarnation };
+            self.queue.schedule(self.now + takes + slow, event);
         }
-        if life.begins_making() {
-            let takes = self.dice.duration(Duration::from_millis(1)..Duration::from_millis(100));
-            let event = Event::MakeSnapshot { member: place, life: member.lives };
-            self.agenda.plan(self.now + takes + slow, event);
+        if process.begins_snapshot() {
+            let takes = self.rng.duration(Duration::from_millis(1)..Duration::from_millis(100));
+            let event = Event::MakeSnapshot { member: node, incarnation: member.incarnation };
+            self.queue.schedule(self.now + takes + slow, event);
         }
     }
 
-    /// Tells agents who leads, and if it is this member, what they should have.
-    fn lead(&mut self, place: usize) {
-        let machines = self.sessions.with_member(place).map(|(machine, session)| Connected {
+    /// Announces leader changes to agents, and runs the controllers if this member is leader.
+    fn lead(&mut self, node: usize) {
+        let machines = self.sessions.with_member(node).map(|(machine, session)| AgentSession {
             machine,
             host: self.machines[machine].id,
             session,
         });
-        let connected: Vec<Connected> = machines.collect();
-        let own = self.members[place].speaks;
-        let speaks = |other: &Member| other.life.as_ref().map(|_| own.min(other.speaks));
-        let versions: Vec<_> = self.members.iter().map(speaks).collect();
-        let member = &mut self.members[place];
-        let Some(life) = &mut member.life else { return };
-        let (briefing, is_news) = (life.briefing(), life.take_news());
-        let Led { words, has_asked } =
+        let connected: Vec<AgentSession> = machines.collect();
+        let own = self.members[node].version;
+        let version = |other: &Member| other.process.as_ref().map(|_| own.min(other.version));
+        let versions: Vec<_> = self.members.iter().map(version).collect();
+        let member = &mut self.members[node];
+        let Some(process) = &mut member.process else { return };
+        let (leadership_message, has_changed) = (process.leadership_message(), process.take_leadership_change());
+        let LeaderOutput { messages, wakes_driver } =
             member.lead(self.now, Peers { hosts: &connected, members: &versions });
-        if has_asked {
-            self.wake(place, self.now + REACTION);
+        if wakes_driver {
+            self.wake(node, self.now + REACTION);
         }
-        if is_news {
+        if has_changed {
             for machine in connected.iter().map(|connected| connected.machine) {
-                self.say_down((machine, place), briefing.clone());
+                self.send_to_agent((machine, node), leadership_message.clone());
             }
         }
-        for (machine, word) in words {
-            self.say_down((machine, place), word);
+        for (machine, message) in messages {
+            self.send_to_agent((machine, node), message);
         }
     }
 
-    pub(super) fn write_log(&mut self, place: usize, life: u32) -> Result<(), Violation> {
-        self.beside(place, life, Event::Write { member: place, life }, Life::write_log)
+    pub(super) fn write_log(&mut self, node: usize, incarnation: u32) -> Result<(), Violation> {
+        self.finish_background_work(node, incarnation, Event::Write { member: node, incarnation }, MemberProcess::write_log)
     }
 
-    pub(super) fn make_snapshot(&mut self, place: usize, life: u32) -> Result<(), Violation> {
-        let again = Event::MakeSnapshot { member: place, life };
-        self.beside(place, life, again, Life::make_snapshot)
+    pub(super) fn make_snapshot(&mut self, node: usize, incarnation: u32) -> Result<(), Violation> {
+        let again = Event::MakeSnapshot { member: node, incarnation };
+        self.finish_background_work(node, incarnation, again, MemberProcess::make_snapshot)
     }
 
-    /// Does `work` for a member that still has that life; one that stands still does it later.
-    fn beside(
+    /// Runs `work` unless the process has restarted. A suspended process runs it on resuming.
+    fn finish_background_work(
         &mut self,
-        place: usize,
-        lives: u32,
+        node: usize,
+        incarnation: u32,
         again: Event,
-        work: impl FnOnce(&mut Life),
+        work: impl FnOnce(&mut MemberProcess),
     ) -> Result<(), Violation> {
-        let member = &mut self.members[place];
+        let member = &mut self.members[node];
         if self.now < member.paused_until {
-            self.agenda.plan(member.paused_until, again);
+            self.queue.schedule(member.paused_until, again);
             return Ok(());
         }
-        let Some(life) = member.life.as_mut().filter(|_| member.lives == lives) else {
+        let Some(process) = member.process.as_mut().filter(|_| member.incarnation == incarnation) else {
             return Ok(());
         };
-        work(life);
-        self.judge(place)?;
-        self.wake(place, self.now + REACTION);
+        work(process);
+        self.check_member(node)?;
+        self.wake(node, self.now + REACTION);
         Ok(())
     }
 
-    pub(super) fn hear(&mut self, place: usize, load: Load) {
-        let member = &mut self.members[place];
+    pub(super) fn receive(&mut self, node: usize, payload: Payload) {
+        let member = &mut self.members[node];
         let at = member.clock.timestamp(self.now);
-        let Some(life) = &mut member.life else { return };
-        match load {
-            Load::Raft(message) => life.handle.handle_message(message),
-            Load::Snapshot(delivery) => life.calls.take_snapshot(&life.handle, delivery),
-            Load::Installed(delivery) => delivery.settle(),
-            Load::Reply(caller, reply) => {
-                let (from, to) = (Node::Member(place), Node::Client(caller.client));
-                return self.send(from, to, Load::Reply(caller, reply));
+        let Some(process) = &mut member.process else { return };
+        match payload {
+            Payload::Raft(message) => process.handle.handle_message(message),
+            Payload::Snapshot(delivery) => process.calls.take_snapshot(&process.handle, delivery),
+            Payload::Installed(delivery) => delivery.complete(),
+            Payload::Reply(caller, reply) => {
+                let (from, to) = (Node::Member(node), Node::Client(caller.client));
+                return self.send(from, to, Payload::Reply(caller, reply));
             }
-            Load::Ask(caller, ask) => {
-                match life.calls.begin(self.now, at, &life.handle, caller, ask) {
-                    Heard::Taken => {}
-                    Heard::PassOn(leader, ask) => {
+            Payload::Request(caller, ask) => {
+                match process.calls.begin(self.now, at, &process.handle, caller, ask) {
+                    Admission::Accepted => {}
+                    Admission::Forward(leader, ask) => {
                         let mut caller = caller;
-                        caller.by = Some(place);
+                        caller.forwarded_by = Some(node);
                         let to = Node::Member(leader.0 as usize - 1);
-                        return self.send(Node::Member(place), to, Load::Ask(caller, ask));
+                        return self.send(Node::Member(node), to, Payload::Request(caller, ask));
                     }
-                    Heard::Refused => {
-                        let to = caller.by.map_or(Node::Client(caller.client), Node::Member);
-                        let load = Load::Reply(caller, Reply::Unavailable);
-                        return self.send(Node::Member(place), to, load);
+                    Admission::Rejected => {
+                        let to = caller.forwarded_by.map_or(Node::Client(caller.client), Node::Member);
+                        let payload = Payload::Reply(caller, ClientReply::Unavailable);
+                        return self.send(Node::Member(node), to, payload);
                     }
                 }
             }
         }
-        self.wake(place, self.now + REACTION);
+        self.wake(node, self.now + REACTION);
     }
 
-    /// The power of a member goes.
-    pub(super) fn crash(&mut self, place: usize, leftover: Leftover) {
-        self.story.tell(self.now, || format!("member {} loses its power", place + 1));
-        self.end_life(place);
-        self.members[place].disk.cut_power(leftover, &mut self.dice);
+    /// Cuts a member's power.
+    pub(super) fn crash(&mut self, node: usize, leftover: SurvivingWrites) {
+        self.trace_log.record(self.now, || format!("member {} loses its power", node + 1));
+        self.kill_process(node);
+        self.members[node].disk.cut_power(leftover, &mut self.rng);
     }
 
-    /// A process ended, or did not start. Only a disk may be the reason.
-    fn handle_end(
+    /// Handles a process that exited or failed to start. Any cause but a disk fault is a violation.
+    fn handle_exit(
         &mut self,
-        place: usize,
+        node: usize,
         error: &DriverError,
-        rule: Rule,
+        invariant: Invariant,
     ) -> Result<(), Violation> {
-        self.story.tell(self.now, || format!("member {} ends: {error}", place + 1));
-        if self.members[place].disk.is_dead() {
-            self.crash(place, Leftover::Some);
-            // It is started when that fault ends, at the latest.
+        self.trace_log.record(self.now, || format!("member {} ends: {error}", node + 1));
+        if self.members[node].disk.is_dead() {
+            self.crash(node, SurvivingWrites::Some);
+            // The member restarts when the fault ends.
             return Ok(());
         }
-        self.end_life(place);
-        if self.members[place].disk.take_lacked_room() {
-            self.agenda.plan(self.now + RESTART, Event::Start(place));
+        self.kill_process(node);
+        if self.members[node].disk.take_was_full() {
+            self.queue.schedule(self.now + RESTART, Event::Start(node));
             return Ok(());
         }
-        Err(rule.broken(format!("member {}: {error}", place + 1)))
+        Err(invariant.violated(format!("member {}: {error}", node + 1)))
     }
 
-    /// The process of a member is gone, and its sessions.
-    pub(super) fn end_life(&mut self, place: usize) {
-        self.members[place].life = None;
+    /// Stops a member's process and closes its sessions.
+    pub(super) fn kill_process(&mut self, node: usize) {
+        self.members[node].process = None;
         for machine in 0..self.machines.len() {
-            self.hang_up((machine, place));
+            self.disconnect((machine, node));
         }
     }
 
-    fn slow_disk(&self, place: usize) -> Duration {
-        let slow = self.active.iter().filter(|(_, struck)| *struck == place);
+    fn slow_disk(&self, node: usize) -> Duration {
+        let slow = self.active.iter().filter(|(_, affected)| *affected == node);
         let ms = slow.filter_map(|(number, _)| match self.case.faults[*number].kind {
-            Kind::SlowDisk { ms, .. } => Some(ms),
+            FaultKind::SlowDisk { ms, .. } => Some(ms),
             _ => None,
         });
         Duration::from_millis(ms.max().unwrap_or(0))

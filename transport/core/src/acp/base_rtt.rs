@@ -1,9 +1,8 @@
-//! The shortest round trip of the last seconds: the path without its queues.
+//! Base RTT filter: the minimum RTT of the last 10 s.
 //!
-//! A windowed minimum in ten buckets, so that a sample costs a comparison and a bucket's end a look
-//! at ten numbers. The window is BBR's 10 s (draft-ietf-ccwg-bbr, `MinRTTFilterLen`): longer, and a
-//! path that became longer is taken for a queue; shorter, and the drains that keep it honest cost
-//! goodput.
+//! The window has ten buckets, so a sample costs one comparison. Its length matches BBR's
+//! `MinRTTFilterLen` (draft-ietf-ccwg-bbr). A longer window mistakes a longer route for a queue; a
+//! shorter one needs more RTT probes, which cost goodput.
 
 use std::time::Duration;
 
@@ -11,16 +10,16 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub(super) struct BaseRtt {
     buckets: [Duration; BUCKETS],
-    /// Number of the bucket that takes samples, counted from time zero.
+    /// Index of the bucket receiving samples, counted from time zero.
     current: u64,
     min: Option<Duration>,
-    /// When a sample was last as short as the path without queues allows, as far as is known.
-    bare_at: Duration,
+    /// Time of the last RTT probe or sample close to the minimum.
+    confirmed_at: Duration,
 }
 
 impl BaseRtt {
     pub(super) fn new(now: Duration) -> Self {
-        Self { buckets: [NEVER; BUCKETS], current: bucket_of(now), min: None, bare_at: now }
+        Self { buckets: [NEVER; BUCKETS], current: bucket_of(now), min: None, confirmed_at: now }
     }
 
     pub(super) fn handle_sample(&mut self, now: Duration, rtt: Duration) {
@@ -30,36 +29,36 @@ impl BaseRtt {
         if self.min.is_none_or(|min| rtt < min) {
             self.min = Some(rtt);
         }
-        if self.min.is_some_and(|min| rtt <= min + BARE) {
-            self.bare_at = now;
+        if self.min.is_some_and(|min| rtt <= min + NOISE_MARGIN) {
+            self.confirmed_at = now;
         }
     }
 
-    /// Forgets everything but the last value, which holds until the next sample.
+    /// Clears the sample window but keeps the current minimum as a provisional value.
     pub(super) fn forget(&mut self) {
         self.buckets = [NEVER; BUCKETS];
     }
 
-    /// Keeps the value as if it had been seen now.
-    pub(super) fn keep(&mut self, now: Duration) {
+    /// Refreshes the minimum RTT as if it had been sampled at `now`.
+    pub(super) fn refresh(&mut self, now: Duration) {
         if let Some(min) = self.min {
             self.handle_sample(now, min);
         }
     }
 
-    /// `None` before the first sample.
+    /// Returns the minimum RTT, or `None` before the first sample.
     pub(super) fn value(&self) -> Option<Duration> {
         self.min
     }
 
-    /// How long no sample has been near the minimum.
+    /// Returns the time since the minimum RTT was last confirmed.
     pub(super) fn stale_for(&self, now: Duration) -> Duration {
-        now.saturating_sub(self.bare_at)
+        now.saturating_sub(self.confirmed_at)
     }
 
-    /// Counts the path as looked at, whatever was seen.
-    pub(super) fn handle_looked(&mut self, now: Duration) {
-        self.bare_at = now;
+    /// Records that an RTT probe finished, regardless of its result.
+    pub(super) fn handle_probe_done(&mut self, now: Duration) {
+        self.confirmed_at = now;
     }
 
     fn advance(&mut self, now: Duration) {
@@ -81,18 +80,18 @@ fn bucket_of(now: Duration) -> u64 {
     now.as_secs()
 }
 
-/// One second each: the window is 9 to 10 s long.
+/// Number of one-second buckets. The effective window is 9 to 10 s.
 const BUCKETS: usize = 10;
 const NEVER: Duration = Duration::MAX;
-/// A queue that one measures as this long may as well be noise of clocks and schedulers.
-const BARE: Duration = Duration::from_micros(300);
+/// Samples within this margin of the minimum RTT are attributed to timing noise, not queueing.
+const NOISE_MARGIN: Duration = Duration::from_micros(300);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_minimum_is_forgotten_after_its_window() {
+    fn minimum_expires_after_window() {
         let (s, ms) = (Duration::from_secs, Duration::from_millis);
         let mut base = BaseRtt::new(s(0));
         assert_eq!(base.value(), None);
@@ -107,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_silence_the_first_sample_counts() {
+    fn first_sample_after_idle_becomes_minimum() {
         let mut base = BaseRtt::new(Duration::ZERO);
         base.handle_sample(Duration::from_secs(1), Duration::from_millis(10));
         base.handle_sample(Duration::from_secs(60), Duration::from_millis(90));

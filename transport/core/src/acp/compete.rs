@@ -1,66 +1,65 @@
-//! Competing with somebody who keeps the queue full, and finding out when to stop.
+//! The competing phase, used while cross traffic keeps the bottleneck queue full.
 //!
-//! The window is CUBIC's. Whether the queue is still somebody else's shows after a cut: we hold back so
-//! far that flows of ours alone would leave no queue at all, for some round trips. All of ours do so
-//! at the same time, because all see the cut, or see the queue fall by it.
+//! The window follows CUBIC. After a window reduction, the controller probes for cross traffic: for
+//! a few RTTs it sends so little that ACP flows alone would leave no queue. All ACP flows probe
+//! together, because each sees either the loss or the resulting drop in delay.
 
 use std::time::Duration;
 
 use super::cubic::CubicWindow;
-use super::epoch::Measure;
-use super::{Acp, Phase};
+use super::epoch::EpochSample;
+use super::{Acp, AcpPhase};
 
-/// The state of a competition.
+/// State of the competing phase.
 #[derive(Debug, Clone)]
-pub(super) struct Compete {
+pub(super) struct CompeteState {
     cubic: CubicWindow,
-    /// The longest round trip since the last look, and what we had then.
-    peak: Peak,
-    look: Option<Look>,
-    /// Epochs since the last look.
-    since_look: u32,
-    /// What the last look saw.
-    seen: Option<Duration>,
-    /// Epochs in a row without much of a queue.
-    calm_run: u32,
-    cut: bool,
+    /// Highest RTT since the last probe, with the window and rate at that time.
+    peak: RttPeak,
+    probe: Option<CrossTrafficProbe>,
+    epochs_since_probe: u32,
+    /// Minimum RTT measured by the previous probe.
+    last_probe_rtt: Option<Duration>,
+    /// Consecutive epochs with little queueing delay.
+    short_queue_epochs: u32,
+    was_reduced: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Peak {
+struct RttPeak {
     rtt: Duration,
     window: f64,
     rate: f64,
 }
 
-/// Holding back to see whose the queue is.
+/// A temporary window reduction that tests whether cross traffic is filling the queue.
 #[derive(Debug, Clone, Copy)]
-struct Look {
+struct CrossTrafficProbe {
     window: f64,
     epochs: u32,
     rtt_min: Duration,
     rate: f64,
 }
 
-impl Compete {
+impl CompeteState {
     pub(super) fn new(now: Duration, window_bytes: f64, mtu: u64) -> Self {
         Self {
             cubic: CubicWindow::new(now, window_bytes, mtu),
-            peak: Peak::default(),
-            look: None,
-            since_look: 0,
-            seen: None,
-            calm_run: 0,
-            cut: false,
+            peak: RttPeak::default(),
+            probe: None,
+            epochs_since_probe: 0,
+            last_probe_rtt: None,
+            short_queue_epochs: 0,
+            was_reduced: false,
         }
     }
 
     pub(super) fn window_bytes(&self) -> f64 {
-        self.look.map_or(self.cubic.bytes(), |look| look.window.min(self.cubic.bytes()))
+        self.probe.map_or(self.cubic.bytes(), |probe| probe.window.min(self.cubic.bytes()))
     }
 
     pub(super) fn handle_acked(&mut self, now: Duration, rtt: Duration, bytes: u64) {
-        if self.look.is_none() {
+        if self.probe.is_none() {
             self.cubic.handle_acked(now, rtt, bytes);
         }
     }
@@ -69,90 +68,89 @@ impl Compete {
         let before = self.cubic.bytes();
         if self.cubic.handle_lost(now, sent) {
             self.peak.window = self.peak.window.max(before);
-            self.cut = true;
+            self.was_reduced = true;
         }
     }
 
-    /// An epoch passed with a round trip of `rtt`. Gives the rate we had before, should the queue have
-    /// turned out to be ours alone.
-    fn handle_epoch(&mut self, rtt: Duration, rate: f64, base: Duration) -> Outcome {
-        if let Some(look) = &mut self.look {
-            look.epochs += 1;
-            if look.epochs >= 2 {
-                look.rtt_min = look.rtt_min.min(rtt);
+    /// Processes an epoch's RTT and rate, and decides whether to keep competing.
+    fn handle_epoch(&mut self, rtt: Duration, rate: f64, base: Duration) -> CompeteOutcome {
+        if let Some(probe) = &mut self.probe {
+            probe.epochs += 1;
+            if probe.epochs >= 2 {
+                probe.rtt_min = probe.rtt_min.min(rtt);
             }
-            let look = *look;
-            if look.rtt_min <= base + calm(base) {
-                return Outcome::Alone { rate: look.rate };
+            let probe = *probe;
+            if probe.rtt_min <= base + short_queue_max(base) {
+                return CompeteOutcome::NoCrossTraffic { rate: probe.rate };
             }
-            if look.epochs < LOOK_EPOCHS {
-                return Outcome::Going;
+            if probe.epochs < PROBE_EPOCHS {
+                return CompeteOutcome::Continue;
             }
-            self.look = None;
-            let seen = self.seen.replace(look.rtt_min);
-            let is_same = seen.is_some_and(|seen| {
-                seen.abs_diff(look.rtt_min) < seen / 50 + Duration::from_micros(500)
+            self.probe = None;
+            let last_probe_rtt = self.last_probe_rtt.replace(probe.rtt_min);
+            let is_same = last_probe_rtt.is_some_and(|last_probe_rtt| {
+                last_probe_rtt.abs_diff(probe.rtt_min) < last_probe_rtt / 50 + Duration::from_micros(500)
             });
-            return if is_same { Outcome::PathIsLonger } else { Outcome::Going };
+            return if is_same { CompeteOutcome::BaseRttIncreased } else { CompeteOutcome::Continue };
         }
-        self.since_look += 1;
+        self.epochs_since_probe += 1;
         if rtt >= self.peak.rtt {
-            self.peak = Peak { rtt, window: self.cubic.bytes(), rate };
+            self.peak = RttPeak { rtt, window: self.cubic.bytes(), rate };
         }
         let queue = rtt.saturating_sub(base);
         let has_fallen = queue < self.peak.rtt.saturating_sub(base) * 3 / 4;
-        if (self.cut || has_fallen) && self.since_look >= LOOK_APART {
+        if (self.was_reduced || has_fallen) && self.epochs_since_probe >= PROBE_INTERVAL_EPOCHS {
             let share = base.as_secs_f64() / self.peak.rtt.as_secs_f64();
             let window = 0.9 * share * self.peak.window;
             let rate = self.peak.rate;
-            self.look = Some(Look { window, epochs: 0, rtt_min: Duration::MAX, rate });
-            self.peak = Peak::default();
-            self.since_look = 0;
+            self.probe = Some(CrossTrafficProbe { window, epochs: 0, rtt_min: Duration::MAX, rate });
+            self.peak = RttPeak::default();
+            self.epochs_since_probe = 0;
         }
-        self.cut = false;
-        let is_calm = queue <= calm(base);
-        self.calm_run = if is_calm { self.calm_run + 1 } else { 0 };
-        if self.calm_run >= CALM_EPOCHS { Outcome::Alone { rate } } else { Outcome::Going }
+        self.was_reduced = false;
+        let is_short = queue <= short_queue_max(base);
+        self.short_queue_epochs = if is_short { self.short_queue_epochs + 1 } else { 0 };
+        if self.short_queue_epochs >= SHORT_QUEUE_EPOCHS { CompeteOutcome::NoCrossTraffic { rate } } else { CompeteOutcome::Continue }
     }
 }
 
-/// A queue that needs nobody else to explain it.
-fn calm(base: Duration) -> Duration {
+/// Returns the largest queueing delay that ACP flows can cause without cross traffic.
+fn short_queue_max(base: Duration) -> Duration {
     base / 10 + Duration::from_millis(1)
 }
 
-enum Outcome {
-    Going,
-    /// The queue is ours, or gone.
-    Alone {
+enum CompeteOutcome {
+    Continue,
+    /// The queue is empty or caused by ACP flows only. Resume the steady phase at `rate`.
+    NoCrossTraffic {
         rate: f64,
     },
-    /// What was taken for a queue is there however little we send.
-    PathIsLonger,
+    /// The extra delay is independent of the send rate, so the route itself is longer.
+    BaseRttIncreased,
 }
 
 impl Acp {
-    /// Somebody else fills the queue: take part with a window of `window_bytes`.
+    /// Enters the competing phase with a congestion window of `window_bytes`.
     pub(super) fn enter_competing(&mut self, now: Duration, window_bytes: f64) {
-        self.phase = Phase::Competing { compete: Compete::new(now, window_bytes, self.mtu) };
+        self.phase = AcpPhase::Competing { compete: CompeteState::new(now, window_bytes, self.mtu) };
     }
 
-    pub(super) fn handle_epoch_competing(&mut self, now: Duration, measure: &Measure) {
-        self.rate = measure.passed;
+    pub(super) fn handle_epoch_competing(&mut self, now: Duration, sample: &EpochSample) {
+        self.rate = sample.send_rate;
         let base = self.base();
-        let Phase::Competing { compete } = &mut self.phase else { return };
-        let outcome = compete.handle_epoch(measure.rtt, self.rate, base);
+        let AcpPhase::Competing { compete } = &mut self.phase else { return };
+        let outcome = compete.handle_epoch(sample.rtt, self.rate, base);
         let window = compete.cubic.bytes();
         match outcome {
-            Outcome::Going => {
-                self.base.keep(now);
-                self.transit.keep(now);
+            CompeteOutcome::Continue => {
+                self.base.refresh(now);
+                self.transit.refresh(now);
             }
-            Outcome::PathIsLonger => {
+            CompeteOutcome::BaseRttIncreased => {
                 self.base.forget();
                 self.transit.forget();
             }
-            Outcome::Alone { rate } => {
+            CompeteOutcome::NoCrossTraffic { rate } => {
                 self.rate = rate;
                 self.enter_steady(now);
                 self.steady.handle_competed(now, window);
@@ -161,7 +159,7 @@ impl Acp {
     }
 }
 
-const LOOK_EPOCHS: u32 = 4;
-/// Epochs between two looks: a look costs us some of our share.
-const LOOK_APART: u32 = 16;
-const CALM_EPOCHS: u32 = 3;
+const PROBE_EPOCHS: u32 = 4;
+/// Minimum epochs between cross-traffic probes, each of which costs some bandwidth.
+const PROBE_INTERVAL_EPOCHS: u32 = 16;
+const SHORT_QUEUE_EPOCHS: u32 = 3;

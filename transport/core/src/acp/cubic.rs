@@ -1,16 +1,15 @@
-//! The window of RFC 9438, for paths whose queue somebody else keeps full.
+//! CUBIC congestion window (RFC 9438), for paths where cross traffic keeps the queue full.
 //!
-//! There a short queue is not to be had, and yielding to whoever fills it only means to starve. So we
-//! become what they are: CUBIC, with its growth and its cut.
+//! A delay-based flow would starve on such a path, so ACP behaves like its loss-based competitors.
 
 use std::time::Duration;
 
-/// A CUBIC window, in bytes outside and in packets inside, as the RFC's formulas are.
+/// A CUBIC window. The interface uses bytes; the fields use packets, like the formulas in RFC 9438.
 #[derive(Debug, Clone)]
 pub(super) struct CubicWindow {
     window: f64,
     window_max: f64,
-    /// What a Reno flow of the same losses would have (section 4.3).
+    /// Reno-friendly window estimate (RFC 9438, section 4.3).
     reno: f64,
     epoch_start: Duration,
     /// Seconds until the window is back at `window_max`.
@@ -37,7 +36,8 @@ impl CubicWindow {
         self.window * self.mtu
     }
 
-    /// Sections 4.2 to 4.5: `W_cubic(t) = C (t - K)^3 + W_max`, and Reno's where that is more.
+    /// Grows the window to `W_cubic(t) = C (t - K)^3 + W_max` or the Reno estimate, whichever is
+    /// larger (RFC 9438, sections 4.2 to 4.5).
     pub(super) fn handle_acked(&mut self, now: Duration, rtt: Duration, bytes: u64) {
         let acked = bytes as f64 / self.mtu;
         let t = (now.saturating_sub(self.epoch_start) + rtt).as_secs_f64();
@@ -49,7 +49,8 @@ impl CubicWindow {
         self.window = self.window.max(self.reno);
     }
 
-    /// Section 4.6 and 4.7, once per round trip: only packets sent after the last cut count. Whether it cut.
+    /// Reduces the window at most once per RTT (RFC 9438, sections 4.6 and 4.7). Returns whether it
+    /// did.
     pub(super) fn handle_lost(&mut self, now: Duration, sent: Duration) -> bool {
         if sent <= self.last_cut {
             return false;
@@ -77,11 +78,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_is_regained_within_k() {
+    fn window_recovers_within_k_after_loss() {
         let rtt = Duration::from_millis(100);
         let mut cubic = CubicWindow::new(Duration::ZERO, 1_000_000.0, 1_000);
         cubic.handle_lost(Duration::from_secs(1), Duration::from_millis(900));
-        // The same round trip.
+        // A second loss in the same RTT must not reduce the window again.
         cubic.handle_lost(Duration::from_secs(1), Duration::from_millis(950));
         assert_eq!(cubic.bytes().round(), 700_000.0);
         // K = cbrt(300 / 0.4) = 9.09 s.

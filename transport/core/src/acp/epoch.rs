@@ -1,46 +1,47 @@
-//! What happened between two decisions: one round trip's deliveries, losses and queue.
+//! Delivery, loss and RTT measurements for one control interval (epoch) of about one RTT.
 
 use std::time::Duration;
 
-/// Counts from one decision to the next. It ends with the first acknowledgement of a packet that was
-/// sent after it began, not before [`EPOCH_MIN`], and with
-/// [`SAMPLES_ENOUGH`] if they come in time.
+/// Accumulates measurements between two control decisions.
+///
+/// An epoch ends with the first ACK of a packet sent after its start, once it has lasted
+/// [`EPOCH_MIN`] and has either [`SAMPLES_ENOUGH`] samples or lasted [`EPOCH_ENOUGH`].
 #[derive(Debug, Clone)]
 pub(super) struct Epoch {
     started: Duration,
-    /// What the first acknowledgement had waited on its way back.
-    waited: Duration,
+    /// Reverse-path queueing delay at the start of the epoch.
+    reverse_delay: Duration,
     delivered: u64,
     lost: u64,
-    /// Shortest round trips of the first and of the second half.
+    /// Minimum RTT in each half of the epoch.
     rtt_min: [Duration; 2],
     samples: [u32; 2],
     app_limited: bool,
     half_at: Duration,
 }
 
-/// A finished epoch.
+/// Measurements of a finished epoch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Measure {
+pub(super) struct EpochSample {
     pub(super) elapsed: Duration,
-    /// Bytes per second that arrived.
-    pub(super) delivery: f64,
-    /// Bytes per second that arrived or were lost: what was sent, a round trip ago.
-    pub(super) passed: f64,
+    /// Acknowledged bytes per second.
+    pub(super) delivery_rate: f64,
+    /// Acknowledged plus lost bytes per second, which equals the send rate one RTT earlier.
+    pub(super) send_rate: f64,
     pub(super) delivered: u64,
     pub(super) lost: u64,
-    /// The shortest round trip of the later half: what queue stands there now. The minimum takes
-    /// out delayed acknowledgements and the schedulers of both ends.
+    /// Minimum RTT in the second half of the epoch, which reflects the current standing queue.
+    /// Taking the minimum filters out delayed ACKs and OS scheduling noise.
     pub(super) rtt: Duration,
-    /// Some of it was sent with nothing more to send, so it says nothing about the path's limit.
+    /// Whether the sender ran out of data, in which case the rates understate path capacity.
     pub(super) app_limited: bool,
 }
 
 impl Epoch {
-    pub(super) fn new(now: Duration, rtt: Duration, waited: Duration) -> Self {
+    pub(super) fn new(now: Duration, rtt: Duration, reverse_delay: Duration) -> Self {
         Self {
             started: now,
-            waited,
+            reverse_delay,
             delivered: 0,
             lost: 0,
             rtt_min: [Duration::MAX; 2],
@@ -65,13 +66,13 @@ impl Epoch {
         self.app_limited = true;
     }
 
-    /// What was measured, if the acknowledgement of a packet sent at `sent` ends the epoch.
+    /// Returns the measurements if the ACK of a packet sent at `sent` ends the epoch.
     pub(super) fn finish(
         &self,
         now: Duration,
         sent: Duration,
-        waited: Duration,
-    ) -> Option<Measure> {
+        reverse_delay: Duration,
+    ) -> Option<EpochSample> {
         let elapsed = now.saturating_sub(self.started);
         let samples = self.samples[0] + self.samples[1];
         let is_enough = samples >= SAMPLES_ENOUGH || elapsed >= EPOCH_ENOUGH;
@@ -81,12 +82,12 @@ impl Epoch {
         let late =
             if self.samples[1] >= LATE_SAMPLES_MIN { self.rtt_min[1] } else { Duration::MAX };
         let rtt = if late == Duration::MAX { self.rtt_min[0].min(self.rtt_min[1]) } else { late };
-        // Between the two arrivals at the peer.
-        let seconds = (elapsed + self.waited).saturating_sub(waited).max(elapsed / 2).as_secs_f64();
-        Some(Measure {
+        // Measure the interval as the peer saw it, excluding changes in reverse-path delay.
+        let seconds = (elapsed + self.reverse_delay).saturating_sub(reverse_delay).max(elapsed / 2).as_secs_f64();
+        Some(EpochSample {
             elapsed,
-            delivery: self.delivered as f64 / seconds,
-            passed: (self.delivered + self.lost) as f64 / seconds,
+            delivery_rate: self.delivered as f64 / seconds,
+            send_rate: (self.delivered + self.lost) as f64 / seconds,
             delivered: self.delivered,
             lost: self.lost,
             rtt,
@@ -95,11 +96,11 @@ impl Epoch {
     }
 }
 
-/// Below it a scheduler's hiccup is most of an epoch.
+/// Minimum epoch length. OS scheduling delays would dominate shorter epochs.
 pub(super) const EPOCH_MIN: Duration = Duration::from_millis(10);
-/// One or two samples may all have been delayed by the peer.
+/// RTT samples required to use the epoch's second half alone. Fewer could all be delayed ACKs.
 const LATE_SAMPLES_MIN: u32 = 6;
-/// The shortest of so many round trips has met neither scheduler at its worst.
+/// RTT samples needed for the minimum to filter out scheduling delays at both ends.
 const SAMPLES_ENOUGH: u32 = 16;
-/// Where acknowledgements are rare, this long has to do.
+/// After this long, an epoch may end with fewer than [`SAMPLES_ENOUGH`] samples.
 const EPOCH_ENOUGH: Duration = Duration::from_millis(40);

@@ -1,77 +1,78 @@
-//! Tells the loss that a path always has from the loss that sending too fast makes.
+//! Distinguishes random packet loss from congestion loss.
 //!
-//! Radio links lose 5 % at any rate, and slowing down for that only wastes them (TCP CUBIC keeps 0.4
-//! of 200 Mbit/s there). So the usual share of lost packets is learnt, and only what is clearly more
-//! counts as a sign of congestion: four standard deviations of a binomial count, two points at least.
-//! The usual share is a count, too, and at first of few packets: the test is that of two proportions, pooled.
+//! Radio links can lose 5 % at any rate, and backing off wastes their capacity (TCP CUBIC reaches
+//! 0.4 of 200 Mbit/s there). ACP estimates the baseline loss ratio and signals congestion only when
+//! loss exceeds it by four standard deviations and at least two percentage points. The baseline is
+//! itself a sample, so the test is a pooled two-proportion z-test.
 
-/// The usual loss, and a look at the packets since the last verdict.
+/// Estimator of a path's baseline (non-congestion) loss ratio.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LossFloor {
-    /// Usual share of lost bytes; `None` before the first sample.
-    usual: Option<f64>,
-    /// Packets that it was learnt from.
-    learnt_from: f64,
+    /// Baseline fraction of bytes lost. `None` before the first sample.
+    baseline: Option<f64>,
+    /// Number of packets that the baseline was estimated from.
+    baseline_packets: f64,
     delivered: u64,
     lost: u64,
-    /// Samples in a row that were above the usual, and the least share lost in them.
+    /// Consecutive samples above the baseline. `excess_least` is their lowest loss ratio.
     excess_run: u32,
     excess_least: f64,
 }
 
-/// What a sample of packets says.
+/// Loss ratio of a packet sample compared with the baseline.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Verdict {
-    /// Too few packets yet.
-    Open,
-    Usual,
-    /// More than usual, once: a burst, perhaps.
+pub(super) enum LossLevel {
+    /// The sample has too few packets to classify.
+    Undecided,
+    Baseline,
+    /// Loss exceeded the baseline in one sample, possibly a burst.
     Suspect,
-    /// More than usual, again.
+    /// Loss exceeded the baseline in consecutive samples, which indicates congestion.
     Excess,
 }
 
 impl LossFloor {
-    /// Adds an epoch's bytes.
-    pub(super) fn handle_epoch(&mut self, delivered: u64, lost: u64, mtu: u64) -> Verdict {
+    /// Adds an epoch's delivered and lost bytes and classifies the loss.
+    pub(super) fn handle_epoch(&mut self, delivered: u64, lost: u64, mtu: u64) -> LossLevel {
         self.delivered += delivered;
         self.lost += lost;
         let packets = (self.delivered + self.lost) as f64 / mtu as f64;
         if packets < SAMPLE_PACKETS_MIN {
-            return Verdict::Open;
+            return LossLevel::Undecided;
         }
         let share = self.lost as f64 / (self.delivered + self.lost) as f64;
         (self.delivered, self.lost) = (0, 0);
-        let usual = self.usual.get_or_insert(share.min(SHARE_MAX));
-        // What no radio loses needs no benefit of the doubt.
-        let learnt_from = if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.learnt_from };
-        let weight = packets / (packets + learnt_from);
-        let pooled = *usual + weight * (share - *usual);
+        let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
+        // For loss too high to be random, ignore the uncertainty of the baseline.
+        let baseline_packets = if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
+        let weight = packets / (packets + baseline_packets);
+        let pooled = *baseline + weight * (share - *baseline);
         let variance = pooled.max(SHARE_MIN) * (1.0 - pooled);
-        let deviation = (variance * (1.0 / packets + 1.0 / learnt_from.max(1.0))).sqrt();
-        if share > *usual + (4.0 * deviation).max(EXCESS_MIN) {
+        let deviation = (variance * (1.0 / packets + 1.0 / baseline_packets.max(1.0))).sqrt();
+        if share > *baseline + (4.0 * deviation).max(EXCESS_MIN) {
             self.excess_least =
                 if self.excess_run == 0 { share } else { share.min(self.excess_least) };
             self.excess_run += 1;
             if self.excess_run >= EXCESS_RUN_MAX {
-                // The rate was cut each time, and that has cost no less: it is the path's own.
-                self.usual = Some(self.excess_least.min(SHARE_MAX));
+                // Repeated rate reductions did not reduce the loss, so it is the new baseline.
+                self.baseline = Some(self.excess_least.min(SHARE_MAX));
                 self.excess_run = 0;
-                return Verdict::Usual;
+                return LossLevel::Baseline;
             }
-            return if self.excess_run >= 2 { Verdict::Excess } else { Verdict::Suspect };
+            return if self.excess_run >= 2 { LossLevel::Excess } else { LossLevel::Suspect };
         }
         self.excess_run = 0;
-        // Slowly up, so that our own probing does not become the usual; quickly down.
-        let gain = if share < *usual { 1.0 / 4.0 } else { 1.0 / 16.0 };
-        *usual = (*usual + weight.max(gain) * (share - *usual)).min(SHARE_MAX);
-        self.learnt_from += packets;
-        Verdict::Usual
+        // The baseline falls quickly but rises slowly, so that loss caused by probing does not
+        // raise it.
+        let gain = if share < *baseline { 1.0 / 4.0 } else { 1.0 / 16.0 };
+        *baseline = (*baseline + weight.max(gain) * (share - *baseline)).min(SHARE_MAX);
+        self.baseline_packets += packets;
+        LossLevel::Baseline
     }
 
-    /// The share of bytes that is usually lost.
-    pub(super) fn usual(&self) -> f64 {
-        self.usual.unwrap_or(0.0)
+    /// Returns the baseline fraction of bytes lost.
+    pub(super) fn baseline(&self) -> f64 {
+        self.baseline.unwrap_or(0.0)
     }
 
     pub(super) fn forget(&mut self) {
@@ -79,18 +80,19 @@ impl LossFloor {
     }
 }
 
-/// Enough to see 5 % of loss from 15 %.
+/// Minimum sample size, enough to distinguish 5 % loss from 15 %.
 const SAMPLE_PACKETS_MIN: f64 = 100.0;
-/// A path that loses more is not to be filled but to be left alone.
+/// Upper limit of the baseline loss ratio. The sender backs off on paths that lose more.
 const SHARE_MAX: f64 = 0.2;
-/// More is seldom chance, and mostly a buffer that overflows.
+/// Loss ratios above this usually indicate buffer overflow rather than random loss.
 pub(super) const SHARE_RANDOM_MAX: f64 = 0.08;
-/// Keeps the deviation of a path that never lost anything above zero.
+/// Lower limit of the loss ratio in the variance, which keeps it nonzero on lossless paths.
 const SHARE_MIN: f64 = 0.001;
-/// BBRv3 bears as much (`BBRLossThresh`).
+/// Loss above the baseline that is always tolerated. Matches BBRv3's `BBRLossThresh`.
 const EXCESS_MIN: f64 = 0.02;
 
-/// A congested path loses less once less is sent, within a few samples.
+/// Consecutive high-loss samples before the baseline is raised. Congestion loss would have fallen
+/// by then.
 const EXCESS_RUN_MAX: u32 = 8;
 
 #[cfg(test)]
@@ -98,51 +100,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usual_loss_is_borne_and_more_is_not() {
+    fn only_loss_above_baseline_signals_congestion() {
         let mut floor = LossFloor::default();
         for _ in 0..50 {
-            assert_ne!(floor.handle_epoch(950_000, 50_000, 1_000), Verdict::Excess);
+            assert_ne!(floor.handle_epoch(950_000, 50_000, 1_000), LossLevel::Excess);
         }
-        assert!((floor.usual() - 0.05).abs() < 0.001);
-        assert_eq!(floor.handle_epoch(900_000, 100_000, 1_000), Verdict::Suspect);
-        assert_eq!(floor.handle_epoch(900_000, 100_000, 1_000), Verdict::Excess);
+        assert!((floor.baseline() - 0.05).abs() < 0.001);
+        assert_eq!(floor.handle_epoch(900_000, 100_000, 1_000), LossLevel::Suspect);
+        assert_eq!(floor.handle_epoch(900_000, 100_000, 1_000), LossLevel::Excess);
     }
 
     #[test]
-    fn loss_that_begins_later_becomes_the_usual() {
+    fn sustained_loss_becomes_baseline() {
         let mut floor = LossFloor::default();
         for _ in 0..50 {
-            assert_eq!(floor.handle_epoch(1_000_000, 0, 1_000), Verdict::Usual);
+            assert_eq!(floor.handle_epoch(1_000_000, 0, 1_000), LossLevel::Baseline);
         }
-        let verdicts: Vec<Verdict> =
+        let levels: Vec<LossLevel> =
             (0..40).map(|_| floor.handle_epoch(900_000, 100_000, 1_000)).collect();
-        assert!(verdicts[1..7].iter().all(|verdict| *verdict == Verdict::Excess), "{verdicts:?}");
-        assert!(verdicts[8..].iter().all(|verdict| *verdict == Verdict::Usual), "{verdicts:?}");
+        assert!(levels[1..7].iter().all(|level| *level == LossLevel::Excess), "{levels:?}");
+        assert!(levels[8..].iter().all(|level| *level == LossLevel::Baseline), "{levels:?}");
     }
 
     #[test]
-    fn a_lucky_beginning_is_not_taken_for_the_usual() {
+    fn small_first_sample_does_not_fix_baseline() {
         let mut floor = LossFloor::default();
-        assert_eq!(floor.handle_epoch(99_000, 1_000, 1_000), Verdict::Usual);
+        assert_eq!(floor.handle_epoch(99_000, 1_000, 1_000), LossLevel::Baseline);
         for packets in [300, 900, 2_700, 2_700] {
-            assert_eq!(floor.handle_epoch(950 * packets, 50 * packets, 1_000), Verdict::Usual);
+            assert_eq!(floor.handle_epoch(950 * packets, 50 * packets, 1_000), LossLevel::Baseline);
         }
     }
 
     #[test]
-    fn a_short_beginning_does_not_excuse_more_than_a_radio_loses() {
-        let after_a_lucky_beginning = |lost: u64| {
+    fn high_loss_is_suspect_despite_uncertain_baseline() {
+        let after_low_loss_start = |lost: u64| {
             let mut floor = LossFloor::default();
             floor.handle_epoch(99_000, 1_000, 1_000);
             floor.handle_epoch(1_000_000 - lost, lost, 1_000)
         };
-        let verdicts = [75_000, 85_000].map(after_a_lucky_beginning);
-        assert_eq!(verdicts, [Verdict::Usual, Verdict::Suspect]);
+        let levels = [75_000, 85_000].map(after_low_loss_start);
+        assert_eq!(levels, [LossLevel::Baseline, LossLevel::Suspect]);
     }
 
     #[test]
-    fn a_few_packets_are_no_evidence() {
+    fn small_sample_is_undecided() {
         let mut floor = LossFloor::default();
-        assert_eq!(floor.handle_epoch(10_000, 5_000, 1_000), Verdict::Open);
+        assert_eq!(floor.handle_epoch(10_000, 5_000, 1_000), LossLevel::Undecided);
     }
 }

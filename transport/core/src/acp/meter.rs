@@ -1,22 +1,23 @@
-//! How much was delivered lately: the rate over a trailing span, from a ring of checkpoints.
+//! Delivery rate over a trailing time window, computed from a ring of checkpoints.
 
 use std::time::Duration;
 
-/// Delivered bytes at up to [`CHECKPOINTS`] moments, a `spacing` apart or more.
+/// Cumulative delivered bytes at up to [`CHECKPOINTS`] points in time.
 #[derive(Debug, Clone)]
-pub(super) struct Meter {
+pub(super) struct DeliveryMeter {
     ring: [(Duration, u64); CHECKPOINTS],
     /// Index of the newest checkpoint.
     newest: usize,
     delivered: u64,
 }
 
-impl Meter {
+impl DeliveryMeter {
     pub(super) fn new(now: Duration) -> Self {
         Self { ring: [(now, 0); CHECKPOINTS], newest: 0, delivered: 0 }
     }
 
-    /// `bytes` were acknowledged at `now`; `spacing` is a sixteenth of a round trip, so that two of them are kept.
+    /// Records `bytes` as acknowledged. With a checkpoint `spacing` of RTT/16, the ring covers two
+    /// RTTs.
     pub(super) fn handle_delivered(&mut self, now: Duration, bytes: u64, spacing: Duration) {
         self.delivered += bytes;
         if now.saturating_sub(self.ring[self.newest].0) >= spacing {
@@ -25,23 +26,24 @@ impl Meter {
         }
     }
 
-    /// Bytes per second over the shortest recorded span of at least `span`, or the longest there is.
+    /// Returns bytes per second over at least the last `span`, or over the whole history if that is
+    /// shorter.
     pub(super) fn rate(&self, now: Duration, span: Duration) -> f64 {
         let start = now.saturating_sub(span);
         let (at, delivered) = self.checkpoint_before(start);
-        // That nothing was sent before says nothing about the path.
+        // Exclude idle time, which would understate path capacity.
         let was_idle = start.saturating_sub(at) > span;
         rate_between((if was_idle { start } else { at }, delivered), (now, self.delivered))
     }
 
-    /// The same for the span that ended `ago`.
+    /// Returns bytes per second over the `span` that ended at `now - ago`.
     pub(super) fn rate_ago(&self, now: Duration, span: Duration, ago: Duration) -> f64 {
         let end = now.saturating_sub(ago);
         let (from, to) = (end.saturating_sub(span), self.checkpoint_before(end));
         rate_between(self.checkpoint_before(from), to)
     }
 
-    /// The newest checkpoint that is not after `at`, or the oldest there is.
+    /// Returns the newest checkpoint at or before `at`, falling back to the oldest.
     fn checkpoint_before(&self, at: Duration) -> (Duration, u64) {
         let newest_first = (0..CHECKPOINTS)
             .map(|back| self.ring[(self.newest + CHECKPOINTS - back) % CHECKPOINTS]);
@@ -56,7 +58,7 @@ fn rate_between(from: (Duration, u64), to: (Duration, u64)) -> f64 {
 }
 
 const CHECKPOINTS: usize = 32;
-/// No span can be timed better.
+/// Shortest interval that can be timed reliably.
 const ELAPSED_MIN: Duration = Duration::from_micros(50);
 
 #[cfg(test)]
@@ -64,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_that_of_the_trailing_span() {
+    fn rate_covers_trailing_span() {
         let ms = Duration::from_millis;
-        let mut meter = Meter::new(ms(0));
+        let mut meter = DeliveryMeter::new(ms(0));
         for at in 1..=200 {
             // 1 kB/ms, then 3 kB/ms for the last 40 ms.
             let bytes = if at > 160 { 3_000 } else { 1_000 };
@@ -81,7 +83,7 @@ mod tests {
     #[test]
     fn idle_time_does_not_lower_the_rate() {
         let ms = Duration::from_millis;
-        let mut meter = Meter::new(ms(0));
+        let mut meter = DeliveryMeter::new(ms(0));
         meter.handle_delivered(ms(1), 1_000, ms(1));
         (1_000..1_004).for_each(|at| meter.handle_delivered(ms(at), 50_000, ms(1)));
         assert_eq!(meter.rate(ms(1_003), ms(4)), 50e6);

@@ -1,34 +1,34 @@
-//! Spreads packets over time: a token bucket in bytes.
+//! Packet pacer: a token bucket in bytes.
 //!
-//! Timers are coarse (a millisecond) and late (more of them), so the bucket keeps what a late wake-up
-//! missed, for a bounded while. What leaves at once is a quantum, so that segmentation offload works.
+//! Timers have 1 ms resolution and often fire late, so the bucket accumulates a bounded amount of
+//! missed tokens. Data is released in quanta large enough for GSO.
 //!
-//! How long a while follows how late wake-ups usually are. After a single stall a burst would only be a queue, for the path
-//! has been idle and cannot make up for that. Where stalls keep coming, as beside busy guests, that queue is what keeps the
-//! path busy through the next one; without it less would be delivered than the path carries, and taken for our share.
+//! The burst limit adapts to the average timer delay. After a single stall, a burst would only add
+//! queueing delay. With recurring stalls, as on a host with busy guests, that queue keeps the
+//! bottleneck busy during the next stall and prevents underestimating the bandwidth.
 
 use std::time::Duration;
 
-/// The bucket.
+/// Token bucket that spreads packets over time.
 #[derive(Debug, Clone)]
 pub(super) struct Pacer {
-    /// Bytes per second; infinite when the acknowledgements are clock enough.
+    /// Pacing rate in bytes per second. Infinite when the sender relies on ACK clocking.
     rate: f64,
-    /// Bytes that may leave now; below zero after a probe that did not ask.
+    /// Bytes that may be sent now. Negative after a probe packet bypassed the pacer.
     tokens: f64,
     filled_at: Duration,
-    /// The delay of a wake-up that is made up for however seldom it is.
+    /// Timer delay that the pacer always compensates for, even if delays are rare.
     catch_up_min: Duration,
-    /// The longest delay in this epoch, and its average over those before.
+    /// Longest timer delay in this epoch. `late_average` is its moving average over earlier epochs.
     late: Duration,
-    late_usual: Duration,
-    waits_for: Awaited,
+    late_average: Duration,
+    waits_for: WaitReason,
     mtu: f64,
 }
 
-/// What keeps the next packet from leaving.
+/// Reason why the next packet cannot be sent yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Awaited {
+enum WaitReason {
     Timer,
     Window,
     Data,
@@ -42,8 +42,8 @@ impl Pacer {
             filled_at: now,
             catch_up_min: CATCH_UP,
             late: Duration::ZERO,
-            late_usual: Duration::ZERO,
-            waits_for: Awaited::Data,
+            late_average: Duration::ZERO,
+            waits_for: WaitReason::Data,
             mtu: mtu as f64,
         }
     }
@@ -54,24 +54,24 @@ impl Pacer {
         self.tokens = self.tokens.min(self.burst());
     }
 
-    /// Makes up for longer delays on longer paths.
+    /// Scales the compensated timer delay with the base RTT.
     pub(super) fn set_round_trip(&mut self, base: Duration) {
         self.catch_up_min = (base / 8).clamp(CATCH_UP, CATCH_UP_FAR);
     }
 
     pub(super) fn handle_epoch(&mut self) {
         let late = std::mem::take(&mut self.late).min(LATE_MAX);
-        self.late_usual = (self.late_usual * 3 + late) / 4;
+        self.late_average = (self.late_average * 3 + late) / 4;
     }
 
-    /// The path's buffer may not hold what makes up for a pause.
+    /// Shrinks the burst limit after loss suggests that the bottleneck buffer cannot absorb bursts.
     pub(super) fn handle_overflow(&mut self) {
-        self.late_usual = Duration::ZERO;
+        self.late_average = Duration::ZERO;
     }
 
-    /// There is nothing to send: nobody is late who comes back after a long time.
+    /// Records that the sender has no data, so that idle time does not count as timer delay.
     pub(super) fn handle_idle(&mut self) {
-        self.waits_for = Awaited::Data;
+        self.waits_for = WaitReason::Data;
     }
 
     pub(super) fn set_mtu(&mut self, mtu: u64) {
@@ -83,40 +83,40 @@ impl Pacer {
             self.fill(now);
             self.tokens = (self.tokens - bytes as f64).max(-self.burst());
         }
-        if self.waits_for == Awaited::Data {
-            self.waits_for = Awaited::Timer;
+        if self.waits_for == WaitReason::Data {
+            self.waits_for = WaitReason::Timer;
         }
     }
 
-    /// Bytes that may leave at `now`: nothing, or a quantum at least.
+    /// Returns the bytes that may be sent at `now`: either zero or at least one quantum.
     pub(super) fn budget(&mut self, now: Duration) -> u64 {
         if self.rate.is_infinite() {
             return u64::MAX;
         }
         self.fill(now);
-        if self.waits_for == Awaited::Window {
-            self.waits_for = Awaited::Timer;
+        if self.waits_for == WaitReason::Window {
+            self.waits_for = WaitReason::Timer;
             self.tokens = self.tokens.min(self.quantum());
         }
-        // A nanosecond's rounding of the timer must not cost another wake-up.
+        // Tolerate one missing token so that timer rounding does not cause an extra wakeup.
         if self.tokens + 1.0 < self.quantum() { 0 } else { self.tokens.ceil() as u64 }
     }
 
-    /// The window is full: what is missed from here on is not the timer's fault, and must not leave as
-    /// a burst once acknowledgements make room.
+    /// Records that the congestion window is full. Tokens accumulated from now on are discarded, to
+    /// avoid a burst when ACKs reopen the window.
     pub(super) fn handle_blocked(&mut self, now: Duration) {
         self.fill(now);
         self.tokens = self.tokens.min(self.quantum());
-        self.waits_for = Awaited::Window;
+        self.waits_for = WaitReason::Window;
     }
 
-    /// When the next quantum may leave; `None` when it may now.
+    /// Returns when the next quantum may be sent, or `None` if it may be sent now.
     pub(super) fn ready_at(&self) -> Option<Duration> {
         let is_missing = self.rate.is_finite() && self.quantum() - self.tokens > 1.0;
         is_missing.then(|| self.filled_at + self.due_in().max(SPAN_MIN))
     }
 
-    /// From the last filling until there is a quantum.
+    /// Returns the time from the last refill until the bucket holds one quantum.
     fn due_in(&self) -> Duration {
         Duration::from_secs_f64(((self.quantum() - self.tokens) / self.rate).clamp(0.0, 1.0))
     }
@@ -125,7 +125,7 @@ impl Pacer {
         let elapsed = now.saturating_sub(self.filled_at);
         self.filled_at = self.filled_at.max(now);
         if self.rate.is_finite() {
-            if self.waits_for == Awaited::Timer {
+            if self.waits_for == WaitReason::Timer {
                 self.late = self.late.max(elapsed.saturating_sub(self.due_in()));
             }
             self.tokens = (self.tokens + elapsed.as_secs_f64() * self.rate).min(self.burst());
@@ -139,22 +139,25 @@ impl Pacer {
     }
 
     fn burst(&self) -> f64 {
-        let catch_up = self.catch_up_min.max(self.late_usual * 3 / 2);
+        let catch_up = self.catch_up_min.max(self.late_average * 3 / 2);
         self.quantum() + self.rate * catch_up.as_secs_f64()
     }
 }
 
-/// As coarse as the timers.
+/// Pacing interval, equal to the timer resolution.
 const QUANTUM: Duration = Duration::from_millis(1);
-/// Who waits for less would be woken at once, again and again.
+/// Minimum pacing delay, which prevents busy looping.
 const SPAN_MIN: Duration = Duration::from_micros(1);
-/// What one send with segmentation offload takes.
+/// Size of one GSO batch.
 const QUANTUM_BYTES_MAX: f64 = 65_536.0;
-/// Schedulers of busy machines take 2 ms, and a longer burst would be a queue of its own.
+/// Timer delay compensated on short paths. Busy hosts wake up 2 ms late, and longer bursts build a
+/// queue.
 const CATCH_UP: Duration = Duration::from_millis(3);
-/// Machines that are at their limit take three times as long, and long paths have buffers for that.
+/// Timer delay compensated on long paths, whose buffers can absorb the bursts of an overloaded
+/// host.
 const CATCH_UP_FAR: Duration = Duration::from_millis(10);
-/// Bounds the burst, and so what bulk adds to a command's time.
+/// Limit on the measured timer delay. It bounds bursts, and thus the latency that bulk data adds to
+/// commands.
 const LATE_MAX: Duration = Duration::from_millis(16);
 
 #[cfg(test)]
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quantum_leaves_each_millisecond() {
+    fn releases_one_quantum_per_millisecond() {
         let mut pacer = pacer(10e6);
         assert_eq!(pacer.budget(MS(0)), 0);
         assert_eq!(pacer.ready_at(), Some(MS(1)));
@@ -182,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn a_late_wake_up_is_made_up_for_and_a_very_late_one_is_not() {
+    fn catch_up_after_late_wakeup_is_bounded() {
         let mut pacer = pacer(10e6);
         assert_eq!(pacer.budget(MS(3)), 30_000);
         pacer.handle_sent(MS(3), 30_000);
         assert_eq!(pacer.budget(MS(500)), 40_000);
     }
 
-    /// What may leave after each of twenty pauses of 12 ms.
+    /// Returns the send budget after each of twenty 12 ms pauses.
     fn after_pauses(before: impl Fn(&mut Pacer)) -> Vec<u64> {
         let mut pacer = pacer(10e6);
         let turn = |at: u64| {
@@ -203,14 +206,14 @@ mod tests {
     }
 
     #[test]
-    fn wake_ups_that_keep_being_late_are_made_up_for_and_pauses_for_want_of_data_are_not() {
+    fn burst_grows_with_recurring_timer_delay_but_not_idle_time() {
         let late = after_pauses(|_| {});
         assert_eq!((late[1], late[19]), (40_000, 120_000));
         assert_eq!(after_pauses(Pacer::handle_idle), [40_000; 20]);
     }
 
     #[test]
-    fn a_buffer_that_overflows_is_sent_no_longer_bursts() {
+    fn burst_does_not_grow_after_buffer_overflow() {
         assert_eq!(after_pauses(Pacer::handle_overflow), [40_000; 20]);
     }
 
@@ -223,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_takes_time_at_any_rate() {
+    fn pacing_delay_is_nonzero_at_any_rate() {
         let mut pacer = pacer(1e12);
         pacer.handle_sent(MS(5), 3_000_065_000);
         assert_eq!(pacer.budget(MS(5)), 0);
@@ -231,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_rate_nothing_waits() {
+    fn infinite_rate_disables_pacing() {
         let mut pacer = pacer(f64::INFINITY);
         assert_eq!((pacer.budget(MS(0)), pacer.ready_at()), (u64::MAX, None));
         pacer.handle_sent(MS(0), 1 << 40);

@@ -1,31 +1,29 @@
-//! Start-up: the window triples each round trip, and doubles once a queue shows, until the path is
-//! full.
+//! Startup phase. The window triples each RTT, or doubles once queueing delay appears.
 //!
-//! It ends when a queue shows (several acknowledgements in a row that are late, as HyStart++ does, RFC
-//! 9406), when the delivery rate stops growing (BBR: less than 25 % in three round trips), or when
-//! more is lost than usual.
+//! Startup ends when several consecutive ACKs show queueing delay (HyStart++, RFC 9406), when the
+//! delivery rate grows by less than 25 % in three RTTs (BBR), or when loss exceeds the baseline.
 
 use std::time::Duration;
 
-use super::epoch::{Epoch, Measure};
-use super::loss::Verdict;
-use super::{Acp, Phase, steady};
+use super::epoch::{Epoch, EpochSample};
+use super::loss::LossLevel;
+use super::{Acp, AcpPhase, steady};
 
-/// Start-up's own state.
+/// State of the startup phase.
 #[derive(Debug, Clone)]
-pub(super) struct Start {
+pub(super) struct StartupState {
     window: f64,
-    /// Acknowledgements in a row that saw a queue.
+    /// Consecutive ACKs with significant queueing delay.
     late_run: u32,
-    /// Since when there has been a queue.
+    /// Time at which sustained queueing delay was first detected.
     late_since: Option<Duration>,
-    /// Since when every acknowledgement has seen a queue, even a short one.
+    /// Start of the current run of ACKs that all show at least a short queue.
     queued_since: Option<Duration>,
     best: f64,
     stalled: u32,
 }
 
-impl Start {
+impl StartupState {
     pub(super) fn new(window: f64) -> Self {
         Self { window, late_run: 0, late_since: None, queued_since: None, best: 0.0, stalled: 0 }
     }
@@ -44,7 +42,7 @@ impl Acp {
         self.start.late_run = if is_late { self.start.late_run + 1 } else { 0 };
         let is_queued = rtt > base + (base / 32).max(target).max(QUEUE_MIN);
         self.start.queued_since = is_queued.then(|| self.start.queued_since.unwrap_or(now));
-        // A window that was not used says nothing about a larger one.
+        // Grow the window only if at least half of it is in use.
         if (self.in_flight + bytes) as f64 >= self.start.window / 2.0 {
             let growth = if rtt > base + target + base / 16 { 1.0 } else { GROWTH_FREE };
             let grown = self.start.window + growth * bytes as f64;
@@ -56,15 +54,15 @@ impl Acp {
         let late_since = *self.start.late_since.get_or_insert(now);
         if !self.is_gaining(now) || rtt > base * 2 {
             if self.is_shared(now) || now.saturating_sub(late_since) > base / 3 {
-                self.join(now, rtt);
+                self.join_shared_path(now, rtt);
             } else {
-                self.settle(now);
+                self.enter_draining(now);
             }
         }
     }
 
-    /// Whether the delivery rate still grows with the window, although there is a queue: then the
-    /// queue is of others', who make room, and leaving now would leave us with next to nothing.
+    /// Returns whether the delivery rate still grows despite a queue. If so, other flows own the
+    /// queue and are yielding, and ending startup now would leave this flow a tiny share.
     fn is_gaining(&self, now: Duration) -> bool {
         let (span, gain) = match self.is_shared(now) {
             true => (self.base(), GAINING_SHARED),
@@ -73,75 +71,81 @@ impl Acp {
         self.meter.rate(now, span) > gain * self.meter.rate_ago(now, span, span)
     }
 
-    /// Whether a queue has lasted for a round trip. On a path of our own it would have ended start-up by then.
+    /// Returns whether a queue has lasted a full RTT. On an unshared path, startup would have ended
+    /// by then.
     fn is_shared(&self, now: Duration) -> bool {
         let lasted = self.start.queued_since.map(|since| now.saturating_sub(since));
-        self.base() >= steady::SHORT && lasted > Some(self.base())
+        self.base() >= steady::SHORT_RTT && lasted > Some(self.base())
     }
 
     pub(super) fn handle_epoch_starting(
         &mut self,
         now: Duration,
-        measure: &Measure,
-        loss: Verdict,
+        sample: &EpochSample,
+        loss: LossLevel,
     ) {
-        if measure.app_limited {
-            self.rate = self.rate.max(measure.passed);
+        if sample.app_limited {
+            self.rate = self.rate.max(sample.send_rate);
             return;
         }
-        self.rate = measure.passed;
-        if measure.passed > self.start.best * 1.25 {
-            (self.start.best, self.start.stalled) = (measure.passed, 0);
+        self.rate = sample.send_rate;
+        if sample.send_rate > self.start.best * 1.25 {
+            (self.start.best, self.start.stalled) = (sample.send_rate, 0);
         } else {
             self.start.stalled += 1;
         }
-        if self.start.stalled >= 3 || loss == Verdict::Excess {
-            self.settle(now);
+        if self.start.stalled >= 3 || loss == LossLevel::Excess {
+            self.enter_draining(now);
         }
     }
 
-    /// The path is full: what it delivers now is what it has for us.
-    fn settle(&mut self, now: Duration) {
+    /// Ends startup on a saturated path, taking the current delivery rate as the bandwidth
+    /// estimate.
+    fn enter_draining(&mut self, now: Duration) {
         let base = self.base();
         let spans = [base / 4, base / 2, base];
         let rates = spans.map(|span| self.meter.rate(now, span.max(RATE_SPAN_MIN)));
-        // Acknowledgements that wait behind the peer's own bulk come after a pause, which an epoch outlasts.
-        let least = if self.transit.waited() > base { self.rate } else { 0.0 };
+        // ACKs queued behind the peer's bulk data arrive with gaps, so use the rate of a whole
+        // epoch as a lower bound.
+        let least = if self.transit.reverse_delay() > base { self.rate } else { 0.0 };
         let delivered = rates.into_iter().fold(least, f64::max);
-        self.rate = delivered / (1.0 - self.loss.usual());
-        self.phase = Phase::Settling { until: now + base * 4 };
+        self.rate = delivered / (1.0 - self.loss.baseline());
+        self.phase = AcpPhase::Draining { until: now + base * 4 };
     }
 
-    /// The path is full, and others are on it. They make room while we do not; what is in flight over
-    /// a round trip is what we shall get in the next one, unless a full buffer has dropped much of it.
-    fn join(&mut self, now: Duration, rtt: Duration) {
+    /// Ends startup on a shared path without draining, so that the other flows yield. Bytes in
+    /// flight per RTT predict this flow's share, capped in case a full buffer dropped many of them.
+    fn join_shared_path(&mut self, now: Duration, rtt: Duration) {
         let most = JOINING_MAX * self.meter.rate(now, self.base() / 2);
         self.rate = (self.in_flight as f64 / rtt.as_secs_f64()).min(most);
         self.enter_steady(now);
-        self.steady.begin_contest();
+        self.steady.start_rebalance();
     }
 
     pub(super) fn enter_steady(&mut self, now: Duration) {
-        self.phase = Phase::Steady;
-        self.epoch = Epoch::new(now, self.base(), self.transit.waited());
+        self.phase = AcpPhase::Steady;
+        self.epoch = Epoch::new(now, self.base(), self.transit.reverse_delay());
         self.steady.handle_entered(now, self.base());
     }
 }
 
-/// HyStart++ takes 8 samples; ours are acknowledgement frames, of two packets or more.
+/// Delayed ACK frames that signal a queue. HyStart++ uses 8 samples, but each frame covers two or
+/// more packets.
 const LATE_ACKS: u32 = 6;
-/// Less may be the schedulers of busy hosts, for a whole round trip.
+/// Minimum delay treated as a queue in startup. Busy hosts can add nearly this much for a whole
+/// RTT.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
-/// Acknowledged bytes add so many times themselves while no queue shows: the window triples. The
-/// queue of one round trip too much is then 0.8 of the path's product, against 0.4 for doubling.
+/// Window growth per acknowledged byte while there is no queue, which triples the window each RTT.
+/// Overshooting by one RTT queues 0.8 BDP, compared with 0.4 BDP for doubling.
 const GROWTH_FREE: f64 = 2.0;
-/// Growth of half a round trip: 1.4 while a window that doubles finds room, 1.2 while it wins a share
-/// from others, 1 at the end of a path that is ours alone.
+/// Delivery rate growth per half RTT needed to stay in startup. A doubling window yields 1.4 with
+/// spare capacity, 1.2 while taking share from other flows, and 1 on a saturated unshared path.
 const GAINING: f64 = 1.08;
-/// Growth of a whole round trip, which falls to this at about half of a shared path. Our packets come through it in
-/// waves, and half a round trip would take each trough, or a host that stalls, for the end.
+/// Delivery rate growth per RTT needed to stay in startup on a shared path, reached at about half
+/// its capacity. Delivery is bursty there, so measuring half an RTT would end startup too early.
 const GAINING_SHARED: f64 = 1.25;
-/// Times what was delivered in half a round trip, in which a window that doubles grows by 1.4.
+/// Limit of the initial rate on a shared path, as a multiple of the delivery rate in the last half
+/// RTT. A doubling window grows by 1.4 in that time.
 const JOINING_MAX: f64 = 1.5;
-/// What is delivered within less says more about lumps of acknowledgements than about the path.
+/// Minimum interval for measuring the delivery rate. ACK aggregation dominates shorter ones.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(4);

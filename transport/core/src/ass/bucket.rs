@@ -1,15 +1,15 @@
-//! A token bucket that keeps a cap in every second, not only on average.
+//! Token bucket that enforces a rate cap over every one-second window.
 //!
-//! A bucket of depth `burst` filled at `fill` lets through at most `fill * 1 s + burst` in any
-//! second. For the promise of at most 2 % over the cap both are chosen together:
+//! A bucket of depth `burst` and rate `fill` admits at most `fill * 1 s + burst` in any second.
+//! Both are chosen so that the cap is exceeded by at most 2 %:
 //!
 //! ```text
 //! burst = max(cap * 10 ms, min(1500 B, cap * 250 ms))
 //! fill  = min(cap, 1.02 * cap - burst / 1 s)
 //! ```
 //!
-//! Ten milliseconds outlast a late timer. Below 1.2 Mbit/s a packet is more than that, and a cap
-//! is kept by filling slower: 8 % slower at 120 kbit/s, not at all from 600 kbit/s.
+//! A 10 ms burst absorbs timer delays. Below 1.2 Mbit/s one packet takes longer than that, so the
+//! fill rate is reduced to compensate: by 8 % at 120 kbit/s, and not at all from 600 kbit/s.
 
 use std::time::Duration;
 
@@ -17,28 +17,28 @@ use novacron_protocol::Bitrate;
 
 use super::nanos;
 
-/// A full packet: smaller bursts would cut messages into crumbs.
+/// Preferred minimum burst: one full packet, to avoid fragmenting messages.
 const PACKET_BYTES: u64 = 1_500;
-/// Bytes per second below which a cap lets nothing pass: the burst would be less than two bytes.
+/// Caps below this many bytes per second block all traffic, as the burst would be under two bytes.
 const FILL_MIN: u64 = 8;
-/// Times are kept in 2^-24 ns: a byte at 100 Gbit/s takes 0.08 ns, here with six digits.
+/// Times are fixed-point in units of 2^-24 ns, which gives six digits for one byte at 100 Gbit/s.
 const FRACTION_BITS: u32 = 24;
 
-/// Bytes that may pass now, and when more may.
+/// Token bucket for one rate cap.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Bucket {
+pub(super) struct TokenBucket {
     cap: Bitrate,
-    /// Time that a byte takes at the fill rate; `None` for a cap of nothing at all.
+    /// Time to earn one byte at the fill rate. `None` if the cap blocks all traffic.
     byte_time: Option<u64>,
-    /// Time in which the bucket fills.
+    /// Time to fill an empty bucket.
     fill_time: u64,
     burst_bytes: u64,
-    /// When the bucket was, or will be, empty. Later than now for a debt.
+    /// Time at which the token count is zero. It is in the future while the bucket is in debt.
     empty_at: i128,
 }
 
-impl Bucket {
-    /// A full bucket.
+impl TokenBucket {
+    /// Creates a full bucket.
     pub(super) fn new(now: Duration, cap: Bitrate) -> Self {
         let mut bucket = Self { cap, byte_time: None, fill_time: 0, burst_bytes: 0, empty_at: 0 };
         bucket.fill_at(cap);
@@ -46,7 +46,7 @@ impl Bucket {
         bucket
     }
 
-    /// Another cap. What was saved up, or owed, stays as it is in bytes, up to the new burst.
+    /// Changes the cap, preserving tokens (up to the new burst size) and debt in bytes.
     pub(super) fn set_cap(&mut self, now: Duration, cap: Bitrate) {
         if cap == self.cap {
             return;
@@ -70,32 +70,33 @@ impl Bucket {
         self.fill_time = self.byte_time.unwrap_or(0).saturating_mul(self.burst_bytes);
     }
 
-    /// Bytes that are worth to wait for when not all of a grant may pass yet.
-    pub(super) const fn grain_bytes(&self) -> u64 {
+    /// Returns the smallest partial grant worth sending: half the burst size.
+    pub(super) const fn min_grant_bytes(&self) -> u64 {
         let half = self.burst_bytes.div_ceil(2);
         if half == 0 { 1 } else { half }
     }
 
-    /// Bytes that may pass.
+    /// Returns the bytes that may be sent at `now`.
     pub(super) fn available(&self, now: Duration) -> u64 {
         let Some(byte_time) = self.byte_time else { return 0 };
         let saved = (fixed(now) - self.empty_at).clamp(0, i128::from(self.fill_time));
         saved as u64 / byte_time
     }
 
-    /// When so many bytes may pass, or a grain if they are more; `None` for never.
+    /// Returns when `bytes` (at most [`Self::min_grant_bytes`]) become available, or `None` if
+    /// never.
     pub(super) fn ready_at(&self, bytes: u64) -> Option<Duration> {
-        let bytes = bytes.min(self.grain_bytes());
+        let bytes = bytes.min(self.min_grant_bytes());
         let at = self.empty_at + i128::from(bytes) * i128::from(self.byte_time?);
         let nanos = (at.max(0) as u128).div_ceil(1 << FRACTION_BITS);
         Some(Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)))
     }
 
-    /// Bytes have passed; more than were available make a debt.
+    /// Consumes tokens for `bytes`, going into debt if there are too few.
     pub(super) fn spend(&mut self, now: Duration, bytes: u64) {
         let full_since = fixed(now) - i128::from(self.fill_time);
-        let took = i128::from(bytes).saturating_mul(i128::from(self.byte_time.unwrap_or(0)));
-        self.empty_at = self.empty_at.max(full_since).saturating_add(took);
+        let cpu_time = i128::from(bytes).saturating_mul(i128::from(self.byte_time.unwrap_or(0)));
+        self.empty_at = self.empty_at.max(full_since).saturating_add(cpu_time);
     }
 }
 
@@ -109,12 +110,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn bursts_and_fill_rates_are_as_printed() {
+    fn burst_and_fill_rates_match_snapshot() {
         use std::fmt::Write as _;
         let mut table = String::from("cap            burst B  fill of cap\n");
         let rates = [8_000, 64_000, 120_000, 600_000, 1_200_000, 20_000_000, 10_000_000_000];
         for rate in rates.map(Bitrate) {
-            let bucket = Bucket::new(Duration::ZERO, rate);
+            let bucket = TokenBucket::new(Duration::ZERO, rate);
             let fill = (1_u64 << FRACTION_BITS) as f64 * 1e9 / bucket.byte_time.unwrap() as f64;
             let part = fill * 8.0 / rate.0 as f64 * 100.0;
             writeln!(table, "{rate:<14} {:>7} {part:>10.1}%", bucket.burst_bytes).unwrap();
@@ -123,15 +124,15 @@ mod tests {
     }
 
     #[test]
-    fn a_cap_of_nothing_lets_nothing_pass() {
-        let bucket = Bucket::new(Duration::ZERO, Bitrate(63));
+    fn near_zero_cap_blocks_all_traffic() {
+        let bucket = TokenBucket::new(Duration::ZERO, Bitrate(63));
         assert_eq!(bucket.available(Duration::from_secs(1_000)), 0);
         assert_eq!(bucket.ready_at(1), None);
     }
 
     #[test]
-    fn a_new_cap_keeps_what_is_owed_in_bytes() {
-        let mut bucket = Bucket::new(Duration::ZERO, Bitrate::kbit(80));
+    fn cap_change_preserves_debt() {
+        let mut bucket = TokenBucket::new(Duration::ZERO, Bitrate::kbit(80));
         bucket.spend(Duration::ZERO, bucket.available(Duration::ZERO) + 10_000);
         bucket.set_cap(Duration::ZERO, Bitrate::mbit(80));
         let at = bucket.ready_at(1).unwrap();
@@ -144,7 +145,7 @@ mod tests {
             cap in 64_u64..20_000_000_000,
             steps in proptest::collection::vec((0_u64..100_000_000, 0.0..=1.0_f64), 1..400),
         ) {
-            let mut bucket = Bucket::new(Duration::ZERO, Bitrate(cap));
+            let mut bucket = TokenBucket::new(Duration::ZERO, Bitrate(cap));
             let mut now = Duration::ZERO;
             let mut sent: Vec<(Duration, u64)> = Vec::new();
             for (wait_ns, part) in steps {
@@ -160,13 +161,13 @@ mod tests {
         }
 
         #[test]
-        fn what_was_waited_for_is_there_at_the_promised_time_and_not_before(
+        fn tokens_are_available_exactly_at_ready_time(
             cap in 64_u64..20_000_000_000, spent in 0_u64..1_000_000, wanted in 1_u64..100_000,
         ) {
-            let mut bucket = Bucket::new(Duration::ZERO, Bitrate(cap));
+            let mut bucket = TokenBucket::new(Duration::ZERO, Bitrate(cap));
             bucket.spend(Duration::ZERO, bucket.available(Duration::ZERO) + spent);
             let at = bucket.ready_at(wanted).unwrap();
-            let grain = wanted.min(bucket.grain_bytes());
+            let grain = wanted.min(bucket.min_grant_bytes());
             prop_assert!(bucket.available(at) >= grain);
             if let Some(before) = at.checked_sub(Duration::from_nanos(1)) {
                 prop_assert!(bucket.available(before) < grain);

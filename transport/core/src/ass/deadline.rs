@@ -1,64 +1,64 @@
-//! When the messages of one class have to be out, and when that needs help.
+//! Send deadlines for the messages of one traffic class.
 //!
-//! A stream is sent in order, so a message with a deadline needs all bytes before it to be out as
-//! well. Deadlines that a later message makes moot are folded into it, which leaves a short queue
-//! in which both offsets and deadlines grow. Each entry has a latest start,
+//! Streams are ordered, so a message's deadline also applies to all earlier bytes. A deadline is
+//! merged into a later message that is due sooner, which leaves a short queue sorted by both offset
+//! and deadline. Each entry has a latest start time:
 //!
 //! ```text
 //! latest start = due - 2 * (bytes up to its end) / bandwidth - 5 ms
 //! ```
 //!
-//! and once that has come, the class goes ahead of the shares up to the entry's end. Latest starts
-//! only move back while bytes leave, so one is looked at again when it comes, and not before.
+//! From then on, the class bypasses fair queueing until the entry is sent. Sending only postpones
+//! the latest start, so an entry needs no check before that time.
 
-/// Entries kept; more fold into the last, which only makes bytes earlier than they need to be.
+/// Maximum tracked deadlines. Further ones merge into the last entry, so they are served early.
 const ENTRIES_MAX: usize = 32;
-/// Urgent traffic and the others' minimum may take half of the link while a message waits.
-const SPANS: u64 = 2;
-/// For grants that are under way, and timers that are late.
+/// Safety factor on the transmission time, because other classes may take half of the link.
+const SAFETY_FACTOR: u64 = 2;
+/// Deadline margin for grants in progress and late timers.
 const MARGIN_NS: u64 = 5_000_000;
 
-/// The deadlines of one class. Offsets count the bytes of the class since the start.
+/// Pending deadlines of one class. Offsets count all bytes queued in that class.
 #[derive(Debug, Clone)]
-pub(super) struct Deadlines {
-    entries: [Entry; ENTRIES_MAX],
+pub(super) struct DeadlineQueue {
+    entries: [DeadlineEntry; ENTRIES_MAX],
     head: usize,
     len: usize,
-    /// Bytes up to here go ahead of the shares.
+    /// Bytes below this offset bypass fair queueing.
     ahead_to: u64,
-    /// The earliest latest start, in ns.
+    /// Time at which the next entry needs priority, in nanoseconds.
     check_at: u64,
-    kept: u64,
+    met: u64,
     missed: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Entry {
+struct DeadlineEntry {
     end: u64,
     due_ns: u64,
 }
 
-/// How fast bytes leave when their class goes first.
+/// Expected send rate of a class while it has priority.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pace {
+pub(super) struct SendRate {
     pub(super) nanos_per_kib: u64,
 }
 
-impl Deadlines {
+impl DeadlineQueue {
     pub(super) const fn new() -> Self {
         Self {
-            entries: [Entry { end: 0, due_ns: 0 }; ENTRIES_MAX],
+            entries: [DeadlineEntry { end: 0, due_ns: 0 }; ENTRIES_MAX],
             head: 0,
             len: 0,
             ahead_to: 0,
             check_at: u64::MAX,
-            kept: 0,
+            met: 0,
             missed: 0,
         }
     }
 
-    /// A message that ends at offset `end` has to be out at `due_ns`.
-    pub(super) fn push(&mut self, now_ns: u64, sent: u64, end: u64, due_ns: u64, pace: Pace) {
+    /// Adds a deadline for the message that ends at offset `end`.
+    pub(super) fn push(&mut self, now_ns: u64, sent: u64, end: u64, due_ns: u64, pace: SendRate) {
         while self.last().is_some_and(|last| last.due_ns >= due_ns) {
             self.len -= 1;
         }
@@ -67,7 +67,7 @@ impl Deadlines {
             self.entries[at].end = end;
         } else {
             let at = self.at(self.len);
-            self.entries[at] = Entry { end, due_ns };
+            self.entries[at] = DeadlineEntry { end, due_ns };
             self.len += 1;
         }
         let start = latest_start(self.entries[self.at(self.len - 1)], sent, pace);
@@ -78,8 +78,8 @@ impl Deadlines {
         }
     }
 
-    /// Finds out what has to go ahead now.
-    pub(super) fn check(&mut self, now_ns: u64, sent: u64, pace: Pace) {
+    /// Gives priority to all entries whose latest start time has passed.
+    pub(super) fn check(&mut self, now_ns: u64, sent: u64, pace: SendRate) {
         self.check_at = u64::MAX;
         for index in 0..self.len {
             let entry = self.entries[self.at(index)];
@@ -92,11 +92,11 @@ impl Deadlines {
         }
     }
 
-    /// Bytes up to offset `sent` are out.
+    /// Retires the deadlines of messages that end at or before offset `sent`.
     pub(super) fn handle_sent(&mut self, now_ns: u64, sent: u64) {
         while self.len > 0 && self.entries[self.head].end <= sent {
             if now_ns <= self.entries[self.head].due_ns {
-                self.kept += 1;
+                self.met += 1;
             } else {
                 self.missed += 1;
             }
@@ -105,8 +105,8 @@ impl Deadlines {
         }
     }
 
-    /// The class now ends at offset `end`. Which bytes have gone is not known; taking them from
-    /// the end leaves every byte a deadline that is no later than its own.
+    /// Truncates the queue to offset `end`. The position of the dropped bytes is unknown, and
+    /// removing them from the tail never postpones a remaining byte's deadline.
     pub(super) fn handle_dropped(&mut self, sent: u64, end: u64) {
         while self.len > 0 {
             let before = match self.len {
@@ -123,30 +123,30 @@ impl Deadlines {
         self.ahead_to = self.ahead_to.min(end);
     }
 
-    /// Whether the class goes ahead of the shares.
+    /// Returns whether the class currently bypasses fair queueing.
     pub(super) const fn is_ahead(&self, sent: u64) -> bool {
         sent < self.ahead_to
     }
 
-    /// When [`Self::check`] has something to do.
+    /// Returns when [`Self::check`] must next be called, in nanoseconds.
     pub(super) const fn check_at(&self) -> u64 {
         self.check_at
     }
 
-    /// The next deadline.
+    /// Returns the earliest pending deadline.
     pub(super) fn due_ns(&self) -> Option<u64> {
         (self.len > 0).then(|| self.entries[self.head].due_ns)
     }
 
-    pub(super) const fn kept(&self) -> u64 {
-        self.kept
+    pub(super) const fn met(&self) -> u64 {
+        self.met
     }
 
     pub(super) const fn missed(&self) -> u64 {
         self.missed
     }
 
-    fn last(&self) -> Option<Entry> {
+    fn last(&self) -> Option<DeadlineEntry> {
         self.len.checked_sub(1).map(|index| self.entries[self.at(index)])
     }
 
@@ -155,10 +155,10 @@ impl Deadlines {
     }
 }
 
-fn latest_start(entry: Entry, sent: u64, pace: Pace) -> u64 {
+fn latest_start(entry: DeadlineEntry, sent: u64, pace: SendRate) -> u64 {
     let ahead = entry.end.saturating_sub(sent);
     let span = ahead.saturating_mul(pace.nanos_per_kib) >> 10;
-    entry.due_ns.saturating_sub(span.saturating_mul(SPANS)).saturating_sub(MARGIN_NS)
+    entry.due_ns.saturating_sub(span.saturating_mul(SAFETY_FACTOR)).saturating_sub(MARGIN_NS)
 }
 
 #[cfg(test)]
@@ -168,11 +168,11 @@ mod tests {
 
     const MS: u64 = 1_000_000;
     /// 8 Mbit/s: one millisecond per kilobyte.
-    const PACE: Pace = Pace { nanos_per_kib: 1_024_000 };
+    const PACE: SendRate = SendRate { nanos_per_kib: 1_024_000 };
 
     #[test]
-    fn a_class_goes_ahead_from_the_latest_start_to_the_end_of_the_message() {
-        let mut deadlines = Deadlines::new();
+    fn class_has_priority_from_latest_start_to_message_end() {
+        let mut deadlines = DeadlineQueue::new();
         deadlines.push(0, 0, 10_000, 100 * MS, PACE);
         assert_eq!(deadlines.check_at(), (100 - 20 - 5) * MS);
         assert!(!deadlines.is_ahead(0));
@@ -181,8 +181,8 @@ mod tests {
     }
 
     #[test]
-    fn a_later_message_with_an_earlier_deadline_hurries_those_before_it() {
-        let mut deadlines = Deadlines::new();
+    fn earlier_deadline_applies_to_preceding_messages() {
+        let mut deadlines = DeadlineQueue::new();
         deadlines.push(0, 0, 10_000, 900 * MS, PACE);
         deadlines.push(0, 0, 20_000, 50 * MS, PACE);
         assert_eq!(deadlines.due_ns(), Some(50 * MS));
@@ -191,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_beyond_the_bound_fold_into_the_last_and_become_no_later() {
-        let mut deadlines = Deadlines::new();
+    fn excess_deadlines_merge_into_last_entry() {
+        let mut deadlines = DeadlineQueue::new();
         for index in 1..=2 * ENTRIES_MAX as u64 {
             deadlines.push(0, 0, index * 100, index * 100 * MS, PACE);
         }
@@ -202,18 +202,18 @@ mod tests {
     }
 
     #[test]
-    fn kept_and_missed_deadlines_are_counted() {
-        let mut deadlines = Deadlines::new();
+    fn met_and_missed_deadlines_are_counted() {
+        let mut deadlines = DeadlineQueue::new();
         deadlines.push(0, 0, 100, 50 * MS, PACE);
         deadlines.push(0, 0, 200, 60 * MS, PACE);
         deadlines.handle_sent(50 * MS, 199);
         deadlines.handle_sent(70 * MS, 200);
-        assert_eq!((deadlines.kept(), deadlines.missed(), deadlines.due_ns()), (1, 1, None));
+        assert_eq!((deadlines.met(), deadlines.missed(), deadlines.due_ns()), (1, 1, None));
     }
 
     #[test]
-    fn what_was_dropped_neither_hurries_nor_counts() {
-        let mut deadlines = Deadlines::new();
+    fn dropped_messages_lose_their_deadlines() {
+        let mut deadlines = DeadlineQueue::new();
         deadlines.push(0, 0, 10_000, 20 * MS, PACE);
         deadlines.push(0, 0, 20_000, 25 * MS, PACE);
         assert!(deadlines.is_ahead(10_000));
@@ -221,24 +221,24 @@ mod tests {
         assert_eq!((deadlines.len, deadlines.is_ahead(10_000)), (1, false));
         deadlines.handle_dropped(4_000, 4_000);
         deadlines.handle_sent(90 * MS, 5_000);
-        assert_eq!((deadlines.due_ns(), deadlines.kept(), deadlines.missed()), (None, 0, 0));
+        assert_eq!((deadlines.due_ns(), deadlines.met(), deadlines.missed()), (None, 0, 0));
     }
 
     proptest! {
-        /// Beside it: every message with its own deadline, in a list.
+        /// Compares the queue with a model that tracks every message's deadline separately.
         #[test]
         fn no_byte_starts_later_than_its_own_deadline_allows(
             messages in proptest::collection::vec((1_u64..5_000, 1_u64..2_000), 1..60),
             sends in proptest::collection::vec((0_u64..3_000, 0_u64..40), 1..60),
             dropped in 0_u64..8_000,
         ) {
-            let mut deadlines = Deadlines::new();
-            let mut model: Vec<Entry> = Vec::new();
+            let mut deadlines = DeadlineQueue::new();
+            let mut model: Vec<DeadlineEntry> = Vec::new();
             let mut end = 0;
             for (bytes, due_ms) in messages {
                 end += bytes;
                 deadlines.push(0, 0, end, due_ms * MS, PACE);
-                model.push(Entry { end, due_ns: due_ms * MS });
+                model.push(DeadlineEntry { end, due_ns: due_ms * MS });
             }
             let dropped = dropped.min(end);
             end -= dropped;

@@ -1,47 +1,46 @@
-//! What an operator, or a prediction of bandwidth, says about classes.
+//! Scheduling weights and rate caps for traffic classes.
 
 use std::num::NonZeroU16;
 
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
-/// What one class may claim.
+/// Weight and rate cap of one traffic class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClassPolicy {
-    /// Its part of what the urgent classes leave, against the weights of the others that have
-    /// something to send. Without meaning for `lease` and `command`, which go first.
+    /// Relative share of the non-urgent bandwidth. Ignored for `lease` and `command`.
     pub weight: NonZeroU16,
-    /// Most that it may send; no limit when `None`. Kept within 2 % in every second.
+    /// Maximum send rate, enforced to within 2 % in any second. `None` means unlimited.
     pub cap: Option<Bitrate>,
 }
 
-/// How the classes of a connection share it.
+/// Bandwidth sharing policy for the traffic classes of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Policy {
-    classes: [ClassPolicy; Class::ALL.len()],
-    /// Most that all classes together may send, for links that are metered or shared with others.
+pub struct SchedulerPolicy {
+    classes: [ClassPolicy; TrafficClass::ALL.len()],
+    /// Maximum combined send rate of all classes, for metered or shared links.
     pub site_cap: Option<Bitrate>,
 }
 
-impl Policy {
-    pub const fn class(&self, class: Class) -> ClassPolicy {
+impl SchedulerPolicy {
+    pub const fn class(&self, class: TrafficClass) -> ClassPolicy {
         self.classes[class as usize]
     }
 
     #[must_use]
-    pub const fn with_class(mut self, class: Class, policy: ClassPolicy) -> Self {
+    pub const fn with_class(mut self, class: TrafficClass, policy: ClassPolicy) -> Self {
         self.classes[class as usize] = policy;
         self
     }
 
     #[must_use]
-    pub const fn with_weight(mut self, class: Class, weight: NonZeroU16) -> Self {
+    pub const fn with_weight(mut self, class: TrafficClass, weight: NonZeroU16) -> Self {
         self.classes[class as usize].weight = weight;
         self
     }
 
     #[must_use]
-    pub const fn with_cap(mut self, class: Class, cap: Option<Bitrate>) -> Self {
+    pub const fn with_cap(mut self, class: TrafficClass, cap: Option<Bitrate>) -> Self {
         self.classes[class as usize].cap = cap;
         self
     }
@@ -53,26 +52,27 @@ impl Policy {
     }
 }
 
-impl Default for Policy {
-    /// No caps, and weights that read as percent while all five are busy:
+impl Default for SchedulerPolicy {
+    /// Returns a policy without caps. The weights are percentages when all five shared classes are
+    /// busy:
     ///
-    /// | class | weight | why |
+    /// | class | weight | reason |
     /// |---|---|---|
-    /// | `event` | 20 | small, and operators watch them |
-    /// | `console` | 20 | somebody types and waits |
-    /// | `telemetry` | 15 | its deadlines protect it beyond its share |
-    /// | `migration` | 30 | a guest's memory must move faster than the guest writes it |
-    /// | `bulk` | 15 | nobody waits for it, but it has to end |
+    /// | `event` | 20 | small, and watched by operators |
+    /// | `console` | 20 | interactive |
+    /// | `telemetry` | 15 | also protected by deadlines |
+    /// | `migration` | 30 | must exceed the guest's dirty rate |
+    /// | `bulk` | 15 | background work that must not starve |
     fn default() -> Self {
-        let classes = Class::ALL.map(|class| {
+        let classes = TrafficClass::ALL.map(|class| {
             let weight = match class {
-                // Never weighed.
-                Class::Lease | Class::Command => 1,
-                Class::Event | Class::Console => 20,
-                Class::Telemetry | Class::Bulk => 15,
-                Class::Migration => 30,
+                // Urgent classes ignore their weight.
+                TrafficClass::Lease | TrafficClass::Command => 1,
+                TrafficClass::Event | TrafficClass::Console => 20,
+                TrafficClass::Telemetry | TrafficClass::Bulk => 15,
+                TrafficClass::Migration => 30,
             };
-            ClassPolicy { weight: NonZeroU16::new(weight).expect("not zero"), cap: None }
+            ClassPolicy { weight: NonZeroU16::new(weight).expect("default weights are nonzero"), cap: None }
         });
         Self { classes, site_cap: None }
     }

@@ -1,23 +1,23 @@
-//! What is known of one class's bytes. The bytes themselves are the driver's.
+//! Per-class byte accounting. The driver holds the data itself.
 
 use std::time::Duration;
 
-use super::bucket::Bucket;
-use super::deadline::Deadlines;
+use super::bucket::TokenBucket;
+use super::deadline::DeadlineQueue;
 use super::nanos;
-use super::reason::Reason;
+use super::reason::GrantReason;
 
-/// One class. Offsets count its bytes since the start.
+/// Scheduling state of one class. Offsets count all bytes queued in that class.
 #[derive(Debug, Clone)]
 pub(super) struct ClassQueue {
-    /// Offset after the last byte that waits.
+    /// Offset after the last queued byte.
     end: u64,
-    /// Offset after the last byte that left.
+    /// Offset after the last sent byte.
     sent: u64,
     pub(super) blocked: bool,
-    pub(super) bucket: Option<Bucket>,
-    pub(super) deadlines: Deadlines,
-    pub(super) last_reason: Option<Reason>,
+    pub(super) bucket: Option<TokenBucket>,
+    pub(super) deadlines: DeadlineQueue,
+    pub(super) last_reason: Option<GrantReason>,
 }
 
 impl ClassQueue {
@@ -27,7 +27,7 @@ impl ClassQueue {
             sent: 0,
             blocked: false,
             bucket: None,
-            deadlines: Deadlines::new(),
+            deadlines: DeadlineQueue::new(),
             last_reason: None,
         }
     }
@@ -43,7 +43,7 @@ impl ClassQueue {
 
     pub(super) fn handle_sent(&mut self, now: Duration, bytes: u64) {
         self.sent = self.sent.saturating_add(bytes);
-        // A driver that sends more than it has announced has announced too little.
+        // Tolerate a driver that sends more than it reported as queued.
         self.end = self.end.max(self.sent);
         self.deadlines.handle_sent(nanos(now), self.sent);
     }

@@ -1,52 +1,52 @@
-//! Why a class sends, and why another one does not.
+//! Scheduler decisions and their explanations.
 
 use std::fmt;
 use std::time::Duration;
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
-/// What may be sent next. Prints as a sentence.
+/// Permission for a class to send up to `bytes`. `Display` explains the decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
-    pub class: Class,
+    pub class: TrafficClass,
     pub bytes: u64,
-    pub reason: Reason,
+    pub reason: GrantReason,
 }
 
-/// Why this class and not another.
+/// Reason why the scheduler selected a class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    /// `lease` and `command` go before everything else.
+pub enum GrantReason {
+    /// `lease` and `command` have priority over all other classes.
     Urgent,
-    /// `lease` has used up its run before a waiting `command`.
+    /// `lease` exhausted its priority budget while `command` was waiting.
     AfterLeases { run: ByteCount },
-    /// The urgent classes have used up their run before the waiting others.
+    /// The urgent classes exhausted their priority budget while shared classes were waiting.
     AfterUrgent { run: ByteCount },
-    /// Classes with due messages have used up their run before the others.
+    /// Deadline traffic exhausted its priority budget while other classes were waiting.
     AfterDue { run: ByteCount },
-    /// A message would not be in time if it waited for its share.
+    /// A message would miss its deadline under fair queueing.
     Deadline { slack: Duration },
-    /// A message is late already.
+    /// A message has already missed its deadline.
     Overdue { by: Duration },
-    /// Of the classes that share the link, it has had the least for its weight.
+    /// The class is furthest behind its fair share, which is `weight / of`.
     Share { weight: u32, of: u32 },
-    /// Nobody else can use the link now.
+    /// No other class is ready to send.
     Alone,
 }
 
-/// Why a class sends nothing at this moment.
+/// Reason why a class is not currently sending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hold {
-    /// It has nothing to send.
+pub enum HoldReason {
+    /// The class has no queued data.
     Idle,
-    /// The peer takes no more of it.
+    /// The peer's flow control blocks the class.
     FlowControl,
-    /// Its own cap, until then; `None` when the cap is nothing at all.
+    /// The class reached its rate cap. `until` is `None` if the cap blocks all traffic.
     Cap { until: Option<Duration> },
-    /// The cap of the whole site link, until then.
+    /// The connection reached the site's rate cap.
     SiteCap { until: Option<Duration> },
-    /// None: it is served when its turn comes.
+    /// The class is ready and waiting to be scheduled.
     Turn,
 }
 
@@ -56,43 +56,43 @@ impl fmt::Display for Grant {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for GrantReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Urgent => f.write_str("it is urgent and goes first"),
+            Self::Urgent => f.write_str("urgent class has priority"),
             Self::AfterLeases { run } => {
-                write!(f, "lease has gone first for {run} and makes room")
+                write!(f, "lease traffic yields after {run}")
             }
             Self::AfterUrgent { run } => {
-                write!(f, "urgent classes have gone first for {run} and make room")
+                write!(f, "urgent traffic yields after {run}")
             }
             Self::AfterDue { run } => {
-                write!(f, "due messages have gone first for {run} and make room")
+                write!(f, "deadline traffic yields after {run}")
             }
             Self::Deadline { slack } => {
-                write!(f, "a message is due in {slack:.1?} and cannot wait for its share")
+                write!(f, "message deadline is in {slack:.1?}")
             }
-            Self::Overdue { by } => write!(f, "a message is {by:.1?} late"),
+            Self::Overdue { by } => write!(f, "message deadline missed by {by:.1?}"),
             Self::Share { weight, of } => {
-                write!(f, "it has had the least of its share, {weight} parts of {of}")
+                write!(f, "fair share, weight {weight} of {of}")
             }
-            Self::Alone => f.write_str("no other class can use the link"),
+            Self::Alone => f.write_str("no other class is ready to send"),
         }
     }
 }
 
-impl fmt::Display for Hold {
+impl fmt::Display for HoldReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Idle => f.write_str("nothing to send"),
-            Self::FlowControl => f.write_str("the peer takes no more of it"),
-            Self::Cap { until: Some(_) } => f.write_str("its cap is used up for the moment"),
-            Self::Cap { until: None } => f.write_str("its cap lets nothing pass"),
+            Self::Idle => f.write_str("no data queued"),
+            Self::FlowControl => f.write_str("blocked by the peer's flow control"),
+            Self::Cap { until: Some(_) } => f.write_str("class rate cap reached"),
+            Self::Cap { until: None } => f.write_str("class rate cap blocks all traffic"),
             Self::SiteCap { until: Some(_) } => {
-                f.write_str("the site link's cap is used up for the moment")
+                f.write_str("site rate cap reached")
             }
-            Self::SiteCap { until: None } => f.write_str("the site link's cap lets nothing pass"),
-            Self::Turn => f.write_str("it waits for its turn"),
+            Self::SiteCap { until: None } => f.write_str("site rate cap blocks all traffic"),
+            Self::Turn => f.write_str("waiting to be scheduled"),
         }
     }
 }

@@ -1,20 +1,20 @@
-//! A set of classes in one byte.
+//! Bit set of traffic classes.
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 
-/// Some of the seven classes; iterates most urgent first.
+/// A set of traffic classes that iterates in priority order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ClassSet(u8);
 
 impl ClassSet {
     pub(super) const EMPTY: Self = Self(0);
-    /// `lease` and `command`.
-    pub(super) const URGENT: Self = Self::EMPTY.with(Class::Lease).with(Class::Command);
-    /// Those that divide what the urgent ones leave.
+    /// The priority classes, `lease` and `command`.
+    pub(super) const URGENT: Self = Self::EMPTY.with(TrafficClass::Lease).with(TrafficClass::Command);
+    /// The classes that share the non-urgent bandwidth by weight.
     pub(super) const SHARED: Self = Self(0b111_1111).without(Self::URGENT);
 
     #[must_use]
-    pub(super) const fn with(self, class: Class) -> Self {
+    pub(super) const fn with(self, class: TrafficClass) -> Self {
         Self(self.0 | 1 << class as u8)
     }
 
@@ -28,7 +28,7 @@ impl ClassSet {
         Self(self.0 & others.0)
     }
 
-    pub(super) const fn has(self, class: Class) -> bool {
+    pub(super) const fn has(self, class: TrafficClass) -> bool {
         self.0 & 1 << class as u8 != 0
     }
 
@@ -36,20 +36,20 @@ impl ClassSet {
         self.0 == 0
     }
 
-    pub(super) fn insert(&mut self, class: Class) {
+    pub(super) fn insert(&mut self, class: TrafficClass) {
         *self = self.with(class);
     }
 
-    pub(super) fn remove(&mut self, class: Class) {
+    pub(super) fn remove(&mut self, class: TrafficClass) {
         *self = self.without(Self::EMPTY.with(class));
     }
 }
 
 impl Iterator for ClassSet {
-    type Item = Class;
+    type Item = TrafficClass;
 
-    fn next(&mut self) -> Option<Class> {
-        let class = *Class::ALL.get(self.0.trailing_zeros() as usize)?;
+    fn next(&mut self) -> Option<TrafficClass> {
+        let class = *TrafficClass::ALL.get(self.0.trailing_zeros() as usize)?;
         self.0 &= self.0 - 1;
         Some(class)
     }
@@ -62,20 +62,20 @@ mod tests {
     #[test]
     fn urgent_and_shared_classes_are_all_classes_in_order() {
         let urgent: Vec<_> = ClassSet::URGENT.collect();
-        let meant: Vec<_> = Class::ALL.into_iter().filter(|class| class.is_urgent()).collect();
-        assert_eq!(urgent, meant);
+        let expected: Vec<_> = TrafficClass::ALL.into_iter().filter(|class| class.is_urgent()).collect();
+        assert_eq!(urgent, expected);
         let all: Vec<_> = ClassSet::URGENT.chain(ClassSet::SHARED).collect();
-        assert_eq!(all, Class::ALL);
-        let mut nobody = ClassSet::EMPTY;
-        assert_eq!(nobody.next(), None);
+        assert_eq!(all, TrafficClass::ALL);
+        let mut empty = ClassSet::EMPTY;
+        assert_eq!(empty.next(), None);
     }
 
     #[test]
-    fn a_removed_class_is_gone_and_the_others_stay() {
+    fn remove_affects_only_one_class() {
         let mut set = ClassSet::SHARED;
-        set.remove(Class::Telemetry);
-        assert!(!set.has(Class::Telemetry) && set.has(Class::Bulk));
-        set.insert(Class::Telemetry);
+        set.remove(TrafficClass::Telemetry);
+        assert!(!set.has(TrafficClass::Telemetry) && set.has(TrafficClass::Bulk));
+        set.insert(TrafficClass::Telemetry);
         assert_eq!(set, ClassSet::SHARED);
         assert!(set.and(ClassSet::URGENT).is_empty());
     }

@@ -1,45 +1,43 @@
-//! Makes one ordered stream of messages out of two that carry the same ones.
+//! Merges a stream and its hedged copies into one ordered sequence without duplicates.
 //!
-//! The stream brings every message in order; copies bring some of them sooner, in any order, more
-//! than once or not at all. The first to come counts. What comes ahead of a gap waits for it, in a
-//! window of bounded size; beyond that a copy is no help and is let go, since the stream will bring
-//! the message.
+//! The stream delivers every message in order. Copies may arrive earlier, out of order, repeatedly
+//! or never, and the first arrival wins. Out-of-order copies wait in a bounded window. Copies
+//! beyond it are dropped, because the stream will deliver them.
 
 use std::collections::VecDeque;
 
 use super::COPY_BYTES_MAX;
 
-/// Messages that may wait for one before them: with [`COPY_BYTES_MAX`], at most 256 KiB. A sender
-/// has 64 copies on their way at once.
+/// Size of the reorder window in messages (at most 256 KiB). A sender queues up to 64 copies.
 pub(super) const WINDOW: usize = 256;
-/// A number so far beyond what was delivered cannot be true: flow control lets no sender have as
-/// many messages under way.
-const PLAUSIBLE: u64 = 1 << 22;
+/// Sequence numbers this far ahead are invalid: flow control does not allow that many messages in
+/// flight.
+const SEQ_AHEAD_MAX: u64 = 1 << 22;
 
-/// The receiving side of one class.
+/// Deduplicates and reorders the received messages of one class.
 #[derive(Debug, Clone)]
 pub struct Sequencer<M> {
-    /// Number of the next message to hand out.
+    /// Sequence number of the next message to deliver.
     next: u64,
-    /// Number of the next message that the stream brings.
+    /// Sequence number of the next message on the stream.
     stream_next: u64,
-    /// Messages from number `next` on, with gaps; grows to [`WINDOW`] only where it has to.
+    /// Reorder buffer starting at `next`. It grows on demand up to [`WINDOW`].
     early: VecDeque<Option<M>>,
 }
 
-/// A copy that no honest peer sends. It ends the session.
+/// Protocol violation in a hedged copy. The session must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SequenceError {
-    #[error("a copy has number {seq}, while the next message is number {next}")]
-    Absurd { seq: u64, next: u64 },
-    #[error("a copy of {bytes} bytes; {COPY_BYTES_MAX} are the most")]
+    #[error("hedged message has sequence number {seq}, too far ahead of the expected {next}")]
+    OutOfRange { seq: u64, next: u64 },
+    #[error("hedged message of {bytes} bytes exceeds the limit of {COPY_BYTES_MAX}")]
     TooLong { bytes: usize },
 }
 
-/// The messages that may be handed out now, in order.
+/// Iterator over the messages that are ready for in-order delivery.
 #[derive(Debug)]
-#[must_use = "messages that are not taken fill the window"]
-pub struct Messages<'a, M> {
+#[must_use = "undelivered messages fill the reorder window"]
+pub struct ReadyMessages<'a, M> {
     sequencer: &'a mut Sequencer<M>,
 }
 
@@ -48,18 +46,21 @@ impl<M> Sequencer<M> {
         Self { next: 0, stream_next: 0, early: VecDeque::new() }
     }
 
-    /// The stream has brought its next message. Take all that this gives before the next push.
-    pub fn push_stream(&mut self, message: M) -> Messages<'_, M> {
+    /// Adds the next message from the stream. Drain the returned iterator before the next push.
+    pub fn push_stream(&mut self, message: M) -> ReadyMessages<'_, M> {
         let seq = self.stream_next;
         self.stream_next += 1;
-        // The stream has brought all before it, so it is either delivered already or the next.
-        assert!(seq <= self.next, "messages are taken after each push");
+        // The stream is ordered, so this message is either a duplicate or the next one to deliver.
+        assert!(seq <= self.next, "ready messages must be drained after each push");
         self.put(seq, message);
-        Messages { sequencer: self }
+        ReadyMessages { sequencer: self }
     }
 
-    /// A datagram has brought a copy. Take all that this gives before the next push.
-    pub fn push_copy(&mut self, seq: u64, message: M) -> Result<Messages<'_, M>, SequenceError>
+    /// Adds a copy received in a datagram. Drain the returned iterator before the next push.
+    ///
+    /// # Errors
+    /// [`SequenceError`] if the copy is too large or `seq` is too far ahead.
+    pub fn push_copy(&mut self, seq: u64, message: M) -> Result<ReadyMessages<'_, M>, SequenceError>
     where
         M: AsRef<[u8]>,
     {
@@ -67,11 +68,11 @@ impl<M> Sequencer<M> {
         if bytes > COPY_BYTES_MAX {
             return Err(SequenceError::TooLong { bytes });
         }
-        if seq.saturating_sub(self.next) >= PLAUSIBLE {
-            return Err(SequenceError::Absurd { seq, next: self.next });
+        if seq.saturating_sub(self.next) >= SEQ_AHEAD_MAX {
+            return Err(SequenceError::OutOfRange { seq, next: self.next });
         }
         self.put(seq, message);
-        Ok(Messages { sequencer: self })
+        Ok(ReadyMessages { sequencer: self })
     }
 
     fn put(&mut self, seq: u64, message: M) {
@@ -93,7 +94,7 @@ impl<M> Default for Sequencer<M> {
     }
 }
 
-impl<M> Iterator for Messages<'_, M> {
+impl<M> Iterator for ReadyMessages<'_, M> {
     type Item = M;
 
     fn next(&mut self) -> Option<M> {
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_comes_first_is_delivered_and_the_stream_s_own_is_not() {
+    fn first_arrival_is_delivered_and_duplicate_dropped() {
         let mut sequencer = Sequencer::new();
         assert_eq!(copied(&mut sequencer, 0), 1);
         assert_eq!(sequencer.push_stream(text(0)).count(), 0);
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_ahead_of_a_gap_waits_for_what_is_before_it() {
+    fn out_of_order_copy_waits_for_earlier_messages() {
         let mut sequencer = Sequencer::new();
         assert_eq!(copied(&mut sequencer, 2), 0);
         assert_eq!(copied(&mut sequencer, 1), 0);
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_beyond_the_window_are_let_go_and_the_stream_brings_them() {
+    fn copies_beyond_window_are_dropped() {
         let mut sequencer = Sequencer::new();
         for seq in 1..3 * WINDOW as u64 {
             assert_eq!(copied(&mut sequencer, seq), 0);
@@ -149,39 +150,39 @@ mod tests {
     }
 
     #[test]
-    fn absurd_numbers_and_long_copies_are_refused() {
+    fn out_of_range_and_oversized_copies_are_rejected() {
         let mut sequencer = Sequencer::new();
-        for seq in [PLAUSIBLE, u64::MAX] {
-            let refused = sequencer.push_copy(seq, text(seq)).map(|_| ());
-            assert_eq!(refused, Err(SequenceError::Absurd { seq, next: 0 }));
+        for seq in [SEQ_AHEAD_MAX, u64::MAX] {
+            let result = sequencer.push_copy(seq, text(seq)).map(|_| ());
+            assert_eq!(result, Err(SequenceError::OutOfRange { seq, next: 0 }));
         }
         let long = vec![0; COPY_BYTES_MAX + 1];
-        let refused = sequencer.push_copy(0, long).map(|_| ());
-        assert_eq!(refused, Err(SequenceError::TooLong { bytes: COPY_BYTES_MAX + 1 }));
+        let result = sequencer.push_copy(0, long).map(|_| ());
+        assert_eq!(result, Err(SequenceError::TooLong { bytes: COPY_BYTES_MAX + 1 }));
         assert_eq!((sequencer.next, copied(&mut sequencer, 0)), (0, 1));
     }
 
     proptest! {
-        /// Beside it, a list of what has arrived, searched from the start each time.
+        /// Compares the sequencer with a model that rescans a list of arrived messages.
         #[test]
-        fn every_message_is_delivered_once_in_order_as_soon_as_all_before_it_are_there(
+        fn messages_are_delivered_once_in_order_without_delay(
             copies in proptest::collection::vec((0_u64..200, 0_u64..200), 0..600),
         ) {
             let mut sequencer = Sequencer::new();
             let mut arrived = [false; 200];
             let mut delivered = Vec::new();
             for step in 0..200 {
-                // Copies of any messages, before the stream brings its next one.
+                // Deliver arbitrary copies before the next stream message.
                 for (_, seq) in copies.iter().filter(|(at, _)| *at == step) {
                     arrived[*seq as usize] = true;
                     delivered.extend(sequencer.push_copy(*seq, text(*seq)).unwrap());
-                    let whole = arrived.iter().take_while(|here| **here).count();
-                    prop_assert_eq!(delivered.len(), whole);
+                    let contiguous = arrived.iter().take_while(|here| **here).count();
+                    prop_assert_eq!(delivered.len(), contiguous);
                 }
                 arrived[step as usize] = true;
                 delivered.extend(sequencer.push_stream(text(step)));
-                let whole = arrived.iter().take_while(|here| **here).count();
-                prop_assert_eq!(delivered.len(), whole);
+                let contiguous = arrived.iter().take_while(|here| **here).count();
+                prop_assert_eq!(delivered.len(), contiguous);
             }
             let all: Vec<_> = (0..200).map(text).collect();
             prop_assert_eq!(delivered, all);

@@ -1,51 +1,51 @@
-//! An interval around each prediction that holds four outcomes of five.
+//! Adaptive 80 % prediction interval.
 //!
-//! Nothing is assumed about errors: both edges follow their own misses (quantile tracking, the
-//! proportional part of "Conformal PID Control for Time Series Prediction", Angelopoulos, Candès
-//! and Tibshirani 2023, after Gibbs and Candès, "Adaptive Conformal Inference", 2021), each on its
-//! side, because links fall faster than they rise:
+//! The bounds use distribution-free quantile tracking: the proportional part of Angelopoulos,
+//! Candès and Tibshirani, "Conformal PID Control for Time Series Prediction" (2023), after Gibbs
+//! and Candès, "Adaptive Conformal Inference" (2021). They adapt independently, because bandwidth
+//! falls faster than it rises:
 //!
 //! ```text
 //! low  = bandwidth - below * scale      below *= exp(RATE * (missed - 0.1))
 //! high = bandwidth + above * scale      above *= exp(RATE * (missed - 0.1))
 //! ```
-//! An edge that is missed more often than one time in ten moves out, and in otherwise. Whatever
-//! the link does, the share of misses comes to a tenth on each side in the long run.
+//!
+//! The miss rate of each bound converges to 10 % on any link.
 
-/// Share of outcomes that may lie beyond each edge.
-const MISSES: f32 = 0.1;
-/// `RATE`: a miss moves its edge out by a tenth.
+/// Target fraction of outcomes beyond each bound.
+const MISS_RATE: f32 = 0.1;
+/// Learning rate: a miss widens that side of the interval by about 10 %.
 const RATE: f32 = 0.1;
-/// In units of the median error: where the edges of an 80 % interval are when errors are
-/// Laplace-distributed, ln 5 / ln 2.
-const REACH_FIRST: f32 = 2.32;
-/// Bounds of the edges. A narrower one would take minutes to come out again.
-const REACH_MIN: f32 = 0.02;
-const REACH_MAX: f32 = 1e4;
+/// Initial half-width in units of the median error: ln 5 / ln 2, the 80 % interval of a Laplace
+/// distribution.
+const WIDTH_INITIAL: f32 = 2.32;
+/// Minimum half-width. A narrower interval would take minutes to widen again.
+const WIDTH_MIN: f32 = 0.02;
+const WIDTH_MAX: f32 = 1e4;
 
-/// An interval that adapts to its misses.
+/// Prediction interval whose width adapts to its miss rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Band {
+pub(super) struct PredictionBand {
     below: f32,
     above: f32,
 }
 
-impl Band {
+impl PredictionBand {
     pub(super) const fn new() -> Self {
-        Self { below: REACH_FIRST, above: REACH_FIRST }
+        Self { below: WIDTH_INITIAL, above: WIDTH_INITIAL }
     }
 
-    /// Low and high edge around `mbps`.
+    /// Returns the lower and upper bound around `mbps`.
     pub(super) fn around(&self, mbps: f32, scale_mbps: f32) -> (f32, f32) {
         let low = (mbps - self.below * scale_mbps).max(0.0).min(mbps);
         (low, mbps + self.above * scale_mbps)
     }
 
-    /// The link carried `actual_mbps` where `(low, high)` was expected.
+    /// Adapts the width after `actual_mbps` was observed for the predicted interval `(low, high)`.
     pub(super) fn handle_outcome(&mut self, (low, high): (f32, f32), actual_mbps: f32) {
-        let step = |reach: &mut f32, missed: bool| {
-            let over = if missed { 1.0 - MISSES } else { -MISSES };
-            *reach = (*reach * (RATE * over).exp()).clamp(REACH_MIN, REACH_MAX);
+        let step = |width: &mut f32, missed: bool| {
+            let over = if missed { 1.0 - MISS_RATE } else { -MISS_RATE };
+            *width = (*width * (RATE * over).exp()).clamp(WIDTH_MIN, WIDTH_MAX);
         };
         step(&mut self.below, actual_mbps < low);
         step(&mut self.above, actual_mbps > high);

@@ -1,98 +1,95 @@
-//! Turns a prediction into bytes per class for the next span, usually a second.
+//! Converts a bandwidth prediction into byte budgets per traffic class.
 //!
-//! Two promises of different strength: what is *expected* fills the link, by the median; what is
-//! *assured* is what classes still get at the low edge of the band, for promises that others build
-//! on, as the time a migration will take. Urgent classes come first in both. The rest is shared by
-//! weight, and what a class does not want goes to the others (max-min fairness; Bertsekas and
-//! Gallager, "Data Networks", section 6.5.2).
+//! The *expected* budget uses the median prediction. The *assured* budget uses its lower bound and
+//! suits estimates such as migration time. Urgent classes are served first; the rest is divided by
+//! weighted max-min fairness (Bertsekas and Gallager, "Data Networks", section 6.5.2).
 //!
-//! Budgets are plans and reports, not gates: the scheduler goes on to send whatever the link takes.
+//! Budgets are for planning and reporting. The scheduler does not enforce them.
 
 use std::time::Duration;
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
 
 use super::prediction::Prediction;
-use crate::ass::Policy;
+use crate::ass::SchedulerPolicy;
 
-/// One number of bytes for each class, by [`Class::ALL`].
-pub type PerClass = [ByteCount; Class::ALL.len()];
+/// A byte count per class, in the order of [`TrafficClass::ALL`].
+pub type PerClass = [ByteCount; TrafficClass::ALL.len()];
 
-/// Bytes of each class for one span.
+/// Byte budget of each traffic class for one interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Budgets {
+pub struct ClassBudgets {
     expected: PerClass,
     assured: PerClass,
 }
 
-impl Budgets {
-    /// Shares what `prediction` holds for `span` between classes that want to send `demand` bytes
-    /// each. Weights, caps per class and the site's cap are those of `policy`; `cap` is what
-    /// [`Caps`](super::Caps) allow at this hour.
+impl ClassBudgets {
+    /// Divides the bytes predicted for `span` between classes according to `demand` and `policy`.
+    /// `cap` is the current limit from [`BandwidthCaps`](super::BandwidthCaps).
     pub fn new(
         prediction: &Prediction,
         span: Duration,
         demand: &PerClass,
-        policy: &Policy,
+        policy: &SchedulerPolicy,
         cap: Option<Bitrate>,
     ) -> Self {
         let share = |rate: Bitrate| {
             let caps = [cap, policy.site_cap].into_iter().flatten();
             let rate = caps.fold(rate, Ord::min);
-            share_out(rate * span, span, demand, policy)
+            allocate(rate * span, span, demand, policy)
         };
         Self { expected: share(prediction.bandwidth), assured: share(prediction.low) }
     }
 
-    /// What the class will most likely get to send.
-    pub fn expected(&self, class: Class) -> ByteCount {
+    /// Returns the bytes that `class` can send at the median predicted bandwidth.
+    pub fn expected(&self, class: TrafficClass) -> ByteCount {
         self.expected[class as usize]
     }
 
-    /// What the class gets in nine spans of ten.
-    pub fn assured(&self, class: Class) -> ByteCount {
+    /// Returns the bytes that `class` can send with 90 % confidence.
+    pub fn assured(&self, class: TrafficClass) -> ByteCount {
         self.assured[class as usize]
     }
 }
 
-fn share_out(bytes: ByteCount, span: Duration, demand: &PerClass, policy: &Policy) -> PerClass {
-    let wanted = Class::ALL.map(|class| {
+fn allocate(bytes: ByteCount, span: Duration, demand: &PerClass, policy: &SchedulerPolicy) -> PerClass {
+    let wanted = TrafficClass::ALL.map(|class| {
         let wanted = demand[class as usize];
         policy.class(class).cap.map_or(wanted, |cap| wanted.min(cap * span))
     });
-    let mut shares = [ByteCount::ZERO; Class::ALL.len()];
-    let mut left = bytes;
-    for class in Class::ALL.into_iter().filter(|class| class.is_urgent()) {
-        shares[class as usize] = wanted[class as usize].min(left);
-        left = left.saturating_sub(shares[class as usize]);
+    let mut shares = [ByteCount::ZERO; TrafficClass::ALL.len()];
+    let mut remaining = bytes;
+    for class in TrafficClass::ALL.into_iter().filter(|class| class.is_urgent()) {
+        shares[class as usize] = wanted[class as usize].min(remaining);
+        remaining = remaining.saturating_sub(shares[class as usize]);
     }
-    fill(left, &wanted, policy, &mut shares);
+    fill(remaining, &wanted, policy, &mut shares);
     shares
 }
 
-/// Water-filling: in each round, who wants less than its share gets all it wants, and the others
-/// share the rest by weight. Ends after at most as many rounds as there are classes.
-fn fill(mut left: ByteCount, wanted: &PerClass, policy: &Policy, shares: &mut PerClass) {
-    let weight = |class: Class| u128::from(policy.class(class).weight.get());
-    let mut open: Vec<Class> = Class::ALL.into_iter().filter(|class| !class.is_urgent()).collect();
+/// Water-filling: each round satisfies the classes that demand less than their share and divides
+/// the rest by weight. Takes at most one round per class.
+fn fill(mut remaining: ByteCount, wanted: &PerClass, policy: &SchedulerPolicy, shares: &mut PerClass) {
+    let weight = |class: TrafficClass| u128::from(policy.class(class).weight.get());
+    let mut open: Vec<TrafficClass> = TrafficClass::ALL.into_iter().filter(|class| !class.is_urgent()).collect();
     loop {
         let weights: u128 = open.iter().map(|class| weight(*class)).sum();
-        let part = |class: Class| match (u128::from(left.0) * weight(class)).checked_div(weights) {
+        let part = |class: TrafficClass| match (u128::from(remaining.0) * weight(class)).checked_div(weights) {
             Some(part) => ByteCount(part as u64),
             None => ByteCount::ZERO,
         };
-        let (modest, greedy): (Vec<Class>, Vec<Class>) =
+        let (satisfied, unsatisfied): (Vec<TrafficClass>, Vec<TrafficClass>) =
             open.iter().partition(|class| wanted[**class as usize] <= part(**class));
         for class in &open {
             shares[*class as usize] = wanted[*class as usize].min(part(*class));
         }
-        if modest.is_empty() {
+        if satisfied.is_empty() {
             return;
         }
-        let given: ByteCount = modest.iter().map(|class| wanted[*class as usize]).sum();
-        left = left.saturating_sub(given);
-        open = greedy;
+        let given: ByteCount = satisfied.iter().map(|class| wanted[*class as usize]).sum();
+        remaining = remaining.saturating_sub(given);
+        open = unsatisfied;
     }
 }
 
@@ -102,17 +99,17 @@ mod tests {
     use std::num::NonZeroU16;
 
     use super::*;
-    use crate::pba::Reason;
+    use crate::pba::PredictionBasis;
     use proptest::prelude::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
     fn prediction(low: u64, bandwidth: u64, high: u64) -> Prediction {
         let [low, bandwidth, high] = [low, bandwidth, high].map(Bitrate::mbit);
-        Prediction { bandwidth, low, high, reason: Reason::Usual }
+        Prediction { bandwidth, low, high, reason: PredictionBasis::Typical }
     }
 
-    fn demand(wanted: [(Class, u64); 4]) -> PerClass {
+    fn demand(wanted: [(TrafficClass, u64); 4]) -> PerClass {
         let mut demand = [ByteCount::ZERO; 7];
         for (class, bytes) in wanted {
             demand[class as usize] = ByteCount(bytes);
@@ -121,29 +118,29 @@ mod tests {
     }
 
     #[test]
-    fn budgets_are_as_printed() {
+    fn budgets_match_snapshot() {
         let demand = demand([
-            (Class::Command, 100_000),
-            (Class::Telemetry, 500_000),
-            (Class::Migration, u64::MAX),
-            (Class::Bulk, u64::MAX),
+            (TrafficClass::Command, 100_000),
+            (TrafficClass::Telemetry, 500_000),
+            (TrafficClass::Migration, u64::MAX),
+            (TrafficClass::Bulk, u64::MAX),
         ]);
-        let slow_bulk = Policy::default().with_cap(Class::Bulk, Some(Bitrate::mbit(8)));
+        let slow_bulk = SchedulerPolicy::default().with_cap(TrafficClass::Bulk, Some(Bitrate::mbit(8)));
         let mut shown = String::new();
         for (case, prediction, policy, cap) in [
-            ("80 Mbit/s, low 24", prediction(24, 80, 99), Policy::default(), None),
+            ("80 Mbit/s, low 24", prediction(24, 80, 99), SchedulerPolicy::default(), None),
             ("bulk capped at 8", prediction(24, 80, 99), slow_bulk, None),
             (
                 "site capped at 40",
                 prediction(24, 80, 99),
-                Policy::default(),
+                SchedulerPolicy::default(),
                 Some(Bitrate::mbit(40)),
             ),
-            ("outage near", prediction(0, 4, 99), Policy::default(), None),
+            ("outage near", prediction(0, 4, 99), SchedulerPolicy::default(), None),
         ] {
-            let budgets = Budgets::new(&prediction, SECOND, &demand, &policy, cap);
+            let budgets = ClassBudgets::new(&prediction, SECOND, &demand, &policy, cap);
             writeln!(shown, "{case}").unwrap();
-            for class in Class::ALL {
+            for class in TrafficClass::ALL {
                 let (expected, assured) = (budgets.expected(class).0, budgets.assured(class).0);
                 if demand[class as usize] > ByteCount::ZERO {
                     writeln!(shown, "  {class:<10} {expected:>9} expected {assured:>9} assured")
@@ -156,29 +153,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn budgets_never_exceed_the_link_nor_the_demand_and_leave_nothing_that_is_wanted(
+        fn budgets_are_work_conserving_and_within_link_and_demand(
             low in 0..=u64::MAX, over in 0..=u64::MAX, millis in 0_u64..100_000,
             demand in prop::array::uniform7(any::<u64>()), weights in prop::array::uniform7(1_u16..),
         ) {
             let (low, bandwidth) = (Bitrate(low), Bitrate(low.saturating_add(over)));
-            let prediction = Prediction { bandwidth, low, high: bandwidth, reason: Reason::Usual };
+            let prediction = Prediction { bandwidth, low, high: bandwidth, reason: PredictionBasis::Typical };
             let demand = demand.map(|bytes| ByteCount(bytes / 8));
-            let policy = Class::ALL.into_iter().fold(Policy::default(), |policy, class| {
+            let policy = TrafficClass::ALL.into_iter().fold(SchedulerPolicy::default(), |policy, class| {
                 policy.with_weight(class, NonZeroU16::new(weights[class as usize]).unwrap())
             });
             let span = Duration::from_millis(millis);
-            let budgets = Budgets::new(&prediction, span, &demand, &policy, None);
+            let budgets = ClassBudgets::new(&prediction, span, &demand, &policy, None);
             for (shares, rate) in [(budgets.expected, bandwidth), (budgets.assured, low)] {
                 let total: ByteCount = shares.into_iter().sum();
                 let wanted: ByteCount = demand.into_iter().sum();
                 prop_assert!(total <= rate * span);
                 // Each class's share is rounded down to a byte.
                 prop_assert!(total.0 + 7 >= (rate * span).min(wanted).0);
-                for class in Class::ALL {
+                for class in TrafficClass::ALL {
                     prop_assert!(shares[class as usize] <= demand[class as usize]);
                 }
             }
-            for class in [Class::Lease, Class::Command] {
+            for class in [TrafficClass::Lease, TrafficClass::Command] {
                 prop_assert!(budgets.assured(class) <= budgets.expected(class));
             }
         }

@@ -1,4 +1,4 @@
-//! A site's wall clock: minute of the day, day of the week, and where days and months begin.
+//! Local time of a site: minute of the day, weekday, and day and month boundaries.
 
 use novacron_protocol::Timestamp;
 
@@ -6,7 +6,7 @@ pub(super) const MINUTES_PER_DAY: u16 = 24 * 60;
 const MS_PER_MINUTE: i64 = 60_000;
 const MS_PER_DAY: i64 = MINUTES_PER_DAY as i64 * MS_PER_MINUTE;
 
-/// How far a site's clock is ahead of UTC. Fixed: summer time is a change of configuration.
+/// Fixed offset of a site's local time from UTC. Daylight saving time needs a configuration change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UtcOffset {
     minutes: i16,
@@ -17,7 +17,7 @@ impl UtcOffset {
     /// Widest offset in use: +14:00 (Line Islands).
     const MINUTES_MAX: i16 = 14 * 60;
 
-    /// `None` beyond fourteen hours.
+    /// Returns `None` if the offset exceeds 14 hours.
     pub const fn from_minutes(minutes: i16) -> Option<Self> {
         if minutes > Self::MINUTES_MAX || minutes < -Self::MINUTES_MAX {
             return None;
@@ -30,7 +30,7 @@ impl UtcOffset {
     }
 }
 
-/// A moment as a clock on the site's wall shows it.
+/// An instant in the site's local time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LocalTime {
     /// Days since 1970-01-01 of the site.
@@ -41,13 +41,13 @@ pub(super) struct LocalTime {
 
 impl LocalTime {
     pub(super) fn new(at: Timestamp, offset: UtcOffset) -> Self {
-        // A clock beyond the year 10,000 is broken; it must only not panic.
+        // Clamp broken clocks to the year 10,000 to avoid a panic.
         const MS_MAX: u64 = 253_402_300_799_999;
         let ms = at.0.min(MS_MAX) as i64 + i64::from(offset.minutes) * MS_PER_MINUTE;
         Self { day: ms.div_euclid(MS_PER_DAY), ms_of_day: ms.rem_euclid(MS_PER_DAY), offset }
     }
 
-    /// 0 on Mondays: 1970-01-01 was a Thursday.
+    /// Returns the weekday, with Monday as 0.
     pub(super) fn weekday(self) -> u8 {
         (self.day + 3).rem_euclid(7) as u8
     }
@@ -56,8 +56,7 @@ impl LocalTime {
         (self.ms_of_day / MS_PER_MINUTE) as u16
     }
 
-    /// The moment at which the site's clock shows `minute` of this day; of the next one when
-    /// `minute` is 1440.
+    /// Returns the timestamp of `minute` on this local day. Minute 1440 is the following midnight.
     pub(super) fn at_minute(self, minute: u16) -> Timestamp {
         self.timestamp(self.day, i64::from(minute) * MS_PER_MINUTE)
     }
@@ -70,7 +69,7 @@ impl LocalTime {
         self.at_minute(MINUTES_PER_DAY)
     }
 
-    /// Begin and end of the accounting month, which begins on `first_day` (1 to 28).
+    /// Returns the start and end of the billing month that starts on `first_day` (1 to 28).
     pub(super) fn month(self, first_day: u8) -> (Timestamp, Timestamp) {
         let mut start = self.day;
         while day_of_month(start) != first_day {
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_knows_weekday_and_minute_in_its_zone() {
+    fn local_time_applies_offset() {
         // A Sunday evening in UTC is Monday morning in Kiritimati.
         let sunday = at("2026-11-29T22:30:00Z");
         let utc = LocalTime::new(sunday, UtcOffset::UTC);
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_accounting_month_begins_on_its_day_in_leap_years_too() {
+    fn billing_month_handles_leap_years() {
         let month = |text, first_day| LocalTime::new(at(text), UtcOffset::UTC).month(first_day);
         let day = |text: &str| at(&format!("{text}T00:00:00Z"));
         assert_eq!(month("2028-02-29T12:00:00Z", 1), (day("2028-02-01"), day("2028-03-01")));

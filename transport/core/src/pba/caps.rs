@@ -1,11 +1,12 @@
-//! Hard caps of a site's link by day and hour, and by volume, as an operator writes them.
+//! Operator-defined rate and volume caps for a site's link.
 //!
 //! ```text
 //! utc+01:00; mon-fri 08:00-18:00 20Mbit/s; else 100Mbit/s; 500GB/month from 15
 //! ```
-//! Parts are divided by `;`. Rules of rates are read in order and the first that fits holds; where
-//! none fits there is no cap. Hours are those of the site's clock. A span such as `22:00-06:00`
-//! belongs to the day on which it begins.
+//!
+//! Clauses are separated by `;`. The first matching rate rule applies; if none matches, the rate is
+//! unlimited. Times are local to the site. A range such as `22:00-06:00` belongs to the day on
+//! which it starts.
 
 use std::fmt;
 
@@ -15,34 +16,34 @@ use super::calendar::{LocalTime, MINUTES_PER_DAY, UtcOffset};
 
 mod parse;
 
-pub use parse::{CapsError, PartError};
+pub use parse::{CapsError, ClauseError};
 
-/// The caps of one site's link.
+/// Rate schedule and volume quotas of a site's link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Caps {
+pub struct BandwidthCaps {
     offset: UtcOffset,
-    rules: Vec<Rule>,
+    rules: Vec<RateRule>,
     per_day: Option<ByteCount>,
     per_month: Option<MonthlyVolume>,
 }
 
-/// A rate that holds on some days at some hours.
+/// A rate cap for certain weekdays and hours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Rule {
-    days: Days,
-    /// Minutes of the day. Ends before it begins where the span crosses midnight, and at 1440
-    /// where it lasts until midnight.
+struct RateRule {
+    days: WeekdaySet,
+    /// Start as a minute of the day. `until` is smaller if the range crosses midnight, and 1440 if
+    /// it ends at midnight.
     from: u16,
     until: u16,
-    /// `None` where the rule lifts the cap.
+    /// `None` means unlimited.
     rate: Option<Bitrate>,
 }
 
 /// Days of the week, Monday in the lowest bit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Days(u8);
+struct WeekdaySet(u8);
 
-/// What may be sent from one `first_day` (1 to 28) of a month to the next.
+/// Volume quota per billing month, which starts on `first_day` (1 to 28).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MonthlyVolume {
     pub(super) bytes: ByteCount,
@@ -51,17 +52,17 @@ pub(super) struct MonthlyVolume {
 
 const DAY_NAMES: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
-impl Caps {
-    /// The highest rate allowed at `at`; no limit when `None`.
+impl BandwidthCaps {
+    /// Returns the rate cap at `at`, or `None` if the rate is unlimited.
     pub fn cap_at(&self, at: Timestamp) -> Option<Bitrate> {
         let local = LocalTime::new(at, self.offset);
-        self.rules.iter().find(|rule| rule.holds_at(local)).and_then(|rule| rule.rate)
+        self.rules.iter().find(|rule| rule.matches(local)).and_then(|rule| rule.rate)
     }
 
-    /// When [`Self::cap_at`] may next give another answer; `None` when it never does. At most a
-    /// day ahead, so that a rule for other days is seen at midnight.
+    /// Returns when [`Self::cap_at`] may next change, or `None` if it is constant. The result is
+    /// never later than the next local midnight.
     pub fn next_change(&self, at: Timestamp) -> Option<Timestamp> {
-        if self.rules.iter().all(Rule::is_always) {
+        if self.rules.iter().all(RateRule::is_always) {
             return None;
         }
         let local = LocalTime::new(at, self.offset);
@@ -72,11 +73,11 @@ impl Caps {
             .filter(|minute| *minute > local.minute_of_day())
             .min()
             .map_or_else(|| local.day_end(), |minute| local.at_minute(minute));
-        // After the end of the calendar nothing changes.
+        // Timestamps beyond the supported date range have no next change.
         (next > at).then_some(next)
     }
 
-    /// Most that may be sent in one day of the site's clock.
+    /// Returns the volume quota per local day.
     pub fn per_day(&self) -> Option<ByteCount> {
         self.per_day
     }
@@ -90,8 +91,8 @@ impl Caps {
     }
 }
 
-impl Rule {
-    fn holds_at(&self, local: LocalTime) -> bool {
+impl RateRule {
+    fn matches(&self, local: LocalTime) -> bool {
         let minute = local.minute_of_day();
         let today = local.weekday();
         let yesterday = (today + 6) % 7;
@@ -103,11 +104,11 @@ impl Rule {
     }
 
     fn is_always(&self) -> bool {
-        self.days == Days::ALL && (self.from, self.until) == (0, MINUTES_PER_DAY)
+        self.days == WeekdaySet::ALL && (self.from, self.until) == (0, MINUTES_PER_DAY)
     }
 }
 
-impl Days {
+impl WeekdaySet {
     const ALL: Self = Self(0b111_1111);
 
     fn has(self, weekday: u8) -> bool {
@@ -115,8 +116,8 @@ impl Days {
     }
 }
 
-impl fmt::Display for Caps {
-    /// In the form that is read back: one part each, days and hours in full.
+impl fmt::Display for BandwidthCaps {
+    /// Formats the caps in a canonical form that parses back to the same value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
         if self.offset != UtcOffset::UTC {
@@ -135,7 +136,7 @@ impl fmt::Display for Caps {
     }
 }
 
-impl fmt::Display for Rule {
+impl fmt::Display for RateRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_always() {
             f.write_str("else ")?;
@@ -150,8 +151,8 @@ impl fmt::Display for Rule {
     }
 }
 
-impl fmt::Display for Days {
-    /// Days in a row as a range: `mon-wed,sat`.
+impl fmt::Display for WeekdaySet {
+    /// Formats consecutive days as a range: `mon-wed,sat`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut ranges = Vec::new();
         let mut day = 0;
@@ -169,7 +170,7 @@ impl fmt::Display for Days {
     }
 }
 
-/// The rate in its largest unit, unless that would round it.
+/// Formats `rate` in its largest unit, or in bit/s if that would lose precision.
 fn exact(rate: Bitrate) -> String {
     let text = rate.to_string().replace(' ', "");
     if text.parse() == Ok(rate) { text } else { format!("{}bit/s", rate.0) }
@@ -185,44 +186,44 @@ mod tests {
     }
 
     #[test]
-    fn the_first_rule_that_fits_holds() {
-        let caps: Caps = "mon-fri 08:00-18:00 20Mbit/s; else 100Mbit/s".parse().unwrap();
+    fn first_matching_rule_applies() {
+        let caps: BandwidthCaps = "mon-fri 08:00-18:00 20Mbit/s; else 100Mbit/s".parse().unwrap();
         // 2026-11-30 is a Monday.
-        for (moment, rate) in [
+        for (time, rate) in [
             ("2026-11-30T07:59:59Z", 100),
             ("2026-11-30T08:00:00Z", 20),
             ("2026-11-30T17:59:59Z", 20),
             ("2026-11-30T18:00:00Z", 100),
             ("2026-12-05T12:00:00Z", 100),
         ] {
-            assert_eq!(caps.cap_at(at(moment)), Some(Bitrate::mbit(rate)), "{moment}");
+            assert_eq!(caps.cap_at(at(time)), Some(Bitrate::mbit(rate)), "{time}");
         }
     }
 
     #[test]
-    fn a_span_across_midnight_belongs_to_the_day_on_which_it_begins() {
-        let caps: Caps = "fri 22:00-06:00 5Mbit/s".parse().unwrap();
-        for (moment, capped) in [
+    fn range_across_midnight_belongs_to_its_start_day() {
+        let caps: BandwidthCaps = "fri 22:00-06:00 5Mbit/s".parse().unwrap();
+        for (time, capped) in [
             ("2026-12-04T21:59:00Z", false),
             ("2026-12-04T22:00:00Z", true),
             ("2026-12-05T05:59:00Z", true),
             ("2026-12-05T06:00:00Z", false),
             ("2026-12-04T05:00:00Z", false),
         ] {
-            assert_eq!(caps.cap_at(at(moment)).is_some(), capped, "{moment}");
+            assert_eq!(caps.cap_at(at(time)).is_some(), capped, "{time}");
         }
     }
 
     #[test]
-    fn hours_are_those_of_the_sites_clock() {
-        let caps: Caps = "utc-05:00; 08:00-18:00 20Mbit/s".parse().unwrap();
+    fn rules_use_local_time() {
+        let caps: BandwidthCaps = "utc-05:00; 08:00-18:00 20Mbit/s".parse().unwrap();
         assert_eq!(caps.cap_at(at("2026-11-30T12:59:00Z")), None);
         assert_eq!(caps.cap_at(at("2026-11-30T13:00:00Z")), Some(Bitrate::mbit(20)));
     }
 
     #[test]
-    fn between_two_changes_the_cap_stays_what_it_is() {
-        let caps: Caps =
+    fn cap_is_constant_until_next_change() {
+        let caps: BandwidthCaps =
             "utc+05:30; sat,sun unlimited; 22:00-06:00 50Mbit/s; mon-thu 09:00-24:00 2Mbit/s"
                 .parse()
                 .unwrap();
@@ -237,8 +238,8 @@ mod tests {
             }
             now = next;
         }
-        let always: Caps = "100Mbit/s".parse().unwrap();
+        let always: BandwidthCaps = "100Mbit/s".parse().unwrap();
         assert_eq!(always.next_change(now), None);
-        assert_eq!(Caps::default().next_change(now), None);
+        assert_eq!(BandwidthCaps::default().next_change(now), None);
     }
 }

@@ -1,7 +1,7 @@
-//! What a site's link carries at which hour of the week, learned from long history.
+//! Bandwidth profile: a site's typical bandwidth for each hour of the week.
 //!
-//! An hour that was not seen yet is guessed from the same hour of other days, and before that from
-//! all hours. One site takes [`SITE_BYTES_MAX`] bytes at most, for ever.
+//! An hour without enough samples falls back to the same hour on other days, then to all hours. A
+//! profile never exceeds [`SITE_BYTES_MAX`] bytes.
 
 use std::array;
 
@@ -10,56 +10,56 @@ use novacron_protocol::record::{self, RecordError};
 use novacron_protocol::{Bitrate, Millis, Timestamp};
 
 use super::calendar::{LocalTime, UtcOffset};
-use super::prediction::Usual;
-use super::spread::Spread;
+use super::prediction::TypicalBandwidth;
+use super::spread::RateQuantiles;
 
-/// Memory of one site, encoded or not.
+/// Maximum size of one bandwidth profile, in memory or encoded.
 pub const SITE_BYTES_MAX: usize = 4 << 10;
 
-/// Format of [`SiteDay::encode`]. A new one reads the old.
+/// Format version of [`BandwidthProfile::encode`].
 const VERSION: u16 = 1;
 const HOURS: usize = 24;
 const DAYS: usize = 7;
-/// Samples closer together than this are one: neighbouring seconds say the same, and an hour of
-/// ten hosts should not weigh more than that of one.
-const SAMPLE_EVERY: Millis = Millis(10_000);
-/// From so many samples on an hour of the week speaks for itself: ten minutes.
+/// Minimum interval between accepted samples. Closer samples are correlated, and more hosts should
+/// not give an hour more weight.
+const SAMPLE_INTERVAL: Millis = Millis(10_000);
+/// Samples (ten minutes' worth) that an hour needs before its own data is used.
 const SAMPLES_TRUSTED: u32 = 60;
 
-/// The week of one site.
+/// Bandwidth distribution of one site per hour of the week.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SiteDay {
+pub struct BandwidthProfile {
     offset: UtcOffset,
     sample_at: Option<Timestamp>,
-    week: [[Spread; HOURS]; DAYS],
+    week: [[RateQuantiles; HOURS]; DAYS],
 }
 
-/// [`SiteDay`] as it is kept: plain numbers.
+/// On-disk form of [`BandwidthProfile`].
 #[derive(Debug, Encode, Decode)]
-struct Kept {
+struct StoredProfile {
     offset_minutes: i16,
-    week: Vec<Spread>,
+    week: Vec<RateQuantiles>,
 }
 
-/// Bytes that are no week of a site.
+/// Error decoding a stored bandwidth profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SiteDayError {
+pub enum ProfileError {
     #[error(transparent)]
     Record(#[from] RecordError),
-    #[error("not the hours of a week")]
+    #[error("malformed bandwidth profile")]
     Malformed,
 }
 
-impl SiteDay {
-    /// Knows nothing yet. Hours are those of a clock that is `offset` ahead of UTC.
+impl BandwidthProfile {
+    /// Creates an empty profile for a site whose local time is `offset` ahead of UTC.
     pub fn new(offset: UtcOffset) -> Self {
-        Self { offset, sample_at: None, week: [[Spread::EMPTY; HOURS]; DAYS] }
+        Self { offset, sample_at: None, week: [[RateQuantiles::EMPTY; HOURS]; DAYS] }
     }
 
-    /// The site's link carried `rate`, and the network was the limit.
+    /// Records a network-limited delivery rate.
     pub fn handle_sample(&mut self, at: Timestamp, rate: Bitrate) {
-        // A clock that was set back has to pass the old time before anything more is learned.
-        if self.sample_at.is_some_and(|last| at < last + SAMPLE_EVERY) {
+        // After the clock steps back, samples are ignored until it catches up.
+        if self.sample_at.is_some_and(|last| at < last + SAMPLE_INTERVAL) {
             return;
         }
         self.sample_at = Some(at);
@@ -67,35 +67,39 @@ impl SiteDay {
         self.week[day][hour].handle_sample(rate);
     }
 
-    /// What is usual at `at`; `None` when nothing was ever seen.
-    pub fn usual_at(&self, at: Timestamp) -> Option<Usual> {
+    /// Returns the typical bandwidth at `at`, or `None` if the profile has no samples.
+    pub fn typical_at(&self, at: Timestamp) -> Option<TypicalBandwidth> {
         let (day, hour) = self.hour_of_week(at);
         let this = &self.week[day][hour];
         if this.samples() >= SAMPLES_TRUSTED {
-            return this.usual();
+            return this.typical();
         }
-        let same_hour = Spread::pooled(self.week.iter().map(|hours| &hours[hour]), SAMPLES_TRUSTED);
-        let all = || Spread::pooled(self.week.iter().flatten(), SAMPLES_TRUSTED);
+        let same_hour = RateQuantiles::pooled(self.week.iter().map(|hours| &hours[hour]), SAMPLES_TRUSTED);
+        let all = || RateQuantiles::pooled(self.week.iter().flatten(), SAMPLES_TRUSTED);
         same_hour
             .filter(|spread| spread.samples() >= SAMPLES_TRUSTED)
             .or_else(all)
-            .and_then(|spread| spread.usual())
+            .and_then(|spread| spread.typical())
     }
 
-    /// A sealed record to keep on disk, of at most [`SITE_BYTES_MAX`] bytes.
+    /// Encodes the profile as a checksummed record of at most [`SITE_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         let week = self.week.iter().flatten().copied().collect();
-        let kept = Kept { offset_minutes: self.offset.minutes(), week };
-        record::seal(VERSION, &kept).expect("plain numbers have an encoding")
+        let stored = StoredProfile { offset_minutes: self.offset.minutes(), week };
+        record::encode(VERSION, &stored).expect("encoding numbers cannot fail")
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, SiteDayError> {
-        let kept: Kept = record::open(VERSION, bytes)?;
-        let offset = UtcOffset::from_minutes(kept.offset_minutes).ok_or(SiteDayError::Malformed)?;
-        if kept.week.len() != HOURS * DAYS || !kept.week.iter().all(Spread::is_sound) {
-            return Err(SiteDayError::Malformed);
+    /// Decodes the output of [`Self::encode`].
+    ///
+    /// # Errors
+    /// [`ProfileError`] if the record is corrupt or its values are out of range.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ProfileError> {
+        let stored: StoredProfile = record::decode(VERSION, bytes)?;
+        let offset = UtcOffset::from_minutes(stored.offset_minutes).ok_or(ProfileError::Malformed)?;
+        if stored.week.len() != HOURS * DAYS || !stored.week.iter().all(RateQuantiles::is_valid) {
+            return Err(ProfileError::Malformed);
         }
-        let week = array::from_fn(|day| array::from_fn(|hour| kept.week[day * HOURS + hour]));
+        let week = array::from_fn(|day| array::from_fn(|hour| stored.week[day * HOURS + hour]));
         Ok(Self { offset, sample_at: None, week })
     }
 
@@ -114,15 +118,15 @@ mod tests {
     /// 2026-11-30T00:00:00Z, a Monday.
     const MONDAY: u64 = 1_796_000_400_000 - 1_796_000_400_000 % 86_400_000;
 
-    /// Busy from 8 to 18, Mondays to Fridays.
+    /// Models an office link that is congested from 08:00 to 18:00 on weekdays.
     fn office(at: Timestamp) -> Bitrate {
         let hour = at.0 / HOUR_MS % 24;
         let weekday = (at.0 / HOUR_MS / 24 + 3) % 7;
         Bitrate::mbit(if weekday < 5 && (8..18).contains(&hour) { 20 } else { 100 })
     }
 
-    fn learned(hours: u64) -> SiteDay {
-        let mut site = SiteDay::new(UtcOffset::UTC);
+    fn learned(hours: u64) -> BandwidthProfile {
+        let mut site = BandwidthProfile::new(UtcOffset::UTC);
         for ten_seconds in 0..hours * 360 {
             let at = Timestamp(MONDAY + ten_seconds * 10_000);
             site.handle_sample(at, office(at));
@@ -130,13 +134,13 @@ mod tests {
         site
     }
 
-    fn median_at(site: &SiteDay, day: u64, hour: u64) -> u64 {
-        let usual = site.usual_at(Timestamp(MONDAY + (day * 24 + hour) * HOUR_MS)).unwrap();
-        (usual.median.0 + 500_000) / 1_000_000
+    fn median_at(site: &BandwidthProfile, day: u64, hour: u64) -> u64 {
+        let typical = site.typical_at(Timestamp(MONDAY + (day * 24 + hour) * HOUR_MS)).unwrap();
+        (typical.median.0 + 500_000) / 1_000_000
     }
 
     #[test]
-    fn a_week_is_learned_by_its_hours() {
+    fn profile_learns_each_hour_of_week() {
         let site = learned(7 * 24);
         assert_eq!(median_at(&site, 8, 9), 20);
         assert_eq!(median_at(&site, 8, 3), 100);
@@ -144,78 +148,78 @@ mod tests {
     }
 
     #[test]
-    fn an_hour_not_seen_yet_is_guessed_from_that_of_other_days() {
+    fn unsampled_hour_falls_back_to_other_days() {
         let site = learned(24);
         assert_eq!(median_at(&site, 1, 9), 20);
         assert_eq!(median_at(&site, 1, 3), 100);
-        // Only the morning was seen so far.
+        // Only the first two hours have samples.
         let site = learned(2);
         assert_eq!(median_at(&site, 0, 9), 100);
-        assert_eq!(SiteDay::new(UtcOffset::UTC).usual_at(Timestamp(MONDAY)), None);
+        assert_eq!(BandwidthProfile::new(UtcOffset::UTC).typical_at(Timestamp(MONDAY)), None);
     }
 
     #[test]
-    fn a_storm_of_samples_teaches_no_more_than_one_in_ten_seconds() {
-        let mut storm = SiteDay::new(UtcOffset::UTC);
-        let mut calm = storm.clone();
+    fn samples_are_limited_to_one_per_ten_seconds() {
+        let mut frequent = BandwidthProfile::new(UtcOffset::UTC);
+        let mut sparse = frequent.clone();
         for tenth in 0..36_000_u64 {
             let at = Timestamp(MONDAY + tenth * 100);
-            storm.handle_sample(at, Bitrate::mbit(7));
+            frequent.handle_sample(at, Bitrate::mbit(7));
             if tenth % 100 == 0 {
-                calm.handle_sample(at, Bitrate::mbit(7));
+                sparse.handle_sample(at, Bitrate::mbit(7));
             }
         }
-        assert_eq!(storm, calm);
+        assert_eq!(frequent, sparse);
     }
 
     #[test]
-    fn a_week_reads_back_and_stays_within_its_bytes() {
+    fn profile_round_trips_within_size_limit() {
         let site = learned(7 * 24 * 3);
         let bytes = site.encode();
         assert!(bytes.len() <= SITE_BYTES_MAX, "{}", bytes.len());
-        assert!(size_of::<SiteDay>() <= SITE_BYTES_MAX);
-        let read = SiteDay::decode(&bytes).unwrap();
+        assert!(size_of::<BandwidthProfile>() <= SITE_BYTES_MAX);
+        let read = BandwidthProfile::decode(&bytes).unwrap();
         assert_eq!(read.week, site.week);
-        // The bytes of an empty one stay what they are: records of the last release are read.
-        let empty = SiteDay::new(UtcOffset::from_minutes(90).unwrap()).encode();
+        // The snapshot detects accidental changes to the on-disk format.
+        let empty = BandwidthProfile::new(UtcOffset::from_minutes(90).unwrap()).encode();
         let hex: String = empty.iter().take(24).map(|byte| format!("{byte:02x}")).collect();
         insta::assert_snapshot!(format!("{} bytes: {hex}..", empty.len()));
     }
 
     #[test]
-    fn numbers_that_no_week_has_are_refused() {
-        let sound = Spread::EMPTY;
-        let mut nan = sound;
+    fn malformed_profiles_are_rejected() {
+        let valid = RateQuantiles::EMPTY;
+        let mut nan = valid;
         nan.handle_sample(Bitrate(9));
-        let broken = Kept { offset_minutes: 0, week: vec![sound; 167] };
-        let zone = Kept { offset_minutes: 999, week: vec![sound; 168] };
-        for kept in [broken, zone] {
-            let bytes = record::seal(VERSION, &kept).unwrap();
-            assert_eq!(SiteDay::decode(&bytes), Err(SiteDayError::Malformed));
+        let broken = StoredProfile { offset_minutes: 0, week: vec![valid; 167] };
+        let zone = StoredProfile { offset_minutes: 999, week: vec![valid; 168] };
+        for stored in [broken, zone] {
+            let bytes = record::encode(VERSION, &stored).unwrap();
+            assert_eq!(BandwidthProfile::decode(&bytes), Err(ProfileError::Malformed));
         }
         let mut bytes = learned(1).encode();
         bytes[40] ^= 1;
-        assert!(matches!(SiteDay::decode(&bytes), Err(SiteDayError::Record(_))));
+        assert!(matches!(BandwidthProfile::decode(&bytes), Err(ProfileError::Record(_))));
     }
 
     proptest! {
         #[test]
         fn hostile_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
-            let _ = SiteDay::decode(&bytes);
-            let sealed = record::seal(VERSION, &bytes).unwrap();
-            let _ = SiteDay::decode(&sealed);
+            let _ = BandwidthProfile::decode(&bytes);
+            let framed = record::encode(VERSION, &bytes).unwrap();
+            let _ = BandwidthProfile::decode(&framed);
         }
 
         #[test]
-        fn what_is_usual_is_in_order_whatever_came(
+        fn typical_quantiles_are_ordered_for_any_samples(
             samples in prop::collection::vec((any::<u64>(), any::<u64>()), 0..100), at in any::<u64>(),
         ) {
-            let mut site = SiteDay::new(UtcOffset::UTC);
+            let mut site = BandwidthProfile::new(UtcOffset::UTC);
             for (at, rate) in samples {
                 site.handle_sample(Timestamp(at), Bitrate(rate));
             }
-            if let Some(usual) = site.usual_at(Timestamp(at)) {
-                prop_assert!(usual.low <= usual.median && usual.median <= usual.high);
+            if let Some(typical) = site.typical_at(Timestamp(at)) {
+                prop_assert!(typical.low <= typical.median && typical.median <= typical.high);
             }
         }
     }

@@ -1,21 +1,21 @@
-//! The simple forecasts that are mixed: each is right on some links, and none on all.
+//! The simple bandwidth forecasters ("experts") that the mixture combines.
 //!
-//! All look at whole seconds. None knows how far ahead it is asked for: links wander, and the
-//! mixture of each horizon finds out whom to believe that far ahead.
+//! Each suits a different kind of link. All work on one-second samples and ignore the horizon; each
+//! horizon learns its own weights for them.
 
 use std::fmt;
 
-/// Forecasts that are made every second.
+/// Number of forecasters in the mixture.
 pub const EXPERTS: usize = 14;
 
-/// Seconds that are remembered one by one.
+/// Number of one-second samples in the history.
 const WINDOW: usize = 60;
 
-/// A forecast of each expert, in Mbit/s.
+/// One forecast per expert, in Mbit/s.
 pub(super) type Forecasts = [f32; EXPERTS];
 
-/// Chance that an expert is too far off to count, one second and five seconds ahead, as it was on
-/// the tuning half of the traces (`docs/dwcp/prediction.md`): what a path that is new believes.
+/// Initial loss of each expert at the 1 s and 5 s horizons, measured on the tuning half of the
+/// bandwidth traces in `bench`.
 pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
     [0.616, 0.62, 0.619, 0.629, 0.65, 0.694, 0.641, 0.673, 0.698, 0.764, 0.686, 0.736, 0.69, 0.622],
     [
@@ -24,61 +24,61 @@ pub(super) const PRIOR_LOSS: [[f32; EXPERTS]; 2] = [
     ],
 ];
 
-/// How a forecast sees the link; the reason that a prediction gives.
+/// Forecasting method that contributed most to a prediction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pattern {
-    /// The last second goes on.
+pub enum ForecastMethod {
+    /// The most recent one-second sample.
     Last,
-    /// The last few seconds' mean goes on.
+    /// A moving average of recent samples.
     Mean,
-    /// The median of recent seconds goes on, whatever the last one was.
+    /// The median of recent samples, which ignores outliers.
     Median,
-    /// The link comes back to the level at which it is most often.
+    /// The most frequent bandwidth level (the mode).
     Level,
-    /// The last change goes on.
+    /// Extrapolation of the latest change.
     Trend,
 }
 
-impl fmt::Display for Pattern {
+impl fmt::Display for ForecastMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Last => "the last second goes on",
-            Self::Mean => "the mean of the last seconds goes on",
-            Self::Median => "the median of the last seconds goes on",
-            Self::Level => "comes back to its usual level",
-            Self::Trend => "the last change goes on",
+            Self::Last => "latest sample",
+            Self::Mean => "recent mean",
+            Self::Median => "recent median",
+            Self::Level => "most frequent level",
+            Self::Trend => "recent trend",
         })
     }
 }
 
-/// In the order of [`Experts::forecasts`].
-pub(super) const PATTERNS: [Pattern; EXPERTS] = [
-    Pattern::Last,
-    Pattern::Last,
-    Pattern::Mean,
-    Pattern::Mean,
-    Pattern::Mean,
-    Pattern::Mean,
-    Pattern::Median,
-    Pattern::Median,
-    Pattern::Median,
-    Pattern::Median,
-    Pattern::Level,
-    Pattern::Level,
-    Pattern::Level,
-    Pattern::Trend,
+/// Method of each expert, in the order of [`Experts::forecasts`].
+pub(super) const PATTERNS: [ForecastMethod; EXPERTS] = [
+    ForecastMethod::Last,
+    ForecastMethod::Last,
+    ForecastMethod::Mean,
+    ForecastMethod::Mean,
+    ForecastMethod::Mean,
+    ForecastMethod::Mean,
+    ForecastMethod::Median,
+    ForecastMethod::Median,
+    ForecastMethod::Median,
+    ForecastMethod::Median,
+    ForecastMethod::Level,
+    ForecastMethod::Level,
+    ForecastMethod::Level,
+    ForecastMethod::Trend,
 ];
 
-/// Gains of the moving averages. Each second's value enters with this part.
+/// Smoothing factors of the exponential moving averages.
 const GAINS: [f64; 4] = [0.8, 0.6, 0.4, 0.2];
 
-/// What the experts remember of one path.
+/// Sample history and moving averages of one path.
 #[derive(Debug, Clone)]
 pub(super) struct Experts {
     window: [f32; WINDOW],
-    /// Values in the window, at most [`WINDOW`].
+    /// Number of samples in the window, at most [`WINDOW`].
     len: u8,
-    /// Where the next value goes.
+    /// Ring buffer index for the next sample.
     next: u8,
     means: [f32; GAINS.len()],
 }
@@ -88,10 +88,10 @@ impl Experts {
         Self { window: [0.0; WINDOW], len: 0, next: 0, means: [0.0; GAINS.len()] }
     }
 
-    /// The link carried `mbps` in a second that ended `seconds` after the one before.
+    /// Adds a one-second sample taken `seconds` after the previous one.
     pub(super) fn handle_second(&mut self, mbps: f32, seconds: u32) {
         if seconds as usize > WINDOW {
-            // What was before says less about now than nothing.
+            // History older than the window would be misleading.
             self.len = 0;
         }
         let first = self.len == 0;
@@ -104,7 +104,7 @@ impl Experts {
         self.len = (self.len + 1).min(WINDOW as u8);
     }
 
-    /// What each expert expects; `spread_mbps` is how far seconds usually lie apart.
+    /// Returns every expert's forecast. `spread_mbps` is the kernel width for the mode.
     pub(super) fn forecasts(&self, spread_mbps: f32) -> Forecasts {
         let last = self.recent(1)[0];
         let [mean_8, mean_6, mean_4, mean_2] = self.means;
@@ -130,12 +130,12 @@ impl Experts {
         ]
     }
 
-    /// A mean over about two seconds: what the link does now.
+    /// Returns the current rate in Mbit/s, averaged over about two seconds.
     pub(super) fn level(&self) -> f32 {
         self.means[1]
     }
 
-    /// The last `count` values, newest first; what there is when there are less.
+    /// Returns up to `count` recent samples, newest first, padded with zeros.
     fn recent(&self, count: usize) -> [f32; WINDOW] {
         let mut values = [0.0; WINDOW];
         let mut at = usize::from(self.next);
@@ -155,7 +155,7 @@ impl Experts {
     }
 }
 
-/// The middle of ascending values; 0 of none.
+/// Returns the median of sorted values, or 0 if there are none.
 fn median(sorted: &[f32]) -> f32 {
     let middle = sorted.len() / 2;
     match sorted {
@@ -165,8 +165,8 @@ fn median(sorted: &[f32]) -> f32 {
     }
 }
 
-/// Where ascending values lie densest, seen through a window that reaches `spread` to both sides
-/// (the kernel of Epanechnikov, 1969), and the mean of what is seen there; 0 of none.
+/// Estimates the mode of sorted values with an Epanechnikov (1969) kernel of half-width `spread`.
+/// Returns the weighted mean around the densest point, or 0 if there are no values.
 fn mode(sorted: &[f32], spread: f32) -> f32 {
     let (mut best, mut best_density) = (0.0, 0.0);
     let mut start = 0;
@@ -187,7 +187,7 @@ fn mode(sorted: &[f32], spread: f32) -> f32 {
     best
 }
 
-/// Epanechnikov's kernel, not normed.
+/// Unnormalized Epanechnikov kernel.
 pub(super) fn kernel(distance: f32) -> f32 {
     (1.0 - distance * distance).max(0.0)
 }
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_link_is_forecast_as_it_is_by_all() {
+    fn all_experts_forecast_constant_rate_exactly() {
         assert_eq!(after(&[50.0; 70]).forecasts(1.0), [50.0; EXPERTS]);
         assert_eq!(after(&[50.0]).forecasts(1.0), [50.0; EXPERTS]);
         assert_eq!(after(&[0.0; 70]).forecasts(0.001), [0.0; EXPERTS]);
@@ -220,15 +220,15 @@ mod tests {
             let index = PATTERNS.iter().rposition(|other| *other == pattern);
             forecasts[index.unwrap()]
         };
-        assert_eq!(of(Pattern::Median), 150.0);
+        assert_eq!(of(ForecastMethod::Median), 150.0);
         assert_eq!(forecasts[0], 80.0);
-        assert!(of(Pattern::Trend) < 80.0);
-        assert!((100.0..140.0).contains(&of(Pattern::Level)));
+        assert!(of(ForecastMethod::Trend) < 80.0);
+        assert!((100.0..140.0).contains(&of(ForecastMethod::Level)));
         assert_eq!(forecasts[11], 150.0);
     }
 
     #[test]
-    fn the_mode_is_where_most_values_are_and_not_their_middle() {
+    fn mode_finds_densest_cluster() {
         let sorted = [1.0, 2.0, 10.0, 20.0, 30.0, 90.0, 91.0, 92.0];
         assert_eq!(mode(&sorted, 3.0), 91.0);
         assert_eq!(median(&sorted), 25.0);
@@ -236,13 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_more_than_a_minute_back_is_forgotten() {
+    fn history_resets_after_one_minute_gap() {
         let mut experts = after(&[50.0; 60]);
         experts.handle_second(10.0, 61);
         assert_eq!(experts.forecasts(1.0), [10.0; EXPERTS]);
         let mut experts = after(&[50.0; 60]);
         experts.handle_second(10.0, 2);
         assert_eq!(experts.forecasts(1.0)[9], 50.0);
-        assert!((experts.level() - 16.4).abs() < 1e-4, "two seconds weigh as two");
+        assert!((experts.level() - 16.4).abs() < 1e-4, "a two-second gap applies the gain twice");
     }
 }

@@ -1,56 +1,56 @@
-//! Everything about one distance into the future: its mixture, its band, and what it promised.
+//! Forecaster for one horizon: an expert mixture and its prediction interval.
 
-use super::band::Band;
-use super::experts::{Forecasts, PATTERNS, Pattern};
-use super::mixture::Mixture;
+use super::band::PredictionBand;
+use super::experts::{Forecasts, PATTERNS, ForecastMethod};
+use super::mixture::ExpertMixture;
 
 /// A prediction for one horizon, in Mbit/s.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Outlook {
+pub(super) struct IntervalForecast {
     pub(super) mbps: f32,
     pub(super) low: f32,
     pub(super) high: f32,
-    pub(super) pattern: Pattern,
+    pub(super) pattern: ForecastMethod,
 }
 
 /// Predicts one fixed number of seconds ahead.
 #[derive(Debug, Clone)]
-pub(super) struct Horizon {
-    mixture: Mixture,
-    band: Band,
+pub(super) struct HorizonPredictor {
+    mixture: ExpertMixture,
+    band: PredictionBand,
 }
 
-impl Horizon {
+impl HorizonPredictor {
     pub(super) fn new(prior: &'static Forecasts) -> Self {
-        Self { mixture: Mixture::new(prior), band: Band::new() }
+        Self { mixture: ExpertMixture::new(prior), band: PredictionBand::new() }
     }
 
     pub(super) fn handle_first(&mut self, mbps: f32) {
         self.mixture.handle_first(mbps);
     }
 
-    /// The link carried `actual_mbps` where `outlook` had been made of `forecasts`.
+    /// Scores an earlier `forecast` and the expert `forecasts` behind it against `actual_mbps`.
     pub(super) fn handle_outcome(
         &mut self,
         forecasts: &Forecasts,
-        outlook: &Outlook,
+        forecast: &IntervalForecast,
         actual_mbps: f32,
     ) {
-        self.band.handle_outcome((outlook.low, outlook.high), actual_mbps);
-        self.mixture.handle_outcome(forecasts, outlook.mbps, actual_mbps);
+        self.band.handle_outcome((forecast.low, forecast.high), actual_mbps);
+        self.mixture.handle_outcome(forecasts, forecast.mbps, actual_mbps);
     }
 
-    pub(super) fn outlook(&self, forecasts: &Forecasts) -> Outlook {
+    pub(super) fn forecast(&self, forecasts: &Forecasts) -> IntervalForecast {
         let mixed = self.mixture.mix(forecasts);
-        let (low, high) = self.band.around(mixed.mbps, self.mixture.usual_error());
-        Outlook { mbps: mixed.mbps, low, high, pattern: PATTERNS[mixed.expert] }
+        let (low, high) = self.band.around(mixed.mbps, self.mixture.typical_error());
+        IntervalForecast { mbps: mixed.mbps, low, high, pattern: PATTERNS[mixed.expert] }
     }
 
     pub(super) fn losses(&self) -> Forecasts {
         self.mixture.losses()
     }
 
-    pub(super) fn usual_error(&self) -> f32 {
-        self.mixture.usual_error()
+    pub(super) fn typical_error(&self) -> f32 {
+        self.mixture.typical_error()
     }
 }

@@ -1,64 +1,63 @@
-//! What is said about the future of a path.
+//! Result types of bandwidth prediction.
 
 use std::fmt;
 use std::time::Duration;
 
 use novacron_protocol::Bitrate;
 
-use super::experts::Pattern;
+use super::experts::ForecastMethod;
 
-/// Available bandwidth at a moment ahead, with an 80 % band: one outcome in ten lies below `low`,
-/// one in ten above `high`. `low <= bandwidth <= high`.
+/// Predicted bandwidth with an 80 % interval. `low` and `high` are the 10th and 90th percentiles,
+/// and `low <= bandwidth <= high`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Prediction {
     pub bandwidth: Bitrate,
     pub low: Bitrate,
     pub high: Bitrate,
-    pub reason: Reason,
+    pub reason: PredictionBasis,
 }
 
-/// What a prediction rests on.
+/// Data on which a prediction is based.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    /// Nothing was measured, and nothing is known of the site.
+pub enum PredictionBasis {
+    /// There are no measurements and no site profile.
     Unknown,
-    /// What is usual here; the last measurement says nothing any more about then.
-    Usual,
-    /// Measurements that are this old at the moment predicted, and what is usual here, in parts.
+    /// The typical bandwidth, because there is no recent measurement.
+    Typical,
+    /// A blend of the typical bandwidth and a measurement that is `age` old at the predicted time.
     Aging { age: Duration },
-    /// Fresh measurements.
-    Measured(Pattern),
-    /// The application carried this much a moment ago, which is more than was expected.
-    Proven,
+    /// Recent measurements of the path.
+    Measured(ForecastMethod),
+    /// A recent application-limited rate that exceeded the forecast.
+    LowerBound,
 }
 
-/// What a path carries usually, when nothing fresh is known: the median and an 80 % band.
-/// `low <= median <= high`.
+/// Long-term bandwidth of a path as 10th, 50th and 90th percentiles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usual {
+pub struct TypicalBandwidth {
     pub low: Bitrate,
     pub median: Bitrate,
     pub high: Bitrate,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for PredictionBasis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unknown => f.write_str("nothing measured yet"),
-            Self::Usual => f.write_str("usual at this time"),
-            Self::Aging { age } => write!(f, "last measured {} s before", age.as_secs()),
+            Self::Unknown => f.write_str("no measurements yet"),
+            Self::Typical => f.write_str("typical for this time"),
+            Self::Aging { age } => write!(f, "measurement is {} s old", age.as_secs()),
             Self::Measured(pattern) => pattern.fmt(f),
-            Self::Proven => f.write_str("carried a moment ago"),
+            Self::LowerBound => f.write_str("recently achieved rate"),
         }
     }
 }
 
 impl fmt::Display for Prediction {
-    /// `20 Mbit/s (15 Mbit/s to 22 Mbit/s): the last second goes on`.
+    /// Formats as, for example, `20 Mbit/s (15 Mbit/s to 22 Mbit/s): latest sample`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bandwidth, low, high, reason } = self;
         match high {
-            Bitrate(u64::MAX) => write!(f, "{bandwidth} ({low} and more): {reason}"),
+            Bitrate(u64::MAX) => write!(f, "{bandwidth} ({low} or more): {reason}"),
             _ => write!(f, "{bandwidth} ({low} to {high}): {reason}"),
         }
     }

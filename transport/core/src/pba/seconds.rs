@@ -1,30 +1,30 @@
-//! Turns samples, however often they come, into one value a second.
+//! Aggregates delivery rate samples into one value per second.
 
 use std::time::Duration;
 
 use novacron_protocol::Bitrate;
 
-use super::Limit;
+use super::LimitedBy;
 use super::mixture::MBPS_MAX;
 
-/// A second ends with the first sample after this long: samples once a second that come a little
-/// early still end it.
+/// Minimum aggregation interval. It is under a second so that slightly early 1 Hz samples still end
+/// it.
 const SECOND_MIN: Duration = Duration::from_millis(900);
 
-/// What one second showed.
+/// Aggregate of one second of rate samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Second {
-    /// Seconds since the last one that ended, at least 1.
+pub(super) struct SecondSummary {
+    /// Seconds since the previous summary, at least 1.
     pub(super) elapsed: u32,
-    /// Mean over time of what the network limited, in Mbit/s; `None` when it limited nothing.
+    /// Time-weighted mean of the network-limited samples in Mbit/s, if there were any.
     pub(super) network: Option<f32>,
-    /// Most that was carried while the application limited it: the link can do at least this.
+    /// Highest application-limited sample in Mbit/s, a lower bound on capacity.
     pub(super) app: Option<f32>,
 }
 
-/// Gathers the samples of a second.
+/// Accumulates the rate samples of the current second.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seconds {
+pub(super) struct SampleAggregator {
     started_at: Option<Duration>,
     sample_at: Duration,
     network_mbit: f64,
@@ -32,27 +32,27 @@ pub(super) struct Seconds {
     app_mbps: Option<f32>,
 }
 
-impl Seconds {
-    /// Gives the second that ends with this sample, if one does.
+impl SampleAggregator {
+    /// Adds a sample and returns a summary if it completes a second.
     pub(super) fn handle_sample(
         &mut self,
         now: Duration,
         rate: Bitrate,
-        limit: Limit,
-    ) -> Option<Second> {
+        limit: LimitedBy,
+    ) -> Option<SecondSummary> {
         let mbps = (rate.0 as f64 / 1e6).min(f64::from(MBPS_MAX));
-        // A sample tells of the time since the one before, and of a second at most.
+        // A sample covers the time since the previous one, up to one second.
         let span = match self.started_at {
             Some(_) => now.saturating_sub(self.sample_at).as_secs_f64().clamp(1e-3, 1.0),
             None => 1.0,
         };
         self.sample_at = self.sample_at.max(now);
         match limit {
-            Limit::Network => {
+            LimitedBy::Network => {
                 self.network_mbit += mbps * span;
                 self.network_span += span;
             }
-            Limit::App => {
+            LimitedBy::App => {
                 self.app_mbps =
                     Some(self.app_mbps.map_or(mbps as f32, |most| most.max(mbps as f32)));
             }
@@ -65,7 +65,7 @@ impl Seconds {
             return None;
         }
         let network = self.network_span > 0.0;
-        let second = Second {
+        let second = SecondSummary {
             elapsed: elapsed.as_secs_f64().round().clamp(1.0, f64::from(u32::MAX)) as u32,
             network: network.then_some((self.network_mbit / self.network_span) as f32),
             app: self.app_mbps,
@@ -80,40 +80,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_samples_are_one_second_of_their_mean_over_time() {
-        let mut seconds = Seconds::default();
-        let first = seconds.handle_sample(Duration::ZERO, Bitrate::mbit(10), Limit::Network);
-        assert_eq!(first, Some(Second { elapsed: 1, network: Some(10.0), app: None }));
+    fn summary_is_time_weighted_mean() {
+        let mut seconds = SampleAggregator::default();
+        let first = seconds.handle_sample(Duration::ZERO, Bitrate::mbit(10), LimitedBy::Network);
+        assert_eq!(first, Some(SecondSummary { elapsed: 1, network: Some(10.0), app: None }));
         for tenth in 1..=8 {
             let now = Duration::from_millis(100 * tenth);
-            assert_eq!(seconds.handle_sample(now, Bitrate::mbit(20), Limit::Network), None);
+            assert_eq!(seconds.handle_sample(now, Bitrate::mbit(20), LimitedBy::Network), None);
         }
-        // This one covers 200 ms.
+        // The last sample covers 200 ms.
         let now = Duration::from_secs(1);
-        let second = seconds.handle_sample(now, Bitrate::mbit(70), Limit::Network).unwrap();
+        let second = seconds.handle_sample(now, Bitrate::mbit(70), LimitedBy::Network).unwrap();
         assert_eq!(second.elapsed, 1);
         assert!((second.network.unwrap() - 30.0).abs() < 1e-3, "{second:?}");
     }
 
     #[test]
-    fn what_the_application_limited_is_kept_apart() {
-        let mut seconds = Seconds::default();
-        seconds.handle_sample(Duration::ZERO, Bitrate::mbit(10), Limit::Network);
+    fn app_limited_samples_are_tracked_separately() {
+        let mut seconds = SampleAggregator::default();
+        seconds.handle_sample(Duration::ZERO, Bitrate::mbit(10), LimitedBy::Network);
         let half = Duration::from_millis(500);
-        assert_eq!(seconds.handle_sample(half, Bitrate::mbit(40), Limit::App), None);
-        let second = seconds.handle_sample(half * 2, Bitrate::mbit(30), Limit::App);
-        assert_eq!(second, Some(Second { elapsed: 1, network: None, app: Some(40.0) }));
-        // Then silence for a while.
-        let second = seconds.handle_sample(half * 9, Bitrate::mbit(8), Limit::Network);
-        assert_eq!(second, Some(Second { elapsed: 4, network: Some(8.0), app: None }));
+        assert_eq!(seconds.handle_sample(half, Bitrate::mbit(40), LimitedBy::App), None);
+        let second = seconds.handle_sample(half * 2, Bitrate::mbit(30), LimitedBy::App);
+        assert_eq!(second, Some(SecondSummary { elapsed: 1, network: None, app: Some(40.0) }));
+        // The next sample follows a 3.5 s gap.
+        let second = seconds.handle_sample(half * 9, Bitrate::mbit(8), LimitedBy::Network);
+        assert_eq!(second, Some(SecondSummary { elapsed: 4, network: Some(8.0), app: None }));
     }
 
     #[test]
-    fn time_that_stands_still_or_goes_back_ends_no_second() {
-        let mut seconds = Seconds::default();
+    fn stopped_or_reversed_clock_yields_no_summary() {
+        let mut seconds = SampleAggregator::default();
         let now = Duration::from_secs(9);
-        assert!(seconds.handle_sample(now, Bitrate(u64::MAX), Limit::Network).is_some());
-        assert_eq!(seconds.handle_sample(now, Bitrate(u64::MAX), Limit::App), None);
-        assert_eq!(seconds.handle_sample(Duration::ZERO, Bitrate::ZERO, Limit::Network), None);
+        assert!(seconds.handle_sample(now, Bitrate(u64::MAX), LimitedBy::Network).is_some());
+        assert_eq!(seconds.handle_sample(now, Bitrate(u64::MAX), LimitedBy::App), None);
+        assert_eq!(seconds.handle_sample(Duration::ZERO, Bitrate::ZERO, LimitedBy::Network), None);
     }
 }

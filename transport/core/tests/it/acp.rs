@@ -1,6 +1,5 @@
-//! The congestion controller in a simulated network: what it must reach, and stories of how.
-//!
-//! `cargo test -p novacron-transport-core --test acp -- --nocapture` prints the figures.
+//! Tests of the congestion controller on a simulated network. Pass `--nocapture` to see the
+//! measurements.
 
 mod cubic;
 mod duplex;

@@ -1,4 +1,4 @@
-//! The stream scheduler against scripts that people can read and models that are slow and plain.
+//! Tests of the stream scheduler against golden scripts and reference models.
 
 mod caps;
 mod deadlines;

@@ -1,85 +1,85 @@
-//! A guest's stream with names in place of the pages that the peer has.
+//! Deduplicates a migration stream by replacing pages that the destination has with references.
 //!
 //! ```text
-//! stream  part*
-//! part    coded_len:u32 content_len:u32 check:u32 item*       integers are little-endian
-//! item    literal_len:u32 first:u32 count:u32 literal         literal, then pages from `first` on
+//! stream  frame*
+//! frame   encoded_len:u32 content_len:u32 check:u32 item*     integers are little-endian
+//! item    literal_len:u32 first:u32 count:u32 literal         literal, then `count` pages from `first`
 //! ```
-//! `coded_len` is that of all items, `check` the CRC-32C of the content. A part is made of whatever was at hand,
-//! so nothing waits for its end. The whole is coded as any other content: headers of pages that follow each other
-//! are much alike.
+//!
+//! `encoded_len` is the size of all items and `check` is the CRC-32C of the content. A frame holds
+//! only the data available at the time, so framing adds no latency. The output is compressed
+//! afterwards, which shrinks the repetitive page headers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::index::Index;
-use super::pages::{PAGE_BYTES, PageFinder, Part};
-use crate::limits::PART_BYTES_MAX;
+use super::index::ChunkIndex;
+use super::pages::{PAGE_BYTES, PageFinder, StreamSegment};
+use crate::limits::DEDUP_FRAME_BYTES_MAX;
 
-pub(super) const PART_HEADER_BYTES: usize = 12;
+pub(super) const FRAME_HEADER_BYTES: usize = 12;
 pub(super) const ITEM_HEADER_BYTES: usize = 12;
-/// Content in one part before the next begins. The last literal may double it.
-const PART_BYTES: usize = PART_BYTES_MAX / 2;
+/// Target content size of a frame. Its last literal may double this.
+const FRAME_BYTES: usize = DEDUP_FRAME_BYTES_MAX / 2;
 
-/// Abridges one stream.
+/// Deduplicates the pages of one migration stream.
 #[derive(Debug)]
-pub struct Abridger {
-    known: Arc<Index>,
+pub struct Deduplicator {
+    known: Arc<ChunkIndex>,
     pages: PageFinder,
-    /// Where the peer has the next page, if it has them in the same order.
+    /// Expected base offset of the next page, assuming that the peer stores pages in stream order.
     expected: u64,
 }
 
-impl Abridger {
-    /// For a peer that has the pages of `known`.
-    pub fn new(known: Arc<Index>) -> Self {
+impl Deduplicator {
+    /// Creates a deduplicator for a peer that has the pages indexed by `known`.
+    pub fn new(known: Arc<ChunkIndex>) -> Self {
         Self { known, pages: PageFinder::default(), expected: 0 }
     }
 
-    /// Abridges the next content; keeps back what may become a page. Hashes it: that is the work of this call.
+    /// Hashes and deduplicates `content`, buffering an incomplete page at its end. CPU-bound.
     pub fn push(&mut self, content: &[u8]) -> Bytes {
         let Self { known, pages, expected } = self;
-        let mut parts = Parts::default();
-        pages.push(content, |part| match part {
-            Part::Other(bytes) => parts.add_literal(bytes),
-            Part::Page(page) => match known.find(page, *expected) {
-                None => parts.add_literal(page),
+        let mut frames = FrameWriter::default();
+        pages.push(content, |segment| match segment {
+            StreamSegment::Other(bytes) => frames.add_literal(bytes),
+            StreamSegment::Page(page) => match known.find(page, *expected) {
+                None => frames.add_literal(page),
                 Some(offset) => {
                     *expected = offset + PAGE_BYTES as u64;
-                    parts.add_page(offset, page);
+                    frames.add_page(offset, page);
                 }
             },
         });
-        parts.finish()
+        frames.finish()
     }
 
-    /// Whether something was kept back.
-    pub fn holds(&self) -> bool {
-        self.pages.holds()
+    /// Returns whether an incomplete page or header is buffered.
+    pub fn has_buffered(&self) -> bool {
+        self.pages.has_buffered()
     }
 
-    /// What was kept back, as it is: no more comes for now.
-    pub fn release(&mut self) -> Bytes {
-        let mut parts = Parts::default();
-        self.pages.release(|part| {
-            let (Part::Other(bytes) | Part::Page(bytes)) = part;
-            parts.add_literal(bytes);
+    /// Emits the buffered bytes as a literal. Call it when the input pauses.
+    pub fn flush(&mut self) -> Bytes {
+        let mut frames = FrameWriter::default();
+        self.pages.flush(|segment| {
+            let (StreamSegment::Other(bytes) | StreamSegment::Page(bytes)) = segment;
+            frames.add_literal(bytes);
         });
-        parts.finish()
+        frames.finish()
     }
 }
 
-/// Writes parts.
 #[derive(Debug, Default)]
-struct Parts {
+struct FrameWriter {
     out: Vec<u8>,
-    part: Option<PartDraft>,
+    frame: Option<OpenFrame>,
 }
 
-/// The part that is being written, and its last item.
+/// The frame being written and its current item.
 #[derive(Debug, Default)]
-struct PartDraft {
+struct OpenFrame {
     at: usize,
     content_len: usize,
     check: u32,
@@ -89,60 +89,60 @@ struct PartDraft {
     count: u64,
 }
 
-impl Parts {
+impl FrameWriter {
     fn add_literal(&mut self, literal: &[u8]) {
-        for literal in literal.chunks(PART_BYTES) {
-            let part = self.part.get_or_insert_with(|| PartDraft::begin(&mut self.out));
-            if part.count > 0 {
-                part.next_item(&mut self.out);
+        for literal in literal.chunks(FRAME_BYTES) {
+            let frame = self.frame.get_or_insert_with(|| OpenFrame::begin(&mut self.out));
+            if frame.count > 0 {
+                frame.next_item(&mut self.out);
             }
             self.out.extend_from_slice(literal);
-            part.literal_len += literal.len();
+            frame.literal_len += literal.len();
             self.count(literal);
         }
     }
 
     fn add_page(&mut self, offset: u64, page: &[u8]) {
         let number = offset / PAGE_BYTES as u64;
-        let part = self.part.get_or_insert_with(|| PartDraft::begin(&mut self.out));
-        if part.count > 0 && part.first + part.count != number {
-            part.next_item(&mut self.out);
+        let frame = self.frame.get_or_insert_with(|| OpenFrame::begin(&mut self.out));
+        if frame.count > 0 && frame.first + frame.count != number {
+            frame.next_item(&mut self.out);
         }
-        if part.count == 0 {
-            part.first = number;
+        if frame.count == 0 {
+            frame.first = number;
         }
-        part.count += 1;
+        frame.count += 1;
         self.count(page);
     }
 
     fn count(&mut self, content: &[u8]) {
-        let part = self.part.as_mut().expect("content was just added to it");
-        part.check = crc32c::crc32c_append(part.check, content);
-        part.content_len += content.len();
-        if part.content_len >= PART_BYTES {
-            self.end_part();
+        let frame = self.frame.as_mut().expect("a frame is open after adding content");
+        frame.check = crc32c::crc32c_append(frame.check, content);
+        frame.content_len += content.len();
+        if frame.content_len >= FRAME_BYTES {
+            self.end_frame();
         }
     }
 
-    fn end_part(&mut self) {
-        if let Some(part) = self.part.take() {
-            part.end(&mut self.out);
+    fn end_frame(&mut self) {
+        if let Some(frame) = self.frame.take() {
+            frame.end(&mut self.out);
         }
     }
 
     fn finish(mut self) -> Bytes {
-        self.end_part();
+        self.end_frame();
         self.out.into()
     }
 }
 
-impl PartDraft {
+impl OpenFrame {
     fn begin(out: &mut Vec<u8>) -> Self {
         let at = out.len();
-        out.resize(at + PART_HEADER_BYTES, 0);
-        let mut part = Self { at, ..Self::default() };
-        part.begin_item(out);
-        part
+        out.resize(at + FRAME_HEADER_BYTES, 0);
+        let mut frame = Self { at, ..Self::default() };
+        frame.begin_item(out);
+        frame
     }
 
     fn begin_item(&mut self, out: &mut Vec<u8>) {
@@ -163,13 +163,13 @@ impl PartDraft {
 
     fn end(self, out: &mut [u8]) {
         self.end_item(out);
-        let coded_len = out.len() - self.at - PART_HEADER_BYTES;
-        put(&mut out[self.at..], [coded_len as u32, self.content_len as u32, self.check]);
+        let encoded_len = out.len() - self.at - FRAME_HEADER_BYTES;
+        put(&mut out[self.at..], [encoded_len as u32, self.content_len as u32, self.check]);
     }
 }
 
 fn put(out: &mut [u8], fields: [u32; 3]) {
-    for (place, field) in out.chunks_exact_mut(4).zip(fields) {
-        place.copy_from_slice(&field.to_le_bytes());
+    for (slot, field) in out.chunks_exact_mut(4).zip(fields) {
+        slot.copy_from_slice(&field.to_le_bytes());
     }
 }

@@ -1,36 +1,36 @@
-//! Short contents at hand, such as a chunk of an image: coded and rebuilt in one call.
+//! One-call delta encoding and decoding for small buffers such as image chunks.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use novacron_protocol::Digest;
 
-use super::receiver::{Base, DeltaError, DeltaReceiver};
+use super::receiver::{DeltaBase, DeltaError, DeltaReceiver};
 use super::sender::DeltaSender;
-use super::signature::Signature;
-use crate::block::Checks;
-use crate::planner::{Link, Options};
+use super::signature::BaseSignature;
+use crate::block::IntegrityMode;
+use crate::planner::{LinkEstimate, EncoderOptions};
 
-/// Memory of the compressor: zstd 9 at most. Whoever asks for many of these must not make us spend half
-/// a second on each.
+/// Compressor memory limit. It allows at most zstd 9, which bounds the CPU time that a request can
+/// cost.
 const COMPRESSOR_BYTES: usize = 16 << 20;
 
-/// The whole stream for `content`, for a link of `bytes_per_s`. What the choices cost is taken from
-/// what they cost on such content elsewhere: there is no time to learn.
-pub fn encode_once(signature: Signature, content: &Bytes, bytes_per_s: f64) -> Bytes {
-    let link = Link { bytes_per_s, queued_bytes: 0 };
-    let options = Options { compressor_bytes_max: COMPRESSOR_BYTES, ..Options::default() };
-    let mut sender = DeltaSender::new(signature, Checks::ByDigest, options);
+/// Delta-encodes `content` for a link of `bytes_per_s`. Codecs are chosen from built-in estimates,
+/// because the input is too short to learn from.
+pub fn encode_once(signature: BaseSignature, content: &Bytes, bytes_per_s: f64) -> Bytes {
+    let link = LinkEstimate { bytes_per_s, queued_bytes: 0 };
+    let options = EncoderOptions { compressor_bytes_max: COMPRESSOR_BYTES, ..EncoderOptions::default() };
+    let mut sender = DeltaSender::new(signature, IntegrityMode::ByDigest, options);
     let mut stream = sender.preamble().to_vec();
     let mut rest = content.clone();
     while !sender.is_ended() {
-        let take = rest.len().min(sender.wants());
-        sender.push(rest.split_to(take)).expect("it is given what it wants");
+        let take = rest.len().min(sender.input_capacity());
+        sender.push(rest.split_to(take)).expect("input is limited to the sender's capacity");
         if rest.is_empty() {
             sender.finish();
         }
         while let Some(job) = sender.poll_job(link) {
-            for part in sender.count(job.run(), Duration::ZERO) {
+            for part in sender.record_encoded(job.run(), Duration::ZERO) {
                 stream.extend_from_slice(&part);
             }
         }
@@ -38,10 +38,14 @@ pub fn encode_once(signature: Signature, content: &Bytes, bytes_per_s: f64) -> B
     stream.into()
 }
 
-/// The content of digest `expected`, at most `max` bytes, from the whole stream.
+/// Decodes a complete delta stream against `base`.
+///
+/// # Errors
+/// [`DeltaError`] if the stream is malformed, the base cannot be read, or the content exceeds `max`
+/// bytes or does not match `expected`.
 pub fn decode_once(
     stream: Bytes,
-    base: impl Base,
+    base: impl DeltaBase,
     expected: Digest,
     max: usize,
 ) -> Result<Vec<u8>, DeltaError> {

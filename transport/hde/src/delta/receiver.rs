@@ -1,4 +1,4 @@
-//! The receiver of content that refers to a base at hand.
+//! Rebuilds content from a delta stream and a local base.
 
 use std::io;
 
@@ -6,25 +6,29 @@ use bytes::{Buf, Bytes};
 use novacron_protocol::Digest;
 
 use crate::block::StreamError;
-use crate::receiver::{Piece, Receiver};
+use crate::receiver::{DecodedPiece, StreamDecoder};
 
-/// Content that the receiver has: what it made the signature of.
-pub trait Base {
+/// Data that the receiver already has and has described in a signature.
+pub trait DeltaBase {
     fn len(&self) -> u64;
 
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Fills `content` from `offset` on. All of it lies within [`Self::len`].
+    /// Fills `content` from `offset`. The range is always within [`Self::len`].
+    ///
+    /// # Errors
+    /// Any I/O error of the underlying storage.
     fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()>;
 
-    /// Takes pages that came whole through a [`Restorer`](super::Restorer), checked. A base may put them at its end, and
-    /// tell the sender's [`Index::supplement`](super::Index::supplement).
+    /// Receives verified new pages from a [`DedupDecoder`](super::DedupDecoder). The base may
+    /// append them and report them to the sender's
+    /// [`ChunkIndex::extend`](super::ChunkIndex::extend).
     fn offer(&self, _pages: &[u8]) {}
 }
 
-impl Base for Bytes {
+impl DeltaBase for Bytes {
     fn len(&self) -> u64 {
         self.remaining() as u64
     }
@@ -36,52 +40,55 @@ impl Base for Bytes {
     }
 }
 
-/// Rebuilds content from a stream and a base, and checks it.
+/// Rebuilds content from a delta stream and a base, and verifies its digest.
 #[derive(Debug)]
 pub struct DeltaReceiver<B> {
-    receiver: Receiver,
+    receiver: StreamDecoder,
     base: B,
     hasher: blake3::Hasher,
     expected: Digest,
-    /// A long piece, given out in parts.
-    long: Option<Piece>,
+    /// Unreturned rest of a large fill or copy block.
+    remainder: Option<DecodedPiece>,
 }
 
-/// Why content was not rebuilt.
+/// Error rebuilding content from a delta stream.
 #[derive(Debug, thiserror::Error)]
 pub enum DeltaError {
     #[error(transparent)]
     Stream(#[from] StreamError),
-    /// By damage, by a base that changed, or by two pieces with one hash: ask for all of it.
-    #[error("the rebuilt content is not the one that was asked for")]
+    /// Caused by corruption, a changed base or a hash collision. Retry without a base.
+    #[error("rebuilt content does not match the expected digest")]
     WrongDigest,
-    #[error("the base cannot be read")]
-    Base(#[source] io::Error),
+    #[error("cannot read the delta base")]
+    DeltaBase(#[source] io::Error),
 }
 
-/// Bytes given out at once, at most.
+/// Maximum bytes of a fill or copy block returned per call.
 const PART_BYTES: usize = 256 << 10;
 
-impl<B: Base> DeltaReceiver<B> {
-    /// Rebuilds the content of digest `expected`, at most `content_max` bytes.
+impl<B: DeltaBase> DeltaReceiver<B> {
+    /// Creates a receiver for content of at most `content_max` bytes with the digest `expected`.
     pub fn new(base: B, expected: Digest, content_max: u64) -> Self {
         Self {
-            receiver: Receiver::with_base(content_max, base.len()),
+            receiver: StreamDecoder::with_base(content_max, base.len()),
             base,
             hasher: blake3::Hasher::new(),
             expected,
-            long: None,
+            remainder: None,
         }
     }
 
-    /// Takes the next bytes of the stream.
+    /// Appends received bytes to the input buffer.
     pub fn push(&mut self, bytes: Bytes) {
         self.receiver.push(bytes);
     }
 
-    /// The next content; `None` until more bytes have come.
+    /// Returns the next content, or `None` if more input is needed.
+    ///
+    /// # Errors
+    /// [`DeltaError`] if the stream is invalid or the base cannot be read.
     pub fn poll(&mut self) -> Result<Option<Bytes>, DeltaError> {
-        let piece = match self.long.take() {
+        let piece = match self.remainder.take() {
             Some(piece) => piece,
             None => match self.receiver.poll()? {
                 Some(piece) => piece,
@@ -89,18 +96,18 @@ impl<B: Base> DeltaReceiver<B> {
             },
         };
         let content = match piece {
-            Piece::Bytes(bytes) => bytes,
-            Piece::Fill { len, byte } => {
+            DecodedPiece::Bytes(bytes) => bytes,
+            DecodedPiece::Fill { len, byte } => {
                 let part = len.min(PART_BYTES);
-                self.long = (len > part).then_some(Piece::Fill { len: len - part, byte });
+                self.remainder = (len > part).then_some(DecodedPiece::Fill { len: len - part, byte });
                 Bytes::from(vec![byte; part])
             }
-            Piece::Copy { len, offset } => {
+            DecodedPiece::Copy { len, offset } => {
                 let part = len.min(PART_BYTES);
-                let rest = Piece::Copy { len: len - part, offset: offset + part as u64 };
-                self.long = (len > part).then_some(rest);
+                let rest = DecodedPiece::Copy { len: len - part, offset: offset + part as u64 };
+                self.remainder = (len > part).then_some(rest);
                 let mut content = vec![0; part];
-                self.base.read_at(offset, &mut content).map_err(DeltaError::Base)?;
+                self.base.read_at(offset, &mut content).map_err(DeltaError::DeltaBase)?;
                 content.into()
             }
         };
@@ -108,11 +115,14 @@ impl<B: Base> DeltaReceiver<B> {
         Ok(Some(content))
     }
 
-    /// Judges the whole: only now is the content to be believed.
+    /// Verifies the content and returns its length. Do not trust the content before this succeeds.
+    ///
+    /// # Errors
+    /// [`DeltaError`] if the stream is truncated or the digest does not match.
     pub fn finish(&self) -> Result<u64, DeltaError> {
         let len = self.receiver.finish()?;
         let found = Digest(*self.hasher.finalize().as_bytes());
-        if found == self.expected && self.long.is_none() {
+        if found == self.expected && self.remainder.is_none() {
             Ok(len)
         } else {
             Err(DeltaError::WrongDigest)

@@ -1,86 +1,89 @@
-//! The sender of content to a peer that has something like it.
+//! Delta-encodes content against the signature of the peer's base.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cut::{Cutter, Finished};
-use super::index::Index;
-use super::signature::Signature;
-use crate::block::Checks;
+use super::cut::{Chunker, EndOfInput};
+use super::index::ChunkIndex;
+use super::signature::BaseSignature;
+use crate::block::IntegrityMode;
 use crate::limits::PENDING_BYTES_MAX;
-use crate::planner::{Link, Options};
-use crate::sender::{Flush, PushError, Sender, SenderStats};
-use crate::work::{Coded, Job};
+use crate::planner::{LinkEstimate, EncoderOptions};
+use crate::sender::{Flush, PushError, StreamEncoder, EncoderStats};
+use crate::work::{EncodedBlock, EncodeJob};
 
-/// Codes one stream against the peer's base. Driven as a [`Sender`] is.
+/// Delta encoder for one stream. Drive it like a [`StreamEncoder`].
 #[derive(Debug)]
 pub struct DeltaSender {
-    cutter: Cutter,
-    index: Index,
-    /// Where the next piece lies in the content.
+    chunker: Chunker,
+    index: ChunkIndex,
+    /// Content offset of the next chunk.
     position: u64,
-    parts: VecDeque<Part>,
-    parts_bytes: usize,
-    finished: Finished,
-    inner: Sender,
+    ops: VecDeque<DeltaOp>,
+    literal_bytes: usize,
+    finished: EndOfInput,
+    inner: StreamEncoder,
     referenced: u64,
 }
 
-/// A part of the content, in order.
+/// A delta instruction: send literal bytes or copy from the base.
 #[derive(Debug)]
-enum Part {
+enum DeltaOp {
     Literal(Bytes),
     Copy { offset: u64, len: usize },
 }
 
-/// Longest reference: its length has 32 bits.
+/// Maximum length of a copy instruction, which must fit in 32 bits.
 const COPY_BYTES_MAX: usize = 1 << 30;
 
 impl DeltaSender {
-    pub fn new(signature: Signature, checks: Checks, options: Options) -> Self {
+    pub fn new(signature: BaseSignature, checks: IntegrityMode, options: EncoderOptions) -> Self {
         Self {
-            cutter: Cutter::new(signature.cut),
-            index: Index::new(signature),
+            chunker: Chunker::new(signature.chunking),
+            index: ChunkIndex::new(signature),
             position: 0,
-            parts: VecDeque::new(),
-            parts_bytes: 0,
-            finished: Finished::No,
-            inner: Sender::new(checks, options),
+            ops: VecDeque::new(),
+            literal_bytes: 0,
+            finished: EndOfInput::No,
+            inner: StreamEncoder::new(checks, options),
             referenced: 0,
         }
     }
 
-    /// The first bytes of the stream.
+    /// Returns the stream header, which must be sent first.
     pub fn preamble(&self) -> Bytes {
         self.inner.preamble()
     }
 
-    /// How much more content it can use.
-    pub fn wants(&self) -> usize {
-        if self.finished == Finished::Yes {
+    /// Returns how many more bytes [`Self::push`] accepts.
+    pub fn input_capacity(&self) -> usize {
+        if self.finished == EndOfInput::Yes {
             return 0;
         }
-        PENDING_BYTES_MAX.saturating_sub(self.cutter.pending_bytes() + self.parts_bytes)
+        PENDING_BYTES_MAX.saturating_sub(self.chunker.pending_bytes() + self.literal_bytes)
     }
 
-    /// Takes the next content; keep to [`Self::wants`]. Hashes it: that is the work of this call.
+    /// Hashes and buffers `content`. CPU-bound.
+    ///
+    /// # Errors
+    /// [`PushError`] if `content` exceeds [`Self::input_capacity`] or the stream is finished.
     pub fn push(&mut self, content: Bytes) -> Result<(), PushError> {
-        if self.finished == Finished::Yes {
+        if self.finished == EndOfInput::Yes {
             return Err(PushError::Finished);
         }
-        if content.len() > self.wants() {
-            return Err(PushError::Full(PENDING_BYTES_MAX - self.wants()));
+        if content.len() > self.input_capacity() {
+            return Err(PushError::Full(PENDING_BYTES_MAX - self.input_capacity()));
         }
-        self.cutter.push(content);
+        self.chunker.push(content);
         self.look_up();
         Ok(())
     }
 
-    /// No content follows.
+    /// Marks the end of the input.
     pub fn finish(&mut self) {
-        self.finished = Finished::Yes;
+        self.finished = EndOfInput::Yes;
         self.look_up();
     }
 
@@ -88,39 +91,39 @@ impl DeltaSender {
         self.inner.is_ended()
     }
 
-    pub fn stats(&self) -> SenderStats {
+    pub fn stats(&self) -> EncoderStats {
         self.inner.stats()
     }
 
-    /// Content that was found in the base.
+    /// Returns the number of content bytes found in the base.
     pub fn referenced_bytes(&self) -> u64 {
         self.referenced
     }
 
-    /// The next block to code, as [`Sender::poll_job`].
-    pub fn poll_job(&mut self, link: Link) -> Option<Job> {
+    /// Returns the next block to compress. See [`StreamEncoder::poll_job`].
+    pub fn poll_job(&mut self, link: LinkEstimate) -> Option<EncodeJob> {
         loop {
-            match self.parts.front() {
-                Some(Part::Literal(literal)) if literal.len() <= self.inner.wants() => {
+            match self.ops.front() {
+                Some(DeltaOp::Literal(literal)) if literal.len() <= self.inner.input_capacity() => {
                     let literal = literal.clone();
-                    self.parts_bytes -= literal.len();
-                    self.parts.pop_front();
-                    self.inner.push(literal).expect("it said that it wants it");
+                    self.literal_bytes -= literal.len();
+                    self.ops.pop_front();
+                    self.inner.push(literal).expect("the literal fits the encoder's capacity");
                 }
-                Some(Part::Copy { .. }) if self.inner.is_empty() => {
-                    // The last one may still grow.
-                    if self.parts.len() == 1 && self.finished == Finished::No {
+                Some(DeltaOp::Copy { .. }) if self.inner.is_empty() => {
+                    // Hold back the last copy, because more input may extend it.
+                    if self.ops.len() == 1 && self.finished == EndOfInput::No {
                         return None;
                     }
-                    let Some(Part::Copy { offset, len }) = self.parts.pop_front() else {
-                        unreachable!("it was looked at just now")
+                    let Some(DeltaOp::Copy { offset, len }) = self.ops.pop_front() else {
+                        unreachable!("the front instruction is a copy")
                     };
                     return Some(self.inner.reference(len, offset));
                 }
-                Some(Part::Copy { .. }) => return self.inner.poll_flush(link, Flush::Yes),
-                Some(Part::Literal(_)) => return self.inner.poll_flush(link, Flush::No),
+                Some(DeltaOp::Copy { .. }) => return self.inner.poll_flush(link, Flush::Yes),
+                Some(DeltaOp::Literal(_)) => return self.inner.poll_flush(link, Flush::No),
                 None => {
-                    if self.finished == Finished::Yes {
+                    if self.finished == EndOfInput::Yes {
                         self.inner.finish();
                     }
                     return self.inner.poll_job(link);
@@ -129,39 +132,39 @@ impl DeltaSender {
         }
     }
 
-    /// Learns from a block that was coded, as [`Sender::handle_coded`].
-    pub fn handle_coded(&mut self, coded: Coded, took: Duration) -> [Bytes; 2] {
-        self.inner.handle_coded(coded, took)
+    /// Processes a finished job. See [`StreamEncoder::handle_encoded`].
+    pub fn handle_encoded(&mut self, coded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
+        self.inner.handle_encoded(coded, cpu_time)
     }
 
-    /// As [`Self::handle_coded`], without learning.
-    pub(super) fn count(&mut self, coded: Coded, took: Duration) -> [Bytes; 2] {
-        self.inner.count(coded, took)
+    /// Like [`Self::handle_encoded`], but does not update the codec estimates.
+    pub(super) fn record_encoded(&mut self, coded: EncodedBlock, cpu_time: Duration) -> [Bytes; 2] {
+        self.inner.record_encoded(coded, cpu_time)
     }
 
     fn look_up(&mut self) {
-        while let Some(piece) = self.cutter.poll(self.finished) {
-            let found = self.index.find(&piece, self.position);
-            self.position += piece.len() as u64;
+        while let Some(chunk) = self.chunker.poll(self.finished) {
+            let found = self.index.find(&chunk, self.position);
+            self.position += chunk.len() as u64;
             match found {
-                Some(offset) => self.refer(offset, piece.len()),
+                Some(offset) => self.push_copy(offset, chunk.len()),
                 None => {
-                    self.parts_bytes += piece.len();
-                    self.parts.push_back(Part::Literal(piece));
+                    self.literal_bytes += chunk.len();
+                    self.ops.push_back(DeltaOp::Literal(chunk));
                 }
             }
         }
     }
 
-    fn refer(&mut self, start: u64, more: usize) {
+    fn push_copy(&mut self, start: u64, more: usize) {
         self.referenced += more as u64;
-        if let Some(Part::Copy { offset, len }) = self.parts.back_mut()
+        if let Some(DeltaOp::Copy { offset, len }) = self.ops.back_mut()
             && *offset + *len as u64 == start
             && *len + more <= COPY_BYTES_MAX
         {
             *len += more;
             return;
         }
-        self.parts.push_back(Part::Copy { offset: start, len: more });
+        self.ops.push_back(DeltaOp::Copy { offset: start, len: more });
     }
 }

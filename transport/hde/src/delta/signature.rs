@@ -1,4 +1,4 @@
-//! What a receiver says of its base.
+//! The rsync-style signature that describes the receiver's base.
 //!
 //! ```text
 //! version:u8 cut:u8 piece_bytes:u32 key:u64 base_len:u64 count:u32 entry*     little-endian
@@ -9,48 +9,48 @@
 use bytes::{Buf, BufMut, Bytes};
 use highway::{HighwayHash as _, HighwayHasher, Key};
 
-use super::cut::{Cut, Cutter, Finished};
+use super::cut::{Chunking, Chunker, EndOfInput};
 use crate::limits::SIGNATURE_HASHES_MAX;
 
-/// Hashes of a base's pieces.
+/// Hashes of all chunks of a delta base.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Signature {
-    pub(super) cut: Cut,
+pub struct BaseSignature {
+    pub(super) chunking: Chunking,
     key: u64,
     pub(super) base_len: u64,
-    /// Of each piece, in order.
+    /// Hash of each chunk, in order.
     pub(super) hashes: Vec<u64>,
-    /// Where each piece begins; empty for pieces of one length.
+    /// Start offset of each chunk. Empty for fixed-size chunks.
     starts: Vec<u64>,
 }
 
-/// Bytes that are no signature.
+/// Error decoding a delta signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
-    #[error("a signature of {0} hashes; at most {SIGNATURE_HASHES_MAX} are taken")]
+    #[error("delta signature has {0} hashes, more than the limit of {SIGNATURE_HASHES_MAX}")]
     TooMany(usize),
-    #[error("malformed signature: {0}")]
+    #[error("malformed delta signature: {0}")]
     Malformed(&'static str),
 }
 
 const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 1 + 1 + 4 + 8 + 8 + 4;
 
-impl Signature {
-    /// Of content at hand. `key` is any number that a stranger cannot know beforehand: with it,
-    /// nobody can make pieces whose hashes clash.
-    pub fn of(base: Bytes, cut: Cut, key: u64) -> Self {
-        let mut builder = SignatureBuilder::new(cut, key);
+impl BaseSignature {
+    /// Computes the signature of `base`. `key` must be unpredictable so that an attacker cannot
+    /// craft hash collisions.
+    pub fn of(base: Bytes, chunking: Chunking, key: u64) -> Self {
+        let mut builder = SignatureBuilder::new(chunking, key);
         builder.push(base);
         builder.finish()
     }
 
-    /// Of nothing: everything is coded.
+    /// Returns an empty signature, which makes the sender transmit all content.
     pub fn none() -> Self {
-        Self::of(Bytes::new(), Cut::disk(0), 0)
+        Self::of(Bytes::new(), Chunking::disk(0), 0)
     }
 
-    /// Pieces that it names.
+    /// Returns the number of chunks.
     pub fn len(&self) -> usize {
         self.hashes.len()
     }
@@ -63,22 +63,25 @@ impl Signature {
         let entry = if self.starts.is_empty() { 8 } else { 12 };
         let mut out = Vec::with_capacity(HEADER_BYTES + entry * self.hashes.len());
         out.put_u8(VERSION);
-        out.put_u8(u8::from(matches!(self.cut, Cut::Content(_))));
-        out.put_u32_le(self.cut.piece_bytes());
+        out.put_u8(u8::from(matches!(self.chunking, Chunking::Content(_))));
+        out.put_u32_le(self.chunking.chunk_bytes());
         out.put_u64_le(self.key);
         out.put_u64_le(self.base_len);
         out.put_u32_le(self.hashes.len() as u32);
         for (at, hash) in self.hashes.iter().enumerate() {
             out.put_u64_le(*hash);
-            if matches!(self.cut, Cut::Content(_)) {
-                out.put_u32_le(self.piece(at).1 as u32);
+            if matches!(self.chunking, Chunking::Content(_)) {
+                out.put_u32_le(self.chunk(at).1 as u32);
             }
         }
         out
     }
 
-    /// Reads and judges a signature: every piece that it names lies in the base that it names. One of another version is
-    /// that of nothing: nobody here can find what it names, and older and newer hosts still talk to each other.
+    /// Decodes and validates a signature. An unknown version decodes as an empty signature, so
+    /// hosts with different releases fall back to a full transfer.
+    ///
+    /// # Errors
+    /// [`SignatureError`] if there are too many hashes or the lengths are inconsistent.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, SignatureError> {
         if bytes.first().is_some_and(|version| *version != VERSION) {
             return Ok(Self::none());
@@ -88,14 +91,14 @@ impl Signature {
         }
         bytes.advance(1);
         let kind = bytes.get_u8();
-        let piece_bytes = bytes.get_u32_le();
-        let (cut, entry_bytes) = match kind {
-            0 => (Cut::Fixed(piece_bytes), 8),
-            1 => (Cut::Content(piece_bytes), 12),
-            _ => return Err(SignatureError::Malformed("cut")),
+        let chunk_bytes = bytes.get_u32_le();
+        let (chunking, entry_bytes) = match kind {
+            0 => (Chunking::Fixed(chunk_bytes), 8),
+            1 => (Chunking::Content(chunk_bytes), 12),
+            _ => return Err(SignatureError::Malformed("unknown chunking method")),
         };
-        if !cut.is_valid() {
-            return Err(SignatureError::Malformed("length of pieces"));
+        if !chunking.is_valid() {
+            return Err(SignatureError::Malformed("unsupported chunk size"));
         }
         let (key, base_len) = (bytes.get_u64_le(), bytes.get_u64_le());
         let count = bytes.get_u32_le() as usize;
@@ -103,10 +106,10 @@ impl Signature {
             return Err(SignatureError::TooMany(count));
         }
         if bytes.len() != count * entry_bytes {
-            return Err(SignatureError::Malformed("count of hashes"));
+            return Err(SignatureError::Malformed("hash count does not match the length"));
         }
         let mut signature =
-            Self { cut, key, base_len, hashes: Vec::with_capacity(count), starts: Vec::new() };
+            Self { chunking, key, base_len, hashes: Vec::with_capacity(count), starts: Vec::new() };
         let mut end = 0_u64;
         for _ in 0..count {
             signature.hashes.push(bytes.get_u64_le());
@@ -115,21 +118,21 @@ impl Signature {
                 end += u64::from(bytes.get_u32_le());
             }
         }
-        let fits = match cut {
-            Cut::Fixed(len) => base_len.div_ceil(u64::from(len)) == count as u64,
-            Cut::Content(_) => end == base_len,
+        let fits = match chunking {
+            Chunking::Fixed(len) => base_len.div_ceil(u64::from(len)) == count as u64,
+            Chunking::Content(_) => end == base_len,
         };
-        if fits { Ok(signature) } else { Err(SignatureError::Malformed("length of the base")) }
+        if fits { Ok(signature) } else { Err(SignatureError::Malformed("chunks do not cover the base")) }
     }
 
-    /// Start and length of a piece.
-    pub(super) fn piece(&self, at: usize) -> (u64, u64) {
-        match self.cut {
-            Cut::Fixed(len) => {
+    /// Returns the offset and length of chunk `at`.
+    pub(super) fn chunk(&self, at: usize) -> (u64, u64) {
+        match self.chunking {
+            Chunking::Fixed(len) => {
                 let start = at as u64 * u64::from(len);
                 (start, u64::from(len).min(self.base_len - start))
             }
-            Cut::Content(_) => {
+            Chunking::Content(_) => {
                 let start = self.starts[at];
                 let end = self.starts.get(at + 1).copied().unwrap_or(self.base_len);
                 (start, end - start)
@@ -137,69 +140,72 @@ impl Signature {
         }
     }
 
-    /// What its hashes were made with.
-    pub fn hasher(&self) -> PieceHasher {
-        PieceHasher::new(self.key)
+    /// Returns the keyed hasher used for this signature.
+    pub fn hasher(&self) -> ChunkHasher {
+        ChunkHasher::new(self.key)
     }
 }
 
-/// Makes the signature of a base that is read in parts.
+/// Computes a signature incrementally.
 #[derive(Debug)]
 pub struct SignatureBuilder {
-    cutter: Cutter,
-    hasher: PieceHasher,
-    signature: Signature,
+    chunker: Chunker,
+    hasher: ChunkHasher,
+    signature: BaseSignature,
 }
 
 impl SignatureBuilder {
+    /// Creates a builder that hashes with `key`.
+    ///
     /// # Panics
-    /// When pieces of that length make no sense: it is the caller's own choice.
-    pub fn new(cut: Cut, key: u64) -> Self {
-        assert!(cut.is_valid(), "pieces of {} bytes", cut.piece_bytes());
-        let signature = Signature { cut, key, base_len: 0, hashes: Vec::new(), starts: Vec::new() };
-        Self { cutter: Cutter::new(cut), hasher: PieceHasher::new(key), signature }
+    /// If the chunk size is outside the supported range.
+    pub fn new(chunking: Chunking, key: u64) -> Self {
+        assert!(chunking.is_valid(), "unsupported chunk size of {} bytes", chunking.chunk_bytes());
+        let signature = BaseSignature { chunking, key, base_len: 0, hashes: Vec::new(), starts: Vec::new() };
+        Self { chunker: Chunker::new(chunking), hasher: ChunkHasher::new(key), signature }
     }
 
-    /// Takes the next part of the base. Pieces beyond the bound are left out: they will be sent.
+    /// Adds the next part of the base. Chunks beyond the hash limit are omitted and cannot be
+    /// deduplicated.
     pub fn push(&mut self, part: Bytes) {
-        self.cutter.push(part);
-        self.drain(Finished::No);
+        self.chunker.push(part);
+        self.drain(EndOfInput::No);
     }
 
-    pub fn finish(mut self) -> Signature {
-        self.drain(Finished::Yes);
+    pub fn finish(mut self) -> BaseSignature {
+        self.drain(EndOfInput::Yes);
         self.signature
     }
 
-    fn drain(&mut self, finished: Finished) {
-        while let Some(piece) = self.cutter.poll(finished) {
+    fn drain(&mut self, finished: EndOfInput) {
+        while let Some(chunk) = self.chunker.poll(finished) {
             if self.signature.hashes.len() == SIGNATURE_HASHES_MAX {
                 continue;
             }
-            self.signature.hashes.push(self.hasher.hash(&piece));
-            if matches!(self.signature.cut, Cut::Content(_)) {
+            self.signature.hashes.push(self.hasher.hash(&chunk));
+            if matches!(self.signature.chunking, Chunking::Content(_)) {
                 self.signature.starts.push(self.signature.base_len);
             }
-            self.signature.base_len += piece.len() as u64;
+            self.signature.base_len += chunk.len() as u64;
         }
     }
 }
 
-/// Hashes pieces, in less than half the time that BLAKE3 takes: whoever does not know the key can find no two with one
-/// hash, and all content is checked once more.
+/// Keyed HighwayHash for chunks, over twice as fast as BLAKE3. Collisions cannot be crafted without
+/// the key, and rebuilt content is verified separately.
 #[derive(Debug, Clone)]
-pub struct PieceHasher {
+pub struct ChunkHasher {
     key: Key,
 }
 
-impl PieceHasher {
+impl ChunkHasher {
     fn new(key: u64) -> Self {
         let bytes = blake3::derive_key("novacron hde 2 pieces of a base", &key.to_le_bytes());
         let (words, _) = bytes.as_chunks();
         Self { key: Key(std::array::from_fn(|at| u64::from_le_bytes(words[at]))) }
     }
 
-    pub fn hash(&self, piece: &[u8]) -> u64 {
-        HighwayHasher::new(self.key).hash64(piece)
+    pub fn hash(&self, chunk: &[u8]) -> u64 {
+        HighwayHasher::new(self.key).hash64(chunk)
     }
 }

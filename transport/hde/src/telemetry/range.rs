@@ -1,32 +1,32 @@
-//! A binary range coder with adaptive probabilities, for messages of a few dozen bytes.
+//! Adaptive binary range coder for messages of a few dozen bytes.
 //!
-//! The coder of LZMA (I. Pavlov's `rc`), with the first byte, which is always zero, and trailing
-//! zeros left out: a decoder reads zeros past the end.
+//! This is LZMA's algorithm (I. Pavlov), without the leading zero byte and trailing zeros. The
+//! decoder reads zeros past the end.
 
-/// Odds of a bit, learnt: 12 bits of probability that it is 0, and 4 bits of how often it was seen.
+/// Adaptive model of one bit: a 12-bit probability of zero and a 4-bit observation count.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Odds(u16);
+pub(super) struct BitModel(u16);
 
 const PROBABILITY_BITS: u32 = 12;
 const EVEN: u16 = 1 << (PROBABILITY_BITS - 1);
-/// A bit seen often moves by 2^-5 of its distance: what was learnt lasts for some 50 bits.
-const SLOWEST: u16 = 5;
+/// Slowest adaptation rate, 2^-5 per bit, which gives a memory of about 50 bits.
+const SHIFT_MAX: u16 = 5;
 const TOP: u32 = 1 << 24;
 
-impl Default for Odds {
+impl Default for BitModel {
     fn default() -> Self {
         Self(EVEN << 4)
     }
 }
 
-impl Odds {
+impl BitModel {
     fn zero(self) -> u32 {
         u32::from(self.0 >> 4)
     }
 
-    fn learn(&mut self, bit: u32) {
+    fn update(&mut self, bit: u32) {
         let (probability, seen) = (self.0 >> 4, self.0 & 15);
-        let shift = (seen + 1).min(SLOWEST);
+        let shift = (seen + 1).min(SHIFT_MAX);
         let probability = match bit {
             0 => probability + ((4095 - probability) >> shift),
             _ => probability - ((probability - 1) >> shift),
@@ -35,12 +35,12 @@ impl Odds {
     }
 }
 
-/// Says bits, or hears them: one description of a message serves both directions.
-pub(super) trait Coder {
-    /// Codes a bit with its odds; gives the bit that was said or heard.
-    fn bit(&mut self, odds: &mut Odds, bit: u32) -> u32;
-    /// Codes `count` bits that nothing is known of, up to 64.
-    fn plain(&mut self, count: u32, bits: u64) -> u64;
+/// Common interface of the encoder and the decoder, so that the message layout is written once.
+pub(super) trait BitCoder {
+    /// Encodes `bit`, or decodes one, using `model`. Returns the bit.
+    fn bit(&mut self, model: &mut BitModel, bit: u32) -> u32;
+    /// Encodes or decodes `count` (up to 64) bits without modelling.
+    fn raw_bits(&mut self, count: u32, bits: u64) -> u64;
 }
 
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl RangeEncoder {
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
-        // Of all values that decode alike, the one with most zeros at its end.
+        // Pick the value in the final range with the most trailing zeros, which are then omitted.
         let last = self.low + u64::from(self.range) - 1;
         let rounded = (0..32).rev().map(|bits| last >> bits << bits);
         self.low = rounded.into_iter().find(|value| *value >= self.low).unwrap_or(last);
@@ -97,21 +97,21 @@ impl RangeEncoder {
     }
 }
 
-impl Coder for RangeEncoder {
-    fn bit(&mut self, odds: &mut Odds, bit: u32) -> u32 {
-        let bound = (self.range >> PROBABILITY_BITS) * odds.zero();
+impl BitCoder for RangeEncoder {
+    fn bit(&mut self, model: &mut BitModel, bit: u32) -> u32 {
+        let bound = (self.range >> PROBABILITY_BITS) * model.zero();
         if bit == 0 {
             self.range = bound;
         } else {
             self.low += u64::from(bound);
             self.range -= bound;
         }
-        odds.learn(bit);
+        model.update(bit);
         self.normalize();
         bit
     }
 
-    fn plain(&mut self, count: u32, bits: u64) -> u64 {
+    fn raw_bits(&mut self, count: u32, bits: u64) -> u64 {
         for at in (0..count).rev() {
             self.range >>= 1;
             if bits >> at & 1 == 1 {
@@ -139,7 +139,7 @@ impl<'a> RangeDecoder<'a> {
         decoder
     }
 
-    /// Bytes that no bit has needed.
+    /// Returns the number of input bytes not consumed.
     pub(super) fn unread(&self) -> usize {
         self.bytes.len()
     }
@@ -158,9 +158,9 @@ impl<'a> RangeDecoder<'a> {
     }
 }
 
-impl Coder for RangeDecoder<'_> {
-    fn bit(&mut self, odds: &mut Odds, _: u32) -> u32 {
-        let bound = (self.range >> PROBABILITY_BITS) * odds.zero();
+impl BitCoder for RangeDecoder<'_> {
+    fn bit(&mut self, model: &mut BitModel, _: u32) -> u32 {
+        let bound = (self.range >> PROBABILITY_BITS) * model.zero();
         let bit = u32::from(self.code >= bound);
         if bit == 0 {
             self.range = bound;
@@ -168,12 +168,12 @@ impl Coder for RangeDecoder<'_> {
             self.code -= bound;
             self.range -= bound;
         }
-        odds.learn(bit);
+        model.update(bit);
         self.normalize();
         bit
     }
 
-    fn plain(&mut self, count: u32, _: u64) -> u64 {
+    fn raw_bits(&mut self, count: u32, _: u64) -> u64 {
         let mut bits = 0;
         for _ in 0..count {
             self.range >>= 1;
@@ -195,21 +195,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bits_come_back(bits in prop::collection::vec((0..3_usize, 0..2_u32, any::<u16>()), 0..600)) {
-            let mut odds = [Odds::default(); 2];
+        fn bits_round_trip(bits in prop::collection::vec((0..3_usize, 0..2_u32, any::<u16>()), 0..600)) {
+            let mut model = [BitModel::default(); 2];
             let mut encoder = RangeEncoder::new();
-            for (context, bit, plain) in &bits {
-                match odds.get_mut(*context) {
-                    Some(odds) => drop(encoder.bit(odds, *bit)),
-                    None => drop(encoder.plain(16, (*plain).into())),
+            for (context, bit, raw_bits) in &bits {
+                match model.get_mut(*context) {
+                    Some(model) => drop(encoder.bit(model, *bit)),
+                    None => drop(encoder.raw_bits(16, (*raw_bits).into())),
                 }
             }
             let bytes = encoder.finish();
-            let (mut odds, mut decoder) = ([Odds::default(); 2], RangeDecoder::new(&bytes));
-            for (context, bit, plain) in &bits {
-                match odds.get_mut(*context) {
-                    Some(odds) => prop_assert_eq!(decoder.bit(odds, 0), *bit),
-                    None => prop_assert_eq!(decoder.plain(16, 0), u64::from(*plain)),
+            let (mut model, mut decoder) = ([BitModel::default(); 2], RangeDecoder::new(&bytes));
+            for (context, bit, raw_bits) in &bits {
+                match model.get_mut(*context) {
+                    Some(model) => prop_assert_eq!(decoder.bit(model, 0), *bit),
+                    None => prop_assert_eq!(decoder.raw_bits(16, 0), u64::from(*raw_bits)),
                 }
             }
             prop_assert_eq!(decoder.unread(), 0);
@@ -217,10 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_always_the_same_costs_next_to_nothing() {
-        let (mut odds, mut encoder) = (Odds::default(), RangeEncoder::new());
+    fn constant_bits_compress_to_few_bytes() {
+        let (mut model, mut encoder) = (BitModel::default(), RangeEncoder::new());
         for _ in 0..4000 {
-            encoder.bit(&mut odds, 0);
+            encoder.bit(&mut model, 0);
         }
         assert!(encoder.finish().len() < 8);
     }

@@ -1,4 +1,4 @@
-//! Batches through encoder and decoder, and what hostile bytes do to a decoder.
+//! Round-trip and malformed-input tests of telemetry compression.
 
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -43,10 +43,10 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn batches()(parts in prop::collection::vec((any::<u64>(), host(), vms()), 1..12)) -> Vec<Batch> {
+    fn batches()(parts in prop::collection::vec((any::<u64>(), host(), vms()), 1..12)) -> Vec<SampleBatch> {
         let batch = |(at, host, mut vms): (u64, HostSample, Vec<VmSample>)| {
             vms.sort_by_key(|vm| vm.vm);
-            Batch { at: Timestamp(at), host, vms }
+            SampleBatch { at: Timestamp(at), host, vms }
         };
         parts.into_iter().map(batch).collect()
     }
@@ -54,7 +54,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn every_batch_comes_back_in_turn(batches in batches()) {
+    fn batches_round_trip(batches in batches()) {
         let (mut encoder, mut decoder) = (BatchEncoder::default(), BatchDecoder::default());
         for batch in &batches {
             let message = encoder.encode(batch).unwrap();
@@ -63,7 +63,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_decoded_or_refused(messages in prop::collection::vec(
+    fn arbitrary_bytes_never_panic(messages in prop::collection::vec(
         prop::collection::vec(any::<u8>(), 0..80), 1..5))
     {
         let mut decoder = BatchDecoder::default();
@@ -74,7 +74,7 @@ proptest! {
     }
 }
 
-fn quiet_batch(at: u64, vms: u128) -> Batch {
+fn quiet_batch(at: u64, vms: u128) -> SampleBatch {
     let vm = |id| VmSample {
         vm: vm_id(id),
         cpu_milli: 3,
@@ -84,39 +84,39 @@ fn quiet_batch(at: u64, vms: u128) -> Batch {
         net_rx_bytes_per_s: 40,
         net_tx_bytes_per_s: 0,
     };
-    Batch { at: Timestamp(at), host: HostSample::default(), vms: (0..vms).map(vm).collect() }
+    SampleBatch { at: Timestamp(at), host: HostSample::default(), vms: (0..vms).map(vm).collect() }
 }
 
 #[test]
-fn vms_at_rest_cost_next_to_nothing() {
+fn idle_vms_compress_to_few_bytes() {
     let mut encoder = BatchEncoder::default();
     let sizes: Vec<usize> = (0..40)
         .map(|n| encoder.encode(&quiet_batch(1_700_000_000_000 + n * 10_000, 50)).unwrap().len())
         .collect();
-    assert!(sizes[39] <= 13, "300 numbers at rest: {sizes:?}");
+    assert!(sizes[39] <= 13, "message sizes for 300 unchanged values: {sizes:?}");
 }
 
 #[test]
-fn a_lost_message_is_noticed_and_made_up_for() {
+fn decoder_resynchronizes_at_keyframe_after_loss() {
     let (mut encoder, mut decoder) = (BatchEncoder::default(), BatchDecoder::default());
     let mut busy = quiet_batch(1000, 3);
     decoder.decode(&encoder.encode(&busy).unwrap()).unwrap();
     busy.vms[1].cpu_milli = 700;
     encoder.encode(&busy).unwrap();
-    for number in 2..RENEWED_EVERY {
+    for number in 2..KEYFRAME_INTERVAL {
         let message = encoder.encode(&busy).unwrap();
-        assert_eq!(decoder.decode(&message), Err(BatchError::OutOfStep), "{number}");
+        assert_eq!(decoder.decode(&message), Err(BatchError::OutOfSync), "{number}");
     }
     let message = encoder.encode(&busy).unwrap();
     assert_eq!(decoder.decode(&message).as_ref(), Ok(&busy));
     encoder.encode(&busy).unwrap();
-    encoder.renew();
+    encoder.force_keyframe();
     let message = encoder.encode(&busy).unwrap();
     assert_eq!(decoder.decode(&message), Ok(busy));
 }
 
 #[test]
-fn a_host_has_no_more_vms_than_the_limit_says() {
+fn oversized_and_unsorted_batches_are_rejected() {
     let mut encoder = BatchEncoder::default();
     let full = quiet_batch(0, BATCH_VMS_MAX as u128);
     let message = encoder.clone().encode(&full).unwrap();

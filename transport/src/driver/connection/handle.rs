@@ -1,4 +1,4 @@
-//! The handles of a connection: what sessions and streams do with it.
+//! The connection handle used by sessions and streams.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -7,40 +7,39 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::pba::Usual;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::pba::TypicalBandwidth;
 use quinn::{ConnectionError, Dir, Side, StreamId, VarInt};
 use quinn_proto::ConnectionHandle;
 use quinn_proto::crypto::ExportKeyingMaterialError;
 use tokio::runtime;
 
-use super::{News, Shared, State, Task};
-use crate::driver::endpoint::{self, Way};
+use super::{ConnectionNotifiers, ConnectionShared, ConnectionState, DriverTask};
+use crate::driver::endpoint::{self, PacketTransport};
 use crate::driver::stream::{RecvStream, SendStream};
-use crate::driver::tunnels::Dialler;
+use crate::driver::tunnels::TunnelConnector;
 use crate::stats::SessionStats;
 
-/// A connection. Clones, and its streams, are handles to the same one; it is closed when the last is
-/// dropped.
+/// Handle to a QUIC connection. The connection closes when all clones and streams are dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct Connection(Arc<Handle>);
+pub(crate) struct QuicConnection(Arc<ConnectionGuard>);
 
 #[derive(Debug)]
-struct Handle {
-    shared: Arc<Shared>,
+struct ConnectionGuard {
+    shared: Arc<ConnectionShared>,
 }
 
-/// A dialled or accepted connection whose handshake has not ended. Dropped, it is given up.
+/// A connection whose handshake is in progress. Dropping it aborts the handshake.
 #[derive(Debug)]
-pub(crate) struct Connecting(pub(in crate::driver) Connection);
+pub(crate) struct Connecting(pub(in crate::driver) QuicConnection);
 
 impl Connecting {
     /// Waits for the end of the handshake.
-    pub(crate) async fn established(self) -> Result<Connection, ConnectionError> {
+    pub(crate) async fn established(self) -> Result<QuicConnection, ConnectionError> {
         self.0
             .shared()
             .wait(
-                |news| &news.connected,
+                |notifiers| &notifiers.connected,
                 |state| match &state.error {
                     Some(error) => Some(Err(error.clone())),
                     None => state.connected.then_some(Ok(())),
@@ -51,69 +50,69 @@ impl Connecting {
     }
 }
 
-impl Connection {
-    /// Starts to drive a connection.
+impl QuicConnection {
+    /// Spawns the driver task for a new connection.
     pub(in crate::driver) fn start(
         quic: quinn_proto::Connection,
         handle: ConnectionHandle,
-        endpoint: Arc<endpoint::Shared>,
-        dialler: Option<Dialler>,
+        endpoint: Arc<endpoint::EndpointShared>,
+        dialler: Option<TunnelConnector>,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ConnectionShared {
             handle,
             endpoint,
-            state: Mutex::new(State::new(Instant::now(), quic, dialler)),
-            news: News::default(),
+            state: Mutex::new(ConnectionState::new(Instant::now(), quic, dialler)),
+            notifiers: ConnectionNotifiers::default(),
         });
-        Task(Arc::clone(&shared)).spawn(&runtime::Handle::current());
-        Self(Arc::new(Handle { shared }))
+        DriverTask(Arc::clone(&shared)).spawn(&runtime::Handle::current());
+        Self(Arc::new(ConnectionGuard { shared }))
     }
 
-    pub(in crate::driver) fn shared(&self) -> &Arc<Shared> {
+    pub(in crate::driver) fn shared(&self) -> &Arc<ConnectionShared> {
         &self.0.shared
     }
 
-    /// Has it driven on `runtime` from now on.
+    /// Moves the driver task to `runtime`.
     pub(crate) fn move_to(&self, runtime: runtime::Handle) {
         self.shared().with(|state| state.moving_to = Some(runtime));
     }
 
-    /// Opens a stream of `class` to the peer; waits while the peer allows no more.
-    pub(crate) async fn open_uni(&self, class: Class) -> Result<SendStream, ConnectionError> {
+    /// Opens a unidirectional stream, waiting for stream credit from the peer.
+    pub(crate) async fn open_uni(&self, class: TrafficClass) -> Result<SendStream, ConnectionError> {
         let id = self.open(Dir::Uni, class).await?;
         Ok(SendStream::new(self.clone(), id))
     }
 
-    /// Opens a stream in both directions, this side's of `class`.
+    /// Opens a bidirectional stream that sends with `class`.
     pub(crate) async fn open_bi(
         &self,
-        class: Class,
+        class: TrafficClass,
     ) -> Result<(SendStream, RecvStream), ConnectionError> {
         let id = self.open(Dir::Bi, class).await?;
         Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
     }
 
-    /// The next stream that the peer opens to us.
+    /// Accepts the next unidirectional stream from the peer.
     pub(crate) async fn accept_uni(&self) -> Result<RecvStream, ConnectionError> {
         Ok(RecvStream::new(self.clone(), self.accept(Dir::Uni).await?))
     }
 
-    /// The next stream in both directions; what is written to it has `class` until told otherwise.
+    /// Accepts the next bidirectional stream. Its send side initially has `class`.
     pub(crate) async fn accept_bi(
         &self,
-        class: Class,
+        class: TrafficClass,
     ) -> Result<(SendStream, RecvStream), ConnectionError> {
         let id = self.accept(Dir::Bi).await?;
         self.shared().lock().outgoing.open(id, class);
         Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
     }
 
-    /// A message was written to its class's stream as its `seq`-th. Where packets get lost it is
-    /// sent once more, in a datagram.
-    pub(crate) fn repeat(&self, class: Class, seq: u64, message: Bytes) {
+    /// Registers message number `seq` of `class` for hedging: on a lossy path, a copy is also sent
+    /// as a datagram.
+    pub(crate) fn hedge(&self, class: TrafficClass, seq: u64, message: Bytes) {
         self.shared().with(|state| {
             let since = state.since(Instant::now());
-            // Asked for here and not when a copy is due: on a calm path none ever is.
+            // Update RTT and loss here, because no hedge timer fires on a loss-free path.
             state.hedge.handle_srtt(state.quic.rtt());
             let lost_packets = state.quic.stats().path.lost_packets;
             state.hedge.handle_lost_packets(since, lost_packets);
@@ -121,11 +120,11 @@ impl Connection {
         });
     }
 
-    /// The next datagram of the peer's.
+    /// Waits for the next datagram from the peer.
     pub(crate) async fn datagram(&self) -> Result<Bytes, ConnectionError> {
         self.shared()
             .wait(
-                |news| &news.datagram,
+                |notifiers| &notifiers.datagram,
                 |state| match state.datagrams.pop_front() {
                     Some(datagram) => Some(Ok(datagram)),
                     None => state.error.clone().map(Err),
@@ -134,14 +133,14 @@ impl Connection {
             .await
     }
 
-    /// Ends the connection at once; what waits is lost.
+    /// Closes the connection immediately, discarding queued data.
     pub(crate) fn close(&self, code: VarInt, reason: &[u8]) {
         self.shared().close(code, Bytes::copy_from_slice(reason));
     }
 
-    /// Waits for the end.
+    /// Waits until the connection is closed and returns the reason.
     pub(crate) async fn closed(&self) -> ConnectionError {
-        self.shared().wait(|news| &news.closed, |state| state.error.clone()).await
+        self.shared().wait(|notifiers| &notifiers.closed, |state| state.error.clone()).await
     }
 
     /// Why the connection is over, if it is.
@@ -151,7 +150,7 @@ impl Connection {
 
     pub(crate) fn remote_address(&self) -> SocketAddr {
         let remote = self.shared().lock().quic.remote_address();
-        self.shared().endpoint.ways.real_address(remote)
+        self.shared().endpoint.router.real_address(remote)
     }
 
     pub(crate) fn side(&self) -> Side {
@@ -160,11 +159,11 @@ impl Connection {
 
     pub(crate) fn stats(&self) -> SessionStats {
         let mut state = self.shared().lock();
-        let tunnel = self.shared().endpoint.ways.tunnel(state.quic.remote_address());
-        state.stats(Instant::now(), if tunnel.is_some() { Way::Tunnel } else { Way::Udp })
+        let tunnel = self.shared().endpoint.router.tunnel(state.quic.remote_address());
+        state.stats(Instant::now(), if tunnel.is_some() { PacketTransport::Tunnel } else { PacketTransport::Udp })
     }
 
-    /// What the TLS handshake has agreed on.
+    /// Returns the parameters negotiated by the TLS handshake.
     pub(crate) fn handshake_data(&self) -> Option<Box<dyn Any>> {
         self.shared().lock().quic.crypto_session().handshake_data()
     }
@@ -174,7 +173,7 @@ impl Connection {
         self.shared().lock().quic.crypto_session().peer_identity()
     }
 
-    /// Keying material of this very TLS session (RFC 5705).
+    /// Exports keying material bound to this TLS session (RFC 5705).
     pub(crate) fn export_keying_material(
         &self,
         output: &mut [u8],
@@ -184,14 +183,14 @@ impl Connection {
         self.shared().lock().quic.crypto_session().export_keying_material(output, label, context)
     }
 
-    /// Most that may leave from now on, headers and repetitions included.
+    /// Caps the send rate, including headers and retransmissions.
     pub(crate) fn set_rate_max(&self, rate: Option<Bitrate>) {
         self.shared().with(|state| state.set_rate_max(Instant::now(), rate));
     }
 
-    /// What the path usually carries.
-    pub(crate) fn set_usual(&self, usual: Option<Usual>) {
-        self.shared().lock().forecast.handle_usual(usual);
+    /// Sets the path's typical bandwidth, which seeds the forecast.
+    pub(crate) fn set_typical_bandwidth(&self, usual: Option<TypicalBandwidth>) {
+        self.shared().lock().forecast.set_typical(usual);
     }
 
     pub(crate) fn set_receive_window(&self, window: VarInt) {
@@ -205,10 +204,10 @@ impl Connection {
         self.shared().with(|state| state.quic.set_max_concurrent_streams(dir, count));
     }
 
-    async fn open(&self, dir: Dir, class: Class) -> Result<StreamId, ConnectionError> {
+    async fn open(&self, dir: Dir, class: TrafficClass) -> Result<StreamId, ConnectionError> {
         self.shared()
             .wait(
-                |news| &news.room[dir as usize],
+                |notifiers| &notifiers.stream_credit[dir as usize],
                 |state| match &state.error {
                     Some(error) => Some(Err(error.clone())),
                     None => state.open(dir, class).map(Ok),
@@ -221,20 +220,20 @@ impl Connection {
         let accepted = self
             .shared()
             .wait(
-                |news| &news.opened[dir as usize],
+                |notifiers| &notifiers.opened[dir as usize],
                 |state| match state.quic.streams().accept(dir) {
                     Some(id) => Some(Ok(id)),
                     None => state.error.clone().map(Err),
                 },
             )
             .await;
-        // The peer may open another one.
+        // Wake the driver to grant the peer credit for another stream.
         self.shared().wake();
         accepted
     }
 }
 
-impl Drop for Handle {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.shared.close(VarInt::from_u32(0), Bytes::new());
     }

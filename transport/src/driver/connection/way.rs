@@ -1,28 +1,29 @@
-//! Which way a connection's packets go: over UDP or through TCP, and what follows for what is known of the path.
+//! Switches a connection between UDP and TCP, and resets its path estimates when that happens.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use novacron_transport_core::acp::Acp;
-use novacron_transport_core::fallback::{self, Action};
+use novacron_transport_core::fallback::{self, FallbackAction};
 use quinn::ConnectionError;
 
-use super::{Shared, State};
-use crate::driver::congestion::Path;
-use crate::driver::tunnel::{Tunnel, Wrap};
-use crate::driver::tunnels::Dialler;
+use super::{ConnectionShared, ConnectionState};
+use crate::driver::congestion::PathCongestion;
+use crate::driver::tunnel::{Tunnel, TunnelMode};
+use crate::driver::tunnels::TunnelConnector;
 
-/// Packets take another way from now on.
-pub(in crate::driver) struct Change {
-    pub(in crate::driver) action: Action,
-    dialler: Dialler,
-    /// The tunnel that they took before.
-    left: Option<Arc<Tunnel>>,
+/// A pending switch between UDP and TCP.
+pub(in crate::driver) struct TransportSwitch {
+    pub(in crate::driver) action: FallbackAction,
+    dialler: TunnelConnector,
+    /// The tunnel used until now.
+    old_tunnel: Option<Arc<Tunnel>>,
 }
 
-impl Shared {
-    /// A tunnel is there. Says whether it is still wanted: UDP may have come back meanwhile.
+impl ConnectionShared {
+    /// Adopts a newly opened tunnel. Returns `false` if it is no longer needed, for example because
+    /// UDP recovered.
     pub(in crate::driver) fn handle_tunnel_opened(
         &self,
         now: Instant,
@@ -31,24 +32,25 @@ impl Shared {
         self.with(|state| state.handle_tunnel_opened(now, tunnel))
     }
 
-    /// No tunnel could be opened.
+    /// Records that opening a tunnel failed.
     pub(in crate::driver) fn handle_no_tunnel(&self, now: Instant) {
         self.with(|state| state.handle_no_tunnel(now));
     }
 
-    /// A tunnel has ended. Nothing follows from one that was left before.
+    /// Records that a tunnel closed. Ignored unless it is the one in use.
     pub(in crate::driver) fn handle_tunnel_closed(&self, now: Instant, tunnel: &Arc<Tunnel>) {
         self.with(|state| {
             if state.tunnel.take_if(|own| Arc::ptr_eq(own, tunnel)).is_some() {
                 state.handle_no_tunnel(now);
-                state.take_other_way(now);
+                state.reset_path(now);
             }
         });
     }
 
-    /// A packet has come through the tunnel that `addr` stands for. QUIC follows nobody to another address during the
-    /// handshake. So a connection whose answers over UDP never arrived is given up without a word, and the peer's next
-    /// packet begins another.
+    /// Handles a handshake packet from the tunnel with address `addr`.
+    ///
+    /// QUIC does not allow migration during the handshake. If our UDP responses never arrived, this
+    /// connection is dropped silently, and the peer's next packet starts a new one.
     pub(in crate::driver) fn handle_tunnelled_from(&self, addr: SocketAddr) {
         let mut state = self.lock();
         let quic = &state.quic;
@@ -57,28 +59,28 @@ impl Shared {
             state.is_superseded = true;
             state.end(ConnectionError::TimedOut);
             drop(state);
-            self.news.announce_end();
+            self.notifiers.notify_closed();
             self.wake();
         }
     }
 
-    pub(super) fn change_way(self: &Arc<Self>, Change { action, dialler, left }: Change) {
-        if let Some(tunnel) = left {
-            self.endpoint.ways.undivert(dialler.addr, &tunnel);
+    pub(super) fn switch_transport(self: &Arc<Self>, TransportSwitch { action, dialler, old_tunnel }: TransportSwitch) {
+        if let Some(tunnel) = old_tunnel {
+            self.endpoint.router.remove_tunnel(dialler.addr, &tunnel);
         }
         match action {
-            Action::OpenTunnel | Action::OpenExpress => {
-                let wrap = if action == Action::OpenTunnel { Wrap::Tls } else { Wrap::Plain };
-                tokio::spawn(dialler.run(wrap, Arc::clone(&self.endpoint), Arc::clone(self)));
+            FallbackAction::OpenTunnel | FallbackAction::OpenFastPath => {
+                let mode = if action == FallbackAction::OpenTunnel { TunnelMode::Tls } else { TunnelMode::Plain };
+                tokio::spawn(dialler.run(mode, Arc::clone(&self.endpoint), Arc::clone(self)));
             }
-            Action::GoDirect => tracing::info!(to = %dialler.addr, "leaving TCP for UDP"),
-            // Done by the state itself.
-            Action::Probe => {}
+            FallbackAction::GoDirect => tracing::info!(to = %dialler.addr, "switching from TCP to UDP"),
+            // Already handled by `choose_transport`.
+            FallbackAction::Probe => {}
         }
     }
 }
 
-impl State {
+impl ConnectionState {
     /// See [`Shared::handle_tunnel_opened`].
     pub(in crate::driver) fn handle_tunnel_opened(
         &mut self,
@@ -91,16 +93,16 @@ impl State {
         let is_wanted = self.error.is_none()
             && matches!(
                 fallback.state(),
-                fallback::State::Tunnelled { .. } | fallback::State::Express
+                fallback::FallbackState::Tunnelled { .. } | fallback::FallbackState::FastPath
             );
         if is_wanted {
             self.tunnel = Some(Arc::clone(tunnel));
-            self.take_other_way(now);
+            self.reset_path(now);
         }
         is_wanted
     }
 
-    /// After a change of address another ACP may be in charge.
+    /// Picks up the new path's congestion controller if the peer's address changed.
     pub(super) fn follow_path(&mut self, now: Instant) {
         if self.remote != self.quic.remote_address() {
             self.remote = self.quic.remote_address();
@@ -108,33 +110,34 @@ impl State {
         }
     }
 
-    /// Packets take another path, even if the peer's address is the same.
+    /// Resets per-path estimates after a path change, with or without a new peer address.
     fn handle_new_path(&mut self, now: Instant) {
-        let old = std::mem::replace(&mut self.path, Path::of(&self.quic));
-        self.path.follow(now, &old);
+        let old = std::mem::replace(&mut self.path, PathCongestion::of(&self.quic));
+        self.path.take_over_from(now, &old);
         self.hedge.handle_new_path(self.since(now));
         self.forecast.handle_new_path();
     }
 
-    /// Packets go another way to the same address. It may carry larger ones, or only smaller ones, and what was lost
-    /// on the old one holds nothing up.
-    fn take_other_way(&mut self, now: Instant) {
+    /// Resets the path after a switch between UDP and TCP. The MTU may differ, and losses on the
+    /// old transport must not delay the new one.
+    fn reset_path(&mut self, now: Instant) {
         self.quic.path_changed(now);
         self.handle_new_path(now);
-        // What is due leaves at once.
+        // Trigger an immediate transmission.
         self.quic.ping();
     }
 
-    /// Whether packets have to go another way.
-    pub(in crate::driver) fn choose_way(&mut self, now: Instant) -> Option<Change> {
+    /// Polls the fallback state machine for a switch between UDP and TCP.
+    pub(in crate::driver) fn choose_transport(&mut self, now: Instant) -> Option<TransportSwitch> {
         let since = self.since(now);
         let (fallback, dialler) = self.fallback.as_mut()?;
         if self.error.is_some() {
             return None;
         }
         if fallback.wants_rtt() {
-            // The shortest: between busy hosts the usual one is their schedulers'.
-            let shortest = self.path.look(Acp::min_rtt);
+            // Use the minimum RTT, because scheduling delay dominates the smoothed RTT between busy
+            // hosts.
+            let shortest = self.path.with_acp(Acp::min_rtt);
             fallback.handle_rtt(if shortest.is_zero() {
                 self.quic.rtt()
             } else {
@@ -144,19 +147,19 @@ impl State {
         fallback.handle_timeout(since);
         let action = fallback.poll_action()?;
         let dialler = dialler.clone();
-        let left = match action {
-            Action::Probe => {
+        let old_tunnel = match action {
+            FallbackAction::Probe => {
                 self.probing = true;
                 self.quic.ping();
                 None
             }
-            Action::OpenTunnel | Action::OpenExpress => self.tunnel.take(),
-            Action::GoDirect => {
-                self.take_other_way(now);
+            FallbackAction::OpenTunnel | FallbackAction::OpenFastPath => self.tunnel.take(),
+            FallbackAction::GoDirect => {
+                self.reset_path(now);
                 self.tunnel.take()
             }
         };
-        Some(Change { action, dialler, left })
+        Some(TransportSwitch { action, dialler, old_tunnel })
     }
 
     pub(in crate::driver) fn handle_no_tunnel(&mut self, now: Instant) {

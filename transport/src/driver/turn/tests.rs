@@ -1,85 +1,85 @@
-//! What a turn sends, and when.
+//! Tests of the transmit path, in virtual time.
 
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Queue, Rate};
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::ass::Policy;
-use novacron_transport_core::pba::Reason;
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::ass::SchedulerPolicy;
+use novacron_transport_core::pba::PredictionBasis;
 
-use crate::driver::scene::{ACCEPTOR, DIALLER, Scene};
+use crate::driver::scene::{SERVER, CLIENT, Harness};
 
 fn path(rate: Bitrate, delay: Duration) -> LinkConfig {
     let queue = Queue::DropTail { bytes_max: usize::MAX };
     LinkConfig { rate: Rate::Constant(rate.0), delay, queue, ..LinkConfig::default() }
 }
 
-/// Each end writes bulk, or only the dialling one.
-fn scene(path: &LinkConfig, writers: usize) -> Scene {
-    let mut scene = Scene::new(path, 1);
-    (0..writers).for_each(|end| scene.write(end, Class::Bulk));
-    scene
+/// Returns a harness in which the client (`writers` = 1) or both peers (2) send bulk data.
+fn harness(path: &LinkConfig, writers: usize) -> Harness {
+    let mut harness = Harness::new(path, 1);
+    (0..writers).for_each(|end| harness.write(end, TrafficClass::Bulk));
+    harness
 }
 
 #[test]
-fn two_sides_with_full_windows_do_not_wait_for_each_other() {
+fn peers_with_full_windows_do_not_deadlock() {
     let (rate, span) = (Bitrate::mbit(2_000), Duration::from_millis(10));
-    let mut scene = scene(&path(rate, Duration::from_micros(50)), 2);
+    let mut harness = harness(&path(rate, Duration::from_micros(50)), 2);
     for _ in 0..16 {
-        let read: u64 = scene.read_in(span).iter().sum();
+        let read: u64 = harness.read_in(span).iter().sum();
         assert!(read > (rate * span).0 / 10, "{read} bytes in {span:?}");
     }
 }
 
 #[test]
-fn bulk_waits_with_the_driver_and_not_in_quic() {
-    let mut scene = scene(&path(Bitrate::mbit(1_000), Duration::from_millis(10)), 1);
-    scene.run(Duration::from_millis(600));
-    let handed = scene.ends[DIALLER].state().ass.sent(Class::Bulk);
-    let link = scene.network.borrow().udp[DIALLER].counters();
-    let left = scene.ends[ACCEPTOR].read_bytes() + link.entered_bytes - link.delivered_bytes;
+fn bulk_backlog_stays_in_driver_not_in_quinn() {
+    let mut harness = harness(&path(Bitrate::mbit(1_000), Duration::from_millis(10)), 1);
+    harness.run(Duration::from_millis(600));
+    let handed = harness.ends[CLIENT].state().ass.sent(TrafficClass::Bulk);
+    let link = harness.network.borrow().udp[CLIENT].counters();
+    let left = harness.ends[SERVER].read_bytes() + link.entered_bytes - link.delivered_bytes;
     assert!(handed > 30_000_000, "{handed}");
     assert!(handed < left + (64 << 10), "QUIC holds {} bytes", handed - left);
 }
 
 #[test]
-fn bulk_both_ways_fills_a_path_both_ways() {
+fn bidirectional_bulk_saturates_both_directions() {
     let paths = [(100, Duration::from_millis(10)), (500, Duration::from_micros(100))];
     for (rate, delay) in paths.map(|(mbit, delay)| (Bitrate::mbit(mbit), delay)) {
-        let mut scene = scene(&path(rate, delay), 2);
-        scene.run(Duration::from_millis(700));
+        let mut harness = harness(&path(rate, delay), 2);
+        harness.run(Duration::from_millis(700));
         for _ in 0..2 {
-            // Long beside the moments for which ACP sends less, to see what the path is without a queue.
+            // Long enough to average out ACP's pauses for measuring the minimum RTT.
             let span = Duration::from_millis(400);
-            let shares = scene.read_in(span).map(|read| read as f64 / (rate * span).0 as f64);
+            let shares = harness.read_in(span).map(|read| read as f64 / (rate * span).0 as f64);
             assert!(shares.iter().all(|share| *share > 0.8), "{rate}, {delay:?}: {shares:?}");
         }
     }
 }
 
-/// quinn-proto holds 1,024 gaps in a stream at most; here there are half as many again.
+/// Produces about 1,500 gaps in one stream, above quinn-proto's limit of 1,024.
 #[test]
-fn a_fast_long_path_may_lose_every_tenth_packet() {
+fn long_fast_path_tolerates_ten_percent_loss() {
     let loss = Loss::percent(10.0);
     let path = LinkConfig { loss, ..path(Bitrate::mbit(500), Duration::from_millis(150)) };
-    let mut scene = scene(&path, 1);
-    scene.run(Duration::from_secs(4));
-    let [_, read] = scene.read_in(Duration::from_secs(2));
+    let mut harness = harness(&path, 1);
+    harness.run(Duration::from_secs(4));
+    let [_, read] = harness.read_in(Duration::from_secs(2));
     assert!(read > 10_000_000, "{read} bytes");
 }
 
-const SHARED: [Class; 5] =
-    [Class::Event, Class::Console, Class::Telemetry, Class::Migration, Class::Bulk];
+const SHARED: [TrafficClass; 5] =
+    [TrafficClass::Event, TrafficClass::Console, TrafficClass::Telemetry, TrafficClass::Migration, TrafficClass::Bulk];
 
-/// 20 Mbit/s, 40 ms there and back, one packet of a hundred lost.
+/// A link with 20 Mbit/s, 40 ms RTT and 1 % loss.
 fn wide_area() -> LinkConfig {
     LinkConfig::path(Rate::mbps(20.0), Duration::from_millis(40), Loss::percent(1.0), 1.0)
 }
 
-/// What the acceptor has read of each class that the dialler writes.
-fn read_by_class(scene: &Scene) -> [u64; 5] {
-    let [dialler, acceptor] = &scene.ends;
+/// Returns the bytes that the server has read, per class.
+fn read_by_class(harness: &Harness) -> [u64; 5] {
+    let [dialler, acceptor] = &harness.ends;
     SHARED.map(|class| {
         let writer = dialler.writers.iter().find(|writer| writer.class == class).unwrap();
         acceptor.readers.get(&writer.id).map_or(0, |reader| reader.at)
@@ -88,14 +88,14 @@ fn read_by_class(scene: &Scene) -> [u64; 5] {
 
 #[test]
 fn busy_classes_share_a_lossy_path_by_their_weights() {
-    let mut scene = Scene::new(&wide_area(), 1);
-    SHARED.iter().for_each(|class| scene.write(DIALLER, *class));
-    scene.run(Duration::from_secs(2));
-    let before = read_by_class(&scene);
-    scene.run(Duration::from_secs(10));
-    let after = read_by_class(&scene);
+    let mut harness = Harness::new(&wide_area(), 1);
+    SHARED.iter().for_each(|class| harness.write(CLIENT, *class));
+    harness.run(Duration::from_secs(2));
+    let before = read_by_class(&harness);
+    harness.run(Duration::from_secs(10));
+    let after = read_by_class(&harness);
     let all: u64 = after.iter().sum::<u64>() - before.iter().sum::<u64>();
-    let weight = |class| f64::from(Policy::default().class(class).weight.get());
+    let weight = |class| f64::from(SchedulerPolicy::default().class(class).weight.get());
     let weights: f64 = SHARED.map(weight).iter().sum();
     for (at, class) in SHARED.into_iter().enumerate() {
         let share = (after[at] - before[at]) as f64 / all as f64;
@@ -105,20 +105,20 @@ fn busy_classes_share_a_lossy_path_by_their_weights() {
 }
 
 #[test]
-fn a_cap_holds_on_the_wire_in_every_second_and_is_used() {
+fn bandwidth_cap_is_respected_every_second_and_utilized() {
     for kbit in [500, 3_000, 12_000] {
-        let mut scene = Scene::new(&wide_area(), kbit);
+        let mut harness = Harness::new(&wide_area(), kbit);
         let cap = Bitrate(kbit * 1_000);
-        let now = scene.now;
-        scene.ends[DIALLER].state().set_rate_max(now, Some(cap));
-        SHARED.iter().for_each(|class| scene.write(DIALLER, *class));
+        let now = harness.now;
+        harness.ends[CLIENT].state().set_rate_max(now, Some(cap));
+        SHARED.iter().for_each(|class| harness.write(CLIENT, *class));
         let tenth = Duration::from_millis(100);
         let mut sent = Vec::new();
         for _ in 0..150 {
-            sent.push(scene.network.borrow().udp[DIALLER].counters().entered_bytes);
-            scene.run(tenth);
+            sent.push(harness.network.borrow().udp[CLIENT].counters().entered_bytes);
+            harness.run(tenth);
         }
-        // The handshake was before the cap.
+        // Skip the first second, because the handshake preceded the cap.
         let seconds = sent.windows(11).skip(10).map(|second| second[10] - second[0]);
         let most = seconds.max().unwrap() as f64;
         let allowed = (cap * Duration::from_secs(1)).0 as f64;
@@ -129,41 +129,42 @@ fn a_cap_holds_on_the_wire_in_every_second_and_is_used() {
 }
 
 #[test]
-fn samples_leave_in_time_at_95_percent_load() {
-    let mut scene = Scene::new(&wide_area(), 1);
-    let samples = scene.open(DIALLER, Class::Telemetry);
-    let others = [Class::Event, Class::Migration, Class::Bulk].map(|it| scene.open(DIALLER, it));
+fn telemetry_meets_deadlines_at_95_percent_load() {
+    let mut harness = Harness::new(&wide_area(), 1);
+    let samples = harness.open(CLIENT, TrafficClass::Telemetry);
+    let others = [TrafficClass::Event, TrafficClass::Migration, TrafficClass::Bulk].map(|it| harness.open(CLIENT, it));
     let step = Duration::from_millis(5);
     let offered = (Bitrate::mbit(20) * step).0 as usize * 95 / 100;
     for at in 0..2_000 {
-        let (now, dialler) = (scene.now, &mut scene.ends[DIALLER]);
-        // A third of it is telemetry, twice its share, and fresh for 100 ms; the rest comes in bursts.
+        let (now, dialler) = (harness.now, &mut harness.ends[CLIENT]);
+        // A third of the load is telemetry, twice its share, with a 100 ms deadline. The rest is
+        // bursty.
         dialler.put(now, samples, offered / 3, Some(now + Duration::from_millis(100)));
         for (other, writer) in others.into_iter().enumerate() {
             let is_busy = at / 50 % 3 == other;
             (0..if is_busy { 2 } else { 0 })
                 .for_each(|_| dialler.put(now, writer, offered / 3, None));
         }
-        scene.run(step);
+        harness.run(step);
     }
-    let deadlines = scene.ends[DIALLER].state().ass.deadlines(Class::Telemetry);
-    assert!(deadlines.kept > 1_900, "{deadlines:?}");
+    let deadlines = harness.ends[CLIENT].state().ass.deadlines(TrafficClass::Telemetry);
+    assert!(deadlines.met > 1_900, "{deadlines:?}");
     assert_eq!(deadlines.missed, 0, "{deadlines:?}");
 }
 
-/// Members learn what a link usually carries from what is measured on it, and only then.
+/// Members build a link's bandwidth profile only from measurements of a saturated path.
 #[test]
-fn a_path_is_measured_while_it_is_full_and_not_while_it_idles() {
-    let mut scene = Scene::new(&wide_area(), 1);
-    let prediction = |scene: &mut Scene| {
-        scene.run(Duration::from_secs(5));
-        let now = scene.now;
-        let state = scene.ends[DIALLER].state();
+fn bandwidth_is_measured_only_while_path_is_saturated() {
+    let mut harness = Harness::new(&wide_area(), 1);
+    let prediction = |harness: &mut Harness| {
+        harness.run(Duration::from_secs(5));
+        let now = harness.now;
+        let state = harness.ends[CLIENT].state();
         state.forecast.predictions(state.since(now))[0]
     };
-    assert_eq!(prediction(&mut scene).reason, Reason::Unknown);
-    scene.write(DIALLER, Class::Bulk);
-    let full = prediction(&mut scene);
-    assert!(matches!(full.reason, Reason::Measured(_)), "{full}");
+    assert_eq!(prediction(&mut harness).reason, PredictionBasis::Unknown);
+    harness.write(CLIENT, TrafficClass::Bulk);
+    let full = prediction(&mut harness);
+    assert!(matches!(full.reason, PredictionBasis::Measured(_)), "{full}");
     assert!(full.bandwidth > Bitrate::mbit(15), "{full}");
 }

@@ -1,120 +1,120 @@
-//! A VM whose policy adopts what people do to it on its host.
+//! Tests of the `on_drift = "adopt"` policy.
 
 use novacron_protocol::vm::OnDrift;
 
 use super::*;
-use crate::vm::Ending;
+use crate::vm::ShutoffReason;
 
-const OFF: (DomainState, Ending) = (DomainState::Off, Ending::ForcedOff);
-const ON: (DomainState, Ending) = (DomainState::On, Ending::Unknown);
+const OFF: (DomainState, ShutoffReason) = (DomainState::Off, ShutoffReason::ForcedOff);
+const ON: (DomainState, ShutoffReason) = (DomainState::On, ShutoffReason::Unknown);
 
-/// A host with one such VM, and a disk that keeps up.
-struct Scene {
-    host: Host,
+/// A host with one VM that adopts drift, and a journal that completes writes at once.
+struct DriftHarness {
+    host: HostReconciler,
     now: Duration,
     tasks: Vec<&'static str>,
 }
 
-fn adopting(revision: u64, target: Target) -> DesiredVm {
+fn adopting(revision: u64, target: TargetState) -> DesiredVm {
     let mut vm = DesiredVm { revision: Generation(revision), target, ..desired_vm(1) };
     vm.spec.on_drift = OnDrift::Adopt;
     vm
 }
 
-impl Scene {
-    fn new(vm: DesiredVm, seen: (DomainState, Ending)) -> Self {
-        let journal = Journal { desired: set(1, vec![vm]), ..Journal::default() };
+impl DriftHarness {
+    fn new(vm: DesiredVm, seen: (DomainState, ShutoffReason)) -> Self {
+        let journal = JournalState { desired: set(1, vec![vm]), ..JournalState::default() };
         let now = Duration::ZERO;
-        let mut scene = Self { host: Host::new(now, journal), now, tasks: Vec::new() };
-        scene.pass(0).see(seen);
-        scene
+        let mut harness = Self { host: HostReconciler::new(now, journal), now, tasks: Vec::new() };
+        harness.advance(0).observe(seen);
+        harness
     }
 
     fn running() -> Self {
-        Self::new(adopting(1, Target::Running), ON)
+        Self::new(adopting(1, TargetState::Running), ON)
     }
 
-    fn see(&mut self, (state, ending): (DomainState, Ending)) -> &mut Self {
-        self.host.handle_observed(self.now, &[Domain { ending, ..Domain::new(vm_id(1), state) }]);
-        self.pass(0)
+    fn observe(&mut self, (state, shutoff_reason): (DomainState, ShutoffReason)) -> &mut Self {
+        self.host.handle_observed(self.now, &[DomainInfo { shutoff_reason, ..DomainInfo::new(vm_id(1), state) }]);
+        self.advance(0)
     }
 
-    fn tell(&mut self, revision: u64, target: Target) -> &mut Self {
+    fn set_target(&mut self, revision: u64, target: TargetState) -> &mut Self {
         self.host
             .handle_desired(self.now, set(revision, vec![adopting(revision, target)]))
             .unwrap();
-        self.pass(0)
+        self.advance(0)
     }
 
-    fn pass(&mut self, seconds: u64) -> &mut Self {
+    fn advance(&mut self, seconds: u64) -> &mut Self {
         self.now += Duration::from_secs(seconds);
         self.host.handle_timeout(self.now);
         while let Some(action) = self.host.poll_action() {
             match action {
-                Action::Persist(_) => self.host.handle_persisted(self.now),
-                Action::Perform { task, .. } => self.tasks.push(task.as_str()),
-                Action::Observe | Action::Abandon { .. } => {}
+                HostAction::WriteJournal(_) => self.host.handle_persisted(self.now),
+                HostAction::Perform { task, .. } => self.tasks.push(task.as_str()),
+                HostAction::Observe | HostAction::Abandon { .. } => {}
             }
         }
         self
     }
 
-    /// What is ordered and what was done, a while later.
-    fn outcome(&mut self) -> (Option<Target>, Vec<&'static str>) {
-        self.pass(5);
-        (self.host.order(vm_id(1)).map(|order| order.target), self.tasks.clone())
+    /// Advances the clock by 5 s, and returns the active override and the tasks run so far.
+    fn outcome(&mut self) -> (Option<TargetState>, Vec<&'static str>) {
+        self.advance(5);
+        (self.host.local_override(vm_id(1)).map(|order| order.target), self.tasks.clone())
     }
 }
 
 #[test]
-fn what_somebody_did_becomes_an_order_and_nothing_undoes_it() {
-    let mut scene = Scene::running();
+fn external_state_change_becomes_a_local_override() {
+    let mut harness = DriftHarness::running();
     for (seen, target) in [
-        ((DomainState::Paused, Ending::Unknown), Target::Paused),
-        (ON, Target::Running),
-        ((DomainState::Off, Ending::PoweredOff), Target::Stopped),
-        ((DomainState::Held, Ending::Unknown), Target::Running),
-        (OFF, Target::Stopped),
+        ((DomainState::Paused, ShutoffReason::Unknown), TargetState::Paused),
+        (ON, TargetState::Running),
+        ((DomainState::Off, ShutoffReason::PoweredOff), TargetState::Stopped),
+        ((DomainState::Blocked, ShutoffReason::Unknown), TargetState::Running),
+        (OFF, TargetState::Stopped),
     ] {
-        assert_eq!(scene.see(seen).outcome(), (Some(target), vec![]), "{seen:?}");
+        assert_eq!(harness.observe(seen).outcome(), (Some(target), vec![]), "{seen:?}");
     }
 }
 
 #[test]
-fn a_crash_and_a_reboot_of_the_host_are_nobodys_wish() {
-    let crashed = (DomainState::Off, Ending::Crashed);
-    assert_eq!(Scene::running().see(crashed).outcome(), (None, vec!["prepare"]));
-    assert_eq!(Scene::new(adopting(1, Target::Running), OFF).outcome(), (None, vec!["prepare"]));
+fn guest_crash_and_host_reboot_are_not_adopted() {
+    let crashed = (DomainState::Off, ShutoffReason::Crashed);
+    assert_eq!(DriftHarness::running().observe(crashed).outcome(), (None, vec!["prepare"]));
+    assert_eq!(DriftHarness::new(adopting(1, TargetState::Running), OFF).outcome(), (None, vec!["prepare"]));
 }
 
 #[test]
-fn a_vm_that_is_stopped_and_started_runs_however_late_the_members_hear_of_it() {
-    assert_eq!(Scene::running().see(OFF).pass(1).see(ON).outcome(), (None, vec![]));
-    let mut scene = Scene::running();
-    scene.see(OFF).pass(2).see(ON).tell(2, Target::Stopped);
-    assert_eq!(scene.outcome(), (Some(Target::Running), vec![]));
+fn external_stop_then_start_leaves_the_vm_running() {
+    assert_eq!(DriftHarness::running().observe(OFF).advance(1).observe(ON).outcome(), (None, vec![]));
+    let mut harness = DriftHarness::running();
+    harness.observe(OFF).advance(2).observe(ON).set_target(2, TargetState::Stopped);
+    assert_eq!(harness.outcome(), (Some(TargetState::Running), vec![]));
 }
 
 #[test]
-fn what_is_asked_for_meanwhile_is_newer() {
+fn explicit_request_supersedes_pending_drift() {
     let started = (None, vec!["prepare"]);
-    assert_eq!(Scene::running().see(OFF).tell(2, Target::Running).outcome(), started);
-    let mut scene = Scene::running();
-    scene.see(OFF).host.handle_order(MS, vm_id(1), Target::Running, StopMode::Graceful).unwrap();
-    assert_eq!(scene.outcome(), (Some(Target::Running), vec!["prepare"]));
+    assert_eq!(DriftHarness::running().observe(OFF).set_target(2, TargetState::Running).outcome(), started);
+    let mut harness = DriftHarness::running();
+    harness.observe(OFF).host.handle_override(MS, vm_id(1), TargetState::Running, StopMode::Graceful).unwrap();
+    assert_eq!(harness.outcome(), (Some(TargetState::Running), vec!["prepare"]));
 }
 
 #[test]
-fn nobody_starts_a_vm_whose_host_has_no_lease() {
-    let mut vm = adopting(1, Target::Stopped);
+fn external_start_without_a_lease_is_reverted() {
+    let mut vm = adopting(1, TargetState::Stopped);
     vm.spec.ha = HaPolicy::Restart;
-    assert_eq!(Scene::new(vm, OFF).see(ON).outcome(), (None, vec!["destroy"]));
+    assert_eq!(DriftHarness::new(vm, OFF).observe(ON).outcome(), (None, vec!["destroy"]));
 }
 
 #[test]
-fn a_start_while_the_stop_is_on_its_way_to_the_disk_is_not_undone() {
-    let mut scene = Scene::running();
-    scene.see(OFF).now += Duration::from_secs(2);
-    scene.host.handle_timeout(scene.now);
-    assert_eq!(scene.see(ON).outcome(), (Some(Target::Running), vec![]));
+fn start_while_the_stop_is_being_journaled_is_adopted() {
+    let mut harness = DriftHarness::running();
+    harness.observe(OFF).now += Duration::from_secs(2);
+    harness.host.handle_timeout(harness.now);
+    assert_eq!(harness.observe(ON).outcome(), (Some(TargetState::Running), vec![]));
 }

@@ -1,12 +1,12 @@
-//! `novacron-link calibrate`: every cell of the matrix, or a part of it.
+//! `novacron-link calibrate`: measures the emulator's accuracy over a matrix of rate, RTT and loss.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_emulator::calibration::{Cell, Measured, measure_long_loss};
+use novacron_emulator::calibration::{CalibrationCase, CalibrationResult, measure_long_loss};
 
-/// Which cells; all of them by default. The machine should have nothing else to do.
+/// Link parameters to calibrate. Run on an otherwise idle machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CalibrateArguments {
     /// Rates in 10^6 bit/s
@@ -18,10 +18,10 @@ pub(crate) struct CalibrateArguments {
     /// Losses in percent
     #[arg(long, value_delimiter = ',', default_values_t = [0.0, 0.1, 1.0, 5.0])]
     loss: Vec<f64>,
-    /// Milliseconds that each stream lasts
+    /// Duration of each probe stream in milliseconds
     #[arg(long, default_value_t = 1_500)]
     length: u64,
-    /// Leave the long runs out, which tell 2 % of a loss from chance
+    /// Skip the long runs that measure the loss rate to within 2 %
     #[arg(long)]
     no_long_loss: bool,
 }
@@ -33,9 +33,9 @@ pub(crate) fn run(arguments: &CalibrateArguments) -> Result<ExitCode> {
         for rtt in &arguments.rtt {
             for loss_percent in &arguments.loss {
                 let rtt = Duration::from_millis(*rtt);
-                let cell = Cell { mbps: *mbps, rtt, loss_percent: *loss_percent };
+                let cell = CalibrationCase { mbps: *mbps, rtt, loss_percent: *loss_percent };
                 let measured = cell.measure(Duration::from_millis(arguments.length))?;
-                let is_within = measured.is_within(BAND);
+                let is_within = measured.is_within(TOLERANCE);
                 misses += usize::from(!is_within);
                 println!("{}", row(&measured, if is_within { "ok" } else { "MISS" }));
             }
@@ -45,20 +45,20 @@ pub(crate) fn run(arguments: &CalibrateArguments) -> Result<ExitCode> {
     for asked in losses {
         let measured = measure_long_loss(*asked)?;
         let error = measured / asked - 1.0;
-        let verdict = if error.abs() <= BAND { "ok" } else { "MISS" };
-        misses += usize::from(error.abs() > BAND);
+        let grade = if error.abs() <= TOLERANCE { "ok" } else { "MISS" };
+        misses += usize::from(error.abs() > TOLERANCE);
         let error = error * 100.0;
-        println!("long run: loss {asked} % measured {measured:.4} % ({error:+.2} %) {verdict}");
+        println!("long run: loss {asked} % measured {measured:.4} % ({error:+.2} %) {grade}");
     }
-    println!("{misses} outside of 2 %");
+    println!("{misses} measurements outside the 2 % tolerance");
     Ok(if misses == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn row(measured: &Measured, verdict: &str) -> String {
-    let asked = measured.asked;
+fn row(measured: &CalibrationResult, grade: &str) -> String {
+    let asked = measured.configured;
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     format!(
-        "| {:>4} | {:>3} | {:>4} | {:>7.2} | {:>+6.2} % | {:>8.3} | {:>+6.2} % | {:>5.0} | {:>7.4} | {:>+5.1} | {:>4} | {:>5} | {:>4} | {verdict} |",
+        "| {:>4} | {:>3} | {:>4} | {:>7.2} | {:>+6.2} % | {:>8.3} | {:>+6.2} % | {:>5.0} | {:>7.4} | {:>+5.1} | {:>4} | {:>5} | {:>4} | {grade} |",
         asked.mbps,
         ms(asked.rtt),
         asked.loss_percent,
@@ -66,7 +66,7 @@ fn row(measured: &Measured, verdict: &str) -> String {
         measured.rate_error() * 100.0,
         ms(measured.rtt),
         measured.rtt_error() * 100.0,
-        measured.own_rtt.as_secs_f64() * 1e6,
+        measured.loopback_rtt.as_secs_f64() * 1e6,
         measured.loss_percent,
         measured.loss_deviations(),
         measured.stray,
@@ -75,7 +75,7 @@ fn row(measured: &Measured, verdict: &str) -> String {
     )
 }
 
-const BAND: f64 = 0.02;
+const TOLERANCE: f64 = 0.02;
 const HEADER: &str = "\
-| Mbit/s | RTT ms | loss % | Mbit/s measured | error | RTT ms measured | error | ends' own us | loss % measured | sigmas | stray | late 1 ms | overrun | |
+| Mbit/s | RTT ms | loss % | Mbit/s measured | error | RTT ms measured | error | loopback RTT us | loss % measured | sigmas | stray | late 1 ms | overrun | |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|---|";

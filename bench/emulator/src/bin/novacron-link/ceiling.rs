@@ -1,4 +1,4 @@
-//! `novacron-link ceiling`: rates one above the other, until the machine does not keep up.
+//! `novacron-link ceiling`: raises the link rate until the machine cannot keep up.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -6,28 +6,28 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::ValueEnum;
-use novacron_emulator::probe::datagrams::{self, Stream};
+use novacron_emulator::probe::datagrams::{self, DatagramStream};
 use novacron_emulator::probe::tcp;
 use novacron_emulator::{Direction, Emulator, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
 
-/// Which rates; the machine should have nothing else to do.
+/// Rates and senders to try. Run on an otherwise idle machine.
 #[derive(Debug, clap::Args)]
 pub(crate) struct CeilingArguments {
-    /// Rates in 10^6 bit/s, tried in this order up to the first that is missed
+    /// Rates in 10^6 bit/s, tried in order until one is not reached
     #[arg(long, value_delimiter = ',', default_values_t = RATES_MBPS)]
     rate: Vec<f64>,
-    /// Only these senders
+    /// Use only these senders
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Sender::ALL)]
     only: Vec<Sender>,
 }
 
-/// What fills the link.
+/// Traffic source that saturates the link.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Sender {
-    /// A datagram in each system call
+    /// UDP with one datagram per system call
     Udp,
-    /// 40 datagrams in each
+    /// UDP with 40 datagrams per system call (GSO)
     UdpOffload,
     /// Kernel TCP with CUBIC
     Tcp,
@@ -36,7 +36,7 @@ enum Sender {
 impl Sender {
     const ALL: [Self; 3] = [Self::Udp, Self::UdpOffload, Self::Tcp];
 
-    /// 10^6 bit/s of IP packets that come out.
+    /// Returns the delivered rate in 10^6 bit/s, including IP headers.
     fn measure(self, link: &Emulator, mbps: f64) -> Result<f64> {
         match self {
             Self::Udp => udp(link, mbps, 1),
@@ -65,19 +65,19 @@ pub(crate) fn run(arguments: &CeilingArguments) -> Result<ExitCode> {
     );
     println!("|---|---|---|---|---|---|---|---|");
     for sender in &arguments.only {
-        climb(*sender, &arguments.rate)?;
+        measure_rates(*sender, &arguments.rate)?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn udp(link: &Emulator, mbps: f64, batch: usize) -> Result<f64> {
     let bits_per_second = (mbps * 1.05e6) as u64;
-    let stream = Stream { bits_per_second, packet_bytes: 1_500, batch, length: LENGTH };
+    let stream = DatagramStream { bits_per_second, packet_bytes: 1_500, batch, length: LENGTH };
     Ok(datagrams::run(link, stream)?.mbps())
 }
 
-/// Tells what each rate gives, up to the first one that misses it.
-fn climb(sender: Sender, rates: &[f64]) -> Result<()> {
+/// Prints the throughput at each rate, stopping at the first rate that is not reached.
+fn measure_rates(sender: Sender, rates: &[f64]) -> Result<()> {
     for mbps in rates.iter().copied() {
         let config = LinkConfig::path(Rate::mbps(mbps), RTT, Loss::None, 2.0);
         let link = Setup::symmetric(config, 1).create()?;
@@ -101,5 +101,5 @@ const RATES_MBPS: [f64; 8] = [100.0, 500.0, 1_000.0, 1_500.0, 2_000.0, 3_000.0, 
 const RTT: Duration = Duration::from_millis(10);
 const WARM_UP: Duration = Duration::from_secs(1);
 const LENGTH: Duration = Duration::from_secs(2);
-/// Of 1,500 bytes, with the time stamps that Linux sends.
+/// TCP payload of a 1,500-byte packet with the timestamp option.
 const TCP_PAYLOAD_BYTES: f64 = 1_448.0;

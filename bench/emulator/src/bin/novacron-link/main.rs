@@ -1,4 +1,4 @@
-//! `novacron-link`: an emulated link by hand, and the emulator's proof against itself.
+//! `novacron-link`: creates emulated links for manual tests and calibrates the emulator.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,7 @@ mod calibrate;
 mod ceiling;
 mod run;
 
-/// An emulated link between two network namespaces
+/// Emulate a network link between two network namespaces
 #[derive(Debug, Parser)]
 #[command(name = "novacron-link", version)]
 struct Arguments {
@@ -19,13 +19,13 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a link, and run a command at one of its ends or wait for Ctrl-C
+    /// Create a link, then run a command at one of its ends or wait for Ctrl-C
     Run(run::RunArguments),
-    /// Measure rate, delay and loss of the link, and compare with what was asked for
+    /// Measure the link's rate, delay and loss and compare them with its configuration
     Calibrate(calibrate::CalibrateArguments),
-    /// Find the highest rate that this machine carries within 2 %
+    /// Find the highest rate that this machine emulates to within 2 %
     Ceiling(ceiling::CeilingArguments),
-    /// Remove what killed programs left behind
+    /// Remove network namespaces left behind by killed emulators
     Sweep,
 }
 

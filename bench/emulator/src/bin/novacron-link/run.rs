@@ -1,4 +1,4 @@
-//! `novacron-link run`: a link for as long as a command, or until Ctrl-C.
+//! `novacron-link run`: keeps a link up while a command runs, or until Ctrl-C.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -10,31 +10,31 @@ use clap::ValueEnum;
 use novacron_emulator::{Direction, Emulator, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Queue, Rate, trace};
 
-/// A link that is the same both ways.
+/// Parameters of a symmetric link.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArguments {
-    /// 10^6 bit/s of IP packets [default: no limit]
+    /// Link rate in 10^6 bit/s, including IP headers [default: no limit]
     #[arg(long, value_name = "MBPS", conflicts_with = "trace")]
     rate: Option<f64>,
-    /// Bandwidth over time: a file of lines `run,second,mbps`
+    /// Replay a bandwidth trace from a CSV file with columns `run,second,mbps`
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Which run of the trace
+    /// ID of the run to replay from the trace file
     #[arg(long, value_name = "RUN", default_value_t = 0, requires = "trace")]
     trace_run: u32,
     /// Round-trip time in milliseconds, half of it each way
     #[arg(long, value_name = "MS", default_value_t = 0.0)]
     rtt: f64,
-    /// Up to this many milliseconds more, each way
+    /// Maximum extra one-way delay in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 0.0)]
     jitter: f64,
-    /// Percent of the packets that are lost, each way
+    /// Packet loss per direction, in percent
     #[arg(long, value_name = "PERCENT", default_value_t = 0.0)]
     loss: f64,
-    /// Lose them in bursts of this many packets on average
+    /// Lose packets in bursts of this mean length
     #[arg(long, value_name = "PACKETS")]
     burst: Option<f64>,
-    /// Buffer, in products of rate and round-trip time
+    /// Queue size as a multiple of the bandwidth-delay product
     #[arg(long, value_name = "BDP", default_value_t = 1.0)]
     buffer: f64,
     /// Keep the queue short with CoDel
@@ -43,21 +43,21 @@ pub(crate) struct RunArguments {
     /// Drop all UDP
     #[arg(long)]
     block_udp: bool,
-    /// Bytes that the link carries, below the devices' 1,500 a black hole
+    /// Path MTU in bytes; a value below 1,500 creates an MTU black hole
     #[arg(long, value_name = "BYTES", default_value_t = 1_500)]
     mtu: usize,
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Where the command runs
-    #[arg(long, value_enum, default_value_t = Where::A)]
-    at: Where,
+    /// End of the link at which the command runs
+    #[arg(long, value_enum, default_value_t = LinkSide::A)]
+    at: LinkSide,
     /// Program and arguments [default: wait for Ctrl-C]
     #[arg(last = true)]
     command: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Where {
+enum LinkSide {
     A,
     B,
 }
@@ -78,17 +78,17 @@ pub(crate) fn run(arguments: &RunArguments) -> Result<ExitCode> {
         }
     };
     let end = match arguments.at {
-        Where::A => link.a(),
-        Where::B => link.b(),
+        LinkSide::A => link.a(),
+        LinkSide::B => link.b(),
     };
     let status = end.command(program).args(rest).status();
     let status = status.with_context(|| format!("start {program}"))?;
-    tell(&link);
+    print_traffic(&link);
     let code = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
     Ok(ExitCode::from(code))
 }
 
-fn tell(link: &Emulator) {
+fn print_traffic(link: &Emulator) {
     for (name, direction) in [("a to b", Direction::AToB), ("b to a", Direction::BToA)] {
         let traffic = link.traffic(direction);
         let counters = traffic.link;

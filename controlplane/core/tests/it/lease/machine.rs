@@ -1,75 +1,74 @@
-//! A hypervisor machine: the real core of an agent, its journal and lease file, a slow libvirt, and a
-//! guard that kills when the lease ends.
+//! A simulated host: the real agent core, its journal and lease file, a slow libvirt, and a fencer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_agent_core::{Action, Domain, DomainState, Host, Journal, Outcome, Persist, Task};
+use novacron_agent_core::{HostAction, DomainInfo, DomainState, HostReconciler, JournalState, TaskOutcome, JournalUpdate, VmTask};
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
-use novacron_protocol::lease::{KILL_LEAD, LIFE};
+use novacron_protocol::lease::{KILL_MARGIN, TTL};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::agent::Heartbeat;
 use novacron_protocol::{Millis, VmId};
 
-use super::{Dice, Drift, Mail, STEP};
+use super::{SimRng, DriftingClock, Packet, STEP};
 
 pub(crate) struct Machine {
-    clock: Drift,
+    clock: DriftingClock,
     now: u64,
     booted_at: u64,
-    /// Until when it has no power, no network, no agent, an agent that hangs.
+    /// End times of the current power cut, partition, agent crash and agent hang.
     off_until: u64,
     pub(crate) cut_until: u64,
     dead_until: u64,
     pub(crate) frozen_until: u64,
-    /// Number of the agent's process: what was sent to an earlier one is lost.
-    pub(crate) life: u32,
+    /// Counts agent restarts. Messages sent to an earlier process are lost.
+    pub(crate) incarnation: u32,
     cuts: u32,
-    host: Option<Host>,
-    disk: Journal,
-    /// What the lease file says.
-    answered: Option<Duration>,
+    host: Option<HostReconciler>,
+    disk: JournalState,
+    /// The lease start recorded in the lease file.
+    lease_start: Option<Duration>,
     guarded: BTreeMap<VmId, Option<Duration>>,
     domains: BTreeMap<VmId, DomainState>,
-    /// Calls to libvirt, which end whatever becomes of the agent.
-    calls: Vec<(u64, u32, VmId, Task)>,
-    ended: Vec<(VmId, Outcome)>,
-    writing: Option<(u64, Persist)>,
-    looking: Option<u64>,
-    heard: Vec<Heard>,
-    /// The leader that the agent believes in.
+    /// libvirt calls in progress. They complete even if the agent dies.
+    calls: Vec<(u64, u32, VmId, VmTask)>,
+    ended: Vec<(VmId, TaskOutcome)>,
+    writing: Option<(u64, JournalUpdate)>,
+    polling: Option<u64>,
+    received: Vec<Received>,
+    /// The member that the agent considers the leader.
     leader: usize,
     next_beat: u64,
     reported: Option<(usize, u32, u64)>,
 }
 
-enum Heard {
+enum Received {
     Lease(Duration),
     Desired(DesiredSet),
 }
 
 impl Machine {
-    pub(crate) fn new(dice: &mut Dice) -> Self {
+    pub(crate) fn new(rng: &mut SimRng) -> Self {
         Self {
-            clock: Drift::new(dice),
+            clock: DriftingClock::new(rng),
             now: 0,
             booted_at: 0,
             off_until: 0,
             cut_until: 0,
             dead_until: 0,
             frozen_until: 0,
-            life: 0,
+            incarnation: 0,
             cuts: 0,
             host: None,
-            disk: Journal::default(),
-            answered: None,
+            disk: JournalState::default(),
+            lease_start: None,
             guarded: BTreeMap::new(),
             domains: BTreeMap::new(),
             calls: Vec::new(),
             ended: Vec::new(),
             writing: None,
-            looking: None,
-            heard: Vec::new(),
+            polling: None,
+            received: Vec::new(),
             leader: 0,
             next_beat: 0,
             reported: None,
@@ -88,24 +87,24 @@ impl Machine {
         self.domains.get(&vm) == Some(&DomainState::On)
     }
 
-    /// When the lease that it holds is over, in true time.
+    /// Expiry of the host's lease, in simulation time.
     pub(crate) fn lease_ends(&self) -> u64 {
-        let ends = self.answered.map_or(Duration::ZERO, |sent| sent + LIFE);
+        let ends = self.lease_start.map_or(Duration::ZERO, |sent| sent + TTL);
         let left = ends.saturating_sub(self.clock()).as_millis() as u64;
-        // By the slowest clock there is.
+        // Convert with the slowest possible clock rate.
         self.now + left * 99_550 / 100_000
     }
 
     pub(crate) fn kill_agent(&mut self, until: u64) {
         self.dead_until = until;
         self.host = None;
-        self.life += 1;
-        (self.writing, self.looking) = (None, None);
+        self.incarnation += 1;
+        (self.writing, self.polling) = (None, None);
         self.ended.clear();
-        self.heard.clear();
+        self.received.clear();
     }
 
-    /// Guests die; disks stay.
+    /// Cuts the power, which stops all guests and keeps their disks.
     pub(crate) fn lose_power(&mut self, until: u64) {
         self.kill_agent(until);
         self.off_until = until;
@@ -115,35 +114,35 @@ impl Machine {
         }
     }
 
-    /// A new one for each process and each cut of the cable.
+    /// A session id that changes with each agent restart and each partition.
     pub(crate) fn session(&self) -> u32 {
-        self.life * 10_000 + self.cuts
+        self.incarnation * 10_000 + self.cuts
     }
 
-    /// Sends something to or from here, unless the cable is cut.
+    /// Sends a message to or from this host. Returns false if the host is unreachable.
     pub(crate) fn send(
         &self,
         now: u64,
-        dice: &mut Dice,
-        mail: &mut Vec<(u64, Mail)>,
-        what: Mail,
+        rng: &mut SimRng,
+        mail: &mut Vec<(u64, Packet)>,
+        message: Packet,
     ) -> bool {
         let is_up = now >= self.cut_until && now >= self.off_until && self.host.is_some();
         if is_up {
-            mail.push((now + dice.span(100, 5_000), what));
+            mail.push((now + rng.span(100, 5_000), message));
         }
         is_up
     }
 
-    pub(crate) fn hear_lease(&mut self, life: u32, sent: Duration) {
-        if life == self.life && self.now >= self.cut_until {
-            self.heard.push(Heard::Lease(sent));
+    pub(crate) fn receive_lease(&mut self, incarnation: u32, sent: Duration) {
+        if incarnation == self.incarnation && self.now >= self.cut_until {
+            self.received.push(Received::Lease(sent));
         }
     }
 
-    pub(crate) fn hear_desired(&mut self, life: u32, set: DesiredSet) {
-        if life == self.life && self.now >= self.cut_until {
-            self.heard.push(Heard::Desired(set));
+    pub(crate) fn receive_desired(&mut self, incarnation: u32, set: DesiredSet) {
+        if incarnation == self.incarnation && self.now >= self.cut_until {
+            self.received.push(Received::Desired(set));
         }
     }
 
@@ -152,8 +151,8 @@ impl Machine {
         at: usize,
         now: u64,
         newest: usize,
-        dice: &mut Dice,
-        mail: &mut Vec<(u64, Mail)>,
+        rng: &mut SimRng,
+        mail: &mut Vec<(u64, Packet)>,
     ) {
         if self.now < self.cut_until && now >= self.cut_until {
             self.cuts += 1;
@@ -161,69 +160,69 @@ impl Machine {
         self.now = now;
         if now < self.off_until {
             self.booted_at = now;
-            // The lease was of another boot.
-            self.answered = None;
+            // A lease does not survive a reboot.
+            self.lease_start = None;
             self.guarded.values_mut().for_each(|since| *since = None);
             return;
         }
         self.libvirt();
-        self.guard(dice);
+        self.fence(rng);
         if now < self.dead_until || now < self.frozen_until {
             return;
         }
         let clock = self.clock();
         if self.host.is_none() {
-            let mut host = Host::new(clock, self.disk.clone());
-            if let Some(answered) = self.answered {
-                host.handle_lease(clock, answered);
+            let mut host = HostReconciler::new(clock, self.disk.clone());
+            if let Some(lease_start) = self.lease_start {
+                host.handle_lease(clock, lease_start);
             }
             self.host = Some(host);
             self.reported = None;
         }
-        // It hears of a new leader after a while, and of the end of an old one.
-        if self.leader != newest && dice.one_in(20) {
+        // The agent learns of a leader change after a random delay.
+        if self.leader != newest && rng.one_in(20) {
             self.leader = newest;
         }
         self.agent(clock);
-        self.act(dice);
-        self.speak(at, clock, dice, mail);
+        self.act(rng);
+        self.send_updates(at, clock, rng, mail);
     }
 
     fn clock(&self) -> Duration {
         self.clock.after(self.now - self.booted_at)
     }
 
-    /// Ends calls whose time has come.
+    /// Completes the libvirt calls that are due.
     fn libvirt(&mut self) {
         let now = self.now;
         let calls = std::mem::take(&mut self.calls);
         let (due, later): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.0 <= now);
         self.calls = later;
-        for (_, life, vm, task) in due {
+        for (_, incarnation, vm, task) in due {
             match task {
-                Task::Prepare(_) | Task::Shutdown => {}
-                Task::Define(_) => {
+                VmTask::Prepare(_) | VmTask::Shutdown => {}
+                VmTask::Define(_) => {
                     self.domains.entry(vm).or_insert(DomainState::Off);
                 }
-                Task::Start => drop(self.domains.insert(vm, DomainState::On)),
-                Task::Destroy => drop(self.domains.insert(vm, DomainState::Off)),
-                Task::Remove(_) => drop(self.domains.remove(&vm)),
-                other => unreachable!("nobody asks for {other:?}"),
+                VmTask::Start => drop(self.domains.insert(vm, DomainState::On)),
+                VmTask::Destroy => drop(self.domains.insert(vm, DomainState::Off)),
+                VmTask::Remove(_) => drop(self.domains.remove(&vm)),
+                other => unreachable!("unexpected task {other:?}"),
             }
-            if life == self.life {
-                self.ended.push((vm, Outcome::Done));
+            if incarnation == self.incarnation {
+                self.ended.push((vm, TaskOutcome::Done));
             }
         }
     }
 
-    /// Looks every 200 ms.
-    fn guard(&mut self, dice: &mut Dice) {
-        let (clock, answered) = (self.clock(), self.answered);
-        if !dice.one_in(200 / STEP) {
+    /// Runs the fencer, on average every 200 ms.
+    fn fence(&mut self, rng: &mut SimRng) {
+        let (clock, lease_start) = (self.clock(), self.lease_start);
+        if !rng.one_in(200 / STEP) {
             return;
         }
         let is_over = |since: &Option<Duration>| {
-            answered.max(*since).is_none_or(|begin| begin + (LIFE - KILL_LEAD) <= clock)
+            lease_start.max(*since).is_none_or(|begin| begin + (TTL - KILL_MARGIN) <= clock)
         };
         for (vm, state) in &mut self.domains {
             if self.guarded.get(vm).is_some_and(is_over) && *state == DomainState::On {
@@ -235,16 +234,16 @@ impl Machine {
         }
     }
 
-    /// Feeds the agent's core with all that has happened.
+    /// Feeds pending events to the agent core.
     fn agent(&mut self, clock: Duration) {
         let Some(host) = &mut self.host else { return };
-        for heard in self.heard.drain(..) {
-            match heard {
-                Heard::Lease(sent) => {
-                    self.answered = self.answered.max(Some(sent));
+        for received in self.received.drain(..) {
+            match received {
+                Received::Lease(sent) => {
+                    self.lease_start = self.lease_start.max(Some(sent));
                     host.handle_lease(clock, sent);
                 }
-                Heard::Desired(set) => drop(host.handle_desired(clock, set)),
+                Received::Desired(set) => drop(host.handle_desired(clock, set)),
             }
         }
         for (vm, outcome) in self.ended.drain(..) {
@@ -253,11 +252,11 @@ impl Machine {
         if let Some((_, change)) = self.writing.take_if(|(at, _)| *at <= self.now) {
             self.disk.apply(&change);
             host.handle_persisted(clock);
-            self.guarded = host.guarded().map(|(vm, since)| (vm.id, since)).collect();
+            self.guarded = host.protected().map(|(vm, since)| (vm.id, since)).collect();
         }
-        if self.looking.take_if(|at| *at <= self.now).is_some() {
-            let domain = |(id, state): (&VmId, &DomainState)| Domain::new(*id, *state);
-            let list: Vec<Domain> = self.domains.iter().map(domain).collect();
+        if self.polling.take_if(|at| *at <= self.now).is_some() {
+            let domain = |(id, state): (&VmId, &DomainState)| DomainInfo::new(*id, *state);
+            let list: Vec<DomainInfo> = self.domains.iter().map(domain).collect();
             host.handle_observed(clock, &list);
         }
         if host.poll_timeout().is_some_and(|at| at <= clock) {
@@ -265,28 +264,28 @@ impl Machine {
         }
     }
 
-    fn act(&mut self, dice: &mut Dice) {
+    fn act(&mut self, rng: &mut SimRng) {
         let Some(host) = &mut self.host else { return };
         while let Some(action) = host.poll_action() {
             match action {
-                Action::Persist(change) => {
-                    self.writing = Some((self.now + dice.below(200), change));
+                HostAction::WriteJournal(change) => {
+                    self.writing = Some((self.now + rng.below(200), change));
                 }
-                Action::Observe => self.looking = Some(self.now + dice.below(300)),
-                Action::Abandon { .. } => {}
-                Action::Perform { vm, task } => {
-                    // A start that takes longer than libvirt ever should could come up after the
-                    // lease, for as long as the guard needs to see it.
-                    let longest = if task == Task::Start { 3_500 } else { 20_000 };
-                    self.calls.push((self.now + dice.span(800, longest), self.life, vm, task));
+                HostAction::Observe => self.polling = Some(self.now + rng.below(300)),
+                HostAction::Abandon { .. } => {}
+                HostAction::Perform { vm, task } => {
+                    // Bound the duration of a start. A slower one could finish after the lease
+                    // expires, and the VM would run until the fencer's next poll.
+                    let longest = if task == VmTask::Start { 3_500 } else { 20_000 };
+                    self.calls.push((self.now + rng.span(800, longest), self.incarnation, vm, task));
                 }
             }
         }
     }
 
-    fn speak(&mut self, at: usize, clock: Duration, dice: &mut Dice, mail: &mut Vec<(u64, Mail)>) {
+    fn send_updates(&mut self, at: usize, clock: Duration, rng: &mut SimRng, mail: &mut Vec<(u64, Packet)>) {
         let Some(host) = &self.host else { return };
-        let (to, from, life) = (self.leader, at, self.life);
+        let (to, from, incarnation) = (self.leader, at, self.incarnation);
         if self.now >= self.next_beat {
             self.next_beat = self.now + 1_000;
             let heartbeat = Heartbeat {
@@ -295,14 +294,14 @@ impl Machine {
                 hypervisor: HypervisorHealth::Ready,
                 summary: HostSummary::default(),
             };
-            self.send(self.now, dice, mail, Mail::Heartbeat { to, from, life, heartbeat });
+            self.send(self.now, rng, mail, Packet::Heartbeat { to, from, incarnation, heartbeat });
         }
-        let news = (self.leader, self.session(), host.report_version());
-        if self.reported != Some(news)
+        let version = (self.leader, self.session(), host.report_version());
+        if self.reported != Some(version)
             && let Some(report) = host.report()
-            && self.send(self.now, dice, mail, Mail::Report { to, from, report })
+            && self.send(self.now, rng, mail, Packet::Report { to, from, report })
         {
-            self.reported = Some(news);
+            self.reported = Some(version);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! A disk in memory that remembers what was synced, and what a power cut may make of the rest.
+//! An in-memory disk that simulates power loss.
 //!
-//! The rules are the weakest that POSIX and disks give: of what was not synced, each sector of each
-//! write and each change of a name may have happened or not, in any combination. A sector is whole.
+//! It gives the weakest guarantees that POSIX and disks allow: any subset of the unsynced sector
+//! writes and directory changes may survive. Sector writes are atomic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,14 +12,14 @@ use crate::raft::disk::{Disk, DiskFile};
 
 /// Numbers without an end, the same for the same seed (xorshift64*, Vigna 2016).
 #[derive(Debug, Clone)]
-pub(super) struct Dice(u64);
+pub(super) struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
-    pub(super) fn roll(&mut self, below: u64) -> u64 {
+    pub(super) fn below(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -27,25 +27,25 @@ impl Dice {
     }
 }
 
-/// How much of what was not synced a power cut leaves.
+/// Which unsynced changes survive a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cut {
-    Nothing,
-    Everything,
-    Some,
+pub(super) enum Survival {
+    None,
+    All,
+    Random,
 }
 
 type FileId = usize;
 
 #[derive(Debug, Clone)]
-enum Change {
+enum DirectoryChange {
     Name { name: String, file: FileId },
     Rename { from: String, to: String, file: FileId },
     Remove { name: String },
 }
 
 #[derive(Debug, Clone, Default)]
-struct Content {
+struct FileContent {
     now: Vec<u8>,
     durable: Vec<u8>,
     /// Writes since the last sync.
@@ -53,24 +53,24 @@ struct Content {
 }
 
 #[derive(Debug, Clone, Default)]
-struct State {
-    files: Vec<Content>,
+struct MemoryDiskState {
+    files: Vec<FileContent>,
     names: BTreeMap<String, FileId>,
     durable_names: BTreeMap<String, FileId>,
-    unsynced_names: Vec<Change>,
-    /// Calls that changed something, so far.
+    unsynced_names: Vec<DirectoryChange>,
+    /// Number of mutating calls so far.
     steps: u64,
-    /// Fails the sync after this many steps, for ever.
+    /// If set, every fsync fails.
     fails_at: Option<u64>,
 }
 
-/// What is called on the disk, right after each change.
-type Watcher = Box<dyn FnMut(&MemoryDisk) + Send>;
+/// Callback invoked after each change to the disk.
+type DiskWatcher = Box<dyn FnMut(&MemoryDisk) + Send>;
 
 #[derive(Clone, Default)]
 pub(super) struct MemoryDisk {
-    state: Arc<Mutex<State>>,
-    watcher: Arc<Mutex<Option<Watcher>>>,
+    state: Arc<Mutex<MemoryDiskState>>,
+    watcher: Arc<Mutex<Option<DiskWatcher>>>,
 }
 
 impl std::fmt::Debug for MemoryDisk {
@@ -80,7 +80,7 @@ impl std::fmt::Debug for MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// Has `watcher` called after every change.
+    /// Calls `watcher` after every change.
     pub(super) fn watch(&self, watcher: impl FnMut(&Self) + Send + 'static) {
         *self.watcher.lock().unwrap() = Some(Box::new(watcher));
     }
@@ -99,13 +99,13 @@ impl MemoryDisk {
         self.state.lock().unwrap().fails_at = None;
     }
 
-    /// What is found after the power went now.
-    pub(super) fn after_power_cut(&self, cut: Cut, dice: &mut Dice) -> Self {
+    /// Returns the disk as it would be after a power cut at this point.
+    pub(super) fn after_power_cut(&self, cut: Survival, rng: &mut SeededRng) -> Self {
         let before = self.state.lock().unwrap();
         let mut stays = || match cut {
-            Cut::Nothing => false,
-            Cut::Everything => true,
-            Cut::Some => dice.roll(2) == 1,
+            Survival::None => false,
+            Survival::All => true,
+            Survival::Random => rng.below(2) == 1,
         };
         let files = before.files.iter().map(|file| file.after_power_cut(&mut stays)).collect();
         let mut names = before.durable_names.clone();
@@ -115,7 +115,7 @@ impl MemoryDisk {
             }
         }
         let durable_names = names.clone();
-        let state = State { files, names, durable_names, ..State::default() };
+        let state = MemoryDiskState { files, names, durable_names, ..MemoryDiskState::default() };
         Self { state: Arc::new(Mutex::new(state)), watcher: Arc::default() }
     }
 
@@ -127,7 +127,7 @@ impl MemoryDisk {
         self.content(name, |content| content.now.len())
     }
 
-    /// Changes the bytes of a file, as no program does.
+    /// Corrupts a file's contents in place.
     pub(super) fn damage(&self, name: &str, damage: impl FnOnce(&mut Vec<u8>)) {
         self.content(name, |content| {
             damage(&mut content.now);
@@ -135,19 +135,19 @@ impl MemoryDisk {
         });
     }
 
-    fn content<T>(&self, name: &str, work: impl FnOnce(&mut Content) -> T) -> T {
+    fn content<T>(&self, name: &str, work: impl FnOnce(&mut FileContent) -> T) -> T {
         let mut state = self.state.lock().unwrap();
         let file = state.names[name];
         work(&mut state.files[file])
     }
 
-    fn change<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+    fn change<T>(&self, work: impl FnOnce(&mut MemoryDiskState) -> io::Result<T>) -> io::Result<T> {
         let done = {
             let mut state = self.state.lock().unwrap();
             state.steps += 1;
             work(&mut state)?
         };
-        // Taken out meanwhile: the watcher may look at the disk.
+        // Release the lock during the call, because the watcher may access the disk.
         let watcher = self.watcher.lock().unwrap().take();
         if let Some(mut watcher) = watcher {
             watcher(self);
@@ -157,7 +157,7 @@ impl MemoryDisk {
     }
 }
 
-impl Content {
+impl FileContent {
     fn after_power_cut(&self, stays: &mut impl FnMut() -> bool) -> Self {
         let mut durable = self.durable.clone();
         for (offset, bytes) in &self.unsynced {
@@ -177,7 +177,7 @@ impl Content {
     }
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, FileId>) {
         match self {
             Self::Name { name, file } => drop(names.insert(name.clone(), *file)),
@@ -192,8 +192,8 @@ impl Change {
     }
 }
 
-impl State {
-    fn change_names(&mut self, change: Change) {
+impl MemoryDiskState {
+    fn change_names(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
         self.unsynced_names.push(change);
     }
@@ -213,9 +213,9 @@ impl State {
 impl Disk for MemoryDisk {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = self.change(|state| {
-            state.files.push(Content::default());
+            state.files.push(FileContent::default());
             let file = state.files.len() - 1;
-            state.change_names(Change::Name { name: name.to_owned(), file });
+            state.change_names(DirectoryChange::Name { name: name.to_owned(), file });
             Ok(file)
         })?;
         Ok(Box::new(MemoryFile { disk: self.clone(), file }))
@@ -239,7 +239,7 @@ impl Disk for MemoryDisk {
         self.change(|state| {
             let file = state.find(from)?;
             let (from, to) = (from.to_owned(), to.to_owned());
-            state.change_names(Change::Rename { from, to, file });
+            state.change_names(DirectoryChange::Rename { from, to, file });
             Ok(())
         })
     }
@@ -247,12 +247,12 @@ impl Disk for MemoryDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.change(|state| {
             state.find(name)?;
-            state.change_names(Change::Remove { name: name.to_owned() });
+            state.change_names(DirectoryChange::Remove { name: name.to_owned() });
             Ok(())
         })
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         self.change(|state| {
             state.check_disk()?;
             state.durable_names = state.names.clone();

@@ -1,4 +1,4 @@
-//! The same on a real directory.
+//! WAL tests on the real file system.
 
 use std::fs;
 
@@ -6,18 +6,18 @@ use novacron_protocol::limits::COMMAND_BYTES_MAX;
 
 use super::*;
 
-fn begin(dir: &Path) -> SegmentStore {
+fn create(dir: &Path) -> SegmentStore {
     SegmentStore::create(dir, &StoredSnapshot::default(), HardState::default()).unwrap()
 }
 
-fn reopen(dir: &Path) -> Result<Loaded, StoreError> {
+fn reopen(dir: &Path) -> Result<LoadedLog, StoreError> {
     SegmentStore::open(dir)?.load()
 }
 
 #[test]
-fn a_log_is_found_again_as_it_was_written() {
+fn reopened_wal_contains_synced_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = begin(dir.path());
+    let mut store = create(dir.path());
     store.append(&[entry(1, 1), entry(2, 1), entry(3, 1)], Some(hard(1, 1)));
     store.append(&[entry(2, 2)], Some(hard(2, 2)));
     store.sync().unwrap();
@@ -28,9 +28,9 @@ fn a_log_is_found_again_as_it_was_written() {
 }
 
 #[test]
-fn what_is_staged_but_not_synced_is_not_kept() {
+fn unsynced_entries_are_not_persisted() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = begin(dir.path());
+    let mut store = create(dir.path());
     store.append(&[entry(1, 1)], Some(hard(1, 0)));
     store.sync().unwrap();
     store.append(&[entry(2, 1)], None);
@@ -39,13 +39,13 @@ fn what_is_staged_but_not_synced_is_not_kept() {
 }
 
 #[test]
-fn old_segments_go_and_their_files_are_used_again() {
+fn compaction_recycles_old_segments() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = begin(dir.path());
+    let mut store = create(dir.path());
     store.append(&[], Some(hard(1, 0)));
     let mut last = 0;
     for _ in 0..5 {
-        let entries: Vec<Entry> =
+        let entries: Vec<RaftEntry> =
             (last + 1..=last + 70).map(|index| sized_entry(index, 1, COMMAND_BYTES_MAX)).collect();
         last += 70;
         store.append(&entries, Some(hard(1, last)));
@@ -67,9 +67,9 @@ fn old_segments_go_and_their_files_are_used_again() {
 }
 
 #[test]
-fn a_snapshot_that_is_saved_while_an_older_one_is_counted_stays() {
+fn compaction_keeps_a_newer_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
-    let mut store = begin(dir.path());
+    let mut store = create(dir.path());
     store.append(&[entry(1, 1), entry(2, 1)], Some(hard(1, 2)));
     store.sync().unwrap();
     let (older, newer) = (snapshot(1, 1, 10), snapshot(2, 1, 10));
@@ -84,11 +84,11 @@ fn a_snapshot_that_is_saved_while_an_older_one_is_counted_stays() {
 }
 
 #[test]
-fn a_log_is_used_by_one_process_at_a_time() {
+fn wal_directory_is_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let store = begin(dir.path());
+    let store = create(dir.path());
     let error = SegmentStore::open(dir.path()).unwrap_err();
-    assert!(error.to_string().contains("another process uses it"), "{error}");
+    assert!(error.to_string().contains("locked by another process"), "{error}");
     drop(store);
     SegmentStore::open(dir.path()).unwrap();
 }

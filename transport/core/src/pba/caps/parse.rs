@@ -1,50 +1,51 @@
-//! Reads [`Caps`] as operators write them.
+//! Parser for the text form of [`BandwidthCaps`].
 
 use std::str::FromStr;
 
 use novacron_protocol::limits::{CAP_MIN, CAP_RULES_MAX, TEXT_LEN_MAX};
 use novacron_protocol::{Bitrate, ByteCount};
 
-use super::{Caps, DAY_NAMES, Days, MonthlyVolume, Rule};
+use super::{BandwidthCaps, DAY_NAMES, WeekdaySet, MonthlyVolume, RateRule};
 use crate::pba::calendar::{MINUTES_PER_DAY, UtcOffset};
 
-/// Text that does not say what a link may carry.
+/// Error parsing bandwidth caps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CapsError {
-    #[error("text of {len} bytes exceeds the limit of {TEXT_LEN_MAX}")]
+    #[error("bandwidth caps text of {len} bytes exceeds the limit of {TEXT_LEN_MAX}")]
     TooLong { len: usize },
-    #[error("more than {CAP_RULES_MAX} rules")]
+    #[error("bandwidth caps have more than {CAP_RULES_MAX} rules")]
     TooManyRules,
     #[error("`{part}`: {why}")]
-    Part { part: String, why: PartError },
+    Part { part: String, why: ClauseError },
 }
 
-/// What is wrong with one part.
+/// Error in one `;`-separated clause of the bandwidth caps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PartError {
-    #[error("empty; write for example `mon-fri 08:00-18:00 20Mbit/s; else 100Mbit/s`")]
+pub enum ClauseError {
+    #[error("empty clause; expected, for example, `mon-fri 08:00-18:00 20Mbit/s; else 100Mbit/s`")]
     Empty,
     #[error("`{0}` is neither days (`mon-fri`, `sat,sun`) nor hours (`08:00-18:00`)")]
     Word(String),
-    #[error("`{0}` does not begin and end at different times from 00:00 to 24:00")]
+    #[error("invalid time range `{0}`: expected two different times between 00:00 and 24:00")]
     Hours(String),
-    #[error("`{0}` is no rate such as `20Mbit/s`, and not `unlimited`")]
+    #[error("invalid rate `{0}`: expected `unlimited` or a rate such as `20Mbit/s`")]
     Rate(String),
-    #[error("below {CAP_MIN} no lease would get through")]
+    #[error("rate must be at least {CAP_MIN} so that leases can be renewed")]
     TooLow,
-    #[error("`{0}` is no volume such as `500GB/month`, `500GB/month from 15` or `20GB/day`")]
+    #[error("invalid quota `{0}`: expected, for example, `500GB/month`, `500GB/month from 15` or \
+     `20GB/day`")]
     Volume(String),
-    #[error("a month can begin on day 1 to 28")]
+    #[error("the billing month must start on day 1 to 28")]
     MonthStart,
-    #[error("says a second time what was said before")]
-    Twice,
-    #[error("`{0}` is no offset such as `utc+01:00`, and has to come first")]
+    #[error("duplicate quota for the same period")]
+    Duplicate,
+    #[error("invalid UTC offset `{0}`: expected an offset such as `utc+01:00` in the first clause")]
     Offset(String),
-    #[error("never holds, because a rule before it always does")]
+    #[error("unreachable rule: an earlier rule always matches")]
     Unreachable,
 }
 
-impl FromStr for Caps {
+impl FromStr for BandwidthCaps {
     type Err = CapsError;
 
     fn from_str(text: &str) -> Result<Self, CapsError> {
@@ -63,37 +64,37 @@ impl FromStr for Caps {
     }
 }
 
-impl Caps {
-    fn add(&mut self, index: usize, part: &str) -> Result<(), PartError> {
+impl BandwidthCaps {
+    fn add(&mut self, index: usize, part: &str) -> Result<(), ClauseError> {
         if part.is_empty() {
-            return Err(PartError::Empty);
+            return Err(ClauseError::Empty);
         }
         if part.starts_with("utc") {
             self.offset = offset(part)
                 .filter(|_| index == 0)
-                .ok_or_else(|| PartError::Offset(part.to_owned()))?;
+                .ok_or_else(|| ClauseError::Offset(part.to_owned()))?;
             return Ok(());
         }
         match part.split_once('/') {
-            Some((bytes, "day")) => once(&mut self.per_day, volume(bytes, part)?),
+            Some((bytes, "day")) => set_once(&mut self.per_day, volume(bytes, part)?),
             Some((bytes, period)) if period.starts_with("month") => {
                 let first_day = first_day(period, part)?;
-                once(&mut self.per_month, MonthlyVolume { bytes: volume(bytes, part)?, first_day })
+                set_once(&mut self.per_month, MonthlyVolume { bytes: volume(bytes, part)?, first_day })
             }
-            // `20Mbit/s` is the rate of a rule.
+            // A `/s` suffix, as in `20Mbit/s`, marks a rate rule rather than a quota.
             None | Some((_, "s")) => self.add_rule(part),
-            Some(_) => Err(PartError::Volume(part.to_owned())),
+            Some(_) => Err(ClauseError::Volume(part.to_owned())),
         }
     }
 
-    fn add_rule(&mut self, part: &str) -> Result<(), PartError> {
-        if self.rules.iter().any(Rule::is_always) {
-            return Err(PartError::Unreachable);
+    fn add_rule(&mut self, part: &str) -> Result<(), ClauseError> {
+        if self.rules.iter().any(RateRule::is_always) {
+            return Err(ClauseError::Unreachable);
         }
-        let mut rule = Rule { days: Days::ALL, from: 0, until: MINUTES_PER_DAY, rate: None };
+        let mut rule = RateRule { days: WeekdaySet::ALL, from: 0, until: MINUTES_PER_DAY, rate: None };
         let mut words: Vec<&str> = part.split_whitespace().collect();
         let mut last = words.pop().unwrap_or_default().to_owned();
-        // `20 Mbit/s` is one value.
+        // Rejoin a number and unit that are separated by a space, as in `20 Mbit/s`.
         if last.starts_with(|c: char| c.is_ascii_alphabetic())
             && words.last().is_some_and(|word| word.bytes().all(|byte| byte.is_ascii_digit()))
         {
@@ -101,7 +102,7 @@ impl Caps {
         }
         if let Some(words) = words.strip_prefix(&["else"]) {
             if let Some(word) = words.first() {
-                return Err(PartError::Word((*word).to_owned()));
+                return Err(ClauseError::Word((*word).to_owned()));
             }
         } else {
             let mut rest = words.as_slice();
@@ -114,11 +115,11 @@ impl Caps {
                 && first.contains(':')
             {
                 (rule.from, rule.until) =
-                    hours(first).ok_or_else(|| PartError::Hours((*first).to_owned()))?;
+                    hours(first).ok_or_else(|| ClauseError::Hours((*first).to_owned()))?;
                 rest = others;
             }
             if let [word, ..] = rest {
-                return Err(PartError::Word((*word).to_owned()));
+                return Err(ClauseError::Word((*word).to_owned()));
             }
         }
         rule.rate = rate(&last)?;
@@ -127,45 +128,45 @@ impl Caps {
     }
 }
 
-fn once<T>(place: &mut Option<T>, value: T) -> Result<(), PartError> {
-    match place.replace(value) {
-        Some(_) => Err(PartError::Twice),
+fn set_once<T>(slot: &mut Option<T>, value: T) -> Result<(), ClauseError> {
+    match slot.replace(value) {
+        Some(_) => Err(ClauseError::Duplicate),
         None => Ok(()),
     }
 }
 
-fn rate(word: &str) -> Result<Option<Bitrate>, PartError> {
+fn rate(word: &str) -> Result<Option<Bitrate>, ClauseError> {
     if word == "unlimited" {
         return Ok(None);
     }
-    let rate: Bitrate = word.parse().map_err(|_| PartError::Rate(word.to_owned()))?;
+    let rate: Bitrate = word.parse().map_err(|_| ClauseError::Rate(word.to_owned()))?;
     if rate < CAP_MIN {
-        return Err(PartError::TooLow);
+        return Err(ClauseError::TooLow);
     }
     Ok(Some(rate))
 }
 
-fn volume(bytes: &str, part: &str) -> Result<ByteCount, PartError> {
-    let refuse = || PartError::Volume(part.to_owned());
-    let bytes: ByteCount = bytes.parse().map_err(|_| refuse())?;
-    if bytes == ByteCount::ZERO { Err(refuse()) } else { Ok(bytes) }
+fn volume(bytes: &str, part: &str) -> Result<ByteCount, ClauseError> {
+    let invalid = || ClauseError::Volume(part.to_owned());
+    let bytes: ByteCount = bytes.parse().map_err(|_| invalid())?;
+    if bytes == ByteCount::ZERO { Err(invalid()) } else { Ok(bytes) }
 }
 
-/// `month`, `month from 15`.
-fn first_day(period: &str, part: &str) -> Result<u8, PartError> {
+/// Parses the first day of the billing month from `month` or `month from 15`.
+fn first_day(period: &str, part: &str) -> Result<u8, ClauseError> {
     let words: Vec<&str> = period.split_whitespace().collect();
     match words[..] {
         ["month"] => Ok(1),
         ["month", "from", day] => match day.parse() {
             Ok(day @ 1..=28) => Ok(day),
-            _ => Err(PartError::MonthStart),
+            _ => Err(ClauseError::MonthStart),
         },
-        _ => Err(PartError::Volume(part.to_owned())),
+        _ => Err(ClauseError::Volume(part.to_owned())),
     }
 }
 
-/// `mon`, `mon-fri`, `sat,sun`, `fri-mon`.
-fn days(word: &str) -> Option<Days> {
+/// Parses weekdays such as `mon`, `mon-fri`, `sat,sun` or `fri-mon`.
+fn days(word: &str) -> Option<WeekdaySet> {
     let index = |name: &str| DAY_NAMES.iter().position(|known| *known == name);
     let mut days = 0;
     for range in word.split(',') {
@@ -177,7 +178,7 @@ fn days(word: &str) -> Option<Days> {
         }
         days |= 1 << last;
     }
-    Some(Days(days))
+    Some(WeekdaySet(days))
 }
 
 fn hours(word: &str) -> Option<(u16, u16)> {
@@ -186,7 +187,7 @@ fn hours(word: &str) -> Option<(u16, u16)> {
     (from < MINUTES_PER_DAY && from != until).then_some((from, until))
 }
 
-/// `08:00` to `24:00`.
+/// Parses a time from `00:00` to `24:00` into minutes.
 fn minute_of_day(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
     let digits = |text: &str| text.len() <= 2 && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -198,7 +199,7 @@ fn minute_of_day(text: &str) -> Option<u16> {
     (minute < 60 && minutes <= MINUTES_PER_DAY).then_some(minutes)
 }
 
-/// `utc`, `utc+1`, `utc-03:30`.
+/// Parses an offset such as `utc`, `utc+1` or `utc-03:30`.
 fn offset(part: &str) -> Option<UtcOffset> {
     let offset = part.strip_prefix("utc")?;
     if offset.is_empty() {
@@ -222,7 +223,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_cannot_be_meant_is_refused_with_its_reason() {
+    fn invalid_caps_are_rejected_with_reason() {
         let mut shown = String::new();
         for text in [
             "",
@@ -247,14 +248,14 @@ mod tests {
             "1Mbit/s; utc+1",
             "mon,mon- 1Mbit/s",
         ] {
-            let error = text.parse::<Caps>().unwrap_err();
+            let error = text.parse::<BandwidthCaps>().unwrap_err();
             shown.push_str(&format!("{text:<32} {error}\n"));
         }
         insta::assert_snapshot!(shown);
     }
 
     #[test]
-    fn caps_print_what_reads_back_as_the_same() {
+    fn caps_round_trip_through_display() {
         let mut shown = String::new();
         for text in [
             "100Mbit/s",
@@ -262,7 +263,7 @@ mod tests {
             "UTC+1; Fri-Mon 22:00-6:00 5 Mbit/s; sat,sun unlimited; ELSE 2Gbit/s; 20GiB/day; 500GB/month from 15",
             "1TB/month",
         ] {
-            let caps: Caps = text.parse().unwrap();
+            let caps: BandwidthCaps = text.parse().unwrap();
             let printed = caps.to_string();
             assert_eq!(printed.parse(), Ok(caps), "{text}");
             shown.push_str(&format!("{text}\n  {printed}\n"));
@@ -271,26 +272,26 @@ mod tests {
     }
 
     #[test]
-    fn one_rule_above_the_limit_is_refused() {
-        // The shortest rules there are; they have to fit a text of the longest length.
+    fn too_many_rules_are_rejected() {
+        // Use the shortest possible rule so that the text length limit is not hit first.
         let rules = |count| vec!["fri 9kbit"; count].join(";");
-        assert!(rules(CAP_RULES_MAX).parse::<Caps>().is_ok());
-        assert_eq!(rules(CAP_RULES_MAX + 1).parse::<Caps>(), Err(CapsError::TooManyRules));
+        assert!(rules(CAP_RULES_MAX).parse::<BandwidthCaps>().is_ok());
+        assert_eq!(rules(CAP_RULES_MAX + 1).parse::<BandwidthCaps>(), Err(CapsError::TooManyRules));
         let long = "x".repeat(TEXT_LEN_MAX + 1);
-        assert!(matches!(long.parse::<Caps>(), Err(CapsError::TooLong { .. })));
+        assert!(matches!(long.parse::<BandwidthCaps>(), Err(CapsError::TooLong { .. })));
     }
 
     proptest! {
         #[test]
         fn hostile_text_never_panics(text in "\\PC{0,60}") {
-            let _ = text.parse::<Caps>();
+            let _ = text.parse::<BandwidthCaps>();
         }
 
         #[test]
-        fn nearly_right_text_never_panics_and_reads_back(
+        fn almost_valid_text_never_panics_and_round_trips(
             text in "(utc[+-][0-9]{1,2}(:[0-9]{2})?; )?((mon|tue|sat)[-,](wed|sun) )?([0-9]{1,2}:[0-9]{2}-[0-9]{1,2}:[0-9]{2} )?[0-9]{1,4} ?[kM]bit/s(; [0-9]{1,5}GB/(day|month from [0-9]{1,2}))?",
         ) {
-            if let Ok(caps) = text.parse::<Caps>() {
+            if let Ok(caps) = text.parse::<BandwidthCaps>() {
                 prop_assert_eq!(caps.to_string().parse(), Ok(caps));
             }
         }

@@ -1,10 +1,10 @@
-//! TCP CUBIC as a competitor: RFC 9438 with HyStart++ (RFC 9406), written apart from the product's.
+//! Independent TCP CUBIC model (RFC 9438) with HyStart++ (RFC 9406), used as cross traffic.
 
 use std::time::Duration;
 
 use crate::acp::sim::PAYLOAD_BYTES;
 
-/// In packets and seconds, as the RFC's formulas are.
+/// CUBIC state in packets and seconds, as in RFC 9438.
 pub(crate) struct Cubic {
     cwnd: f64,
     ssthresh: f64,
@@ -76,7 +76,7 @@ impl Cubic {
             return;
         }
         self.recovery_start = Some(now);
-        // Section 4.7, fast convergence.
+        // Fast convergence (RFC 9438, section 4.7).
         self.w_max = if self.cwnd < self.w_max { self.cwnd * 0.85 } else { self.cwnd };
         self.cwnd = (self.cwnd * 0.7).max(2.0);
         self.ssthresh = self.cwnd;
@@ -85,7 +85,8 @@ impl Cubic {
 }
 
 impl HyStart {
-    /// Whether slow start ends: a round's shortest of eight samples has grown by an eighth.
+    /// Returns whether to leave slow start: the round's minimum RTT over at least eight samples
+    /// grew by an eighth.
     fn handle_sample(&mut self, now: Duration, sent: Duration, rtt: Duration) -> bool {
         if sent >= self.round_end {
             (self.last_min, self.min, self.samples) = (self.min, None, 0);

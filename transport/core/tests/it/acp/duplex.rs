@@ -1,40 +1,40 @@
-//! Bulk in both directions at once: the acknowledgements of one wait behind the data of the other.
+//! Bidirectional bulk transfers, where each flow's ACKs queue behind the other flow's data.
 
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate};
 
-use crate::acp::sim::{ACK_BYTES, Hosts, Network, PACKET_BYTES};
+use crate::acp::sim::{ACK_BYTES, HostModel, Network, PACKET_BYTES};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
 
-/// Both directions start in the first second, the second one late.
+/// Warm-up period, which covers the staggered start of both flows.
 const WARM_SECONDS: u64 = 2;
 const SECONDS: u64 = 15;
 
-/// Fills both directions of a path, and asks of each for nine tenths of what its link has beside the
-/// other's acknowledgements, in every second.
-fn check(name: &str, links: [LinkConfig; 2], hosts: Hosts) {
+/// Asserts that in every second both directions use 90 % of the capacity left by the opposite
+/// flow's ACKs.
+fn check(name: &str, links: [LinkConfig; 2], hosts: HostModel) {
     for (seed, second_start) in [(1, 0), (2, 300), (3, 700)] {
         let possible = links.clone().map(|link| {
-            let rate = link.rate.mean().expect("the path has a limit") as f64 / 8.0;
+            let rate = link.rate.mean().expect("the link has a finite rate") as f64 / 8.0;
             (rate, 1.0 - link.loss.mean())
         });
         let mut network = Network::between(links[0].clone(), links[1].clone(), seed);
         network.join_acp(S(0), hosts);
-        network.join_acp_back(MS(second_start), hosts);
+        network.join_acp_reverse(MS(second_start), hosts);
         network.run_until(S(WARM_SECONDS));
         let mut shares = [Vec::new(), Vec::new()];
         for second in WARM_SECONDS + 1..=SECONDS {
-            let before = carried(&network);
+            let before = byte_counts(&network);
             network.run_until(S(second));
-            let after = carried(&network);
-            for way in 0..2 {
-                let (rate, kept) = possible[way];
-                let acks = (after[1 - way].1 - before[1 - way].1) as f64;
-                let data = (after[way].0 - before[way].0) as f64;
-                shares[way].push(data / ((rate - acks) * kept));
+            let after = byte_counts(&network);
+            for direction in 0..2 {
+                let (rate, delivered_share) = possible[direction];
+                let acks = (after[1 - direction].1 - before[1 - direction].1) as f64;
+                let data = (after[direction].0 - before[direction].0) as f64;
+                shares[direction].push(data / ((rate - acks) * delivered_share));
             }
         }
         let least = shares.map(|shares| shares.into_iter().fold(f64::INFINITY, f64::min));
@@ -43,8 +43,8 @@ fn check(name: &str, links: [LinkConfig; 2], hosts: Hosts) {
     }
 }
 
-/// Bytes of each flow's data that have arrived, and of its acknowledgements that have left.
-fn carried(network: &Network) -> [(u64, u64); 2] {
+/// Returns the data bytes received and the ACK bytes sent for each flow.
+fn byte_counts(network: &Network) -> [(u64, u64); 2] {
     [0, 1].map(|flow: usize| {
         let receiver = &network.flows[flow].receiver;
         (receiver.received * PACKET_BYTES, receiver.acks * ACK_BYTES)
@@ -53,7 +53,7 @@ fn carried(network: &Network) -> [(u64, u64); 2] {
 
 #[test]
 fn a_lan_is_filled_both_ways() {
-    let hosts = Hosts { noise: Duration::from_micros(100), ..Hosts::QUIET };
+    let hosts = HostModel { noise: Duration::from_micros(100), ..HostModel::QUIET };
     let delay = Duration::from_micros(100);
     let link = LinkConfig { rate: Rate::mbps(1_000.0), delay, ..LinkConfig::default() };
     check("LAN", [link.clone(), link], hosts);
@@ -62,16 +62,16 @@ fn a_lan_is_filled_both_ways() {
 #[test]
 fn a_long_path_with_losses_is_filled_both_ways() {
     let link = LinkConfig::path(Rate::mbps(100.0), MS(50), Loss::percent(1.0), 2.0);
-    for hosts in [Hosts::QUIET, Hosts::BUSY] {
+    for hosts in [HostModel::QUIET, HostModel::BUSY] {
         check("50 ms, 1 %", [link.clone(), link.clone()], hosts);
     }
 }
 
 #[test]
-fn an_uneven_path_is_filled_both_ways() {
+fn asymmetric_path_is_saturated_in_both_directions() {
     for rtt_ms in [10, 50] {
         let links = [100.0, 20.0]
             .map(|mbps| LinkConfig::path(Rate::mbps(mbps), MS(rtt_ms), Loss::None, 2.0));
-        check(&format!("100 and 20 Mbit/s, {rtt_ms} ms"), links, Hosts::QUIET);
+        check(&format!("100 and 20 Mbit/s, {rtt_ms} ms"), links, HostModel::QUIET);
     }
 }

@@ -1,10 +1,10 @@
-//! Shares of a bottleneck: among flows of ours, for one that comes late, and against TCP CUBIC.
+//! Fairness between ACP flows, for late joiners, and against TCP CUBIC.
 
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate};
 
-use crate::acp::sim::{Hosts, Network};
+use crate::acp::sim::{HostModel, Network};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -14,7 +14,7 @@ fn path(rtt_ms: u64, buffer_bdp: f64, seed: u64) -> Network {
     Network::new(config, seed)
 }
 
-/// Jain's index of what the flows received in the seconds from `from` on.
+/// Returns Jain's fairness index of the packets received from second `from` onwards.
 fn jain(network: &Network, from: usize) -> f64 {
     let received: Vec<f64> = network
         .flows
@@ -27,38 +27,38 @@ fn jain(network: &Network, from: usize) -> f64 {
 }
 
 #[test]
-fn two_flows_of_ours_share_alike() {
+fn two_acp_flows_share_fairly() {
     for (rtt_ms, seed) in [(50, 1), (150, 2)] {
         let mut network = path(rtt_ms, 2.0, seed);
-        network.join_acp(S(0), Hosts::BUSY);
-        network.join_acp(S(1), Hosts::BUSY);
+        network.join_acp(S(0), HostModel::BUSY);
+        network.join_acp(S(1), HostModel::BUSY);
         network.run_until(S(30));
         let index = jain(&network, 1);
-        println!("two of ours, {rtt_ms} ms: {index:.3}");
+        println!("two ACP flows, {rtt_ms} ms: {index:.3}");
         assert!(index >= 0.95, "{index}");
     }
 }
 
 #[test]
-fn eight_flows_of_ours_share_alike() {
+fn eight_acp_flows_share_fairly() {
     for seed in [1, 2] {
         let mut network = path(50, 2.0, seed);
         for _ in 0..8 {
-            network.join_acp(S(0), Hosts::BUSY);
+            network.join_acp(S(0), HostModel::BUSY);
         }
         network.run_until(S(30));
         let index = jain(&network, 0);
-        println!("eight of ours: {index:.3}");
+        println!("eight ACP flows: {index:.3}");
         assert!(index >= 0.95, "{index}");
     }
 }
 
-/// The last ones have never seen the path without a full buffer.
+/// The later flows start with a full buffer, so they overestimate the base RTT.
 #[test]
-fn eight_flows_that_come_one_after_the_other_share_alike() {
+fn eight_staggered_flows_share_fairly() {
     for seed in 0..8 {
         let mut network = path(40, 1.0, seed);
-        let hosts = Hosts { ack_every: 8, noise: Duration::from_micros(300), ..Hosts::QUIET };
+        let hosts = HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::QUIET };
         for flow in 0..8 {
             network.join_acp(MS(503 * flow), hosts);
         }
@@ -72,10 +72,10 @@ fn eight_flows_that_come_one_after_the_other_share_alike() {
 fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
     for seed in [3, 4, 5] {
         let mut network = path(100, 2.0, seed);
-        network.join_acp(S(0), Hosts::BUSY);
-        let late = network.join_acp(S(10), Hosts::BUSY);
+        network.join_acp(S(0), HostModel::BUSY);
+        let late = network.join_acp(S(10), HostModel::BUSY);
         network.run_until(S(13));
-        // Tenths of a second are its round trips.
+        // Each 100 ms slot is one RTT.
         let tenths = &network.flows[late].receiver.per_tenth;
         let share = |range: std::ops::Range<usize>| {
             let packets: u64 = tenths[range.clone()].iter().sum();
@@ -88,13 +88,13 @@ fn a_late_joiner_has_most_of_its_share_within_ten_round_trips() {
 }
 
 #[test]
-fn a_late_joiner_is_not_put_off_by_hosts_that_stall() {
+fn late_joiner_converges_despite_host_stalls() {
     for seed in 0..24 {
         let mut network = path(100, 1.0, seed);
         network.stall = MS(5);
-        network.join_acp(MS(seed * 7), Hosts::LUMPY);
+        network.join_acp(MS(seed * 7), HostModel::SPARSE_ACKS);
         let joined = MS(3_000 + seed * 104);
-        network.join_acp(joined, Hosts::LUMPY);
+        network.join_acp(joined, HostModel::SPARSE_ACKS);
         let [before, after] = [800, 1_200].map(|ms| {
             network.run_until(joined + MS(ms));
             [0, 1].map(|flow| network.flows[flow].receiver.per_second.iter().sum::<u64>())
@@ -106,18 +106,18 @@ fn a_late_joiner_is_not_put_off_by_hosts_that_stall() {
 }
 
 #[test]
-fn a_minute_with_cubic_is_shared_fairly() {
-    for (buffer_bdp, ours, theirs) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)] {
-        // Who meets whose full queue first decides about some seconds, so one run tells little.
+fn acp_shares_fairly_with_cubic() {
+    for (buffer_bdp, acp_start, cubic_start) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)] {
+        // Startup timing affects the shares for several seconds, so average several seeds.
         let indices = [1, 2, 3, 4].map(|seed| {
             let mut network = path(50, buffer_bdp, seed);
-            network.join_acp(S(ours), Hosts::BUSY);
-            network.join_cubic(S(theirs));
-            network.run_until(S(ours.max(theirs) + 60));
-            jain(&network, ours.max(theirs) as usize)
+            network.join_acp(S(acp_start), HostModel::BUSY);
+            network.join_cubic(S(cubic_start));
+            network.run_until(S(acp_start.max(cubic_start) + 60));
+            jain(&network, acp_start.max(cubic_start) as usize)
         });
         let mean = indices.iter().sum::<f64>() / indices.len() as f64;
-        println!("beside CUBIC, {buffer_bdp} BDP, from {ours} s and {theirs} s: {indices:.3?}");
-        assert!(mean >= 0.85, "{buffer_bdp} BDP, {ours} s, {theirs} s: {indices:?}");
+        println!("beside CUBIC, {buffer_bdp} BDP, from {acp_start} s and {cubic_start} s: {indices:.3?}");
+        assert!(mean >= 0.85, "{buffer_bdp} BDP, {acp_start} s, {cubic_start} s: {indices:?}");
     }
 }

@@ -1,42 +1,43 @@
-//! One flow: a sender with RFC 9002's loss detection around a controller, and its receiver.
+//! A simulated flow: a sender with RFC 9002 loss detection and a congestion controller, and a
+//! receiver.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use novacron_transport_core::acp::{Acp, Persistence};
+use novacron_transport_core::acp::{Acp, LossSeverity};
 
 use crate::acp::cubic::Cubic;
-use crate::acp::sim::{Ack, Hosts, PAYLOAD_BYTES, Packet, Way};
+use crate::acp::sim::{Ack, HostModel, PAYLOAD_BYTES, Packet, Direction};
 
-/// Who decides how much may be sent.
-pub(crate) enum Brain {
+/// Congestion controller of a simulated flow.
+pub(crate) enum Controller {
     Acp(Box<Acp>),
     Cubic(Cubic),
 }
 
-impl Brain {
+impl Controller {
     pub(crate) fn acp(now: Duration) -> Self {
         Self::Acp(Box::new(Acp::new(now, PAYLOAD_BYTES as u16)))
     }
 }
 
 pub(crate) struct Flow {
-    pub(crate) way: Way,
-    pub(crate) hosts: Hosts,
+    pub(crate) direction: Direction,
+    pub(crate) hosts: HostModel,
     pub(crate) sender: Sender,
     pub(crate) receiver: Receiver,
 }
 
 impl Flow {
-    pub(crate) fn new(index: usize, way: Way, start: Duration, brain: Brain, hosts: Hosts) -> Self {
-        let sender = Sender::new(index, start, brain);
-        Self { way, hosts, sender, receiver: Receiver::new(hosts, way == Way::There) }
+    pub(crate) fn new(index: usize, direction: Direction, start: Duration, controller: Controller, hosts: HostModel) -> Self {
+        let sender = Sender::new(index, start, controller);
+        Self { direction, hosts, sender, receiver: Receiver::new(hosts, direction == Direction::Forward) }
     }
 
     pub(crate) fn acp(&self) -> &Acp {
-        match &self.sender.brain {
-            Brain::Acp(acp) => acp,
-            Brain::Cubic(_) => panic!("flow {} is not ours", self.sender.index),
+        match &self.sender.controller {
+            Controller::Acp(acp) => acp,
+            Controller::Cubic(_) => panic!("flow {} does not use ACP", self.sender.index),
         }
     }
 }
@@ -44,9 +45,9 @@ impl Flow {
 pub(crate) struct Sender {
     index: usize,
     start: Duration,
-    pub(crate) brain: Brain,
+    pub(crate) controller: Controller,
     inbox: Vec<Ack>,
-    /// Packets from `first` on; `None` once acknowledged or lost.
+    /// Send times of packets from number `first` onwards. `None` once acknowledged or lost.
     sent: VecDeque<Option<Duration>>,
     first: u64,
     next: u64,
@@ -59,17 +60,17 @@ pub(crate) struct Sender {
     last_sent: Duration,
     pto_count: u32,
     first_sample: Option<Duration>,
-    /// Round trips of acknowledgement frames, with their time.
+    /// RTT samples as (time, RTT).
     pub(crate) rtts: Vec<(Duration, Duration)>,
     pub(crate) lost: u64,
 }
 
 impl Sender {
-    fn new(index: usize, start: Duration, brain: Brain) -> Self {
+    fn new(index: usize, start: Duration, controller: Controller) -> Self {
         Self {
             index,
             start,
-            brain,
+            controller,
             inbox: Vec::new(),
             sent: VecDeque::new(),
             first: 0,
@@ -92,8 +93,8 @@ impl Sender {
         self.inbox.push(ack);
     }
 
-    /// Handles what came and gives the packets to send.
-    pub(crate) fn turn(&mut self, now: Duration) -> Vec<Packet> {
+    /// Processes pending ACKs and timers, and returns the packets to send.
+    pub(crate) fn poll(&mut self, now: Duration) -> Vec<Packet> {
         for ack in std::mem::take(&mut self.inbox) {
             self.handle_ack(now, &ack);
         }
@@ -106,9 +107,9 @@ impl Sender {
             packets.push(self.send(now));
         }
         while now >= self.start && packets.len() < 1_000 {
-            let budget = match &mut self.brain {
-                Brain::Acp(acp) => acp.send_budget(now),
-                Brain::Cubic(cubic) => cubic.window_bytes().saturating_sub(self.in_flight),
+            let budget = match &mut self.controller {
+                Controller::Acp(acp) => acp.send_budget(now),
+                Controller::Cubic(cubic) => cubic.window_bytes().saturating_sub(self.in_flight),
             };
             let count = budget / PAYLOAD_BYTES;
             if count == 0 {
@@ -127,16 +128,16 @@ impl Sender {
         self.sent.push_back(Some(now));
         self.in_flight += PAYLOAD_BYTES;
         self.last_sent = now;
-        if let Brain::Acp(acp) = &mut self.brain {
+        if let Controller::Acp(acp) = &mut self.controller {
             acp.handle_sent(now, PAYLOAD_BYTES);
         }
         Packet { flow: self.index, number }
     }
 
     pub(crate) fn poll_timeout(&self, now: Duration) -> Option<Duration> {
-        let pacing = match &self.brain {
-            Brain::Acp(acp) => acp.poll_timeout(),
-            Brain::Cubic(_) => None,
+        let pacing = match &self.controller {
+            Controller::Acp(acp) => acp.poll_timeout(),
+            Controller::Cubic(_) => None,
         };
         let start = (now < self.start).then_some(self.start);
         [pacing, start, self.loss_time, self.pto_at()].into_iter().flatten().min()
@@ -164,16 +165,16 @@ impl Sender {
             any = true;
             self.in_flight -= PAYLOAD_BYTES;
             newest = newest.max(Some((*number, sent)));
-            match &mut self.brain {
-                Brain::Acp(acp) => acp.handle_acked(now, sent, PAYLOAD_BYTES),
-                Brain::Cubic(cubic) => cubic.handle_acked(now, now - sent),
+            match &mut self.controller {
+                Controller::Acp(acp) => acp.handle_acked(now, sent, PAYLOAD_BYTES),
+                Controller::Cubic(cubic) => cubic.handle_acked(now, now - sent),
             }
         }
         if !any {
             return;
         }
         self.pto_count = 0;
-        if let Brain::Acp(acp) = &mut self.brain {
+        if let Controller::Acp(acp) = &mut self.controller {
             acp.handle_acks_end(now, self.in_flight, ack.clock);
         }
         if let Some((number, sent)) = newest
@@ -189,7 +190,7 @@ impl Sender {
         }
     }
 
-    /// RFC 9002, section 5.3.
+    /// Updates the smoothed RTT (RFC 9002, section 5.3).
     fn update_rtt(&mut self, now: Duration, rtt: Duration) {
         self.rtts.push((now, rtt));
         self.first_sample.get_or_insert(now);
@@ -202,7 +203,7 @@ impl Sender {
         }
     }
 
-    /// RFC 9002, section 6.1, with quinn's idea of persistent congestion.
+    /// Detects lost packets (RFC 9002, section 6.1) and, as quinn does, persistent congestion.
     fn detect_lost(&mut self, now: Duration) {
         let Some(largest) = self.largest_acked else { return };
         let delay = self.latest_rtt.max(self.srtt).mul_f64(9.0 / 8.0).max(Duration::from_millis(1));
@@ -232,42 +233,42 @@ impl Sender {
         if let Some(sent) = last {
             self.in_flight -= bytes;
             self.lost += bytes / PAYLOAD_BYTES;
-            match &mut self.brain {
-                Brain::Acp(acp) => {
-                    let persistence =
-                        if persistent { Persistence::Persistent } else { Persistence::Passing };
-                    acp.handle_lost(now, sent, bytes, persistence);
+            match &mut self.controller {
+                Controller::Acp(acp) => {
+                    let severity =
+                        if persistent { LossSeverity::Persistent } else { LossSeverity::Transient };
+                    acp.handle_lost(now, sent, bytes, severity);
                 }
-                Brain::Cubic(cubic) => cubic.handle_lost(now, sent),
+                Controller::Cubic(cubic) => cubic.handle_lost(now, sent),
             }
         }
     }
 }
 
-/// Acknowledges every few packets at once, gaps at once, and the rest after a delay.
+/// Receiver that sends an ACK every few packets, on a gap, or when its delayed-ACK timer fires.
 pub(crate) struct Receiver {
-    hosts: Hosts,
+    hosts: HostModel,
     inbox: Vec<Packet>,
     unacked: u32,
     ack_at: Option<Duration>,
     largest: u64,
-    /// Of the last acknowledgements, so that a lost one does no harm.
+    /// Packet numbers from recent ACKs, repeated so that losing one ACK is harmless.
     recent: VecDeque<Vec<u64>>,
     fresh: Vec<u64>,
-    /// Delivered packets by the second of their arrival.
+    /// Packets received in each second.
     pub(crate) per_second: Vec<u64>,
-    /// Packets by tenth of a second.
+    /// Packets received in each 100 ms slot.
     pub(crate) per_tenth: Vec<u64>,
     pub(crate) received: u64,
-    /// Sent.
+    /// Number of ACKs sent.
     pub(crate) acks: u64,
-    /// When the next acknowledgement tells the clock.
+    /// Earliest time at which an ACK includes a timestamp again.
     clock_at: Duration,
-    gains: bool,
+    clock_runs_fast: bool,
 }
 
 impl Receiver {
-    fn new(hosts: Hosts, gains: bool) -> Self {
+    fn new(hosts: HostModel, clock_runs_fast: bool) -> Self {
         Self {
             hosts,
             inbox: Vec::new(),
@@ -281,7 +282,7 @@ impl Receiver {
             received: 0,
             acks: 0,
             clock_at: Duration::ZERO,
-            gains,
+            clock_runs_fast,
         }
     }
 
@@ -295,8 +296,9 @@ impl Receiver {
         self.inbox.push(packet);
     }
 
-    /// Takes what arrived; gives an acknowledgement when one is due, and the clock when that is.
-    pub(crate) fn turn(&mut self, now: Duration) -> Option<(Vec<u64>, Option<Duration>)> {
+    /// Processes received packets. If an ACK is due, returns its packet numbers and optional
+    /// timestamp.
+    pub(crate) fn poll(&mut self, now: Duration) -> Option<(Vec<u64>, Option<Duration>)> {
         let mut is_due = self.ack_at.is_some_and(|at| at <= now);
         for packet in std::mem::take(&mut self.inbox) {
             is_due |= packet.number != self.largest + 1 && packet.number != 0;
@@ -319,16 +321,16 @@ impl Receiver {
         self.acks += 1;
         let is_clock_due = now >= self.clock_at;
         if is_clock_due {
-            self.clock_at = now + CLOCK_EVERY;
+            self.clock_at = now + TIMESTAMP_INTERVAL;
         }
         let numbers = self.recent.iter().flatten().copied().collect();
         Some((numbers, is_clock_due.then(|| self.clock(now))))
     }
 
-    /// What this host's clock shows: it began at another time, and gains or loses.
+    /// Returns the receiver's clock, which has an offset and drifts.
     fn clock(&self, now: Duration) -> Duration {
         let drift = now / 20_000;
-        CLOCK_AHEAD + if self.gains { now + drift } else { now - drift }
+        CLOCK_OFFSET + if self.clock_runs_fast { now + drift } else { now - drift }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {
@@ -336,6 +338,6 @@ impl Receiver {
     }
 }
 
-/// As often as the driver tells its clock.
-const CLOCK_EVERY: Duration = Duration::from_millis(1);
-const CLOCK_AHEAD: Duration = Duration::from_millis(777);
+/// Interval between ACK timestamps, as in the real driver.
+const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(1);
+const CLOCK_OFFSET: Duration = Duration::from_millis(777);

@@ -1,11 +1,11 @@
-//! Paths that are not as they should be: jitter, reordering, bursts of loss, blackouts, changing rates.
+//! ACP on adverse paths: jitter, reordering, burst loss, outages and varying capacity.
 
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate, Reorder};
 
-use crate::acp::figures::measure;
-use crate::acp::sim::{Hosts, Network};
+use crate::acp::figures::measure_flow;
+use crate::acp::sim::{HostModel, Network};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -17,37 +17,38 @@ fn path(mbps: f64, rtt_ms: u64) -> LinkConfig {
 #[test]
 fn jitter_is_not_taken_for_a_queue() {
     let config = LinkConfig { jitter: MS(10), ..path(100.0, 50) };
-    let figures = measure(config, 100.0, Hosts::BUSY, S(4), S(14), 5);
-    println!("10 ms of jitter: {figures:?}");
-    assert!(figures.goodput >= 0.9, "{figures:?}");
+    let stats = measure_flow(config, 100.0, HostModel::BUSY, S(4), S(14), 5);
+    println!("10 ms of jitter: {stats:?}");
+    assert!(stats.goodput >= 0.9, "{stats:?}");
 }
 
 #[test]
 fn reordering_is_not_taken_for_congestion() {
     let reorder = Reorder { probability: 0.05, by: MS(10) };
-    let figures =
-        measure(LinkConfig { reorder, ..path(100.0, 50) }, 100.0, Hosts::BUSY, S(3), S(10), 5);
-    println!("5 % reordered: {figures:?}");
-    assert!(figures.goodput >= 0.95, "{figures:?}");
+    let stats =
+        measure_flow(LinkConfig { reorder, ..path(100.0, 50) }, 100.0, HostModel::BUSY, S(3), S(10), 5);
+    println!("5 % reordered: {stats:?}");
+    assert!(stats.goodput >= 0.95, "{stats:?}");
 }
 
 #[test]
-fn bursts_of_loss_are_ridden_out() {
+fn burst_loss_does_not_reduce_goodput() {
     let config = LinkConfig { loss: Loss::burst(0.01, 10.0), ..path(100.0, 50) };
-    let figures = measure(config, 100.0, Hosts::BUSY, S(3), S(13), 5);
-    println!("bursts of ten packets: {figures:?}");
-    assert!(figures.goodput >= 0.95, "{figures:?}");
+    let stats = measure_flow(config, 100.0, HostModel::BUSY, S(3), S(13), 5);
+    println!("bursts of ten packets: {stats:?}");
+    assert!(stats.goodput >= 0.95, "{stats:?}");
 }
 
 #[test]
 fn after_a_blackout_the_path_is_full_again_within_ten_round_trips() {
     let config = path(100.0, 50).with_blackout(S(5), S(30));
     let mut network = Network::new(config, 5);
-    network.join_acp(S(0), Hosts::BUSY);
+    network.join_acp(S(0), HostModel::BUSY);
     network.run_until(S(50));
     let tenths = &network.flows[0].receiver.per_tenth;
-    // The first packet that gets through is a probe, whose time is the transport's business.
-    let first = (350..tenths.len()).find(|at| tenths[*at] > 0).expect("it comes back");
+    // Measure from the first delivered probe, because probe timing is outside the congestion
+    // controller.
+    let first = (350..tenths.len()).find(|at| tenths[*at] > 0).expect("traffic resumes after the outage");
     let full = (first..tenths.len()).find(|at| tenths[*at] * 12_000 > 9_000_000);
     println!("after a blackout: first packet {first}, full {full:?} tenths of a second");
     assert!(full.is_some_and(|full| full <= first + 5), "{:?}", &tenths[first..]);
@@ -55,18 +56,18 @@ fn after_a_blackout_the_path_is_full_again_within_ten_round_trips() {
 
 #[test]
 fn a_rate_that_changes_each_second_is_followed() {
-    // Ratios as a satellite's link shows them: some calm, some halved or doubled.
+    // The rate changes resemble a satellite link: some are small, others halve or double it.
     let mbps = [80.0, 95.0, 60.0, 120.0, 118.0, 30.0, 45.0, 90.0, 100.0, 50.0];
     let rate = Rate::Trace { mbps: mbps.to_vec(), step: S(1) };
     let config = LinkConfig::path(rate.clone(), MS(50), Loss::None, 2.0);
     let mut network = Network::new(config, 5);
-    network.join_acp(S(0), Hosts::BUSY);
+    network.join_acp(S(0), HostModel::BUSY);
     network.run_until(S(2));
     let before = network.flows[0].receiver.received;
     network.run_until(S(32));
-    let offered = rate.bytes_between(S(2), S(32)).expect("a trace is limited") as f64;
+    let offered = rate.bytes_between(S(2), S(32)).expect("a trace has a finite rate") as f64;
     let share = (network.flows[0].receiver.received - before) as f64 * 1_500.0 / offered;
-    println!("changing rate: {share:.3} of what was offered");
+    println!("changing rate: {share:.3} of capacity");
     assert!(share >= 0.9, "{share}");
 }
 
@@ -74,7 +75,7 @@ fn a_rate_that_changes_each_second_is_followed() {
 fn buffers_that_overflowed_before_do_not_delay_a_rise() {
     let rate = Rate::Trace { mbps: vec![160.0, 40.0], step: S(1) };
     let mut network = Network::new(LinkConfig::path(rate, MS(50), Loss::None, 0.5), 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     network.run_until(S(21));
     let packets: u64 = network.flows[0].receiver.per_second[10..].iter().step_by(2).sum();
     let mbps = packets as f64 / 6.0 * 12e3 / 1e6;
@@ -85,30 +86,30 @@ fn buffers_that_overflowed_before_do_not_delay_a_rise() {
 fn after_a_deep_dip_the_path_is_full_again_within_a_second() {
     let rate = Rate::Trace { mbps: vec![100.0, 100.0, 100.0, 2.0, 2.0, 100.0, 100.0], step: S(1) };
     let mut network = Network::new(LinkConfig { rate, ..path(100.0, 50) }, 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     network.run_until(S(7));
     let mbps = network.flows[0].receiver.per_second[6] as f64 * 12e3 / 1e6;
     assert!(mbps >= 90.0, "{mbps} Mbit/s");
 }
 
 #[test]
-fn acknowledgements_that_wait_for_their_timer_do_not_keep_a_flow_slow() {
+fn delayed_acks_do_not_keep_flow_slow() {
     let mbps = [30.0, 30.0, 30.0, 0.5, 0.5, 0.5, 30.0, 30.0].to_vec();
     let rate = Rate::Trace { mbps, step: S(1) };
     let mut network = Network::new(LinkConfig { rate, ..path(30.0, 50) }, 1);
-    network.join_acp(S(0), Hosts { ack_every: 10, ..Hosts::QUIET });
+    network.join_acp(S(0), HostModel { ack_every: 10, ..HostModel::QUIET });
     network.run_until(S(8));
     let mbps = network.flows[0].receiver.per_second[7] as f64 * 12e3 / 1e6;
     assert!(mbps >= 27.0, "{mbps} Mbit/s");
 }
 
 #[test]
-fn hosts_that_take_longer_under_load_do_not_hide_room_on_a_far_path() {
+fn host_processing_delay_does_not_hide_spare_capacity() {
     let rate = Rate::Trace { mbps: vec![300.0, 500.0], step: S(8) };
     let mut network = Network::new(LinkConfig { rate, ..path(500.0, 300) }, 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     network.run_until(S(7));
-    network.lengthen(Duration::from_micros(450));
+    network.add_delay(Duration::from_micros(450));
     network.run_until(S(13));
     let mbps = network.flows[0].receiver.per_second[12] as f64 * 12e3 / 1e6;
     assert!(mbps >= 475.0, "{mbps} Mbit/s");
@@ -116,15 +117,15 @@ fn hosts_that_take_longer_under_load_do_not_hide_room_on_a_far_path() {
 
 #[test]
 fn a_lan_is_not_limited_by_the_controller() {
-    // 2 Gbit/s and 100 us: what one core of a simulator can carry in a test, with schedulers that are
-    // late by less than on a loaded machine.
-    let hosts = Hosts { noise: Duration::from_micros(100), ..Hosts::QUIET };
+    // 2 Gbit/s is about the most that a test can simulate on one core. The hosts are lightly
+    // loaded.
+    let hosts = HostModel { noise: Duration::from_micros(100), ..HostModel::QUIET };
     let config = LinkConfig {
         rate: Rate::mbps(2_000.0),
         delay: Duration::from_micros(50),
         ..LinkConfig::default()
     };
-    let figures = measure(config, 2_000.0, hosts, MS(200), MS(900), 5);
-    println!("LAN: {figures:?}");
-    assert!(figures.goodput >= 0.98, "{figures:?}");
+    let stats = measure_flow(config, 2_000.0, hosts, MS(200), MS(900), 5);
+    println!("LAN: {stats:?}");
+    assert!(stats.goodput >= 0.98, "{stats:?}");
 }

@@ -1,4 +1,4 @@
-//! Seeded dice for the hosts.
+//! Seeded random number generator for host timing noise.
 
 /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014).
 #[derive(Debug, Clone)]

@@ -1,5 +1,5 @@
-//! A network in virtual time: flows over one bottleneck, each with a sender, a receiver that
-//! acknowledges as quinn does, and the schedulers of both.
+//! Virtual-time network simulator: flows over one bottleneck, with quinn-like ACKs and OS
+//! scheduling delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,35 +8,35 @@ use std::time::Duration;
 use novacron_link::{Link, LinkConfig};
 
 use crate::acp::cubic::Cubic;
-use crate::acp::flow::{Brain, Flow};
+use crate::acp::flow::{Controller, Flow};
 use crate::acp::random::Random;
 
-/// Of an IP packet, as the link counts.
+/// IP packet size, as counted by the link.
 pub(crate) const PACKET_BYTES: u64 = 1500;
-/// Of its UDP payload, as the controller counts.
+/// UDP payload size, as counted by the congestion controller.
 pub(crate) const PAYLOAD_BYTES: u64 = 1472;
-/// An IP packet with an acknowledgement and a clock.
+/// IP packet size of an ACK with a timestamp.
 pub(crate) const ACK_BYTES: u64 = 72;
-/// Linux's `cpu.max` has this period.
-const STALL_EVERY: Duration = Duration::from_millis(100);
-/// Linux's scheduler lets a thread run about so long while others wait.
+/// Period of Linux's `cpu.max` throttling.
+const STALL_PERIOD: Duration = Duration::from_millis(100);
+/// Approximate time slice of the Linux scheduler under contention.
 const SLICE: Duration = Duration::from_millis(3);
 
-/// What the two hosts of a flow add to the path.
+/// Timing and ACK behaviour of the two hosts of a flow.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hosts {
-    /// A wake-up is late by up to this much, uniformly.
+pub(crate) struct HostModel {
+    /// Maximum wakeup delay, uniformly distributed.
     pub(crate) noise: Duration,
-    /// After up to a [`SLICE`] others have the processor for up to this long, both uniformly.
+    /// Maximum time off the CPU after each time slice, uniformly distributed.
     pub(crate) preemption: Duration,
-    /// Timers fire at multiples of this.
+    /// Timer resolution.
     pub(crate) granularity: Duration,
-    /// Packets per acknowledgement while they keep coming.
+    /// Packets per ACK during continuous traffic.
     pub(crate) ack_every: u32,
     pub(crate) max_ack_delay: Duration,
 }
 
-impl Hosts {
+impl HostModel {
     pub(crate) const QUIET: Self = Self {
         noise: Duration::from_micros(50),
         preemption: Duration::ZERO,
@@ -45,11 +45,11 @@ impl Hosts {
         max_ack_delay: Duration::from_millis(5),
     };
     pub(crate) const BUSY: Self = Self { noise: Duration::from_millis(2), ..Self::QUIET };
-    /// A machine at its limit.
-    pub(crate) const LATE: Self = Self { noise: Duration::from_millis(6), ..Self::QUIET };
-    /// More wants to run than there are processors, as on a hypervisor whose guests are busy.
-    pub(crate) const CROWDED: Self = Self { preemption: Duration::from_millis(10), ..Self::BUSY };
-    pub(crate) const LUMPY: Self = Self { ack_every: 10, ..Self::BUSY };
+    /// Hosts that wake up as much as 6 ms late.
+    pub(crate) const OVERLOADED: Self = Self { noise: Duration::from_millis(6), ..Self::QUIET };
+    /// Hosts with more runnable threads than CPUs, like a hypervisor with busy guests.
+    pub(crate) const CPU_CONTENDED: Self = Self { preemption: Duration::from_millis(10), ..Self::BUSY };
+    pub(crate) const SPARSE_ACKS: Self = Self { ack_every: 10, ..Self::BUSY };
 }
 
 /// A packet on the bottleneck.
@@ -59,8 +59,7 @@ pub(crate) struct Packet {
     pub(crate) number: u64,
 }
 
-/// An acknowledgement on the way back: the packets received lately, and now and then the receiver's
-/// clock.
+/// An ACK with the recently received packet numbers and an optional receiver timestamp.
 #[derive(Debug, Clone)]
 pub(crate) struct Ack {
     pub(crate) flow: usize,
@@ -68,31 +67,30 @@ pub(crate) struct Ack {
     pub(crate) clock: Option<Duration>,
 }
 
-/// What a link carries.
 #[derive(Debug, Clone)]
-enum Cargo {
+enum Payload {
     Packet(Packet),
     Ack(Ack),
 }
 
-/// Which of the two links a flow's data take; its acknowledgements take the other.
+/// Direction of a flow's data. Its ACKs travel the opposite way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
-    There,
-    Back,
+pub(crate) enum Direction {
+    Forward,
+    Reverse,
 }
 
-/// Flows between two places.
+/// Flows between two sites over a pair of simulated links.
 pub(crate) struct Network {
     pub(crate) now: Duration,
     pub(crate) flows: Vec<Flow>,
-    /// For how long all stand still in each [`STALL_EVERY`], as on a machine that is throttled.
+    /// Time for which all hosts pause in each [`STALL_PERIOD`], to simulate CPU throttling.
     pub(crate) stall: Duration,
-    links: [Link<Cargo>; 2],
-    /// When what wakes up next: a flow's sender or receiver.
+    links: [Link<Payload>; 2],
+    /// Scheduled wakeups of senders and receivers, in time order.
     wakes: BTreeSet<(Duration, usize, Side)>,
     due: BTreeMap<(usize, Side), Duration>,
-    /// When each has a processor next, or still has it.
+    /// Current or next CPU time slice of each sender and receiver.
     slices: BTreeMap<(usize, Side), Range<Duration>>,
     random: Random,
 }
@@ -104,7 +102,7 @@ pub(crate) enum Side {
 }
 
 impl Network {
-    /// One bottleneck. The way back has the same delay and loses nothing.
+    /// Creates a network with a forward bottleneck and a lossless reverse link of equal delay.
     pub(crate) fn new(config: LinkConfig, seed: u64) -> Self {
         let back = LinkConfig {
             delay: config.delay,
@@ -114,13 +112,13 @@ impl Network {
         Self::between(config, back, seed)
     }
 
-    /// A bottleneck each way.
-    pub(crate) fn between(there: LinkConfig, back: LinkConfig, seed: u64) -> Self {
+    /// Creates a network with a bottleneck in each direction.
+    pub(crate) fn between(forward: LinkConfig, back: LinkConfig, seed: u64) -> Self {
         Self {
             now: Duration::ZERO,
             flows: Vec::new(),
             stall: Duration::ZERO,
-            links: [Link::new(there, seed), Link::new(back, seed ^ 1)],
+            links: [Link::new(forward, seed), Link::new(back, seed ^ 1)],
             wakes: BTreeSet::new(),
             due: BTreeMap::new(),
             slices: BTreeMap::new(),
@@ -128,29 +126,29 @@ impl Network {
         }
     }
 
-    /// Adds a flow that has data from `start` on.
-    pub(crate) fn join(&mut self, way: Way, start: Duration, brain: Brain, hosts: Hosts) -> usize {
+    /// Adds a flow that starts sending at `start`, and returns its index.
+    pub(crate) fn join(&mut self, direction: Direction, start: Duration, controller: Controller, hosts: HostModel) -> usize {
         let index = self.flows.len();
-        self.flows.push(Flow::new(index, way, start, brain, hosts));
+        self.flows.push(Flow::new(index, direction, start, controller, hosts));
         self.wake(index, Side::Sender, start);
         index
     }
 
-    pub(crate) fn join_acp(&mut self, start: Duration, hosts: Hosts) -> usize {
-        self.join(Way::There, start, Brain::acp(start), hosts)
+    pub(crate) fn join_acp(&mut self, start: Duration, hosts: HostModel) -> usize {
+        self.join(Direction::Forward, start, Controller::acp(start), hosts)
     }
 
-    /// The same with data the other way.
-    pub(crate) fn join_acp_back(&mut self, start: Duration, hosts: Hosts) -> usize {
-        self.join(Way::Back, start, Brain::acp(start), hosts)
+    /// Adds an ACP flow in the reverse direction.
+    pub(crate) fn join_acp_reverse(&mut self, start: Duration, hosts: HostModel) -> usize {
+        self.join(Direction::Reverse, start, Controller::acp(start), hosts)
     }
 
     pub(crate) fn join_cubic(&mut self, start: Duration) -> usize {
-        let hosts = Hosts { granularity: Duration::from_micros(10), ..Hosts::QUIET };
-        self.join(Way::There, start, Brain::Cubic(Cubic::new()), hosts)
+        let hosts = HostModel { granularity: Duration::from_micros(10), ..HostModel::QUIET };
+        self.join(Direction::Forward, start, Controller::Cubic(Cubic::new()), hosts)
     }
 
-    /// The earliest of two wake-ups counts.
+    /// Schedules a wakeup unless an earlier one is pending.
     fn wake(&mut self, flow: usize, side: Side, at: Duration) {
         if let Some(known) = self.due.get(&(flow, side)) {
             if *known <= at {
@@ -166,7 +164,7 @@ impl Network {
         self.flows[flow].hosts.noise.mul_f64(self.random.fraction())
     }
 
-    /// When one that has woken up gets a processor, unless that is now.
+    /// Returns when a preempted endpoint gets the CPU, or `None` if it can run now.
     fn preempt(&mut self, flow: usize, side: Side) -> Option<Duration> {
         let preemption = self.flows[flow].hosts.preemption;
         if preemption.is_zero() {
@@ -180,13 +178,13 @@ impl Network {
         (self.now < slice.start).then_some(slice.start)
     }
 
-    /// Lets time pass until `end`.
+    /// Runs the simulation until `end`.
     pub(crate) fn run_until(&mut self, end: Duration) {
         loop {
             let wake = self.wakes.first().map(|wake| wake.0);
             let deliveries = self.links.iter().filter_map(Link::poll_timeout);
             let Some(next) = deliveries.chain(wake).min() else { break };
-            let since = Duration::from_nanos((next.as_nanos() % STALL_EVERY.as_nanos()) as u64);
+            let since = Duration::from_nanos((next.as_nanos() % STALL_PERIOD.as_nanos()) as u64);
             let next = next + self.stall.saturating_sub(since);
             if next > end {
                 break;
@@ -199,13 +197,13 @@ impl Network {
 
     fn step(&mut self) {
         for link in 0..self.links.len() {
-            while let Some(cargo) = self.links[link].poll_delivery(self.now) {
-                let (flow, side) = match cargo {
-                    Cargo::Packet(packet) => {
+            while let Some(payload) = self.links[link].poll_delivery(self.now) {
+                let (flow, side) = match payload {
+                    Payload::Packet(packet) => {
                         self.flows[packet.flow].receiver.handle_arrival(self.now, packet);
                         (packet.flow, Side::Receiver)
                     }
-                    Cargo::Ack(ack) => {
+                    Payload::Ack(ack) => {
                         let flow = ack.flow;
                         self.flows[flow].sender.handle_arrival(ack);
                         (flow, Side::Sender)
@@ -233,10 +231,10 @@ impl Network {
 
     fn run_sender(&mut self, index: usize) {
         let flow = &mut self.flows[index];
-        let packets = flow.sender.turn(self.now);
-        let link = &mut self.links[flow.way as usize];
+        let packets = flow.sender.poll(self.now);
+        let link = &mut self.links[flow.direction as usize];
         for packet in packets {
-            link.handle_packet(self.now, PACKET_BYTES as usize, Cargo::Packet(packet));
+            link.handle_packet(self.now, PACKET_BYTES as usize, Payload::Packet(packet));
         }
         if let Some(timeout) = self.flows[index].sender.poll_timeout(self.now) {
             let grain = self.flows[index].hosts.granularity.as_nanos() as u64;
@@ -249,10 +247,10 @@ impl Network {
 
     fn run_receiver(&mut self, index: usize) {
         let flow = &mut self.flows[index];
-        if let Some((numbers, clock)) = flow.receiver.turn(self.now) {
+        if let Some((numbers, clock)) = flow.receiver.poll(self.now) {
             let ack = Ack { flow: index, numbers, clock };
-            let link = &mut self.links[1 - flow.way as usize];
-            link.handle_packet(self.now, ACK_BYTES as usize, Cargo::Ack(ack));
+            let link = &mut self.links[1 - flow.direction as usize];
+            link.handle_packet(self.now, ACK_BYTES as usize, Payload::Ack(ack));
         }
         if let Some(timeout) = self.flows[index].receiver.poll_timeout() {
             let at = timeout.max(self.now) + self.noise(index);
@@ -260,13 +258,13 @@ impl Network {
         }
     }
 
-    /// Every packet to the receivers takes so much longer from now on.
-    pub(crate) fn lengthen(&mut self, by: Duration) {
+    /// Increases the delay of the forward link.
+    pub(crate) fn add_delay(&mut self, by: Duration) {
         let config = self.links[0].config().clone();
         self.links[0].set_config(self.now, LinkConfig { delay: config.delay + by, ..config });
     }
 
-    /// How long a packet that enters the bottleneck now would wait there.
+    /// Returns the current queueing delay at the bottleneck.
     pub(crate) fn queue_delay(&self, rate_mbps: f64) -> Duration {
         let bytes = self.links[0].counters().queue_bytes as f64;
         Duration::from_secs_f64(bytes * 8.0 / (rate_mbps * 1e6))

@@ -1,11 +1,11 @@
-//! Stories of a flow, as tables that people can read and reviews can compare.
+//! Golden timelines of ACP's rate, window and state in typical scenarios.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate};
 
-use crate::acp::sim::{Hosts, Network};
+use crate::acp::sim::{HostModel, Network};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
@@ -14,8 +14,9 @@ fn path(loss: Loss) -> LinkConfig {
     LinkConfig::path(Rate::mbps(100.0), MS(50), loss, 2.0)
 }
 
-/// Runs until each of `times_ms` and writes what flow `watched` does, and what all received since.
-fn tell(network: &mut Network, watched: usize, times_ms: impl IntoIterator<Item = u64>) -> String {
+/// Runs to each of `times_ms` and prints a row with all flows' rates and the state of flow
+/// `watched`.
+fn timeline(network: &mut Network, watched: usize, times_ms: impl IntoIterator<Item = u64>) -> String {
     let mut table = String::from("    ms | queue ms | cwnd KiB | Mbit/s of each flow | state\n");
     let mut before: Vec<u64> = network.flows.iter().map(|flow| flow.receiver.received).collect();
     let mut last = network.now;
@@ -42,7 +43,7 @@ fn tell(network: &mut Network, watched: usize, times_ms: impl IntoIterator<Item 
             rates.join(" "),
             acp.state()
         )
-        .expect("text takes text");
+        .expect("writing to a String cannot fail");
     }
     table
 }
@@ -50,40 +51,40 @@ fn tell(network: &mut Network, watched: usize, times_ms: impl IntoIterator<Item 
 #[test]
 fn start_up_and_steady_state() {
     let mut network = Network::new(path(Loss::None), 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     let times = (1..=16).map(|step| step * 50).chain((2..=10).map(|step| step * 500));
-    insta::assert_snapshot!(tell(&mut network, 0, times));
+    insta::assert_snapshot!(timeline(&mut network, 0, times));
 }
 
 #[test]
 fn random_loss_of_five_percent() {
     let mut network = Network::new(path(Loss::percent(5.0)), 1);
-    network.join_acp(S(0), Hosts::QUIET);
-    insta::assert_snapshot!(tell(&mut network, 0, (1..=16).map(|step| step * 250)));
+    network.join_acp(S(0), HostModel::QUIET);
+    insta::assert_snapshot!(timeline(&mut network, 0, (1..=16).map(|step| step * 250)));
 }
 
 #[test]
 fn blackout_of_thirty_seconds() {
     let mut network = Network::new(path(Loss::None).with_blackout(S(2), S(30)), 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     let times = [1_000, 2_000, 2_500, 20_000, 32_000].into_iter();
-    insta::assert_snapshot!(tell(&mut network, 0, times.chain((65..=84).map(|step| step * 500))));
+    insta::assert_snapshot!(timeline(&mut network, 0, times.chain((65..=84).map(|step| step * 500))));
 }
 
 #[test]
-fn cubic_comes_and_stays() {
+fn competing_with_cubic() {
     let mut network = Network::new(path(Loss::None), 1);
-    network.join_acp(S(0), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
     network.join_cubic(S(3));
-    insta::assert_snapshot!(tell(&mut network, 0, (1..=30).map(|step| step * 1_000)));
+    insta::assert_snapshot!(timeline(&mut network, 0, (1..=30).map(|step| step * 1_000)));
 }
 
 #[test]
 fn late_joiner() {
     let config = LinkConfig::path(Rate::mbps(100.0), MS(100), Loss::None, 2.0);
     let mut network = Network::new(config, 1);
-    network.join_acp(S(0), Hosts::QUIET);
-    let late = network.join_acp(S(5), Hosts::QUIET);
+    network.join_acp(S(0), HostModel::QUIET);
+    let late = network.join_acp(S(5), HostModel::QUIET);
     let times = (50..=64).map(|step| step * 100).chain([7_000, 8_000, 9_000, 10_000]);
-    insta::assert_snapshot!(tell(&mut network, late, times));
+    insta::assert_snapshot!(timeline(&mut network, late, times));
 }

@@ -1,35 +1,35 @@
-//! Scripts with every decision and its reason.
+//! Golden scripts that record every scheduler decision and its reason.
 //!
 //! ```text
-//! queue CLASS SIZE [due MS]     the application gives bytes
-//! drop CLASS SIZE               and takes them back
-//! block CLASS / unblock CLASS   the peer's flow control
-//! cap CLASS|site RATE|none      an operator's cap
-//! weight CLASS N
-//! bandwidth RATE                what the path is believed to carry
-//! at MS                         time goes on
-//! send SIZE                     so many bytes may leave now: who sends them?
-//! wait                          time goes on until poll_timeout
-//! hold                          what keeps each waiting class
+//! queue CLASS SIZE [due MS]     queue data
+//! drop CLASS SIZE               discard queued data
+//! block CLASS / unblock CLASS   apply or lift flow control
+//! cap CLASS|site RATE|none      set a rate cap
+//! weight CLASS N                set a weight
+//! bandwidth RATE                set the bandwidth estimate
+//! at MS                         set the time
+//! send SIZE                     print the grants for this budget
+//! wait                          advance the time to poll_timeout
+//! hold                          print why each class is waiting
 //! ```
 
 use std::fmt::Write as _;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use novacron_protocol::wire::Class;
+use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
-use novacron_transport_core::ass::{Ass, Hold, Policy};
+use novacron_transport_core::ass::{Ass, HoldReason, SchedulerPolicy};
 
 struct Script {
     ass: Ass,
-    policy: Policy,
+    policy: SchedulerPolicy,
     now: Duration,
     output: String,
 }
 
 fn run(script: &str) -> String {
-    let policy = Policy::default();
+    let policy = SchedulerPolicy::default();
     let ass = Ass::new(policy.clone(), Duration::ZERO);
     let mut state = Script { ass, policy, now: Duration::ZERO, output: String::new() };
     for line in script.lines().map(str::trim) {
@@ -59,14 +59,14 @@ impl Script {
             ["cap", name, rate] => {
                 let rate = (rate != "none").then(|| rate.parse::<Bitrate>().unwrap());
                 let policy = self.policy.clone();
-                self.repolicy(match name {
+                self.set_policy(match name {
                     "site" => policy.with_site_cap(rate),
                     name => policy.with_cap(class(name), rate),
                 });
             }
             ["weight", name, weight] => {
                 let weight = weight.parse::<NonZeroU16>().unwrap();
-                self.repolicy(self.policy.clone().with_weight(class(name), weight));
+                self.set_policy(self.policy.clone().with_weight(class(name), weight));
             }
             ["bandwidth", rate] => self.ass.handle_bandwidth(rate.parse().unwrap()),
             ["at", at] => self.now = instant(at),
@@ -74,16 +74,16 @@ impl Script {
             ["wait"] => match self.ass.poll_timeout() {
                 Some(at) => {
                     self.now = at;
-                    writeln!(self.output, "  it is {:.3} ms", at.as_secs_f64() * 1e3).unwrap();
+                    writeln!(self.output, "  time is {:.3} ms", at.as_secs_f64() * 1e3).unwrap();
                 }
-                None => writeln!(self.output, "  nothing to wait for").unwrap(),
+                None => writeln!(self.output, "  no timer set").unwrap(),
             },
             ["hold"] => self.hold(),
-            _ => panic!("no such line: {words:?}"),
+            _ => panic!("unknown script command: {words:?}"),
         }
     }
 
-    fn repolicy(&mut self, policy: Policy) {
+    fn set_policy(&mut self, policy: SchedulerPolicy) {
         self.policy = policy.clone();
         self.ass.handle_policy(self.now, policy);
     }
@@ -95,22 +95,22 @@ impl Script {
             budget -= grant.bytes;
         }
         if budget > 0 {
-            writeln!(self.output, "  nobody sends the other {budget} bytes").unwrap();
+            writeln!(self.output, "  {budget} bytes of budget unused").unwrap();
         }
     }
 
     fn hold(&mut self) {
-        for class in Class::ALL {
+        for class in TrafficClass::ALL {
             let hold = self.ass.hold(self.now, class);
-            if hold != Hold::Idle {
+            if hold != HoldReason::Idle {
                 writeln!(self.output, "  {class}: {hold}").unwrap();
             }
         }
     }
 }
 
-fn class(name: &str) -> Class {
-    Class::ALL.into_iter().find(|class| class.as_str() == name).unwrap()
+fn class(name: &str) -> TrafficClass {
+    TrafficClass::ALL.into_iter().find(|class| class.as_str() == name).unwrap()
 }
 
 fn bytes(text: &str) -> u64 {
@@ -122,7 +122,7 @@ fn instant(text: &str) -> Duration {
 }
 
 #[test]
-fn urgent_classes_go_first_and_make_room() {
+fn urgent_classes_have_bounded_priority() {
     let output = run("
         # A command overtakes bulk at the next grant, and a lease overtakes the command.
         queue bulk 1MiB
@@ -131,14 +131,14 @@ fn urgent_classes_go_first_and_make_room() {
         queue lease 120
         send 60KiB
 
-        # A flood of commands leaves a fifth for the others, and the leases wait for nobody.
+        # A flood of commands leaves a fifth for the others, and leases keep priority.
         queue command 1MiB
         queue migration 1MiB
         send 160KiB
         queue lease 120
         send 16KiB
 
-        # A flood of leases does not silence commands either.
+        # A flood of leases does not starve commands either.
         queue lease 1MiB
         send 256KiB
     ");
@@ -146,9 +146,9 @@ fn urgent_classes_go_first_and_make_room() {
 }
 
 #[test]
-fn shares_follow_weights_and_unused_ones_go_to_the_others() {
+fn shares_follow_weights() {
     let output = run("
-        # Everybody is busy: one round.
+        # All classes are busy: one round.
         queue event 1MiB
         queue console 1MiB
         queue telemetry 1MiB
@@ -156,14 +156,14 @@ fn shares_follow_weights_and_unused_ones_go_to_the_others() {
         queue bulk 1MiB
         send 54KiB
 
-        # The peer stops one, another has nothing left: the rest divide what they leave.
+        # The shares of blocked and empty classes are redistributed.
         block migration
         drop event 1MiB
         drop console 1MiB
         hold
         send 32KiB
 
-        # Who comes back starts where the others are, with one quantum saved up.
+        # An unblocked class resumes with one quantum of credit.
         unblock migration
         send 48KiB
 
@@ -174,12 +174,12 @@ fn shares_follow_weights_and_unused_ones_go_to_the_others() {
 }
 
 #[test]
-fn messages_with_short_slack_go_ahead_of_the_shares() {
+fn near_deadlines_bypass_fair_queueing() {
     let output = run("
         bandwidth 8Mbit
         queue bulk 1MiB
         queue telemetry 8000 due 1000ms
-        # There is time: it goes with its share.
+        # A distant deadline gives no priority.
         send 16KiB
         at 100ms
         # 16 kB take 16 ms here; twice that and 5 ms before they are due, they go ahead.
@@ -196,12 +196,12 @@ fn messages_with_short_slack_go_ahead_of_the_shares() {
         queue event 2000 due 204ms
         send 5KiB
 
-        # Late is still better than never.
+        # An overdue message keeps its priority.
         at 300ms
         queue telemetry 1000 due 290ms
         send 2KiB
 
-        # Deadlines for everything are not the end of the others.
+        # Deadline traffic does not starve other classes.
         queue telemetry 1MiB due 310ms
         send 300KiB
     ");
@@ -209,7 +209,7 @@ fn messages_with_short_slack_go_ahead_of_the_shares() {
 }
 
 #[test]
-fn caps_hold_and_the_rest_goes_to_who_may() {
+fn caps_are_enforced() {
     let output = run("
         cap bulk 8Mbit
         queue bulk 1MiB
@@ -217,7 +217,7 @@ fn caps_hold_and_the_rest_goes_to_who_may() {
         hold
         wait
         send 1MiB
-        # Others are not held up by it.
+        # A capped class does not block other classes.
         queue migration 20kB
         send 1MiB
 
@@ -225,7 +225,7 @@ fn caps_hold_and_the_rest_goes_to_who_may() {
         cap site 8Mbit
         send 1MiB
         hold
-        # Whose turn it is keeps it while the site's bucket fills; a command comes first.
+        # A class keeps its turn while the site's bucket fills; a command comes first.
         queue command 300
         wait
         send 1MiB

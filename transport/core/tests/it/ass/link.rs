@@ -1,60 +1,60 @@
-//! A link that lets bytes leave in turns, as a pacer does, and a driver that does as it is told.
+//! Simulated paced link whose driver uses every grant.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::ass::{Ass, Hold, Policy};
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::ass::{Ass, HoldReason, SchedulerPolicy};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
-/// What left.
+/// Log entry for one used grant.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sent {
+pub(crate) struct SentGrant {
     pub(crate) at: Duration,
-    pub(crate) class: Class,
+    pub(crate) class: TrafficClass,
     pub(crate) bytes: u64,
 }
 
-/// A message on its way out.
+/// A queued message that is not fully sent.
 #[derive(Debug, Clone, Copy)]
 struct Message {
-    left: u64,
+    remaining: u64,
     queued_at: Duration,
     deadline: Option<Duration>,
 }
 
-/// A message that is out.
+/// A fully sent message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivered {
-    pub(crate) class: Class,
+    pub(crate) class: TrafficClass,
     pub(crate) queued_at: Duration,
     pub(crate) deadline: Option<Duration>,
-    pub(crate) out_at: Duration,
+    pub(crate) sent_at: Duration,
 }
 
 pub(crate) struct Link {
     pub(crate) ass: Ass,
     pub(crate) now: Duration,
     pub(crate) rate: Bitrate,
-    turn: Duration,
+    tick: Duration,
     budget: u64,
     queues: [VecDeque<Message>; 7],
-    pub(crate) log: Vec<Sent>,
+    pub(crate) log: Vec<SentGrant>,
     pub(crate) delivered: Vec<Delivered>,
 }
 
 impl Link {
-    /// `turn` is how often bytes may leave.
-    pub(crate) fn new(policy: Policy, rate: Bitrate, turn: Duration) -> Self {
+    /// Creates a link that releases send budget once per `tick`.
+    pub(crate) fn new(policy: SchedulerPolicy, rate: Bitrate, tick: Duration) -> Self {
         let mut ass = Ass::new(policy, Duration::ZERO);
         ass.handle_bandwidth(rate);
         Self {
             ass,
             now: Duration::ZERO,
             rate,
-            turn,
+            tick,
             budget: 0,
             queues: Default::default(),
             log: Vec::new(),
@@ -62,14 +62,14 @@ impl Link {
         }
     }
 
-    pub(crate) fn queue(&mut self, class: Class, bytes: u64, deadline: Option<Duration>) {
+    pub(crate) fn queue(&mut self, class: TrafficClass, bytes: u64, deadline: Option<Duration>) {
         self.ass.handle_queued(self.now, class, bytes, deadline);
-        let message = Message { left: bytes, queued_at: self.now, deadline };
+        let message = Message { remaining: bytes, queued_at: self.now, deadline };
         self.queues[class as usize].push_back(message);
     }
 
-    /// Fills the class up, as an application that always has more.
-    pub(crate) fn saturate(&mut self, class: Class) {
+    /// Tops up the queue of `class` to simulate an application that always has data.
+    pub(crate) fn saturate(&mut self, class: TrafficClass) {
         const BACKLOG: u64 = 4 << 20;
         let missing = BACKLOG - self.ass.backlog(class).min(BACKLOG);
         if missing > BACKLOG / 2 {
@@ -77,31 +77,31 @@ impl Link {
         }
     }
 
-    /// One turn: time goes on, and what may leave leaves.
+    /// Advances time by one tick and sends all granted data.
     pub(crate) fn step(&mut self) {
-        self.now += self.turn;
-        // A pacer saves up no more than a turn.
-        let per_turn = (self.rate * self.turn).0;
-        self.budget = (self.budget + per_turn).min(2 * per_turn);
+        self.now += self.tick;
+        // Like a pacer, carry over at most one tick of unused budget.
+        let per_tick = (self.rate * self.tick).0;
+        self.budget = (self.budget + per_tick).min(2 * per_tick);
         while let Some(grant) = self.ass.poll_grant(self.now, self.budget) {
             assert!(grant.bytes > 0 && grant.bytes <= self.budget, "{grant}");
             assert_eq!(
                 self.ass.poll_grant(self.now, self.budget),
                 Some(grant),
-                "asking changes it"
+                "poll_grant must be idempotent"
             );
             self.ass.handle_sent(self.now, grant.class, grant.bytes);
             self.budget -= grant.bytes;
             let (at, class, bytes) = (self.now, grant.class, grant.bytes);
-            self.log.push(Sent { at, class, bytes });
+            self.log.push(SentGrant { at, class, bytes });
             self.deliver(class, bytes);
         }
         if self.budget > 0 {
-            self.assert_nobody_may_send();
+            self.assert_work_conserving();
         }
     }
 
-    /// Bytes beside the messages have left, booked as the last class's.
+    /// Charges protocol overhead and logs it under the class that sent last.
     pub(crate) fn overhead(&mut self, bytes: u64) {
         self.ass.handle_overhead(self.now, bytes);
         if let Some(last) = self.log.last_mut() {
@@ -109,47 +109,47 @@ impl Link {
         }
     }
 
-    /// Work-conserving: bytes may leave, and nobody has any that may.
-    fn assert_nobody_may_send(&mut self) {
+    /// Asserts that budget is left unused only when no class is allowed to send.
+    fn assert_work_conserving(&mut self) {
         let (now, until) = (self.now, self.ass.poll_timeout());
-        let holds = Class::ALL.map(|class| self.ass.hold(now, class));
-        if holds.iter().all(|hold| matches!(hold, Hold::Idle | Hold::FlowControl)) {
+        let holds = TrafficClass::ALL.map(|class| self.ass.hold(now, class));
+        if holds.iter().all(|hold| matches!(hold, HoldReason::Idle | HoldReason::FlowControl)) {
             assert_eq!(until, None);
             return;
         }
-        // A wait for tokens is short and worth it. Another class may have come free meanwhile and
-        // need more of the site's: at most one more wait for each.
+        // A wait for tokens must be short and end in a grant. Each class may add one more wait if
+        // it becomes ready and needs more site tokens.
         let mut ass = self.ass.clone();
         let mut at = now;
-        for _ in Class::ALL {
+        for _ in TrafficClass::ALL {
             let until = ass.poll_timeout();
-            let until = until.unwrap_or_else(|| panic!("at {now:?} stuck for ever: {holds:?}"));
+            let until = until.unwrap_or_else(|| panic!("blocked without a timer at {now:?}: {holds:?}"));
             assert!(until > at && until - now <= SECOND / 4, "{now:?}, {until:?}: {holds:?}");
             at = until;
             if ass.poll_grant(at, self.budget).is_some() {
                 return;
             }
         }
-        panic!("at {now:?} waited for nothing until {at:?}: {holds:?}");
+        panic!("no grant after waiting from {now:?} until {at:?}: {holds:?}");
     }
 
-    fn deliver(&mut self, class: Class, mut bytes: u64) {
+    fn deliver(&mut self, class: TrafficClass, mut bytes: u64) {
         let queue = &mut self.queues[class as usize];
         while bytes > 0 {
             let message = queue.front_mut().expect("no more is sent than was queued");
-            let part = bytes.min(message.left);
-            message.left -= part;
+            let part = bytes.min(message.remaining);
+            message.remaining -= part;
             bytes -= part;
-            if message.left == 0 {
+            if message.remaining == 0 {
                 let Message { queued_at, deadline, .. } = *message;
-                self.delivered.push(Delivered { class, queued_at, deadline, out_at: self.now });
+                self.delivered.push(Delivered { class, queued_at, deadline, sent_at: self.now });
                 queue.pop_front();
             }
         }
     }
 
-    /// The most that left within any second, of what `counts`.
-    pub(crate) fn busiest_second(&self, counts: impl Fn(Class) -> bool) -> u64 {
+    /// Returns the most bytes sent in any one-second window by the classes matching `counts`.
+    pub(crate) fn busiest_second(&self, counts: impl Fn(TrafficClass) -> bool) -> u64 {
         let sent: Vec<_> = self.log.iter().filter(|sent| counts(sent.class)).collect();
         let (mut first, mut bytes, mut most) = (0, 0, 0);
         for last in &sent {
@@ -163,7 +163,7 @@ impl Link {
         most
     }
 
-    /// Bytes of each class that left after `from` up to `to`.
+    /// Returns the bytes sent per class in the interval `(from, to]`.
     pub(crate) fn between(&self, from: Duration, to: Duration) -> [u64; 7] {
         let first = self.log.partition_point(|sent| sent.at <= from);
         let mut bytes = [0; 7];
@@ -174,17 +174,17 @@ impl Link {
     }
 }
 
-/// Numbers that look random and are the same in every run (xorshift64*).
+/// Deterministic random number generator (xorshift64*).
 #[derive(Debug, Clone)]
-pub(crate) struct Dice(u64);
+pub(crate) struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
     /// Uniform in `0..1`.
-    pub(crate) fn roll(&mut self) -> f64 {
+    pub(crate) fn fraction(&mut self) -> f64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -193,11 +193,11 @@ impl Dice {
 
     /// Uniform in `from..to`.
     pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
-        from + (self.roll() * (to - from) as f64) as u64
+        from + (self.fraction() * (to - from) as f64) as u64
     }
 
-    /// Exponential: the wait for the next of events that come `per_second`.
+    /// Returns an exponentially distributed interval for a Poisson process of rate `per_second`.
     pub(crate) fn gap(&mut self, per_second: f64) -> Duration {
-        Duration::from_secs_f64(-(1.0 - self.roll()).ln() / per_second)
+        Duration::from_secs_f64(-(1.0 - self.fraction()).ln() / per_second)
     }
 }

@@ -1,29 +1,29 @@
-//! Whatever a driver does, counts stay right and grants stay within what was asked.
+//! Byte counts and grant limits hold for any sequence of driver calls.
 
 use std::time::Duration;
 
 use novacron_protocol::Bitrate;
-use novacron_protocol::wire::Class;
-use novacron_transport_core::ass::{Ass, Policy, QUANTUM_ALONE_BYTES};
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::ass::{Ass, SchedulerPolicy, QUANTUM_ALONE_BYTES};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]
 enum Call {
-    Queued(Class, u64, Option<u64>),
-    Dropped(Class, u64),
-    Blocked(Class),
-    Unblocked(Class),
+    Queued(TrafficClass, u64, Option<u64>),
+    Dropped(TrafficClass, u64),
+    Blocked(TrafficClass),
+    Unblocked(TrafficClass),
     Grant(u64, f64),
-    Unasked(Class, u64),
+    SentWithoutGrant(TrafficClass, u64),
     Overhead(u64),
-    Cap(Class, Option<u64>),
+    Cap(TrafficClass, Option<u64>),
     SiteCap(Option<u64>),
     Bandwidth(u64),
     Wait(u64),
 }
 
 fn calls() -> impl Strategy<Value = Vec<Call>> {
-    let class = || proptest::sample::select(Class::ALL.to_vec());
+    let class = || proptest::sample::select(TrafficClass::ALL.to_vec());
     let bytes = || prop_oneof![0_u64..2_000, 0_u64..5_000_000];
     let rate = || proptest::option::of(prop_oneof![0_u64..1_000, 0_u64..u64::MAX]);
     let call = prop_oneof![
@@ -33,7 +33,7 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
         1 => class().prop_map(Call::Blocked),
         2 => class().prop_map(Call::Unblocked),
         8 => (bytes(), 0.0..=1.0_f64).prop_map(|(budget, part)| Call::Grant(budget, part)),
-        1 => (class(), bytes()).prop_map(|(class, bytes)| Call::Unasked(class, bytes)),
+        1 => (class(), bytes()).prop_map(|(class, bytes)| Call::SentWithoutGrant(class, bytes)),
         1 => bytes().prop_map(Call::Overhead),
         1 => (class(), rate()).prop_map(|(class, cap)| Call::Cap(class, cap)),
         1 => rate().prop_map(Call::SiteCap),
@@ -46,7 +46,7 @@ fn calls() -> impl Strategy<Value = Vec<Call>> {
 proptest! {
     #[test]
     fn no_sequence_of_calls_panics_loses_a_byte_or_grants_too_much(calls in calls()) {
-        let mut policy = Policy::default();
+        let mut policy = SchedulerPolicy::default();
         let mut now = Duration::ZERO;
         let mut ass = Ass::new(policy.clone(), now);
         let (mut waiting, mut sent) = ([0_u64; 7], [0_u64; 7]);
@@ -72,7 +72,7 @@ proptest! {
                     waiting[class] -= used;
                     sent[class] += used;
                 },
-                Call::Unasked(class, bytes) => {
+                Call::SentWithoutGrant(class, bytes) => {
                     ass.handle_sent(now, class, bytes);
                     sent[class as usize] += bytes;
                     let waits = &mut waiting[class as usize];
@@ -90,7 +90,7 @@ proptest! {
                 Call::Bandwidth(rate) => ass.handle_bandwidth(Bitrate(rate)),
                 Call::Wait(ms) => now += Duration::from_millis(ms),
             }
-            for class in Class::ALL {
+            for class in TrafficClass::ALL {
                 prop_assert_eq!(ass.backlog(class), waiting[class as usize], "{}", class);
                 prop_assert_eq!(ass.sent(class), sent[class as usize], "{}", class);
             }
