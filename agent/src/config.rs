@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
 use novacron_protocol::host::{HostCapacity, PoolCapacity, pool_label};
-use novacron_protocol::lease::HEARTBEAT_INTERVAL_MAX;
-use novacron_protocol::name::LabelError;
+use novacron_protocol::types::name::LabelError;
 use novacron_protocol::vm::LocalName;
+use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
 use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::guard::is_watchdog;
-use crate::hypervisor::{HostInfo, Acceleration, HostNetworks};
+use crate::fencing::daemon::is_watchdog;
+use crate::hypervisor::{Acceleration, HostInfo, HostNetworks};
 
 /// Contents of `agent.toml`. Only `data_dir` is required.
 #[derive(Debug, Clone, Deserialize)]
@@ -144,7 +144,11 @@ impl Config {
     }
 
     /// The configured labels, and one for each of `pools` and of `networks`.
-    pub fn all_labels(&self, pools: &BTreeMap<Name, PoolCapacity>, networks: Option<&HostNetworks>) -> Labels {
+    pub fn all_labels(
+        &self,
+        pools: &BTreeMap<Name, PoolCapacity>,
+        networks: Option<&HostNetworks>,
+    ) -> Labels {
         let own = self.with_pools(pools).unwrap_or_else(|_| self.labels.clone());
         match networks {
             Some(networks) => networks.add_to(own),
@@ -176,8 +180,9 @@ impl Config {
     /// Returns the allocatable capacity of each storage pool, after subtracting the reserve.
     pub fn pool_capacities(&self, host_info: &HostInfo) -> BTreeMap<Name, PoolCapacity> {
         let left = |room: &PoolCapacity| room.disk.saturating_sub(self.reserve.disk);
-        let room =
-            |(name, room): (&Name, &PoolCapacity)| (name.clone(), PoolCapacity { disk: left(room), ..*room });
+        let room = |(name, room): (&Name, &PoolCapacity)| {
+            (name.clone(), PoolCapacity { disk: left(room), ..*room })
+        };
         host_info.pools.iter().map(room).collect()
     }
 

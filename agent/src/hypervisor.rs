@@ -7,11 +7,13 @@
 mod definition;
 pub mod domain;
 pub mod domain_xml;
-mod foreign;
+mod import;
 pub mod libvirt;
 pub mod migrations;
 mod networks;
+pub(crate) mod path_map;
 pub mod simulated;
+pub mod workers;
 pub(crate) mod xml;
 
 use std::collections::BTreeMap;
@@ -22,17 +24,17 @@ use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
-use novacron_protocol::domain::UnmanagedDomain;
 use novacron_protocol::host::PoolCapacity;
-use novacron_protocol::vm::{GuestIdentity, LocalName, ConsoleKind, VmSnapshot};
+use novacron_protocol::vm::unmanaged::UnmanagedDomain;
+use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use serde::Deserialize;
 
-use crate::images::StorageError;
-use crate::vm_files::DiskCopy;
+use crate::storage::images::StorageError;
+use crate::storage::layout::DiskCopy;
 
 pub use definition::DefinitionDigest;
-pub use domain::{NicLink, DiskKind, DomainNic, DomainDisk, DomainSpec, KernelBoot};
+pub use domain::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 pub use libvirt::Libvirt;
 use migrations::MigrationDriver;
 pub use networks::HostNetworks;

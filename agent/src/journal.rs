@@ -9,6 +9,9 @@
 //! The cluster signs the desired set for this host, so a copied or edited journal is rejected too.
 //! [`Ballast`] keeps the journal writable on a full disk.
 
+pub mod ballast;
+pub mod signature;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -19,15 +22,15 @@ use std::time::{Duration, Instant};
 
 use bincode::{Decode, Encode};
 use novacron_agent_core::{JournalState, JournalUpdate};
-use novacron_protocol::codec::{self, CodecError};
-use novacron_protocol::record::{self, RecordError};
-use novacron_protocol::replica::{DesiredReplica, ReplicationSide};
+use novacron_protocol::encoding::codec::{self, CodecError};
+use novacron_protocol::encoding::record::{self, RecordError};
+use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
 use novacron_protocol::vm::{DesiredSet, DesiredVm};
 use novacron_protocol::{Digest, Generation, VmId};
 use uuid::Uuid;
 
-use crate::ballast::{self, Ballast};
 use crate::files;
+use crate::journal::ballast::Ballast;
 
 /// The journal on disk.
 #[derive(Debug)]
@@ -157,7 +160,11 @@ impl JournalStore {
     ///
     /// # Errors
     /// [`JournalError::Full`] if the disk is full, or [`JournalError::Io`].
-    pub fn persist(&mut self, change: &JournalUpdate, signature: Vec<u8>) -> Result<(), JournalError> {
+    pub fn persist(
+        &mut self,
+        change: &JournalUpdate,
+        signature: Vec<u8>,
+    ) -> Result<(), JournalError> {
         let signature = if change.desired.is_some() { signature } else { self.signature.clone() };
         let mut next = self.persisted.clone();
         next.apply(change);
@@ -168,7 +175,8 @@ impl JournalStore {
         self.persisted = next;
         self.signature = signature;
         self.sequence += 1;
-        let mark = record::encode(FORMAT, &self.sequence).map_err(|error| self.unwritable(&error))?;
+        let mark =
+            record::encode(FORMAT, &self.sequence).map_err(|error| self.unwritable(&error))?;
         files::replace(&self.dir.join(MARK), &mark, files::Fsync::Yes)
             .map_err(|error| io_error(&self.dir, &error))?;
         self.ballast.fill();
@@ -306,7 +314,9 @@ fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, Vec<u8>), Journ
 
 fn read_mark(dir: &Path) -> Result<Option<u64>, JournalError> {
     match fs::read(dir.join(MARK)) {
-        Ok(bytes) => record::decode(FORMAT, &bytes).map(Some).map_err(|error| bad_record(dir, error)),
+        Ok(bytes) => {
+            record::decode(FORMAT, &bytes).map(Some).map_err(|error| bad_record(dir, error))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(io_error(dir, &error)),
     }
@@ -405,7 +415,10 @@ mod tests {
 
     fn left(id: u64) -> JournalUpdate {
         let migration_outcome = MigrationOutcome::Completed { attempt: 4 };
-        JournalUpdate { verdicts: [(desired_vm(id).id, migration_outcome)].into(), ..JournalUpdate::default() }
+        JournalUpdate {
+            verdicts: [(desired_vm(id).id, migration_outcome)].into(),
+            ..JournalUpdate::default()
+        }
     }
 
     #[test]
@@ -415,7 +428,8 @@ mod tests {
         assert_eq!(expected, JournalState::default());
         let mut changed = (*set(3, &[2, 3]).desired.unwrap()).clone();
         changed.vms[0].target = TargetState::Absent;
-        let changed = JournalUpdate { desired: Some(Arc::new(changed)), ..JournalUpdate::default() };
+        let changed =
+            JournalUpdate { desired: Some(Arc::new(changed)), ..JournalUpdate::default() };
         for change in [set(1, &[1, 2]), restarted(2, 5), left(2), changed, restarted(3, 1)] {
             store.persist(&change, SIGNATURE.to_vec()).unwrap();
             expected.apply(&change);

@@ -31,33 +31,18 @@
 //! What to do is decided in `novacron-agent-core`, which does no I/O; this crate does the I/O and
 //! decides nothing.
 
-pub mod ballast;
 pub mod config;
-mod copier;
-pub mod disk_capacity;
-pub mod disk_dirs;
+pub mod control;
+pub mod disk;
+pub mod fencing;
 pub mod files;
-pub mod guard;
 pub mod hypervisor;
-pub mod images;
-pub mod inquiry;
-pub mod join;
 pub mod journal;
-pub mod lease_file;
-mod link;
-pub mod local;
-pub mod members;
-pub mod metrics;
 mod migration;
-pub mod pool;
-mod replicas;
+mod replication;
 pub mod runtime;
-pub mod seals;
-pub mod seed;
-mod tunnel;
-pub mod uplink;
-pub mod vm_files;
-pub mod volumes;
+pub mod storage;
+pub mod telemetry;
 
 #[cfg(test)]
 mod testing;

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
 use novacron_agent::config::Config;
-use novacron_agent::guard;
+use novacron_agent::control::join::{self, JoinMode};
+use novacron_agent::fencing::daemon;
 use novacron_agent::hypervisor::libvirt;
-use novacron_agent::join::{self, JoinMode};
 use novacron_agent::runtime;
 use novacron_daemon::{log, systemd};
-use novacron_protocol::join_token::JoinToken;
+use novacron_protocol::wire::join_token::JoinToken;
 
 /// Run the VMs that the NovaCron control plane assigns to this host.
 #[derive(Parser)]
@@ -103,7 +103,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         Command::Fencer { config } => {
             let Config { data_dir, watchdog, .. } = config.load()?;
-            Ok(in_runtime(guard::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
+            Ok(in_runtime(daemon::run(&data_dir, watchdog.as_deref(), systemd::stop_requested()))??)
         }
         Command::Config(ConfigCommand::Check { config }) => {
             config.load()?;

@@ -12,26 +12,26 @@
 //!
 //! The host that a VM leaves keeps its pages for a while ([`MigrationCache`]): a VM that comes back refers to it.
 
-mod arrivals;
-pub(crate) mod cards;
-mod departures;
-mod keepsakes;
-mod outlook;
-pub(crate) mod places;
+mod cache;
+mod destination;
+mod estimate;
+pub(crate) mod nic_mapping;
+mod probe;
 mod replies;
-mod room;
-mod survey;
-mod way;
+mod socket_dir;
+mod source;
+mod source_tunnel;
+pub(crate) mod tunnel;
 
 use std::sync::Arc;
 
 use crate::hypervisor::migrations::MigrationDriver;
+use crate::hypervisor::workers::{self, BlockingWorkers, CALL_TIMEOUT};
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::pool::{self, CALL_TIMEOUT, BlockingWorkers};
 
-pub(crate) use arrivals::{MigrationDestination, MigrationQuery};
-pub(crate) use departures::MigrationSource;
-pub(crate) use keepsakes::{CacheEntry, MigrationCache, CacheWriter, supplement};
+pub(crate) use cache::{CacheEntry, CacheWriter, MigrationCache, extension};
+pub(crate) use destination::{MigrationDestination, MigrationQuery};
+pub(crate) use source::MigrationSource;
 
 /// Makes a call that ends soon, or is given up.
 async fn ask<T: Send + 'static>(
@@ -48,7 +48,7 @@ async fn ask_for_hours<T: Send + 'static>(
     call: impl FnOnce(&dyn MigrationDriver) -> Result<T, HypervisorError> + Send + 'static,
 ) -> Result<T, HypervisorError> {
     let hypervisor = Arc::clone(hypervisor);
-    pool::apart(move || migrations_of(&*hypervisor).and_then(call)).await?
+    workers::apart(move || migrations_of(&*hypervisor).and_then(call)).await?
 }
 
 fn migrations_of(hypervisor: &dyn Hypervisor) -> Result<&dyn MigrationDriver, HypervisorError> {

@@ -4,13 +4,14 @@
 //! and journal writes run elsewhere and report back as inputs, so the loop never blocks. VMs keep
 //! running when the control plane is unreachable and when the agent restarts.
 
+mod admin_requests;
+pub mod admin_socket;
 mod calls;
-mod copies;
-mod definitions;
+mod drift_check;
 mod executor;
-mod keeper;
+mod journal_writer;
 mod lease;
-mod orders;
+mod replica_tracker;
 mod reporter;
 mod samples;
 
@@ -20,19 +21,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::telemetry::{VmCounters, VmRates};
-use novacron_agent_core::{Acceptance, HostAction, DesiredRejection, DomainInfo, HostReconciler, TaskOutcome, rendezvous};
+use novacron_agent_core::{
+    Acceptance, DesiredRejection, DomainInfo, HostAction, HostReconciler, TaskOutcome, rendezvous,
+};
 use novacron_daemon::{Clock, clock, systemd};
-use novacron_protocol::api::local::{LocalResponse, LocalRequest};
+use novacron_protocol::api::local::{LocalRequest, LocalResponse};
 use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::DesiredSet;
-use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
 use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_protocol::{ByteCount, HostId, MemberId, Millis, Name, VmId};
-use novacron_transport::identity::IdentityError;
+use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::renew::keep_renewed;
 use novacron_transport::{ConnectError, Identity, IdentityStore, LinkEvent};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -40,28 +43,29 @@ use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::config::Config;
-use crate::copier::DiskCopier;
-use crate::disk_capacity::{self, DiskGauge, DiskCapacity};
-use crate::hypervisor::{self, HostInfo, EventSink, HypervisorError, HypervisorEvent, HostNetworks};
-use crate::images::ImageStore;
-use crate::inquiry::{LoopQuery, RpcHandler};
+use crate::control::bandwidth_caps::{self, CappedLink};
+use crate::control::members::{MembersError, MembersFile, own_address};
+use crate::control::rpc::{LoopQuery, RpcHandler};
+use crate::control::uplink::{ControlMessage, Uplink};
+use crate::hypervisor::workers::BlockingWorkers;
+use crate::hypervisor::{
+    self, EventSink, HostInfo, HostNetworks, HypervisorError, HypervisorEvent,
+};
+use crate::journal::signature::SignatureVerifier;
 use crate::journal::{self, JournalError, JournalStore};
-use crate::link::{self, CappedLink};
-use crate::local;
-use crate::members::{MembersError, MembersFile, own_address};
-use crate::metrics::HostSampler;
-use crate::migration::{MigrationDestination, MigrationQuery, MigrationSource, MigrationCache};
-use crate::pool::BlockingWorkers;
-use crate::replicas::{Replicator, ReplicaStore};
-use crate::seals::SignatureVerifier;
-use crate::uplink::{Uplink, ControlMessage};
-use crate::vm_files::{self, VmFiles, make_dir};
-use calls::{HypervisorCalls, CallStatus};
-use copies::ReplicationTracker;
-use definitions::DriftCheckQueue;
+use crate::migration::{MigrationCache, MigrationDestination, MigrationQuery, MigrationSource};
+use crate::replication::{ReplicaStore, Replicator};
+use crate::storage::capacity::{self, DiskCapacity, DiskGauge};
+use crate::storage::copy::DiskCopier;
+use crate::storage::images::ImageStore;
+use crate::storage::layout::{self, VmFiles, make_dir};
+use crate::telemetry::host::HostSampler;
+use calls::{CallStatus, HypervisorCalls};
+use drift_check::DriftCheckQueue;
 use executor::Executor;
-use keeper::JournalWriter;
+use journal_writer::JournalWriter;
 use lease::LeaseHolder;
+use replica_tracker::ReplicationTracker;
 use reporter::{LeaderSession, Reporter};
 use samples::SampleSender;
 
@@ -135,7 +139,8 @@ const INVENTORY_INTERVAL: Duration = Duration::from_secs(30);
 /// # Errors
 /// If the data directory, identity or journal is unusable, or a journal or lease write fails.
 pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
-    let io = |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
+    let io =
+        |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
     let data_dir = config.data_dir.clone();
     make_dir(&data_dir).map_err(|error| io(&data_dir, error))?;
     let identity = Identity::load(&data_dir)?;
@@ -145,8 +150,9 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let identity = IdentityStore::new(identity);
     let members = MembersFile::open(&data_dir)?;
     let signatures = SignatureVerifier::new(host_id, identity.current());
-    let (journal, found) =
-        JournalStore::open(&data_dir.join(journal::DIR), |set, signature| signatures.is_valid(set, signature))?;
+    let (journal, found) = JournalStore::open(&data_dir.join(journal::DIR), |set, signature| {
+        signatures.is_valid(set, signature)
+    })?;
     let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
     make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
     let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
@@ -154,14 +160,15 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let vms = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
         .map_err(|error| io(&vms_dir, error))?;
 
-    let admin_socket =
-        local::listen(&data_dir).map_err(|error| io(&data_dir.join(local::SOCKET), error))?;
+    let admin_socket = admin_socket::listen(&data_dir)
+        .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
     let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
     let (queries_tx, queries_rx) = mpsc::channel(1);
     let sink = sink(inputs_tx.clone());
     let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
     let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
-    let pool = BlockingWorkers::start(&hypervisor).map_err(|error| io(Path::new("threads"), error))?;
+    let pool =
+        BlockingWorkers::start(&hypervisor).map_err(|error| io(Path::new("threads"), error))?;
     let pool = Arc::new(pool);
     let rpc_handler = RpcHandler::new(vms.clone(), Arc::clone(&pool), queries_tx);
     let (uplink, links_rx, messages_rx) =
@@ -170,19 +177,29 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
 
     let needs_images = hypervisor.needs_images();
     let arriving = Arc::clone(&images);
-    let migration_cache = MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
+    let migration_cache =
+        MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
     let (cache, migration_tx) = (migration_cache.clone(), inputs_tx.clone());
     let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
     let replica_store = ReplicaStore::open(vms.clone(), wall);
-    let inbound = MigrationDestination::new(&hypervisor, vms.clone(), arriving, cache, migration_tx);
+    let inbound =
+        MigrationDestination::new(&hypervisor, vms.clone(), arriving, cache, migration_tx);
     uplink.receive(inbound, replica_store.clone());
     let copier = DiskCopier::new(&hypervisor, vms.clone(), Arc::clone(&images));
     let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
-    let replication = ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
+    let replication =
+        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
     let unmounted = replica_store.clone();
     let (files, ours, cache) = (vms, images, migration_cache.clone());
-    let outbound =
-        MigrationSource::new(&hypervisor, &pool, &uplink, files.clone(), ours, cache, config.multifd);
+    let outbound = MigrationSource::new(
+        &hypervisor,
+        &pool,
+        &uplink,
+        files.clone(),
+        ours,
+        cache,
+        config.multifd,
+    );
     let threads = |error| io(Path::new("threads"), error);
     let slow = BlockingWorkers::start(&hypervisor).map_err(threads)?;
     let calls = HypervisorCalls::new(pool, slow, inputs_tx.clone());
@@ -234,7 +251,7 @@ pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), R
     let ended = tokio::select! {
         ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
         () = stop => Ok(()),
-        () = local::serve(admin_socket, inputs_tx.clone()) => Ok(()),
+        () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
         () = systemd::feed_watchdog(alive) => Ok(()),
         () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
         () = replicator.run() => Ok(()),
@@ -307,12 +324,14 @@ impl Agent {
         let mut samples = ticks(self.config.metrics_interval());
         let mut upkeep = ticks(UPKEEP_INTERVAL);
         let mut inventory_refresh = ticks(INVENTORY_INTERVAL);
-        let mut rebalances = ticks(link::REBALANCE_INTERVAL);
+        let mut rebalances = ticks(bandwidth_caps::REBALANCE_INTERVAL);
         loop {
             self.act();
             let replicas = self.replication.sync(&self.core);
             let inventory = self.inventory.as_ref();
-            if self.reporter.send_changes(uplink, &self.core, inventory, replicas) == LeaderSession::New {
+            if self.reporter.send_changes(uplink, &self.core, inventory, replicas)
+                == LeaderSession::New
+            {
                 self.reporter.send_heartbeat(uplink, self.heartbeat());
             }
             let timeout = self.core.poll_timeout();
@@ -426,7 +445,7 @@ impl Agent {
             LoopInput::Migration { vm, from, attempt, query } => match query {
                 MigrationQuery::Arrive { response_tx } => {
                     let opening = self.core.handle_prepare_migration(now, vm, from, attempt);
-                    let nics = self.core.vm(vm).map(|(desired, _)| vm_files::nics(desired));
+                    let nics = self.core.vm(vm).map(|(desired, _)| layout::nics(desired));
                     // The requester may have disconnected.
                     let _ = response_tx.send((opening, nics.unwrap_or_default()));
                 }
@@ -442,7 +461,14 @@ impl Agent {
             },
             LoopInput::Local { request, response_tx } => {
                 let calls = &self.executor.calls;
-                orders::handle(&mut self.core, &self.files, calls, now, request, response_tx);
+                admin_requests::handle(
+                    &mut self.core,
+                    &self.files,
+                    calls,
+                    now,
+                    request,
+                    response_tx,
+                );
             }
             LoopInput::Alive(response) => drop(response.send(())),
         }
@@ -469,7 +495,11 @@ impl Agent {
         });
     }
 
-    fn handle_host_info(&mut self, host_info: Result<(HostInfo, DiskCapacity), HypervisorError>, uplink: &Uplink) {
+    fn handle_host_info(
+        &mut self,
+        host_info: Result<(HostInfo, DiskCapacity), HypervisorError>,
+        uplink: &Uplink,
+    ) {
         self.executor.calls.handle_described();
         match host_info {
             Ok((host_info, disk_space)) => {
@@ -664,13 +694,14 @@ impl Agent {
     }
 
     fn inventory_of(&self, host_info: HostInfo, port: u16) -> HostInventory {
-        let (mut capacity, mut pools) = (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
+        let (mut capacity, mut pools) =
+            (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
         if let Some(reported) = &self.inventory {
-            capacity.disk = disk_capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
+            capacity.disk = capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
             let reported = reported.pools();
             for (name, disk_space) in &mut pools {
                 if let Some(reported) = reported.get(name) {
-                    disk_space.disk = disk_capacity::with_hysteresis(reported.disk, disk_space.disk);
+                    disk_space.disk = capacity::with_hysteresis(reported.disk, disk_space.disk);
                 }
             }
         }
@@ -691,7 +722,8 @@ impl Agent {
         self.executor.collect(self.core.files_in_use());
         // Remove cache entries that were published after their VM returned, and markers of
         // handovers that the control plane completed.
-        let home = self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
+        let home =
+            self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
         let (home, migration_cache, files) =
             (home.collect::<Vec<_>>(), self.migration_cache.clone(), self.files.clone());
         drop(spawn_blocking(move || {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount};
 
 pub(crate) use crate::hypervisor::testing::vm_id;
-use crate::vm_files::VmFiles;
+use crate::storage::layout::VmFiles;
 
 /// Opens VM storage in `dir`, without pools.
 pub(crate) fn vm_files(dir: &Path) -> VmFiles {

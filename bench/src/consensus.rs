@@ -20,7 +20,7 @@ use novacron_tests::lab::binaries::Binaries;
 
 use crate::ConsensusArguments;
 use crate::fleet::{ClusterBench, failover};
-use crate::machine;
+use crate::harness::machine;
 
 mod client;
 mod grpc;

@@ -12,32 +12,32 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use serde_json::json;
 
-use crate::report::Report;
-use crate::workspace::{self, Workspace};
-use crate::{machine, usage};
+use crate::harness::report::Report;
+use crate::harness::workspace::{self, Workspace};
+use crate::harness::{machine, usage};
 
 mod bulk;
 mod commands;
 mod exchange;
 mod fairness;
-mod figures;
 mod goodput;
 mod link;
 mod loopback;
-pub(crate) mod own;
+mod node;
+pub(crate) mod novacron;
 pub(crate) mod ping;
-mod place;
 mod plot;
 mod programs;
+mod results;
 mod runs;
 mod system;
 mod table;
+mod targets;
 mod traces;
-mod verdicts;
 
-use figures::SavedResults;
 use link::NetworkPath;
 use programs::Programs;
+use results::SavedResults;
 use runs::{Attempt, ComparisonCase, Measurement, Schedule};
 use system::System;
 
@@ -140,7 +140,7 @@ pub(crate) fn run(arguments: DwcpArguments) -> Result<()> {
     if arguments.write_docs {
         return write_docs(&out);
     }
-    place::require_root()?;
+    node::require_root()?;
     let mut bench = TransportBench::new(&arguments, &target, out.clone())?;
     if arguments.merge && out.exists() {
         bench.report.resume(&out)?;
@@ -179,7 +179,7 @@ fn write_docs(out: &FilePath) -> Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => "# DWCP\n".to_owned(),
         Err(error) => bail!("read {}: {error}", page.display()),
     };
-    let text = figures::insert(&text, &measurements.page(&plots, "dwcp"));
+    let text = results::insert(&text, &measurements.page(&plots, "dwcp"));
     fs::write(&page, text).with_context(|| format!("write {}", page.display()))?;
     println!("{} plots and {}", plots.len(), page.display());
     Ok(())
@@ -192,7 +192,8 @@ fn chosen<T: Copy + PartialEq>(all: &[T], selected: &[T]) -> Vec<T> {
 
 impl PathFilter {
     fn matches(&self, path: &NetworkPath) -> bool {
-        let matches = |selected: &[f64], value: f64| selected.is_empty() || selected.contains(&value);
+        let matches =
+            |selected: &[f64], value: f64| selected.is_empty() || selected.contains(&value);
         matches(&self.rates_mbps, path.rate_mbps)
             && matches(&self.losses_percent, path.loss_percent)
             && matches(&self.buffers_bdp, path.buffer_bdp)
@@ -208,7 +209,8 @@ impl PathFilter {
         for &rate_mbps in &self.rates_mbps {
             for &rtt_ms in &self.rtts_ms {
                 for &loss_percent in &self.losses_percent {
-                    let path = |&buffer_bdp| NetworkPath { rate_mbps, rtt_ms, loss_percent, buffer_bdp };
+                    let path =
+                        |&buffer_bdp| NetworkPath { rate_mbps, rtt_ms, loss_percent, buffer_bdp };
                     paths.extend(buffers.iter().map(path));
                 }
             }
@@ -266,7 +268,8 @@ impl TransportBench {
     /// specifies.
     fn select(&self, paths: Vec<NetworkPath>) -> Vec<NetworkPath> {
         let buffer = paths.first().map_or(1.0, |path| path.buffer_bdp);
-        let select: Vec<NetworkPath> = paths.into_iter().filter(|path| self.filter.matches(path)).collect();
+        let select: Vec<NetworkPath> =
+            paths.into_iter().filter(|path| self.filter.matches(path)).collect();
         if select.is_empty() { self.filter.named(buffer) } else { select }
     }
 
@@ -286,7 +289,8 @@ impl TransportBench {
     ) -> Result<()> {
         let heading = table::heading(&cell.case);
         let medians = self.schedule.run(cell, |system, run| {
-            let (measurements, steal_percent) = usage::with_steal(|| once(self, system, run as u64));
+            let (measurements, steal_percent) =
+                usage::with_steal(|| once(self, system, run as u64));
             workspace::halt_if_interrupted();
             let label =
                 format!("{heading}: {} run {run}, steal {steal_percent:.1} %", system.as_str());
@@ -320,7 +324,8 @@ mod tests {
 
     #[test]
     fn filter_selects_and_builds_paths() {
-        let path = |rtt_ms| NetworkPath { rate_mbps: 20.0, rtt_ms, loss_percent: 0.0, buffer_bdp: 1.0 };
+        let path =
+            |rtt_ms| NetworkPath { rate_mbps: 20.0, rtt_ms, loss_percent: 0.0, buffer_bdp: 1.0 };
         let filter = PathFilter { rtts_ms: vec![50], ..PathFilter::default() };
         assert!(filter.matches(&path(50)) && !filter.matches(&path(2)));
         assert_eq!(filter.named(1.0), []);

@@ -9,10 +9,10 @@ use novacron_tests::lab::binaries::Binaries;
 use serde_json::{Value, json};
 
 use crate::FleetArguments;
-use crate::machine;
-use crate::report::{Report, Section};
-use crate::samples::ms;
-use crate::workspace::Workspace;
+use crate::harness::machine;
+use crate::harness::report::{Report, Section};
+use crate::harness::samples::ms;
+use crate::harness::workspace::Workspace;
 
 pub(crate) mod cluster;
 mod creation;
@@ -72,7 +72,8 @@ pub(crate) fn run(arguments: FleetArguments) -> Result<()> {
     let workspace = Workspace::create(&binaries.target)?;
     let scale = if arguments.quick { QUICK } else { FULL };
     let variables = arguments.variables;
-    let mut bench = ClusterBench { binaries, workspace, scale, variables, report: Report::default() };
+    let mut bench =
+        ClusterBench { binaries, workspace, scale, variables, report: Report::default() };
     bench.describe_machine()?;
     let all = [FleetCase::Create, FleetCase::Failover, FleetCase::Agent, FleetCase::Members];
     for case in

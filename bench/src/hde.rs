@@ -13,9 +13,9 @@ use novacron_tests::lab::binaries::workspace as tree;
 use serde_json::json;
 
 use crate::fleet::progress;
-use crate::machine;
-use crate::report::Report;
-use crate::workspace::Workspace;
+use crate::harness::machine;
+use crate::harness::report::Report;
+use crate::harness::workspace::Workspace;
 
 mod corpus;
 mod fixed;

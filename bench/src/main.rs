@@ -9,24 +9,15 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-mod api;
 mod consensus;
 mod dwcp;
 mod fleet;
+mod harness;
 mod hde;
-mod http;
-mod load;
-mod machine;
 mod migration;
-mod plain;
 mod predict;
-mod program;
-mod report;
-mod samples;
 mod scale;
 mod start;
-mod usage;
-mod workspace;
 
 /// Benchmark NovaCron against baseline systems
 #[derive(Debug, Parser)]
@@ -58,7 +49,7 @@ enum Benchmark {
     #[command(hide = true)]
     DwcpPeer {
         #[command(subcommand)]
-        end: dwcp::own::PeerRole,
+        end: dwcp::novacron::PeerRole,
     },
     /// Run the ping server or sender of the `dwcp` benchmark
     #[command(hide = true)]
@@ -129,7 +120,7 @@ fn main() -> ExitCode {
         Benchmark::Migration(arguments) => migration::run(arguments),
         Benchmark::Start(arguments) => start::run(arguments),
         Benchmark::Predict(arguments) => predict::run(arguments),
-        Benchmark::DwcpPeer { end } => dwcp::own::run(&end),
+        Benchmark::DwcpPeer { end } => dwcp::novacron::run(&end),
         Benchmark::DwcpPing { end } => dwcp::ping::run(&end),
     };
     match done {

@@ -13,17 +13,17 @@ use novacron_tests::lab::binaries::Binaries;
 use serde_json::json;
 
 use crate::fleet::progress;
-use crate::machine;
-use crate::report::Report;
-use crate::samples::median;
+use crate::harness::machine;
+use crate::harness::report::Report;
+use crate::harness::samples::median;
 
 mod load;
 mod peer;
-mod site;
+mod testbed;
 
 use load::GuestWorkload;
 use peer::LibvirtTransport;
-use site::{MigrationResult, Testbed, LinkProfile};
+use testbed::{LinkProfile, MigrationResult, Testbed};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MigrationArguments {
@@ -68,7 +68,8 @@ pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
     let out = arguments.out.unwrap_or_else(|| binaries.target.join("bench/migration.jsonl"));
     let mut report = Report::default();
     progress(&machine::description());
-    let _allowed = CongestionAllowlist::widen().context("allow CUBIC and BBR in network namespaces")?;
+    let _allowed =
+        CongestionAllowlist::widen().context("allow CUBIC and BBR in network namespaces")?;
     for (wire, load, runs, quick_runs) in CASES {
         let runs =
             arguments.runs.map_or(if arguments.quick { quick_runs } else { runs }, usize::from);
@@ -118,7 +119,8 @@ impl CongestionAllowlist {
 
     fn widen() -> Result<Self> {
         let before = fs::read_to_string(Self::FILE)?;
-        let wanted = [LibvirtTransport::Cubic, LibvirtTransport::Bbr].map(LibvirtTransport::congestion);
+        let wanted =
+            [LibvirtTransport::Cubic, LibvirtTransport::Bbr].map(LibvirtTransport::congestion);
         fs::write(Self::FILE, format!("{} {}", before.trim(), wanted.join(" ")))?;
         Ok(Self { before })
     }
@@ -133,7 +135,12 @@ impl Drop for CongestionAllowlist {
 }
 
 /// Records each system's medians and the ratio of NovaCron's time to libvirt's.
-fn add(report: &mut Report, wire: LinkProfile, load: GuestWorkload, sent: &BTreeMap<String, Vec<MigrationResult>>) {
+fn add(
+    report: &mut Report,
+    wire: LinkProfile,
+    load: GuestWorkload,
+    sent: &BTreeMap<String, Vec<MigrationResult>>,
+) {
     let mut case = wire.case();
     case["guest"] = json!(load.name());
     let median = |system: &str, of: &dyn Fn(&MigrationResult) -> f64| {
@@ -152,11 +159,14 @@ fn add(report: &mut Report, wire: LinkProfile, load: GuestWorkload, sent: &BTree
         }
         section.add("sent_p50", bytes(system) / 1e6, "MB");
         if runs.iter().all(|run| run.downtime.is_some()) {
-            let downtime = |run: &MigrationResult| run.downtime.unwrap_or_default().as_secs_f64() * 1e3;
+            let downtime =
+                |run: &MigrationResult| run.downtime.unwrap_or_default().as_secs_f64() * 1e3;
             section.add("downtime_p50", median(system, &downtime), "ms");
         }
         if let Some(rate_mbps) = wire.rate_mbps() {
-            let used = |run: &MigrationResult| run.bytes as f64 * 8e-6 / run.took.as_secs_f64() / rate_mbps;
+            let used = |run: &MigrationResult| {
+                run.bytes as f64 * 8e-6 / run.took.as_secs_f64() / rate_mbps
+            };
             section.add("link utilization", median(system, &used) * 100.0, "%");
         }
     }
@@ -164,7 +174,11 @@ fn add(report: &mut Report, wire: LinkProfile, load: GuestWorkload, sent: &BTree
     let mut back = report.section(NOVACRON_BACK, case.clone());
     back.add_with_goal("bytes relative to outbound migration", share, "%", BACK_PERCENT_MAX);
     let new_bytes = median(NOVACRON_BACK, &|run| run.new_bytes.unwrap_or_default() as f64);
-    back.add("new disk data relative to outbound migration", new_bytes / bytes(NOVACRON) * 100.0, "%");
+    back.add(
+        "new disk data relative to outbound migration",
+        new_bytes / bytes(NOVACRON) * 100.0,
+        "%",
+    );
     let mut section = report.section(NOVACRON, case);
     for &peer in wire.peers().iter().filter(|peer| sent.contains_key(peer.name())) {
         let ratio = took(NOVACRON) / took(peer.name());

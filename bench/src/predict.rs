@@ -12,7 +12,7 @@ use novacron_tests::lab::binaries::{target_dir, workspace};
 use novacron_transport_core::pba::{EXPERTS, HORIZONS, Pba};
 use serde_json::{Value, json};
 
-use crate::report::Report;
+use crate::harness::report::Report;
 
 mod baseline;
 mod plot;

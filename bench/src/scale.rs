@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{NewToken, NewVm, Redemption, StartPolicy};
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::vm::{ObservedVm, VmSpec, VmState};
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
     ByteCount, Digest, Generation, HostId, ImageId, Labels, OperationId, Timestamp, TokenId,
     VcpuCount, VmId,
@@ -29,8 +29,8 @@ use crate::consensus::https::{AdminContext, Https};
 use crate::consensus::quic::{Dialer, Quic};
 use crate::fleet::cluster::Cluster;
 use crate::fleet::{ClusterBench, progress};
-use crate::machine;
-use crate::samples::Samples;
+use crate::harness::machine;
+use crate::harness::samples::Samples;
 
 const VMS_PER_HOST: u32 = 10;
 /// Number of hosts populated concurrently.
@@ -51,7 +51,8 @@ const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTE
 pub(crate) fn run(arguments: ScaleArguments) -> Result<()> {
     let binaries = Binaries::obtain()?;
     let out = arguments.out.unwrap_or_else(|| binaries.target.join("bench/scale.jsonl"));
-    let variables = vec![(LONG_DISCONNECT_TIMEOUT.0.to_owned(), LONG_DISCONNECT_TIMEOUT.1.to_owned())];
+    let variables =
+        vec![(LONG_DISCONNECT_TIMEOUT.0.to_owned(), LONG_DISCONNECT_TIMEOUT.1.to_owned())];
     let mut bench = ClusterBench::begin(binaries, variables)?;
     let result = measure(&mut bench, arguments.hosts, Duration::from_secs(arguments.seconds));
     println!("\n{}\n{}", machine::description(), bench.table());

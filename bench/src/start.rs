@@ -14,11 +14,11 @@ use novacron_tests::lab::{Lab, Plan};
 use serde_json::json;
 
 use crate::fleet::progress;
-use crate::machine;
-use crate::plain;
-use crate::report::Report;
-use crate::samples::Samples;
-use crate::workspace::Workspace;
+use crate::harness::machine;
+use crate::harness::plain;
+use crate::harness::report::Report;
+use crate::harness::samples::Samples;
+use crate::harness::workspace::Workspace;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArguments {

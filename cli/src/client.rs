@@ -7,11 +7,11 @@
 //! `503` and `429` responses with `Retry-After` are retried for [`RETRY_TIMEOUT`]. Connection
 //! failures are retried only if the cluster has already responded to this process.
 
-mod answer;
+mod error;
 pub(crate) mod events;
 #[cfg(test)]
 pub(crate) mod fake;
-mod fault;
+mod response;
 pub(crate) mod socket;
 
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use uuid::Uuid;
 
 use crate::context::{Context, Endpoint};
 use crate::output;
-pub(crate) use answer::{JsonResponse, RawResponse};
-pub(crate) use fault::{ClientError, EndpointError};
+pub(crate) use error::{ClientError, EndpointError};
+pub(crate) use response::{JsonResponse, RawResponse};
 
 /// Calls the API of one cluster.
 #[derive(Debug)]
@@ -194,7 +194,10 @@ impl Client {
         (0..self.endpoints.len()).map(turn).collect()
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(&self, target: &str) -> Result<JsonResponse<T>, ClientError> {
+    pub(crate) fn get<T: DeserializeOwned>(
+        &self,
+        target: &str,
+    ) -> Result<JsonResponse<T>, ClientError> {
         self.execute(&ApiRequest::get(target))?.json()
     }
 
@@ -251,7 +254,8 @@ impl Client {
         body: &impl Serialize,
     ) -> Result<JsonResponse<T>, ClientError> {
         let payload = RequestBody::Json(to_json(body));
-        self.execute(&ApiRequest { payload, ..ApiRequest::new(Method::PUT, target) }.idempotent())?.json()
+        self.execute(&ApiRequest { payload, ..ApiRequest::new(Method::PUT, target) }.idempotent())?
+            .json()
     }
 
     /// Sends a read-only query as a POST, because it is too long for a URL.
@@ -277,13 +281,18 @@ impl Client {
 
     /// Sends a request with failover and retries, and buffers the response.
     pub(crate) fn execute(&self, execute: &ApiRequest) -> Result<RawResponse, ClientError> {
-        self.with_retries(execute, |response, endpoint| RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX))
+        self.with_retries(execute, |response, endpoint| {
+            RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX)
+        })
     }
 
     /// Sends a request with failover and retries, and streams the response.
     pub(crate) fn open(&self, request: &ApiRequest) -> Result<ResponseStream, ClientError> {
         self.with_retries(request, |response, endpoint| {
-            Ok(ResponseStream { endpoint: endpoint.clone(), reader: response.into_body().into_reader() })
+            Ok(ResponseStream {
+                endpoint: endpoint.clone(),
+                reader: response.into_body().into_reader(),
+            })
         })
     }
 
@@ -301,8 +310,8 @@ impl Client {
                 }
                 Err(miss) => miss,
             };
-            let Some(pause) =
-                pause.filter(|pause| *pause <= self.retry_timeout.saturating_sub(started.elapsed()))
+            let Some(pause) = pause
+                .filter(|pause| *pause <= self.retry_timeout.saturating_sub(started.elapsed()))
             else {
                 return Err(error);
             };
@@ -364,13 +373,15 @@ impl Client {
         endpoint: &Endpoint,
         read: impl Fn(http::Response<ureq::Body>, &Endpoint) -> Result<T, EndpointError>,
     ) -> Result<T, AttemptError> {
-        let fault = |error: &ureq::Error| AttemptError::Connection(EndpointError::of(endpoint, error));
+        let fault =
+            |error: &ureq::Error| AttemptError::Connection(EndpointError::of(endpoint, error));
         let response = self.send(request, endpoint).map_err(|error| fault(&error))?;
         if response.status().is_success() {
             return read(response, endpoint).map_err(AttemptError::Connection);
         }
-        let retry_after = answer::retry_after(&response);
-        let reply = RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX).map_err(AttemptError::Connection)?;
+        let retry_after = response::retry_after(&response);
+        let reply = RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX)
+            .map_err(AttemptError::Connection)?;
         let status = reply.status;
         let error = reply.into_error();
         match status {
@@ -384,8 +395,9 @@ impl Client {
         request: &ApiRequest,
         endpoint: &Endpoint,
     ) -> Result<http::Response<ureq::Body>, ureq::Error> {
-        let is_stale =
-            self.reads_stale && request.method == Method::GET && !request.target.contains("consistency=");
+        let is_stale = self.reads_stale
+            && request.method == Method::GET
+            && !request.target.contains("consistency=");
         let consistency = match (is_stale, request.target.contains('?')) {
             (false, _) => "",
             (true, false) => "?consistency=stale",

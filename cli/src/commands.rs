@@ -21,8 +21,8 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 use novacron_protocol::api::local::LocalRequest;
 
-use crate::failure::CliError;
-use crate::invocation::{Invocation, GlobalOptions};
+use crate::error::CliError;
+use crate::invocation::{GlobalOptions, Invocation};
 use crate::local;
 
 /// Manage fleets of virtual machines
@@ -145,7 +145,5 @@ fn completions(invocation: &Invocation, shell: Shell) -> Result<(), CliError> {
     invocation.output.bytes(&script)
 }
 
-#[cfg(test)]
-mod flows;
 #[cfg(test)]
 mod tests;

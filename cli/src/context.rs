@@ -18,7 +18,7 @@ use ureq::http::Uri;
 use ureq::tls::Certificate;
 use uuid::Uuid;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// Everything needed to call the API.
 #[derive(Debug, Clone)]

@@ -12,11 +12,13 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
 use novacron_protocol::limits::{CHUNK_BYTES, CHUNKS_MAX};
+use novacron_protocol::storage::image::{
+    FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
+};
 use novacron_protocol::{ByteCount, Digest, ImageId};
 
-use crate::failure::CliError;
+use crate::error::CliError;
 pub(crate) use upload::{UploadError, upload};
 
 /// A file that becomes part of an image.
@@ -62,14 +64,17 @@ pub(crate) fn prepare(
         files.push(read(source, |bytes| on_progress(&source.path, bytes))?);
     }
     let manifest = ImageManifest { files, cmdline };
-    let (id, encoded) = manifest
-        .to_blob()
-        .map_err(|error| CliError::new(format!("cannot build an image from these files: {error}")))?;
+    let (id, encoded) = manifest.to_blob().map_err(|error| {
+        CliError::new(format!("cannot build an image from these files: {error}"))
+    })?;
     Ok(PreparedImage { id, manifest, encoded, sources })
 }
 
 /// Hashes one file and its chunks.
-fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> Result<ManifestFile, CliError> {
+fn read(
+    source: &SourceFile,
+    mut on_progress: impl FnMut(ByteCount),
+) -> Result<ManifestFile, CliError> {
     let mut file = open(&source.path)?;
     let (role, virtual_size) = format::inspect(source, &mut file)?;
     let mut whole = blake3::Hasher::new();
@@ -82,7 +87,10 @@ fn read(source: &SourceFile, mut on_progress: impl FnMut(ByteCount)) -> Result<M
         }
         if chunks.len() == CHUNKS_MAX {
             let most = ByteCount(CHUNKS_MAX as u64 * CHUNK_BYTES);
-            return Err(CliError::new(format!("{} is larger than the limit of {most}", source.path.display())));
+            return Err(CliError::new(format!(
+                "{} is larger than the limit of {most}",
+                source.path.display()
+            )));
         }
         whole.update(&chunk);
         let len = u32::try_from(chunk.len()).expect("a chunk is at most 1 MiB");
@@ -171,14 +179,18 @@ mod tests {
             fs::write(&path, name).unwrap();
             SourceFile { path, role }
         };
-        let sources = vec![source("vmlinuz", SourceRole::Kernel), source("initrd", SourceRole::Initrd)];
+        let sources =
+            vec![source("vmlinuz", SourceRole::Kernel), source("initrd", SourceRole::Initrd)];
         let mut read = 0;
-        let prepared = prepare(sources, "console=ttyS0".to_owned(), |_, bytes| read += bytes.0).unwrap();
+        let prepared =
+            prepare(sources, "console=ttyS0".to_owned(), |_, bytes| read += bytes.0).unwrap();
         let roles: Vec<FileRole> =
             prepared.manifest.files.iter().map(|file| file.file.role).collect();
         assert_eq!(roles, [FileRole::Kernel, FileRole::Initrd]);
         assert_eq!((read, prepared.size()), (13, ByteCount(13)));
-        assert!(prepared.manifest.files.iter().all(|file| file.file.virtual_size == ByteCount::ZERO));
+        assert!(
+            prepared.manifest.files.iter().all(|file| file.file.virtual_size == ByteCount::ZERO)
+        );
     }
 
     #[test]

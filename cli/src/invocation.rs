@@ -8,9 +8,9 @@ use novacron_protocol::Timestamp;
 use crate::client::Client;
 use crate::clock;
 use crate::context::{self, Context, Endpoint};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::local;
-use crate::output::{OutputFormat, Output};
+use crate::output::{Output, OutputFormat};
 
 /// Help heading for global options.
 const GLOBAL: &str = "Global options";

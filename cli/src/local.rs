@@ -7,14 +7,14 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use novacron_protocol::api::local::{LocalResponse, LocalRequest, LocalVm};
+use novacron_protocol::api::local::{LocalRequest, LocalResponse, LocalVm};
 use novacron_protocol::vm::VmState;
 use serde_json::Value;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
-use crate::output::sanitize;
 use crate::output::table::{Cell, Table, Tone};
+use crate::sanitize;
 
 /// Path of the admin socket in packaged installations.
 pub(crate) const SOCKET: &str = "/var/lib/novacron/agent/local.sock";
@@ -68,7 +68,9 @@ fn send(socket: &Path, request: &LocalRequest) -> Result<(Value, LocalResponse),
 /// Polls until the VM has stopped or failed.
 fn wait_until_off(socket: &Path, vm: &LocalVm) -> Result<(), CliError> {
     loop {
-        let (_, LocalResponse::Vms(vms)) = send(socket, &LocalRequest::List)? else { return Ok(()) };
+        let (_, LocalResponse::Vms(vms)) = send(socket, &LocalRequest::List)? else {
+            return Ok(());
+        };
         match vms.iter().find(|seen| seen.id == vm.id) {
             Some(seen) if seen.state == VmState::Failed => {
                 return Err(CliError::new(format!("{} did not stop: {}", vm.name, seen.reason)));
@@ -95,7 +97,10 @@ fn accepted(request: &LocalRequest, vm: &LocalVm) -> String {
     match request {
         LocalRequest::Reset { .. } => format!("{name} was reset\n"),
         _ if !vm.overridden => format!("{name} is resuming\n"),
-        _ => format!("{name} will be {}; the control plane is updated when the agent reconnects\n", vm.target),
+        _ => format!(
+            "{name} will be {}; the control plane is updated when the agent reconnects\n",
+            vm.target
+        ),
     }
 }
 
@@ -145,7 +150,8 @@ mod tests {
                 let mut line = String::new();
                 stream.read_line(&mut line).unwrap();
                 let response = LocalResponse::Vms(vec![vm("web1", state, "stopped", true)]);
-                writeln!(stream.get_mut(), "{}", serde_json::to_string(&response).unwrap()).unwrap();
+                writeln!(stream.get_mut(), "{}", serde_json::to_string(&response).unwrap())
+                    .unwrap();
                 line.split('"').nth(1).unwrap().to_owned()
             })
         });

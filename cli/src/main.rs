@@ -7,14 +7,14 @@ mod client;
 mod clock;
 mod commands;
 mod context;
-mod failure;
+mod error;
 mod import;
 mod interrupt;
 mod invocation;
 mod local;
 mod output;
-mod progress;
 mod resolve;
+mod sanitize;
 mod wait;
 
 use std::process::ExitCode;

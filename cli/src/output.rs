@@ -4,7 +4,7 @@
 //! response, so they include fields that this release does not know.
 
 pub(crate) mod age;
-pub(crate) mod sanitize;
+pub(crate) mod progress;
 pub(crate) mod sparkline;
 pub(crate) mod table;
 pub(crate) mod yaml;
@@ -13,7 +13,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::Value;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use table::{Colour, Fields, Table, Tone};
 
 /// Value of `--output`.
@@ -108,7 +108,7 @@ impl Output {
 pub(crate) fn note(text: &str) {
     let label = Tone::Dim.paint("note:", colour_for(io::stderr().is_terminal()));
     // A failure to write to stderr cannot be reported.
-    let _ = writeln!(io::stderr(), "{label} {}", sanitize::one_line(text));
+    let _ = writeln!(io::stderr(), "{label} {}", crate::sanitize::one_line(text));
 }
 
 /// Prints an error to stderr.

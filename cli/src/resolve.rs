@@ -13,8 +13,8 @@ use novacron_protocol::{Digest, Name};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::client::{JsonResponse, Client, encode};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse, encode};
+use crate::error::CliError;
 
 /// A kind of thing that people refer to.
 pub(crate) trait Kind: DeserializeOwned {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 use serde_json::Value;
 
-use crate::client::{JsonResponse, ApiRequest, Client};
-use crate::failure::CliError;
+use crate::client::{ApiRequest, Client, JsonResponse};
+use crate::error::CliError;
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
-use crate::progress::Progress;
+use crate::output::progress::Progress;
 
 /// The `--detach` option of commands that start an operation.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -67,9 +67,7 @@ pub(crate) fn finish(
         }
         ("vm", _) if view.kind == "clone-vm" => failure.hint("the partial clone was removed"),
         ("vm", Some(name)) => failure.hint(format!("check the VM with `novacron vm show {name}`")),
-        ("host", Some(name)) => {
-            failure.hint(format!("resume with `novacron host drain {name}`"))
-        }
+        ("host", Some(name)) => failure.hint(format!("resume with `novacron host drain {name}`")),
         _ => failure.hint(format!("see `novacron operation show {}`", view.id)),
     })
 }

@@ -8,46 +8,16 @@
 //! responds from the resulting state. Every error is a problem document (RFC 9457) whose
 //! code is stable. Every route names the role it needs where it is declared, in [`routes`].
 
-mod access;
-mod answer;
-mod backup;
-mod blob;
-mod body;
-mod cluster;
-mod console;
-mod difference;
-mod domain;
-mod drain;
-mod dwcp;
-mod event;
-mod exchange;
-mod explanation;
-mod failure;
+pub mod auth;
+mod diff;
 mod find;
-mod guard;
-mod ha;
-mod host;
-mod image;
-mod input;
-mod member;
-mod metrics;
-mod migration;
-mod operation;
-mod page;
-mod prometheus;
+pub mod http;
+mod middleware;
 mod random;
 mod routes;
-mod snapshot;
-mod token;
-mod user;
-mod view;
-mod vm;
-mod volume;
+pub(crate) mod v1;
 
-pub mod bearer;
-pub mod cork;
 pub mod openapi;
-pub mod server;
 
 use std::sync::Arc;
 
@@ -60,23 +30,23 @@ use novacron_protocol::limits::CONSOLES_PER_MEMBER_MAX;
 use novacron_transport::ClusterAuthority;
 use tokio::sync::Semaphore;
 
-use crate::audit::Auditor;
 use crate::backup::BackupSource;
 use crate::blobs::BlobStore;
 use crate::clock::Clock;
-use crate::cluster::{ClusterHandle, ClusterError, Consistency, StateView};
+use crate::cluster::audit::Auditor;
+use crate::cluster::{ClusterError, ClusterHandle, Consistency, StateView};
 use crate::peers::PeerSessions;
 use crate::telemetry::MetricStore;
-use access::Caller;
-use exchange::RequestCounts;
-use failure::ApiError;
+use auth::authenticate::Caller;
+use auth::rate_limit::LoginLimiter;
 use find::Named;
-use guard::LoginLimiter;
-use input::QueryParams;
+use http::extract::QueryParams;
+use http::problem::ApiError;
+use middleware::RequestCounts;
 
-pub use bearer::BearerToken;
-pub(crate) use cluster::counts;
-pub use server::serve;
+pub use auth::bearer::BearerToken;
+pub use http::server::serve;
+pub(crate) use v1::cluster::counts;
 
 /// Dependencies of the API, supplied by the member at startup.
 #[derive(Debug, Clone)]
@@ -173,10 +143,10 @@ impl Api {
         envelope.request = caller.request;
         let written = self.cluster.propose(envelope).await?;
         let outcome = written.applied?;
-        let state =
-            self.cluster.state_after(written.index).await.map_err(|error| {
-                ApiError::from(error).hint("the change was committed; read the result from another member")
-            })?;
+        let state = self.cluster.state_after(written.index).await.map_err(|error| {
+            ApiError::from(error)
+                .hint("the change was committed; read the result from another member")
+        })?;
         Ok(AppliedChange { outcome, state })
     }
 
@@ -204,7 +174,9 @@ impl Api {
         let ClusterError::NotLeader { leader } = error else { return error.into() };
         let state = self.cluster.state();
         let hint = match leader.and_then(|id| state.member(id)) {
-            Some(leader) => format!("send the request to member {} at {}", leader.name, leader.addresses.api),
+            Some(leader) => {
+                format!("send the request to member {} at {}", leader.name, leader.addresses.api)
+            }
             None => "no leader is known; try again".to_owned(),
         };
         ApiError::new(ProblemCode::NotLeader, "this member is not the leader").hint(hint)

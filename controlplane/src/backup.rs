@@ -10,11 +10,12 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use novacron_backup::{BackupManifest, FORMAT, ImageInclusion, ArchiveEntry};
+use novacron_backup::{ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
 use novacron_controlplane_core::State;
 use novacron_protocol::api::UtcTime;
-use novacron_protocol::codec::CodecError;
-use novacron_protocol::{ByteCount, Digest, ImageId, LogIndex, Name, record};
+use novacron_protocol::encoding::codec::CodecError;
+use novacron_protocol::encoding::record;
+use novacron_protocol::{ByteCount, Digest, ImageId, LogIndex, Name};
 use novacron_transport::ClusterAuthority;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@
 //! verified, fsynced and then atomically renamed, so a stored blob is always complete. Partial
 //! uploads stay in `blobs/tmp` and are removed at startup. File I/O runs on blocking threads.
 
-mod collect;
+mod gc;
 mod replicate;
 mod serve;
 mod upload;
@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use novacron_protocol::image::ImageManifest;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
+use novacron_protocol::storage::image::ImageManifest;
 use novacron_protocol::{ByteCount, Digest, ImageId};
 use tokio::sync::Semaphore;
 
@@ -54,8 +54,10 @@ const FRAME_HEAD_BYTES: usize = 18;
 /// Error from storing or reading a blob.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BlobError {
-    #[error("cannot store the blob: this member's disk is full, except for space reserved for the \
-     Raft log")]
+    #[error(
+        "cannot store the blob: this member's disk is full, except for space reserved for the \
+     Raft log"
+    )]
     Full,
     #[error("blob digest mismatch: expected {expected}, found {found}")]
     WrongDigest { expected: Digest, found: Digest },
@@ -150,7 +152,8 @@ impl BlobStore {
     pub async fn manifest(&self, image: ImageId) -> Result<ImageManifest, BlobError> {
         self.blocking(move |inner| {
             let content = inner.content(&image.0)?;
-            ImageManifest::from_blob(&content).map_err(|error| BlobError::Invalid(error.to_string()))
+            ImageManifest::from_blob(&content)
+                .map_err(|error| BlobError::Invalid(error.to_string()))
         })
         .await
     }
@@ -205,7 +208,7 @@ impl BlobDir {
 
     /// Resets a blob's age for garbage collection. Returns whether the blob exists.
     fn touch(&self, digest: &Digest) -> Result<bool, BlobError> {
-        match collect::touch(&self.path(digest)) {
+        match gc::touch(&self.path(digest)) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(disk_error(error)),

@@ -1,15 +1,21 @@
 //! The handle through which the rest of a member reads and changes the replicated state.
 
+pub mod audit;
+pub(crate) mod batcher;
+pub mod forward;
+pub mod throttled_watch;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use novacron_controlplane_core::command::RequestKey;
+use novacron_controlplane_core::controllers::membership;
 use novacron_controlplane_core::outcome::{self, ApplyResult};
-use novacron_controlplane_core::{Envelope, State, membership};
+use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
-use novacron_protocol::codec::CodecError;
+use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::call::{CallRejection, ProposalResult, CallRequest, CallResponse};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{Digest, LogIndex, MemberId, RequestId, Term};
 use novacron_transport::Session;
@@ -17,11 +23,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use crate::batcher::{Batcher, BatchService, BatchError};
-use crate::forward::Forwarder;
+use crate::cluster::batcher::{BatchError, BatchService, Batcher};
+use crate::cluster::forward::Forwarder;
+use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
-use crate::raft::{RaftHandle, LogCopy, ProposeRejection, RaftMetrics, ReadRejection};
-use crate::throttled_watch::ThrottledWatch;
+use crate::raft::{LogCopy, ProposeRejection, RaftHandle, RaftMetrics, ReadRejection};
 
 /// How long a proposal or read is retried across leader changes. Covers several elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,7 +154,9 @@ impl ClusterHandle {
                 Ok(ProposeAttempt::Done(written)) => return Ok(written),
                 Ok(ProposeAttempt::Fail(error)) => return Err(error),
                 Ok(ProposeAttempt::Retry(reason)) => reason,
-                Err(_) => "timed out waiting for the commit; the change may still be applied".to_owned(),
+                Err(_) => {
+                    "timed out waiting for the commit; the change may still be applied".to_owned()
+                }
             };
             if Instant::now() >= deadline {
                 return Err(unavailable(reason));
@@ -183,7 +191,10 @@ impl ClusterHandle {
     ///
     /// # Errors
     /// [`ClusterError::Unavailable`] if no voter is eligible or the transfer times out.
-    pub async fn transfer_leadership(&self, to: Option<MemberId>) -> Result<MemberId, ClusterError> {
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<MemberId>,
+    ) -> Result<MemberId, ClusterError> {
         let mut status = self.raft.status();
         let seen = *status.borrow_and_update();
         let leader = seen.leader.ok_or_else(|| unavailable("no leader is known".to_owned()))?;
@@ -193,7 +204,9 @@ impl ClusterHandle {
         let deadline = Instant::now() + TRANSFER_TIMEOUT;
         while Instant::now() < deadline {
             match seen.is_leader() {
-                true => self.start_leadership_transfer(to).map_err(|reason| unavailable(reason.to_owned()))?,
+                true => self
+                    .start_leadership_transfer(to)
+                    .map_err(|reason| unavailable(reason.to_owned()))?,
                 false => self.request_leadership_transfer(leader, to).await?,
             }
             let another = status.wait_for(|now| now.leader.is_some_and(|now| now != leader));
@@ -232,7 +245,8 @@ impl ClusterHandle {
             Some(id) => Some(id).filter(is_eligible),
             None => membership::successor(&self.state(), self.status().member, &group),
         };
-        self.raft.transfer_leadership(transferee.ok_or("no reachable voter can take over leadership")?);
+        self.raft
+            .transfer_leadership(transferee.ok_or("no reachable voter can take over leadership")?);
         Ok(())
     }
 
@@ -343,19 +357,25 @@ impl ClusterHandle {
             Err(error @ ProposeRejection::TooNew(_)) => {
                 ProposeAttempt::Fail(ClusterError::TooNew(error.to_string()))
             }
-            Err(error @ ProposeRejection::Stopping) => ProposeAttempt::Fail(unavailable(error.to_string())),
+            Err(error @ ProposeRejection::Stopping) => {
+                ProposeAttempt::Fail(unavailable(error.to_string()))
+            }
         }
     }
 
     async fn forward(&self, leader: MemberId, command: &[u8]) -> ProposeAttempt {
         let Some(session) = self.peers.session(Peer::Member(leader)) else {
-            return ProposeAttempt::Retry(format!("leader {leader} is not connected to this member"));
+            return ProposeAttempt::Retry(format!(
+                "leader {leader} is not connected to this member"
+            ));
         };
         match self.forwarder(&session).propose(command.to_vec()).await {
-            Ok(ProposalResult::Applied { index, outcome }) => match outcome::decode_applied(&outcome) {
-                Ok(applied) => ProposeAttempt::Done(WriteResult { index, applied }),
-                Err(error) => ProposeAttempt::Fail(unavailable(error.to_string())),
-            },
+            Ok(ProposalResult::Applied { index, outcome }) => {
+                match outcome::decode_applied(&outcome) {
+                    Ok(applied) => ProposeAttempt::Done(WriteResult { index, applied }),
+                    Err(error) => ProposeAttempt::Fail(unavailable(error.to_string())),
+                }
+            }
             Ok(ProposalResult::Rejected(CallRejection::Rejected(detail))) => {
                 ProposeAttempt::Fail(ClusterError::TooLarge(detail))
             }
@@ -469,9 +489,7 @@ async fn latest_state(raft: &RaftHandle) -> Result<Arc<State>, ClusterError> {
                 return Err(unavailable(rejection.to_string()));
             }
             Ok(Err(rejection @ ReadRejection::NoLeader)) => rejection.to_string(),
-            Err(_) => {
-                "the leader did not confirm its leadership in time".to_owned()
-            }
+            Err(_) => "the leader did not confirm its leadership in time".to_owned(),
         };
         if Instant::now() >= deadline {
             return Err(unavailable(reason));

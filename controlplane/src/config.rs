@@ -177,7 +177,8 @@ impl Config {
     }
 
     fn check(&self) -> Result<(), MemberConfigError> {
-        let value = |key, message: &str| Err(MemberConfigError::Value { key, message: message.into() });
+        let value =
+            |key, message: &str| Err(MemberConfigError::Value { key, message: message.into() });
         if !(5..=1_000).contains(&self.raft.tick_ms) {
             return value("raft.tick_ms", "must be 5 to 1000");
         }

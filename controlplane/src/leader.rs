@@ -3,19 +3,22 @@
 //!
 //! All decisions are made in `novacron-controlplane-core`; this loop only does the I/O.
 
+pub mod resync;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_controlplane_core::autopilot::Autopilot;
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::lease::LeaseGrant;
-use novacron_controlplane_core::{Command, Envelope, State, upgrade};
+use novacron_controlplane_core::controllers::autopilot::Autopilot;
+use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::controllers::lease::LeaseGrant;
+use novacron_controlplane_core::controllers::upgrade;
+use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
-use novacron_protocol::replica::ObservedReplica;
+use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::{SUPPORTED, Version};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
@@ -27,9 +30,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cluster::RaftStatus;
+use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
 use crate::raft::RaftHandle;
-use crate::throttled_watch::ThrottledWatch;
 
 /// Capacity of the leader's queue of agent messages. A full queue applies backpressure to the
 /// agents.
@@ -217,9 +220,13 @@ impl LeaderTerm<'_> {
             AgentMessage::Heartbeat(heartbeat) => {
                 self.fleet.handle_heartbeat(now, event.host, event.session, &heartbeat);
             }
-            AgentMessage::Inventory(inventory) => self.fleet.handle_inventory(now, event.host, inventory),
+            AgentMessage::Inventory(inventory) => {
+                self.fleet.handle_inventory(now, event.host, inventory)
+            }
             AgentMessage::Report(report) => self.fleet.handle_report(now, event.host, report),
-            AgentMessage::Replicas(replicas) => self.fleet.handle_replicas(now, event.host, replicas),
+            AgentMessage::Replicas(replicas) => {
+                self.fleet.handle_replicas(now, event.host, replicas)
+            }
         }
     }
 
@@ -286,7 +293,8 @@ impl LeaderTerm<'_> {
     /// Returns the time until the next timer-driven pass.
     fn idle_time(&self, state: &State) -> Duration {
         let next = self.fleet.poll_timeout(state).unwrap_or(Duration::MAX);
-        next.saturating_sub(self.leader.clock.now()).clamp(Duration::from_millis(10), RECONCILE_INTERVAL_MAX)
+        next.saturating_sub(self.leader.clock.now())
+            .clamp(Duration::from_millis(10), RECONCILE_INTERVAL_MAX)
     }
 
     /// Sends the full desired set to each connected host that lacks the newest generation.
@@ -331,7 +339,12 @@ async fn confirmed(raft: RaftHandle) -> bool {
 }
 
 /// Signs and queues a host's desired set. Returns `false` if the next pass should retry.
-fn send_desired_set(session: &Session, authority: &ClusterAuthority, state: &State, host: HostId) -> bool {
+fn send_desired_set(
+    session: &Session,
+    authority: &ClusterAuthority,
+    state: &State,
+    host: HostId,
+) -> bool {
     let Some(set) = state.desired_set(host) else { return false };
     let text = set.signing_input(host).expect("a plain value always encodes");
     let signature = match authority.sign_message(&text) {

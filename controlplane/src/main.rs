@@ -11,11 +11,11 @@ use clap::{Parser, Subcommand};
 use novacron_backup::BackupKey;
 use novacron_backup::key::KeyPurpose;
 use novacron_controlplane::config::Config;
-use novacron_controlplane::member::MemberError;
-use novacron_controlplane::recover::QuorumRecovery;
-use novacron_controlplane::{bootstrap, member, restore};
+use novacron_controlplane::node::recover::QuorumRecovery;
+use novacron_controlplane::node::run::MemberError;
+use novacron_controlplane::node::{bootstrap, restore, run};
 use novacron_daemon::{Clock, log};
-use novacron_protocol::join_token::JoinToken;
+use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::{LogIndex, Name};
 
 /// jemalloc suits the replicated state, whose many small allocations are freed on other threads.
@@ -146,7 +146,8 @@ fn execute(command: MemberCommand) -> anyhow::Result<()> {
 
 fn init(source: &ConfigSource, name: Name) -> anyhow::Result<()> {
     let config = load(source)?;
-    let created = bootstrap::init(&config, name, &Clock::start()).context("cannot create the cluster")?;
+    let created =
+        bootstrap::init(&config, name, &Clock::start()).context("cannot create the cluster")?;
     println!("cluster  {}", created.cluster);
     println!("admin    {}", created.admin);
     println!("context  {}", created.context.display());
@@ -183,7 +184,9 @@ fn recover(source: &ConfigSource, confirmed: Option<&Name>) -> anyhow::Result<()
     recovery.execute(&config, confirmed).context("cannot recover the cluster")?;
     println!("{} is the only voter of {} now. Next:", plan.member, plan.cluster);
     println!("  systemctl start novacron-controlplane");
-    println!("  novacron member add        # for each additional member, until there are three voters");
+    println!(
+        "  novacron member add        # for each additional member, until there are three voters"
+    );
     Ok(())
 }
 
@@ -214,7 +217,9 @@ fn restore(
             created.missing_images.join(", ")
         );
     }
-    println!("NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that remain; their logs are obsolete.");
+    println!(
+        "NO MEMBER OF THE LOST CLUSTER MAY RUN. Stop any that remain; their logs are obsolete."
+    );
     println!("Users, hosts and tokens that were removed after the backup have been restored too.");
     print_next_steps(source);
     Ok(())
@@ -223,7 +228,7 @@ fn restore(
 fn run(source: &ConfigSource) -> anyhow::Result<()> {
     log::start();
     let config = load(source)?;
-    let result = runtime()?.block_on(member::run(config));
+    let result = runtime()?.block_on(run::run(config));
     if let Err(error) = &result {
         tracing::error!(%error, "member failed");
     }

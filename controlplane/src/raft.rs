@@ -7,35 +7,30 @@
 //!
 //! Only this module and its children name raft-rs types.
 
-mod configuration;
 mod convert;
 mod deliveries;
-mod disk;
 mod driver;
 mod handle;
-mod incoming;
-mod log_writer;
-mod logger;
-mod mark;
-mod memory;
+mod membership;
 mod metrics;
-mod pace;
+pub mod net;
 mod pair;
 mod proposals;
-mod segments;
 mod store;
+mod validation;
+mod wal;
 
-pub use configuration::MembershipChange;
 pub use deliveries::SnapshotDelivery;
 #[cfg(test)]
 pub(crate) use deliveries::to as snapshot_to;
-pub use disk::{Disk, DiskFile};
-pub use driver::{Driver, DriverError, DriverOptions, Outbound, ApplyObserver};
-pub use handle::{RaftHandle, LogCopy, SnapshotRejection};
+pub use driver::{ApplyObserver, Driver, DriverError, DriverOptions, Outbound};
+pub use handle::{LogCopy, RaftHandle, SnapshotRejection};
+pub use membership::MembershipChange;
 pub use metrics::{Distribution, Durations, RaftMetrics};
 pub use pair::Pair;
 pub use proposals::{ProposeRejection, ReadRejection};
-pub use segments::{LogSizes, SECTOR_BYTES, SegmentStore};
 pub use store::{
     HardState, LoadedLog, LogStore, SnapshotStore, StoreError, StoredSnapshot, replay_entry,
 };
+pub use wal::disk::{Disk, DiskFile};
+pub use wal::{LogSizes, SECTOR_BYTES, SegmentStore};

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
-use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics};
+use novacron_protocol::wire::telemetry::{HostMetrics, SampleBatch};
 use novacron_protocol::{HostId, Millis, Timestamp};
 
 use crate::clock::Clock;

@@ -26,7 +26,9 @@ pub(crate) fn for_api() -> io::Result<Handle> {
 
 /// Runs work that scales with cluster size on a blocking thread, so that it does not stall other
 /// requests.
-pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -9,6 +9,7 @@
 
 pub mod blob;
 pub mod cluster;
+pub mod common;
 pub mod drain;
 pub mod dwcp;
 pub mod event;
@@ -20,18 +21,14 @@ pub mod member;
 pub mod metrics;
 pub mod migration;
 pub mod operation;
-pub mod page;
-pub mod page_token;
-pub mod problem;
-pub mod time;
 pub mod token;
 pub mod user;
 pub mod vm;
 pub mod volume;
 
-pub use page::Page;
-pub use problem::{FieldError, Problem, ProblemCode};
-pub use time::UtcTime;
+pub use common::page::Page;
+pub use common::problem::{FieldError, Problem, ProblemCode};
+pub use common::time::UtcTime;
 
 /// Prefix of every API path except `/health*` and `/metrics`.
 pub const PREFIX: &str = "/api/v1";

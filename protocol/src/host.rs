@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use crate::storage::volume::Volume;
 use crate::vm::LocalName;
-use crate::volume::Volume;
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
 
 /// The resources that a host offers to VMs. The agent reports them on connect and on every change.

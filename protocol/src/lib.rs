@@ -5,32 +5,22 @@
 //! every list, name and frame has a bound in [`limits`].
 
 pub mod api;
-pub mod codec;
-pub mod digest;
-pub mod domain;
-pub mod frame;
+pub mod encoding;
 pub mod host;
-pub mod id;
-pub mod image;
-pub mod join_token;
-pub mod lease;
 pub mod limits;
 pub mod migration;
-pub mod name;
 #[cfg(feature = "planted")]
 pub mod planted;
-pub mod record;
-pub mod replica;
-pub mod unit;
+pub mod storage;
+pub mod types;
 pub mod version;
 pub mod vm;
-pub mod volume;
 pub mod wire;
 
-pub use digest::Digest;
-pub use id::{
+pub use types::digest::Digest;
+pub use types::id::{
     ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, OperationId, RequestId, Term,
     TokenId, UserId, VmId, VolumeId,
 };
-pub use name::{Labels, Name};
-pub use unit::{Bitrate, ByteCount, Millis, Timestamp, VcpuCount};
+pub use types::name::{Labels, Name};
+pub use types::unit::{Bitrate, ByteCount, Millis, Timestamp, VcpuCount};

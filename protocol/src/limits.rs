@@ -1,7 +1,7 @@
 //! System limits. Input that exceeds a limit is rejected, unless the limit's documentation says
 //! otherwise.
 
-use crate::unit::{Bitrate, ByteCount, Millis};
+use crate::types::unit::{Bitrate, ByteCount, Millis};
 
 /// Maximum frame size. A larger frame closes the session. 4 MiB holds a desired set of 1,000 VMs of
 /// 4 KiB each.

@@ -13,7 +13,7 @@ use crate::{Bitrate, ByteCount, HostId, Millis};
 
 mod forecast;
 
-pub use forecast::{MigrationForecast, downtime_max, diverges};
+pub use forecast::{MigrationForecast, diverges, downtime_max};
 
 /// A host's role in the migration of a VM in its desired set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]

@@ -5,28 +5,30 @@ use std::fmt;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, CodecError};
-use crate::image::ImageBoot;
-use crate::migration::{MigrationRole, MigrationOutcome};
-use crate::replica::DesiredReplica;
+use crate::encoding::codec::{self, CodecError};
+use crate::migration::{MigrationOutcome, MigrationRole};
+use crate::storage::image::ImageBoot;
+use crate::storage::replica::DesiredReplica;
 use crate::{Digest, Generation, HostId, Millis, Name, Timestamp, VmId};
 
 mod cloud_init;
+mod console;
 mod device;
 mod encoding;
 mod guest;
+pub mod lease;
 mod policy;
-mod port;
 mod spec;
+pub mod unmanaged;
 
 pub use cloud_init::CloudInit;
+pub use console::ConsoleKind;
 pub use device::{
-    NicModel, DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, LocalName,
-    LocalNameError, MacAddress, MacAddressError, Nic, serial_of,
+    DataDisk, DiskBus, DiskCache, DiskOptions, DisplayKind, Firmware, LocalName, LocalNameError,
+    MacAddress, MacAddressError, Nic, NicModel, serial_of,
 };
 pub use guest::GuestIdentity;
 pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift};
-pub use port::ConsoleKind;
 pub use spec::{ChangeEffect, SpecError, VmSpec};
 
 /// How to stop a running VM.

@@ -15,6 +15,7 @@ pub mod call;
 pub mod class;
 pub mod hello;
 pub mod join;
+pub mod join_token;
 pub mod member;
 pub mod raft;
 pub mod telemetry;

@@ -108,7 +108,8 @@ impl Round {
         let mut names: Vec<String> = (1..=VMS).map(|number| format!("chaos-{number}")).collect();
         for _ in 0..rng.random_range(1..=REQUESTS_MAX) {
             let vm = names.swap_remove(rng.random_range(0..names.len()));
-            let command = *model.valid_verbs(&vm).choose(rng).expect("every state has a valid verb");
+            let command =
+                *model.valid_verbs(&vm).choose(rng).expect("every state has a valid verb");
             requests.push(VmRequest { vm, command });
         }
         let victim = match rng.random_range(0..4) {
@@ -140,7 +141,9 @@ impl Model {
         let boots = before.boots;
         let after = match request.command {
             Verb::Create => ExpectedVm { target: TargetState::Running, boots: 1 },
-            Verb::Start | Verb::Restart => ExpectedVm { target: TargetState::Running, boots: boots + 1 },
+            Verb::Start | Verb::Restart => {
+                ExpectedVm { target: TargetState::Running, boots: boots + 1 }
+            }
             Verb::Stop | Verb::ForceStop => ExpectedVm { target: TargetState::Stopped, boots },
             Verb::Delete => ExpectedVm { target: TargetState::Absent, boots: 0 },
         };
@@ -226,7 +229,10 @@ pub fn duplicate_domains(domains: &[BTreeMap<String, bool>]) -> Vec<String> {
 }
 
 /// Reports differences between the control plane's VM list and libvirt's domains.
-fn domain_mismatches(vms: &BTreeMap<String, ObservedVm>, domains: &[BTreeMap<String, bool>]) -> Vec<String> {
+fn domain_mismatches(
+    vms: &BTreeMap<String, ObservedVm>,
+    domains: &[BTreeMap<String, bool>],
+) -> Vec<String> {
     let running = |uuid: &str| domains.iter().find_map(|host| host.get(uuid)).copied();
     let mut wrong = Vec::new();
     for (name, found) in vms {

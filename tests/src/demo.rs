@@ -165,7 +165,8 @@ fn kill_leader(
     let killed = Instant::now();
     fleet.create_detached(AFTER, IMAGE).context("create a VM without the old leader")?;
     let acknowledged = killed.elapsed();
-    narrator.progress(&format!("acknowledged after {}; waiting for it to run", seconds(acknowledged)));
+    narrator
+        .progress(&format!("acknowledged after {}; waiting for it to run", seconds(acknowledged)));
     fleet.wait_state(AFTER, VmStatus::Running, LIMIT)?;
     let running = killed.elapsed();
     let new =
@@ -233,12 +234,13 @@ fn end(narrator: &mut Narrator, lab: Lab, ending: Ending, took: Duration) -> Res
     let shown = std::env::current_dir()
         .ok()
         .and_then(|here| Some(wrapper.strip_prefix(here).ok()?.to_owned()));
-    let wrapper = shown.map_or(wrapper.display().to_string(), |path| format!("./{}", path.display()));
+    let wrapper =
+        shown.map_or(wrapper.display().to_string(), |path| format!("./{}", path.display()));
     narrator.closing(&format!(
         "The fleet is running after {}. Try next:\n\n    \
-         {door} vm create mine --image tiny --memory 128MiB\n    \
-         {door} vm console mine\n    \
-         {door} event list --follow\n\n\
+         {wrapper} vm create mine --image tiny --memory 128MiB\n    \
+         {wrapper} vm console mine\n    \
+         {wrapper} event list --follow\n\n\
          To enter its network namespace, for example to use curl, run as root:\n\n    \
          {inside} bash\n\n\
          Remove the fleet with `make demo-down`.",

@@ -39,6 +39,10 @@ pub fn until<T>(
 }
 
 /// Like [`until`], for a boolean condition.
-pub fn for_true(description: &str, limit: Duration, mut poll: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn for_true(
+    description: &str,
+    limit: Duration,
+    mut poll: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     until(description, limit, || Ok(poll()?.then_some(())))
 }

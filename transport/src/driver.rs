@@ -8,30 +8,24 @@
 //!
 //! Lock order: never lock the endpoint's state while holding a connection's.
 
-mod clock;
 mod congestion;
 mod connection;
 mod endpoint;
-mod forecast;
-mod goodput;
-mod inbound;
-mod lull;
-mod outgoing;
+mod recv_buffers;
+mod router;
 #[cfg(test)]
 mod scene;
+mod send_queues;
 mod socket;
-mod stream;
 mod throughput;
 #[cfg(test)]
 mod trials;
 mod tunnel;
-mod tunnels;
-mod turn;
-mod ways;
+mod tunnel_listener;
 
 pub(crate) use congestion::AcpFactory;
 pub(crate) use connection::QuicConnection;
-pub(crate) use endpoint::{QuicEndpoint, Incoming};
-pub(crate) use stream::{ReadError, RecvStream, SendStream, WriteError};
+pub(crate) use connection::stream::{ReadError, RecvStream, SendStream, WriteError};
+pub(crate) use endpoint::{Incoming, QuicEndpoint};
 pub(crate) use tunnel::PACKET_BYTES_MAX;
-pub(crate) use tunnels::DialPurpose;
+pub(crate) use tunnel_listener::DialPurpose;

@@ -13,18 +13,18 @@ use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
 use crate::driver::{self, DialPurpose};
-use crate::identity::IdentityStore;
 use crate::join::JoinExchange;
+use crate::pki::identity::IdentityStore;
+use crate::pki::revocation::RevokedSet;
+use crate::pki::tls;
 use crate::quic;
-use crate::revocation::RevokedSet;
 use crate::session::connection::EndpointClosing;
-use crate::session::{SessionParams, Session};
-use crate::tls;
+use crate::session::{Session, SessionParams};
 
 mod accept;
 pub(crate) mod dial;
 mod hello;
-mod roster;
+mod session_limit;
 
 use accept::Acceptor;
 
@@ -82,7 +82,7 @@ pub enum ConnectError {
     #[error("{addr} does not accept our certificate: {detail}")]
     NotAccepted { addr: SocketAddr, detail: String },
     /// The peer authenticated us but rejected the session.
-    #[error("{addr} rejected the session: {refusal}")]
+    #[error("{addr} rejected the session: {rejection}")]
     Rejected { addr: SocketAddr, rejection: HelloRejection },
     #[error("protocol violation by {addr}: {detail}")]
     Violation { addr: SocketAddr, detail: String },
@@ -245,8 +245,7 @@ fn serve_tcp(quic: &driver::QuicEndpoint, identity: &Arc<IdentityStore>) -> std:
 
 impl EndpointContext {
     fn start_session(&self, params: SessionParams) -> Session {
-        let (Some(runtime), Peer::Member(_)) =
-            (&self.options.members_runtime, params.theirs.peer)
+        let (Some(runtime), Peer::Member(_)) = (&self.options.members_runtime, params.theirs.peer)
         else {
             return Session::start(params);
         };

@@ -8,22 +8,22 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use novacron_protocol::ClusterId;
-use novacron_protocol::codec;
-use novacron_protocol::join_token::JoinToken;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::join::{JoinResponse, JoinRejection, JoinRequest};
+use novacron_protocol::wire::join::{JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::join_token::JoinToken;
 
-use crate::authority::fingerprint;
 use crate::close::CloseReason;
 use crate::driver::{self, DialPurpose};
 use crate::endpoint::{ConnectError, dial};
+use crate::pki::authority::fingerprint;
+use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::quic::{self, DialConfig};
 use crate::session::SessionError;
 use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
 use crate::session::writer::{FrameWriter, framed};
-use crate::tls::{self, ServerVerifier, ExpectedServer};
 
 /// Why a join request got no response. A rejection is a response, not an error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -59,9 +59,12 @@ impl JoinExchange {
         let opened = connection.quic.accept_bi(TrafficClass::Command).await;
         let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
         let mut reader = FrameReader::new(recv, HELLO_BYTES_MAX);
-        let frame = reader.expect_frame().await.map_err(|failure| connection.protocol_violation(failure))?;
-        let request =
-            codec::decode(&frame, HELLO_BYTES_MAX).map_err(|error| connection.protocol_violation(error))?;
+        let frame = reader
+            .expect_frame()
+            .await
+            .map_err(|failure| connection.protocol_violation(failure))?;
+        let request = codec::decode(&frame, HELLO_BYTES_MAX)
+            .map_err(|error| connection.protocol_violation(error))?;
         Ok(Self { request, writer: FrameWriter::new(send), connection })
     }
 
@@ -105,9 +108,14 @@ pub async fn join(
     token: &JoinToken,
     request: &JoinRequest,
 ) -> Result<JoinResponse, JoinError> {
-    tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, token, request)).await.unwrap_or_else(|_| {
-        Err(JoinError::Unreachable { addr, detail: format!("no response within {JOIN_TIMEOUT:?}") })
-    })
+    tokio::time::timeout(JOIN_TIMEOUT, send_request(addr, token, request)).await.unwrap_or_else(
+        |_| {
+            Err(JoinError::Unreachable {
+                addr,
+                detail: format!("no response within {JOIN_TIMEOUT:?}"),
+            })
+        },
+    )
 }
 
 /// Tries the token's members in order until one responds with anything but `Unavailable`.
@@ -142,10 +150,11 @@ async fn send_request(
         detail: connection.session_error(error).to_string(),
     };
     let frame = framed(None, request).map_err(|error| violation(&error))?;
-    let response = dial::first_request(&connection.quic, frame).await.map_err(|failure| match failure {
-        ReadFailure::Lost(error) => lost(error),
-        failure => violation(&failure),
-    })?;
+    let response =
+        dial::first_request(&connection.quic, frame).await.map_err(|failure| match failure {
+            ReadFailure::Lost(error) => lost(error),
+            failure => violation(&failure),
+        })?;
     let response = codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))?;
     connection.close(CloseReason::Finished);
     match named_cluster(&response) {
@@ -166,9 +175,12 @@ async fn connect(addr: SocketAddr, token: &JoinToken) -> Result<Arc<PeerConnecti
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let endpoint = quic::socket(local)
-        .and_then(|socket| driver::QuicEndpoint::new(quinn::EndpointConfig::default(), None, socket))
+        .and_then(|socket| {
+            driver::QuicEndpoint::new(quinn::EndpointConfig::default(), None, socket)
+        })
         .map_err(|error| unreachable(error.to_string()))?;
-    let expected = ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
+    let expected =
+        ExpectedServer::Pinned { cluster: token.cluster, fingerprint: token.ca_fingerprint };
     let check = ServerVerifier::new(expected);
     let tls = tls::join_client(Arc::clone(&check));
     let dial = DialConfig { tls, idle_timeout: IDLE_TIMEOUT, purpose: DialPurpose::General };

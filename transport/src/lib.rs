@@ -9,40 +9,34 @@
 //! `novacron-transport-core`. All input from peers is size-limited and validated; a peer that
 //! violates the protocol is disconnected with a reason.
 
-pub mod authority;
-pub mod body;
-pub mod call;
-pub mod certificate;
-pub mod channel;
 mod clock;
 pub mod close;
 mod driver;
 pub mod endpoint;
-pub mod identity;
 pub mod join;
 pub mod links;
+pub mod pki;
 mod quic;
 pub mod renew;
-pub mod revocation;
-mod seal;
 pub mod session;
 pub mod stats;
-mod tls;
 
-pub use authority::{AuthorityError, ClusterAuthority};
-pub use body::Body;
-pub use call::IncomingCall;
-pub use certificate::{PeerCertificate, Serial};
-pub use channel::{Channel, ChannelReader, ChannelWriter};
 pub use close::CloseReason;
-pub use endpoint::{ConnectError, Endpoint, EndpointOptions, IncomingPeer, RejectedPeer, TcpListen};
-pub use identity::{Identity, IdentityStore, KeyRequest};
+pub use endpoint::{
+    ConnectError, Endpoint, EndpointOptions, IncomingPeer, RejectedPeer, TcpListen,
+};
 pub use join::{JoinError, JoinExchange};
 pub use links::{LinkEvent, Links};
 pub use novacron_protocol::wire::hello::Peer;
 pub use novacron_transport_core::fallback::PacketTransport;
 pub use novacron_transport_core::freshness::sample_due;
 pub use novacron_transport_core::pba::{self, Prediction};
-pub use revocation::RevokedSet;
+pub use pki::authority::{AuthorityError, ClusterAuthority};
+pub use pki::certificate::{PeerCertificate, Serial};
+pub use pki::identity::{Identity, IdentityStore, KeyRequest};
+pub use pki::revocation::RevokedSet;
+pub use session::body::Body;
+pub use session::call::IncomingCall;
+pub use session::channel::{Channel, ChannelReader, ChannelWriter};
 pub use session::{Session, SessionError};
 pub use stats::{ClassStats, SessionStats};

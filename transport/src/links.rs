@@ -89,7 +89,8 @@ impl Links {
     /// All sessions that are up, by member.
     pub fn sessions(&self) -> Vec<(MemberId, Session)> {
         let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        let up = |(member, handle): (&MemberId, &LinkHandle)| Some((*member, live(&handle.session)?));
+        let up =
+            |(member, handle): (&MemberId, &LinkHandle)| Some((*member, live(&handle.session)?));
         links.iter().filter_map(up).collect()
     }
 

@@ -16,8 +16,8 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::driver::{self, AcpFactory, PACKET_BYTES_MAX, DialPurpose};
-use crate::tls;
+use crate::driver::{self, AcpFactory, DialPurpose, PACKET_BYTES_MAX};
+use crate::pki::tls;
 use crate::{Identity, IdentityStore};
 
 /// Maximum bodies that one side sends concurrently on a session. Further ones wait.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 
-use crate::identity::{Identity, IdentityError, IdentityStore, KeyRequest};
+use crate::pki::identity::{Identity, IdentityError, IdentityStore, KeyRequest};
 use crate::session::{Session, SessionError};
 use crate::{AuthorityError, clock};
 

@@ -15,46 +15,50 @@ use std::time::{Duration, Instant};
 
 use bincode::Encode;
 use bytes::Bytes;
+use novacron_protocol::Bitrate;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Bitrate, codec};
 use novacron_transport_core::header::StreamHeader;
 use novacron_transport_core::pba::TypicalBandwidth;
 use tokio::io::AsyncRead;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 
-use crate::body::{self, Body};
-use crate::call::IncomingCall;
-use crate::certificate::{PeerCertificate, Serial};
-use crate::channel::{Channel, ChannelReader, ChannelWriter};
 use crate::close::CloseReason;
 use crate::driver::RecvStream;
-use crate::identity::IdentityStore;
+use crate::pki::certificate::{PeerCertificate, Serial};
+use crate::pki::identity::IdentityStore;
+use crate::pki::revocation::RevokedSet;
 use crate::quic::BODIES_MAX;
-use crate::revocation::RevokedSet;
+use crate::session::body::Body;
+use crate::session::call::IncomingCall;
+use crate::session::channel::{Channel, ChannelReader, ChannelWriter};
 use crate::stats::SessionStats;
 
+pub mod body;
+pub mod call;
+pub mod channel;
 pub(crate) mod connection;
-pub(crate) mod copies;
-mod guard;
+mod credentials;
+pub(crate) mod hedge;
 mod inbox;
+mod monitor;
 mod outbox;
 pub(crate) mod reader;
 mod receiver;
-mod standing;
 pub(crate) mod writer;
 
 use connection::PeerConnection;
-use copies::HedgeMerger;
-use guard::CertificateMonitor;
+use credentials::PeerCredentials;
+use hedge::HedgeMerger;
 use inbox::Inbox;
+use monitor::CertificateMonitor;
 use outbox::Outbox;
 use reader::{FrameReader, ReadFailure};
 use receiver::SessionReceiver;
-use standing::PeerCredentials;
 use writer::{FrameWriter, framed};
 
 /// Handle to a session. The session ends when either side closes it, it times out, or the last
@@ -210,7 +214,11 @@ impl Session {
     ///
     /// # Errors
     /// [`SessionError`] if the message is too large or the session has ended.
-    pub async fn send<T: Encode>(&self, class: TrafficClass, message: &T) -> Result<(), SessionError> {
+    pub async fn send<T: Encode>(
+        &self,
+        class: TrafficClass,
+        message: &T,
+    ) -> Result<(), SessionError> {
         let frame = framed(None, message)?;
         self.shared.outbox.send(class, frame).await
     }
@@ -219,7 +227,11 @@ impl Session {
     ///
     /// # Errors
     /// [`SessionError::QueueFull`] if it was dropped, otherwise as for [`Self::send`].
-    pub fn try_send<T: Encode>(&self, class: TrafficClass, message: &T) -> Result<(), SessionError> {
+    pub fn try_send<T: Encode>(
+        &self,
+        class: TrafficClass,
+        message: &T,
+    ) -> Result<(), SessionError> {
         self.try_send_by(class, message, None)
     }
 
@@ -441,7 +453,10 @@ impl Session {
         self.read_response(recv).await
     }
 
-    async fn open_stream(&self, class: TrafficClass) -> Result<(FrameWriter, RecvStream), SessionError> {
+    async fn open_stream(
+        &self,
+        class: TrafficClass,
+    ) -> Result<(FrameWriter, RecvStream), SessionError> {
         let connection = &self.shared.connection;
         let opened = connection.quic.open_bi(class).await;
         let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
@@ -454,9 +469,12 @@ impl Session {
         let frame = reader.expect_frame().await.map_err(|failure| match failure {
             ReadFailure::Lost(error) => connection.session_error(error),
             ReadFailure::Reset => SessionError::NoResponse,
-            ReadFailure::TooLong(_) | ReadFailure::Truncated => connection.protocol_violation(failure),
+            ReadFailure::TooLong(_) | ReadFailure::Truncated => {
+                connection.protocol_violation(failure)
+            }
         })?;
-        let response = codec::decode(&frame, FRAME_BYTES_MAX).map_err(|e| connection.protocol_violation(e))?;
+        let response =
+            codec::decode(&frame, FRAME_BYTES_MAX).map_err(|e| connection.protocol_violation(e))?;
         Ok((response, Body::new(reader, Arc::clone(connection))))
     }
 }

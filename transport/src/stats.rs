@@ -5,7 +5,7 @@ use std::time::Duration;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport_core::acp::AcpState;
-use novacron_transport_core::ass::{HoldReason, GrantReason};
+use novacron_transport_core::ass::{GrantReason, HoldReason};
 use novacron_transport_core::fallback::PacketTransport;
 use novacron_transport_core::pba::Prediction;
 

@@ -107,11 +107,15 @@ impl JournalUpdate {
 ///
 /// # Errors
 /// If `offered` is older, differs at the same generation, or is unsorted.
-pub fn validate_set(current: &DesiredSet, offered: &DesiredSet) -> Result<Acceptance, DesiredRejection> {
+pub fn validate_set(
+    current: &DesiredSet,
+    offered: &DesiredSet,
+) -> Result<Acceptance, DesiredRejection> {
     let generation = offered.generation;
     #[cfg(feature = "planted")]
-    if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::AcceptLowerGeneration)
-        && generation < current.generation
+    if novacron_protocol::planted::is_injected(
+        novacron_protocol::planted::InjectedBug::AcceptLowerGeneration,
+    ) && generation < current.generation
     {
         return Ok(Acceptance::Accepted);
     }
@@ -164,7 +168,10 @@ mod tests {
             validate_set(&current, &set(4, &[1, 2])),
             Err(DesiredRejection::Stale { offered: Generation(4), current: Generation(5) })
         );
-        assert_eq!(validate_set(&current, &set(5, &[1])), Err(DesiredRejection::Conflict(Generation(5))));
+        assert_eq!(
+            validate_set(&current, &set(5, &[1])),
+            Err(DesiredRejection::Conflict(Generation(5)))
+        );
     }
 
     #[test]

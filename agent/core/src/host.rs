@@ -16,14 +16,17 @@ use novacron_protocol::vm::{
 use novacron_protocol::wire::agent::HostReport;
 use novacron_protocol::{Digest, Generation, HostId, VmId};
 
-use crate::desired::{Acceptance, VmProgress, DesiredRejection, JournalState, JournalUpdate, contains_vm, validate_set, override_applies};
+use crate::desired::{
+    Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress, contains_vm,
+    override_applies, validate_set,
+};
 use crate::lease::HostLease;
 use crate::vm::transition::VmPhase;
-use crate::vm::{DomainInfo, DestinationReadiness, TaskOutcome, VmReconciler, VmTask};
+use crate::vm::{DestinationReadiness, DomainInfo, TaskOutcome, VmReconciler, VmTask};
 
-mod looks;
+mod poll;
 
-use looks::HypervisorPoller;
+use poll::HypervisorPoller;
 
 /// I/O that the [`HostReconciler`] requests from its caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -235,7 +238,9 @@ impl HostReconciler {
         let mut seen: Vec<&DomainInfo> = domains.iter().collect();
         seen.sort_unstable_by_key(|domain| domain.id);
         let poll = self.poller.newest();
-        for (id, managed) in self.vms.iter_mut().filter(|(_, managed)| managed.last_task_poll < poll) {
+        for (id, managed) in
+            self.vms.iter_mut().filter(|(_, managed)| managed.last_task_poll < poll)
+        {
             let domain = seen.binary_search_by_key(id, |domain| domain.id).ok().map(|at| seen[at]);
             managed.reconciler.handle_domain_details(domain);
             managed.reconciler.handle_seen(now, domain.map(|domain| domain.state));
@@ -343,7 +348,9 @@ impl HostReconciler {
                 managed.reconciler.handle_timeout(now);
                 if let Some(target) = managed.reconciler.poll_override(now) {
                     let DesiredVm { stop_mode, revision, .. } = **managed.reconciler.desired();
-                    self.unwritten.overrides.insert(*vm, LocalOverride { target, stop_mode, revision });
+                    self.unwritten
+                        .overrides
+                        .insert(*vm, LocalOverride { target, stop_mode, revision });
                 }
                 due = true;
             }
@@ -405,7 +412,9 @@ impl HostReconciler {
             return None;
         }
         let state = |vm: &DesiredVm| {
-            self.vms.get(&vm.id).map_or(VmState::Absent, |managed| managed.reconciler.reported_state())
+            self.vms
+                .get(&vm.id)
+                .map_or(VmState::Absent, |managed| managed.reconciler.reported_state())
         };
         Some((&self.desired, self.desired.vms.iter().map(state).collect()))
     }
@@ -431,7 +440,9 @@ impl HostReconciler {
 
     /// Iterates over all VMs with their reconciler states.
     pub fn vms(&self) -> impl Iterator<Item = (&DesiredVm, VmPhase)> {
-        self.vms.values().map(|managed| (&**managed.reconciler.desired(), managed.reconciler.state()))
+        self.vms
+            .values()
+            .map(|managed| (&**managed.reconciler.desired(), managed.reconciler.state()))
     }
 
     /// Returns a VM's desired entry and reconciler state.

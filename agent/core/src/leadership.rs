@@ -41,7 +41,10 @@ mod tests {
         let (one, two) = (Some(MemberId(1)), Some(MemberId(2)));
         assert!(leadership.handle_announcement(Term(3), one));
         assert!(!leadership.handle_announcement(Term(2), two), "an old term");
-        assert!(!leadership.handle_announcement(Term(3), None), "a follower that does not know the leader yet");
+        assert!(
+            !leadership.handle_announcement(Term(3), None),
+            "a follower that does not know the leader yet"
+        );
         assert_eq!(leadership.leader(), one);
         assert!(leadership.handle_announcement(Term(4), None), "an election");
         assert!(leadership.handle_announcement(Term(4), two));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use novacron_protocol::lease::{self, FENCE_MARGIN};
+use novacron_protocol::vm::lease::{self, FENCE_MARGIN};
 use novacron_protocol::vm::{OnDisconnect, StopMode, VmSpec};
 
 /// The agent's view of its host's lease.

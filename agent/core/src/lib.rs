@@ -21,11 +21,12 @@ pub mod desired;
 pub mod host;
 pub mod leadership;
 pub mod lease;
+pub mod migration;
 pub mod rendezvous;
 pub mod replication;
 pub mod telemetry;
 pub mod vm;
 
-pub use desired::{Acceptance, VmProgress, DesiredRejection, JournalState, JournalUpdate};
+pub use desired::{Acceptance, DesiredRejection, JournalState, JournalUpdate, VmProgress};
 pub use host::{HostAction, HostReconciler, OverrideRejection};
-pub use vm::{DomainInfo, DomainState, ShutoffReason, DestinationReadiness, TaskOutcome, VmTask};
+pub use vm::{DestinationReadiness, DomainInfo, DomainState, ShutoffReason, TaskOutcome, VmTask};

@@ -29,7 +29,11 @@ impl ReplicationSchedule {
     pub fn handle_wanted(&mut self, now: Duration, wanted: &BTreeMap<VmId, Duration>) {
         self.0.retain(|vm, _| wanted.contains_key(vm));
         for (vm, interval) in wanted {
-            let entry = self.0.entry(*vm).or_insert(ScheduleEntry { interval: *interval, next: now, failures: 0 });
+            let entry = self.0.entry(*vm).or_insert(ScheduleEntry {
+                interval: *interval,
+                next: now,
+                failures: 0,
+            });
             if entry.interval != *interval {
                 *entry = ScheduleEntry { interval: *interval, next: now, failures: 0 };
             }

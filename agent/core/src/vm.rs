@@ -13,9 +13,7 @@
 
 mod domain;
 mod drift;
-pub mod journey;
-pub mod mirror;
-mod passage;
+mod handover;
 mod task;
 pub mod transition;
 
@@ -23,15 +21,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_protocol::limits::TEXT_LEN_MAX;
-use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
-use novacron_protocol::vm::{DesiredVm, OneShotAction, OneShotKind, ObservedVm, StopMode, TargetState, VmState};
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
+use novacron_protocol::vm::{
+    DesiredVm, ObservedVm, OneShotAction, OneShotKind, StopMode, TargetState, VmState,
+};
 use novacron_protocol::{Generation, HostId};
 
 use crate::desired::VmProgress;
 pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
-pub use passage::DestinationReadiness;
-use passage::{Repoll, Handover};
+pub use handover::DestinationReadiness;
+use handover::{Handover, Repoll};
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep};
 
@@ -123,7 +123,11 @@ const STEADY_AFTER: Duration = Duration::from_secs(60);
 impl VmReconciler {
     /// Creates a reconciler from journaled state. `outcome` is the result of the VM's last
     /// migration from this host.
-    pub fn new(desired: Arc<DesiredVm>, journaled: VmProgress, outcome: Option<MigrationOutcome>) -> Self {
+    pub fn new(
+        desired: Arc<DesiredVm>,
+        journaled: VmProgress,
+        outcome: Option<MigrationOutcome>,
+    ) -> Self {
         let mut counts = journaled;
         let was_interrupted = journaled.actions_started > journaled.actions_finished;
         counts.actions_finished = journaled.actions_started;
@@ -167,7 +171,10 @@ impl VmReconciler {
             self.crashes = 0;
         }
         let obsolete = desired.target == TargetState::Absent || desired.boot != self.desired.boot;
-        let cancelled = !matches!(desired.migration_role, MigrationRole::Source(_) | MigrationRole::HandedOver(_));
+        let cancelled = !matches!(
+            desired.migration_role,
+            MigrationRole::Source(_) | MigrationRole::HandedOver(_)
+        );
         let should_abandon = match self.state {
             VmPhase::Preparing => obsolete,
             VmPhase::Migrating => cancelled,
@@ -188,7 +195,8 @@ impl VmReconciler {
     /// Forces a hypervisor poll when this host becomes or stops being the migration destination,
     /// because an inbound migration creates the domain without a task.
     fn handle_migration_role(&mut self, next: &MigrationRole) {
-        let is_destination = |role: &MigrationRole| matches!(role, MigrationRole::Destination { .. });
+        let is_destination =
+            |role: &MigrationRole| matches!(role, MigrationRole::Destination { .. });
         if is_destination(&self.desired.migration_role) != is_destination(next) {
             self.handover.handle_role_changed();
             if self.state.is_busy() {
@@ -201,7 +209,9 @@ impl VmReconciler {
 
     /// Handles the source agent's request to start sending the VM to this host.
     pub fn handle_prepare_migration(&mut self, from: HostId, attempt: u32) -> DestinationReadiness {
-        if self.unlisted || self.desired.migration_role != (MigrationRole::Destination { attempt, from }) {
+        if self.unlisted
+            || self.desired.migration_role != (MigrationRole::Destination { attempt, from })
+        {
             return DestinationReadiness::Unexpected;
         }
         if self.hold.is_some() {
@@ -223,10 +233,17 @@ impl VmReconciler {
     /// Handles the handover of the complete, paused guest from host `from`. Returns whether this
     /// host now owns the VM.
     pub fn handle_handover(&mut self, from: HostId, attempt: u32) -> bool {
-        if self.unlisted || matches!(self.desired.migration_role, MigrationRole::Resident | MigrationRole::Received) {
+        if self.unlisted
+            || matches!(
+                self.desired.migration_role,
+                MigrationRole::Resident | MigrationRole::Received
+            )
+        {
             return !self.unlisted && self.desired.target != TargetState::Absent;
         }
-        if self.desired.migration_role != (MigrationRole::Destination { attempt, from }) || self.state.is_busy() {
+        if self.desired.migration_role != (MigrationRole::Destination { attempt, from })
+            || self.state.is_busy()
+        {
             return false;
         }
         self.handover.handle_received();
@@ -280,7 +297,8 @@ impl VmReconciler {
     /// Starts a drift check if the domain exists and is idle. A task that starts meanwhile
     /// invalidates the check.
     pub fn begin_drift_check(&mut self) -> bool {
-        self.is_checking_drift = self.has_domain() && !self.unlisted && self.desired.migration_role.is_resident();
+        self.is_checking_drift =
+            self.has_domain() && !self.unlisted && self.desired.migration_role.is_resident();
         self.is_checking_drift
     }
 
@@ -364,7 +382,9 @@ impl VmReconciler {
                     self.retry = None;
                 }
                 match step {
-                    Some(VmStep::Migrate) => self.handover.handle_end(&self.desired.migration_role, None),
+                    Some(VmStep::Migrate) => {
+                        self.handover.handle_end(&self.desired.migration_role, None)
+                    }
                     Some(VmStep::Confirm) => self.handover.handle_confirmed(),
                     _ => {}
                 }
@@ -373,7 +393,8 @@ impl VmReconciler {
             TaskOutcome::Rejected(reason) if step == Some(VmStep::Migrate) => {
                 self.apply_event(now, VmEvent::Failed);
                 self.retry = None;
-                self.handover.handle_end(&self.desired.migration_role, Some(truncate_reason(reason)));
+                self.handover
+                    .handle_end(&self.desired.migration_role, Some(truncate_reason(reason)));
             }
             TaskOutcome::Rejected(reason) => {
                 self.apply_event(now, VmEvent::Failed);
@@ -387,7 +408,12 @@ impl VmReconciler {
             }
             TaskOutcome::NotFound => {
                 self.state = VmPhase::Unknown;
-                self.schedule_retry(now, RetryKind::Waiting, step, "the domain no longer exists".to_owned());
+                self.schedule_retry(
+                    now,
+                    RetryKind::Waiting,
+                    step,
+                    "the domain no longer exists".to_owned(),
+                );
             }
             TaskOutcome::Unreachable => {
                 self.state = VmPhase::Unknown;
@@ -507,7 +533,8 @@ impl VmReconciler {
 
     /// Returns whether the VM is known to be in its target state.
     pub fn is_settled(&self) -> bool {
-        let is_known = !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
+        let is_known =
+            !matches!(self.state, VmPhase::Unknown | VmPhase::Stopping | VmPhase::Overdue);
         is_known && !self.state.is_busy() && self.state.towards(self.goal()).1.is_none()
     }
 
@@ -573,12 +600,16 @@ impl VmReconciler {
 
     /// Returns whether the domain is known to exist and no task is in flight.
     fn has_domain(&self) -> bool {
-        matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked | VmPhase::Off | VmPhase::Defined)
+        matches!(
+            self.state,
+            VmPhase::On | VmPhase::Paused | VmPhase::Blocked | VmPhase::Off | VmPhase::Defined
+        )
     }
 
     /// Returns whether the VM is being kept off only because the control plane is unreachable.
     fn is_held_off(&self) -> bool {
-        self.hold.is_some() && matches!(self.desired.target, TargetState::Running | TargetState::Paused)
+        self.hold.is_some()
+            && matches!(self.desired.target, TargetState::Running | TargetState::Paused)
     }
 
     fn handle_action_ended(&mut self, outcome: TaskOutcome) {
@@ -591,7 +622,9 @@ impl VmReconciler {
         }
         self.action_failure = match outcome {
             TaskOutcome::Done | TaskOutcome::Reverted(_) => String::new(),
-            TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => truncate_reason(reason),
+            TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => {
+                truncate_reason(reason)
+            }
             TaskOutcome::NotFound => "the domain no longer exists".to_owned(),
             TaskOutcome::Unreachable | TaskOutcome::Abandoned => INTERRUPTED.to_owned(),
         };
@@ -615,8 +648,8 @@ impl VmReconciler {
             (TargetState::Running, None) => VmGoal::Run,
         };
         let is_up = matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked);
-        let is_missing =
-            self.state == VmPhase::Absent && self.handover.was_received(&self.desired.migration_role);
+        let is_missing = self.state == VmPhase::Absent
+            && self.handover.was_received(&self.desired.migration_role);
         match self.handover.goal(&self.desired.migration_role, goal) {
             // Never recreate a migrated VM that is missing. Reporting it as stopped would make the
             // source delete the only real disks.
@@ -674,14 +707,21 @@ impl VmReconciler {
         });
     }
 
-    fn schedule_retry(&mut self, now: Duration, kind: RetryKind, step: Option<VmStep>, reason: String) {
+    fn schedule_retry(
+        &mut self,
+        now: Duration,
+        kind: RetryKind,
+        step: Option<VmStep>,
+        reason: String,
+    ) {
         let (first, longest) = match kind {
             RetryKind::Failed => FAILED_BACKOFF,
             RetryKind::Waiting | RetryKind::Crashed => WAITING_BACKOFF,
         };
         let until = now + backoff(first, self.attempts, longest);
         self.attempts = self.attempts.saturating_add(1);
-        self.retry = Some(RetryState { kind, step, reason: truncate_reason(reason), until: Some(until) });
+        self.retry =
+            Some(RetryState { kind, step, reason: truncate_reason(reason), until: Some(until) });
     }
 
     fn task(&mut self, step: VmStep) -> VmTask {
@@ -736,7 +776,9 @@ const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
         VmPhase::Defined | VmPhase::Off | VmPhase::Starting | VmPhase::Removing => VmState::Stopped,
         VmPhase::On | VmPhase::Pausing => VmState::Running,
         VmPhase::Paused | VmPhase::Resuming | VmPhase::Blocked => VmState::Paused,
-        VmPhase::Signalling | VmPhase::Stopping | VmPhase::Overdue | VmPhase::Destroying => VmState::Stopping,
+        VmPhase::Signalling | VmPhase::Stopping | VmPhase::Overdue | VmPhase::Destroying => {
+            VmState::Stopping
+        }
     })
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use novacron_protocol::vm::{
-    NicModel, DiskBus, DiskCache, DisplayKind, Firmware, LocalName, MacAddress,
+    DiskBus, DiskCache, DisplayKind, Firmware, LocalName, MacAddress, NicModel,
 };
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 
@@ -115,7 +115,9 @@ impl DomainSpec {
 
     /// Creates a diskless domain for probing whether KVM works.
     pub(crate) fn probe(vm: VmId) -> Self {
-        let name = format!("novacron-probe-{vm}").parse().expect("the prefix and a UUID form a valid name");
+        let name = format!("novacron-probe-{vm}")
+            .parse()
+            .expect("the prefix and a UUID form a valid name");
         Self { name, ..Self::new(vm, VcpuCount(1), ByteCount::mib(32)) }
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use novacron_protocol::Name;
-use novacron_protocol::vm::{NicModel, DiskBus, DiskCache, DisplayKind, Firmware, serial_of};
+use novacron_protocol::vm::{DiskBus, DiskCache, DisplayKind, Firmware, NicModel, serial_of};
 
-use super::domain::{NicLink, DiskKind, DomainNic, DomainDisk, DomainSpec};
+use super::domain::{DiskKind, DomainDisk, DomainNic, DomainSpec, NicLink};
 use super::xml::XmlWriter;
 
 /// The `type` attribute of a libvirt domain.

@@ -9,8 +9,7 @@ mod connection;
 mod console;
 mod copy;
 mod footprint;
-mod foreign;
-mod guest;
+mod guest_agent;
 mod kvm;
 mod migration;
 mod network;
@@ -19,6 +18,7 @@ mod replaced;
 mod screenshot;
 mod snapshots;
 mod stats;
+mod unmanaged;
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -27,8 +27,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
-use novacron_protocol::domain::UnmanagedDomain;
-use novacron_protocol::vm::{GuestIdentity, LocalName, ConsoleKind, VmSnapshot};
+use novacron_protocol::vm::unmanaged::UnmanagedDomain;
+use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use tokio::sync::Semaphore;
 use uuid::Uuid;
@@ -36,8 +36,10 @@ use virt::error::{Error, ErrorDomain, ErrorNumber};
 
 use super::domain_xml::{self, DomainType};
 use super::migrations::MigrationDriver;
-use super::{HostInfo, Acceleration, DomainSpec, EventSink, Hypervisor, HypervisorError, HostNetworks};
-use crate::vm_files::DiskCopy;
+use super::{
+    Acceleration, DomainSpec, EventSink, HostInfo, HostNetworks, Hypervisor, HypervisorError,
+};
+use crate::storage::layout::DiskCopy;
 use connection::Connection;
 use copy::CopyPauses;
 pub use footprint::keep_footprint_small;
@@ -72,7 +74,7 @@ impl Libvirt {
             connection: Mutex::new(None),
             domain_type: Mutex::new(None),
             copy_pauses: CopyPauses::default(),
-            powering_off: Arc::new(Semaphore::new(guest::POWERING_OFF_MAX)),
+            powering_off: Arc::new(Semaphore::new(guest_agent::POWERING_OFF_MAX)),
         }
     }
 
@@ -270,7 +272,7 @@ impl Hypervisor for Libvirt {
 
     fn shutdown(&self, vm: VmId) -> Result<(), HypervisorError> {
         self.call(|connection| {
-            guest::shut_down(&self.uri, &connection.awake(vm)?, &self.powering_off)
+            guest_agent::shut_down(&self.uri, &connection.awake(vm)?, &self.powering_off)
         })
     }
 

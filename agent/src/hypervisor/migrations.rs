@@ -7,12 +7,12 @@ use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use novacron_agent_core::vm::journey::{MigrationMode, SourceStatus};
+use novacron_agent_core::migration::source::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::vm::MacAddress;
 use novacron_protocol::{Bitrate, ByteCount, VmId};
 
-use super::{NicLink, DomainDisk, HypervisorError};
+use super::{DomainDisk, HypervisorError, NicLink};
 
 /// Longest time that a guest may stay paused while its disk mirrors start.
 pub(crate) const MIRROR_START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +29,12 @@ pub trait MigrationDriver: Send + Sync {
     ///
     /// On success the guest is off here and paused on the destination. After a failure, call
     /// [`Self::reclaim`] to learn its state.
-    fn send(&self, vm: VmId, guest: MigrationMode, route: &MigrationRoute) -> Result<Duration, HypervisorError>;
+    fn send(
+        &self,
+        vm: VmId,
+        guest: MigrationMode,
+        route: &MigrationRoute,
+    ) -> Result<Duration, HypervisorError>;
 
     /// Returns the location of a migrating guest. Reports completion earlier than [`Self::send`],
     /// which also waits for the libvirt daemons to disconnect.

@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 use bincode::{Decode, Encode};
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
-use novacron_protocol::{ByteCount, Name, VcpuCount, VmId, record};
+use novacron_protocol::encoding::record;
+use novacron_protocol::{ByteCount, Name, VcpuCount, VmId};
 
-use super::{HostInfo, DomainSpec, EventSink, Hypervisor, HypervisorError, HypervisorEvent};
+use super::{DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, HypervisorEvent};
 use crate::files;
 
 /// URI prefix that selects the simulated hypervisor.
@@ -226,14 +227,16 @@ impl SimulatedOptions {
         let (key, value) = pair.split_once('=').ok_or("expected key=value")?;
         match key {
             "cpus" => {
-                self.cpus = VcpuCount(value.parse().map_err(|_| "cpus must be a number".to_owned())?);
+                self.cpus =
+                    VcpuCount(value.parse().map_err(|_| "cpus must be a number".to_owned())?);
             }
             "memory" => self.memory = value.parse().map_err(|error| format!("{error}"))?,
             "disk" => self.disk = value.parse().map_err(|error| format!("{error}"))?,
             "latency" => {
                 let ms = value.strip_suffix("ms").and_then(|ms| ms.parse().ok());
-                self.latency =
-                    ms.map(Duration::from_millis).ok_or("latency must be in milliseconds, such as 20ms")?;
+                self.latency = ms
+                    .map(Duration::from_millis)
+                    .ok_or("latency must be in milliseconds, such as 20ms")?;
             }
             _ => return Err("the keys are cpus, memory, disk and latency".to_owned()),
         }

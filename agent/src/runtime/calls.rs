@@ -11,11 +11,11 @@ use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 
 use super::LoopInput;
-use super::definitions::{self, LiveState};
-use crate::copier::DiskCopier;
-use crate::disk_capacity::DiskCapacity;
+use super::drift_check::{self, LiveState};
+use crate::hypervisor::workers::{BlockingWorkers, CALL_TIMED_OUT, CALL_TIMEOUT, apart};
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::pool::{CALL_TIMEOUT, CALL_TIMED_OUT, BlockingWorkers, apart};
+use crate::storage::capacity::DiskCapacity;
+use crate::storage::copy::DiskCopier;
 
 /// Timeout for slow tasks: 64 GiB of memory at 100 MB/s, and less than the operation timeout.
 const LONG_TASK_TIMEOUT: Duration = Duration::from_secs(700);
@@ -31,7 +31,11 @@ pub(super) struct HypervisorCalls {
 }
 
 impl HypervisorCalls {
-    pub(super) fn new(pool: Arc<BlockingWorkers>, slow: BlockingWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
+    pub(super) fn new(
+        pool: Arc<BlockingWorkers>,
+        slow: BlockingWorkers,
+        inputs_tx: mpsc::Sender<LoopInput>,
+    ) -> Self {
         Self { pool, slow, inputs_tx, is_describing: false, is_counting: false }
     }
 
@@ -48,18 +52,30 @@ impl HypervisorCalls {
     }
 
     /// Lists networks, runs `measure_disks`, and sends [`LoopInput::InventoryRefresh`].
-    pub(super) fn refresh_inventory(&self, measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static) {
-        self.call(LoopInput::InventoryRefresh(Err(timed_out("list its networks")), None), |hypervisor| {
-            LoopInput::InventoryRefresh(hypervisor.networks(), Some(measure_disks()))
-        });
+    pub(super) fn refresh_inventory(
+        &self,
+        measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static,
+    ) {
+        self.call(
+            LoopInput::InventoryRefresh(Err(timed_out("list its networks")), None),
+            |hypervisor| LoopInput::InventoryRefresh(hypervisor.networks(), Some(measure_disks())),
+        );
     }
 
     /// Fetches host information, runs `measure_disks`, and sends [`LoopInput::HostInfo`].
-    pub(super) fn describe(&mut self, measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static) {
+    pub(super) fn describe(
+        &mut self,
+        measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static,
+    ) {
         if !std::mem::replace(&mut self.is_describing, true) {
-            self.call(LoopInput::HostInfo(Err(timed_out("describe the host"))), move |hypervisor| {
-                LoopInput::HostInfo(hypervisor.host_info().map(|host_info| (host_info, measure_disks())))
-            });
+            self.call(
+                LoopInput::HostInfo(Err(timed_out("describe the host"))),
+                move |hypervisor| {
+                    LoopInput::HostInfo(
+                        hypervisor.host_info().map(|host_info| (host_info, measure_disks())),
+                    )
+                },
+            );
         }
     }
 
@@ -109,7 +125,7 @@ impl HypervisorCalls {
             let _hold = copier.hold(vm);
             let reverted = hypervisor.revert(vm, &snapshot);
             if reverted.is_ok() {
-                definitions::record(&copier.vms, hypervisor, vm, LiveState::Settled);
+                drift_check::record(&copier.vms, hypervisor, vm, LiveState::Settled);
             }
             reverted.map_or_else(HypervisorError::into_outcome, TaskOutcome::Reverted)
         });
@@ -122,7 +138,10 @@ impl HypervisorCalls {
         compare: impl FnOnce(&dyn Hypervisor) -> Result<Vec<String>, HypervisorError> + Send + 'static,
     ) {
         let on_timeout = LoopInput::Compared { vm, changes: Err(timed_out("describe a domain")) };
-        self.call(on_timeout, move |hypervisor| LoopInput::Compared { vm, changes: compare(hypervisor) });
+        self.call(on_timeout, move |hypervisor| LoopInput::Compared {
+            vm,
+            changes: compare(hypervisor),
+        });
     }
 
     /// Runs `call` outside the reconciler and passes the result to `then`. The reconciler sees the
@@ -162,14 +181,20 @@ impl HypervisorCalls {
         task: impl FnOnce(&dyn Hypervisor) -> TaskOutcome + Send + 'static,
     ) {
         // After a timeout, the next poll shows whether the task took effect.
-        let on_timeout = LoopInput::TaskDone { vm, outcome: TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()) };
-        pool.submit(&self.inputs_tx, time_limit, on_timeout, move |hypervisor| LoopInput::TaskDone {
+        let on_timeout = LoopInput::TaskDone {
             vm,
-            outcome: task(hypervisor),
+            outcome: TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()),
+        };
+        pool.submit(&self.inputs_tx, time_limit, on_timeout, move |hypervisor| {
+            LoopInput::TaskDone { vm, outcome: task(hypervisor) }
         });
     }
 
-    fn call(&self, on_timeout: LoopInput, call: impl FnOnce(&dyn Hypervisor) -> LoopInput + Send + 'static) {
+    fn call(
+        &self,
+        on_timeout: LoopInput,
+        call: impl FnOnce(&dyn Hypervisor) -> LoopInput + Send + 'static,
+    ) {
         self.pool.submit(&self.inputs_tx, CALL_TIMEOUT, on_timeout, call);
     }
 }
@@ -200,7 +225,7 @@ mod tests {
     use novacron_agent_core::telemetry::VmCounters;
 
     use super::*;
-    use crate::hypervisor::{HostInfo, DomainSpec};
+    use crate::hypervisor::{DomainSpec, HostInfo};
     use crate::testing::vm_id;
 
     /// A hypervisor whose calls block until the sender is dropped.
@@ -282,13 +307,19 @@ mod tests {
         let (mut calls, mut inputs_rx, _release) = hung_calls();
         let unreachable = |error| matches!(error, HypervisorError::Unreachable(_));
         calls.poll_domains();
-        let Some(LoopInput::Observed(Err(error))) = inputs_rx.recv().await else { panic!("expected a poll result") };
+        let Some(LoopInput::Observed(Err(error))) = inputs_rx.recv().await else {
+            panic!("expected a poll result")
+        };
         assert!(unreachable(error));
         calls.describe(DiskCapacity::default);
-        let Some(LoopInput::HostInfo(Err(error))) = inputs_rx.recv().await else { panic!("expected host information") };
+        let Some(LoopInput::HostInfo(Err(error))) = inputs_rx.recv().await else {
+            panic!("expected host information")
+        };
         assert!(unreachable(error));
         assert_eq!(calls.count(), CallStatus::Started);
-        let Some(LoopInput::Counters(Err(error))) = inputs_rx.recv().await else { panic!("expected counters") };
+        let Some(LoopInput::Counters(Err(error))) = inputs_rx.recv().await else {
+            panic!("expected counters")
+        };
         assert!(unreachable(error));
     }
 
@@ -302,7 +333,9 @@ mod tests {
             || panic!("files are touched after the call was given up"),
         );
         for _ in 0..2 {
-            let Some(LoopInput::TaskDone { outcome, .. }) = inputs_rx.recv().await else { panic!() };
+            let Some(LoopInput::TaskDone { outcome, .. }) = inputs_rx.recv().await else {
+                panic!()
+            };
             assert_eq!(outcome, TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()));
         }
     }

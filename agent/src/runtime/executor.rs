@@ -12,16 +12,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::LoopInput;
 use super::calls::HypervisorCalls;
-use super::definitions::{self, LiveState};
-use super::keeper::JournalWriter;
-use crate::copier::DiskCopier;
+use super::drift_check::{self, LiveState};
+use super::journal_writer::JournalWriter;
+use crate::control::uplink::{MemberBlobs, Uplink};
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::images::{BlobSource, StorageError, ImageStore, blocking};
+use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
-use crate::replicas::ReplicaStore;
-use crate::seals::SignatureVerifier;
-use crate::uplink::{MemberBlobs, Uplink};
-use crate::vm_files::VmFiles;
+use crate::replication::ReplicaStore;
+use crate::storage::copy::DiskCopier;
+use crate::storage::images::{BlobSource, ImageStore, StorageError, blocking};
+use crate::storage::layout::VmFiles;
 
 /// Dispatches actions to worker threads and async tasks.
 pub(super) struct Executor {
@@ -119,7 +119,7 @@ impl Executor {
                     }
                     hypervisor.define(&spec)?;
                     if has_files {
-                        definitions::record(&vms, hypervisor, vm, LiveState::Settled);
+                        drift_check::record(&vms, hypervisor, vm, LiveState::Settled);
                     }
                     Ok(())
                 });
@@ -145,7 +145,8 @@ impl Executor {
             }
             VmTask::Resume => self.calls.task(vm, move |hypervisor| hypervisor.resume(vm)),
             VmTask::Remove(desired) => {
-                let (vms, migration_cache) = (self.vms.clone(), self.outbound.migration_cache().clone());
+                let (vms, migration_cache) =
+                    (self.vms.clone(), self.outbound.migration_cache().clone());
                 // Remove files without the hypervisor timeout, because large ones take long.
                 let remove = move || {
                     migration_cache.salvage(vm, &vms.partial_disks(&desired));
@@ -167,7 +168,7 @@ impl Executor {
     pub(super) fn compare(&self, vm: VmId) {
         if self.needs_images {
             let vms = self.vms.clone();
-            self.calls.compare(vm, move |hypervisor| definitions::changes(&vms, hypervisor, vm));
+            self.calls.compare(vm, move |hypervisor| drift_check::changes(&vms, hypervisor, vm));
         }
     }
 
@@ -185,7 +186,7 @@ impl Executor {
                     if has_files {
                         vms.make_new_disks(&desired)?;
                         // Record the pending change in case the agent exits partway.
-                        definitions::record(&vms, hypervisor, vm, LiveState::Lagging);
+                        drift_check::record(&vms, hypervisor, vm, LiveState::Lagging);
                     }
                     let adjusted = hypervisor.adjust(&spec);
                     if complete && adjusted.is_ok() {
@@ -194,9 +195,12 @@ impl Executor {
                     }
                     let released = match has_files {
                         true => {
-                            let guest =
-                                if adjusted.is_ok() { LiveState::Settled } else { LiveState::Lagging };
-                            definitions::record(&vms, hypervisor, vm, guest);
+                            let guest = if adjusted.is_ok() {
+                                LiveState::Settled
+                            } else {
+                                LiveState::Lagging
+                            };
+                            drift_check::record(&vms, hypervisor, vm, guest);
                             vms.release_detached(&desired).map_err(HypervisorError::from)
                         }
                         false => Ok(()),
@@ -314,7 +318,10 @@ mod tests {
         let cancellation = CancellationToken::new();
         runtime.unwrap().block_on(async {
             let mut prepared = Box::pin(prepare(&vms, &images, &NoBlobs, &vm, &cancellation));
-            assert!(prepared.as_mut().now_or_never().is_none(), "the backing files are being recorded");
+            assert!(
+                prepared.as_mut().now_or_never().is_none(),
+                "the backing files are being recorded"
+            );
             // Occupy the only blocking thread, so that the disk work stays queued.
             let (busy_tx, busy_rx) = tokio::sync::oneshot::channel();
             let (release_tx, release_rx) = channel::<()>();
@@ -325,7 +332,10 @@ mod tests {
             busy_rx.await.unwrap();
             assert!(prepared.as_mut().now_or_never().is_none());
             cancellation.cancel();
-            assert!(prepared.as_mut().now_or_never().is_none(), "prepare must wait for its disk work");
+            assert!(
+                prepared.as_mut().now_or_never().is_none(),
+                "prepare must wait for its disk work"
+            );
             drop(release_tx);
             assert_eq!(prepared.await, Ok(TaskOutcome::Done));
             assert!(vm_dir.join("seed.iso").exists());

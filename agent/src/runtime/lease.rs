@@ -7,8 +7,8 @@ use novacron_agent_core::HostReconciler;
 use novacron_protocol::Millis;
 
 use crate::config::Config;
-use crate::guard::FencerHandle;
-use crate::lease_file::{ProtectedVm, LeaseFile};
+use crate::fencing::daemon::FencerHandle;
+use crate::fencing::lease_file::{LeaseFile, ProtectedVm};
 
 /// Keeps the fencer's lease file up to date.
 #[derive(Debug)]
@@ -61,15 +61,17 @@ impl LeaseHolder {
     /// Renews the lease from the heartbeat sent at `sent`, and returns whether that succeeded.
     /// Renewal requires a running fencer, which stops the VMs if the agent hangs.
     pub(super) fn renew(&mut self, sent: Duration) -> bool {
-        let renewed = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running).and_then(|is_running| {
-            if is_running {
-                self.renewed_at = self.renewed_at.max(Some(sent));
-                if !self.protected.is_empty() {
-                    self.file.write(self.renewed_at, self.protected.clone())?;
+        let renewed = self.fencer.as_mut().map_or(Ok(true), FencerHandle::ensure_running).and_then(
+            |is_running| {
+                if is_running {
+                    self.renewed_at = self.renewed_at.max(Some(sent));
+                    if !self.protected.is_empty() {
+                        self.file.write(self.renewed_at, self.protected.clone())?;
+                    }
                 }
-            }
-            Ok(is_running)
-        });
+                Ok(is_running)
+            },
+        );
         let was_renewed = std::mem::replace(&mut self.is_renewed, matches!(renewed, Ok(true)));
         match renewed {
             Err(error) if was_renewed => tracing::error!(%error, "cannot renew lease"),

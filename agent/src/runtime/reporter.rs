@@ -10,14 +10,14 @@ use std::time::Duration;
 use novacron_agent_core::HostReconciler;
 use novacron_agent_core::leadership::Leadership;
 use novacron_protocol::host::HostInventory;
-use novacron_protocol::replica::ObservedReplica;
+use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport};
 use novacron_protocol::{MemberId, Term};
 use novacron_transport::{Session, SessionError};
 use tokio::time::{Instant, sleep_until};
 
-use crate::uplink::Uplink;
+use crate::control::uplink::Uplink;
 
 /// Sends reports and heartbeats to the current leader.
 #[derive(Debug, Default)]
@@ -68,10 +68,13 @@ impl Reporter {
             return LeaderSession::Disconnected;
         };
         let (term, session_id) = (self.leadership.term(), session.stable_id());
-        let same = |reported: &ReportedState| reported.term == term && reported.session_id == session_id;
+        let same =
+            |reported: &ReportedState| reported.term == term && reported.session_id == session_id;
         let (reported, status) = match self.reported.take().filter(same) {
             Some(reported) => (self.reported.insert(reported), LeaderSession::Same),
-            None => (self.reported.insert(ReportedState::new(term, session_id)), LeaderSession::New),
+            None => {
+                (self.reported.insert(ReportedState::new(term, session_id)), LeaderSession::New)
+            }
         };
         reported.send_inventory(&session, inventory);
         reported.send_report(&session, core);
@@ -112,7 +115,16 @@ impl ReportedState {
     fn new(term: Term, session_id: u64) -> Self {
         let next_report_at = Instant::now();
         let (inventory, report, version, replicas) = (None, None, None, None);
-        Self { term, session_id, inventory, report, replicas, version, next_report_at, is_due: false }
+        Self {
+            term,
+            session_id,
+            inventory,
+            report,
+            replicas,
+            version,
+            next_report_at,
+            is_due: false,
+        }
     }
 
     fn send_inventory(&mut self, session: &Session, inventory: Option<&HostInventory>) {

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::thread::JoinHandle;
 
 use novacron_agent::config::Config;
-use novacron_agent::join::{JoinMode, JoinedHost, join};
+use novacron_agent::control::join::{JoinMode, JoinedHost, join};
 use novacron_agent::runtime::{self, RunError};
-use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
-use novacron_protocol::join_token::JoinToken;
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
+use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount};
 use tokio::sync::oneshot;
 
@@ -52,7 +52,8 @@ pub(crate) fn config(dir: &Path, hypervisor: &str) -> Config {
 /// Joins the test cluster and returns the host's identity.
 pub(crate) async fn enrol(config: &Config, member: &Member) -> JoinedHost {
     let token: JoinToken = member.token();
-    let (joined, ()) = tokio::join!(join(config, &token, JoinMode::First), member.accept_join(HOST));
+    let (joined, ()) =
+        tokio::join!(join(config, &token, JoinMode::First), member.accept_join(HOST));
     joined.unwrap()
 }
 

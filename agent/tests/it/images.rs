@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use novacron_agent::control::rpc::RpcHandler;
+use novacron_agent::control::uplink::Uplink;
+use novacron_agent::hypervisor::workers::BlockingWorkers;
 use novacron_agent::hypervisor::{Hypervisor, Simulated};
-use novacron_agent::images::{StorageError, ImageStore};
-use novacron_agent::inquiry::RpcHandler;
-use novacron_agent::pool::BlockingWorkers;
-use novacron_agent::uplink::Uplink;
-use novacron_agent::vm_files::VmFiles;
-use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile, ImageManifest, ManifestFile};
+use novacron_agent::storage::images::{ImageStore, StorageError};
+use novacron_agent::storage::layout::VmFiles;
+use novacron_protocol::storage::image::{
+    FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
+};
 use novacron_protocol::{ByteCount, Digest, MemberId};
 use novacron_transport::{Identity, IdentityStore, LinkEvent};
 
@@ -26,12 +28,13 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let content = noise(500_000);
     let boot = import(&member, &content);
     let identity = IdentityStore::new(Identity::load(&config.data_dir).unwrap());
-    let members = novacron_agent::members::MembersFile::open(&config.data_dir).unwrap();
+    let members = novacron_agent::control::members::MembersFile::open(&config.data_dir).unwrap();
     let vms = VmFiles::open(&config.data_dir, config.vms_dir(), config.pools.clone()).unwrap();
     let (queries_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
     let hypervisor: Arc<dyn Hypervisor> =
         Arc::new(Simulated::open("sim://", dir.path(), Arc::new(|_| {})).unwrap());
-    let rpc_handler = RpcHandler::new(vms, Arc::new(BlockingWorkers::start(&hypervisor).unwrap()), queries_tx);
+    let rpc_handler =
+        RpcHandler::new(vms, Arc::new(BlockingWorkers::start(&hypervisor).unwrap()), queries_tx);
     let (uplink, mut links_rx, _messages_rx) =
         Uplink::start(identity, 0, members.list(), rpc_handler).unwrap();
     let images = ImageStore::open(config.images_dir()).unwrap();

@@ -6,13 +6,13 @@ use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
 use novacron_agent::config::Config;
-use novacron_agent::join::{HostJoinError, JoinMode, join};
+use novacron_agent::control::join::{HostJoinError, JoinMode, join};
 use novacron_protocol::host::HypervisorHealth;
-use novacron_protocol::join_token::JoinToken;
 use novacron_protocol::vm::{TargetState, VmState};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::FromAgent;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::{Bitrate, ClusterId, Generation, VcpuCount};
 use novacron_transport::{CloseReason, Identity};
 use uuid::Uuid;
@@ -55,11 +55,13 @@ async fn rejoin_keeps_host_identity_and_renews_certificate() {
     let first = serial();
 
     let token = member.token();
-    let (other, ()) = tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST + 1));
+    let (other, ()) =
+        tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST + 1));
     assert!(matches!(other, Err(HostJoinError::OtherHost { .. })), "{other:?}");
     assert_eq!(serial(), first, "the identity is unchanged");
 
-    let (back, ()) = tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST));
+    let (back, ()) =
+        tokio::join!(join(&config, &token, JoinMode::Rejoin), member.accept_join(HOST));
     assert_eq!(back.unwrap(), joined);
     assert_ne!(serial(), first);
 

@@ -8,14 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_hde::telemetry::BatchDecoder;
-use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::vm::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::join::{HostWelcome, JoinResponse, MemberAddress};
-use novacron_protocol::{ClusterId, Digest, Generation, HostId, MemberId, Term, TokenId, codec};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::{ClusterId, Digest, Generation, HostId, MemberId, Term, TokenId};
 use novacron_transport::{
     ClusterAuthority, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, KeyRequest, Session,
 };

@@ -6,8 +6,8 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use novacron_agent::images::{StorageError, ImageStore};
-use novacron_agent::vm_files::VmFiles;
+use novacron_agent::storage::images::{ImageStore, StorageError};
+use novacron_agent::storage::layout::VmFiles;
 use novacron_protocol::Name;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::agent::FromAgent;
@@ -32,8 +32,7 @@ impl Hung {
             mount("hung", dir, "fuse", MountFlags::empty(), options.as_c_str())?;
             Ok(server)
         });
-        let server =
-            mounted.inspect_err(|error| eprintln!("skipped: cannot mount FUSE: {error}"));
+        let server = mounted.inspect_err(|error| eprintln!("skipped: cannot mount FUSE: {error}"));
         Some(Self { dir: dir.to_owned(), _server: server.ok()? })
     }
 }

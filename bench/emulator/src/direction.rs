@@ -6,7 +6,7 @@ use std::time::Duration;
 use novacron_link::{Counters, Link, LinkConfig};
 
 use crate::frame::{Frame, PacketRun};
-use crate::gate::{Middlebox, DropReason};
+use crate::middlebox::{DropReason, Middlebox};
 
 /// Direction in which a packet crosses the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -64,7 +64,11 @@ pub(crate) struct DirectionState {
 
 impl DirectionState {
     pub(crate) fn new(config: LinkConfig, seed: u64) -> Self {
-        Self { link: Link::new(config, seed), middlebox: Middlebox::default(), traffic: TrafficStats::default() }
+        Self {
+            link: Link::new(config, seed),
+            middlebox: Middlebox::default(),
+            traffic: TrafficStats::default(),
+        }
     }
 
     /// Enqueues a frame read from the TUN device, including its virtio-net header.

@@ -10,7 +10,7 @@ use novacron_tests::lab::link_ends;
 
 use crate::direction::{Direction, DirectionState, TrafficStats};
 use crate::end::LinkEnd;
-use crate::gate::{NatMapping, Translation, Udp};
+use crate::middlebox::{NatMapping, Translation, Udp};
 use crate::pump::Pump;
 use crate::registry::NamespaceNames;
 

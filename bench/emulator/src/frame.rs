@@ -223,7 +223,8 @@ impl PacketRun {
             1 => VirtioNetHeader { kind: KIND_NONE, segment_bytes: 0, ..frame.offload },
             _ => frame.offload,
         };
-        let header_bytes = u16::try_from(header.len()).expect("header length is below HEADER_BYTES_MAX");
+        let header_bytes =
+            u16::try_from(header.len()).expect("header length is below HEADER_BYTES_MAX");
         let offload = offload.write(header_bytes);
         write(&[IoSlice::new(&offload), IoSlice::new(header), IoSlice::new(payload)])
     }
@@ -235,8 +236,10 @@ impl PacketRun {
         };
         let frame = &*self.frame;
         let ip_bytes = frame.ip_bytes();
-        let total = u16::try_from(header.len() + payload_bytes).expect("a run is no longer than its frame");
-        let transport_bytes = total - u16::try_from(ip_bytes).expect("an IPv4 header has at most 60 bytes");
+        let total =
+            u16::try_from(header.len() + payload_bytes).expect("a run is no longer than its frame");
+        let transport_bytes =
+            total - u16::try_from(ip_bytes).expect("an IPv4 header has at most 60 bytes");
         set(header, IP_LENGTH, total);
         set(header, IP_ID, frame.word(IP_ID).wrapping_add(self.first));
         set(header, IP_CHECKSUM, 0);

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 
 use crate::direction::{DirectionState, TrafficStats};
 use crate::frame::PacketRun;
-use crate::precedence::{self, ThreadPriority};
+use crate::priority::{self, ThreadPriority};
 use crate::tun::{PACKET_BYTES_MAX, Tun};
 
 /// Handle to a forwarding thread. Dropping it stops the thread.
@@ -72,7 +72,7 @@ impl Pump {
         let thread = std::thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || {
-                let _ = ready_tx.send(precedence::raise(ThreadPriority::Link));
+                let _ = ready_tx.send(priority::raise(ThreadPriority::Link));
                 forwarder.run();
             })
             .context("start a thread")?;

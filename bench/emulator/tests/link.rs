@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use novacron_emulator::calibration::{CalibrationCase, CalibrationResult};
-use novacron_emulator::{NatMapping, Direction, Emulator, Setup, Udp};
+use novacron_emulator::{Direction, Emulator, NatMapping, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Rate, Reorder};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::wait;
@@ -118,7 +118,7 @@ fn a_round_trip_takes_the_delays_of_both_directions() {
             b.send_to(b"back", from).expect("the device takes it");
             a.recv(&mut [0; 9]).expect("it comes back");
             start.elapsed()
-        // placeholder
+            // placeholder
         })
         .collect();
     times.sort();

@@ -60,7 +60,12 @@ impl CoDel {
         DequeueAction::Drop
     }
 
-    fn continue_dropping(&mut self, now: Duration, may_drop: bool, interval: Duration) -> DequeueAction {
+    fn continue_dropping(
+        &mut self,
+        now: Duration,
+        may_drop: bool,
+        interval: Duration,
+    ) -> DequeueAction {
         if !may_drop {
             self.is_dropping = false;
             return DequeueAction::Send;

@@ -48,7 +48,10 @@ pub fn parse(text: &str) -> Result<Vec<Run>, TraceError> {
             None => runs.push(Run { id, mbps: vec![mbps] }),
             Some(run) if last == (id, second.wrapping_sub(1)) => runs[run].mbps.push(mbps),
             Some(_) => {
-                return Err(TraceError { line, expected: "the next consecutive second of its run" });
+                return Err(TraceError {
+                    line,
+                    expected: "the next consecutive second of its run",
+                });
             }
         }
         last = (id, second);

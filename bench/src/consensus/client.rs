@@ -85,12 +85,18 @@ pub(super) struct LoadTarget {
 }
 
 impl LoadTarget {
-    pub(super) fn ours(cluster: &Cluster, kind: RequestKind, protocol: ClientProtocol) -> Result<Self> {
-        let address = |site: &MemberSite| if protocol == ClientProtocol::Quic { site.quic } else { site.api };
+    pub(super) fn ours(
+        cluster: &Cluster,
+        kind: RequestKind,
+        protocol: ClientProtocol,
+    ) -> Result<Self> {
+        let address =
+            |site: &MemberSite| if protocol == ClientProtocol::Quic { site.quic } else { site.api };
         let all = cluster.sites.iter().map(address).collect();
         let first = &cluster.sites[0];
         let admin = Arc::new(AdminContext::read(&first.data, first.api)?);
-        let dialer = (protocol == ClientProtocol::Quic).then(|| Dialer::new(&first.data, admin.host));
+        let dialer =
+            (protocol == ClientProtocol::Quic).then(|| Dialer::new(&first.data, admin.host));
         let addresses = target_members(kind, all, cluster.leader()?);
         Ok(Self { kind, protocol, addresses, admin: Some(admin), dialer: dialer.transpose()? })
     }
@@ -109,13 +115,21 @@ impl LoadTarget {
             let shares = !(number / members).is_multiple_of(self.protocol.clients_per_connection());
             let neighbour = shares.then(|| &clients[number - members].link);
             let link = match (neighbour, &self.admin, &self.dialer) {
-                (_, _, Some(dialer)) => ClientConnection::Quic(dialer.client(address, number).await?),
-                (Some(ClientConnection::Http2(shared)), ..) => ClientConnection::Http2(shared.clone()),
-                (Some(ClientConnection::Grpc(shared)), ..) => ClientConnection::Grpc(shared.share(number)),
+                (_, _, Some(dialer)) => {
+                    ClientConnection::Quic(dialer.client(address, number).await?)
+                }
+                (Some(ClientConnection::Http2(shared)), ..) => {
+                    ClientConnection::Http2(shared.clone())
+                }
+                (Some(ClientConnection::Grpc(shared)), ..) => {
+                    ClientConnection::Grpc(shared.share(number))
+                }
                 (_, Some(admin), _) if self.protocol == ClientProtocol::Http2 => {
                     ClientConnection::Http2(Http2::connect(admin, address).await?)
                 }
-                (_, Some(admin), _) => ClientConnection::Http1(Box::new(Https::connect(admin, address).await?)),
+                (_, Some(admin), _) => {
+                    ClientConnection::Http1(Box::new(Https::connect(admin, address).await?))
+                }
                 (_, None, _) => ClientConnection::Grpc(Grpc::connect(address, number).await?),
             };
             clients.push(Client { kind: self.kind, link, number: number as u64 });
@@ -176,12 +190,16 @@ impl Client {
         let value = || value(self.number, round);
         match (&mut self.link, self.kind) {
             (ClientConnection::Quic(quic), RequestKind::Write) => quic.write(&value()).await,
-            (ClientConnection::Quic(_), RequestKind::Read) => bail!("reads are not forwarded over QUIC"),
+            (ClientConnection::Quic(_), RequestKind::Read) => {
+                bail!("reads are not forwarded over QUIC")
+            }
             (ClientConnection::Http2(http), RequestKind::Write) => http.write(&value()).await,
             (ClientConnection::Http2(http), RequestKind::Read) => http.read().await,
             (ClientConnection::Http1(http), RequestKind::Write) => http.write(&value()).await,
             (ClientConnection::Http1(http), RequestKind::Read) => http.read().await,
-            (ClientConnection::Grpc(grpc), RequestKind::Write) => grpc.put(value().as_bytes()).await,
+            (ClientConnection::Grpc(grpc), RequestKind::Write) => {
+                grpc.put(value().as_bytes()).await
+            }
             (ClientConnection::Grpc(grpc), RequestKind::Read) => grpc.range().await,
         }
     }

@@ -76,7 +76,11 @@ impl Grpc {
         http2::drain(&mut body).await?;
         let trailers = body.trailers().await?.context("etcd sent no status")?;
         let status = trailers.get("grpc-status").context("etcd sent no status")?;
-        ensure!(status == "0", "etcd rejected the request: {status:?} {:?}", trailers.get("grpc-message"));
+        ensure!(
+            status == "0",
+            "etcd rejected the request: {status:?} {:?}",
+            trailers.get("grpc-message")
+        );
         Ok(())
     }
 }

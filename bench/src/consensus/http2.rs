@@ -10,7 +10,7 @@ use h2::RecvStream;
 use h2::client::SendRequest;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Uri};
-use novacron_controlplane::api::cork::corked;
+use novacron_controlplane::api::http::cork::corked;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 

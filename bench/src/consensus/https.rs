@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::fleet::cluster::host_name;
-use crate::http::Http;
+use crate::harness::http::Http;
 
 /// Buffered below TLS, because rustls otherwise reads only 4 KiB per system call.
 type Connection = TlsStream<BufReader<TcpStream>>;

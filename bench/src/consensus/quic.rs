@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use novacron_controlplane::cluster::forward::Forwarder;
 use novacron_controlplane::cluster::fresh_key;
-use novacron_controlplane::forward::Forwarder;
 use novacron_controlplane_core::outcome::{self, ApplyResult};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::wire::call::ProposalResult;
@@ -81,7 +81,9 @@ impl Quic {
             Envelope::from_actor(Timestamp(0), Actor::Member(OWN_ID), command).once(fresh_key());
         match self.leader.propose(envelope.encode()?).await? {
             ProposalResult::Applied { outcome, .. } => Ok(outcome::decode_applied(&outcome)?),
-            ProposalResult::Rejected(rejection) => bail!("leader rejected the proposal: {rejection}"),
+            ProposalResult::Rejected(rejection) => {
+                bail!("leader rejected the proposal: {rejection}")
+            }
         }
     }
 }

@@ -11,15 +11,15 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::client::{Client, ClientProtocol, RequestKind, LoadTarget};
+use super::client::{Client, ClientProtocol, LoadTarget, RequestKind};
 use crate::ConsensusArguments;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::peer::etcd::Etcd;
 use crate::fleet::{ClusterBench, progress};
-use crate::program::Program;
-use crate::report::Goal;
-use crate::samples::{Samples, ms};
-use crate::usage::written_bytes;
+use crate::harness::program::Program;
+use crate::harness::report::Goal;
+use crate::harness::samples::{Samples, ms};
+use crate::harness::usage::written_bytes;
 
 /// Benchmark cases. Writes come first to create the data for reads.
 const CASES: [(RequestKind, ClientProtocol); 5] = [
@@ -62,7 +62,11 @@ struct LoadResult {
     written_per_request: f64,
 }
 
-pub(super) fn compare(bench: &mut ClusterBench, arguments: &ConsensusArguments, out: &Path) -> Result<()> {
+pub(super) fn compare(
+    bench: &mut ClusterBench,
+    arguments: &ConsensusArguments,
+    out: &Path,
+) -> Result<()> {
     let turns = if arguments.quick { 3 } else { 10 };
     // A single client thread leaves more CPU to the members. It also runs tasks in order, so
     // concurrent requests are batched.
@@ -103,7 +107,12 @@ pub(super) fn compare(bench: &mut ClusterBench, arguments: &ConsensusArguments, 
 }
 
 /// Measures write latency while a follower is stopped by SIGSTOP with its connections open.
-fn measure_stopped_follower(bench: &mut ClusterBench, runtime: &Runtime, cluster: &Cluster, turns: u32) -> Result<()> {
+fn measure_stopped_follower(
+    bench: &mut ClusterBench,
+    runtime: &Runtime,
+    cluster: &Cluster,
+    turns: u32,
+) -> Result<()> {
     let leader = cluster.leader()?;
     let target = LoadTarget::ours(cluster, RequestKind::Write, ClientProtocol::Quic)?;
     let follower = &cluster.members[(leader + 1) % cluster.members.len()];

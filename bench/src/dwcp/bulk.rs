@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::TransportBench;
-use super::exchange::{WorkloadRun, SenderPlan};
+use super::exchange::{SenderPlan, WorkloadRun};
 use super::link::{Network, NetworkPath};
 use super::ping::Ping;
 use super::system::System;
-use crate::samples::Samples;
+use crate::harness::samples::Samples;
 
 /// Goodput and RTT of a transfer, excluding the warm-up.
 #[derive(Debug)]

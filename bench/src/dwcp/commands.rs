@@ -11,18 +11,15 @@ use novacron_workload::arguments::Bulk;
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{CommandLatencies, WorkloadRun, SenderPlan};
+use super::exchange::{CommandLatencies, SenderPlan, WorkloadRun};
 use super::link::{Network, NetworkPath};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
-use crate::samples::{Samples, ms};
+use crate::harness::samples::{Samples, ms};
 
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
-    let path = |&(rate_mbps, rtt_ms, loss_percent, buffer_bdp): &(f64, u64, f64, f64)| NetworkPath {
-        rate_mbps,
-        rtt_ms,
-        loss_percent,
-        buffer_bdp,
+    let path = |&(rate_mbps, rtt_ms, loss_percent, buffer_bdp): &(f64, u64, f64, f64)| {
+        NetworkPath { rate_mbps, rtt_ms, loss_percent, buffer_bdp }
     };
     let cells = if bench.quick { &CELLS[..1] } else { &CELLS[..] };
     for path in bench.select(cells.iter().map(path).collect()) {
@@ -49,7 +46,12 @@ struct CommandRun {
     bulk_beside_mbps: f64,
 }
 
-fn once(bench: &TransportBench, system: System, path: NetworkPath, seed: u64) -> Result<CommandRun> {
+fn once(
+    bench: &TransportBench,
+    system: System,
+    path: NetworkPath,
+    seed: u64,
+) -> Result<CommandRun> {
     let network = Network::create(path.config(), seed)?;
     let window = if bench.quick { QUICK_BESIDE } else { BESIDE };
     let bulk_from = IDLE;
@@ -62,7 +64,8 @@ fn once(bench: &TransportBench, system: System, path: NetworkPath, seed: u64) ->
         commands: vec![Span::new(Duration::ZERO, IDLE), Span::new(beside_from, end)],
         ..SenderPlan::default()
     };
-    let mut exchange = WorkloadRun::start(bench, system, network.nodes(), Some(path.window_bytes()))?;
+    let mut exchange =
+        WorkloadRun::start(bench, system, network.nodes(), Some(path.window_bytes()))?;
     let began_us = exchange.send(bench, &plan)?;
     let reported = exchange.finish(end + SLACK)?;
     let at = |since: Duration| began_us + micros(since);

@@ -12,11 +12,11 @@ use novacron_workload::arguments::Bulk;
 use novacron_workload::{Event, Span};
 
 use super::TransportBench;
-use super::place::{Node, NodePair};
+use super::node::{Node, NodePair};
 use super::system::System;
-use crate::program::Program;
-use crate::samples::Samples;
-use crate::usage::Cpu;
+use crate::harness::program::Program;
+use crate::harness::samples::Samples;
+use crate::harness::usage::Cpu;
 
 /// Workload for one sender.
 #[derive(Debug, Clone, Default)]
@@ -65,7 +65,8 @@ impl WorkloadRun {
         let dir = bench.new_dir(system.as_str())?;
         let listen = SocketAddr::new(nodes.server.address, 0);
         let argv = system.serve(&bench.programs, listen, &dir);
-        let server = WorkloadProcess::start(&nodes.server, argv, window_bytes, &dir.join("serve.log"))?;
+        let server =
+            WorkloadProcess::start(&nodes.server, argv, window_bytes, &dir.join("serve.log"))?;
         let mut this = Self {
             system,
             nodes: nodes.clone(),
@@ -258,7 +259,9 @@ mod tests {
 
     fn reported() -> EventLog {
         let bytes = |tenth: u64, bytes| Event::Bytes { at_us: tenth * 100_000, flow: 1, bytes };
-        EventLog { events: vec![bytes(1, 9), bytes(2, 10), bytes(3, 20), bytes(4, 30), bytes(5, 99)] }
+        EventLog {
+            events: vec![bytes(1, 9), bytes(2, 10), bytes(3, 20), bytes(4, 30), bytes(5, 99)],
+        }
     }
 
     #[test]

@@ -8,12 +8,13 @@ use serde_json::{Value, json};
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{WorkloadRun, SenderPlan, EventLog};
+use super::exchange::{EventLog, SenderPlan, WorkloadRun};
 use super::link::{Network, NetworkPath};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 
-const PATH: NetworkPath = NetworkPath { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };
+const PATH: NetworkPath =
+    NetworkPath { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };
 const LATE_PATH: NetworkPath = NetworkPath { rtt_ms: 100, ..PATH };
 
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
@@ -51,7 +52,10 @@ fn measure(
     if bench.quick {
         systems.retain(|system| QUICK.contains(system));
     }
-    bench.measure(&ComparisonCase { case, systems: &systems, rate_mbps: PATH.rate_mbps, failed: &[] }, once)
+    bench.measure(
+        &ComparisonCase { case, systems: &systems, rate_mbps: PATH.rate_mbps, failed: &[] },
+        once,
+    )
 }
 
 /// Starts one flow of `system` and one kernel TCP CUBIC flow at the same time.
@@ -75,7 +79,12 @@ fn against_cubic(bench: &TransportBench, system: System, seed: u64) -> Result<Ve
 }
 
 /// Runs staggered flows of one system and measures the second half of the run.
-fn among_themselves(bench: &TransportBench, system: System, flows: u8, seed: u64) -> Result<Vec<Measurement>> {
+fn among_themselves(
+    bench: &TransportBench,
+    system: System,
+    flows: u8,
+    seed: u64,
+) -> Result<Vec<Measurement>> {
     let length = if bench.quick { Duration::from_secs(12) } else { Duration::from_secs(40) };
     let network = Network::create(PATH.config(), seed)?;
     let windows = Some(PATH.window_bytes());
@@ -83,7 +92,8 @@ fn among_themselves(bench: &TransportBench, system: System, flows: u8, seed: u64
     let mut began_us = 0;
     for flow in 0..flows {
         let left = length.saturating_sub(STAGGER * u32::from(flow)) + SLACK;
-        began_us = exchange.send(bench, &SenderPlan { flow, ..SenderPlan::bulk(1, Duration::ZERO, left) })?;
+        began_us = exchange
+            .send(bench, &SenderPlan { flow, ..SenderPlan::bulk(1, Duration::ZERO, left) })?;
         thread::sleep(STAGGER);
     }
     let reported = exchange.finish(length + SLACK)?;
@@ -102,8 +112,8 @@ fn late_joiner(bench: &TransportBench, system: System, seed: u64) -> Result<Vec<
     let first = SenderPlan::bulk(1, Duration::ZERO, head_start + LATE_FOR + SLACK);
     exchange.send(bench, &first)?;
     thread::sleep(head_start);
-    let joined_us =
-        exchange.send(bench, &SenderPlan { flow: 1, ..SenderPlan::bulk(1, Duration::ZERO, LATE_FOR) })?;
+    let joined_us = exchange
+        .send(bench, &SenderPlan { flow: 1, ..SenderPlan::bulk(1, Duration::ZERO, LATE_FOR) })?;
     let reported = exchange.finish(LATE_FOR + SLACK)?;
     let after = time_to_share(&reported, joined_us);
     let end_us = joined_us + micros(LATE_FOR);

@@ -8,7 +8,7 @@ use super::TransportBench;
 use super::bulk::{self, Transfer};
 use super::link::NetworkPath;
 use super::runs::ComparisonCase;
-use crate::samples::ms;
+use crate::harness::samples::ms;
 
 /// Measures goodput for each rate, RTT and loss, with a queue of one bandwidth-delay product.
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
@@ -58,7 +58,12 @@ pub(super) fn queueing(bench: &mut TransportBench) -> Result<()> {
     Ok(())
 }
 
-fn measure(bench: &mut TransportBench, name: &str, path: NetworkPath, window: Duration) -> Result<()> {
+fn measure(
+    bench: &mut TransportBench,
+    name: &str,
+    path: NetworkPath,
+    window: Duration,
+) -> Result<()> {
     let cell = ComparisonCase {
         case: path.case(name),
         systems: &bench.systems(),

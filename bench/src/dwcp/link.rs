@@ -7,7 +7,7 @@ use novacron_emulator::{Emulator, LinkEnd, Setup};
 use novacron_link::{LinkConfig, Loss, Rate};
 use serde_json::{Value, json};
 
-use super::place::{self, Node, NodePair};
+use super::node::{self, Node, NodePair};
 
 /// Parameters of a symmetric network path.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -92,7 +92,7 @@ pub(crate) struct Network {
 impl Network {
     /// Every system of a run gets the same `seed`.
     pub(super) fn create(config: LinkConfig, seed: u64) -> Result<Self> {
-        place::require_tun()?;
+        node::require_tun()?;
         let emulator = Setup::symmetric(config, seed).create()?;
         let nodes = NodePair { sender: node_at(emulator.a()), server: node_at(emulator.b()) };
         nodes.sender.tune_tcp()?;

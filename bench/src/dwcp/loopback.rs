@@ -12,8 +12,8 @@ use novacron_workload::clock::now_us;
 use serde_json::{Value, json};
 
 use super::TransportBench;
-use super::exchange::{WorkloadRun, SenderPlan};
-use super::place::Loopback;
+use super::exchange::{SenderPlan, WorkloadRun};
+use super::node::Loopback;
 use super::runs::{ComparisonCase, Measurement};
 use super::system::System;
 
@@ -54,7 +54,12 @@ fn measure(
     bench.measure(&cell, |bench, system, _| once(bench, loopback, system, plan))
 }
 
-fn once(bench: &TransportBench, loopback: &Loopback, system: System, plan: &SenderPlan) -> Result<Vec<Measurement>> {
+fn once(
+    bench: &TransportBench,
+    loopback: &Loopback,
+    system: System,
+    plan: &SenderPlan,
+) -> Result<Vec<Measurement>> {
     let mut exchange = WorkloadRun::start(bench, system, &loopback.nodes(), None)?;
     exchange.send(bench, plan)?;
     thread::sleep(WARM_UP);

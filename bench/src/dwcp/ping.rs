@@ -12,10 +12,10 @@ use clap::Subcommand;
 use novacron_workload::Event;
 use novacron_workload::clock::now_us;
 
-use super::exchange::{WorkloadProcess, EventLog};
-use super::place::NodePair;
+use super::exchange::{EventLog, WorkloadProcess};
+use super::node::NodePair;
 use super::programs::Programs;
-use crate::samples::Samples;
+use crate::harness::samples::Samples;
 
 /// One end of a ping.
 #[derive(Debug, Subcommand)]

@@ -7,7 +7,7 @@ use std::{cmp, panic, thread};
 use serde_json::Value;
 
 use super::system::System;
-use crate::samples::median;
+use crate::harness::samples::median;
 
 /// One measured value: (metric name, value, unit).
 pub(super) type Measurement = (&'static str, f64, &'static str);
@@ -58,12 +58,16 @@ impl Schedule {
     ) -> Medians {
         let (turns, taken) = (self.turns(cell.systems), AtomicUsize::new(0));
         let measurements = |system, run| {
-            let Attempt { measurements, steal_percent } = self.least_disturbed(|| once(system, run));
-            [measurements.as_deref().unwrap_or(cell.failed), &[("steal", steal_percent, "%")]].concat()
+            let Attempt { measurements, steal_percent } =
+                self.least_disturbed(|| once(system, run));
+            [measurements.as_deref().unwrap_or(cell.failed), &[("steal", steal_percent, "%")]]
+                .concat()
         };
         let lane = || -> Vec<_> {
             let next = || turns.get(taken.fetch_add(1, Ordering::Relaxed));
-            std::iter::from_fn(next).map(|&(system, run)| (system, measurements(system, run))).collect()
+            std::iter::from_fn(next)
+                .map(|&(system, run)| (system, measurements(system, run)))
+                .collect()
         };
         thread::scope(|scope| {
             let lanes: Vec<_> =

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::commands::PERCENTILES;
 use super::runs::{Measurement, Median};
 use super::system::System;
-use crate::report::number;
+use crate::harness::report::number;
 
 /// Units for which lower values are better.
 const LESS_IS_BETTER: [&str; 3] = ["ms", "CPU s/GB", "s"];

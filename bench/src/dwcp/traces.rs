@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{WorkloadRun, SenderPlan};
+use super::exchange::{SenderPlan, WorkloadRun};
 use super::link::{Network, payload_mbps, window_bytes};
 use super::runs::{ComparisonCase, Measurement};
 use super::system::System;

@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use novacron_protocol::ImageId;
-use novacron_protocol::join_token::JoinRole;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_tests::lab::process;
 use novacron_tests::wait;
 
 use super::switch::Switch;
 use super::{ClusterBench, text};
-use crate::api::Api;
-use crate::machine::free_address;
-use crate::program::Program;
+use crate::harness::api::Api;
+use crate::harness::machine::free_address;
+use crate::harness::program::Program;
 
 /// A complete cluster that runs until it is dropped.
 #[derive(Debug)]
@@ -75,8 +75,9 @@ impl Cluster {
     ) -> Result<Self> {
         let ClusterOptions { hosts, hypervisor, switch } = options;
         let dir = bench.dir(name)?;
-        let sites: Result<Vec<MemberSite>> =
-            (1..=MEMBERS).map(|number| MemberSite::prepare(&dir, number, switch.as_ref())).collect();
+        let sites: Result<Vec<MemberSite>> = (1..=MEMBERS)
+            .map(|number| MemberSite::prepare(&dir, number, switch.as_ref()))
+            .collect();
         let sites = sites?;
         let member = |at: usize| start_member(bench, &dir, at, &sites[at]);
         run_to_completion(&bench.binaries.member, &["init", "--config", &text(&sites[0].config)])?;
@@ -89,7 +90,10 @@ impl Cluster {
         })?;
         for (at, site) in sites.iter().enumerate().skip(1) {
             let token = api.token(JoinRole::Member, 1)?;
-            run_to_completion(&bench.binaries.member, &["join", "--config", &text(&site.config), &token])?;
+            run_to_completion(
+                &bench.binaries.member,
+                &["join", "--config", &text(&site.config), &token],
+            )?;
             members.push(member(at)?);
             wait::for_true("a member to vote", LIMIT, || Ok(api.voters()? == at + 1))?;
         }
@@ -130,7 +134,12 @@ impl Cluster {
         self.members.iter().chain(&self.agents).filter_map(|program| program.pid().ok()).collect()
     }
 
-    fn start_agents(&mut self, bench: &ClusterBench, hosts: u32, hypervisor: Hypervisor) -> Result<()> {
+    fn start_agents(
+        &mut self,
+        bench: &ClusterBench,
+        hosts: u32,
+        hypervisor: Hypervisor,
+    ) -> Result<()> {
         if hosts == 0 {
             return Ok(());
         }

@@ -14,10 +14,10 @@ use serde_json::json;
 
 use super::cluster::Cluster;
 use super::{ClusterBench, progress};
-use crate::api::{OperationEnd, OperationResult};
-use crate::load::{TimedRequest, OpenLoop};
-use crate::samples::{Samples, ms};
-use crate::usage::BackgroundLoad;
+use crate::harness::api::{OperationEnd, OperationResult};
+use crate::harness::load::{OpenLoop, TimedRequest};
+use crate::harness::samples::{Samples, ms};
+use crate::harness::usage::BackgroundLoad;
 
 /// Which members the client talks to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,8 @@ fn measure(bench: &mut ClusterBench, via: Via) -> Result<()> {
     let disturbance = BackgroundLoad::begin(&cluster.pids())?;
     let cpu_before = cpu_seconds(&cluster, None)?;
     let began = Instant::now();
-    let creates = OpenLoop::lasting(RATE, bench.scale.create_for).run(|number| create("vm", number));
+    let creates =
+        OpenLoop::lasting(RATE, bench.scale.create_for).run(|number| create("vm", number));
     let ends = collect(&ended, &creates)?;
     let took = began.elapsed().as_secs_f64();
     let background_cpu = disturbance.percent(&cluster.pids())?;
@@ -62,7 +63,10 @@ fn measure(bench: &mut ClusterBench, via: Via) -> Result<()> {
     let created = creates.iter().filter(|create| create.response.is_ok()).count();
     let running = cluster.api.cluster(leader)?.counts.vms_running as usize;
     let done = ends.done + warmed;
-    ensure!(running >= done, "{done} create operations completed, but only {running} VMs are running");
+    ensure!(
+        running >= done,
+        "{done} create operations completed, but only {running} VMs are running"
+    );
     let case = bench.case(json!({
         "name": "create", "via": via_name, "members": 3, "hosts": HOSTS, "per_second": RATE,
         "seconds": bench.scale.create_for.as_secs(),
@@ -95,12 +99,17 @@ struct CreateLatencies {
 }
 
 /// Waits for the end of every create that was accepted.
-fn collect(ended: &Receiver<OperationEnd>, creates: &[TimedRequest<OperationId>]) -> Result<CreateLatencies> {
+fn collect(
+    ended: &Receiver<OperationEnd>,
+    creates: &[TimedRequest<OperationId>],
+) -> Result<CreateLatencies> {
     if let Some(error) = creates.iter().find_map(|create| create.response.as_ref().err()) {
         progress(&format!("a create was refused: {error:#}"));
     }
-    let mut open: HashMap<OperationId, &TimedRequest<OperationId>> =
-        creates.iter().filter_map(|create| Some((*create.response.as_ref().ok()?, create))).collect();
+    let mut open: HashMap<OperationId, &TimedRequest<OperationId>> = creates
+        .iter()
+        .filter_map(|create| Some((*create.response.as_ref().ok()?, create)))
+        .collect();
     let deadline = Instant::now() + END_WITHIN;
     let (mut from_due, mut from_accepted) = (Vec::new(), Vec::new());
     while !open.is_empty() {
@@ -139,7 +148,7 @@ fn accept_latency(creates: &[TimedRequest<OperationId>]) -> Samples {
 
 /// CPU seconds used by the leader, all members and all agents.
 struct CpuSeconds {
-    counters: Vec<crate::usage::Cpu>,
+    counters: Vec<crate::harness::usage::Cpu>,
     leader: f64,
     members: f64,
     agents: f64,
@@ -147,7 +156,8 @@ struct CpuSeconds {
 
 fn cpu_seconds(cluster: &Cluster, before: Option<&CpuSeconds>) -> Result<CpuSeconds> {
     let programs = cluster.members.iter().chain(&cluster.agents);
-    let counters = programs.map(crate::program::Program::cpu).collect::<Result<Vec<_>>>()?;
+    let counters =
+        programs.map(crate::harness::program::Program::cpu).collect::<Result<Vec<_>>>()?;
     let used: Vec<f64> = match before {
         Some(before) => counters
             .iter()

@@ -17,13 +17,13 @@ use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::cluster::{Cluster, MEMBERS, ClusterOptions, host_name};
+use super::cluster::{Cluster, ClusterOptions, MEMBERS, host_name};
 use super::peer::etcd::Etcd;
 use super::switch::Switch;
 use super::{ClusterBench, progress};
-use crate::program::Program;
-use crate::samples::{Samples, ms};
-use crate::usage::BackgroundLoad;
+use crate::harness::program::Program;
+use crate::harness::samples::{Samples, ms};
+use crate::harness::usage::BackgroundLoad;
 
 /// A three-member Raft cluster under test: NovaCron or etcd.
 pub(crate) trait Quorum {
@@ -63,7 +63,8 @@ impl Quorum for Cluster {
     }
 
     fn cut_off(&self, at: Option<usize>) -> Result<()> {
-        let switch = self.switch.as_ref().context("cannot partition a cluster that has no switch")?;
+        let switch =
+            self.switch.as_ref().context("cannot partition a cluster that has no switch")?;
         switch.isolate(at.map(|at| self.sites[at].quic));
         Ok(())
     }
@@ -172,7 +173,10 @@ fn measure(
         thread::sleep(SETTLE);
         let outage = one_round(quorum, round as u64, loss)?;
         let how = loss.name();
-        progress(&format!("failover: {system} {how}, round {round} of {rounds}: {:.0} ms", ms(outage)));
+        progress(&format!(
+            "failover: {system} {how}, round {round} of {rounds}: {:.0} ms",
+            ms(outage)
+        ));
         outages.push(outage);
     }
     let background_cpu = disturbance.percent(&quorum.pids())?;

@@ -8,13 +8,13 @@ use anyhow::{Context, Result};
 use novacron_tests::wait;
 use serde_json::{Value, json};
 
-use super::cluster::{Cluster, Hypervisor, ClusterOptions};
+use super::cluster::{Cluster, ClusterOptions, Hypervisor};
 use super::peer::node_exporter::NodeExporter;
 use super::{ClusterBench, progress};
-use crate::load::OpenLoop;
-use crate::program::Program;
-use crate::report::Section;
-use crate::usage::{Cpu, BackgroundLoad, Memory};
+use crate::harness::load::OpenLoop;
+use crate::harness::program::Program;
+use crate::harness::report::Section;
+use crate::harness::usage::{BackgroundLoad, Cpu, Memory};
 
 /// Measures one agent with 0 to 1,000 VMs, and node_exporter for comparison.
 pub(super) fn agent(bench: &mut ClusterBench) -> Result<()> {

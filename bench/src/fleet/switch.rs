@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::machine::free_address;
+use crate::harness::machine::free_address;
 
 /// Relay with one port per member. Its threads exit after it is dropped.
 #[derive(Debug, Default)]
@@ -83,7 +83,12 @@ impl Relay {
     }
 
     /// Relays packets from `port` to `member`, and responses back to their senders.
-    fn serve(self: Arc<Self>, port: &Arc<UdpSocket>, member: SocketAddr, sent_tx: &Sender<DelayedPacket>) {
+    fn serve(
+        self: Arc<Self>,
+        port: &Arc<UdpSocket>,
+        member: SocketAddr,
+        sent_tx: &Sender<DelayedPacket>,
+    ) {
         let mut flows: HashMap<SocketAddr, Arc<UdpSocket>> = HashMap::new();
         self.receive(port, |content, sender| {
             let flow = match flows.get(&sender) {
@@ -128,7 +133,8 @@ impl Relay {
         if isolated.is_some_and(|member| member == ends.0 || member == ends.1) {
             return;
         }
-        let packet = DelayedPacket { due: Instant::now() + delay, content, from: Arc::clone(from), to };
+        let packet =
+            DelayedPacket { due: Instant::now() + delay, content, from: Arc::clone(from), to };
         let _ = sent_tx.send(packet);
     }
 }

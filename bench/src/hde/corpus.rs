@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::wire::telemetry::SampleBatch;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::process;

@@ -4,7 +4,9 @@ use anyhow::{Context, Result, ensure};
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_hde::{IntegrityMode, Codec, LinkEstimate, EncoderOptions, DecodedPiece, StreamDecoder, StreamEncoder};
+use novacron_hde::{
+    Codec, DecodedPiece, EncoderOptions, IntegrityMode, LinkEstimate, StreamDecoder, StreamEncoder,
+};
 use zstd::stream::raw::{Decoder, Encoder, InBuffer, Operation as _, OutBuffer};
 
 use super::pipeline::{BlockCost, cpu_seconds};
@@ -71,7 +73,10 @@ fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
         parts.into_iter().for_each(|part| receiver.push(part));
         let before = cpu_seconds();
         while let Some(piece) = receiver.poll()? {
-            ensure!(matches!(piece, DecodedPiece::Bytes(_)), "fixed codec produced a non-literal piece");
+            ensure!(
+                matches!(piece, DecodedPiece::Bytes(_)),
+                "fixed codec produced a non-literal piece"
+            );
         }
         let decompress_seconds = cpu_seconds() - before;
         measured.push(BlockCost { wire_bytes, compress_seconds, decompress_seconds });

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use novacron_hde::delta::{Chunking, DeltaReceiver, DeltaSender, SignatureBuilder};
-use novacron_hde::{IntegrityMode, LinkEstimate, EncoderOptions, StreamEncoder};
+use novacron_hde::{EncoderOptions, IntegrityMode, LinkEstimate, StreamEncoder};
 use novacron_protocol::Digest;
 use serde_json::json;
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::pipeline::cpu_seconds;
-use crate::report::Report;
+use crate::harness::report::Report;
 
 const BLOCK: usize = 4096;
 const LINK: LinkEstimate = LinkEstimate { bytes_per_s: 62.5e6, queued_bytes: 0 };
@@ -52,7 +52,8 @@ pub(crate) fn delta(report: &mut Report, len: usize) -> Result<()> {
 
     let began = cpu_seconds();
     let signature = novacron_hde::delta::BaseSignature::decode(&up)?;
-    let mut sender = DeltaSender::new(signature, IntegrityMode::ByDigest, EncoderOptions::default());
+    let mut sender =
+        DeltaSender::new(signature, IntegrityMode::ByDigest, EncoderOptions::default());
     let mut down = vec![sender.preamble()];
     let mut rest = changed.clone();
     while !sender.is_ended() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::{Bytes, BytesMut};
-use novacron_hde::{IntegrityMode, LinkEstimate, EncoderOptions, StreamDecoder, StreamEncoder};
+use novacron_hde::{EncoderOptions, IntegrityMode, LinkEstimate, StreamDecoder, StreamEncoder};
 
 use super::pipeline::{TransferCost, cpu_seconds};
 
@@ -20,7 +20,11 @@ const PAUSE: Duration = Duration::from_micros(20);
 const READ_BYTES: usize = 256 << 10;
 
 /// Transfers `content` once. `bytes_per_s` stands in for a session's bandwidth estimate.
-pub(crate) fn run(content: &Bytes, options: EncoderOptions, bytes_per_s: f64) -> Result<TransferCost> {
+pub(crate) fn run(
+    content: &Bytes,
+    options: EncoderOptions,
+    bytes_per_s: f64,
+) -> Result<TransferCost> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let out = TcpStream::connect(listener.local_addr()?)?;
     out.set_nodelay(true)?;
@@ -76,7 +80,9 @@ fn write(
     blocks_rx: &mpsc::Receiver<[Bytes; 2]>,
     queued_bytes: &AtomicUsize,
 ) -> Result<f64> {
-    out.write_all(&StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions::default()).preamble())?;
+    out.write_all(
+        &StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions::default()).preamble(),
+    )?;
     for block in blocks_rx {
         for part in &block {
             out.write_all(part)?;

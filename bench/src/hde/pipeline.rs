@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use novacron_hde::{IntegrityMode, LinkEstimate, EncoderOptions, DecodedPiece, StreamDecoder, StreamEncoder};
+use novacron_hde::{
+    DecodedPiece, EncoderOptions, IntegrityMode, LinkEstimate, StreamDecoder, StreamEncoder,
+};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Time and bytes needed for one complete transfer.

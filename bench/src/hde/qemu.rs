@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_tests::lab::guest::{self, Guest};
 
-use crate::program::Program;
+use crate::harness::program::Program;
 
 /// A guest that is up. It is killed when this is dropped.
 #[derive(Debug)]

@@ -9,14 +9,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use novacron_agent_core::telemetry::{VmCounters, VmRates};
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::VMS_PER_HOST_MAX;
 use novacron_protocol::wire::agent::FromAgent;
-use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
-use novacron_protocol::{Timestamp, VmId, codec};
+use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
+use novacron_protocol::{Timestamp, VmId};
 use serde_json::json;
 
 use super::pipeline::cpu_seconds;
-use crate::report::Report;
+use crate::harness::report::Report;
 
 /// Number of batches to encode: 20 minutes' worth, sampled at a higher rate.
 pub(crate) const COUNT: usize = 120;
@@ -53,7 +54,11 @@ pub(super) fn of_processes(
         last = traffic;
         // Add a few ms of jitter, as a real timer would.
         let late = u64::from(now.subsec_micros() / 100 % 5);
-        batches.push(SampleBatch { at: Timestamp(BEGIN_MS + STEP_MS * at as u64 + late), host, vms });
+        batches.push(SampleBatch {
+            at: Timestamp(BEGIN_MS + STEP_MS * at as u64 + late),
+            host,
+            vms,
+        });
         thread::sleep(every.saturating_sub(began.elapsed().saturating_sub(now)));
     }
     Ok(batches)

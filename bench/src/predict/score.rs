@@ -29,7 +29,11 @@ impl Score {
     ) -> Self {
         let errors = |run: &Vec<f64>| {
             let predicted = forecast(run);
-            run.iter().skip(ahead).zip(predicted).map(|(rate, predicted)| (rate - predicted).abs()).collect()
+            run.iter()
+                .skip(ahead)
+                .zip(predicted)
+                .map(|(rate, predicted)| (rate - predicted).abs())
+                .collect()
         };
         Self {
             runs: runs.iter().map(errors).collect(),
@@ -41,7 +45,8 @@ impl Score {
     /// Scores PBA, using a fresh predictor for each run.
     pub(super) fn of_novacron(runs: &[Vec<f64>], ahead: usize) -> Self {
         let started_at = Instant::now();
-        let predicted: Vec<Vec<Prediction>> = runs.iter().map(|run| predictions(run, ahead)).collect();
+        let predicted: Vec<Vec<Prediction>> =
+            runs.iter().map(|run| predictions(run, ahead)).collect();
         let spent = started_at.elapsed();
         let mut band = Band::default();
         let mut errors = Vec::new();

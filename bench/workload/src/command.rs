@@ -48,7 +48,8 @@ fn stamped(sent_us: u64, received_us: u64) -> Bytes {
 }
 
 fn stamps(message: &[u8]) -> Result<(u64, u64)> {
-    let (sent, rest) = message.split_first_chunk().context("message is too short for two timestamps")?;
+    let (sent, rest) =
+        message.split_first_chunk().context("message is too short for two timestamps")?;
     let received = rest.first_chunk().context("message is too short for two timestamps")?;
     Ok((u64::from_be_bytes(*sent), u64::from_be_bytes(*received)))
 }

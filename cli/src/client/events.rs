@@ -14,7 +14,7 @@ use novacron_protocol::api::{Problem, ProblemCode};
 use serde_json::Value;
 
 use super::{ApiRequest, Client, ClientError, EndpointError};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::output;
 
 /// Longest line of a stream; an event is under 4 KiB.

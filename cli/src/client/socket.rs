@@ -14,9 +14,9 @@ use tungstenite::handshake::HandshakeError;
 use tungstenite::{Error, Message, WebSocket};
 use ureq::http::{HeaderValue, Uri, header};
 
-use super::answer::RawResponse;
-use super::fault::EndpointError;
-use super::{RESPONSE_TIMEOUT, CONNECT_TIMEOUT, Client, ClientError};
+use super::error::EndpointError;
+use super::response::RawResponse;
+use super::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT};
 use crate::context::Endpoint;
 
 /// A non-blocking WebSocket. Only [`ConsoleSocket::send`] blocks, under backpressure.
@@ -54,10 +54,12 @@ impl Client {
         let fault = |error: &io::Error| ClientError::Unreachable {
             faults: vec![EndpointError::of_io(endpoint, error)],
         };
-        let malformed = |detail: String| ClientError::Malformed { endpoint: endpoint.clone(), detail };
+        let malformed =
+            |detail: String| ClientError::Malformed { endpoint: endpoint.clone(), detail };
         let stream = self.dial(endpoint).map_err(|error| fault(&error))?;
         let url = format!("{endpoint}{}{target}", api::PREFIX).replacen("https", "wss", 1);
-        let mut request = url.into_client_request().map_err(|error| malformed(error.to_string()))?;
+        let mut request =
+            url.into_client_request().map_err(|error| malformed(error.to_string()))?;
         let token = HeaderValue::from_str(&self.authorization).expect("a token is plain text");
         request.headers_mut().insert(header::AUTHORIZATION, token);
         match tungstenite::client(request, stream) {
@@ -137,12 +139,13 @@ impl ConsoleSocket {
 
     fn to_client_error(&self, error: &Error) -> ClientError {
         match error {
-            Error::Io(error) => {
-                ClientError::Unreachable { faults: vec![EndpointError::of_io(&self.endpoint, error)] }
-            }
-            other => {
-                ClientError::Malformed { endpoint: self.endpoint.clone(), detail: other.to_string() }
-            }
+            Error::Io(error) => ClientError::Unreachable {
+                faults: vec![EndpointError::of_io(&self.endpoint, error)],
+            },
+            other => ClientError::Malformed {
+                endpoint: self.endpoint.clone(),
+                detail: other.to_string(),
+            },
         }
     }
 }

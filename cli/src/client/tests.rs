@@ -10,14 +10,15 @@ use serde_json::json;
 use super::events::{EventCursor, follow};
 use super::fake::{FakeAuthority, FakeMember, FakeResponse};
 use super::*;
-use crate::failure::CliError;
+use crate::error::CliError;
 
 fn client(authority: &FakeAuthority, endpoints: &[&Endpoint]) -> Client {
     Client::new(&authority.context(endpoints)).with_retry_timeout(Duration::from_secs(10))
 }
 
 fn busy() -> FakeResponse {
-    FakeResponse::problem(&Problem::new(ProblemCode::Unavailable, "no leader")).with("retry-after", "0")
+    FakeResponse::problem(&Problem::new(ProblemCode::Unavailable, "no leader"))
+        .with("retry-after", "0")
 }
 
 fn healthy(authority: &FakeAuthority) -> FakeMember {
@@ -112,8 +113,9 @@ fn retry_after_beyond_the_timeout_fails_immediately() {
 #[test]
 fn not_connected_fails_over_to_another_member() {
     let authority = FakeAuthority::new();
-    let lacking = authority
-        .member(|_, _| FakeResponse::problem(&Problem::new(ProblemCode::NotConnected, "no session")));
+    let lacking = authority.member(|_, _| {
+        FakeResponse::problem(&Problem::new(ProblemCode::NotConnected, "no session"))
+    });
     let having = healthy(&authority);
     let asked =
         |endpoints: &[&Endpoint]| client(&authority, endpoints).get::<Value>("/vms/x/console");

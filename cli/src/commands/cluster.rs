@@ -11,9 +11,9 @@ use novacron_protocol::api::cluster::{ClusterCounts, ClusterView};
 use novacron_protocol::api::member::{MemberRole, MemberView};
 use serde_json::json;
 
-use crate::client::{JsonResponse, Client, ClientError};
+use crate::client::{Client, ClientError, JsonResponse};
 use crate::context::{self, Endpoint};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Fields, Tone};
 use crate::output::{self, age};
@@ -23,8 +23,10 @@ pub(crate) enum ClusterCommand {
     /// Show a summary of the cluster's health
     Status,
     /// List the members' API endpoints
-    #[command(after_help = "The context file written by `init` lists only the first member.\nUse --save to add the \
-     others, so that the CLI can fail over to them.")]
+    #[command(
+        after_help = "The context file written by `init` lists only the first member.\nUse --save to add the \
+     others, so that the CLI can fail over to them."
+    )]
     Endpoints {
         /// Add missing endpoints to the context file
         #[arg(long)]
@@ -63,7 +65,8 @@ pub(crate) fn run(invocation: &Invocation, command: ClusterCommand) -> Result<()
             if !force {
                 args.refuse_existing()?;
             }
-            let images = if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
+            let images =
+                if without_images { ImageInclusion::LeftOut } else { ImageInclusion::Included };
             backup::take(invocation, &args, images)
         }
         ClusterCommand::Verify { args } => backup::verify(invocation, &args),

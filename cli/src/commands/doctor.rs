@@ -2,7 +2,7 @@
 //!
 //! Checks continue after a failure where possible, so that one run reports all problems.
 
-mod verdict;
+mod checks;
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use serde_json::Value;
 use crate::client::{ApiRequest, Client, ClientError};
 use crate::clock;
 use crate::context::{self, Context, Endpoint, Privacy};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
-use verdict::{DoctorReport, Finding};
+use checks::{DoctorReport, Finding};
 
 pub(super) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
  the\nleader, members, hosts, VMs and images. Exits with status 1 if a check fails.";
@@ -63,26 +63,26 @@ fn examine(invocation: &Invocation, report: &mut DoctorReport) {
         return;
     }
     let seen: Vec<&ClusterView> = seen.iter().collect();
-    report.push(verdict::leader(&seen));
+    report.push(checks::leader(&seen));
     let members = list_stale::<MemberView>(&client, "members", report);
     if let Some(members) = &members {
-        report.extend(verdict::members(members));
-        report.push(verdict::coverage(members, &context.endpoints));
+        report.extend(checks::members(members));
+        report.push(checks::coverage(members, &context.endpoints));
     }
     let hosts = list_stale::<HostView>(&client, "hosts", report);
     if let Some(hosts) = &hosts {
-        report.extend(verdict::hosts(hosts));
+        report.extend(checks::hosts(hosts));
     }
     if let Some(vms) = list_stale::<VmView>(&client, "vms", report) {
-        report.push(verdict::vms(&vms));
+        report.push(checks::vms(&vms));
     }
     if let Ok(ha) = client.get::<HaView>("/ha?consistency=stale") {
-        report.push(verdict::ha(&ha.view));
+        report.push(checks::ha(&ha.view));
     }
     if let Some(images) = list_stale::<ImageView>(&client, "images", report) {
-        report.push(verdict::images(&images));
+        report.push(checks::images(&images));
     }
-    report.push(verdict::releases(&seen, hosts.as_deref().unwrap_or_default()));
+    report.push(checks::releases(&seen, hosts.as_deref().unwrap_or_default()));
 }
 
 /// Lists a collection with a stale read, which works without a leader.
@@ -94,7 +94,11 @@ fn list_stale<T: serde::de::DeserializeOwned>(
     match client.list::<T>(&format!("/{collection}?consistency=stale")) {
         Ok(response) => Some(response.view),
         Err(error) => {
-            report.push(Finding::fail(collection, format!("cannot list the {collection}: {error}"), None));
+            report.push(Finding::fail(
+                collection,
+                format!("cannot list the {collection}: {error}"),
+                None,
+            ));
             None
         }
     }
@@ -132,7 +136,11 @@ fn examine_context(invocation: &Invocation, report: &mut DoctorReport) -> Option
     Some(context)
 }
 
-fn examine_endpoint(client: &Client, endpoint: &Endpoint, report: &mut DoctorReport) -> ProbeResult {
+fn examine_endpoint(
+    client: &Client,
+    endpoint: &Endpoint,
+    report: &mut DoctorReport,
+) -> ProbeResult {
     let call = ApiRequest::get("/cluster?consistency=stale");
     let response = client.only(endpoint).execute(&call).and_then(|reply| {
         let date = reply.date;
@@ -141,7 +149,7 @@ fn examine_endpoint(client: &Client, endpoint: &Endpoint, report: &mut DoctorRep
     match response {
         Ok((date, cluster)) => {
             let ahead_ms = date.map_or(0, |date| difference_ms(date, clock::wall()));
-            report.push(verdict::endpoint(endpoint, &cluster, ahead_ms));
+            report.push(checks::endpoint(endpoint, &cluster, ahead_ms));
             ProbeResult::Healthy(Box::new(cluster))
         }
         // The endpoint works; the token is checked separately.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::api::dwcp::{DwcpSession, DwcpStatus};
 use novacron_protocol::{Bitrate, ByteCount};
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
@@ -24,13 +24,15 @@ pub(crate) fn run(invocation: &Invocation, command: DwcpCommand) -> Result<(), C
     let DwcpCommand::Status { peer } = command;
     let response = invocation.client()?.get::<DwcpStatus>("/dwcp/status")?;
     match peer {
-        None => invocation.output.show(&response.value, || Ok(sessions(invocation, &response.view))),
+        None => {
+            invocation.output.show(&response.value, || Ok(sessions(invocation, &response.view)))
+        }
         Some(peer) => {
-            let position = response.view.sessions.iter().position(|session| matches_peer(session, &peer));
+            let position =
+                response.view.sessions.iter().position(|session| matches_peer(session, &peer));
             let position = position.ok_or_else(|| {
-                CliError::new(format!("this member has no session with {peer}")).hint(
-                    "list the sessions with `novacron dwcp status`",
-                )
+                CliError::new(format!("this member has no session with {peer}"))
+                    .hint("list the sessions with `novacron dwcp status`")
             })?;
             let session = &response.view.sessions[position];
             let value = &response.value["sessions"][position];

@@ -9,11 +9,11 @@ use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
 use serde_json::Value;
 
 use crate::client::events::{EventCursor, follow};
-use crate::client::{JsonResponse, Client, RETRY_TIMEOUT};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse, RETRY_TIMEOUT};
+use crate::error::CliError;
 use crate::invocation::Invocation;
-use crate::output::sanitize::one_line;
 use crate::output::{age, table::Cell, table::Table};
+use crate::sanitize::one_line;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EventCommand {
@@ -79,7 +79,11 @@ fn newest(client: &Client, filter: &str, count: u32) -> Result<JsonResponse<Even
 }
 
 /// Fetches all retained events after `index`.
-fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<JsonResponse<EventPage>, CliError> {
+fn all_after(
+    client: &Client,
+    filter: &str,
+    index: LogIndex,
+) -> Result<JsonResponse<EventPage>, CliError> {
     let page = |after: LogIndex| {
         let path = format!("/events?after={after}&limit={PAGE_LIMIT_MAX}{filter}");
         client.get::<EventPage>(&path)
@@ -88,7 +92,9 @@ fn all_after(client: &Client, filter: &str, index: LogIndex) -> Result<JsonRespo
     while all.view.more {
         let mut next = page(all.view.resume_after)?;
         if next.view.resume_after <= all.view.resume_after {
-            return Err(CliError::new("cannot list events: the member's page cursor did not advance"));
+            return Err(CliError::new(
+                "cannot list events: the member's page cursor did not advance",
+            ));
         }
         if let (Value::Array(items), Value::Array(more)) =
             (&mut all.value["items"], next.value["items"].take())

@@ -5,7 +5,7 @@ use novacron_protocol::api::UtcTime;
 
 use super::CommandLine;
 use crate::client::fake::{FakeAuthority, FakeMember};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::Sink;
 use crate::output::table::Colour;

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
 use crate::client::JsonResponse;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 

@@ -10,7 +10,7 @@ use novacron_protocol::host::Connectivity;
 
 use super::metrics;
 use crate::client::JsonResponse;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};
@@ -173,7 +173,11 @@ pub(crate) fn tone(connectivity: Connectivity) -> Tone {
 }
 
 /// Formats usage against capacity, such as `3/16`.
-fn share(capacity: Option<&ResourceAmounts>, used: String, of: impl Fn(&ResourceAmounts) -> String) -> Cell {
+fn share(
+    capacity: Option<&ResourceAmounts>,
+    used: String,
+    of: impl Fn(&ResourceAmounts) -> String,
+) -> Cell {
     Cell::new(capacity.map_or(used.clone(), |capacity| format!("{used}/{}", of(capacity))))
 }
 
@@ -201,7 +205,9 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
             Cell::dim(id),
         ]);
     }
-    invocation.output.table_or(&table, "no hosts; to add one, run `novacron token create --role host`")
+    invocation
+        .output
+        .table_or(&table, "no hosts; to add one, run `novacron token create --role host`")
 }
 
 fn domains(invocation: &Invocation, domains: &[DomainView]) -> String {
@@ -228,7 +234,8 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     let now = invocation.now;
     let mut fields = Fields::default();
     let state = format!("{} for {}", host.connectivity, age::since(host.connectivity_since, now));
-    let amounts = |of: &ResourceAmounts| format!("{} CPUs, {}, {} disk", of.cpus, of.memory, of.disk);
+    let amounts =
+        |of: &ResourceAmounts| format!("{} CPUs, {}, {} disk", of.cpus, of.memory, of.disk);
     let pool = |pool: &PoolView| format!("{}: {} of {} free", pool.name, pool.free, pool.capacity);
     let pools: Vec<String> = host.pools.iter().map(pool).collect();
     fields

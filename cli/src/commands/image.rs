@@ -8,17 +8,17 @@ use clap::{Args, Subcommand};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageView};
 use novacron_protocol::api::operation::OperationView;
-use novacron_protocol::image::FileRole;
+use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 
-use crate::client::{JsonResponse, ApiRequest, Client, ClientError};
-use crate::failure::CliError;
-use crate::import::{self, SourceRole, PreparedImage, SourceFile, UploadError};
+use crate::client::{ApiRequest, Client, ClientError, JsonResponse};
+use crate::error::CliError;
+use crate::import::{self, PreparedImage, SourceFile, SourceRole, UploadError};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
+use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::output::{self, age};
-use crate::progress::Progress;
 use crate::resolve;
 use crate::wait::{self, Detach};
 
@@ -97,7 +97,8 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> Result<(), 
 
 impl ImportArgs {
     fn sources(&self) -> Vec<SourceFile> {
-        let part = |path: &Option<PathBuf>, role| path.clone().map(|path| SourceFile { path, role });
+        let part =
+            |path: &Option<PathBuf>, role| path.clone().map(|path| SourceFile { path, role });
         [
             part(&self.disk, SourceRole::Disk),
             part(&self.kernel, SourceRole::Kernel),
@@ -153,7 +154,8 @@ fn resume(
         }
         return invocation.output.show(&image.value, || Ok(message));
     };
-    let operation = JsonResponse { value: running.value[at].clone(), view: running.view[at].clone() };
+    let operation =
+        JsonResponse { value: running.value[at].clone(), view: running.view[at].clone() };
     wait::wait_or_detach(invocation, client, operation, detach, |_| Ok(message))
 }
 
@@ -165,10 +167,8 @@ fn existing(
 ) -> Result<Option<JsonResponse<ImageView>>, CliError> {
     match client.get::<ImageView>(&format!("/images/{name}")) {
         Ok(image) if image.view.id == prepared.id => Ok(Some(image)),
-        Ok(_) => {
-            Err(CliError::new(format!("image {name} already exists with different content"))
-                .hint("choose another name, or delete that image first"))
-        }
+        Ok(_) => Err(CliError::new(format!("image {name} already exists with different content"))
+            .hint("choose another name, or delete that image first")),
         Err(error) if error.is(ProblemCode::NotFound) => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -185,7 +185,8 @@ fn send(
     prepared: &PreparedImage,
     request: &CreateImage,
 ) -> Result<(Client, JsonResponse<ImageAccepted>), CliError> {
-    let create = ApiRequest::post_json("/images", request).extend_timeout(verification_timeout(prepared.size()));
+    let create = ApiRequest::post_json("/images", request)
+        .extend_timeout(verification_timeout(prepared.size()));
     let endpoints = client.endpoints();
     let mut last = None;
     for (at, endpoint) in endpoints.iter().enumerate() {

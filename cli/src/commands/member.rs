@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::member::{LeadershipTransferred, MemberRole, MemberView, TransferLeadership};
+use novacron_protocol::api::member::{
+    LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
+};
 
-use crate::client::{JsonResponse, Client, ClientError};
-use crate::failure::CliError;
+use crate::client::{Client, ClientError, JsonResponse};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::{self, age, table::Cell, table::Table, table::Tone};
 use crate::resolve;
@@ -72,8 +74,16 @@ pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> Result<(),
 }
 
 fn list(invocation: &Invocation, members: &[MemberView]) -> String {
-    let mut table =
-        Table::new(&[">ID", "NAME", "ROLE", "LAST SEEN", "LEADER", "API", "CLUSTER ADDRESS", ">AGE"]);
+    let mut table = Table::new(&[
+        ">ID",
+        "NAME",
+        "ROLE",
+        "LAST SEEN",
+        "LEADER",
+        "API",
+        "CLUSTER ADDRESS",
+        ">AGE",
+    ]);
     for member in members {
         let role = match member.role {
             MemberRole::Voter => Tone::Good,
@@ -136,7 +146,10 @@ fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Resul
     let LeadershipTransferred { from, to, took_ms } = &done.view;
     let text = match from == to {
         true => format!("{} is already the leader\n", to.name),
-        false => format!("leadership transferred to {} from {} in {} ms\n", to.name, from.name, took_ms.0),
+        false => format!(
+            "leadership transferred to {} from {} in {} ms\n",
+            to.name, from.name, took_ms.0
+        ),
     };
     if from.id != to.id {
         output::note("the previous leader can be elected again in a later election");

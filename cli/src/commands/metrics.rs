@@ -7,8 +7,8 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView, VmPoint};
 use novacron_protocol::api::vm::VmView;
 
-use crate::client::{JsonResponse, Client};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::sparkline::sparkline;

@@ -4,7 +4,7 @@ use clap::{Subcommand, ValueEnum};
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 
 use crate::client::JsonResponse;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Fields, Table, Tone};

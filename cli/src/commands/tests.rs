@@ -1,5 +1,8 @@
 //! Tests of argument parsing, help texts and shell completion.
 
+#[cfg(test)]
+pub(crate) mod flows;
+
 use super::*;
 
 #[test]

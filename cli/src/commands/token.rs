@@ -6,11 +6,11 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
-use novacron_protocol::join_token::JoinRole;
-use novacron_protocol::unit::DurationError;
+use novacron_protocol::types::unit::DurationError;
+use novacron_protocol::wire::join_token::JoinRole;
 
 use crate::client::JsonResponse;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table, table::Tone};
 use crate::resolve;

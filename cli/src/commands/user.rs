@@ -5,7 +5,7 @@ use novacron_protocol::Name;
 use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserView};
 
 use crate::client::JsonResponse;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::{age, table::Cell, table::Table};
 use crate::resolve;
@@ -53,7 +53,8 @@ pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> Result<(), C
                 UserRoleArg::Operator => UserRole::Operator,
                 UserRoleArg::Admin => UserRole::Admin,
             };
-            let created: JsonResponse<UserCreated> = client.post("/users", &CreateUser { name, role })?;
+            let created: JsonResponse<UserCreated> =
+                client.post("/users", &CreateUser { name, role })?;
             invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.token)))
         }
         UserCommand::List => {

@@ -16,18 +16,19 @@ use novacron_protocol::api::host::{AdoptDomain, HostView};
 use novacron_protocol::api::local::LocalRequest;
 use novacron_protocol::api::migration::{MigrateVm, MigrationPlan, MigrationView};
 use novacron_protocol::api::vm::{
-    CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus, VmView,
+    CloneVm, PlacementExplanation, StartChoice, StopChoice, StopVm, VmAccepted, VmDryRun, VmStatus,
+    VmView,
 };
 use novacron_protocol::limits::{VCPUS_MAX, VCPUS_MIN};
-use novacron_protocol::replica::ReplicationInterval;
+use novacron_protocol::storage::replica::ReplicationInterval;
 use novacron_protocol::vm::{GuestIdentity, HaPolicy};
 use novacron_protocol::{ByteCount, Labels, Millis, Name};
 use serde_json::{Value, json};
 use spec_file::SpecFile;
 
 use super::metrics;
-use crate::client::{JsonResponse, Client, encode};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse, encode};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::resolve;
 use crate::wait::{self, Detach};
@@ -349,7 +350,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
     match command {
         VmCommand::Create(create) => self::create(invocation, &client, *create),
         VmCommand::Edit(edit) => edit::edit(invocation, &client, &edit),
-        VmCommand::Plan { file } => edit::apply(invocation, &client, &file, true, Detach::default()),
+        VmCommand::Plan { file } => {
+            edit::apply(invocation, &client, &file, true, Detach::default())
+        }
         VmCommand::Apply { file, detach } => edit::apply(invocation, &client, &file, false, detach),
         VmCommand::Resize { vm, sizes, detach } => {
             edit::resize(invocation, &client, &vm, &sizes, detach)
@@ -365,7 +368,8 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
             let accepted: JsonResponse<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
             let name = accepted.view.vm.as_ref().map(|vm| vm.name.clone());
-            let name = name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
+            let name =
+                name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
             await_operation(invocation, &client, &name, accepted, detach)
         }
         VmCommand::List(filter) => {
@@ -499,7 +503,8 @@ fn create(invocation: &Invocation, client: &Client, create: CreateVmArgs) -> Res
     let mut file = create.file.as_deref().map_or(Ok(SpecFile::default()), SpecFile::read)?;
     create.add_to(&mut file)?;
     let Some(name) = create.name.or(file.name.take()) else {
-        return Err(CliError::new("the VM needs a name").hint("pass it as an argument, or set `name` in the file"));
+        return Err(CliError::new("the VM needs a name")
+            .hint("pass it as an argument, or set `name` in the file"));
     };
     file.complete(client)?;
     let start = start_choice(create.stopped);

@@ -5,8 +5,8 @@ use novacron_protocol::api::host::HostView;
 use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
-use crate::client::{JsonResponse, Client, encode};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse, encode};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
@@ -91,9 +91,7 @@ pub(super) fn find(client: &Client, text: &str) -> Result<JsonResponse<VolumeVie
     let line =
         |volume: &&VolumeView| (volume.id.to_string(), format!("on host {}", volume.host.name));
     let failure = CliError::new(format!("{} volumes are called `{text}`", namesakes.len()));
-    Err(failure
-        .fields(namesakes.iter().map(line).collect())
-        .hint("select one by its id"))
+    Err(failure.fields(namesakes.iter().map(line).collect()).hint("select one by its id"))
 }
 
 fn list(invocation: &Invocation, volumes: &[VolumeView]) -> String {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::{Endpoint, unreadable};
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// The `endpoints` value and its position in the file.
 #[derive(Deserialize)]

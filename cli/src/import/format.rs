@@ -5,11 +5,11 @@ use std::io::{Read, Seek as _};
 use std::os::unix::fs::FileExt as _;
 
 use novacron_protocol::ByteCount;
-use novacron_protocol::image::FileRole;
+use novacron_protocol::storage::image::FileRole;
 use novacron_qcow2::{self as qcow2, InvalidDisk};
 
-use super::{SourceRole, SourceFile, unreadable};
-use crate::failure::CliError;
+use super::{SourceFile, SourceRole, unreadable};
+use crate::error::CliError;
 
 /// Header length that covers all known magic numbers.
 const HEAD_BYTES: usize = 32;
@@ -29,7 +29,10 @@ const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 FROM TO`";
 const UNPACK: &str = "unpack it first; the upload is compressed anyway";
 
 /// Returns the file's role and, for qcow2, its virtual size. Rewinds the file.
-pub(super) fn inspect(source: &SourceFile, file: &mut File) -> Result<(FileRole, ByteCount), CliError> {
+pub(super) fn inspect(
+    source: &SourceFile,
+    file: &mut File,
+) -> Result<(FileRole, ByteCount), CliError> {
     match source.role {
         SourceRole::Kernel => return Ok((FileRole::Kernel, ByteCount::ZERO)),
         SourceRole::Initrd => return Ok((FileRole::Initrd, ByteCount::ZERO)),
@@ -42,8 +45,12 @@ pub(super) fn inspect(source: &SourceFile, file: &mut File) -> Result<(FileRole,
         file.rewind()
     };
     read().map_err(|error| unreadable(&source.path, &error))?;
-    if let Some((_, description, hint)) = UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
-        return Err(CliError::new(format!("{path} is {description}, not a raw or qcow2 disk")).hint(*hint));
+    if let Some((_, description, hint)) =
+        UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic))
+    {
+        return Err(
+            CliError::new(format!("{path} is {description}, not a raw or qcow2 disk")).hint(*hint)
+        );
     }
     if !head.starts_with(qcow2::MAGIC) {
         return Ok((FileRole::RawDisk, ByteCount::ZERO));
@@ -52,14 +59,18 @@ pub(super) fn inspect(source: &SourceFile, file: &mut File) -> Result<(FileRole,
     match qcow2::inspect(len, |at, buffer| file.read_exact_at(buffer, at)) {
         Ok(size) => Ok((FileRole::Qcow2Disk, size)),
         Err(qcow2::InspectError::Read(error)) => Err(unreadable(&source.path, &error)),
-        Err(qcow2::InspectError::InvalidDisk(why)) => Err(CliError::new(format!("{path} {why}")).hint(hint(why))),
+        Err(qcow2::InspectError::InvalidDisk(why)) => {
+            Err(CliError::new(format!("{path} {why}")).hint(hint(why)))
+        }
     }
 }
 
 fn hint(unfit: InvalidDisk) -> &'static str {
     match unfit {
         InvalidDisk::Truncated { .. } => "download or copy it again, and compare its checksum",
-        InvalidDisk::ShortHeader | InvalidDisk::Empty | InvalidDisk::Damaged => "check it with `qemu-img check`",
+        InvalidDisk::ShortHeader | InvalidDisk::Empty | InvalidDisk::Damaged => {
+            "check it with `qemu-img check`"
+        }
         InvalidDisk::NotQcow2
         | InvalidDisk::Version
         | InvalidDisk::BackingFile

@@ -14,8 +14,8 @@ use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, Missing
 use novacron_protocol::limits::CHUNK_BYTES;
 
 use super::{PreparedImage, SourceFile, open, unreadable};
-use crate::client::{JsonResponse, Client, ClientError};
-use crate::failure::CliError;
+use crate::client::{Client, ClientError, JsonResponse};
+use crate::error::CliError;
 
 /// Concurrent uploads, so that compression overlaps with transfer.
 const UPLOADS_MAX: usize = 2;
@@ -64,7 +64,9 @@ pub(crate) fn upload(
     on_progress(uploaded, uploaded.known);
     let location = |digest: &Digest| Some((*digest, *locations.get(digest)?));
     let work: Vec<(Digest, ChunkLocation)> = missing.iter().filter_map(location).collect();
-    send_chunks(client, &prepared.sources, &work, |sent| on_progress(uploaded, uploaded.known + sent))?;
+    send_chunks(client, &prepared.sources, &work, |sent| {
+        on_progress(uploaded, uploaded.known + sent)
+    })?;
     if missing_of(client, &[prepared.id.0])?.is_empty() {
         return Ok(UploadStats { known: uploaded.known + 1, ..uploaded });
     }

@@ -3,7 +3,7 @@
 //! Widths are counted in characters of sanitised text, colours are put on afterwards, so that
 //! neither moves a column.
 
-use super::sanitize;
+use crate::sanitize;
 
 /// A table under construction; every row has as many cells as there are columns.
 #[derive(Debug)]

@@ -130,7 +130,8 @@ impl<R: Read> Archive<R> {
     /// # Errors
     /// If the manifest is missing, malformed or has a newer format.
     pub fn open(mut input: R) -> Result<Self, BackupError> {
-        let (part, size) = read_header(&mut input)?.ok_or(BackupError::NotABackup("the archive is empty"))?;
+        let (part, size) =
+            read_header(&mut input)?.ok_or(BackupError::NotABackup("the archive is empty"))?;
         if part != ArchiveEntry::About || size > ABOUT_BYTES_MAX {
             return Err(BackupError::NotABackup("the archive has no manifest"));
         }
@@ -162,7 +163,8 @@ impl<R: Read> Archive<R> {
         };
         let follows = match (self.part, part) {
             (ArchiveEntry::About, ArchiveEntry::Authority) => true,
-            (ArchiveEntry::Authority, ArchiveEntry::State) | (ArchiveEntry::State, ArchiveEntry::Log) => true,
+            (ArchiveEntry::Authority, ArchiveEntry::State)
+            | (ArchiveEntry::State, ArchiveEntry::Log) => true,
             (ArchiveEntry::Log, ArchiveEntry::Blob(_)) => true,
             (ArchiveEntry::Blob(before), ArchiveEntry::Blob(next)) => before < next,
             _ => false,
@@ -178,7 +180,8 @@ impl<R: Read> Archive<R> {
     fn finish(&mut self) -> Result<(), BackupError> {
         if self.part < ArchiveEntry::Log || self.blobs != self.about.blobs {
             let (found, expected) = (self.blobs, self.about.blobs);
-            let reason = format!("the archive ends after {}, with {found} of {expected} blobs", self.part);
+            let reason =
+                format!("the archive ends after {}, with {found} of {expected} blobs", self.part);
             return Err(BackupError::Malformed(reason));
         }
         // Read to EOF, because age only detects truncation at the end of the file.
@@ -199,7 +202,11 @@ impl<R: Read> Read for Archive<R> {
         }
         let read = self.input.read(&mut out[..len])?;
         if read == 0 {
-            return Err(BackupError::Malformed(format!("the archive is truncated within {}", self.part)).into());
+            return Err(BackupError::Malformed(format!(
+                "the archive is truncated within {}",
+                self.part
+            ))
+            .into());
         }
         self.left -= read as u64;
         Ok(read)
@@ -218,7 +225,9 @@ fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, Bac
 /// Reports an unexpected EOF as a truncated archive.
 fn map_eof(error: io::Error) -> BackupError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Malformed("the archive is truncated".to_owned()),
+        io::ErrorKind::UnexpectedEof => {
+            BackupError::Malformed("the archive is truncated".to_owned())
+        }
         _ => error.into(),
     }
 }

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 
 use novacron_protocol::Digest;
 
-use crate::{BackupManifest, Archive, BackupError, ArchiveEntry};
+use crate::{Archive, ArchiveEntry, BackupError, BackupManifest};
 
 /// Log2 of the largest zstd window that members accept for a blob.
 const WINDOW_LOG_MAX: u32 = 23;

@@ -29,7 +29,9 @@ pub enum KeyError {
     WeakFile,
     #[error("the two passphrases differ")]
     Mismatch,
-    #[error("cannot prompt for a passphrase: stdin is not a terminal; use a key file or set {VARIABLE}")]
+    #[error(
+        "cannot prompt for a passphrase: stdin is not a terminal; use a key file or set {VARIABLE}"
+    )]
     NoTerminal,
     #[error("cannot read {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },

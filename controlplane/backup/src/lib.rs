@@ -7,17 +7,17 @@
 
 pub mod archive;
 pub mod check;
-mod draft;
 pub mod key;
+mod partial_file;
 mod sealed;
 mod tar;
 
 use std::io::{self, Read, Write};
 
-pub use archive::{BackupManifest, Archive, FORMAT, ImageInclusion, ArchiveEntry};
+pub use archive::{Archive, ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
 pub use check::check;
-pub use draft::PartialFile;
 pub use key::BackupKey;
+pub use partial_file::PartialFile;
 
 /// zstd's own default: most of an archive is either small or compressed already.
 const ZSTD_LEVEL: i32 = 3;
@@ -33,8 +33,10 @@ pub enum BackupError {
     Damaged { at: u64 },
     #[error("the backup is truncated near byte {at}")]
     Truncated { at: u64 },
-    #[error("the backup has format {found}, but this release reads up to {FORMAT}; install a newer \
-     release")]
+    #[error(
+        "the backup has format {found}, but this release reads up to {FORMAT}; install a newer \
+     release"
+    )]
     TooNew { found: u32 },
     #[error("malformed backup: {0}")]
     Malformed(String),

@@ -76,7 +76,10 @@ fn backup_opens_only_with_its_key() {
     let wrong = verify(&backup, &key("wrong")).unwrap_err();
     assert!(matches!(wrong, BackupError::WrongKey), "{wrong}");
     let text = String::from_utf8_lossy(&backup);
-    assert!(!text.contains("certificate") && !text.contains("about"), "the backup contains plaintext");
+    assert!(
+        !text.contains("certificate") && !text.contains("about"),
+        "the backup contains plaintext"
+    );
 }
 
 #[test]

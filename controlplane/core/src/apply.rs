@@ -7,19 +7,19 @@ mod adopt;
 mod clone;
 mod drain;
 mod failover;
-mod fleet;
 mod ha;
+mod host;
 mod image;
 mod join;
 mod membership;
 mod migration;
 mod network;
 mod operation;
-mod people;
-mod recall;
 mod recovery;
 mod replica;
-mod restoration;
+mod restore;
+mod resync;
+mod user;
 mod vm;
 mod volume;
 
@@ -28,14 +28,14 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, Millis, Timestamp, VmId};
 
 use crate::command::{Actor, Command, Envelope};
-use crate::event::{Event, EventKind, EventObject};
-use crate::operation::OperationKind;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::event::{Event, EventKind, EventObject};
+use crate::resources::operation::OperationKind;
 use crate::state::State;
 
 pub(crate) use failover::merged;
 pub use membership::RaftConfiguration;
-pub use restoration::RestoreParams;
+pub use restore::RestoreParams;
 
 /// Maximum validity of a host or member certificate.
 pub const CERTIFICATE_TTL_MAX: Millis = Millis(366 * 24 * 3600 * 1000);
@@ -85,7 +85,10 @@ impl State {
         let initialising = matches!(command, Command::Initialise { .. });
         if initialising == self.cluster.is_some() {
             let message = if initialising { "initialised already" } else { "not initialised yet" };
-            return Err(Rejection::new(RejectionCode::WrongPhase, format!("the cluster is {message}")));
+            return Err(Rejection::new(
+                RejectionCode::WrongPhase,
+                format!("the cluster is {message}"),
+            ));
         }
         match command {
             Command::Initialise { cluster, name, member, admin } => {
@@ -96,7 +99,9 @@ impl State {
             Command::CreateToken(token) => self.create_token(context, token),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::Redeem(redemption) => self.redeem(context, redemption),
-            Command::RecordRejection { request, reason } => self.record_rejection(context, request, reason),
+            Command::RecordRejection { request, reason } => {
+                self.record_rejection(context, request, reason)
+            }
             Command::RemoveMember { member } => self.remove_member(context, *member),
             Command::SetInventory { host, inventory } => self.set_inventory(*host, inventory),
             Command::SetConnectivity { hosts } => self.set_connectivity(context, hosts),
@@ -150,7 +155,9 @@ impl State {
             Command::RemoveLostHost { host } => self.remove_lost_host(context, *host),
             Command::Disarm { reason } => self.disarm(context, reason),
             Command::Arm => self.arm(context),
-            Command::AdoptOverride { host, vm, order } => self.adopt_override(context, *host, *vm, order),
+            Command::AdoptOverride { host, vm, order } => {
+                self.adopt_override(context, *host, *vm, order)
+            }
             Command::DrainHost { host, reason, parallel, operation } => {
                 self.drain_host(context, *host, reason, *parallel, *operation)
             }
@@ -213,14 +220,24 @@ impl State {
         Outcome::Done
     }
 
-    fn record_console(&mut self, context: &mut ApplyContext, id: VmId, port: ConsoleKind) -> ApplyResult {
+    fn record_console(
+        &mut self,
+        context: &mut ApplyContext,
+        id: VmId,
+        port: ConsoleKind,
+    ) -> ApplyResult {
         let vm = self.vms.get(&id).ok_or_else(|| Rejection::not_found(format!("VM {id}")))?;
         let message = format!("the {port} of VM {} was opened", vm.name);
         self.emit(context, EventKind::VmConsoleOpened, EventObject::Vm(id), message);
         Ok(Outcome::Done)
     }
 
-    fn record_rejection(&mut self, context: &mut ApplyContext, request: &str, reason: &str) -> ApplyResult {
+    fn record_rejection(
+        &mut self,
+        context: &mut ApplyContext,
+        request: &str,
+        reason: &str,
+    ) -> ApplyResult {
         let message = format!("{request} refused: {reason}");
         self.emit(context, EventKind::AccessRefused, EventObject::Cluster, message);
         Ok(Outcome::Done)

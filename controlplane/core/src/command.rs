@@ -4,23 +4,23 @@
 //! state is checked in `apply`, where every member decides the same.
 
 use bincode::{Decode, Encode};
-use novacron_protocol::codec::{self, CodecError};
+use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::host::{Connectivity, HostInventory};
-use novacron_protocol::image::ImageBoot;
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::COMMAND_BYTES_MAX;
-use novacron_protocol::replica::ObservedReplica;
+use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
 use novacron_protocol::vm::{
-    DesiredVm, LocalOverride, ObservedVm, OnDrift, ConsoleKind, StopMode, VmSpec, VmState,
+    ConsoleKind, DesiredVm, LocalOverride, ObservedVm, OnDrift, StopMode, VmSpec, VmState,
 };
 use novacron_protocol::wire::join::MemberAddresses;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, HostId, ImageId, LogIndex, MemberId, Millis, Name,
     OperationId, RequestId, Timestamp, TokenId, UserId, VmId, VolumeId,
 };
 
-use crate::user::Role;
+use crate::resources::user::Role;
 
 /// A command with who asked, when, and what makes a repeat of it recognisable.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

@@ -11,36 +11,13 @@
 //! ```
 
 pub mod apply;
-pub mod autopilot;
 pub mod command;
-pub mod drain;
-pub mod event;
-pub mod failover;
-pub mod fleet;
-pub mod ha;
-pub mod host;
-pub mod image;
-pub mod lease;
-pub mod liveness;
-pub mod member;
-pub mod membership;
-pub mod migration;
-pub mod operation;
+pub mod controllers;
 pub mod outcome;
-pub mod placement;
-mod queue;
-pub mod replica;
-pub mod request;
-pub mod restoration;
-pub mod selection;
-pub mod snapshot;
+pub mod resources;
+pub mod scheduler;
 pub mod state;
-mod table;
-pub mod token;
-pub mod upgrade;
-pub mod user;
-pub mod verb;
-pub mod vm;
+mod store;
 
 pub use command::{Actor, Command, Envelope};
 pub use outcome::{Outcome, Rejection, RejectionCode};

@@ -1,7 +1,7 @@
 //! Results of applying a command. They are identical on every member.
 
 use bincode::{Decode, Encode};
-use novacron_protocol::codec::{self, CodecError};
+use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::{HostId, ImageId, MemberId, OperationId, TokenId, UserId, VmId};
 

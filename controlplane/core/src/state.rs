@@ -3,13 +3,17 @@
 //! Every map is persistent, so [`Clone`] is O(1) and a reader never waits for a writer. What is in
 //! [`Index`] is derived from the rest; `snapshot` rebuilds it, and a test compares.
 
+pub mod idempotency;
+pub mod selection;
+pub mod snapshot;
+
 use std::collections::BTreeMap;
 
 use imbl::{OrdMap, OrdSet};
-use novacron_protocol::replica::DesiredReplica;
+use novacron_protocol::storage::replica::DesiredReplica;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{DesiredSet, MacAddress, TargetState, VmState};
-use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
     ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, OperationId, Timestamp, TokenId,
@@ -18,20 +22,20 @@ use novacron_protocol::{
 
 use crate::apply::merged;
 use crate::command::RequestKey;
-use crate::event::EventLog;
-use crate::ha::Disarmed;
-use crate::host::{Host, ResourceUsage};
-use crate::image::Image;
-use crate::member::{Member, MemberRole};
-use crate::operation::Operation;
 use crate::outcome::ApplyResult;
-use crate::replica::Replica;
-use crate::request::RequestLog;
-use crate::restoration::RestoreInfo;
-use crate::table::Table;
-use crate::token::Token;
-use crate::user::User;
-use crate::vm::{ObservedState, Vm};
+use crate::resources::cluster::Disarmed;
+use crate::resources::event::EventLog;
+use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::image::Image;
+use crate::resources::member::{Member, MemberRole};
+use crate::resources::operation::Operation;
+use crate::resources::restore::RestoreInfo;
+use crate::resources::token::Token;
+use crate::resources::user::User;
+use crate::resources::vm::replica::Replica;
+use crate::resources::vm::{ObservedState, Vm};
+use crate::state::idempotency::RequestLog;
+use crate::store::table::Table;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
@@ -125,7 +129,7 @@ impl State {
         self.clock
     }
 
-    /// The cluster's version, which all members speak ([`crate::upgrade`]).
+    /// The cluster's version, which all members speak ([`crate::controllers::upgrade`]).
     pub fn version(&self) -> Version {
         self.version
     }

@@ -4,18 +4,18 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::host::Host;
-use novacron_controlplane_core::image::Image;
-use novacron_controlplane_core::member::Member;
-use novacron_controlplane_core::operation::Operation;
-use novacron_controlplane_core::user::User;
-use novacron_controlplane_core::vm::Vm;
+use novacron_controlplane_core::resources::host::Host;
+use novacron_controlplane_core::resources::image::Image;
+use novacron_controlplane_core::resources::member::Member;
+use novacron_controlplane_core::resources::operation::Operation;
+use novacron_controlplane_core::resources::user::User;
+use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::volume::Volume;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{HostId, ImageId, MemberId, TokenId, UserId, VmId};
 
-use super::failure::ApiError;
-use super::input::truncate;
+use super::http::extract::truncate;
+use super::http::problem::ApiError;
 
 pub(crate) fn vm<'a>(state: &'a State, text: &str) -> Result<&'a Vm, ApiError> {
     by_id_or_name(text, |id| state.vm(id), |name| state.vm_by_name(&name)).or_missing("VM", text)

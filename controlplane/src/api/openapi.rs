@@ -9,11 +9,12 @@ use novacron_protocol::api::{PREFIX, Problem};
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
-use super::answer::ApiResponse;
-use super::{
-    backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member, metrics,
-    migration, operation, prometheus, routes, snapshot, token, user, vm, volume,
-};
+use super::http::response::ApiResponse;
+use super::routes;
+use super::v1::cluster::{self, backup, dwcp, ha, prometheus};
+use super::v1::host::{self, domain, drain};
+use super::v1::vm::{self, console, migration, snapshot};
+use super::v1::{blob, event, image, member, metrics, operation, token, user, volume};
 
 #[derive(Debug, OpenApi)]
 #[openapi(
@@ -32,7 +33,7 @@ use super::{
         member::list,
         member::show,
         member::remove,
-        member::lead,
+        member::transfer_leadership,
         member::autopilot,
         member::set_autopilot,
         host::list,

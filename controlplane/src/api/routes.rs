@@ -6,14 +6,15 @@
 use axum::Router;
 use axum::handler::Handler;
 use axum::routing::{MethodFilter, on};
-use novacron_controlplane_core::user::Role::{Admin, Operator, Viewer};
+use novacron_controlplane_core::resources::user::Role::{Admin, Operator, Viewer};
 
-use super::access::AccessRule;
-use super::exchange::{GuardedHandler, method_not_allowed, no_such_route};
-use super::{
-    SharedApi, backup, blob, cluster, console, domain, drain, dwcp, event, ha, host, image, member,
-    metrics, migration, openapi, operation, prometheus, snapshot, token, user, vm, volume,
-};
+use super::auth::authenticate::AccessRule;
+use super::middleware::{GuardedHandler, method_not_allowed, no_such_route};
+use super::v1::cluster::{self, backup, dwcp, ha, prometheus};
+use super::v1::host::{self, domain, drain};
+use super::v1::vm::{self, console, migration, snapshot};
+use super::v1::{blob, event, image, member, metrics, operation, token, user, volume};
+use super::{SharedApi, openapi};
 
 /// One method of one path, with who may call it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +126,13 @@ struct Routes {
 }
 
 impl Routes {
-    fn add<H, T>(mut self, method: &'static str, path: &'static str, rule: AccessRule, handler: H) -> Self
+    fn add<H, T>(
+        mut self,
+        method: &'static str,
+        path: &'static str,
+        rule: AccessRule,
+        handler: H,
+    ) -> Self
     where
         H: Handler<T, SharedApi>,
         T: 'static,

@@ -11,13 +11,13 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use novacron_backup::key::{KeyError, KeyPurpose};
-use novacron_backup::{BackupWriter, PartialFile, ImageInclusion, BackupKey};
+use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, PartialFile};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::Name;
 use novacron_protocol::api::UtcTime;
 use tokio::sync::mpsc;
 
-use super::{CreateBackupError, BackupSource};
+use super::{BackupSource, CreateBackupError};
 use crate::cluster::ClusterError;
 use crate::config::BackupConfig;
 
@@ -126,7 +126,11 @@ fn is_scheduled(name: &str, cluster: &Name) -> bool {
     })
 }
 
-fn write(path: &Path, mut chunks: mpsc::Receiver<io::Result<Bytes>>, key: &BackupKey) -> io::Result<()> {
+fn write(
+    path: &Path,
+    mut chunks: mpsc::Receiver<io::Result<Bytes>>,
+    key: &BackupKey,
+) -> io::Result<()> {
     let (temp, file) = PartialFile::create(path)?;
     let mut writer = BackupWriter::new(file, key)?;
     let mut is_complete = false;

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, stream};
 use novacron_controlplane_core::command::{Actor, Command, Envelope};
-use novacron_controlplane_core::image::Image;
+use novacron_controlplane_core::resources::image::Image;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
@@ -18,10 +18,10 @@ use novacron_transport::SessionError;
 use novacron_transport_core::backoff::Backoff;
 use tokio::time::{Instant, timeout_at};
 
-use super::collect::GcStats;
+use super::gc::GcStats;
 use super::{BlobError, BlobStore};
 use crate::clock::Clock;
-use crate::cluster::{ClusterHandle, ClusterError, Consistency};
+use crate::cluster::{ClusterError, ClusterHandle, Consistency};
 use crate::peers::{PeerError, PeerSessions};
 
 /// Error from copying a blob from another member.
@@ -62,7 +62,12 @@ const SCRUB_BACKOFF: Backoff = Backoff { first: RETRY_DELAY, max: SCRUB_INTERVAL
 const GC_GRACE: Duration = Duration::from_secs(24 * 3600);
 
 /// Keeps a replica of every image on this member. Runs until the member stops.
-pub async fn replicate(blobs: BlobStore, cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
+pub async fn replicate(
+    blobs: BlobStore,
+    cluster: ClusterHandle,
+    peers: PeerSessions,
+    clock: Clock,
+) {
     let mut states = cluster.watch();
     let replicator = ImageReplicator { cluster, peers, blobs, clock };
     let mut last_failure = None;
@@ -128,7 +133,9 @@ impl ImageReplicator {
         let envelope = Envelope::from_actor(self.clock.timestamp(), Actor::Member(member), command);
         match self.cluster.propose(envelope).await?.applied {
             Ok(_) => tracing::info!("replicated image {image}"),
-            Err(rejection) => tracing::info!("cannot register the replica of image {image}: {rejection}"),
+            Err(rejection) => {
+                tracing::info!("cannot register the replica of image {image}: {rejection}")
+            }
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use novacron_protocol::limits::CHUNK_BYTES;
 use novacron_protocol::wire::call::{CallRejection, CallResponse};
 use novacron_transport::{IncomingCall, Session, SessionError};
 
-use super::{BlobError, BlobStore, BlobDir, StoredBlob};
+use super::{BlobDir, BlobError, BlobStore, StoredBlob};
 
 /// Largest stored blob that is re-encoded for a caller. Covers chunks but not large manifests.
 const RECODE_BYTES_MAX: u64 = 2 * CHUNK_BYTES;
@@ -74,7 +74,8 @@ impl BlobStore {
                 return call.respond(&CallResponse::Rejected(rejection)).await;
             }
         };
-        let encoded = self.blocking(move |inner| inner.encoded(digest, signature, bytes_per_s)).await;
+        let encoded =
+            self.blocking(move |inner| inner.encoded(digest, signature, bytes_per_s)).await;
         match encoded {
             Ok(Some(EncodedBlob { bytes, content_len })) => {
                 let delta_len = bytes.len() as u64;

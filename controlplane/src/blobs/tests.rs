@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_hde::delta::{self, Chunking, BaseSignature};
-use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ManifestFile};
+use novacron_hde::delta::{self, BaseSignature, Chunking};
 use novacron_protocol::limits::CHUNK_BYTES;
+use novacron_protocol::storage::image::{FileRole, ImageChunk, ImageFile, ManifestFile};
 
 use super::*;
 
@@ -151,7 +151,10 @@ async fn kernel_manifest(store: &BlobStore, content: &[u8]) -> ImageManifest {
         size: ByteCount(content.len() as u64),
         virtual_size: ByteCount(0),
     };
-    ImageManifest { files: vec![ManifestFile { file, chunks: vec![chunk] }], cmdline: String::new() }
+    ImageManifest {
+        files: vec![ManifestFile { file, chunks: vec![chunk] }],
+        cmdline: String::new(),
+    }
 }
 
 #[tokio::test]
@@ -195,7 +198,10 @@ async fn truncated_qcow2_is_rejected_despite_valid_digests() {
     let verify = async |content: &[u8]| {
         let mut chunks = Vec::new();
         for part in content.chunks(CHUNK_BYTES as usize) {
-            chunks.push(ImageChunk { digest: put_content(&store, part).await, len: part.len() as u32 });
+            chunks.push(ImageChunk {
+                digest: put_content(&store, part).await,
+                len: part.len() as u32,
+            });
         }
         let file = ImageFile {
             role: FileRole::Qcow2Disk,
@@ -240,7 +246,7 @@ async fn gc_removes_only_old_unreferenced_blobs() {
     assert_eq!(collected.blobs, 1);
     let all = vec![image.0, chunk, old, touched, fresh];
     assert_eq!(store.missing(all).await.unwrap(), [old]);
-    assert_eq!(store.collect(needed, since).await.unwrap(), collect::GcStats::default());
+    assert_eq!(store.collect(needed, since).await.unwrap(), gc::GcStats::default());
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use novacron_protocol::{ByteCount, Digest};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
 
-use super::{BlobError, CONTENT_BYTES_MAX, BlobDir, disk_error, decompress};
+use super::{BlobDir, BlobError, CONTENT_BYTES_MAX, decompress, disk_error};
 
 /// An upload in progress. Dropping it before [`BlobUpload::finish`] discards the data.
 #[derive(Debug)]
@@ -90,8 +90,14 @@ fn receive(
     digest: Digest,
     chunks: mpsc::Receiver<Bytes>,
 ) -> Result<ByteCount, BlobError> {
-    let mut tee =
-        TeeReader { chunks, current: Bytes::new(), file, stored: 0, checked_at: None, failed: None };
+    let mut tee = TeeReader {
+        chunks,
+        current: Bytes::new(),
+        file,
+        stored: 0,
+        checked_at: None,
+        failed: None,
+    };
     let hashed = hash_content(&mut tee);
     if let Some(error) = tee.failed {
         return Err(disk_error(error));

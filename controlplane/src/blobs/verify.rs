@@ -1,11 +1,11 @@
 //! Verifies an image's blobs against its manifest, including qcow2 metadata.
 
 use novacron_protocol::Digest;
-use novacron_protocol::image::{FileRole, ImageManifest, ManifestFile};
 use novacron_protocol::limits::CHUNK_BYTES;
+use novacron_protocol::storage::image::{FileRole, ImageManifest, ManifestFile};
 use novacron_qcow2 as qcow2;
 
-use super::{BlobError, BlobDir};
+use super::{BlobDir, BlobError};
 
 /// Verifies all files of an image, reading one chunk at a time.
 pub(super) fn image(inner: &BlobDir, manifest: &ImageManifest) -> Result<(), BlobError> {
@@ -68,7 +68,9 @@ fn qcow2_virtual_size(inner: &BlobDir, file: &ManifestFile) -> Result<u64, BlobE
         Ok(())
     });
     inspected.map(|size| size.0).map_err(|error| match error {
-        qcow2::InspectError::InvalidDisk(reason) => BlobError::Invalid(format!("the disk {reason}")),
+        qcow2::InspectError::InvalidDisk(reason) => {
+            BlobError::Invalid(format!("the disk {reason}"))
+        }
         qcow2::InspectError::Read(error) => error,
     })
 }

@@ -1,10 +1,12 @@
 //! Field-by-field conversion between raft-rs types and our wire types.
 //!
 //! No protobuf is encoded or parsed here. Messages from other members are validated and converted
-//! in [`super::incoming`].
+//! in [`super::validation`].
 
 use bytes::Bytes;
-use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessageKind, RaftMessage, SnapshotMeta};
+use novacron_protocol::wire::raft::{
+    EntryKind, RaftConfiguration, RaftEntry, RaftMessage, RaftMessageKind, SnapshotMeta,
+};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb;
 

@@ -79,7 +79,12 @@ impl SnapshotDeliveries {
         }
         let index = message.snapshot.as_ref().map_or(LogIndex(0), |meta| meta.index);
         self.latest.insert(message.to, DeliveryAttempt { index, ended: None });
-        Some(SnapshotDelivery { message, state, completions: Arc::clone(&self.completions), arrived: false })
+        Some(SnapshotDelivery {
+            message,
+            state,
+            completions: Arc::clone(&self.completions),
+            arrived: false,
+        })
     }
 
     /// The deliveries that ended since the last call.
@@ -146,8 +151,14 @@ mod tests {
             deliveries.begin(start + at, to(id), Bytes::new())
         };
         let first = begin(&mut deliveries, 2, Duration::ZERO).unwrap();
-        assert!(begin(&mut deliveries, 2, RETRY_DELAY * 10).is_none(), "a transfer is already running");
-        assert!(begin(&mut deliveries, 3, RETRY_DELAY * 10).is_some(), "other members are independent");
+        assert!(
+            begin(&mut deliveries, 2, RETRY_DELAY * 10).is_none(),
+            "a transfer is already running"
+        );
+        assert!(
+            begin(&mut deliveries, 3, RETRY_DELAY * 10).is_some(),
+            "other members are independent"
+        );
         assert_eq!(deliveries.indices().min(), Some(LogIndex(20)));
         first.complete();
         let ended = deliveries.take_ended(start + RETRY_DELAY * 10);
@@ -156,7 +167,10 @@ mod tests {
         assert_eq!(ended, expected);
         assert_eq!(deliveries.take_ended(start), []);
         assert_eq!(deliveries.indices().count(), 0);
-        assert!(begin(&mut deliveries, 2, RETRY_DELAY * 10 + RETRY_DELAY / 2).is_none(), "too soon");
+        assert!(
+            begin(&mut deliveries, 2, RETRY_DELAY * 10 + RETRY_DELAY / 2).is_none(),
+            "too soon"
+        );
         assert!(begin(&mut deliveries, 2, RETRY_DELAY * 11).is_some());
     }
 }

@@ -12,16 +12,20 @@
 //!
 //! Any disk error stops the driver, because a retried fsync can report success after data was lost.
 
-mod by_hand;
+mod batch_queue;
+mod commit_broadcast;
 mod in_flight;
-mod intake;
-mod news;
+pub(crate) mod log_writer;
+pub(crate) mod logger;
+mod manual;
+pub(crate) mod memory_log;
 mod publish;
 mod read_lease;
 mod ready;
 mod rounds;
 mod snapshots;
-mod thrift;
+mod thrifty;
+pub(crate) mod timing;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -31,37 +35,37 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use novacron_controlplane_core::State;
 use novacron_controlplane_core::command::DecodeCommandError;
-use novacron_controlplane_core::membership::MemberProgress;
-use novacron_controlplane_core::{State, membership};
-use novacron_protocol::record::RecordError;
-use novacron_protocol::wire::raft::{RaftMessageKind, RaftMessage};
+use novacron_controlplane_core::controllers::membership;
+use novacron_controlplane_core::controllers::membership::MemberProgress;
+use novacron_protocol::encoding::record::RecordError;
+use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::eraftpb;
 use raft::{Config, RawNode, ReadOnlyOption, StateRole};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 
-pub use self::by_hand::ApplyObserver;
+use self::batch_queue::BatchQueue;
+use self::commit_broadcast::CommitBroadcast;
 use self::in_flight::InFlight;
-use self::intake::BatchQueue;
-use self::news::CommitBroadcast;
+pub use self::manual::ApplyObserver;
 use self::publish::StatusLog;
 use self::read_lease::ReadLease;
 use self::snapshots::SnapshotMaker;
-use self::thrift::ThriftySender;
-use super::configuration::MembershipChange;
+use self::thrifty::ThriftySender;
 use super::deliveries::{SnapshotDeliveries, SnapshotDelivery};
-use super::handle::{RaftHandle, DriverInput, Proposal, ReadRequest, SnapshotRejection};
-use super::incoming::{MessageRejection, MessageValidator as Incoming};
-use super::log_writer::LogWriter;
-use super::logger;
-use super::memory::MemoryLog;
+use super::driver::log_writer::LogWriter;
+use super::driver::memory_log::MemoryLog;
+use super::driver::timing::ElectionTimeout;
+use super::handle::{DriverInput, Proposal, RaftHandle, ReadRequest, SnapshotRejection};
+use super::membership::MembershipChange;
 use super::metrics::RaftMetrics;
-use super::pace::{self, ElectionTimeout};
 use super::pair::Pair;
-use super::proposals::{ProposeRejection, ReadReply, PendingRequests};
+use super::proposals::{PendingRequests, ProposeRejection, ReadReply};
 use super::store::{LogStore, StoreError};
+use super::validation::{MessageRejection, MessageValidator as Incoming};
 use crate::cluster::RaftStatus;
 
 /// Capacity of each driver queue. When it is full, messages are dropped and proposals are rejected
@@ -185,7 +189,9 @@ pub enum DriverError {
     #[error("cannot decode the stored Raft snapshot")]
     Snapshot(#[source] RecordError),
     /// An intact entry holds a command that this release cannot decode.
-    #[error("cannot apply log entry {index}: it was written by a newer release; upgrade this member")]
+    #[error(
+        "cannot apply log entry {index}: it was written by a newer release; upgrade this member"
+    )]
     Entry { index: LogIndex, source: DecodeCommandError },
     #[error("fatal Raft error: {0}")]
     Raft(String),
@@ -371,7 +377,7 @@ impl<O: Outbound> Driver<O> {
         self.waiters.drop_cancelled_reads();
         self.ticks += 1;
         if self.ticks.is_multiple_of(TICKS_PER_RTT_CHECK) {
-            self.tick = pace::tick(self.options.tick, self.outbound.slowest_round_trip());
+            self.tick = timing::tick(self.options.tick, self.outbound.slowest_round_trip());
         }
     }
 
@@ -445,7 +451,10 @@ impl<O: Outbound> Driver<O> {
                 self.received_snapshots.push((*body, done));
                 return;
             }
-            Ok(body) => format!("snapshot contains the state at index {} but claims index {index}", body.applied()),
+            Ok(body) => format!(
+                "snapshot contains the state at index {} but claims index {index}",
+                body.applied()
+            ),
             Err(error) => format!("cannot decode snapshot: {error}"),
         };
         tracing::warn!(%from, "rejected Raft snapshot: {unusable}");
@@ -502,8 +511,7 @@ impl<O: Outbound> Driver<O> {
         let committed = LogIndex(self.node.raft.raft_log.committed);
         for (body, done) in self.received_snapshots.drain(..) {
             let ignored = || SnapshotRejection::Unusable("Raft ignored the snapshot".to_owned());
-            let _ =
-                done.send(if committed >= body.applied() { Ok(()) } else { Err(ignored()) });
+            let _ = done.send(if committed >= body.applied() { Ok(()) } else { Err(ignored()) });
         }
     }
 
@@ -556,10 +564,15 @@ impl<O: Outbound> Driver<O> {
     fn step_down_if_disk_stalled(&mut self) {
         let is_stuck = |since| self.now.saturating_duration_since(since) >= DISK_STALL_TIMEOUT;
         let is_handing_over = self.node.raft.lead_transferee.is_some();
-        if !self.is_leader() || is_handing_over || !self.in_flight.oldest_write_at().is_some_and(is_stuck) {
+        if !self.is_leader()
+            || is_handing_over
+            || !self.in_flight.oldest_write_at().is_some_and(is_stuck)
+        {
             return;
         }
-        if let Some(successor) = membership::successor(&self.state, self.options.member, &self.progress()) {
+        if let Some(successor) =
+            membership::successor(&self.state, self.options.member, &self.progress())
+        {
             tracing::error!(%successor, "WAL disk is stalled; transferring leadership");
             self.node.transfer_leader(successor.0);
         }

@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::membership::{self, MemberProgress, MembershipStep};
-use novacron_protocol::codec::CodecError;
-use novacron_protocol::record::RecordError;
+use novacron_controlplane_core::controllers::membership::{self, MemberProgress, MembershipStep};
+use novacron_protocol::encoding::codec::CodecError;
+use novacron_protocol::encoding::record::RecordError;
 use novacron_protocol::wire::raft::{RaftEntry, RaftMessage};
 use novacron_protocol::{LogIndex, MemberId};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 
-use super::configuration::MembershipChange;
+use super::membership::MembershipChange;
 use super::metrics::RaftMetrics;
 use super::proposals::{ProposeRejection, ProposeReply, ReadRejection, ReadReply};
 use super::store::{StoreError, StoredSnapshot};
@@ -128,7 +128,8 @@ impl RaftHandle {
     ) -> Result<(), SnapshotRejection> {
         let body = State::from_snapshot(&state).map(Box::new);
         let input = |done| DriverInput::Snapshot { message, state, body, done };
-        Self::request(&self.inbox, input, SnapshotRejection::Busy, SnapshotRejection::Stopping).await
+        Self::request(&self.inbox, input, SnapshotRejection::Busy, SnapshotRejection::Stopping)
+            .await
     }
 
     /// Proposes an encoded [`novacron_controlplane_core::Envelope`] and waits until this member has

@@ -204,7 +204,8 @@ impl PendingRequests {
     }
 
     pub(super) fn read_ready(&mut self, context: &[u8], index: LogIndex) {
-        let replies = ReadContext::from_bytes(context).and_then(|read_context| self.reads.remove(&read_context));
+        let replies = ReadContext::from_bytes(context)
+            .and_then(|read_context| self.reads.remove(&read_context));
         for reply in replies.into_iter().flatten() {
             let _ = reply.send(Ok(index));
         }
@@ -242,7 +243,12 @@ mod tests {
     }
 
     fn indexes(results: &mut ResultsReceiver) -> Vec<Result<u64, ProposeRejection>> {
-        results.try_recv().unwrap().into_iter().map(|response| response.map(|it| it.index.0)).collect()
+        results
+            .try_recv()
+            .unwrap()
+            .into_iter()
+            .map(|response| response.map(|it| it.index.0))
+            .collect()
     }
 
     #[test]
@@ -275,8 +281,9 @@ mod tests {
     #[test]
     fn read_contexts_are_unique_across_restarts() {
         let (mut current, mut next) = (PendingRequests::new(1), PendingRequests::new(2));
-        let contexts: std::collections::HashSet<ReadContext> =
-            (0..1_000).flat_map(|_| [current.next_read_context(), next.next_read_context()]).collect();
+        let contexts: std::collections::HashSet<ReadContext> = (0..1_000)
+            .flat_map(|_| [current.next_read_context(), next.next_read_context()])
+            .collect();
         assert_eq!(contexts.len(), 2_000);
     }
 

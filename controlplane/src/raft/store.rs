@@ -9,9 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use novacron_controlplane_core::command::DecodeCommandError;
 use novacron_controlplane_core::{Envelope, State};
-use novacron_protocol::codec::CodecError;
-use novacron_protocol::record::RecordError;
-use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, SnapshotMeta};
+use novacron_protocol::encoding::codec::CodecError;
+use novacron_protocol::encoding::record::RecordError;
+use novacron_protocol::wire::raft::{EntryKind, RaftConfiguration, RaftEntry, SnapshotMeta};
 use novacron_protocol::{LogIndex, MemberId, Term};
 
 /// A member's term, vote and commit index.
@@ -41,7 +41,8 @@ impl StoredSnapshot {
         term: Term,
     ) -> Result<(Self, HardState), CodecError> {
         let index = state.applied();
-        let configuration = RaftConfiguration { voters: vec![voter], ..RaftConfiguration::default() };
+        let configuration =
+            RaftConfiguration { voters: vec![voter], ..RaftConfiguration::default() };
         let meta = SnapshotMeta { index, term, configuration };
         let snapshot = Self { meta, state: state.to_snapshot()?.into() };
         Ok((snapshot, HardState { term, vote: None, commit: index }))
@@ -134,7 +135,7 @@ pub enum StoreError {
     Failed(String),
     /// The log on disk is corrupt or incomplete.
     #[error(
-        "the Raft log in {} is damaged ({what}); this member must not vote with it. If other \
+        "the Raft log in {} is damaged ({detail}); this member must not vote with it. If other \
          members are running, move its data directory away and rejoin it (`novacron member \
          add --replace NAME`). If it is the only member, restore it from a backup with \
          `novacron-controlplane restore`",

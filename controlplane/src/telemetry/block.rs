@@ -3,7 +3,7 @@
 
 use std::mem::size_of;
 
-use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
 use novacron_protocol::{Timestamp, VmId};
 
 /// Compressed batches of one host, oldest first.

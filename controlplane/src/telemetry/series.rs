@@ -29,7 +29,9 @@ impl HostSeries {
         if self.blocks.back().is_some_and(|block| batch.at <= block.last) {
             return;
         }
-        let Err(position) = self.tail.binary_search_by_key(&batch.at, |stored| stored.at) else { return };
+        let Err(position) = self.tail.binary_search_by_key(&batch.at, |stored| stored.at) else {
+            return;
+        };
         self.bytes += batch_bytes(&batch);
         self.tail.insert(position, batch);
         if self.tail.len() >= TAIL_BATCHES {

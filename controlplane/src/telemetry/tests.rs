@@ -105,7 +105,8 @@ fn large_range_is_downsampled_and_keeps_the_newest() {
     let samples: usize = held.batches.iter().map(|batch| batch.vms.len()).sum();
     assert!(samples <= RESPONSE_SAMPLES_MAX + 1_000, "{samples}");
     assert_eq!(held.batches.last().unwrap().at, Timestamp(now));
-    let frame = novacron_protocol::codec::encode(&CallResponse::Metrics(Some(held))).unwrap();
+    let frame =
+        novacron_protocol::encoding::codec::encode(&CallResponse::Metrics(Some(held))).unwrap();
     assert!(frame.len() <= novacron_protocol::limits::FRAME_BYTES_MAX);
 }
 

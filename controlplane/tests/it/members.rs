@@ -4,7 +4,7 @@ mod fixture;
 
 use std::time::Duration;
 
-use fixture::{MemberFleet, WriteLoad, AckedWrite, eventually, writes_done};
+use fixture::{AckedWrite, MemberFleet, WriteLoad, eventually, writes_done};
 use serde_json::json;
 
 /// Returns the write rate. The default suits CI; set `NOVACRON_WRITES=500` for more load.
@@ -93,7 +93,10 @@ fn old_majority_exits_after_forced_recovery() {
     fleet.kill(1);
     fleet.client.remove(fleet.api(1));
     let (done, text) = recover(&fleet, &CONFIRMED);
-    assert!(!done && text.contains("m2 is reachable") && text.contains("m3 is reachable"), "{text}");
+    assert!(
+        !done && text.contains("m2 is reachable") && text.contains("m3 is reachable"),
+        "{text}"
+    );
     fleet.kill(2);
     fleet.kill(3);
     let (done, text) = recover(&fleet, &[]);

@@ -1,19 +1,20 @@
 //! Integration tests for groups of Raft drivers.
 
-mod adversity;
+mod faults;
 mod fixture;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use fixture::{
-    RaftGroup, MemoryStore, TestNetwork, TIMEOUT, create_user, eventually, first_snapshot, open_manual, user,
+    MemoryStore, RaftGroup, TIMEOUT, TestNetwork, create_user, eventually, first_snapshot,
+    open_manual, user,
 };
 use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane::raft::{
     LoadedLog, LogStore as _, MembershipChange, ProposeRejection, SegmentStore,
 };
-use novacron_controlplane_core::member::MemberRole;
+use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
@@ -58,7 +59,8 @@ async fn partitioned_leader_is_replaced_and_catches_up() {
 async fn sole_voter_persists_term_before_leading() {
     let (snapshot, hard_state) = first_snapshot();
     let store = MemoryStore::of(LoadedLog { hard_state, snapshot, entries: Vec::new() });
-    let (mut driver, handle) = open_manual(&TestNetwork::default(), MemberId(1), Box::new(store.clone()));
+    let (mut driver, handle) =
+        open_manual(&TestNetwork::default(), MemberId(1), Box::new(store.clone()));
     driver.turn(Instant::now()).unwrap();
     let status = *handle.status().borrow();
     assert!(status.is_leader() && status.term > hard_state.term);
@@ -281,7 +283,8 @@ async fn deferred_snapshot_is_made_before_membership_change() {
     let id = group.net.leader().unwrap();
     let leader = group.net.handle(id);
     let snapshot_count = || leader.metrics().snapshots.distribution().count;
-    let (before, gone) = (snapshot_count(), if id == MemberId(3) { MemberId(2) } else { MemberId(3) });
+    let (before, gone) =
+        (snapshot_count(), if id == MemberId(3) { MemberId(2) } else { MemberId(3) });
     group.propose(Envelope::system(Timestamp(3), Command::RemoveMember { member: gone })).await;
     group.change(MembershipChange::Remove(gone), None).await;
     eventually(|| (snapshot_count() > before).then_some(())).await;

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::{MAGIC, InvalidDisk};
+use crate::{InvalidDisk, MAGIC};
 
 /// Length of a version 3 header through `incompatible_features`. A version 2 header has 72 bytes.
 pub(crate) const LEN: u64 = 80;

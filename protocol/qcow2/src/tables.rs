@@ -24,7 +24,8 @@ pub(crate) fn required_len<E>(
     file_len: u64,
     read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
 ) -> Result<u64, InspectError<E>> {
-    let mut disk = TableScanner { header, read_at, file_len, unread: file_len, required_len: LEN_MIN };
+    let mut disk =
+        TableScanner { header, read_at, file_len, unread: file_len, required_len: LEN_MIN };
     let cluster = disk.cluster();
     for block in disk.table(header.refcounts)? {
         disk.require(block & OFFSET, if block == 0 { 0 } else { cluster });

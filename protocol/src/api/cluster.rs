@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::common::time::UtcTime;
 use crate::api::member::MemberRef;
-use crate::api::time::UtcTime;
 use crate::{ClusterId, LogIndex, Name, Term};
 
 /// Response to `GET /cluster`.

@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::LogIndex;
-use crate::api::time::UtcTime;
+use crate::api::common::time::UtcTime;
 
 /// A page of events, oldest first. Events of one log entry are never split, so a page can exceed
 /// the requested limit.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::time::UtcTime;
+use crate::api::common::time::UtcTime;
 
 /// Response to `GET /ha`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

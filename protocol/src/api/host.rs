@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::time::UtcTime;
-use crate::domain::UnmanagedDisk;
+use crate::api::common::time::UtcTime;
 use crate::host::Connectivity;
 use crate::vm::VmState;
+use crate::vm::unmanaged::UnmanagedDisk;
 use crate::{ByteCount, HostId, Labels, LogIndex, Name, OperationId, VcpuCount, VmId};
 
 /// Reference to a host by id and name.

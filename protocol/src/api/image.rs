@@ -5,9 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::common::time::UtcTime;
 use crate::api::operation::OperationView;
-use crate::api::time::UtcTime;
-use crate::image::ImageFile;
+use crate::storage::image::ImageFile;
 use crate::{ByteCount, Digest, ImageId, LogIndex, MemberId, Name};
 
 /// Request body of `POST /images`.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::time::UtcTime;
+use crate::api::common::time::UtcTime;
 use crate::{MemberId, Millis, Name};
 
 /// Reference to a member by id and name.

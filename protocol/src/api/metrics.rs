@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::common::time::UtcTime;
 use crate::api::host::HostRef;
-use crate::api::time::UtcTime;
 use crate::api::vm::VmRef;
 use crate::wire::telemetry::HostSample;
 

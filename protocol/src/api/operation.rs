@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::OperationId;
-use crate::api::time::UtcTime;
+use crate::api::common::time::UtcTime;
 
 /// Upper bound applied to `wait_ms` of `GET /operations/{id}`. It is below the 60 s idle timeout of
 /// many proxies.

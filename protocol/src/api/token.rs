@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::time::UtcTime;
-use crate::join_token::JoinRole;
+use crate::api::common::time::UtcTime;
+use crate::wire::join_token::JoinRole;
 use crate::{HostId, MemberId, Millis, Name, TokenId};
 
 /// Request body of `POST /tokens`.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::time::UtcTime;
+use crate::api::common::time::UtcTime;
 use crate::{Name, UserId};
 
 /// Request body of `POST /users`.

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::common::time::UtcTime;
 use crate::api::host::HostRef;
 use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
-use crate::api::time::UtcTime;
 use crate::limits::STOP_GRACE_MAX;
 use crate::vm::{ChangeEffect, StopMode, TargetState, VmSpec, VmState};
 use crate::{LogIndex, Millis, Name, VmId};

@@ -49,7 +49,9 @@ impl CloudInit {
         }
         let len = self.encoded_len_max();
         if len > CLOUD_INIT_BYTES_MAX {
-            let message = format!("cloud-init data must total at most {CLOUD_INIT_BYTES_MAX} bytes, not {len}");
+            let message = format!(
+                "cloud-init data must total at most {CLOUD_INIT_BYTES_MAX} bytes, not {len}"
+            );
             return invalid("user_data", message);
         }
         None

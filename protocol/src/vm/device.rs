@@ -196,7 +196,8 @@ impl Nic {
         if let Some(bridge) = &self.bridge
             && bridge.as_str().len() > INTERFACE_NAME_LEN_MAX
         {
-            let message = format!("a bridge name must have at most {INTERFACE_NAME_LEN_MAX} characters");
+            let message =
+                format!("a bridge name must have at most {INTERFACE_NAME_LEN_MAX} characters");
             return Some(("bridge", message));
         }
         match self.vlan {

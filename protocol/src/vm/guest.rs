@@ -44,7 +44,8 @@ mod tests {
     #[test]
     fn hostile_guest_data_is_truncated_and_sanitized() {
         let endless = (1..=u32::MAX).map(|n| IpAddr::from((0x0a00_0000 + n).to_be_bytes()));
-        let identity = GuestIdentity::identity("\u{1b}]0;root\u{7}web\n", &"ä".repeat(1 << 20), endless);
+        let identity =
+            GuestIdentity::identity("\u{1b}]0;root\u{7}web\n", &"ä".repeat(1 << 20), endless);
         assert_eq!(identity.hostname.as_deref(), Some("]0;rootweb"));
         assert_eq!(identity.os.unwrap().chars().count(), GUEST_TEXT_LEN_MAX);
         assert_eq!(identity.addresses.len(), GUEST_ADDRESSES_MAX);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Millis;
 use crate::limits::STOP_AFTER_MIN;
-use crate::unit::DurationError;
+use crate::types::unit::DurationError;
 
 /// How a host treats a running VM while the control plane is unreachable: `keep`, `stop-after 10m`
 /// or `fence`.

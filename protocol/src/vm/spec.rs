@@ -8,7 +8,7 @@ use super::policy::{HaPolicy, OnDisconnect, OnDrift};
 use crate::limits::{
     DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, VCPUS_MAX, VCPUS_MIN,
 };
-use crate::replica::ReplicationInterval;
+use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, VcpuCount};
 
 mod encoding;
@@ -168,8 +168,7 @@ impl VmSpec {
             errors.push("replicate", message);
         }
         if self.replicate.is_some() && self.image == ImageId::NONE {
-            let message =
-                "is not supported for adopted VMs, whose disks NovaCron does not manage";
+            let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message.to_owned());
         }
         errors.0
@@ -188,7 +187,10 @@ impl VmSpec {
             }
             let same = |other: &DataDisk| disk.volume.is_some() && other.volume == disk.volume;
             if self.disks[..at].iter().any(same) {
-                errors.push(&format!("disks/{at}/volume"), "another disk already uses this volume".to_owned());
+                errors.push(
+                    &format!("disks/{at}/volume"),
+                    "another disk already uses this volume".to_owned(),
+                );
             }
         }
     }
@@ -203,7 +205,10 @@ impl VmSpec {
             }
             let same = |other: &Nic| nic.mac.is_some() && other.mac == nic.mac;
             if self.networks[..at].iter().any(same) {
-                errors.push(&format!("networks/{at}/mac"), "another NIC already uses this MAC address".to_owned());
+                errors.push(
+                    &format!("networks/{at}/mac"),
+                    "another NIC already uses this MAC address".to_owned(),
+                );
             }
         }
     }
@@ -256,7 +261,9 @@ impl VmSpec {
             () if self == before => None,
             () if as_before == *before => Some(ChangeEffect::Now),
             () if self.exceeds_hotplug_limits(before) => Some(ChangeEffect::NextStart),
-            () if Self { cpus, memory, disk, disks, ..as_before } == *before => Some(ChangeEffect::Live),
+            () if Self { cpus, memory, disk, disks, ..as_before } == *before => {
+                Some(ChangeEffect::Live)
+            }
             () => Some(ChangeEffect::NextStart),
         }
     }

@@ -2,14 +2,14 @@
 
 use bincode::{Decode, Encode};
 
-use crate::codec::{self, CodecError};
+use crate::encoding::codec::{self, CodecError};
 use crate::host::{HostInventory, HostSummary, HypervisorHealth};
 use crate::limits::{
     CAP_MIN, FRAME_BYTES_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
     VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
-use crate::replica::{ObservedReplica, ReplicaStatus};
+use crate::storage::replica::{ObservedReplica, ReplicaStatus};
 use crate::vm::{DesiredSet, LocalOverride, ObservedVm};
 use crate::wire::join::MemberAddress;
 use crate::wire::telemetry::SampleBatch;
@@ -155,7 +155,7 @@ pub enum ToAgent {
     /// `command`.
     Desired { set: DesiredSet, signature: Vec<u8> },
     /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
-    /// [`lease`](crate::lease) from that time.
+    /// [`lease`](crate::vm::lease) from that time.
     Lease { sent: Millis },
 }
 
@@ -163,8 +163,8 @@ pub enum ToAgent {
 mod tests {
     use super::*;
     use crate::host::HostCapacity;
+    use crate::storage::volume::Volume;
     use crate::vm::VmState;
-    use crate::volume::Volume;
     use crate::{ByteCount, Labels, VolumeId};
     use uuid::Uuid;
 

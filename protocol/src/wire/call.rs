@@ -5,13 +5,13 @@
 
 use bincode::{Decode, Encode};
 
-use crate::domain::UnmanagedDomain;
 use crate::host::HostInventory;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
-use crate::migration::{MigrationTarget, MigrationProgress, MigrationSocket};
-use crate::replica::ReplicaFile;
-use crate::vm::{DesiredSet, GuestIdentity, ConsoleKind, VmSnapshot, VmState};
-use crate::volume::VolumeRequest;
+use crate::migration::{MigrationProgress, MigrationSocket, MigrationTarget};
+use crate::storage::replica::ReplicaFile;
+use crate::storage::volume::VolumeRequest;
+use crate::vm::unmanaged::UnmanagedDomain;
+use crate::vm::{ConsoleKind, DesiredSet, GuestIdentity, VmSnapshot, VmState};
 use crate::wire::telemetry::HostMetrics;
 use crate::{ByteCount, Digest, HostId, LogIndex, MemberId, Millis, Name, Timestamp, VmId};
 
@@ -196,7 +196,11 @@ impl HostState {
         let replicas = self.desired.replicas.len();
         let is_bounded = is_bounded && replicas <= VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX;
         let specs_valid = vms.iter().all(|vm| vm.spec.errors().is_empty());
-        if is_bounded && specs_valid && vms.len() == self.states.len() { Ok(()) } else { Err(HostStateError) }
+        if is_bounded && specs_valid && vms.len() == self.states.len() {
+            Ok(())
+        } else {
+            Err(HostStateError)
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
 
-use crate::join_token::{JoinRole, Secret};
+use crate::wire::join_token::{JoinRole, Secret};
 use crate::{ClusterId, HostId, MemberId, Name, TokenId};
 
 /// A request to join the cluster. Idempotent: a retry with the same key and token gets the same id.

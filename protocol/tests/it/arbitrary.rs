@@ -3,23 +3,26 @@
 use std::net::{IpAddr, SocketAddr};
 
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile};
-use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
-use novacron_protocol::replica::{DesiredReplica, ReplicationInterval};
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageChunk, ImageFile};
+use novacron_protocol::storage::replica::{DesiredReplica, ReplicationInterval};
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
-    NicModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions, OneShotAction,
-    OneShotKind, LocalName, MacAddress, Nic, ObservedVm, StopMode, TargetState, VmSpec, VmState,
+    CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions, LocalName,
+    MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, StopMode, TargetState,
+    VmSpec, VmState,
 };
-use novacron_protocol::volume::Volume;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
-use novacron_protocol::wire::call::{CallRejection, ProposalResult, CallRequest, CallResponse};
-use novacron_protocol::wire::hello::{Hello, HelloResponse, HelloRejection};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
+use novacron_protocol::wire::hello::{Hello, HelloRejection, HelloResponse};
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinResponse, JoinRejection, JoinRequest, MemberAddress, MemberAddresses,
+    HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberAddresses,
 };
-use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessage, SnapshotMeta};
-use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics, HostSample, VmSample};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
+use novacron_protocol::wire::raft::{
+    EntryKind, RaftConfiguration, RaftEntry, RaftMessage, SnapshotMeta,
+};
+use novacron_protocol::wire::telemetry::{HostMetrics, HostSample, SampleBatch, VmSample};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
     Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,
@@ -105,7 +108,8 @@ pub(crate) fn hello_response() -> impl Strategy<Value = HelloResponse> {
             software
         }),
         versions().prop_map(|range| HelloResponse::Rejected(HelloRejection::Version(range))),
-        id(ClusterId::from_uuid).prop_map(|c| HelloResponse::Rejected(HelloRejection::WrongCluster(c))),
+        id(ClusterId::from_uuid)
+            .prop_map(|c| HelloResponse::Rejected(HelloRejection::WrongCluster(c))),
     ]
 }
 
@@ -229,7 +233,11 @@ pub(crate) fn from_agent() -> impl Strategy<Value = FromAgent> {
         heartbeat().prop_map(FromAgent::Heartbeat),
         inventory().prop_map(FromAgent::Inventory),
         (number(Generation), vec(observed(), 0..5)).prop_map(
-            |(generation, vms)| FromAgent::Report(HostReport { generation, vms, overrides: Vec::new() })
+            |(generation, vms)| FromAgent::Report(HostReport {
+                generation,
+                vms,
+                overrides: Vec::new()
+            })
         ),
         batch().prop_map(FromAgent::Telemetry),
         vec(any::<u8>(), 0..40).prop_map(FromAgent::CompressedTelemetry),
@@ -519,7 +527,11 @@ fn batch() -> impl Strategy<Value = SampleBatch> {
             net_tx_bytes_per_s: e,
         },
     );
-    (number(Timestamp), host, vec(vm, 0..4)).prop_map(|(at, host, vms)| SampleBatch { at, host, vms })
+    (number(Timestamp), host, vec(vm, 0..4)).prop_map(|(at, host, vms)| SampleBatch {
+        at,
+        host,
+        vms,
+    })
 }
 
 pub(crate) fn metrics() -> impl Strategy<Value = HostMetrics> {

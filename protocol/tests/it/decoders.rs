@@ -5,20 +5,23 @@ use std::fmt::Debug;
 
 use bincode::{Decode, Encode};
 use bytes::BytesMut;
-use novacron_protocol::codec::{self, CodecError};
-use novacron_protocol::frame::{FrameDecoder, put_frame};
-use novacron_protocol::image::{FileRole, ImageFile, ImageManifest, ManifestError, ManifestFile};
-use novacron_protocol::join_token::JoinToken;
+use novacron_protocol::encoding::codec::{self, CodecError};
+use novacron_protocol::encoding::frame::{FrameDecoder, put_frame};
+use novacron_protocol::encoding::record;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
+use novacron_protocol::storage::image::{
+    FileRole, ImageFile, ImageManifest, ManifestError, ManifestFile,
+};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
-use novacron_protocol::wire::join::{JoinResponse, JoinRequest};
+use novacron_protocol::wire::join::{JoinRequest, JoinResponse};
+use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::HostMetrics;
-use novacron_protocol::{ByteCount, Digest, record};
+use novacron_protocol::{ByteCount, Digest};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;

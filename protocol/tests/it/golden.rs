@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 
 use bincode::{Decode, Encode};
 use bytes::BytesMut;
+use novacron_protocol::encoding::{codec, frame, record};
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
-use novacron_protocol::{codec, frame, record};
 
 use crate::samples::{self, Samples};
 

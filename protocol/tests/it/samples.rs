@@ -5,35 +5,44 @@
 
 use std::net::SocketAddr;
 
-use novacron_protocol::domain::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::image::{ImageChunk, FileRole, ImageBoot, ImageFile, ImageManifest, ManifestFile};
-use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::migration::{
-    MigrationTarget, MigrationProgress, MigrationSocket, MigrationRole, MigrationOutcome,
+    MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
-use novacron_protocol::replica::{
-    DesiredReplica, ReplicationInterval, ObservedReplica, ReplicaFile, ReplicaStatus, ReplicationSide, ReplicaFileRole,
+use novacron_protocol::storage::image::{
+    FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
+use novacron_protocol::storage::replica::{
+    DesiredReplica, ObservedReplica, ReplicaFile, ReplicaFileRole, ReplicaStatus,
+    ReplicationInterval, ReplicationSide,
+};
+use novacron_protocol::storage::volume::{Volume, VolumeRequest};
 use novacron_protocol::version::{Version, VersionRange};
+use novacron_protocol::vm::unmanaged::{UnmanagedDisk, UnmanagedDomain};
 use novacron_protocol::vm::{
-    NicModel, CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOrigin,
-    DiskOptions, DisplayKind, OneShotAction, OneShotKind, Firmware, GuestIdentity, HaPolicy, DiskRetention, LocalName,
-    LocalOverride, Nic, ObservedVm, OnDisconnect, OnDrift, ConsoleKind, VmSnapshot, StopMode, TargetState,
-    VmSpec, VmState,
+    CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
+    DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy, LocalName,
+    LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift, OneShotAction, OneShotKind,
+    StopMode, TargetState, VmSnapshot, VmSpec, VmState,
 };
-use novacron_protocol::volume::{Volume, VolumeRequest};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
-use novacron_protocol::wire::call::{DestinationStatus, CallRejection, HostState, ProposalResult, CallRequest, CallResponse};
-use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse, HelloRejection, Peer};
+use novacron_protocol::wire::call::{
+    CallRejection, CallRequest, CallResponse, DestinationStatus, HostState, ProposalResult,
+};
+use novacron_protocol::wire::hello::{
+    CertificateUpdate, Hello, HelloRejection, HelloResponse, Peer,
+};
 use novacron_protocol::wire::join::{
-    HostWelcome, JoinResponse, JoinRejection, JoinRequest, MemberAddress, MemberAddresses,
+    HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberAddresses,
     MemberWelcome,
 };
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::member::FromMember;
-use novacron_protocol::wire::raft::{RaftConfiguration, RaftEntry, EntryKind, RaftMessageKind, RaftMessage, SnapshotMeta};
-use novacron_protocol::wire::telemetry::{SampleBatch, HostMetrics, HostSample, VmSample};
+use novacron_protocol::wire::raft::{
+    EntryKind, RaftConfiguration, RaftEntry, RaftMessage, RaftMessageKind, SnapshotMeta,
+};
+use novacron_protocol::wire::telemetry::{HostMetrics, HostSample, SampleBatch, VmSample};
 use novacron_protocol::{
     Bitrate, ByteCount, ClusterId, Digest, Generation, HostId, ImageId, Labels, LogIndex, MemberId,
     Millis, Name, Term, Timestamp, TokenId, VcpuCount, VmId, VolumeId,

@@ -5,8 +5,8 @@
 use std::fmt::Debug;
 
 use bincode::{Decode, Encode};
-use novacron_protocol::codec;
-use novacron_protocol::record;
+use novacron_protocol::encoding::{codec};
+use novacron_protocol::encoding::{record};
 
 /// Decodes a `T` of at most `max` bytes, and asserts that an accepted value round-trips.
 pub fn reopen<T: Encode + Decode<()> + PartialEq + Debug>(bytes: &[u8], max: usize) {

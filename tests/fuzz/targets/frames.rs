@@ -3,7 +3,7 @@
 #![no_main]
 
 use bytes::BytesMut;
-use novacron_protocol::frame::{FrameDecoder, put_frame};
+use novacron_protocol::encoding::frame::{FrameDecoder, put_frame};
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

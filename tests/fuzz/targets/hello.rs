@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_fuzz::reopen;
-use novacron_protocol::codec;
+use novacron_protocol::encoding::{codec};
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
 

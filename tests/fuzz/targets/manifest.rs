@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use novacron_protocol::image::ImageManifest;
+use novacron_protocol::storage::image::{ImageManifest};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(manifest) = ImageManifest::open(bytes) else { return };

@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_protocol::VmId;
-use novacron_protocol::api::page_token::{open, seal};
+use novacron_protocol::api::common::page_token::{open, seal};
 
 const LIST: &str = "vms?host=h1";
 

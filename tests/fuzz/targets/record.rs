@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_fuzz::sealed;
-use novacron_protocol::record;
+use novacron_protocol::encoding::{record};
 use novacron_protocol::vm::DesiredSet;
 use novacron_protocol::wire::raft::Entry;
 

@@ -3,7 +3,7 @@
 #![no_main]
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::snapshot::SNAPSHOT_VERSION;
+use novacron_controlplane_core::state::snapshot::{SNAPSHOT_VERSION};
 use novacron_fuzz::sealed;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::dice::SimRng;
 use crate::faults::{self, Fault, FaultKind};
+use crate::rng::SimRng;
 
 /// Fault-free period at the start, in which the cluster forms.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -49,7 +49,8 @@ impl TestCase {
         };
         let (hosts, clients) = (2 + rng.index(4), 4 + rng.index(3));
         let mut faults = faults::plan(&mut rng, WARM_UP..PLANNED, members, hosts);
-        let has_leases = !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
+        let has_leases =
+            !faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockRate { .. }));
         if let Some(kept) = &limits.faults {
             faults.retain(|fault| kept.contains(&fault.number));
         }
@@ -73,7 +74,9 @@ impl TestCase {
 
     fn within_length(mut self) -> Self {
         let last = self.quiet_at();
-        for fault in self.faults.iter_mut().filter(|fault| fault.kind == FaultKind::FinalLeaderPartition) {
+        for fault in
+            self.faults.iter_mut().filter(|fault| fault.kind == FaultKind::FinalLeaderPartition)
+        {
             (fault.at, fault.until) = (last.saturating_sub(LEADERLESS), last);
         }
         self.faults.retain(|fault| fault.at < last);

@@ -3,6 +3,7 @@
 mod fleet;
 mod logs;
 mod machines;
+pub mod recorder;
 mod register;
 mod states;
 
@@ -11,15 +12,15 @@ use std::fmt;
 
 use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane_core::State;
-use novacron_protocol::wire::raft::{RaftMessageKind, RaftMessage};
+use novacron_protocol::wire::raft::{RaftMessage, RaftMessageKind};
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
 pub use self::fleet::FleetChecks;
 use self::logs::LogChecks;
 pub use self::machines::HostChecks;
-pub use self::register::{RegisterOp, RegisterResult, RequestRecord, History};
+pub use self::register::{History, RegisterOp, RegisterResult, RequestRecord};
 use self::states::StateChecks;
-use crate::recorder::LogWrite;
+use crate::checks::recorder::LogWrite;
 
 /// A guarantee of the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,9 +63,7 @@ impl Invariant {
         match self {
             Self::OneLeaderPerTerm => "a term has one leader",
             Self::OneVotePerTerm => "a member votes once in a term",
-            Self::LogsMatch => {
-                "logs with the same term at an index are identical up to it"
-            }
+            Self::LogsMatch => "logs with the same term at an index are identical up to it",
             Self::CommittedStays => "committed entries never change",
             Self::StatesAreEqual => "all members have the same state at the same index",
             Self::AcknowledgedIsKept => "acknowledged writes are in the log",
@@ -73,16 +72,16 @@ impl Invariant {
             Self::HostsAreNotOverbooked => "VMs go to hosts that can take them",
             Self::VmsRunOnce => "a VM runs on one host",
             Self::LeasesDoNotOverlap => "a VM is under one lease at a time",
-            Self::LostHostsAreReplaced => "protected VMs of a lost host fail over if there is capacity",
+            Self::LostHostsAreReplaced => {
+                "protected VMs of a lost host fail over if there is capacity"
+            }
             Self::GenerationsGrow => "generations never go back",
             Self::NoUnrequestedStop => "no VM is stopped without a request",
             Self::OperationsEnd => "every accepted operation ends",
             Self::MembersCanRead => "no member applies a command newer than its release",
             Self::MembersStart => "a member restarts after any power cut",
             Self::MembersKeepRunning => "a member exits only when its disk fails",
-            Self::Convergence => {
-                "when faults end, all members agree and every request ends"
-            }
+            Self::Convergence => "when faults end, all members agree and every request ends",
             Self::NoPanic => "no code panics",
         }
     }

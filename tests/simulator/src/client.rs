@@ -15,7 +15,7 @@ use self::fleet::FleetWorkload;
 use self::names::NameWorkload;
 use crate::case::TestCase;
 use crate::checks::{RegisterOp, RequestRecord};
-use crate::dice::SimRng;
+use crate::rng::SimRng;
 
 /// A request to a member.
 #[derive(Debug, Clone)]
@@ -146,7 +146,10 @@ impl Client {
             && let Some(PendingRequest { intent: ClientIntent::Name { name, op }, started, .. }) =
                 self.pending.take_if(is_name_request)
         {
-            return ClientStep::GiveUp { name, record: RequestRecord { client: self.node, started, op, end: None } };
+            return ClientStep::GiveUp {
+                name,
+                record: RequestRecord { client: self.node, started, op, end: None },
+            };
         }
         let payload = self.pending.as_ref().expect("the request is still pending").payload.clone();
         ClientStep::Send { member: self.rng.index(members), payload, until: now + ATTEMPT_TIMEOUT }
@@ -154,14 +157,20 @@ impl Client {
 
     /// Handles a reply. Returns the completed request, unless it needs a retry, and the next
     /// wake-up time.
-    pub fn handle_reply(&mut self, now: Duration, reply: ClientReply) -> (Option<CompletedRequest>, Duration) {
+    pub fn handle_reply(
+        &mut self,
+        now: Duration,
+        reply: ClientReply,
+    ) -> (Option<CompletedRequest>, Duration) {
         self.turn += 1;
         let completed = self.take_reply(now, reply);
         let (from, pause) = match (&completed, self.rng.below(4)) {
             (None, _) => (now, RETRY_PAUSE),
             (_, 0) => (now, BURST_PAUSE),
             (_, 1) => (
-                Duration::from_secs(now.as_secs() / SYNC_INTERVAL_S * SYNC_INTERVAL_S + SYNC_INTERVAL_S),
+                Duration::from_secs(
+                    now.as_secs() / SYNC_INTERVAL_S * SYNC_INTERVAL_S + SYNC_INTERVAL_S,
+                ),
                 BURST_PAUSE,
             ),
             _ => (now, self.pause),

@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::dice::SimRng;
-use crate::disk::SurvivingWrites;
+use crate::env::disk::SurvivingWrites;
+use crate::rng::SimRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
@@ -175,8 +175,12 @@ fn draw(rng: &mut SimRng, sort: u64, members: usize, hosts: usize) -> FaultKind 
         _ => FaultTarget::Member(rng.index(members)),
     };
     let host = rng.index(hosts);
-    let leftover =
-        [SurvivingWrites::Nothing, SurvivingWrites::Everything, SurvivingWrites::Some, SurvivingWrites::Some][rng.index(4)];
+    let leftover = [
+        SurvivingWrites::Nothing,
+        SurvivingWrites::Everything,
+        SurvivingWrites::Some,
+        SurvivingWrites::Some,
+    ][rng.index(4)];
     match sort {
         0 => FaultKind::Partition(target),
         1 => FaultKind::OutboundLoss(target),
@@ -246,7 +250,9 @@ impl fmt::Display for FaultKind {
             Self::Partition(target) => write!(f, "{target} is partitioned"),
             Self::OutboundLoss(target) => write!(f, "messages from {target} are dropped"),
             Self::InboundLoss(target) => write!(f, "messages to {target} are dropped"),
-            Self::FinalLeaderPartition => f.write_str("the leader is partitioned before the quiet period"),
+            Self::FinalLeaderPartition => {
+                f.write_str("the leader is partitioned before the quiet period")
+            }
             Self::Lossy { permille } => write!(f, "{permille} of 1000 messages get lost"),
             Self::Duplicated { permille } => write!(f, "{permille} of 1000 messages come twice"),
             Self::Late { ms } => write!(f, "messages are up to {ms} ms late"),
@@ -269,7 +275,9 @@ impl fmt::Display for FaultKind {
             Self::HostPartitionFrom { host, target } => {
                 write!(f, "host {} does not reach {target}", host + 1)
             }
-            Self::LateToHosts { target, ms } => write!(f, "messages from {target} to hosts are {ms} ms late"),
+            Self::LateToHosts { target, ms } => {
+                write!(f, "messages from {target} to hosts are {ms} ms late")
+            }
             Self::AgentStops { host } => write!(f, "the agent of host {} stops", host + 1),
             Self::HostPowerCut { host } => write!(f, "host {} loses its power", host + 1),
             Self::HypervisorUnreachable { host } => {

@@ -13,22 +13,15 @@
 //! `State::apply`, the leader's loops, `novacron_agent_core::Host`. Only the environment is
 //! simulated: time, network, disks, power, hypervisors.
 
-pub mod agenda;
-pub mod batch;
+pub mod bootstrap;
 pub mod case;
 pub mod checks;
 pub mod client;
-pub mod clock;
-pub mod dice;
-pub mod disk;
+pub mod env;
 pub mod faults;
 pub mod machine;
 pub mod member;
-pub mod network;
-pub mod origin;
-pub mod recorder;
-pub mod run;
-pub mod sessions;
-pub mod shrink;
-pub mod story;
+pub mod rng;
+pub mod runner;
+pub mod trace;
 pub mod world;

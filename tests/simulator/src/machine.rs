@@ -2,22 +2,24 @@
 //!
 //! The journal, the fencer, the domains and hypervisor calls in progress survive agent restarts.
 
-mod guard;
+mod fencer;
 mod hypervisor;
 mod reporter;
 
 use std::time::Duration;
 
-use novacron_agent_core::{HostAction, HostReconciler, JournalState, TaskOutcome, JournalUpdate, VmTask};
+use novacron_agent_core::{
+    HostAction, HostReconciler, JournalState, JournalUpdate, TaskOutcome, VmTask,
+};
 use novacron_protocol::host::{HostCapacity, HostInventory};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{ByteCount, Generation, HostId, Labels, MemberId, VcpuCount, VmId};
 
-use self::guard::Fencer;
+use self::fencer::Fencer;
 use self::hypervisor::Hypervisor;
 use self::reporter::Reporter;
-use crate::dice::SimRng;
-use crate::origin;
+use crate::bootstrap;
+use crate::rng::SimRng;
 
 #[derive(Debug)]
 pub struct Machine {
@@ -81,7 +83,7 @@ impl Machine {
             disk: ByteCount::tib(1),
         };
         let inventory = HostInventory {
-            name: origin::host_name(node),
+            name: bootstrap::host_name(node),
             address: None,
             volumes: Vec::new(),
             agent_version: "simulated".to_owned(),
@@ -90,7 +92,7 @@ impl Machine {
             labels: Labels::default(),
         };
         Self {
-            id: origin::host_id(node),
+            id: bootstrap::host_id(node),
             inventory,
             journal: JournalState::default(),
             hypervisor: Hypervisor::default(),
@@ -228,7 +230,12 @@ impl Machine {
 
     /// Completes work of the incarnation `started_in`. If that process has died, the work may still
     /// take effect, but its result is not delivered.
-    pub fn finish(&mut self, now: Duration, started_in: u32, work: AgentWork) -> Option<(Duration, AgentWork)> {
+    pub fn finish(
+        &mut self,
+        now: Duration,
+        started_in: u32,
+        work: AgentWork,
+    ) -> Option<(Duration, AgentWork)> {
         if started_in <= self.power_cut_in {
             return None;
         }

@@ -1,7 +1,7 @@
 //! A simulated member: the real Raft driver and WAL, with a faulty disk and drifting clocks.
 
 mod calls;
-mod lead;
+mod leader;
 mod outbox;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use novacron_controlplane::cluster::RaftStatus;
 use novacron_controlplane::raft::{
-    Driver, DriverError, DriverOptions, RaftHandle, LogSizes, SegmentStore, SnapshotDelivery,
+    Driver, DriverError, DriverOptions, LogSizes, RaftHandle, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane_core::State;
 use novacron_protocol::version::{SUPPORTED, Version};
@@ -17,15 +17,15 @@ use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{MemberId, Term};
 
 use self::calls::PendingCalls;
-pub use self::calls::{Caller, Admission};
-use self::lead::LeaderTerm;
-pub use self::lead::{AgentSession, LeaderOutput, Peers};
+pub use self::calls::{Admission, Caller};
+use self::leader::LeaderTerm;
+pub use self::leader::{AgentSession, LeaderOutput, Peers};
 use self::outbox::{Outbox, SentMessages};
+use crate::checks::recorder::{LogWrite, LogWrites, Recorder};
 use crate::client::ClientReply;
-use crate::clock::Clock;
-use crate::dice::SimRng;
-use crate::disk::SimDisk;
-use crate::recorder::{LogWrite, LogWrites, Recorder};
+use crate::env::clock::Clock;
+use crate::env::disk::SimDisk;
+use crate::rng::SimRng;
 
 /// A member's machine, which outlives its process.
 #[derive(Debug)]
@@ -112,8 +112,7 @@ impl Member {
             shown.lock().unwrap_or_else(PoisonError::into_inner).push((state.clone(), entry));
         });
         let local = epoch + self.clock.read(now);
-        let (driver, handle) =
-            Driver::open_manual(local, options, store, outbox.clone(), witness)?;
+        let (driver, handle) = Driver::open_manual(local, options, store, outbox.clone(), witness)?;
         let calls = PendingCalls::default();
         self.process = Some(MemberProcess {
             driver,
@@ -139,8 +138,12 @@ impl Member {
         let process = self.process.as_mut().expect("the process is running");
         let next = process.driver.turn(epoch + self.clock.read(now))?;
         let next = next.map(|next| self.clock.when(next.duration_since(epoch)));
-        let mut turn =
-            MemberTurn { next, sent: process.outbox.take(), replies: Vec::new(), installed: Vec::new() };
+        let mut turn = MemberTurn {
+            next,
+            sent: process.outbox.take(),
+            replies: Vec::new(),
+            installed: Vec::new(),
+        };
         process.calls.poll(now, &process.handle, &mut turn);
         Ok(turn)
     }

@@ -5,22 +5,23 @@ mod clients;
 mod faults;
 mod machines;
 mod members;
+pub mod queue;
 
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::SnapshotDelivery;
 use novacron_protocol::wire::raft::RaftMessage;
 
-use crate::agenda::EventQueue;
 use crate::case::TestCase;
 use crate::checks::{Checks, Invariant, Violation};
-use crate::client::{Send, Client, ClientReply};
-use crate::dice::SimRng;
-use crate::machine::{Machine, AgentWork};
+use crate::client::{Client, ClientReply, Send};
+use crate::env::network::{Network, Node};
+use crate::env::sessions::{SessionKey, Sessions};
+use crate::machine::{AgentWork, Machine};
 use crate::member::{Caller, Member};
-use crate::network::{Network, Node};
-use crate::sessions::{SessionKey, Sessions};
-use crate::story::TraceLog;
+use crate::rng::SimRng;
+use crate::trace::TraceLog;
+use crate::world::queue::EventQueue;
 
 /// All simulated nodes and checks of one test case.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use novacron_simulator::batch::run_seeds;
-use novacron_simulator::case::{TestCase, CaseLimits};
+use novacron_simulator::case::{CaseLimits, TestCase};
 use novacron_simulator::faults::{Fault, FaultKind, FaultTarget};
-use novacron_simulator::run::run;
-use novacron_simulator::story::TraceLog;
+use novacron_simulator::runner::batch::run_seeds;
+use novacron_simulator::runner::run::run;
+use novacron_simulator::trace::TraceLog;
 
 /// Default number of random seeds. `NOVACRON_SEEDS` overrides it.
 const SEEDS: u64 = 200;

@@ -170,7 +170,8 @@ impl Fleet {
         if let Some(items) = response.get_mut("items") {
             response = items.take();
         }
-        serde_json::from_value(response).with_context(|| format!("read novacron {}", args.join(" ")))
+        serde_json::from_value(response)
+            .with_context(|| format!("read novacron {}", args.join(" ")))
     }
 }
 

@@ -8,7 +8,9 @@ use std::{env, thread};
 use anyhow::{Context, Result, bail};
 use novacron_protocol::api::operation::OperationStatus;
 use novacron_protocol::api::vm::VmStatus;
-use novacron_tests::chaos::{self, RequestOutcome, ObservedFleet, ObservedVm, Model, VmRequest, Round, Verb, Victim};
+use novacron_tests::chaos::{
+    self, Model, ObservedFleet, ObservedVm, RequestOutcome, Round, Verb, Victim, VmRequest,
+};
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::hypervisor::Driver;
@@ -65,7 +67,10 @@ fn run_round(lab: &mut Lab, round: &Round, model: &mut Model) -> Result<()> {
         if !on_two_hosts.is_empty() {
             bail!("{}", on_two_hosts.join("\n"));
         }
-        Ok(clients.into_iter().map(|thread| thread.join().unwrap_or(RequestOutcome::Lost)).collect())
+        Ok(clients
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or(RequestOutcome::Lost))
+            .collect())
     })?;
     for (request, response) in round.requests.iter().zip(responses) {
         model.record(request, response);

@@ -29,8 +29,12 @@ fn host_rejoins_under_its_old_id() -> Result<()> {
     let identity = lab.hosts[0].data().join("identity.pem");
     let first = fs::read(&identity)?;
     let other = agent::host_token(&lab.cli())?;
-    let refused = lab.hosts[0].join_again(&other).err().context("an ordinary join token was accepted")?;
-    ensure!(format!("{refused:#}").contains("--host h1"), "error lacks the rejoin hint: {refused:#}");
+    let refused =
+        lab.hosts[0].join_again(&other).err().context("an ordinary join token was accepted")?;
+    ensure!(
+        format!("{refused:#}").contains("--host h1"),
+        "error lacks the rejoin hint: {refused:#}"
+    );
     ensure!(fs::read(&identity)? == first, "a rejected join changed the identity");
 
     let token = agent::rejoin_token(&lab.cli(), "h1")?;

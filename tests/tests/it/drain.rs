@@ -44,7 +44,8 @@ fn drain_migrates_all_guests_without_restart() -> Result<()> {
     }
 
     // The drain is rejected without side effects, and the error lists the blocked VMs with reasons.
-    let refused = fleet.cli.run(&["host", "drain", "h1"]).err().context("drain was not rejected")?;
+    let refused =
+        fleet.cli.run(&["host", "drain", "h1"]).err().context("drain was not rejected")?;
     let refused = format!("{refused:#}");
     for expected in
         [&format!("2 of {} VM(s) cannot leave h1", vms.len()), "rack", pinned[0], pinned[1]]

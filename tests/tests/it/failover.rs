@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::lease;
+use novacron_protocol::vm::lease;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
@@ -48,8 +48,13 @@ fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
     fleet.wait_booted(VM, LIMIT)?;
     let watch = CopyMonitor::start(fleet.vm(VM)?.id.to_string());
 
-    let faults =
-        [HostFault::Power, HostFault::AgentCrashAndPartition, HostFault::AgentHangAndPartition, HostFault::Partition].into_iter();
+    let faults = [
+        HostFault::Power,
+        HostFault::AgentCrashAndPartition,
+        HostFault::AgentHangAndPartition,
+        HostFault::Partition,
+    ]
+    .into_iter();
     for fault in faults.cycle().take(rounds) {
         let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
         let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
@@ -85,7 +90,10 @@ fn confirm_down_while_disarmed(lab: &mut Lab) -> Result<()> {
     inject(lab, at, HostFault::Power)?;
     let lost = Instant::now();
     wait::for_true("more than a lease to pass", LIMIT, || Ok(lost.elapsed() > FAILED_OVER))?;
-    ensure!((host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown), "VM failed over while HA was disarmed");
+    ensure!(
+        (host()?, fleet.vm(VM)?.state) == (from.clone(), VmStatus::Unknown),
+        "VM failed over while HA was disarmed"
+    );
     fleet.cli.run(&["host", "confirm-down", &from])?;
     wait::for_true("the VM to run elsewhere", LIMIT, || {
         Ok(host()? != from && fleet.vm(VM)?.state == VmStatus::Running)

@@ -35,7 +35,10 @@ fn guest_pauses_on_full_disk_without_data_loss() -> Result<()> {
     ensure!(shown.contains("disk is full"), "{shown}");
     for verb in [&["vm", "clone", VM, "clone"][..], &["vm", "snapshot", "create", VM, "snapshot"]] {
         let rejection = fleet.cli.run(verb).err().with_context(|| format!("{verb:?} was done"))?;
-        ensure!(format!("{rejection:#}").contains(&vms), "error does not name the full directory: {rejection:#}");
+        ensure!(
+            format!("{rejection:#}").contains(&vms),
+            "error does not name the full directory: {rejection:#}"
+        );
     }
     wait::for_true("the failed clone to be removed", LIMIT, || Ok(fleet.vms()?.len() == 1))?;
     ensure!(fleet.cli.json::<Vec<SnapshotView>>(&["vm", "snapshot", "list", VM])?.is_empty());
@@ -43,9 +46,7 @@ fn guest_pauses_on_full_disk_without_data_loss() -> Result<()> {
     sh("mount -o remount,size=4g $0")?;
     let before = worked()?;
     fleet.cli.run(&["vm", "resume", VM])?;
-    wait::for_true("the guest to verify its disk", LIMIT, || {
-        Ok(worked()? > 2 * before + 4)
-    })?;
+    wait::for_true("the guest to verify its disk", LIMIT, || Ok(worked()? > 2 * before + 4))?;
     let console = fleet.console(VM)?;
     ensure!(!console.contains(guest::DAMAGED), "{console}");
     ensure!(guest::boots(&console, &fleet.vm(VM)?.id.to_string()) == 1, "guest was restarted");

@@ -74,7 +74,11 @@ fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
     let disks = ["data of 6144 sectors", "a SCSI disk of 10240 sectors", "h1 with vda vdb sda"];
     ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
 
-    let rejection = fleet.cli.run(&["vm", "migrate", VM]).err().context("migration to an unsuitable host was accepted")?;
+    let rejection = fleet
+        .cli
+        .run(&["vm", "migrate", VM])
+        .err()
+        .context("migration to an unsuitable host was accepted")?;
     for lack in ["no bridge br0", "no network lan", "no pool fast"] {
         ensure!(format!("{rejection:#}").contains(lack), "{rejection:#}");
     }

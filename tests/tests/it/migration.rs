@@ -69,10 +69,7 @@ fn repeated_migration_preserves_memory_and_disk() -> Result<()> {
     let mut downtimes = logged(&lab, "downtime_ms=")?;
     println!("downtime in ms, in the same order: {downtimes:?}");
     ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
-    println!(
-        "pause in ms while disk mirrors started: {:?}",
-        logged(&lab, "held_ms=")?
-    );
+    println!("pause in ms while disk mirrors started: {:?}", logged(&lab, "held_ms=")?);
     downtimes.sort_unstable();
     took.sort_unstable();
     println!(
@@ -149,7 +146,11 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     assert_eq!(fleet.console(VM)?.matches(guest::READY).count(), boots, "guest was restarted");
 
     // Draining is rejected, because the only other host is in maintenance.
-    let refused = fleet.cli.run(&["host", "drain", &host_of(&off)?]).err().context("drain was not rejected")?;
+    let refused = fleet
+        .cli
+        .run(&["host", "drain", &host_of(&off)?])
+        .err()
+        .context("drain was not rejected")?;
     ensure!(format!("{refused:#}").contains("2 of 2 VM(s) cannot leave"), "{refused:#}");
     fleet.cli.run(&["host", "maintenance", &from, "--end"])?;
     assert_eq!(fleet.host(&from)?.cordon, None);
@@ -188,7 +189,8 @@ fn non_convergent_migration_requires_auto_converge() -> Result<()> {
     let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
     let link = plan.progress.bandwidth;
     ensure!((Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link), "estimated bandwidth is {link}");
-    let refused = fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
+    let refused =
+        fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
     println!("{refused:#}");
     ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
     wait_settled(&fleet, VM)?;

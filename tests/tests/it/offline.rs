@@ -16,8 +16,7 @@ use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 
 #[test]
-fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()>
-{
+fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
     let name = "a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_there";
     if acquire_for_test(name)? == Privilege::Delegated {
         return Ok(());

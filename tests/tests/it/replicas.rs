@@ -76,7 +76,10 @@ fn replicated_vm_fails_over_with_its_data() -> Result<()> {
     let [root, data] = counters_at_boot(&fleet)?;
     println!("its guest found {root} and {data}");
     ensure!(root > 1010, "counter {root} predates the second replica");
-    ensure!(root == data || root == data + 1, "counters {root} and {data} are not crash-consistent");
+    ensure!(
+        root == data || root == data + 1,
+        "counters {root} and {data} are not crash-consistent"
+    );
     let events = fleet.cli.run(&["event", "list"])?;
     ensure!(events.contains("from its copy of 2"), "no failover event: {events}");
 

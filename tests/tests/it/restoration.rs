@@ -116,7 +116,10 @@ fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
     lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
     lab.members[0].daemon.start()?;
     fleet.wait_state("web", VmStatus::Running, LIMIT)?;
-    ensure!(hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu, "the set of QEMU processes changed");
+    ensure!(
+        hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu,
+        "the set of QEMU processes changed"
+    );
     let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
     ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
     // The image was restored from the backup.

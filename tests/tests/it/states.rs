@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 /// Golden table with the columns verb, state and outcome.
 const TABLE: &str = include_str!(
-    "../../../controlplane/core/src/snapshots/novacron_controlplane_core__verb__tests__verbs.snap"
+    "../../../controlplane/core/src/resources/vm/snapshots/novacron_controlplane_core__resources__vm__action__tests__verbs.snap"
 );
 
 #[test]

@@ -110,8 +110,11 @@ fn files(root: &Path, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
                 }
                 continue;
             }
-            let shown =
-                path.strip_prefix(root).expect("path is below the root").to_string_lossy().into_owned();
+            let shown = path
+                .strip_prefix(root)
+                .expect("path is below the root")
+                .to_string_lossy()
+                .into_owned();
             if wanted(&shown)
                 && let Ok(text) = fs::read_to_string(&path)
             {

@@ -187,7 +187,11 @@ fn snapshots(fleet: &Fleet) -> Result<()> {
     wait::for_true("the tick counter to go back", BOOT, || Ok(newest_tick(fleet)? < later))?;
     assert_eq!(self::boots(fleet)?, boots);
     fleet.cli.run(&["vm", "snapshot", "delete", VM, "before"])?;
-    assert_rejected(fleet, &["vm", "snapshot", "revert", VM, "before"], "there is no snapshot before")
+    assert_rejected(
+        fleet,
+        &["vm", "snapshot", "revert", VM, "before"],
+        "there is no snapshot before",
+    )
 }
 
 /// Clones of a running and of a stopped VM have the source's disk contents and their own identity.
@@ -198,7 +202,11 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
             fleet.cli.run(&["vm", "stop", VM, "--force"])?;
         }
         fleet.cli.run(&[&["vm", "clone", VM, clone], flags].concat())?;
-        assert_rejected(fleet, &["vm", "clone", VM, clone], &format!("there is a VM {clone} already"))?;
+        assert_rejected(
+            fleet,
+            &["vm", "clone", VM, clone],
+            &format!("there is a VM {clone} already"),
+        )?;
         fleet.cli.run(&["vm", "start", clone])?;
         let has_booted = format!("SCRIPT of {clone}, on a disk with data");
         wait::for_true(&has_booted, BOOT, || Ok(fleet.console(clone)?.contains(&has_booted)))?;
@@ -207,7 +215,8 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
             let ticks = newest_tick(fleet)?;
             wait::for_true("the source to tick on", BOOT, || Ok(newest_tick(fleet)? > ticks))?;
             let console = fleet.console(VM)?;
-            let frozen = console.rsplit_once(guest::FROZEN).context("filesystems were not frozen")?;
+            let frozen =
+                console.rsplit_once(guest::FROZEN).context("filesystems were not frozen")?;
             ensure!(frozen.1.contains(guest::THAWED), "its disks stay frozen");
         }
         let id = fleet.vm(clone)?.id.to_string();
@@ -286,7 +295,10 @@ fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(virsh(space, &["domblkinfo", &domain, "--all"])?.contains(&(64_u64 << 20).to_string()));
     wait::for_true("no volume", BOOT, || Ok(volumes()?.is_empty()))?;
     let shown = fleet.cli.run(&["vm", "show", VM])?;
-    ensure!(!shown.contains("its definition"), "the agent's own change was reported as drift: {shown}");
+    ensure!(
+        !shown.contains("its definition"),
+        "the agent's own change was reported as drift: {shown}"
+    );
     assert_eq!(self::boots(fleet)?, boots);
     Ok(())
 }
@@ -334,7 +346,11 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     assert_rejected(fleet, &namesake, "has the name odd; it is left alone")?;
     let ours = fleet.vm("odd")?.id.to_string();
     fleet.cli.run(&["vm", "delete", "odd"])?;
-    assert_eq!(virsh(space, &["dumpxml", "odd"])?, theirs, "unmanaged domain with the same name was modified");
+    assert_eq!(
+        virsh(space, &["dumpxml", "odd"])?,
+        theirs,
+        "unmanaged domain with the same name was modified"
+    );
     assert_eq!(host.files_about(&ours)?, Vec::<std::path::PathBuf>::new());
     virsh(space, &["start", "Old One"])?;
     let run = || virsh(space, &["domid", "Old One"]);
@@ -400,7 +416,8 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
     let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
     let space = &lab.host(&host)?.space;
-    for (done, correction) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")] {
+    for (done, correction) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")]
+    {
         let domain = vm.id.to_string();
         if done == "undefine" {
             virsh(space, &["destroy", &domain])?;
@@ -501,7 +518,8 @@ fn invalid_specs(fleet: &Fleet) -> Result<()> {
     });
     for (line, why) in absurd.into_iter().chain(injected) {
         fs::write(&file, format!("name = 'evil'\nimage = 'tiny'\n{line}\n"))?;
-        let rejection = assert_rejected(fleet, &["vm", "create", "-f", &file.to_string_lossy()], why);
+        let rejection =
+            assert_rejected(fleet, &["vm", "create", "-f", &file.to_string_lossy()], why);
         fs::remove_file(&file)?;
         rejection?;
     }

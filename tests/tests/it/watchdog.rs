@@ -9,8 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use novacron_agent::lease_file::{ProtectedVm, LeaseFile};
-use novacron_protocol::lease::{FENCE_MARGIN, TTL, EXPIRED_AFTER};
+use novacron_agent::fencing::lease_file::{LeaseFile, ProtectedVm};
+use novacron_protocol::vm::lease::{EXPIRED_AFTER, FENCE_MARGIN, TTL};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::guest::{self, Guest};
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
@@ -36,7 +36,10 @@ fn expired_lease_kills_the_guest_without_reset() -> Result<()> {
 
 #[test]
 fn stopping_the_fencer_early_in_a_lease_keeps_the_guest() -> Result<()> {
-    run_scenario("kill $guard; wait $guard; sleep 12; test -e /proc/$guest/exe", MachineRun::expect_survival)
+    run_scenario(
+        "kill $guard; wait $guard; sleep 12; test -e /proc/$guest/exe",
+        MachineRun::expect_survival,
+    )
 }
 
 #[test]
@@ -53,7 +56,10 @@ fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
 #[test]
 fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
     // PID 1 ignores SIGKILL, so it stands in for an unkillable guest.
-    run_scenario("echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $guard; at 30", MachineRun::expect_reset)
+    run_scenario(
+        "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $guard; at 30",
+        MachineRun::expect_reset,
+    )
 }
 
 fn run_scenario(scenario: &str, check: fn(&MachineRun) -> Result<()>) -> Result<()> {

@@ -29,9 +29,15 @@ fn cases() -> [Case; 6] {
         .with_site_cap(Some(Bitrate::gbit(100)));
     let shared = &TrafficClass::ALL[2..];
     // Telemetry is excluded because it carries the messages with deadlines.
-    let others = &[TrafficClass::Event, TrafficClass::Console, TrafficClass::Migration, TrafficClass::Bulk];
+    let others =
+        &[TrafficClass::Event, TrafficClass::Console, TrafficClass::Migration, TrafficClass::Bulk];
     [
-        Case { name: "bulk alone", policy: plain(), busy: &[TrafficClass::Bulk], deadline_every: None },
+        Case {
+            name: "bulk alone",
+            policy: plain(),
+            busy: &[TrafficClass::Bulk],
+            deadline_every: None,
+        },
         Case { name: "five shares", policy: plain(), busy: shared, deadline_every: None },
         Case { name: "all seven", policy: plain(), busy: &TrafficClass::ALL, deadline_every: None },
         Case {
@@ -68,9 +74,15 @@ fn round(case: &Case) -> f64 {
     for decision in 0..DECISIONS {
         now += step;
         if case.deadline_every.is_some_and(|every| decision.is_multiple_of(every)) {
-            ass.handle_queued(now, TrafficClass::Telemetry, 1_000, Some(now + Duration::from_millis(4)));
+            ass.handle_queued(
+                now,
+                TrafficClass::Telemetry,
+                1_000,
+                Some(now + Duration::from_millis(4)),
+            );
         }
-        let grant = black_box(&mut ass).poll_grant(now, 64 << 10).expect("at least one class can send");
+        let grant =
+            black_box(&mut ass).poll_grant(now, 64 << 10).expect("at least one class can send");
         ass.handle_sent(now, grant.class, grant.bytes);
     }
     start.elapsed().as_nanos() as f64 / f64::from(DECISIONS)

@@ -48,7 +48,7 @@ mod transit;
 
 use std::time::Duration;
 
-use novacron_protocol::unit::Bitrate;
+use novacron_protocol::types::unit::Bitrate;
 
 pub use state::AcpState;
 
@@ -60,7 +60,7 @@ use meter::DeliveryMeter;
 use pacer::Pacer;
 use start::StartupState;
 use steady::SteadyState;
-use transit::{TimestampedAck, OneWayDelay};
+use transit::{OneWayDelay, TimestampedAck};
 
 /// Severity of a packet loss event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -173,13 +173,16 @@ impl Acp {
             return;
         }
         let rtt = now.saturating_sub(batch.newest);
-        self.ack_burst_bytes = self.ack_burst_bytes.max(batch.bytes as f64).min(ACK_BURST_BYTES_MAX);
+        self.ack_burst_bytes =
+            self.ack_burst_bytes.max(batch.bytes as f64).min(ACK_BURST_BYTES_MAX);
         self.base.handle_sample(now, rtt);
         let base = self.base();
         let rtt = match clock {
-            Some(clock) => {
-                self.transit.handle_timestamp(now, TimestampedAck { sent: batch.newest, clock, rtt }, base)
-            }
+            Some(clock) => self.transit.handle_timestamp(
+                now,
+                TimestampedAck { sent: batch.newest, clock, rtt },
+                base,
+            ),
             None => rtt,
         };
         self.meter.handle_delivered(now, batch.bytes, base / 16);

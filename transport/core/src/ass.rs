@@ -33,19 +33,19 @@ mod bucket;
 mod deadline;
 mod fair;
 mod policy;
+mod priority;
 mod queue;
 mod reason;
-mod run;
 mod set;
 
 pub use policy::{ClassPolicy, SchedulerPolicy};
-pub use reason::{Grant, HoldReason, GrantReason};
+pub use reason::{Grant, GrantReason, HoldReason};
 
 use bucket::TokenBucket;
 use deadline::SendRate;
 use fair::FairQueue;
+use priority::PriorityBudget;
 use queue::ClassQueue;
-use run::PriorityBudget;
 use set::ClassSet;
 
 /// Largest grant for an urgent class, or for the highest-weight shared class while others wait.
@@ -360,7 +360,11 @@ impl Ass {
             let class = due.min_by_key(deadline)?;
             let grant_max = if others.is_empty() { QUANTUM_BYTES } else { self.due.remaining() };
             let due_ns = deadline(&class).unwrap_or_default();
-            return Some((class, deadline_reason(nanos(now), due_ns), grant_max.min(QUANTUM_BYTES)));
+            return Some((
+                class,
+                deadline_reason(nanos(now), due_ns),
+                grant_max.min(QUANTUM_BYTES),
+            ));
         }
         let (class, of) = self.fair.next(others)?;
         let (weight, quantum) = (self.fair.weight(class), self.fair.quantum(class));
@@ -385,7 +389,11 @@ impl Ass {
             spend(&mut self.urgent, bytes, shared);
             match class {
                 TrafficClass::Lease => {
-                    spend(&mut self.leases, bytes, ready.and(ClassSet::EMPTY.with(TrafficClass::Command)));
+                    spend(
+                        &mut self.leases,
+                        bytes,
+                        ready.and(ClassSet::EMPTY.with(TrafficClass::Command)),
+                    );
                 }
                 _ => self.leases.earn(bytes),
             }

@@ -27,9 +27,11 @@ impl QueuePolicy {
     pub fn limits(&self, class: TrafficClass) -> QueueLimits {
         let inbox_bytes = match class {
             TrafficClass::Lease | TrafficClass::Command => FRAME_BYTES_MAX,
-            TrafficClass::Event | TrafficClass::Console | TrafficClass::Telemetry | TrafficClass::Migration | TrafficClass::Bulk => {
-                1 << 20
-            }
+            TrafficClass::Event
+            | TrafficClass::Console
+            | TrafficClass::Telemetry
+            | TrafficClass::Migration
+            | TrafficClass::Bulk => 1 << 20,
         };
         QueueLimits {
             queue_messages: CLASS_QUEUE_MESSAGES,

@@ -90,7 +90,13 @@ pub struct Fallback {
 
 impl Default for Fallback {
     fn default() -> Self {
-        Self { state: FallbackState::Direct, unacked_since: None, has_received: false, may_open_fast_path: false, action: None }
+        Self {
+            state: FallbackState::Direct,
+            unacked_since: None,
+            has_received: false,
+            may_open_fast_path: false,
+            action: None,
+        }
     }
 }
 
@@ -107,7 +113,11 @@ impl Fallback {
 
     /// Processes an RTT sample and requests the TCP fast path if the peer is local.
     pub fn handle_rtt(&mut self, rtt: Duration) {
-        if self.may_open_fast_path && self.has_received && self.state == FallbackState::Direct && rtt < FAST_PATH_RTT_MAX {
+        if self.may_open_fast_path
+            && self.has_received
+            && self.state == FallbackState::Direct
+            && rtt < FAST_PATH_RTT_MAX
+        {
             self.may_open_fast_path = false;
             self.state = FallbackState::OpeningFastPath;
             self.action = Some(FallbackAction::OpenFastPath);
@@ -128,7 +138,9 @@ impl Fallback {
             self.unacked_since = None;
         }
         let seeks_udp = match self.state {
-            FallbackState::Direct | FallbackState::OpeningFastPath | FallbackState::FastPath => false,
+            FallbackState::Direct | FallbackState::OpeningFastPath | FallbackState::FastPath => {
+                false
+            }
             FallbackState::Opening | FallbackState::Waiting { .. } => true,
             // Only a probe response proves that UDP works both ways. Before the first probe, the
             // peer may still be sending to the old address.
@@ -155,7 +167,9 @@ impl Fallback {
     /// Records that the tunnel or fast path failed to open or was closed.
     pub fn handle_closed(&mut self, now: Duration) {
         self.state = match self.state {
-            FallbackState::Opening | FallbackState::Tunnelled { .. } => FallbackState::Waiting { until: now + RETRY_AFTER },
+            FallbackState::Opening | FallbackState::Tunnelled { .. } => {
+                FallbackState::Waiting { until: now + RETRY_AFTER }
+            }
             FallbackState::OpeningFastPath | FallbackState::FastPath => FallbackState::Direct,
             state => state,
         };
@@ -242,7 +256,9 @@ mod tests {
     const EVENTS: [Event; 7] = [
         ("low RTT", |fallback| fallback.handle_rtt(FAST_PATH_RTT_MAX / 2)),
         ("received over UDP", |fallback| fallback.handle_received(PacketTransport::Udp)),
-        ("received through the tunnel", |fallback| fallback.handle_received(PacketTransport::Tunnel)),
+        ("received through the tunnel", |fallback| {
+            fallback.handle_received(PacketTransport::Tunnel)
+        }),
         ("opened", |fallback| fallback.handle_opened(NOW)),
         ("closed", |fallback| fallback.handle_closed(NOW)),
         ("timeout, no response", |fallback| {
@@ -314,7 +330,8 @@ mod tests {
 
     #[test]
     fn unresponsive_fast_path_is_closed_despite_udp_traffic() {
-        let mut fallback = Fallback { state: FallbackState::OpeningFastPath, ..Fallback::default() };
+        let mut fallback =
+            Fallback { state: FallbackState::OpeningFastPath, ..Fallback::default() };
         fallback.handle_opened(NOW);
         fallback.handle_ack_eliciting_sent(NOW);
         fallback.handle_received(PacketTransport::Udp);

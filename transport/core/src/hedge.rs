@@ -190,7 +190,10 @@ mod tests {
             hedge.handle_sent(S, class, seq as u64, vec![0; COPY_BYTES_MAX]);
             hedge.handle_sent(S, class, 10 + seq as u64, vec![0; COPY_BYTES_MAX + 1]);
         }
-        assert_eq!(copies(&mut hedge, 2 * S), [TrafficClass::Lease as u64, TrafficClass::Command as u64]);
+        assert_eq!(
+            copies(&mut hedge, 2 * S),
+            [TrafficClass::Lease as u64, TrafficClass::Command as u64]
+        );
     }
 
     #[test]

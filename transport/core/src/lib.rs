@@ -30,8 +30,8 @@ pub mod freshness;
 pub mod header;
 pub mod hedge;
 pub mod link;
+pub mod outage;
 pub mod pba;
-pub mod silence;
 
 /// Maps uniform `entropy` to a uniform duration in `0..=span`.
 fn jitter(span: std::time::Duration, entropy: u64) -> std::time::Duration {

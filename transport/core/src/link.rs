@@ -179,7 +179,8 @@ mod tests {
         let mut table = String::new();
         for state in STATES {
             for (name, event) in EVENTS {
-                let mut link = ReconnectingLink { state, backoff: Backoff::LINK, attempt: 2, action: None };
+                let mut link =
+                    ReconnectingLink { state, backoff: Backoff::LINK, attempt: 2, action: None };
                 event(&mut link);
                 let action = link.poll_action().map_or(String::new(), |a| format!(" + {a:?}"));
                 writeln!(table, "{state:?} --{name}--> {:?}{action}", link.state()).unwrap();

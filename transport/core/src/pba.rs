@@ -21,15 +21,15 @@ mod band;
 mod budget;
 mod calendar;
 mod caps;
-mod day;
 mod division;
 mod experts;
 mod horizon;
-mod meter;
 mod mixture;
 mod prediction;
+mod profile;
+mod quantiles;
+mod quota;
 mod seconds;
-mod spread;
 mod transfer;
 
 #[cfg(test)]
@@ -38,17 +38,17 @@ mod tests;
 pub use budget::{ClassBudgets, PerClass};
 pub use calendar::UtcOffset;
 pub use caps::{BandwidthCaps, CapsError, ClauseError};
-pub use day::{SITE_BYTES_MAX, BandwidthProfile, ProfileError};
 pub use division::divide;
 pub use experts::{EXPERTS, ForecastMethod};
-pub use meter::{RemainingQuota, QuotaMeter};
 pub use prediction::{Prediction, PredictionBasis, TypicalBandwidth};
+pub use profile::{BandwidthProfile, ProfileError, SITE_BYTES_MAX};
+pub use quota::{QuotaMeter, RemainingQuota};
 pub use transfer::{TRANSFER_MAX, TransferTime};
 
 use experts::{Experts, Forecasts, PRIOR_LOSS};
 use horizon::{HorizonPredictor, IntervalForecast};
+use quantiles::RateQuantiles;
 use seconds::SampleAggregator;
-use spread::RateQuantiles;
 
 /// Bottleneck that limited a delivery rate sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,13 +209,22 @@ impl Pba {
             let part = ((seconds - near_at) / (far_at - near_at)).clamp(0.0, 1.0);
             let nearer = if part < 0.5 { near } else { far };
             let reason = PredictionBasis::Measured(nearer.pattern);
-            return interpolate(&from_forecast(near, reason), &from_forecast(far, reason), part, reason);
+            return interpolate(
+                &from_forecast(near, reason),
+                &from_forecast(far, reason),
+                part,
+                reason,
+            );
         }
         let far = from_forecast(far, PredictionBasis::Measured(far.pattern));
         let Some(typical) = self.typical() else { return far };
         let faded = 1.0 - (-(seconds - far_at) / MEASUREMENT_DECAY.as_secs_f64()).exp();
         // Report the typical bandwidth as the basis once the measurement's weight falls to 5 %.
-        let reason = if faded < 0.95 { PredictionBasis::Aging { age: lead_time } } else { PredictionBasis::Typical };
+        let reason = if faded < 0.95 {
+            PredictionBasis::Aging { age: lead_time }
+        } else {
+            PredictionBasis::Typical
+        };
         interpolate(&far, &from_typical(typical, reason), faded, reason)
     }
 
@@ -231,7 +240,12 @@ impl Pba {
                     && rate > prediction.bandwidth =>
             {
                 let high = prediction.high.max(rate);
-                Prediction { bandwidth: rate, high, reason: PredictionBasis::LowerBound, ..prediction }
+                Prediction {
+                    bandwidth: rate,
+                    high,
+                    reason: PredictionBasis::LowerBound,
+                    ..prediction
+                }
             }
             _ => prediction,
         }
@@ -261,7 +275,12 @@ fn from_typical(typical: TypicalBandwidth, reason: PredictionBasis) -> Predictio
 
 /// Interpolates linearly by the fraction `part`. Each bound is interpolated separately, which
 /// preserves their order.
-fn interpolate(from: &Prediction, to: &Prediction, part: f64, reason: PredictionBasis) -> Prediction {
+fn interpolate(
+    from: &Prediction,
+    to: &Prediction,
+    part: f64,
+    reason: PredictionBasis,
+) -> Prediction {
     let mix = |from: Bitrate, to: Bitrate| {
         Bitrate((from.0 as f64 * (1.0 - part) + to.0 as f64 * part).round() as u64)
     };

@@ -164,7 +164,9 @@ impl BlockHeader {
                 Ok(match kind {
                     3 => Self::Lz4 { len, payload_len, check },
                     4 => Self::Zstd { position: ZstdPosition::First, len, payload_len, check },
-                    _ => Self::Zstd { position: ZstdPosition::Continuation, len, payload_len, check },
+                    _ => {
+                        Self::Zstd { position: ZstdPosition::Continuation, len, payload_len, check }
+                    }
                 })
             }
             5 => Ok(Self::Copy { len, offset: reader.u64()? }),

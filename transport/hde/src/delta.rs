@@ -19,25 +19,25 @@
 //!               └ PageFinder, ChunkIndex of the cached pages         └ DeltaBase: the cached pages
 //! ```
 
-mod abridge;
-mod cut;
+mod chunking;
+mod dedup;
+mod dedup_decoder;
 mod index;
 mod once;
 mod pages;
 mod receiver;
-mod restore;
 mod sender;
 mod signature;
 
-pub use abridge::Deduplicator;
-pub use cut::Chunking;
+pub use chunking::Chunking;
+pub use dedup::Deduplicator;
+pub use dedup_decoder::DedupDecoder;
 pub use index::ChunkIndex;
 pub use once::{decode_once, encode_once};
 pub use pages::{PAGE_BYTES, PageFinder, StreamSegment};
 pub use receiver::{DeltaBase, DeltaError, DeltaReceiver};
-pub use restore::DedupDecoder;
 pub use sender::DeltaSender;
-pub use signature::{ChunkHasher, BaseSignature, SignatureBuilder, SignatureError};
+pub use signature::{BaseSignature, ChunkHasher, SignatureBuilder, SignatureError};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -6,7 +6,7 @@
 
 use std::sync::LazyLock;
 
-use crate::choice::{CODEC_COUNT, Codec, PRIORS, RAW};
+use crate::codec::{CODEC_COUNT, Codec, PRIORS, RAW};
 
 /// Estimated CPU cost and compression ratio of every codec.
 #[derive(Debug, Clone)]
@@ -139,7 +139,8 @@ impl KalmanFilter {
             let gain = cross[near] / variance;
             self.mean[near] += gain * innovation;
             for (other, value) in row.iter_mut().enumerate() {
-                *value += FORGETTING_RATE * (self.prior_covariance[near][other] - *value) - gain * cross[other];
+                *value += FORGETTING_RATE * (self.prior_covariance[near][other] - *value)
+                    - gain * cross[other];
             }
         }
         let noise = (innovation * innovation - cross[at]).clamp(NOISE_MIN, NOISE_MAX);

@@ -16,26 +16,26 @@
 //! [`delta::encode_once`] with built-in codec estimates.
 
 mod block;
-mod choice;
+mod codec;
+mod decoder;
 pub mod delta;
+mod encoder;
 mod estimate;
+mod inversion;
+mod job;
 pub mod limits;
 mod planner;
 mod probe;
-mod receiver;
-mod rivalry;
 mod rope;
-mod sender;
 pub mod telemetry;
-mod work;
 
 pub use block::{IntegrityMode, StreamError};
-pub use choice::Codec;
-pub use planner::{LinkEstimate, EncoderOptions};
-pub use receiver::{DecodedPiece, StreamDecoder};
+pub use codec::Codec;
+pub use decoder::{DecodedPiece, StreamDecoder};
+pub use encoder::{EncoderStats, Flush, PushError, StreamEncoder};
+pub use job::{EncodeJob, EncodedBlock};
+pub use planner::{EncoderOptions, LinkEstimate};
 pub use rope::Rope;
-pub use sender::{Flush, PushError, StreamEncoder, EncoderStats};
-pub use work::{EncodedBlock, EncodeJob};
 
 #[cfg(test)]
 mod tests;

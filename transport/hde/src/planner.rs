@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use crate::block::{BlockHeader, ZstdPosition};
-use crate::choice::{CODEC_COUNT, Codec, PRIORS};
+use crate::codec::{CODEC_COUNT, Codec, PRIORS};
 use crate::estimate::{CodecEstimate, CodecEstimator};
+use crate::inversion::InversionDetector;
 use crate::limits::{BLOCK_BYTES_MAX, COMPRESSOR_BYTES_MAX, QUEUE_BYTES_MAX, WINDOW_LOG_MAX};
-use crate::rivalry::InversionDetector;
 
 /// Current bandwidth and backlog of the link to the peer.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -66,7 +66,8 @@ pub(crate) struct StreamProgress {
 }
 
 /// Candidate block sizes. The smallest lets transmission start quickly on any link.
-pub(crate) const BLOCK_SIZES: [usize; 5] = [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
+pub(crate) const BLOCK_SIZES: [usize; 5] =
+    [32 << 10, 128 << 10, 256 << 10, 1 << 20, BLOCK_BYTES_MAX];
 /// Blocks smaller than this are too unrepresentative to update the estimates.
 const SAMPLE_BYTES_MIN: f64 = (16 << 10) as f64;
 /// Send queue limit as a fraction of the stream's transmission time so far, which keeps the queues
@@ -149,7 +150,14 @@ impl BlockPlanner {
 
     /// Estimates the seconds to deliver `ahead` bytes with codec `at` in blocks of `len`. The
     /// slowest of compression, transmission and decompression determines the result.
-    fn seconds(&self, at: usize, len: usize, ahead: f64, link: LinkEstimate, progress: StreamProgress) -> f64 {
+    fn seconds(
+        &self,
+        at: usize,
+        len: usize,
+        ahead: f64,
+        link: LinkEstimate,
+        progress: StreamProgress,
+    ) -> f64 {
         let codec = PRIORS[at].codec;
         let CodecEstimate { seconds_per_byte: compressing, ratio } = self.estimates.of(at);
         let decompressing = PRIORS[at].decompress_seconds_per_byte(ratio);
@@ -179,7 +187,8 @@ impl BlockPlanner {
 
         // Transmission and decompression start once the first block is compressed.
         let begin = (link.queued_bytes as f64 / bytes_per_s).max(tables + compressing * len);
-        let compressed = tables + margin * compressing * ahead + blocks + (sending + decompressing) * len;
+        let compressed =
+            tables + margin * compressing * ahead + blocks + (sending + decompressing) * len;
         let sent = begin + sending * ahead + lost + blocks + decompressing * len;
         let decompressed = begin + sending * len + decompressing * ahead;
         compressed.max(sent).max(decompressed)
@@ -187,13 +196,20 @@ impl BlockPlanner {
 
     /// Returns a second codec to compare on this block, if the link's backlog lasts twice as long
     /// as running both.
-    pub(crate) fn alternative(&self, plan: BlockPlan, link: LinkEstimate, content_bytes: u64) -> Option<Codec> {
+    pub(crate) fn alternative(
+        &self,
+        plan: BlockPlan,
+        link: LinkEstimate,
+        content_bytes: u64,
+    ) -> Option<Codec> {
         let alternative = self.inversion.alternative(plan.codec, content_bytes)?;
         let seconds_per_byte =
             |codec: Codec| Some(self.estimates.of(codec.index()?).seconds_per_byte);
-        let seconds = (seconds_per_byte(plan.codec)? + seconds_per_byte(alternative)?) * plan.len as f64;
+        let seconds =
+            (seconds_per_byte(plan.codec)? + seconds_per_byte(alternative)?) * plan.len as f64;
         let has_time = link.queued_bytes as f64 > 2.0 * seconds * link.bytes_per_s;
-        (self.options.fixed.is_none() && plan.len >= BLOCK_SIZES[2] && has_time).then_some(alternative)
+        (self.options.fixed.is_none() && plan.len >= BLOCK_SIZES[2] && has_time)
+            .then_some(alternative)
     }
 
     /// Records the compressed sizes of one block under the planned and the alternative codec.
@@ -269,9 +285,15 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn plan(planner: &BlockPlanner, mbit: f64, queued_bytes: usize, active_codec: Option<Codec>) -> Codec {
+    fn plan(
+        planner: &BlockPlanner,
+        mbit: f64,
+        queued_bytes: usize,
+        active_codec: Option<Codec>,
+    ) -> Codec {
         let link = LinkEstimate { bytes_per_s: mbit * 1e6 / 8.0, queued_bytes };
-        let progress = StreamProgress { content_bytes: 64 << 20, remaining_bytes: None, active_codec };
+        let progress =
+            StreamProgress { content_bytes: 64 << 20, remaining_bytes: None, active_codec };
         planner.plan(8 * MIB, InputComplete::No, link, progress).codec
     }
 
@@ -301,10 +323,19 @@ mod tests {
         let mut planner = BlockPlanner::new(EncoderOptions::default());
         let ratio = |planner: &BlockPlanner| planner.estimates.of(CODEC_COUNT - 1).ratio;
         let before = ratio(&planner);
-        let block = |position| BlockHeader::Zstd { position, len: BLOCK_SIZES[0], payload_len: 300, check: None };
+        let block = |position| BlockHeader::Zstd {
+            position,
+            len: BLOCK_SIZES[0],
+            payload_len: 300,
+            check: None,
+        };
         planner.handle(Codec::Zstd(3), block(ZstdPosition::First), Duration::from_micros(50));
         assert!((ratio(&planner) - before).abs() < f64::EPSILON);
-        planner.handle(Codec::Zstd(3), block(ZstdPosition::Continuation), Duration::from_micros(50));
+        planner.handle(
+            Codec::Zstd(3),
+            block(ZstdPosition::Continuation),
+            Duration::from_micros(50),
+        );
         assert!(ratio(&planner) < before / 5.0);
     }
 
@@ -313,13 +344,22 @@ mod tests {
         let stays = |first_len| {
             let mut planner = BlockPlanner::new(EncoderOptions::default());
             let (codec, cpu_time) = (Codec::Zstd(2), Duration::from_micros(500));
-            let block =
-                |position, len, payload_len| BlockHeader::Zstd { position, len, payload_len, check: None };
+            let block = |position, len, payload_len| BlockHeader::Zstd {
+                position,
+                len,
+                payload_len,
+                check: None,
+            };
             planner.handle(codec, block(ZstdPosition::First, BLOCK_SIZES[0], first_len), cpu_time);
-            (0..20).for_each(|_| planner.handle(codec, block(ZstdPosition::Continuation, MIB, 4_000), cpu_time));
+            (0..20).for_each(|_| {
+                planner.handle(codec, block(ZstdPosition::Continuation, MIB, 4_000), cpu_time)
+            });
             let link = LinkEstimate { bytes_per_s: 5e6 / 8.0, queued_bytes: 100_000 };
-            let progress =
-                StreamProgress { content_bytes: 3 << 20, remaining_bytes: None, active_codec: Some(codec) };
+            let progress = StreamProgress {
+                content_bytes: 3 << 20,
+                remaining_bytes: None,
+                active_codec: Some(codec),
+            };
             planner.plan(8 * MIB, InputComplete::No, link, progress).codec == codec
         };
         assert_eq!([200, 18_000].map(stays), [false, true]);
@@ -329,12 +369,24 @@ mod tests {
     fn large_tables_are_avoided_with_short_backlog() {
         let link = LinkEstimate { bytes_per_s: 50e6 / 8.0, queued_bytes: BLOCK_SIZES[0] };
         let compressor_bytes = |remaining_bytes| {
-            let progress = StreamProgress { content_bytes: BLOCK_SIZES[0] as u64, remaining_bytes, active_codec: None };
-            let plan = BlockPlanner::new(EncoderOptions::default()).plan(BLOCK_SIZES[0], InputComplete::Yes, link, progress);
+            let progress = StreamProgress {
+                content_bytes: BLOCK_SIZES[0] as u64,
+                remaining_bytes,
+                active_codec: None,
+            };
+            let plan = BlockPlanner::new(EncoderOptions::default()).plan(
+                BLOCK_SIZES[0],
+                InputComplete::Yes,
+                link,
+                progress,
+            );
             plan.codec.compressor_bytes()
         };
         assert!(compressor_bytes(None) <= 16 * MIB, "an open-ended stream needs full-size tables");
-        assert!(compressor_bytes(Some(BLOCK_SIZES[0] as u64)) > 16 * MIB, "a known short remainder needs only small tables");
+        assert!(
+            compressor_bytes(Some(BLOCK_SIZES[0] as u64)) > 16 * MIB,
+            "a known short remainder needs only small tables"
+        );
     }
 
     #[test]

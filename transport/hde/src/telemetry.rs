@@ -8,7 +8,7 @@
 mod model;
 mod range;
 
-use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
 use novacron_protocol::{Timestamp, VmId};
 
 use crate::limits::BATCH_VMS_MAX;
@@ -118,8 +118,9 @@ impl BatchDecoder {
     /// # Errors
     /// [`BatchError::OutOfSync`] after a lost message; other variants if the message is invalid.
     pub fn decode(&mut self, message: &[u8]) -> Result<SampleBatch, BatchError> {
-        let ([number, check @ ..], payload) =
-            message.split_first_chunk::<HEAD_BYTES>().ok_or(BatchError::Malformed("truncated header"))?;
+        let ([number, check @ ..], payload) = message
+            .split_first_chunk::<HEAD_BYTES>()
+            .ok_or(BatchError::Malformed("truncated header"))?;
         let expected = self.number.take();
         if *number == 0 {
             *self.state = BatchState::default();
@@ -138,7 +139,11 @@ impl BatchDecoder {
 
 impl BatchState {
     /// Encodes `next`, or decodes a batch if it is `None`, and updates the state to that batch.
-    fn code(&mut self, coder: &mut impl BitCoder, next: Option<&SampleBatch>) -> Result<(), BatchError> {
+    fn code(
+        &mut self,
+        coder: &mut impl BitCoder,
+        next: Option<&SampleBatch>,
+    ) -> Result<(), BatchError> {
         const MALFORMED: BatchError = BatchError::Malformed("value exceeds 64 bits");
         self.code_vms(coder, next)?;
         let before = self.at.value;
@@ -163,9 +168,14 @@ impl BatchState {
     }
 
     /// Encodes or decodes changes to the set of VMs. New VMs start with all values at zero.
-    fn code_vms(&mut self, coder: &mut impl BitCoder, next: Option<&SampleBatch>) -> Result<(), BatchError> {
+    fn code_vms(
+        &mut self,
+        coder: &mut impl BitCoder,
+        next: Option<&SampleBatch>,
+    ) -> Result<(), BatchError> {
         let has = |id: VmId| {
-            let found = |batch: &SampleBatch| batch.vms.binary_search_by_key(&id, |vm| vm.vm).is_ok();
+            let found =
+                |batch: &SampleBatch| batch.vms.binary_search_by_key(&id, |vm| vm.vm).is_ok();
             next.is_some_and(found)
         };
         let same = next.is_some_and(|batch| {
@@ -264,9 +274,7 @@ fn vm_sample(vm: &VmRow) -> Result<VmSample, BatchError> {
     let [cpu, memory, read, write, rx, tx] = vm.row.map(|number| number.value);
     Ok(VmSample {
         vm: vm.id,
-        cpu_milli: cpu
-            .try_into()
-            .map_err(|_| BatchError::Malformed("value out of range"))?,
+        cpu_milli: cpu.try_into().map_err(|_| BatchError::Malformed("value out of range"))?,
         memory_bytes: memory,
         disk_read_bytes_per_s: read,
         disk_write_bytes_per_s: write,

@@ -8,13 +8,21 @@ use proptest::prelude::*;
 use crate::block::{StreamError, VERSION};
 use crate::delta::tests::noise;
 use crate::limits::{BLOCK_BYTES_MAX, PENDING_BYTES_MAX, RECEIVER_BYTES_MAX};
-use crate::{IntegrityMode, Codec, LinkEstimate, EncoderOptions, DecodedPiece, PushError, StreamDecoder, StreamEncoder};
+use crate::{
+    Codec, DecodedPiece, EncoderOptions, IntegrityMode, LinkEstimate, PushError, StreamDecoder,
+    StreamEncoder,
+};
 
 fn link(bytes_per_s: f64) -> LinkEstimate {
     LinkEstimate { bytes_per_s, queued_bytes: 0 }
 }
 
-fn encode(content: &Bytes, checks: IntegrityMode, options: EncoderOptions, link: LinkEstimate) -> Bytes {
+fn encode(
+    content: &Bytes,
+    checks: IntegrityMode,
+    options: EncoderOptions,
+    link: LinkEstimate,
+) -> Bytes {
     let mut sender = StreamEncoder::new(checks, options);
     let mut out = BytesMut::from(&sender.preamble()[..]);
     let mut rest = content.clone();
@@ -95,7 +103,8 @@ fn a_slow_link_gets_fewer_bytes_than_a_fast_one() {
     }
     let content = Bytes::from(content);
     let queued = |bytes_per_s: f64, queued_bytes| LinkEstimate { bytes_per_s, queued_bytes };
-    let slow = encode(&content, IntegrityMode::ByDigest, EncoderOptions::default(), queued(2e5, 100_000));
+    let slow =
+        encode(&content, IntegrityMode::ByDigest, EncoderOptions::default(), queued(2e5, 100_000));
     let fast = encode(&content, IntegrityMode::ByDigest, EncoderOptions::default(), queued(5e9, 0));
     assert!(slow.len() * 10 < fast.len() * 9, "{} {}", slow.len(), fast.len());
 }
@@ -131,8 +140,10 @@ fn compression_pauses_when_send_queue_is_full() {
 fn compressor_memory_stays_within_declared_size() {
     let content = mixed(5 << 20).slice(..BLOCK_BYTES_MAX);
     for codec in Codec::all() {
-        let mut sender =
-            StreamEncoder::new(IntegrityMode::ByDigest, EncoderOptions { fixed: Some(codec), ..EncoderOptions::default() });
+        let mut sender = StreamEncoder::new(
+            IntegrityMode::ByDigest,
+            EncoderOptions { fixed: Some(codec), ..EncoderOptions::default() },
+        );
         sender.push(content.clone()).unwrap();
         sender.finish();
         let mut peak = 0;
@@ -177,8 +188,12 @@ fn block_one_byte_longer_than_declared_is_rejected() {
 
 #[test]
 fn content_over_limit_is_rejected() {
-    let stream =
-        encode(&Bytes::from(vec![0; 1 << 20]), IntegrityMode::ByDigest, EncoderOptions::default(), link(1e6));
+    let stream = encode(
+        &Bytes::from(vec![0; 1 << 20]),
+        IntegrityMode::ByDigest,
+        EncoderOptions::default(),
+        link(1e6),
+    );
     assert_eq!(
         decode(&stream, 1000, (1 << 20) - 1),
         Err(StreamError::TooLong { max: (1 << 20) - 1 })
@@ -206,7 +221,8 @@ fn decoder_memory_is_bounded() {
 
 #[test]
 fn truncated_stream_and_trailing_data_are_rejected() {
-    let stream = encode(&mixed(100_000), IntegrityMode::ByDigest, EncoderOptions::default(), link(1e6));
+    let stream =
+        encode(&mixed(100_000), IntegrityMode::ByDigest, EncoderOptions::default(), link(1e6));
     for len in [0, 1, 5, stream.len() - 1] {
         assert_eq!(
             decode(&stream.slice(..len), 100, 1 << 30),

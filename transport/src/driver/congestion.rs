@@ -117,8 +117,8 @@ impl PathCongestion {
         let budget = state.acp.send_budget(self.since(now));
         // Each ACK frees only a few packets of window. Wait for a full burst, unless no data is in
         // flight to free more.
-        let waits =
-            budget < burst_min(&state.acp) && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
+        let waits = budget < burst_min(&state.acp)
+            && state.acp.window_available_bytes() < state.acp.cwnd_bytes();
         let budget = if waits { 0 } else { budget };
         state.in_overdraft = false;
         if budget > 0 {
@@ -246,7 +246,8 @@ impl Controller for AcpController {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost: u64) {
-        let persistence = if persistent { LossSeverity::Persistent } else { LossSeverity::Transient };
+        let persistence =
+            if persistent { LossSeverity::Persistent } else { LossSeverity::Transient };
         let (now, sent) = (self.path.since(now), self.path.since(sent));
         self.path.lock().acp.handle_lost(now, sent, lost, persistence);
     }

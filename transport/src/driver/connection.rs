@@ -1,7 +1,13 @@
 //! A QUIC connection's shared state, its waiters and the task that drives it.
 
+pub(crate) mod delayed_ack;
+mod fallback;
+pub(crate) mod forecast;
+pub(crate) mod goodput;
 mod handle;
-mod way;
+pub(crate) mod stream;
+pub(crate) mod timestamp;
+pub(crate) mod transmit;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -17,24 +23,23 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use novacron_transport_core::fallback::Fallback;
 use novacron_transport_core::hedge::Hedge;
-use novacron_transport_core::silence::OutageProbe;
+use novacron_transport_core::outage::OutageProbe;
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, EndpointEvent, Event, StreamEvent, Transmit};
 use tokio::runtime;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
-use super::clock;
 use super::congestion::PathCongestion;
+use super::connection::delayed_ack::DelayedAck;
+use super::connection::forecast::PathForecast;
+use super::connection::goodput::Goodput;
+use super::connection::transmit::{TransmitOutcome, UnsentData, register_waker};
 use super::endpoint::{self, PacketTransport};
-use super::forecast::PathForecast;
-use super::goodput::Goodput;
-use super::inbound::{RecvBuffers, ReadOutcome};
-use super::lull::DelayedAck;
-use super::outgoing::{OfferOutcome, SendQueues};
+use super::recv_buffers::{ReadOutcome, RecvBuffers};
+use super::send_queues::{OfferOutcome, SendQueues};
 use super::tunnel::Tunnel;
-use super::tunnels::TunnelConnector;
-use super::turn::{TransmitOutcome, UnsentData, register_waker};
+use super::tunnel_listener::TunnelConnector;
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
@@ -88,7 +93,7 @@ pub(super) struct ConnectionState {
     pub(super) copies_queued: bool,
     /// Received datagrams, except timestamps.
     datagrams: VecDeque<Bytes>,
-    pub(super) clock: clock::TimestampSender,
+    pub(super) clock: timestamp::TimestampSender,
     /// Packets of the current burst. `blocked_transmit` describes them if the socket was full.
     pub(super) burst: Vec<u8>,
     pub(super) blocked_transmit: Option<Transmit>,
@@ -203,7 +208,11 @@ impl ConnectionShared {
 
     /// Sends newly written data: immediately if it fills a burst or has the latency-critical lease
     /// class, otherwise coalesced.
-    pub(super) fn transmit_written(&self, state: MutexGuard<'_, ConnectionState>, class: Option<TrafficClass>) {
+    pub(super) fn transmit_written(
+        &self,
+        state: MutexGuard<'_, ConnectionState>,
+        class: Option<TrafficClass>,
+    ) {
         if state.waiting_bytes() < COALESCE_BYTES_MAX && class != Some(TrafficClass::Lease) {
             self.transmit_soon(state);
         } else {
@@ -223,7 +232,11 @@ impl ConnectionShared {
     }
 
     /// Sends on the caller's thread, and wakes the driver only if work remains.
-    pub(super) fn transmit_now(&self, mut state: MutexGuard<'_, ConnectionState>, bursts_max: usize) {
+    pub(super) fn transmit_now(
+        &self,
+        mut state: MutexGuard<'_, ConnectionState>,
+        bursts_max: usize,
+    ) {
         let now = Instant::now();
         let progress = state.transmit(now, &self.endpoint.router, bursts_max);
         state.dispatch(now, &self.notifiers);
@@ -279,7 +292,11 @@ impl ConnectionShared {
     }
 
     /// Runs one iteration of the driver. Returns `Pending` when idle.
-    fn turn(self: &Arc<Self>, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<TurnOutcome> {
+    fn turn(
+        self: &Arc<Self>,
+        context: &mut Context<'_>,
+        mut timer: Pin<&mut Sleep>,
+    ) -> Poll<TurnOutcome> {
         let router = &self.endpoint.router;
         loop {
             let mut state = self.lock();
@@ -410,7 +427,7 @@ impl ConnectionState {
             hedge: Hedge::new(Duration::ZERO),
             copies_queued: false,
             datagrams: VecDeque::new(),
-            clock: clock::TimestampSender::default(),
+            clock: timestamp::TimestampSender::default(),
             burst: Vec::new(),
             blocked_transmit: None,
             inbound: RecvBuffers::new(0),
@@ -502,7 +519,7 @@ impl ConnectionState {
     pub(super) fn handle_event(&mut self, event: quinn_proto::ConnectionEvent) {
         self.quic.handle_event(event);
         while let Some(datagram) = self.quic.datagrams().recv() {
-            if let Some(clock) = clock::parse(&datagram) {
+            if let Some(clock) = timestamp::parse(&datagram) {
                 self.path.handle_clock(clock);
                 continue;
             }
@@ -516,7 +533,9 @@ impl ConnectionState {
     fn dispatch_stream(&mut self, event: StreamEvent, notifiers: &ConnectionNotifiers) {
         match event {
             StreamEvent::Opened { dir } => notifiers.opened[dir as usize].notify_waiters(),
-            StreamEvent::Available { dir } => notifiers.stream_credit[dir as usize].notify_waiters(),
+            StreamEvent::Available { dir } => {
+                notifiers.stream_credit[dir as usize].notify_waiters()
+            }
             StreamEvent::Readable { id } => {
                 if self.inbound.handle_readable(&mut self.quic, id)
                     && let Some(driver) = &self.driver

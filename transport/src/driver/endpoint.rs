@@ -16,9 +16,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
 use super::connection::{self, Connecting, QuicConnection};
-use super::socket::{RecvBatch, OffloadSocket, ecn};
-use super::tunnels::{self, TunnelConnector, DialPurpose};
-use super::ways::{PacketSink as _, PacketRouter};
+use super::router::{PacketRouter, PacketSink as _};
+use super::socket::{OffloadSocket, RecvBatch, ecn};
+use super::tunnel_listener::{self, DialPurpose, TunnelConnector};
 
 pub(super) use novacron_transport_core::fallback::PacketTransport;
 
@@ -155,7 +155,7 @@ impl QuicEndpoint {
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
-        tokio::spawn(tunnels::accept(Arc::clone(&self.0.shared), listener, tls));
+        tokio::spawn(tunnel_listener::accept(Arc::clone(&self.0.shared), listener, tls));
         Ok(())
     }
 
@@ -376,7 +376,8 @@ impl EndpointShared {
             let mut run = BytesMut::from(bytes);
             while !run.is_empty() {
                 let packet = run.split_to(meta.stride.min(run.len()));
-                let from = PacketOrigin { addr: meta.addr, to: meta.dst_ip, ecn: meta.ecn.map(ecn) };
+                let from =
+                    PacketOrigin { addr: meta.addr, to: meta.dst_ip, ecn: meta.ecn.map(ecn) };
                 events.extend(self.route_packet(&mut state, now, from, packet));
             }
         }
@@ -384,7 +385,12 @@ impl EndpointShared {
     }
 
     /// Hands packets that came through a tunnel to their connection.
-    pub(super) fn route_all(&self, transport: PacketTransport, addr: SocketAddr, packets: Vec<BytesMut>) {
+    pub(super) fn route_all(
+        &self,
+        transport: PacketTransport,
+        addr: SocketAddr,
+        packets: Vec<BytesMut>,
+    ) {
         let now = Instant::now();
         // A peer opens the fast path only after it has received our UDP packets.
         let udp_may_be_blocked =
@@ -440,7 +446,11 @@ struct PacketOrigin {
 type RoutedEvents = Vec<(ConnectionHandle, ConnectionEvent)>;
 
 /// Delivers events to their connections, batching consecutive events of one connection.
-fn deliver(state: MutexGuard<'_, EndpointState>, transport: PacketTransport, events: &mut RoutedEvents) {
+fn deliver(
+    state: MutexGuard<'_, EndpointState>,
+    transport: PacketTransport,
+    events: &mut RoutedEvents,
+) {
     let runs: Vec<_> = events
         .chunk_by(|left, right| left.0 == right.0)
         .map(|run| (state.connections.get(&run[0].0).cloned(), run.len()))
@@ -491,8 +501,8 @@ fn mapped(addr: SocketAddr) -> SocketAddr {
 mod tests {
     use super::super::tunnel::{Tunnel, TunnelMode};
     use super::*;
+    use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
     use crate::quic::{self, DialConfig};
-    use crate::tls::{self, ServerVerifier, ExpectedServer};
 
     #[tokio::test]
     async fn receive_loop_drops_no_packets_when_it_yields() {
@@ -515,10 +525,12 @@ mod tests {
     #[tokio::test]
     async fn connection_times_out_while_its_tunnel_is_full() {
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
-        let endpoint = QuicEndpoint::new(EndpointConfig::default(), None, quic::socket(any).unwrap());
+        let endpoint =
+            QuicEndpoint::new(EndpointConfig::default(), None, quic::socket(any).unwrap());
         let endpoint = endpoint.unwrap();
         // Simulate the TCP connection to a peer that lost power.
-        let (addr, tunnel) = (([127, 0, 0, 1], 9).into(), Arc::new(Tunnel::new(any, TunnelMode::Tls)));
+        let (addr, tunnel) =
+            (([127, 0, 0, 1], 9).into(), Arc::new(Tunnel::new(any, TunnelMode::Tls)));
         tunnel.try_send(&[0; 128 << 10], 1_200).unwrap();
         endpoint.0.shared.router.add_tunnel(addr, tunnel);
         let cluster = "00000001-0000-7000-8000-000000000000".parse().unwrap();

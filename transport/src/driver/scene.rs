@@ -21,14 +21,14 @@ use quinn_proto::{ConnectionHandle, DatagramEvent, Transmit};
 
 use super::connection::{ConnectionNotifiers, ConnectionState};
 use super::endpoint::PacketTransport;
-use super::inbound::{RecvEnd as StreamEnd, ReadOutcome};
-use super::outgoing::OfferOutcome;
+use super::recv_buffers::{ReadOutcome, RecvEnd as StreamEnd};
+use super::router::PacketSink;
+use super::send_queues::OfferOutcome;
 use super::socket::SEGMENTS_MAX;
 use super::tunnel::{Tunnel, TunnelMode};
-use super::tunnels::{TunnelConnector, DialPurpose};
-use super::ways::PacketSink;
+use super::tunnel_listener::{DialPurpose, TunnelConnector};
+use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::quic::{self, DialConfig};
-use crate::tls::{self, ServerVerifier, ExpectedServer};
 use crate::{ClusterAuthority, Identity, IdentityStore, KeyRequest};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -188,7 +188,8 @@ impl Harness {
         let check = ServerVerifier::new(ExpectedServer::AnyMember(Arc::clone(&own)));
         let tls = tls::session_client(&own, check);
         let purpose = DialPurpose::General;
-        let config = quic::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
+        let config =
+            quic::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
         let dialled = dialling.endpoint.connect(now, config, SERVER_ADDR, "novacron");
         let (handle, connection) = dialled.unwrap();
         let dialler = TunnelConnector::new(SERVER_ADDR, tls, purpose);
@@ -356,7 +357,14 @@ impl SimNetwork {
         next(&self.udp).into_iter().chain(tcp).min()
     }
 
-    fn send(&mut self, now: Instant, from: usize, transport: PacketTransport, transmit: &Transmit, bytes: &[u8]) {
+    fn send(
+        &mut self,
+        now: Instant,
+        from: usize,
+        transport: PacketTransport,
+        transmit: &Transmit,
+        bytes: &[u8],
+    ) {
         let since = self.since(now);
         let seen = match (from, transport) {
             (CLIENT, PacketTransport::Udp) => self.dialler,
@@ -470,7 +478,9 @@ impl SimPeer {
                     }
                     FallbackAction::GoDirect => network.tunnel = None,
                     FallbackAction::Probe => {}
-                    FallbackAction::OpenFastPath => panic!("these sessions never use the fast path"),
+                    FallbackAction::OpenFastPath => {
+                        panic!("these sessions never use the fast path")
+                    }
                 }
             }
             state.transmit(now, &socket, usize::MAX);
@@ -508,7 +518,9 @@ impl SimPeer {
         let Some((_, state)) = &mut self.connection else { return };
         for writer in &mut self.writers {
             match writer.mode {
-                WriterMode::Saturate => while writer.put(state, now, CHUNK_BYTES, None) == OfferOutcome::Queued {},
+                WriterMode::Saturate => {
+                    while writer.put(state, now, CHUNK_BYTES, None) == OfferOutcome::Queued {}
+                }
                 WriterMode::Finish => {
                     state.finish(writer.id);
                     writer.mode = WriterMode::Done;

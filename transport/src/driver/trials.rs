@@ -16,7 +16,7 @@ use novacron_protocol::{Bitrate, ByteCount};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
-use super::scene::{SERVER, CLIENT, SimPeer, IDLE, Harness, WriterMode};
+use super::scene::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
 
 const SEEDS: u64 = 40;
 /// Time within which both peers must make progress after a fault ends.
@@ -114,8 +114,13 @@ fn run(seed: u64) {
     let path = path(&mut random);
     trace(&path);
     let mut harness = Harness::new(&path, random.next_u64());
-    const CLASSES: [TrafficClass; 5] =
-        [TrafficClass::Command, TrafficClass::Event, TrafficClass::Telemetry, TrafficClass::Migration, TrafficClass::Bulk];
+    const CLASSES: [TrafficClass; 5] = [
+        TrafficClass::Command,
+        TrafficClass::Event,
+        TrafficClass::Telemetry,
+        TrafficClass::Migration,
+        TrafficClass::Bulk,
+    ];
     for end in [CLIENT, SERVER] {
         for _ in 0..random.random_range(1..4) {
             harness.write(end, CLASSES[random.random_range(0..CLASSES.len())]);
@@ -140,7 +145,8 @@ fn run(seed: u64) {
     for writer in harness.ends.iter_mut().flat_map(|end| &mut end.writers) {
         writer.mode = WriterMode::Finish;
     }
-    let left = ByteCount(harness.held_bytes()) / Bitrate(path.rate.mean().expect("the link has a rate"));
+    let left =
+        ByteCount(harness.held_bytes()) / Bitrate(path.rate.mean().expect("the link has a rate"));
     harness.run_until(RECOVERY_MAX + left * 2, |harness| {
         let written = harness.ends.iter().map(|end| end.writers.len()).sum::<usize>();
         let readers = harness.ends.iter().flat_map(|end| end.readers.values());

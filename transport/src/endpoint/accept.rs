@@ -14,17 +14,17 @@ use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::roster::{SessionLimiter, sessions_max};
+use super::session_limit::{SessionLimiter, sessions_max};
 use super::{EndpointContext, IncomingPeer, RejectedPeer, hello};
-use crate::certificate::PeerCertificate;
 use crate::close::CloseReason;
 use crate::driver::{self, SendStream};
 use crate::join::JoinExchange;
+use crate::pki::certificate::PeerCertificate;
 use crate::quic::raise_limits;
 use crate::session::connection::PeerConnection;
 use crate::session::reader::FrameReader;
 use crate::session::writer::{FrameWriter, framed};
-use crate::session::{SessionParams, SessionError};
+use crate::session::{SessionError, SessionParams};
 
 /// Maximum concurrent handshakes. Further clients are refused and retry.
 const HANDSHAKES_MAX: usize = 512;
@@ -109,7 +109,8 @@ impl Acceptor {
                 self.limiter.register(theirs.peer, &connection, sessions_max(own, theirs.peer));
                 let identity = Arc::clone(&self.core.identity);
                 let revoked = Arc::clone(&self.core.revoked);
-                let params = SessionParams { connection, version, theirs, identity, presented, revoked };
+                let params =
+                    SessionParams { connection, version, theirs, identity, presented, revoked };
                 Ok(IncomingPeer::Session(self.core.start_session(params)))
             }
             _ => Err(connection.protocol_violation("unknown ALPN protocol")),
@@ -125,10 +126,15 @@ impl Acceptor {
         let opened = connection.quic.accept_bi(TrafficClass::Command).await;
         let (send, recv) = opened.map_err(|error| connection.session_error(error))?;
         let mut reader = FrameReader::new(recv, HELLO_BYTES_MAX);
-        let frame = reader.expect_frame().await.map_err(|failure| connection.protocol_violation(failure))?;
-        let fixed = hello::decode_fixed_fields(&frame).map_err(|error| connection.protocol_violation(error))?;
+        let frame = reader
+            .expect_frame()
+            .await
+            .map_err(|failure| connection.protocol_violation(failure))?;
+        let fixed = hello::decode_fixed_fields(&frame)
+            .map_err(|error| connection.protocol_violation(error))?;
         let ours = (self.core.options.versions, self.core.identity.current().cluster());
-        let negotiated = hello::negotiate(fixed, ours, || self.core.revoked.borrow().covers(theirs));
+        let negotiated =
+            hello::negotiate(fixed, ours, || self.core.revoked.borrow().covers(theirs));
         let response = match &negotiated {
             Ok(version) => HelloResponse::Welcome {
                 version: *version,

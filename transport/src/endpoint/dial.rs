@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::version::Version;
 use novacron_protocol::wire::TrafficClass;
-use novacron_protocol::wire::hello::{Hello, HelloResponse, HelloRejection, Peer};
+use novacron_protocol::wire::hello::{Hello, HelloRejection, HelloResponse, Peer};
 use quinn::ConnectionError;
 use tokio::net::TcpStream;
 
 use super::accept::peer_certificate;
 use super::{ConnectError, EndpointContext};
-use crate::certificate::CertificateError;
 use crate::close::CloseReason;
 use crate::driver::DialPurpose;
+use crate::pki::certificate::CertificateError;
+use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
 use crate::quic::{self, DialConfig};
 use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
 use crate::session::writer::{FrameWriter, framed};
-use crate::session::{SessionParams, Session, SessionError};
-use crate::tls::{self, ServerVerifier, ExpectedServer};
+use crate::session::{Session, SessionError, SessionParams};
 use crate::{Identity, driver};
 
 /// Placeholder TLS server name. Peers are identified by the URI in their certificate.
@@ -113,7 +113,10 @@ pub(crate) async fn connect(
 }
 
 /// Sends the first request on a new connection (hello or join) and reads the response frame.
-pub(crate) async fn first_request(quic: &driver::QuicConnection, request: Bytes) -> Result<Bytes, ReadFailure> {
+pub(crate) async fn first_request(
+    quic: &driver::QuicConnection,
+    request: Bytes,
+) -> Result<Bytes, ReadFailure> {
     let (send, recv) = quic.open_bi(TrafficClass::Command).await.map_err(ReadFailure::Lost)?;
     // If the write fails, the read reports the cause.
     let _ = FrameWriter::new(send).write_last(request).await;
@@ -139,10 +142,11 @@ async fn exchange_hello(
         ConnectError::Violation { addr, detail }
     };
     let frame = framed(None, &hello).map_err(|error| violation(&error))?;
-    let response = first_request(&connection.quic, frame).await.map_err(|failure| match failure {
-        ReadFailure::Lost(error) => hello_error(connection, addr, &error),
-        failure => violation(&failure),
-    })?;
+    let response =
+        first_request(&connection.quic, frame).await.map_err(|failure| match failure {
+            ReadFailure::Lost(error) => hello_error(connection, addr, &error),
+            failure => violation(&failure),
+        })?;
     match codec::decode(&response, HELLO_BYTES_MAX).map_err(|error| violation(&error))? {
         HelloResponse::Welcome { version, software } => {
             let offered = core.options.versions;
@@ -161,7 +165,11 @@ async fn exchange_hello(
 
 /// Classifies a connection failure while awaiting the hello response. In TLS 1.3, a rejected client
 /// certificate surfaces at this point.
-fn hello_error(connection: &PeerConnection, addr: SocketAddr, error: &ConnectionError) -> ConnectError {
+fn hello_error(
+    connection: &PeerConnection,
+    addr: SocketAddr,
+    error: &ConnectionError,
+) -> ConnectError {
     if let ConnectionError::ConnectionClosed(close) = error
         && is_certificate_alert(close.error_code.into())
     {

@@ -1,7 +1,7 @@
 //! The hello exchange: checks revocation and the cluster ID, and negotiates the protocol version.
 
 use novacron_protocol::ClusterId;
-use novacron_protocol::codec::{self, CodecError};
+use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::limits::HELLO_BYTES_MAX;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::wire::hello::HelloRejection;

@@ -65,7 +65,10 @@ impl Inbox {
 
     /// Returns the next message of the most urgent class in `wanted`. Queued messages are still
     /// delivered after the peer closes, but not after a local close.
-    pub(crate) async fn recv(&self, wanted: &[TrafficClass]) -> Result<(TrafficClass, Bytes), SessionError> {
+    pub(crate) async fn recv(
+        &self,
+        wanted: &[TrafficClass],
+    ) -> Result<(TrafficClass, Bytes), SessionError> {
         loop {
             let mut arrived = std::pin::pin!(self.arrived.notified());
             arrived.as_mut().enable();

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use novacron_protocol::frame::HEADER_BYTES;
+use novacron_protocol::encoding::frame::HEADER_BYTES;
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::class::QueuePolicy;
 use novacron_transport_core::header::StreamHeader;
@@ -75,7 +75,8 @@ impl Outbox {
     pub(crate) async fn send(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
         let free = async {
-            let capacity = Arc::clone(&queue.capacity).acquire_many_owned(bytes_of(&frame)).await.ok()?;
+            let capacity =
+                Arc::clone(&queue.capacity).acquire_many_owned(bytes_of(&frame)).await.ok()?;
             Some((capacity, queue.frames_tx.reserve().await.ok()?))
         };
         let (capacity, slot) = tokio::select! {
@@ -106,12 +107,15 @@ impl Outbox {
             return Ok(());
         }
         let full = SessionError::QueueFull(class);
-        let Ok(capacity) = Arc::clone(&queue.capacity).try_acquire_many_owned(bytes_of(&frame)) else {
+        let Ok(capacity) = Arc::clone(&queue.capacity).try_acquire_many_owned(bytes_of(&frame))
+        else {
             return Err(full);
         };
-        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }).map_err(|refused| match refused {
-            mpsc::error::TrySendError::Full(_) => full,
-            mpsc::error::TrySendError::Closed(_) => self.connection.ended().unwrap_or(full),
+        queue.frames_tx.try_send(QueuedFrame { frame, capacity, due }).map_err(|refused| {
+            match refused {
+                mpsc::error::TrySendError::Full(_) => full,
+                mpsc::error::TrySendError::Closed(_) => self.connection.ended().unwrap_or(full),
+            }
         })?;
         sender.waiting += 1;
         Ok(())
@@ -147,7 +151,8 @@ impl ClassSender {
         let Some(stream) = state.stream.as_mut().filter(|_| state.waiting == 0) else {
             return Ok(false);
         };
-        let written = stream.writer.try_write(frame, due).map_err(|error| self.session_error(error))?;
+        let written =
+            stream.writer.try_write(frame, due).map_err(|error| self.session_error(error))?;
         if written {
             self.handle_written(stream, frame);
         }
@@ -200,9 +205,9 @@ impl ClassSender {
     fn session_error(&self, error: WriteError) -> SessionError {
         match error {
             WriteError::ConnectionLost(error) => self.connection.session_error(error),
-            WriteError::Stopped => {
-                self.connection.protocol_violation(format_args!("the peer stopped the {} stream", self.class))
-            }
+            WriteError::Stopped => self
+                .connection
+                .protocol_violation(format_args!("the peer stopped the {} stream", self.class)),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use novacron_protocol::frame::{FrameDecoder, FrameTooLong};
+use novacron_protocol::encoding::frame::{FrameDecoder, FrameTooLong};
 use quinn::ConnectionError;
 
 use crate::driver::{ReadError, RecvStream};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallRequest;
@@ -13,12 +13,12 @@ use novacron_transport_core::header::StreamHeader;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::connection::PeerConnection;
-use super::copies::HedgeMerger;
+use super::credentials::PeerCredentials;
+use super::hedge::HedgeMerger;
 use super::inbox::Inbox;
 use super::reader::{FrameReader, ReadFailure, first_byte};
-use super::standing::PeerCredentials;
-use crate::call::IncomingCall;
 use crate::driver::{RecvStream, SendStream};
+use crate::session::call::IncomingCall;
 
 /// Maximum request size, determined by a forwarded Raft proposal.
 const REQUEST_BYTES_MAX: usize = COMMAND_BYTES_MAX + HELLO_BYTES_MAX;
@@ -73,7 +73,9 @@ impl SessionReceiver {
             Ok(StreamHeader::Messages(class)) => self.messages(class, stream).await,
             Ok(StreamHeader::CertificateUpdate) => self.certificate_update(stream).await,
             Ok(StreamHeader::Call(_)) | Err(_) => {
-                self.connection.protocol_violation(format_args!("unidirectional stream of unknown kind {byte:#04x}"));
+                self.connection.protocol_violation(format_args!(
+                    "unidirectional stream of unknown kind {byte:#04x}"
+                ));
             }
         }
     }
@@ -110,7 +112,9 @@ impl SessionReceiver {
             Err(failure) => return self.failed(&failure, "certificate update"),
         };
         let taken = update.map_err(|error| error.to_string()).and_then(|update| {
-            self.credentials.apply_update(&self.connection, &update).map_err(|error| error.to_string())
+            self.credentials
+                .apply_update(&self.connection, &update)
+                .map_err(|error| error.to_string())
         });
         if let Err(problem) = taken {
             self.connection.protocol_violation(format_args!("certificate update: {problem}"));
@@ -121,7 +125,9 @@ impl SessionReceiver {
         let read = async {
             let byte = first_byte(&mut recv).await?;
             let Ok(StreamHeader::Call(class)) = StreamHeader::from_byte(byte) else {
-                self.connection.protocol_violation(format_args!("bidirectional stream of unknown kind {byte:#04x}"));
+                self.connection.protocol_violation(format_args!(
+                    "bidirectional stream of unknown kind {byte:#04x}"
+                ));
                 return None;
             };
             let mut reader = FrameReader::new(recv, REQUEST_BYTES_MAX);

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use bincode::Encode;
 use bytes::{Bytes, BytesMut};
-use novacron_protocol::codec;
-use novacron_protocol::frame::{HEADER_BYTES, put_frame};
+use novacron_protocol::encoding::codec;
+use novacron_protocol::encoding::frame::{HEADER_BYTES, put_frame};
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 
 use super::SessionError;

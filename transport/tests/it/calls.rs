@@ -54,7 +54,9 @@ async fn concurrent_calls_get_their_own_responses() {
     tokio::spawn(async move {
         while let Ok(call) = server.accept_call().await {
             tokio::spawn(async move {
-                let CallRequest::DeltaBlob { signature, .. } = call.request().clone() else { panic!() };
+                let CallRequest::DeltaBlob { signature, .. } = call.request().clone() else {
+                    panic!()
+                };
                 call.respond(&CallResponse::Console(signature)).await.unwrap();
             });
         }
@@ -129,7 +131,8 @@ async fn response_may_precede_end_of_request_body() {
     tokio::spawn(async move { server.accept_call().await.unwrap().respond(&reply).await });
     let request = any_request();
     let endless = tokio::io::repeat(1).take(64 << 20);
-    let asked = pair.host.call_with_body(TrafficClass::Bulk, &request, endless, Duration::from_secs(20));
+    let asked =
+        pair.host.call_with_body(TrafficClass::Bulk, &request, endless, Duration::from_secs(20));
     assert_eq!(soon(asked).await.unwrap().0, rejection);
 }
 

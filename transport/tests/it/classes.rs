@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::CallResponse;
@@ -60,7 +60,8 @@ async fn a_stalled_bulk_reader_never_blocks_a_command() {
             call.respond(&CallResponse::Done).await.unwrap();
         };
         let (answer, ()) =
-            soon(async { tokio::join!(pair.member.call(TrafficClass::Command, &asked), answered) }).await;
+            soon(async { tokio::join!(pair.member.call(TrafficClass::Command, &asked), answered) })
+                .await;
         assert_eq!(answer.unwrap().0, CallResponse::Done);
     }
     let stalled_at = sent.load(Ordering::Relaxed);
@@ -160,11 +161,15 @@ async fn full_queue_is_reported_and_recovers() {
 #[tokio::test]
 async fn oversized_message_is_rejected_without_closing_session() {
     let pair = SessionPair::new().await;
-    let refused = pair.host.send(TrafficClass::Command, &vec![0_u8; FRAME_BYTES_MAX]).await.unwrap_err();
+    let refused =
+        pair.host.send(TrafficClass::Command, &vec![0_u8; FRAME_BYTES_MAX]).await.unwrap_err();
     assert!(matches!(refused, SessionError::TooLong(_)), "{refused}");
     let largest = vec![0_u8; FRAME_BYTES_MAX - 5];
     pair.host.send(TrafficClass::Command, &largest).await.unwrap();
-    assert_eq!(decode(&soon(pair.member.recv_class(TrafficClass::Command)).await.unwrap()), largest);
+    assert_eq!(
+        decode(&soon(pair.member.recv_class(TrafficClass::Command)).await.unwrap()),
+        largest
+    );
 }
 
 #[tokio::test]
@@ -175,7 +180,9 @@ async fn messages_received_before_close_are_delivered() {
     soon(pair.member.recv()).await.unwrap();
     // The call is a barrier: the second message has arrived by the time it returns.
     let member = pair.member.clone();
-    tokio::spawn(async move { member.accept_call().await.unwrap().respond(&CallResponse::Done).await });
+    tokio::spawn(
+        async move { member.accept_call().await.unwrap().respond(&CallResponse::Done).await },
+    );
     soon(pair.host.call(TrafficClass::Bulk, &any_request())).await.unwrap();
     pair.host.close(CloseReason::Finished);
     soon(pair.member.closed()).await;

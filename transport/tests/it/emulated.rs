@@ -8,15 +8,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_emulator::{NatMapping, Emulator, Setup, Udp};
+use novacron_emulator::{Emulator, NatMapping, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Rate};
 use novacron_protocol::wire::TrafficClass;
 use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_transport::{Endpoint, EndpointOptions, IdentityStore, Session, TcpListen, PacketTransport};
+use novacron_transport::{
+    Endpoint, EndpointOptions, IdentityStore, PacketTransport, Session, TcpListen,
+};
 use tokio::runtime::Runtime;
 
 use crate::cluster::{Cluster, accept_session, member, soon, until};
-use crate::ways::assert_lossless_during;
+use crate::fallback::assert_lossless_during;
 
 const SECOND: Duration = Duration::from_secs(1);
 const PORT: u16 = 7_000;
@@ -171,7 +173,8 @@ fn survives_udp_being_blocked() {
 fn crashed_peer_is_detected() {
     on_a_link("crashed_peer_is_detected", SessionKind::General, async |harness| {
         let EmulatedPair { host, member, runtimes, .. } = harness;
-        let sending = async { while host.send(TrafficClass::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
+        let sending =
+            async { while host.send(TrafficClass::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
         let end = async {
             for _ in 0..20 {
                 member.recv_class(TrafficClass::Bulk).await.unwrap();

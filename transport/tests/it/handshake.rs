@@ -9,7 +9,8 @@ use novacron_protocol::wire::hello::{HelloRejection, Peer};
 use novacron_transport::{CloseReason, ConnectError, EndpointOptions, IdentityStore, SessionError};
 
 use crate::cluster::{
-    Cluster, SessionPair, accept_session, endpoint, endpoint_of, host_id, member, soon, next_rejected,
+    Cluster, SessionPair, accept_session, endpoint, endpoint_of, host_id, member, next_rejected,
+    soon,
 };
 use crate::raw;
 
@@ -128,7 +129,10 @@ async fn server_must_be_the_expected_member() {
     let server = endpoint(cluster.member(2));
     let host = endpoint(cluster.host(1));
     let refused = soon(host.connect(server.local_addr(), member(1))).await.unwrap_err();
-    assert_eq!(refused, ConnectError::WrongMember { addr: server.local_addr(), found: MemberId(2) });
+    assert_eq!(
+        refused,
+        ConnectError::WrongMember { addr: server.local_addr(), found: MemberId(2) }
+    );
     let (any, _) = tokio::join!(host.connect(server.local_addr(), None), accept_session(&server));
     assert_eq!(Some(any.unwrap().peer()), member(2));
 }
@@ -168,7 +172,10 @@ async fn incompatible_peer_receives_supported_versions() {
     let addr = server.local_addr();
     let refused = soon(host.connect(addr, member(1))).await.unwrap_err();
     let supported = VersionRange { oldest: Version(1), newest: Version(2) };
-    assert_eq!(refused, ConnectError::Rejected { addr, rejection: HelloRejection::Version(supported) });
+    assert_eq!(
+        refused,
+        ConnectError::Rejected { addr, rejection: HelloRejection::Version(supported) }
+    );
 }
 
 #[tokio::test]

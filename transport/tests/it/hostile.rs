@@ -1,6 +1,6 @@
 //! A peer that violates the protocol is disconnected with a reason, without affecting other peers.
 
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 use novacron_protocol::wire::hello::CertificateUpdate;
 use novacron_transport::{CloseReason, Endpoint};
@@ -9,7 +9,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use quinn::ConnectionError;
 
-use crate::cluster::{Cluster, SessionPair, accept_session, endpoint, any_request, soon};
+use crate::cluster::{Cluster, SessionPair, accept_session, any_request, endpoint, soon};
 use crate::raw::{self, frame};
 
 struct HostileSetup {

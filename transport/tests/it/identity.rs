@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use novacron_protocol::wire::hello::Peer;
-use novacron_transport::identity::IdentityError;
+use novacron_transport::pki::identity::IdentityError;
 use novacron_transport::{
     AuthorityError, ClusterAuthority, Identity, IdentityStore, KeyRequest, PeerCertificate,
 };

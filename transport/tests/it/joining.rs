@@ -1,9 +1,9 @@
 //! Joining a cluster with a token.
 
 use novacron_protocol::TokenId;
-use novacron_protocol::join_token::{JoinRole, JoinToken, Secret};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::wire::join::{HostWelcome, JoinResponse, JoinRejection, JoinRequest};
+use novacron_protocol::wire::join::{HostWelcome, JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken, Secret};
 use novacron_transport::join::{join, join_any};
 use novacron_transport::{Endpoint, IncomingPeer, JoinError, JoinExchange, KeyRequest};
 
@@ -140,7 +140,8 @@ async fn join_tries_next_member_when_one_is_busy_or_down() {
     let (response, ()) = soon(async {
         tokio::join!(join_any(&token, &request), async {
             drop(accept_join(&gone).await);
-            let unavailable = JoinResponse::Rejected(JoinRejection::Unavailable("no leader".into()));
+            let unavailable =
+                JoinResponse::Rejected(JoinRejection::Unavailable("no leader".into()));
             accept_join(&busy).await.respond(&unavailable).await.unwrap();
             let used_up = JoinResponse::Rejected(JoinRejection::UsedUp);
             accept_join(&free).await.respond(&used_up).await.unwrap();

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use novacron_protocol::codec;
-use novacron_protocol::frame::put_frame;
+use novacron_protocol::encoding::codec;
+use novacron_protocol::encoding::frame::put_frame;
 use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION, SUPPORTED};
 use novacron_protocol::wire::hello::Hello;
 use novacron_transport::CloseReason;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use novacron_protocol::MemberId;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
-use novacron_transport::renew::{RenewError, request_certificate, keep_renewed, renew};
+use novacron_transport::renew::{RenewError, keep_renewed, renew, request_certificate};
 use novacron_transport::{
     CloseReason, EndpointOptions, Identity, IdentityStore, KeyRequest, Session, SessionError,
 };
@@ -35,9 +35,11 @@ async fn both_sides_renew_and_their_session_outlives_the_old_certificates() {
     let host_store = IdentityStore::new(cluster.host_for(1, SHORT));
     let member_store = IdentityStore::new(cluster.member_for(1, SHORT));
     let options = EndpointOptions::default;
-    let pair =
-        SessionPair::between(endpoint_of(&host_store, options()), endpoint_of(&member_store, options()))
-            .await;
+    let pair = SessionPair::between(
+        endpoint_of(&host_store, options()),
+        endpoint_of(&member_store, options()),
+    )
+    .await;
     sign_for(&pair.member, &cluster);
 
     let dir = tempfile::tempdir().unwrap();

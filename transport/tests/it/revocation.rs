@@ -8,7 +8,7 @@ use novacron_transport::{
 };
 
 use crate::cluster::{
-    Cluster, SessionPair, endpoint, endpoint_of, host_id, member, any_request, soon, until,
+    Cluster, SessionPair, any_request, endpoint, endpoint_of, host_id, member, soon, until,
 };
 
 fn peers(peer: Peer) -> RevokedSet {

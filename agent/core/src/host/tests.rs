@@ -4,7 +4,7 @@ mod drift;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use novacron_protocol::vm::{OneShotAction, OneShotKind, HaPolicy, OnDisconnect, StopMode};
+use novacron_protocol::vm::{HaPolicy, OnDisconnect, OneShotAction, OneShotKind, StopMode};
 use proptest::prelude::*;
 
 use super::*;
@@ -119,7 +119,10 @@ fn local_override_lasts_until_the_next_revision() {
     let [HostAction::WriteJournal(change)] = &wanted[..] else { panic!("{wanted:?}") };
     disk.apply(change);
     again.handle_persisted(MS);
-    assert!(matches!(actions(&mut again)[..], [HostAction::Perform { task: VmTask::Prepare(_), .. }]));
+    assert!(matches!(
+        actions(&mut again)[..],
+        [HostAction::Perform { task: VmTask::Prepare(_), .. }]
+    ));
     assert!(disk.overrides.is_empty() && again.report().unwrap().overrides.is_empty());
 }
 
@@ -127,7 +130,8 @@ fn local_override_lasts_until_the_next_revision() {
 fn a_vm_that_needs_a_lease_runs_only_under_one() {
     let mut vm = desired_vm(1);
     vm.spec.ha = HaPolicy::Restart;
-    let journal = JournalState { desired: set(1, vec![vm, desired_vm(2)]), ..JournalState::default() };
+    let journal =
+        JournalState { desired: set(1, vec![vm, desired_vm(2)]), ..JournalState::default() };
     let mut host = HostReconciler::new(MS * 100_000, journal);
     actions(&mut host);
     let both = |state| [1, 2].map(|id| DomainInfo::new(vm_id(id), state));
@@ -156,7 +160,10 @@ fn each_vm_follows_its_disconnect_policy() {
         vm.spec.on_disconnect = policy;
         vm
     });
-    let mut host = HostReconciler::new(MS, JournalState { desired: set(1, vms.into()), ..JournalState::default() });
+    let mut host = HostReconciler::new(
+        MS,
+        JournalState { desired: set(1, vms.into()), ..JournalState::default() },
+    );
     host.handle_lease(MS * 1_000, MS * 1_000);
     let mut done = Vec::new();
     for second in 1..3_600 {
@@ -206,7 +213,9 @@ fn restart_interrupted_by_agent_crashes_happens_exactly_once() {
         host.handle_observed(MS, &[DomainInfo::new(vm_id(1), domain)]);
         for _ in ["prepare", "define"] {
             match host.poll_action() {
-                Some(HostAction::Perform { task: VmTask::Prepare(_) | VmTask::Define(_), .. }) => {
+                Some(HostAction::Perform {
+                    task: VmTask::Prepare(_) | VmTask::Define(_), ..
+                }) => {
                     host.handle_task_done(MS, vm_id(1), TaskOutcome::Done);
                 }
                 Some(HostAction::Perform { task: VmTask::Destroy, .. }) => {
@@ -218,7 +227,11 @@ fn restart_interrupted_by_agent_crashes_happens_exactly_once() {
             }
         }
         if let Some(HostAction::Perform { task: VmTask::Start, .. }) = host.poll_action() {
-            assert_eq!(journal.counts[&vm_id(1)].restarts, 4, "the restart is journaled before the VM starts");
+            assert_eq!(
+                journal.counts[&vm_id(1)].restarts,
+                4,
+                "the restart is journaled before the VM starts"
+            );
             domain = DomainState::On;
         }
     }
@@ -377,7 +390,8 @@ impl HostModel {
             vm.restarts = *asked;
             // Use the generation as the action's sequence number, because it increases.
             let number = u32::try_from(generation).unwrap();
-            vm.action = (restarts % 2 == 1).then_some(OneShotAction { number, kind: OneShotKind::Reset });
+            vm.action =
+                (restarts % 2 == 1).then_some(OneShotAction { number, kind: OneShotKind::Reset });
             vm
         });
         let vms: BTreeMap<VmId, DesiredVm> =
@@ -457,7 +471,11 @@ impl HostModel {
         }
         assert!(self.host.generation() >= self.generation_acted_on, "the generation decreased");
         self.generation_acted_on = self.host.generation();
-        assert_eq!(self.host.generation(), self.disk.desired.generation, "acts only on the journaled set");
+        assert_eq!(
+            self.host.generation(),
+            self.disk.desired.generation,
+            "acts only on the journaled set"
+        );
     }
 
     fn check(&mut self, vm: VmId, task: &VmTask) {
@@ -465,7 +483,8 @@ impl HostModel {
         assert_eq!(before, None, "two tasks for {vm}");
         let desired = self.disk.desired.vms.iter().find(|desired| desired.id == vm);
         let desired = desired.expect("a task for a VM that is not in the journalled set");
-        let counts = self.disk.counts.get(&vm).copied().unwrap_or_else(|| VmProgress::settled(desired));
+        let counts =
+            self.disk.counts.get(&vm).copied().unwrap_or_else(|| VmProgress::settled(desired));
         let restart_owed = desired.restarts > counts.restarts;
         match task {
             VmTask::Remove(_) => assert_eq!(desired.target, TargetState::Absent),
@@ -496,7 +515,8 @@ impl HostModel {
             }
             for (vm, state) in self.domains.clone() {
                 let managed = self.host.vms.get(&vm);
-                let is_stopping = managed.is_some_and(|owned| owned.reconciler.state() == VmPhase::Stopping);
+                let is_stopping =
+                    managed.is_some_and(|owned| owned.reconciler.state() == VmPhase::Stopping);
                 if is_stopping && state != DomainState::Paused {
                     self.play(TestEvent::GuestOff(vm.as_bytes()[15]));
                 }

@@ -42,9 +42,10 @@ impl DriftTracker {
             // libvirt reports a starting domain as paused.
             (VmPhase::Blocked, _) if wanted == TargetState::Stopped => Some(TargetState::Running),
             (VmPhase::Paused, _) => Some(TargetState::Paused),
-            (VmPhase::Off, ShutoffReason::PoweredOff | ShutoffReason::ForcedOff | ShutoffReason::Saved) => {
-                Some(TargetState::Stopped)
-            }
+            (
+                VmPhase::Off,
+                ShutoffReason::PoweredOff | ShutoffReason::ForcedOff | ShutoffReason::Saved,
+            ) => Some(TargetState::Stopped),
             _ => None,
         };
         let found = found.filter(|found| *found != wanted);

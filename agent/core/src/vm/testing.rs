@@ -1,7 +1,7 @@
 //! Desired VMs for tests.
 
-use novacron_protocol::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, DiskRetention, StopMode, TargetState, VmSpec};
 use novacron_protocol::{ByteCount, Digest, Generation, ImageId, VcpuCount, VmId};
 

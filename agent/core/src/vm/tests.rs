@@ -2,7 +2,7 @@
 
 use super::testing::{desired_vm, vm_id};
 use super::*;
-use novacron_protocol::migration::{MigrationTarget, MigrationRole};
+use novacron_protocol::migration::{MigrationRole, MigrationTarget};
 use novacron_protocol::vm::StopMode;
 use novacron_protocol::{Generation, HostId};
 
@@ -184,7 +184,11 @@ fn a_restart_counts_when_the_vm_was_off_and_before_it_starts() {
     harness.observe(Some(DomainState::Off));
     let counts = harness.reconciler.poll_progress().unwrap();
     assert_eq!(counts.restarts, 1);
-    assert_eq!((harness.reconciler.poll_progress(), harness.next()), (None, None), "waits for the journal");
+    assert_eq!(
+        (harness.reconciler.poll_progress(), harness.next()),
+        (None, None),
+        "waits for the journal"
+    );
     assert_eq!(harness.reconciler.observed().restarts, 0);
     harness.reconciler.handle_progress_journaled(counts);
     harness.steps(&["prepare", "define", "start"]);
@@ -208,7 +212,11 @@ fn a_pause_supersedes_a_restart_that_has_not_begun() {
     harness.update(|vm| (vm.restarts, vm.target) = (1, TargetState::Paused));
     harness.journal();
     harness.steps(&["pause"]);
-    assert_eq!(harness.reconciler.observed().restarts, 1, "the superseded restart is reported as done");
+    assert_eq!(
+        harness.reconciler.observed().restarts,
+        1,
+        "the superseded restart is reported as done"
+    );
     harness.update(|vm| vm.target = TargetState::Running);
     harness.steps(&["resume"]);
     assert_eq!((harness.next(), harness.state()), (None, VmState::Running));
@@ -257,8 +265,12 @@ fn action_waits_for_the_target_state() {
 fn interrupted_action_is_not_retried() {
     let mut desired = desired_vm(1);
     desired.action = action(7, OneShotKind::Reset);
-    let counts = VmProgress { actions_started: 7, actions_finished: 6, ..VmProgress::settled(&desired) };
-    let mut harness = VmHarness { reconciler: VmReconciler::new(Arc::new(desired), counts, None), now: Duration::ZERO };
+    let counts =
+        VmProgress { actions_started: 7, actions_finished: 6, ..VmProgress::settled(&desired) };
+    let mut harness = VmHarness {
+        reconciler: VmReconciler::new(Arc::new(desired), counts, None),
+        now: Duration::ZERO,
+    };
     harness.observe(Some(DomainState::On));
     harness.journal();
     assert_eq!(harness.next(), None);
@@ -353,7 +365,11 @@ fn rejected_step_fails_the_vm_until_success_or_a_new_revision() {
     assert_eq!(harness.next(), None, "not at once");
     harness.advance(10);
     harness.steps(&["prepare"]);
-    assert_eq!(harness.state(), VmState::Failed, "success of a different step does not clear the error");
+    assert_eq!(
+        harness.state(),
+        VmState::Failed,
+        "success of a different step does not clear the error"
+    );
     assert_eq!(harness.next(), Some("define"));
     harness.end(TaskOutcome::Rejected("no room".to_owned()));
     harness.observe(None);
@@ -424,7 +440,8 @@ fn crashed_guest_restarts_with_backoff() {
 /// Returns a migration destination that is ready to receive a VM from host 7.
 fn prepared_destination() -> VmHarness {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
-    let mut harness = VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
+    let mut harness =
+        VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
     harness.observe(None);
     harness.steps(&["remove", "prepare"]);
     assert_eq!(harness.reconciler.handle_prepare_migration(from, 1), DestinationReadiness::Ready);
@@ -441,20 +458,31 @@ fn inbound_guest_is_reported_paused_until_handover() {
 #[test]
 fn source_receives_the_preparation_error() {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
-    let mut harness = VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
+    let mut harness =
+        VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
     harness.observe(None);
     harness.steps(&["remove"]);
     assert_eq!(harness.next(), Some("prepare"));
     harness.end(TaskOutcome::Rejected("the disk is full".to_owned()));
-    assert_eq!(harness.reconciler.handle_prepare_migration(from, 1), DestinationReadiness::Failed("the disk is full".to_owned()));
+    assert_eq!(
+        harness.reconciler.handle_prepare_migration(from, 1),
+        DestinationReadiness::Failed("the disk is full".to_owned())
+    );
     harness.advance(FAILED_BACKOFF.0.as_secs());
-    assert_eq!(harness.reconciler.handle_prepare_migration(from, 1), DestinationReadiness::Preparing, "the retry is in progress");
+    assert_eq!(
+        harness.reconciler.handle_prepare_migration(from, 1),
+        DestinationReadiness::Preparing,
+        "the retry is in progress"
+    );
 }
 
 /// Repeats host 7's request to send the VM.
 fn request_again(harness: &mut VmHarness) {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
-    assert_eq!(harness.reconciler.handle_prepare_migration(from, 1), DestinationReadiness::Preparing);
+    assert_eq!(
+        harness.reconciler.handle_prepare_migration(from, 1),
+        DestinationReadiness::Preparing
+    );
     harness.observe(None);
 }
 
@@ -470,7 +498,9 @@ fn inbound_disks_remain_until_the_source_retries() {
 
 #[test]
 fn missing_migrated_vm_is_not_recreated_as_stopped() {
-    let mut harness = VmHarness::new(|vm| (vm.migration_role, vm.target) = (MigrationRole::Received, TargetState::Stopped));
+    let mut harness = VmHarness::new(|vm| {
+        (vm.migration_role, vm.target) = (MigrationRole::Received, TargetState::Stopped)
+    });
     harness.observe(None);
     assert_eq!((harness.next(), harness.state()), (None, VmState::Failed));
 }
@@ -478,7 +508,8 @@ fn missing_migrated_vm_is_not_recreated_as_stopped() {
 #[test]
 fn terminating_inbound_domain_is_not_reported_running() {
     let from = HostId::from_uuid(vm_id(7).as_uuid());
-    let mut harness = VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
+    let mut harness =
+        VmHarness::new(|vm| vm.migration_role = MigrationRole::Destination { attempt: 1, from });
     harness.observe(Some(DomainState::Terminating));
     assert_eq!((harness.next(), harness.state()), (None, VmState::Paused));
 }
@@ -529,7 +560,10 @@ fn shutoff_reason_is_reported() {
         (ShutoffReason::Crashed, "the guest crashed"),
     ] {
         let mut harness = VmHarness::running();
-        let domain = DomainInfo { shutoff_reason, ..DomainInfo::new(harness.reconciler.desired().id, DomainState::Off) };
+        let domain = DomainInfo {
+            shutoff_reason,
+            ..DomainInfo::new(harness.reconciler.desired().id, DomainState::Off)
+        };
         harness.reconciler.handle_domain_details(Some(&domain));
         harness.observe(Some(DomainState::Off));
         let reason = harness.reconciler.observed().reason;
@@ -603,11 +637,17 @@ fn definition_drift_is_reported_until_the_domain_is_redefined() {
     harness.observe(Some(DomainState::On));
     let changes = ["memory", "disk"].map(str::to_owned);
     assert!(!harness.reconciler.handle_drift_checked(&changes), "no drift check was started");
-    assert!(harness.reconciler.begin_drift_check() && harness.reconciler.handle_drift_checked(&changes));
+    assert!(
+        harness.reconciler.begin_drift_check() && harness.reconciler.handle_drift_checked(&changes)
+    );
     let seen = harness.reconciler.observed();
     assert_eq!(seen.state, VmState::Running);
     assert!(seen.reason.contains("definition (memory, disk)"), "{}", seen.reason);
-    assert!(harness.reconciler.begin_drift_check() && !harness.reconciler.handle_drift_checked(&changes), "the report is unchanged");
+    assert!(
+        harness.reconciler.begin_drift_check()
+            && !harness.reconciler.handle_drift_checked(&changes),
+        "the report is unchanged"
+    );
 
     harness.update(|vm| vm.restarts += 1);
     assert!(harness.reconciler.begin_drift_check());

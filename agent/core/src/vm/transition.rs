@@ -411,7 +411,9 @@ mod tests {
     #[test]
     fn a_vm_that_should_run_is_never_halted_or_removed() {
         for state in VmPhase::ALL {
-            for goal in [VmGoal::Run, VmGoal::Migrate, VmGoal::Resume, VmGoal::Confirm, VmGoal::Idle] {
+            for goal in
+                [VmGoal::Run, VmGoal::Migrate, VmGoal::Resume, VmGoal::Confirm, VmGoal::Idle]
+            {
                 let step = state.towards(goal).1;
                 let harmful = [VmStep::Shutdown, VmStep::Destroy, VmStep::Remove];
                 assert!(!step.is_some_and(|step| harmful.contains(&step)), "{state:?} {goal:?}");
@@ -441,10 +443,14 @@ mod tests {
         let mut halted = false;
         for _ in 0..16 {
             halted |= state.is_halted();
-            let goal = if halted && matches!(goal, VmGoal::Restart(_)) { VmGoal::Run } else { goal };
+            let goal =
+                if halted && matches!(goal, VmGoal::Restart(_)) { VmGoal::Run } else { goal };
             match (state, goal) {
-                (VmPhase::On | VmPhase::Blocked, VmGoal::Run) | (VmPhase::On, VmGoal::Resume) => return true,
-                (VmPhase::Migrated, VmGoal::Migrate | VmGoal::MigrateCold | VmGoal::Confirm) | (_, VmGoal::Idle) => {
+                (VmPhase::On | VmPhase::Blocked, VmGoal::Run) | (VmPhase::On, VmGoal::Resume) => {
+                    return true;
+                }
+                (VmPhase::Migrated, VmGoal::Migrate | VmGoal::MigrateCold | VmGoal::Confirm)
+                | (_, VmGoal::Idle) => {
                     return true;
                 }
                 // A missing migrated VM is deliberately not recreated.

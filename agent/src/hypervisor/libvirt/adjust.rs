@@ -35,7 +35,10 @@ impl Connection {
         let mut deferred = Vec::new();
         let cpus_max = domain.max_vcpus()?;
         let exceeds_max = u64::from(spec.cpus.0) > cpus_max;
-        deferred.extend(exceeds_max.then(|| format!("cpus: the guest was started with a maximum of {cpus_max}")));
+        deferred.extend(
+            exceeds_max
+                .then(|| format!("cpus: the guest was started with a maximum of {cpus_max}")),
+        );
         let mut note = |field: &str, done: Result<(), Error>| {
             if let Err(error) = done {
                 deferred.push(format!("{field}: {}", error.message()));
@@ -49,7 +52,10 @@ impl Connection {
         match replaced::check(&xml, spec) {
             Ok(()) => {
                 let still_attached = adjust_disks(&domain, &xml, spec, &mut note)?;
-                deferred.extend(still_attached.then(|| "disks: the guest did not release a detached disk".to_owned()));
+                deferred.extend(
+                    still_attached
+                        .then(|| "disks: the guest did not release a detached disk".to_owned()),
+                );
             }
             Err(why) => deferred.push(format!("disks: {why}")),
         }
@@ -172,8 +178,9 @@ pub(super) fn difference(xml: &str, wanted: &[DomainDisk]) -> Option<&'static st
     if own.iter().any(|path| !live.contains(path.as_str())) {
         return Some("a disk was attached but needs a VM restart to take effect");
     }
-    (live.len() > own.len())
-        .then_some("the guest still uses a disk that was detached, or one attached outside NovaCron")
+    (live.len() > own.len()).then_some(
+        "the guest still uses a disk that was detached, or one attached outside NovaCron",
+    )
 }
 
 /// Returns each `disk` element of domain XML formatted by libvirt.

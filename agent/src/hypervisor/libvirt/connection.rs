@@ -474,7 +474,11 @@ unsafe extern "C" fn on_device(
 /// # Safety
 ///
 /// `domain` is alive, and `sink` an [`EventSink`].
-unsafe fn emit_event(domain: sys::virDomainPtr, sink: *mut c_void, event: fn(VmId) -> HypervisorEvent) {
+unsafe fn emit_event(
+    domain: sys::virDomainPtr,
+    sink: *mut c_void,
+    event: fn(VmId) -> HypervisorEvent,
+) {
     let mut uuid = [0_u8; 16];
     // SAFETY: the buffer has `VIR_UUID_BUFLEN` (16) bytes.
     unsafe {

@@ -63,8 +63,9 @@ pub(super) fn serial(uri: &str, vm: VmId) -> Result<UnixStream, CallError> {
 /// Opens a guest's VNC display.
 pub(super) fn screen(domain: &Domain) -> Result<UnixStream, CallError> {
     let fd = domain.open_graphics_fd(0, 0)?;
-    let fd =
-        i32::try_from(fd).map_err(|_| CallError::Refused("cannot open VNC display: invalid file descriptor".to_owned()))?;
+    let fd = i32::try_from(fd).map_err(|_| {
+        CallError::Refused("cannot open VNC display: invalid file descriptor".to_owned())
+    })?;
     // SAFETY: libvirt just created this socket and transferred its ownership to us.
     Ok(UnixStream::from(unsafe { OwnedFd::from_raw_fd(fd) }))
 }

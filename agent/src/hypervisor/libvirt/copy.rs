@@ -23,11 +23,11 @@ use virt::sys;
 use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
-use super::guest;
+use super::guest_agent;
 use super::qemu::QemuMonitor;
-use crate::hypervisor::migrations::{MIRROR_START_TIMEOUT, MIRROR_START_FAILED};
+use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::{XmlWriter, escape};
-use crate::vm_files::DiskCopy;
+use crate::storage::layout::DiskCopy;
 
 /// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -57,9 +57,7 @@ impl CopyPauses {
         let work = || {
             work()?;
             match runs()? {
-                true => {
-                    Err(CallError::Busy("the guest was resumed during a disk copy".to_owned()))
-                }
+                true => Err(CallError::Busy("the guest was resumed during a disk copy".to_owned())),
                 false => Ok(()),
             }
         };
@@ -98,7 +96,7 @@ impl Connection {
         end_mirrors(&domain, &xml)?;
         if copies.is_empty() {
             // A previous agent process may have exited while the guest's file systems were frozen.
-            guest::thaw_if_connected(&domain);
+            guest_agent::thaw_if_connected(&domain);
             return Ok(Vec::new());
         }
         let is_open = |copy: &DiskCopy| disk_at(&xml, &copy.from).is_some();
@@ -114,7 +112,7 @@ impl Connection {
         };
         let copied = started
             .and_then(|()| await_ready(&domain, &open, should_abort))
-            .and_then(|()| guest::with_frozen_file_systems(&domain, finish));
+            .and_then(|()| guest_agent::with_frozen_file_systems(&domain, finish));
         if copied.is_err() {
             if !domain.is_active()? {
                 return Err(CallError::Busy("the VM stopped during a disk copy".to_owned()));

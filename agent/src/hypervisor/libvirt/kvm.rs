@@ -13,8 +13,8 @@ pub(super) fn probe() -> Result<(), String> {
         .write(true)
         .open("/dev/kvm")
         .map_err(|error| format!("cannot open /dev/kvm: {error}"))?;
-    let machine = make(&device, KVM_CREATE_VM)
-        .map_err(|error| format!("cannot create a KVM VM: {error}"))?;
+    let machine =
+        make(&device, KVM_CREATE_VM).map_err(|error| format!("cannot create a KVM VM: {error}"))?;
     make(&machine, KVM_CREATE_VCPU)
         .map_err(|error| format!("cannot create a KVM vCPU: {error}"))?;
     Ok(())

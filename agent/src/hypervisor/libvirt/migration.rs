@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_agent_core::vm::journey::{MigrationMode, SourceStatus};
+use novacron_agent_core::migration::source::{MigrationMode, SourceStatus};
 use novacron_protocol::migration::{MigrationProgress, MigrationSocket};
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -29,10 +29,11 @@ use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::stats::number;
 use super::{CallError, Libvirt, adjust, network};
-use crate::guard::PIDS_DIR;
-use crate::hypervisor::migrations::{MigrationDriver, MigrationRoute, GuestLocation};
-use crate::hypervisor::{NicLink, HypervisorError};
-use crate::migration::{cards, places};
+use crate::fencing::daemon::PIDS_DIR;
+use crate::hypervisor::migrations::{GuestLocation, MigrationDriver, MigrationRoute};
+use crate::hypervisor::path_map;
+use crate::hypervisor::{HypervisorError, NicLink};
+use crate::migration::nic_mapping;
 
 /// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
 /// up to 15 s for QEMU.
@@ -47,7 +48,12 @@ const TCG_DIRTY_TRACKING_FIXED: u32 = 9_000_000;
 const CONTROL_SOCKETS: [&str; 2] = ["/run/libvirt/virtqemud-sock", "/run/libvirt/libvirt-sock"];
 
 impl MigrationDriver for Libvirt {
-    fn send(&self, vm: VmId, guest: MigrationMode, route: &MigrationRoute) -> Result<Duration, HypervisorError> {
+    fn send(
+        &self,
+        vm: VmId,
+        guest: MigrationMode,
+        route: &MigrationRoute,
+    ) -> Result<Duration, HypervisorError> {
         // Use a separate connection: while one call blocks, libvirt's client may delay other calls
         // on the same connection.
         let connection = self.open(Arc::new(|_| {}))?;
@@ -175,8 +181,8 @@ impl Connection {
         }
         let described = |flags| -> Result<String, CallError> {
             let secrets = sys::VIR_DOMAIN_XML_SECURE | sys::VIR_DOMAIN_XML_MIGRATABLE;
-            let xml = places::translate(&domain.xml_desc(flags | secrets)?, &route.path_map);
-            cards::replug(&xml, default, &route.nics)
+            let xml = path_map::translate(&domain.xml_desc(flags | secrets)?, &route.path_map);
+            nic_mapping::replug(&xml, default, &route.nics)
                 .map_err(|error| CallError::Refused(error.to_string()))
         };
         let uri = |socket| format!("unix://{}", route.socket(socket).display());
@@ -266,7 +272,9 @@ impl Connection {
         let deadline = Instant::now() + ABORT_LIMIT;
         while JobStats::of(&domain, 0)?.sends_guest() {
             if Instant::now() > deadline {
-                return Err(CallError::Refused("timed out aborting an earlier migration".to_owned()));
+                return Err(CallError::Refused(
+                    "timed out aborting an earlier migration".to_owned(),
+                ));
             }
             // The abort fails if the job has just ended.
             let _ = abort(&domain);

@@ -8,7 +8,7 @@ use novacron_protocol::vm::LocalName;
 use super::CallError;
 use super::connection::Connection;
 use crate::hypervisor::domain_xml::DomainType;
-use crate::hypervisor::{NicLink, HostNetworks};
+use crate::hypervisor::{HostNetworks, NicLink};
 
 /// The NAT network that libvirt's packages install.
 const DEFAULT: &str = "default";
@@ -71,7 +71,10 @@ fn host_default(connection: &Connection) -> NicLink {
         Ok(true) => NicLink::Network(DEFAULT.parse().expect("`default` is a valid name")),
         Ok(false) => NicLink::User,
         Err(error) => {
-            tracing::warn!(?error, "cannot start libvirt's default network; using user-mode networking");
+            tracing::warn!(
+                ?error,
+                "cannot start libvirt's default network; using user-mode networking"
+            );
             NicLink::User
         }
     }

@@ -83,7 +83,11 @@ impl QemuMonitor<'_> {
         Ok(jobs.into_iter().filter(|job| job.kind == "mirror"))
     }
 
-    fn execute<T: DeserializeOwned>(&self, command: &str, arguments: &Value) -> Result<T, CallError> {
+    fn execute<T: DeserializeOwned>(
+        &self,
+        command: &str,
+        arguments: &Value,
+    ) -> Result<T, CallError> {
         #[derive(Deserialize)]
         struct Success<T> {
             r#return: T,

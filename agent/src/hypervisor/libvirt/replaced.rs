@@ -42,9 +42,8 @@ pub(super) fn check(xml: &str, spec: &DomainSpec) -> Result<(), String> {
         };
         // A detached disk's file has been moved away, and a new disk may have reused its name.
         let is_there = |file: &Path| file.try_exists().unwrap_or(true);
-        let instead = found
-            .iter()
-            .find(|it| it.matches(disk) && !is_known(it.file) && is_there(it.file));
+        let instead =
+            found.iter().find(|it| it.matches(disk) && !is_known(it.file) && is_there(it.file));
         if let Some(AttachedDisk { file, .. }) = instead {
             return Err(format!(
                 "the domain uses {} in place of its disk {}, which is now stale: merge it \
@@ -119,7 +118,11 @@ mod tests {
         assert!(check(&domain(&disk(&newer, "")), &root).is_err());
 
         let unmoved = disk(&file("mail"), "") + &disk(&newer, "<serial>more</serial>");
-        assert_eq!(check(&domain(&unmoved), &adopted), Ok(()), "an additional disk is not a replacement");
+        assert_eq!(
+            check(&domain(&unmoved), &adopted),
+            Ok(()),
+            "an additional disk is not a replacement"
+        );
         assert_eq!(check(&domain(""), &adopted), Ok(()), "the first disk is being added");
         let gone = disk(&file("gone"), "");
         assert_eq!(check(&domain(&gone), &adopted), Ok(()), "the previous disk became a volume");

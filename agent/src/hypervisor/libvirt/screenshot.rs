@@ -45,7 +45,8 @@ fn to_png(picture: Vec<u8>) -> Result<Vec<u8>, CallError> {
     if picture.starts_with(PNG) {
         return Ok(picture);
     }
-    let unknown = || CallError::Refused("cannot decode screenshot: unknown image format".to_owned());
+    let unknown =
+        || CallError::Refused("cannot decode screenshot: unknown image format".to_owned());
     let (width, height, pixels) = read_ppm(&picture).ok_or_else(unknown)?;
     let mut png = Vec::new();
     let mut encoder = png::Encoder::new(&mut png, width, height);

@@ -11,13 +11,13 @@ use virt::error::ErrorNumber;
 use virt::sys;
 
 use super::CallError;
-use super::adjust::{configured_memory_kib, attribute, disks};
+use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
-use crate::copier::free_in;
+use crate::disk::qemu_img::has_snapshot;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
 use crate::hypervisor::xml::element;
-use crate::images::overlay::has_snapshot;
+use crate::storage::copy::free_in;
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -63,9 +63,10 @@ impl Connection {
         let Err(error) = domain.create_snapshot_xml(xml, 0) else { return Ok(()) };
         // QEMU reports a full disk only as a generic I/O error.
         match files().find(|file| free_in(Path::new(file)).is_ok_and(|free| free < FULL_BYTES)) {
-            Some(file) => {
-                Err(CallError::Refused(format!("no disk space is left for {file}: {}", error.message())))
-            }
+            Some(file) => Err(CallError::Refused(format!(
+                "no disk space is left for {file}: {}",
+                error.message()
+            ))),
             None => Err(error.into()),
         }
     }

@@ -75,7 +75,8 @@ impl StatsRecord {
             sys::VIR_DOMAIN_SHUTDOWN => DomainState::Terminating,
             _ => DomainState::On,
         };
-        let shutoff_reason = if state == DomainState::Off { self.ending() } else { ShutoffReason::Unknown };
+        let shutoff_reason =
+            if state == DomainState::Off { self.ending() } else { ShutoffReason::Unknown };
         DomainInfo { shutoff_reason, ..DomainInfo::new(self.id, state) }
     }
 

@@ -203,7 +203,8 @@ fn a_connection_that_hangs_while_it_is_opened_hangs_no_other_call() {
     let limit = Duration::from_secs(20);
     let hung = list_domains();
     let first = first_rx.recv_timeout(limit).unwrap();
-    let other = list_domains().recv_timeout(limit).expect("the second call must not wait for the first");
+    let other =
+        list_domains().recv_timeout(limit).expect("the second call must not wait for the first");
     assert!(matches!(other, Err(HypervisorError::Unreachable(_))), "{other:?}");
     assert!(hung.try_recv().is_err(), "the first call still hangs");
     drop(first);

@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::sleep_until;
 use crate::emulator::Emulator;
 use crate::end::LinkEnd;
-use crate::precedence::{self, ThreadPriority};
+use crate::priority::{self, ThreadPriority};
 
 /// Parameters of a datagram probe.
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +95,7 @@ impl ProbeSocket {
         target: SocketAddr,
         ready: &Barrier,
     ) -> io::Result<u64> {
-        precedence::raise(ThreadPriority::Probe);
+        priority::raise(ThreadPriority::Probe);
         ready.wait();
         let begin = Instant::now();
         let size = stream.packet_bytes - super::UDP_HEADER_BYTES;
@@ -143,7 +143,7 @@ impl ProbeSocket {
         is_sending: &AtomicBool,
         ready: &Barrier,
     ) -> io::Result<ProbeResult> {
-        precedence::raise(ThreadPriority::Probe);
+        priority::raise(ThreadPriority::Probe);
         ready.wait();
         let mut outcome = ProbeResult::default();
         let mut buffers = vec![vec![0; RECEIVE_BYTES]; quinn_udp::BATCH_SIZE];

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use super::sleep_until;
 use crate::end::LinkEnd;
-use crate::precedence::{self, ThreadPriority};
+use crate::priority::{self, ThreadPriority};
 
 /// Size of each IP packet.
 pub const PACKET_BYTES: usize = 16 + super::UDP_HEADER_BYTES;
@@ -44,7 +44,7 @@ fn open(end: &LinkEnd) -> Result<UdpSocket> {
 }
 
 fn send(socket: &UdpSocket, start: Instant, count: u32, pause: Duration) -> io::Result<()> {
-    precedence::raise(ThreadPriority::Probe);
+    priority::raise(ThreadPriority::Probe);
     let begin = start.elapsed();
     for number in 0..count {
         sleep_until(start + begin + pause * number);
@@ -55,7 +55,7 @@ fn send(socket: &UdpSocket, start: Instant, count: u32, pause: Duration) -> io::
 }
 
 fn echo(socket: &UdpSocket, is_over: &AtomicBool) {
-    precedence::raise(ThreadPriority::Probe);
+    priority::raise(ThreadPriority::Probe);
     let mut buffer = [0; 16];
     while !is_over.load(Ordering::SeqCst) {
         if let Ok((bytes, from)) = socket.recv_from(&mut buffer) {
@@ -71,7 +71,7 @@ fn collect(
     count: u32,
     is_over: &AtomicBool,
 ) -> io::Result<Vec<Duration>> {
-    precedence::raise(ThreadPriority::Probe);
+    priority::raise(ThreadPriority::Probe);
     let mut times = Vec::new();
     let mut buffer = [0; 16];
     while times.len() < count as usize && !is_over.load(Ordering::SeqCst) {

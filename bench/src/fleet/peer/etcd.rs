@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 use super::super::failover::Quorum;
 use super::super::{ClusterBench, progress, text};
 use super::obtain;
-use crate::http::Http;
-use crate::machine::free_address;
-use crate::program::Program;
+use crate::harness::http::Http;
+use crate::harness::machine::free_address;
+use crate::harness::program::Program;
 
 /// A running etcd cluster, killed on drop.
 #[derive(Debug)]

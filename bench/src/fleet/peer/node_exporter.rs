@@ -10,8 +10,8 @@ use novacron_tests::wait;
 use super::super::ClusterBench;
 use super::super::text;
 use super::obtain;
-use crate::machine::free_address;
-use crate::program::Program;
+use crate::harness::machine::free_address;
+use crate::harness::program::Program;
 
 /// A running node_exporter, killed on drop.
 #[derive(Debug)]

@@ -9,16 +9,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_backup::key::KeyPurpose;
-use novacron_backup::{BackupManifest, BackupError, BackupWriter, PartialFile, ImageInclusion, BackupKey, ArchiveEntry, check};
+use novacron_backup::{
+    ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion,
+    PartialFile, check,
+};
 use novacron_protocol::ByteCount;
 use serde_json::Value;
 
 use crate::client::ApiRequest;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
+use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields};
 use crate::output::{self, age};
-use crate::progress::Progress;
 
 /// Arguments shared by `backup` and `verify`.
 #[derive(Debug, clap::Args)]
@@ -55,7 +58,11 @@ impl BackupArgs {
     }
 }
 
-pub(super) fn take(invocation: &Invocation, args: &BackupArgs, images: ImageInclusion) -> Result<(), CliError> {
+pub(super) fn take(
+    invocation: &Invocation,
+    args: &BackupArgs,
+    images: ImageInclusion,
+) -> Result<(), CliError> {
     if args.is_stdio() && io::stdout().is_terminal() {
         return Err(
             CliError::new("cannot write a backup to a terminal").hint("name a file instead of `-`")
@@ -101,7 +108,11 @@ pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> Result<(), C
 }
 
 /// Verifies `archive` while encrypting it to `out`.
-fn copy<W: Write>(archive: impl Read, out: W, key: &BackupKey) -> Result<(BackupManifest, W), CliError> {
+fn copy<W: Write>(
+    archive: impl Read,
+    out: W,
+    key: &BackupKey,
+) -> Result<(BackupManifest, W), CliError> {
     let writing = |error: &io::Error| CliError::new(format!("cannot write the backup: {error}"));
     let writer = BackupWriter::new(out, key).map_err(|error| writing(&error))?;
     let archive = BufReader::with_capacity(BUFFER_BYTES, archive);
@@ -121,7 +132,9 @@ fn copy<W: Write>(archive: impl Read, out: W, key: &BackupKey) -> Result<(Backup
 
 fn advance(progress: &Progress, manifest: &BackupManifest, part: ArchiveEntry) {
     let detail = match part {
-        ArchiveEntry::Blob(_) => format!("{} of images in {} blobs", manifest.blob_bytes, manifest.blobs),
+        ArchiveEntry::Blob(_) => {
+            format!("{} of images in {} blobs", manifest.blob_bytes, manifest.blobs)
+        }
         part => part.to_string(),
     };
     progress.set("reading", detail);
@@ -162,8 +175,7 @@ fn verify_error(file: &Path, error: &BackupError) -> CliError {
     let failure = CliError::new(format!("{}: {error}", file.display()));
     match error {
         BackupError::Damaged { .. } | BackupError::Truncated { .. } | BackupError::Malformed(_) => {
-            failure
-                .hint("this file cannot be restored; use another copy or take a new backup")
+            failure.hint("this file cannot be restored; use another copy or take a new backup")
         }
         _ => failure,
     }
@@ -241,9 +253,6 @@ mod tests {
         the backup is whole
         ");
         let summary = summary(&manifest(ImageInclusion::LeftOut));
-        assert_eq!(
-            summary,
-            "cluster lab as of entry 4711, with 3 host(s), 12 VM(s) and no images"
-        );
+        assert_eq!(summary, "cluster lab as of entry 4711, with 3 host(s), 12 VM(s) and no images");
     }
 }

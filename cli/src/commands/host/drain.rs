@@ -2,12 +2,12 @@
 
 use clap::Args;
 use novacron_protocol::Name;
-use novacron_protocol::api::drain::{DrainAccepted, DrainHost, DrainPlan, PlannedVm, DrainAction};
+use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_protocol::api::host::HostView;
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
-use crate::client::{JsonResponse, Client};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
 use crate::output::table::{Cell, Table, Tone};
@@ -79,7 +79,8 @@ fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), CliError> {
         return Ok(());
     }
     let (count, all) = (stuck.len(), plan.vms.len());
-    let cause = format!("cannot drain host {}: {count} of {all} VM(s) cannot be migrated", host.name);
+    let cause =
+        format!("cannot drain host {}: {count} of {all} VM(s) cannot be migrated", host.name);
     Err(CliError::new(cause).fields(stuck).hint("use --partial to migrate the other VMs"))
 }
 

@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::api::member::{MemberRole, MemberView};
 use novacron_protocol::api::token::{CreateToken, TokenCreated};
-use novacron_protocol::join_token::JoinRole;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{MemberId, Millis};
 use serde_json::json;
 
 use super::advice;
-use crate::client::{JsonResponse, Client};
+use crate::client::{Client, JsonResponse};
 use crate::commands::token::ttl;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
+use crate::output::progress::Progress;
 use crate::output::{self, age};
-use crate::progress::Progress;
 use crate::resolve;
 
 #[derive(Debug, clap::Args)]
@@ -71,7 +71,9 @@ pub(super) fn run(
 fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> String {
     let commands: String = commands.iter().map(|command| format!("  {command}\n")).collect();
     let then = match old {
-        None => "The member joins as a learner and becomes a voter once it has caught up.".to_owned(),
+        None => {
+            "The member joins as a learner and becomes a voter once it has caught up.".to_owned()
+        }
         Some(old) => format!(
             "The member joins as a learner. Once it has caught up, it replaces {name}, which \
              is removed permanently.",
@@ -87,7 +89,8 @@ fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> S
 
 /// Waits until a member with an ID above `newest` becomes a voter.
 fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), CliError> {
-    let _hint = InterruptHint::set("the token remains valid; check progress with `novacron member list`");
+    let _hint =
+        InterruptHint::set("the token remains valid; check progress with `novacron member list`");
     let progress = Progress::start();
     let started = Instant::now();
     loop {
@@ -100,9 +103,10 @@ fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), C
             }
             Some(member) => progress.set(format!("{} is {}", member.name, member.role), ""),
             None if started.elapsed() > Duration::from(ttl) => {
-                return Err(CliError::new("the token expired before a member joined")
-                    .hint("run `novacron member add` again, then the printed commands on the new \
-                     machine"));
+                return Err(CliError::new("the token expired before a member joined").hint(
+                    "run `novacron member add` again, then the printed commands on the new \
+                     machine",
+                ));
             }
             None => progress.set("waiting for the new member to join", ""),
         }

@@ -2,10 +2,10 @@
 
 use novacron_protocol::Millis;
 use novacron_protocol::api::member::{AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN};
-use novacron_protocol::unit::DurationError;
+use novacron_protocol::types::unit::DurationError;
 
-use crate::client::{JsonResponse, Client};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 
@@ -23,9 +23,7 @@ fn dead_after(text: &str) -> Result<Millis, String> {
     let span: Millis = text.parse().map_err(|error: DurationError| error.to_string())?;
     match (DEAD_AFTER_MIN..=DEAD_AFTER_MAX).contains(&span) {
         true => Ok(span),
-        false => {
-            Err("must be between 1m and 366d".to_owned())
-        }
+        false => Err("must be between 1m and 366d".to_owned()),
     }
 }
 
@@ -36,18 +34,17 @@ pub(super) fn run(
 ) -> Result<(), CliError> {
     const PATH: &str = "/cluster/autopilot";
     let policy = AutopilotSettings { remove_dead_after_ms: options.remove_dead_after };
-    let policy: JsonResponse<AutopilotSettings> = match options.off || options.remove_dead_after.is_some() {
-        true => client.put(PATH, &policy)?,
-        false => client.get(PATH)?,
-    };
+    let policy: JsonResponse<AutopilotSettings> =
+        match options.off || options.remove_dead_after.is_some() {
+            true => client.put(PATH, &policy)?,
+            false => client.get(PATH)?,
+        };
     let text = match policy.view.remove_dead_after_ms {
         Some(span) => format!(
             "members that are unreachable for {} are removed, if three voters remain\n",
             age::span(span)
         ),
-        None => {
-            "off: unreachable members are reported but not removed\n".to_owned()
-        }
+        None => "off: unreachable members are reported but not removed\n".to_owned(),
     };
     invocation.output.show(&policy.value, || Ok(text))
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::advice;
 use crate::client::{ApiRequest, Client, RawResponse};
 use crate::context::Endpoint;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 
@@ -38,7 +38,8 @@ pub(super) fn run(invocation: &Invocation, client: &Client) -> Result<(), CliErr
     let voters = probes.iter().filter(|one| one.member.role == MemberRole::Voter);
     let unreachable = voters.clone().filter(|one| one.response.is_err());
     let unreachable: Vec<&str> = unreachable.map(|one| one.member.name.as_str()).collect();
-    let advice: Vec<String> = advice::on_failed_probes(&unreachable, voters.count()).into_iter().collect();
+    let advice: Vec<String> =
+        advice::on_failed_probes(&unreachable, voters.count()).into_iter().collect();
     invocation.output.show(&value, || {
         let table = table(invocation, &probes, committed);
         Ok(format!("{table}{}", advice::paragraph(&advice)))

@@ -17,12 +17,12 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use signal_hook::consts::{SIGHUP, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::client::socket::{SocketMessage, ConsoleSocket};
+use crate::client::socket::{ConsoleSocket, SocketMessage};
 use crate::client::{ApiRequest, Client};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
-use crate::output::{self, sanitize};
 use crate::resolve;
+use crate::{output, sanitize};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConsoleArgs {
@@ -52,8 +52,9 @@ const TAIL_DEFAULT: ByteCount = ByteCount(64 << 10);
 const ESCAPE_BYTE: u8 = 0x1d;
 
 fn tail(text: &str) -> Result<ByteCount, String> {
-    let bytes: ByteCount =
-        text.parse().map_err(|error: novacron_protocol::unit::SizeError| error.to_string())?;
+    let bytes: ByteCount = text
+        .parse()
+        .map_err(|error: novacron_protocol::types::unit::SizeError| error.to_string())?;
     match usize::try_from(bytes.0) {
         Ok(1..=CONSOLE_TAIL_BYTES_MAX) => Ok(bytes),
         _ => Err(format!("must be between 1 B and {}", ByteCount(CONSOLE_TAIL_BYTES_MAX as u64))),
@@ -82,8 +83,9 @@ fn print(
     raw: bool,
 ) -> Result<(), CliError> {
     let target = format!("/vms/{}/console?tail_bytes={}", vm.id, tail.0);
-    let reply = client
-        .execute(&ApiRequest::get(&target).accept("application/octet-stream, application/problem+json"))?;
+    let reply = client.execute(
+        &ApiRequest::get(&target).accept("application/octet-stream, application/problem+json"),
+    )?;
     if raw || !io::stdout().is_terminal() {
         return invocation.output.bytes(&reply.body);
     }
@@ -92,10 +94,15 @@ fn print(
 
 fn live(client: &Client, vm: &VmView) -> Result<(), CliError> {
     let mut socket = client.connect(&format!("/vms/{}/serial", vm.id))?;
-    output::note(&format!("connected to {}; press Enter for a prompt and Ctrl-] to disconnect", vm.name));
+    output::note(&format!(
+        "connected to {}; press Enter for a prompt and Ctrl-] to disconnect",
+        vm.name
+    ));
     if let Some((width, height)) = terminal_size::terminal_size() {
         let (rows, columns) = (height.0, width.0);
-        output::note(&format!("to set the guest's terminal size, run `stty rows {rows} cols {columns}`"));
+        output::note(&format!(
+            "to set the guest's terminal size, run `stty rows {rows} cols {columns}`"
+        ));
     }
     let raw = RawMode::begin()?;
     let (stdin, mut stdout) = (io::stdin().lock(), io::stdout().lock());
@@ -223,7 +230,8 @@ struct RawMode {
 
 impl RawMode {
     fn begin() -> Result<Self, CliError> {
-        let refuse = |error| CliError::new(format!("cannot switch the terminal to raw mode: {error}"));
+        let refuse =
+            |error| CliError::new(format!("cannot switch the terminal to raw mode: {error}"));
         let before = tcgetattr(io::stdin()).map_err(refuse)?;
         restore_on_signal(before.clone())?;
         let mut raw = before.clone();

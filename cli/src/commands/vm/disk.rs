@@ -7,9 +7,9 @@ use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
 use super::edit;
-use crate::client::{JsonResponse, Client};
+use crate::client::{Client, JsonResponse};
 use crate::commands::volume;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
 use crate::resolve;
@@ -77,7 +77,11 @@ pub(crate) enum DiskCommand {
     },
 }
 
-pub(super) fn run(invocation: &Invocation, client: &Client, command: DiskCommand) -> Result<(), CliError> {
+pub(super) fn run(
+    invocation: &Invocation,
+    client: &Client,
+    command: DiskCommand,
+) -> Result<(), CliError> {
     match command {
         DiskCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
@@ -131,7 +135,11 @@ fn change(
 ) -> Result<(), CliError> {
     let mut spec: Map<String, Value> = vm.value["spec"].as_object().cloned().unwrap_or_default();
     let disks = spec.entry("disks").or_insert_with(|| json!([]));
-    change(disks.as_array_mut().ok_or_else(|| CliError::new("the VM spec in the response has no disk list"))?);
+    change(
+        disks
+            .as_array_mut()
+            .ok_or_else(|| CliError::new("the VM spec in the response has no disk list"))?,
+    );
     edit::replace(invocation, client, vm, spec, false, detach)
 }
 

@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use super::spec_file::SpecFile;
 use super::view;
-use crate::client::{JsonResponse, ApiRequest, Client, RawResponse};
-use crate::failure::CliError;
+use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
+use crate::error::CliError;
 use crate::interrupt::IgnoreInterrupt;
 use crate::invocation::Invocation;
 use crate::output;
@@ -56,7 +56,11 @@ pub(crate) struct ResizeArgs {
     disk: Option<ByteCount>,
 }
 
-pub(super) fn edit(invocation: &Invocation, client: &Client, edit: &EditArgs) -> Result<(), CliError> {
+pub(super) fn edit(
+    invocation: &Invocation,
+    client: &Client,
+    edit: &EditArgs,
+) -> Result<(), CliError> {
     let read = resolve::find::<VmView>(client, &edit.vm)?;
     let (mut file, editor_file) = match &edit.file {
         Some(path) => (SpecFile::read(path)?, None),
@@ -66,7 +70,10 @@ pub(super) fn edit(invocation: &Invocation, client: &Client, edit: &EditArgs) ->
                 let render = || Ok(format!("{} is unchanged\n", read.view.name));
                 return invocation.output.show(&read.value, render);
             }
-            (SpecFile::read(&editor_file.path).map_err(|error| editor_file.keep(error))?, Some(editor_file))
+            (
+                SpecFile::read(&editor_file.path).map_err(|error| editor_file.keep(error))?,
+                Some(editor_file),
+            )
         }
     };
     let mut replace = || {
@@ -126,7 +133,8 @@ pub(super) fn apply(
     let mut file = SpecFile::read(path)?;
     file.complete(client)?;
     let Some(name) = file.name else {
-        let failure = CliError::new(format!("{} does not say which VM it is about", path.display()));
+        let failure =
+            CliError::new(format!("{} does not say which VM it is about", path.display()));
         return Err(failure.hint("add a line like: name = \"web1\""));
     };
     match client.get::<VmView>(&format!("/vms/{name}")) {
@@ -178,13 +186,18 @@ fn put(
     loop {
         let now: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
         if now.value["spec"] != read.value["spec"] {
-            let failure = CliError::new(format!("cannot update VM {name}: its spec was changed concurrently"));
-            return Err(
-                failure.hint(format!("review the current spec with `novacron vm show {name} -o yaml`"))
-            );
+            let failure = CliError::new(format!(
+                "cannot update VM {name}: its spec was changed concurrently"
+            ));
+            return Err(failure
+                .hint(format!("review the current spec with `novacron vm show {name} -o yaml`")));
         }
         tries += 1;
-        match client.execute(&ApiRequest::replace(&format!("/vms/{id}/spec{query}"), spec, now.view.etag)) {
+        match client.execute(&ApiRequest::replace(
+            &format!("/vms/{id}/spec{query}"),
+            spec,
+            now.view.etag,
+        )) {
             Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
             reply => return Ok(reply?),
         }
@@ -290,11 +303,16 @@ mod tests {
             to: Some("4".to_owned()),
             effect,
         };
-        let (cpus, disk) = (change("cpus", ChangeEffect::NextStart), change("disks/0", ChangeEffect::Live));
+        let (cpus, disk) =
+            (change("cpus", ChangeEffect::NextStart), change("disks/0", ChangeEffect::Live));
         let why = Some("cpus: it was started for 1 at most");
         let reported = "takes effect at the next start: cpus (it was started for 1 at most)\n";
         assert_eq!(pending_restart(&[cpus], why), reported);
-        assert_eq!(pending_restart(std::slice::from_ref(&disk), why), "", "the disk was hot-plugged");
+        assert_eq!(
+            pending_restart(std::slice::from_ref(&disk), why),
+            "",
+            "the disk was hot-plugged"
+        );
         assert_eq!(pending_restart(&[disk], None), "takes effect at the next start: disks/0\n");
     }
 }

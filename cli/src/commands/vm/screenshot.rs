@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use novacron_protocol::api::vm::VmView;
 
 use crate::client::{ApiRequest, Client};
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::resolve;
 
@@ -25,7 +25,9 @@ pub(super) fn take(
         return Err(failure.hint("name a file instead of `-`"));
     }
     let target = format!("/vms/{}/screenshot", vm.view.id);
-    let png = client.execute(&ApiRequest::get(&target).accept("image/png, application/problem+json"))?.body;
+    let png = client
+        .execute(&ApiRequest::get(&target).accept("image/png, application/problem+json"))?
+        .body;
     if is_standard {
         return invocation.output.bytes(&png);
     }

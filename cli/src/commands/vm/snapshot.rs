@@ -5,8 +5,8 @@ use novacron_protocol::Name;
 use novacron_protocol::api::vm::{SnapshotView, TakeSnapshot, VmView};
 
 use super::change;
-use crate::client::{JsonResponse, Client};
-use crate::failure::CliError;
+use crate::client::{Client, JsonResponse};
+use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::age;
 use crate::output::table::{Cell, Table};
@@ -52,23 +52,33 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-pub(super) fn run(invocation: &Invocation, client: &Client, command: SnapshotCommand) -> Result<(), CliError> {
+pub(super) fn run(
+    invocation: &Invocation,
+    client: &Client,
+    command: SnapshotCommand,
+) -> Result<(), CliError> {
     match command {
-        SnapshotCommand::Create { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
-            client.post(&format!("{target}/snapshots"), &TakeSnapshot { name })
-        }),
+        SnapshotCommand::Create { vm, name, detach } => {
+            change(invocation, client, &vm, detach, |target| {
+                client.post(&format!("{target}/snapshots"), &TakeSnapshot { name })
+            })
+        }
         SnapshotCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let snapshots: JsonResponse<Vec<SnapshotView>> =
                 client.get(&format!("/vms/{}/snapshots", vm.view.id))?;
             invocation.output.show(&snapshots.value, || Ok(list(invocation, &snapshots.view)))
         }
-        SnapshotCommand::Revert { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
-            client.post_empty(&format!("{target}/snapshots/{name}/revert"))
-        }),
-        SnapshotCommand::Delete { vm, name, detach } => change(invocation, client, &vm, detach, |target| {
-            client.delete(&format!("{target}/snapshots/{name}"))?.json()
-        }),
+        SnapshotCommand::Revert { vm, name, detach } => {
+            change(invocation, client, &vm, detach, |target| {
+                client.post_empty(&format!("{target}/snapshots/{name}/revert"))
+            })
+        }
+        SnapshotCommand::Delete { vm, name, detach } => {
+            change(invocation, client, &vm, detach, |target| {
+                client.delete(&format!("{target}/snapshots/{name}"))?.json()
+            })
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use novacron_protocol::{ByteCount, ImageId, Name};
 use serde_json::{Map, Value};
 
 use crate::client::Client;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::resolve;
 
 /// A parsed VM spec file.

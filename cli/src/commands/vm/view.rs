@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use novacron_protocol::api::migration::MigrationPlan;
 use novacron_protocol::api::vm::{
-    PlacementExplanation, HostEvaluation, ObservedView, ReplicaView, VmDryRun, VmPlan, VmStatus, VmView,
+    HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmPlan, VmStatus,
+    VmView,
 };
 use novacron_protocol::vm::{ChangeEffect, GuestIdentity, MacAddress, Nic};
 use novacron_protocol::{ByteCount, ImageId, Name};
 
 use crate::invocation::Invocation;
 use crate::output::age;
-use crate::output::sanitize::one_line;
 use crate::output::table::{Cell, Fields, Table, Tone};
 use crate::resolve;
+use crate::sanitize::one_line;
 
 use super::spec_file::SIZES;
 
@@ -78,14 +79,17 @@ pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
             Cell::dim(id),
         ]);
     }
-    invocation.output.table_or(&table, "no VMs; create one with `novacron vm create NAME --image IMAGE`")
+    invocation
+        .output
+        .table_or(&table, "no VMs; create one with `novacron vm create NAME --image IMAGE`")
 }
 
 /// Lists the host name, OS and IP addresses reported by the guest agent.
 fn guest_summary(guest: &GuestIdentity) -> Option<String> {
     let addresses = guest.addresses.iter().map(ToString::to_string);
     let guest_summary = guest.hostname.iter().chain(&guest.os).cloned().chain(addresses);
-    Some(guest_summary.collect::<Vec<_>>().join(", ")).filter(|guest_summary| !guest_summary.is_empty())
+    Some(guest_summary.collect::<Vec<_>>().join(", "))
+        .filter(|guest_summary| !guest_summary.is_empty())
 }
 
 pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) -> String {
@@ -170,7 +174,11 @@ pub(super) fn state_summary(vm: &VmView) -> String {
     }
 }
 
-pub(super) fn explain(invocation: &Invocation, name: &Name, explanation: &PlacementExplanation) -> String {
+pub(super) fn explain(
+    invocation: &Invocation,
+    name: &Name,
+    explanation: &PlacementExplanation,
+) -> String {
     let summary = one_line(&explanation.summary);
     format!("{name}: {summary}\n\n{}", host_scores(invocation, explanation))
 }
@@ -322,7 +330,8 @@ mod tests {
 
     #[test]
     fn replica_is_shown_with_its_age_or_failure() {
-        let replica_summary = |replica| replica_summary(&invocation(), &serde_json::from_value(replica).unwrap());
+        let replica_summary =
+            |replica| replica_summary(&invocation(), &serde_json::from_value(replica).unwrap());
         let host = json!({ "id": "0192ab00-0000-7000-8000-000000000009", "name": "h2" });
         let at = "2026-11-21T08:30:00.000Z";
         let whole = json!({ "host": host, "at": at });

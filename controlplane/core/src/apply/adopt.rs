@@ -9,15 +9,20 @@ use novacron_protocol::limits::VMS_MAX;
 use super::vm::infeasible;
 use super::{ApplyContext, check_limit};
 use crate::command::NewVm;
-use crate::event::{EventKind, EventObject};
-use crate::host::ResourceUsage;
-use crate::operation::{OperationKind, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::placement;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::host::ResourceUsage;
+use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::scheduler;
 use crate::state::State;
 
 impl State {
-    pub(super) fn adopt_vm(&mut self, context: &mut ApplyContext, host: HostId, new: &NewVm) -> ApplyResult {
+    pub(super) fn adopt_vm(
+        &mut self,
+        context: &mut ApplyContext,
+        host: HostId,
+        new: &NewVm,
+    ) -> ApplyResult {
         check_limit(self.vms.len(), VMS_MAX, "VMs")?;
         let boot_media = self.check_spec(&new.spec)?;
         self.check_unused(new.id, &new.name)?;
@@ -25,7 +30,7 @@ impl State {
             self.hosts.get(&host).ok_or_else(|| Rejection::not_found(format!("host {host}")))?;
         let vm = self.new_vm(new, boot_media);
         // The domain already runs here, so the host may be cordoned but must have the capacity.
-        let reasons = placement::reasons_against_resize(&vm, host, &ResourceUsage::default());
+        let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
         if !reasons.is_empty() {
             return Err(infeasible(host, &reasons));
         }

@@ -9,13 +9,13 @@ use novacron_protocol::{LogIndex, VmId};
 use super::vm::infeasible;
 use super::{ApplyContext, check_limit};
 use crate::command::{NewClone, NewVm};
-use crate::event::{EventKind, EventObject};
-use crate::operation::{OperationKind, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::placement;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::action;
+use crate::scheduler;
 use crate::state::State;
-use crate::verb;
-use crate::vm::Vm;
 
 impl State {
     pub(super) fn clone_vm(
@@ -29,12 +29,15 @@ impl State {
         self.check_unused(new.id, &new.name)?;
         let source = self.vm_to_change(source, expected)?;
         let status = source.status(&self.observed(source));
-        if let Some(why) = verb::copy_rejection(source.target, status) {
+        if let Some(why) = action::copy_rejection(source.target, status) {
             return Err(Rejection::conflict(format!("VM {} {why}", source.name)));
         }
         self.check_not_migrating(source)?;
         let Some(host) = source.host.and_then(|host| self.hosts.get(&host)) else {
-            return Err(Rejection::conflict(format!("cannot clone VM {}: it has no host", source.name)));
+            return Err(Rejection::conflict(format!(
+                "cannot clone VM {}: it has no host",
+                source.name
+            )));
         };
         let boot_media = (source.boot.clone(), source.iso.clone());
         let (id, operation) = (new.id, new.operation);
@@ -46,7 +49,7 @@ impl State {
             operation,
         };
         let vm = Vm { origin: DiskOrigin::Vm(source.id), ..self.new_vm(&like_source, boot_media) };
-        let reasons = placement::reasons_against(self, &vm, host);
+        let reasons = scheduler::reasons_against(self, &vm, host);
         if !reasons.is_empty() {
             let mut rejection = infeasible(host, &reasons);
             rejection.message.push_str("; a clone is created on the host of its source");
@@ -87,7 +90,8 @@ impl State {
         id: VmId,
         state: VmState,
     ) {
-        let is_open = |vm: &&mut Vm| vm.origin != DiskOrigin::Image && vm.target != TargetState::Absent;
+        let is_open =
+            |vm: &&mut Vm| vm.origin != DiskOrigin::Image && vm.target != TargetState::Absent;
         let Some(vm) = self.vms.get_mut(&id).filter(is_open) else { return };
         if state == VmState::Failed && vm.source().is_some() {
             self.retarget(context, id, TargetState::Absent, StopMode::Force);

@@ -4,10 +4,10 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::{HostId, OperationId, VmId};
 
 use super::ApplyContext;
-use crate::drain::{self, Drain, DrainStep};
-use crate::event::{EventKind, EventObject};
-use crate::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::scheduler::drain::{self, Drain, DrainStep};
 use crate::state::State;
 
 impl State {
@@ -32,7 +32,12 @@ impl State {
             let message = format!("cannot drain host {name}: it is {state}");
             return Err(Rejection::conflict(message));
         }
-        self.begin_operation(context, operation, OperationKind::DrainHost, OperationSubject::Host(id))?;
+        self.begin_operation(
+            context,
+            operation,
+            OperationKind::DrainHost,
+            OperationSubject::Host(id),
+        )?;
         self.cordon(context, id, reason)?;
         let applied = self.applied;
         let host = self.host_mut(id)?;

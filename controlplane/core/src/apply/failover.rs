@@ -7,19 +7,20 @@
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, OneShotKind, DiskRetention, ObservedVm, OnDrift, StopMode, TargetState, VmSpec,
+    DesiredVm, DiskOrigin, DiskRetention, ObservedVm, OnDrift, OneShotKind, StopMode, TargetState,
+    VmSpec,
 };
 use novacron_protocol::{Generation, HostId, VmId};
 
 use super::ApplyContext;
-use crate::event::{EventKind, EventObject};
-use crate::migration::{Migration, Phase};
-use crate::operation::{OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::placement;
-use crate::snapshot::Beside;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::migration::{Migration, Phase};
+use crate::scheduler;
 use crate::state::State;
-use crate::vm::Vm;
+use crate::state::snapshot::Beside;
 
 impl State {
     /// Applies failover decisions that the leader made at the host's `generation`, and rejects
@@ -34,7 +35,10 @@ impl State {
     ) -> ApplyResult {
         let host = self.host_mut(from)?;
         if host.generation != generation {
-            return Err(Rejection::conflict(format!("the desired set of host {} has changed", host.name)));
+            return Err(Rejection::conflict(format!(
+                "the desired set of host {} has changed",
+                host.name
+            )));
         }
         host.generation = host.generation.next();
         if host.connectivity != Connectivity::Connected {
@@ -77,15 +81,18 @@ impl State {
                 self.purge_vm(context, id);
             }
             (_, Some(to))
-                if !is_only_there && placement::reasons_against(self, vm, to).is_empty() =>
+                if !is_only_there && scheduler::reasons_against(self, vm, to).is_empty() =>
             {
                 let (name, to) = (vm.name.clone(), (to.id, to.name.clone()));
                 self.evict(context, id, from);
                 let copied_at = self.assign_host(id, to.0);
-                let how =
-                    copied_at.map_or("with fresh disks".to_owned(), |at| format!("from its replica of {at}"));
-                let message =
-                    format!("VM {name} failed over to host {} {how}: host {from_name} is lost", to.1);
+                let how = copied_at.map_or("with fresh disks".to_owned(), |at| {
+                    format!("from its replica of {at}")
+                });
+                let message = format!(
+                    "VM {name} failed over to host {} {how}: host {from_name} is lost",
+                    to.1
+                );
                 self.emit(context, EventKind::VmFailedOver, EventObject::Vm(id), message);
             }
             _ => {}
@@ -126,7 +133,11 @@ impl State {
             leftover.retention = DiskRetention::Volumes;
         }
         let is_spare = self.vms.get(&id).is_some_and(|vm| vm.origin == DiskOrigin::Replica);
-        self.add_leftover(from, leftover, if is_spare { TargetState::Stopped } else { TargetState::Absent });
+        self.add_leftover(
+            from,
+            leftover,
+            if is_spare { TargetState::Stopped } else { TargetState::Absent },
+        );
         self.touch_replica_hosts(id);
     }
 
@@ -135,7 +146,11 @@ impl State {
     fn evict_from_peer(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
         let Some(other) = vm.migration.as_ref().map(|migration| migration.peer) else { return };
-        let mut leftover = DesiredVm { migration_role: MigrationRole::Resident, action: None, ..vm.desired_on(other) };
+        let mut leftover = DesiredVm {
+            migration_role: MigrationRole::Resident,
+            action: None,
+            ..vm.desired_on(other)
+        };
         if vm.receiver().is_some() && (vm.target != TargetState::Absent || vm.keeps_disks) {
             leftover.retention = DiskRetention::All;
         }
@@ -148,22 +163,32 @@ impl State {
         let Some(host) = self.hosts.get_mut(&host) else { return };
         host.fence = host.generation;
         (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
-        (leftover.origin, leftover.action, leftover.revision) = (DiskOrigin::Image, None, host.generation);
+        (leftover.origin, leftover.action, leftover.revision) =
+            (DiskOrigin::Image, None, host.generation);
         // A manual start on that host must be reverted, or two copies would run.
         leftover.spec.on_drift = OnDrift::Reconcile;
-        host.leftovers.push(if target == TargetState::Absent { strip_for_removal(leftover) } else { leftover });
+        host.leftovers.push(if target == TargetState::Absent {
+            strip_for_removal(leftover)
+        } else {
+            leftover
+        });
     }
 
     /// Marks all retained old copies of a VM for removal, once it has recovered or been deleted.
     pub(super) fn release_leftovers(&mut self, id: VmId) {
-        let is_kept = |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
+        let is_kept =
+            |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
         let replica_hosts = self.hosts.values().filter(|host| host.leftovers.iter().any(is_kept));
         let replica_hosts: Vec<HostId> = replica_hosts.map(|host| host.id).collect();
         for host_id in replica_hosts {
             let revision = self.touch_host(host_id);
             let Some(host) = self.hosts.get_mut(&host_id) else { continue };
             for leftover in host.leftovers.iter_mut().filter(|leftover| is_kept(leftover)) {
-                *leftover = DesiredVm { target: TargetState::Absent, revision, ..strip_for_removal(leftover.clone()) };
+                *leftover = DesiredVm {
+                    target: TargetState::Absent,
+                    revision,
+                    ..strip_for_removal(leftover.clone())
+                };
             }
         }
     }

@@ -2,19 +2,20 @@
 //! failover.
 
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::lease;
 use novacron_protocol::vm::{HaPolicy, TargetState};
-use novacron_protocol::{Generation, HostId, Millis, Name, VmId, lease};
+use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
 
 use super::ApplyContext;
 use crate::command::FailoverScope;
-use crate::event::{EventKind, EventObject};
-use crate::ha::Disarmed;
-use crate::migration::Phase;
-use crate::operation::{OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::replica::format_minute;
+use crate::resources::cluster::Disarmed;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::migration::Phase;
+use crate::resources::vm::replica::format_minute;
 use crate::state::State;
-use crate::vm::Vm;
 
 impl State {
     pub(super) fn confirm_down(
@@ -35,8 +36,10 @@ impl State {
             FailoverScope::Protected => "its protected VMs",
             FailoverScope::All => "all its VMs",
         };
-        let message =
-            format!("host {} confirmed down by {}: {which} may fail over", host.name, context.actor);
+        let message = format!(
+            "host {} confirmed down by {}: {which} may fail over",
+            host.name, context.actor
+        );
         self.emit(context, EventKind::HostDown, EventObject::Host(id), message);
         Ok(Outcome::Host(id))
     }
@@ -45,7 +48,11 @@ impl State {
     ///
     /// VMs with `ha = restart` restart elsewhere. The others stay stopped until an operator starts
     /// or deletes them. Any VM that has a complete replica starts from it.
-    pub(super) fn remove_lost_host(&mut self, context: &mut ApplyContext, id: HostId) -> ApplyResult {
+    pub(super) fn remove_lost_host(
+        &mut self,
+        context: &mut ApplyContext,
+        id: HostId,
+    ) -> ApplyResult {
         let clock = self.clock;
         let host = self.unreachable_host_mut(id)?;
         let name = host.name.clone();
@@ -113,7 +120,11 @@ impl State {
         );
         self.emit(context, EventKind::VmChanged, EventObject::Vm(id), reason.clone());
         if self.vms.get(&id).is_some_and(|vm| vm.target != TargetState::Absent) {
-            self.end_operations_of(context, OperationSubject::Vm(id), &OperationStatus::Failed { reason });
+            self.end_operations_of(
+                context,
+                OperationSubject::Vm(id),
+                &OperationStatus::Failed { reason },
+            );
         }
     }
 
@@ -191,7 +202,10 @@ impl State {
     }
 
     /// Returns a host for modification, and rejects the command if the host is connected.
-    fn unreachable_host_mut(&mut self, id: HostId) -> Result<&mut crate::host::Host, Rejection> {
+    fn unreachable_host_mut(
+        &mut self,
+        id: HostId,
+    ) -> Result<&mut crate::resources::host::Host, Rejection> {
         let host = self.host_mut(id)?;
         match host.connectivity {
             Connectivity::Connected => {

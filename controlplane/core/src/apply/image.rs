@@ -5,14 +5,18 @@ use novacron_protocol::{ImageId, MemberId};
 
 use super::{ApplyContext, check_limit};
 use crate::command::NewImage;
-use crate::event::{EventKind, EventObject};
-use crate::image::Image;
-use crate::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::image::Image;
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::state::State;
 
 impl State {
-    pub(super) fn create_image(&mut self, context: &mut ApplyContext, new: &NewImage) -> ApplyResult {
+    pub(super) fn create_image(
+        &mut self,
+        context: &mut ApplyContext,
+        new: &NewImage,
+    ) -> ApplyResult {
         let id = new.boot.image;
         match self.index.images_by_name.get(&new.name) {
             Some(known) if *known == id => return self.import_again(context, new),

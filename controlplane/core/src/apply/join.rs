@@ -1,16 +1,16 @@
 //! Admission of hosts and members with join tokens.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::{HOSTS_MAX, MEMBERS_MAX};
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{Generation, HostId, MemberId, Timestamp};
 
-use super::{CERTIFICATE_TTL_MAX, ApplyContext, check_limit};
+use super::{ApplyContext, CERTIFICATE_TTL_MAX, check_limit};
 use crate::command::Redemption;
-use crate::event::{EventKind, EventObject};
-use crate::host::{Host, ResourceUsage};
-use crate::member::{Member, MemberRole};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::member::{Member, MemberRole};
 use crate::state::State;
 
 impl State {
@@ -19,7 +19,9 @@ impl State {
     pub(super) fn redeem(&mut self, context: &mut ApplyContext, join: &Redemption) -> ApplyResult {
         let admitted = self.check_redemption(join, self.clock).and_then(|()| {
             match self.admitted_before(join) {
-                Some(outcome) => self.update_joiner_addresses(&outcome, join).map(|()| (outcome, false)),
+                Some(outcome) => {
+                    self.update_joiner_addresses(&outcome, join).map(|()| (outcome, false))
+                }
                 None => self.admit(context, join).map(|outcome| (outcome, true)),
             }
         });
@@ -32,7 +34,12 @@ impl State {
             }
             Err(rejection) => {
                 let message = format!("join of {} refused: {rejection}", join.name);
-                self.emit(context, EventKind::AccessRefused, EventObject::Token(join.token), message);
+                self.emit(
+                    context,
+                    EventKind::AccessRefused,
+                    EventObject::Token(join.token),
+                    message,
+                );
                 Err(rejection)
             }
         }
@@ -50,7 +57,10 @@ impl State {
             return Err(unknown());
         }
         if token.role != join.role {
-            return Err(Rejection::new(RejectionCode::TokenWrongRole, "the token is for another role"));
+            return Err(Rejection::new(
+                RejectionCode::TokenWrongRole,
+                "the token is for another role",
+            ));
         }
         if token.is_expired(now) {
             return Err(Rejection::new(RejectionCode::TokenExpired, "the token expired"));
@@ -78,14 +88,19 @@ impl State {
     }
 
     /// Updates the addresses of a member that repeats its join before it becomes a voter.
-    fn update_joiner_addresses(&mut self, outcome: &Outcome, join: &Redemption) -> Result<(), Rejection> {
+    fn update_joiner_addresses(
+        &mut self,
+        outcome: &Outcome,
+        join: &Redemption,
+    ) -> Result<(), Rejection> {
         let (Outcome::Member(id), Some(addresses)) = (outcome, join.member) else { return Ok(()) };
         let Some(member) = self.members.get_mut(id) else { return Ok(()) };
         match member.role {
             MemberRole::Joining | MemberRole::Learner => member.addresses = addresses,
             _ if member.addresses == addresses => {}
             _ => {
-                let message = format!("member {id} is already a voter at {}", member.addresses.cluster);
+                let message =
+                    format!("member {id} is already a voter at {}", member.addresses.cluster);
                 return Err(Rejection::conflict(message));
             }
         }
@@ -145,13 +160,17 @@ impl State {
     }
 
     /// Gives a known host a new key. Its VMs stay assigned to it.
-    fn rejoin_host(&mut self, context: &mut ApplyContext, join: &Redemption, id: HostId) -> ApplyResult {
+    fn rejoin_host(
+        &mut self,
+        context: &mut ApplyContext,
+        join: &Redemption,
+        id: HostId,
+    ) -> ApplyResult {
         let (clock, applied) = (self.clock, self.applied);
         let host = self.host_mut(id)?;
         host.key = join.key;
         host.changed = applied;
-        let message =
-            format!("host {} rejoined; its earlier certificates are revoked", host.name);
+        let message = format!("host {} rejoined; its earlier certificates are revoked", host.name);
         let returned = self.rejoined.iter().filter(|(_, at)| clock - **at < CERTIFICATE_TTL_MAX);
         self.rejoined = returned.map(|(host, at)| (*host, *at)).collect();
         self.rejoined.insert(id, clock);
@@ -162,7 +181,10 @@ impl State {
     fn admit_member(&mut self, context: &mut ApplyContext, join: &Redemption) -> ApplyResult {
         check_limit(self.members.len(), MEMBERS_MAX, "members")?;
         let Some(addresses) = join.member else {
-            return Err(Rejection::new(RejectionCode::Invalid, "a joining member must provide its listen addresses"));
+            return Err(Rejection::new(
+                RejectionCode::Invalid,
+                "a joining member must provide its listen addresses",
+            ));
         };
         let replaces = self.tokens.get(&join.token).and_then(|token| token.replaces);
         let replaces = replaces.filter(|old| self.members.contains_key(old));

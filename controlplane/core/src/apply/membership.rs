@@ -9,10 +9,10 @@ use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
 use super::ApplyContext;
 use crate::command::Actor;
-use crate::event::{EventKind, EventObject};
-use crate::member::{Member, MemberRole};
-use crate::operation::OperationSubject;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::member::{Member, MemberRole};
+use crate::resources::operation::OperationSubject;
 use crate::state::State;
 
 /// Sorted voters and learners after a Raft configuration entry.
@@ -52,7 +52,11 @@ impl State {
         }
     }
 
-    pub(super) fn remove_member(&mut self, context: &mut ApplyContext, id: MemberId) -> ApplyResult {
+    pub(super) fn remove_member(
+        &mut self,
+        context: &mut ApplyContext,
+        id: MemberId,
+    ) -> ApplyResult {
         let remaining = self.voters_without(id);
         let member = self.member_mut(id)?;
         let name = member.name.clone();
@@ -79,7 +83,9 @@ impl State {
             MemberRole::Voter | MemberRole::Learner => member.role = MemberRole::Leaving,
         }
         let message = match context.actor {
-            Actor::System => format!("autopilot is removing member {name}: unreachable for too long"),
+            Actor::System => {
+                format!("autopilot is removing member {name}: unreachable for too long")
+            }
             _ => format!("member {name} is being removed"),
         };
         self.emit(context, EventKind::MemberRoleChanged, EventObject::Member(id), message);
@@ -119,7 +125,9 @@ impl State {
         }
         self.remove_dead_after = remove_dead_after;
         let message = match remove_dead_after {
-            Some(span) => format!("autopilot removes members that are unreachable for {} s", span.0 / 1000),
+            Some(span) => {
+                format!("autopilot removes members that are unreachable for {} s", span.0 / 1000)
+            }
             None => "autopilot does not remove unreachable members".to_owned(),
         };
         self.emit(context, EventKind::AutopilotChanged, EventObject::Cluster, message);
@@ -135,7 +143,11 @@ impl State {
         Outcome::Done
     }
 
-    pub(super) fn transfer_leadership(&mut self, context: &mut ApplyContext, to: Option<MemberId>) -> ApplyResult {
+    pub(super) fn transfer_leadership(
+        &mut self,
+        context: &mut ApplyContext,
+        to: Option<MemberId>,
+    ) -> ApplyResult {
         let Some(id) = to else {
             let message = "leadership transfer requested";
             self.emit(context, EventKind::LeadershipTransfer, EventObject::Cluster, message);
@@ -143,7 +155,9 @@ impl State {
         };
         let Member { name, role, unreachable_since, .. } = self.member_mut(id)?.clone();
         if role != MemberRole::Voter {
-            return Err(Rejection::conflict(format!("cannot transfer leadership to member {name}: its role is {role}")));
+            return Err(Rejection::conflict(format!(
+                "cannot transfer leadership to member {name}: its role is {role}"
+            )));
         }
         if unreachable_since.is_some() {
             let message = format!("cannot transfer leadership to member {name}: it is unreachable");

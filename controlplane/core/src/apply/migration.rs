@@ -6,13 +6,13 @@ use novacron_protocol::{HostId, LogIndex, OperationId, VmId};
 
 use super::ApplyContext;
 use crate::command::Actor;
-use crate::event::{EventKind, EventObject};
-use crate::migration::{Migration, MigrationEvent, Phase, MigrationReadiness};
-use crate::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
-use crate::placement;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::migration::{Migration, MigrationEvent, MigrationReadiness, Phase};
+use crate::resources::vm::{Vm, VmReport};
+use crate::scheduler;
 use crate::state::State;
-use crate::vm::{VmReport, Vm};
 
 impl State {
     pub(super) fn migrate_vm(
@@ -37,7 +37,8 @@ impl State {
         host.allocated = host.allocated.plus(&usage);
         self.index.vms_by_host.entry(to).or_default().insert(id);
         let revision = host_generation(self, to);
-        let migration = Migration { attempt, peer: to, revision, address, phase: Phase::Transferring };
+        let migration =
+            Migration { attempt, peer: to, revision, address, phase: Phase::Transferring };
         self.change_migration(id, Some(migration));
         if let Some(vm) = self.vms.get_mut(&id) {
             vm.attempts = attempt;
@@ -79,7 +80,8 @@ impl State {
         self.check_not_migrating(vm)?;
         let name = &vm.name;
         // Check the VM's state before its open operation, because it gives the more useful message.
-        if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) = vm.readiness(&self.observed(vm))
+        if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) =
+            vm.readiness(&self.observed(vm))
         {
             let message = format!("VM {name} cannot migrate: {reason}");
             return Err(Rejection::conflict(message));
@@ -89,7 +91,9 @@ impl State {
             return Err(Rejection::conflict(message));
         }
         if self.is_being_cloned(vm) {
-            return Err(Rejection::conflict(format!("VM {name} cannot migrate: it is being cloned")));
+            return Err(Rejection::conflict(format!(
+                "VM {name} cannot migrate: it is being cloned"
+            )));
         }
         let host = vm.host.and_then(|host| self.hosts.get(&host));
         if host.is_some_and(|host| host.connectivity == Connectivity::Down) {
@@ -105,7 +109,7 @@ impl State {
         if let Some(id) = to {
             let host =
                 self.hosts.get(&id).ok_or_else(|| Rejection::not_found(format!("host {id}")))?;
-            let reasons = placement::reasons_against_move(vm, host);
+            let reasons = scheduler::reasons_against_move(vm, host);
             if reasons.is_empty() {
                 return Ok(id);
             }
@@ -114,8 +118,8 @@ impl State {
             let message = format!("host {} cannot take VM {}: {reasons}", host.name, vm.name);
             return Err(infeasible(message));
         }
-        placement::choose_move(self, vm).ok_or_else(|| {
-            let reasons = placement::why_no_destination(self, vm);
+        scheduler::choose_move(self, vm).ok_or_else(|| {
+            let reasons = scheduler::why_no_destination(self, vm);
             infeasible(format!("no host can take VM {}: {reasons}", vm.name))
         })
     }
@@ -130,12 +134,18 @@ impl State {
     /// Requests that a migration be aborted, unless the switchover has already happened.
     pub(super) fn cancel_migration(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id).filter(|vm| vm.is_transferring()) else { return };
-        let cancelling = vm.migration.clone().map(|it| Migration { phase: Phase::Cancelling, ..it });
+        let cancelling =
+            vm.migration.clone().map(|it| Migration { phase: Phase::Cancelling, ..it });
         self.change_migration(id, cancelling);
     }
 
     /// Advances a migration in response to an agent's report.
-    pub(super) fn handle_migration_event(&mut self, context: &mut ApplyContext, id: VmId, event: MigrationEvent) {
+    pub(super) fn handle_migration_event(
+        &mut self,
+        context: &mut ApplyContext,
+        id: VmId,
+        event: MigrationEvent,
+    ) {
         match event {
             MigrationEvent::Completed => self.switch_over(context, id),
             MigrationEvent::Aborted { reason } => {

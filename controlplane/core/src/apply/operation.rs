@@ -1,18 +1,18 @@
 //! Lifecycle of operations: each starts with a command and ends exactly once.
 
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::limits::{OPERATIONS_RETAINED, OPERATIONS_OPEN_MAX};
+use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState, VmState};
 use novacron_protocol::{OperationId, VmId};
 
 use super::{ApplyContext, check_limit};
-use crate::drain;
-use crate::event::{EventKind, EventObject};
-use crate::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::placement;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::operation::{Operation, OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::scheduler;
+use crate::scheduler::drain;
 use crate::state::State;
-use crate::vm::Vm;
 
 impl State {
     /// Starts an operation, which supersedes any open operation on the same subject.
@@ -61,7 +61,9 @@ impl State {
         status: &OperationStatus,
     ) {
         let open: Vec<OperationId> = match subject {
-            OperationSubject::Vm(vm) => self.index.open_by_vm.get(&vm).copied().into_iter().collect(),
+            OperationSubject::Vm(vm) => {
+                self.index.open_by_vm.get(&vm).copied().into_iter().collect()
+            }
             OperationSubject::Image(_) | OperationSubject::Host(_) => {
                 let of_subject = |operation: &&Operation| operation.subject == subject;
                 self.open_operations().filter(of_subject).map(|operation| operation.id).collect()
@@ -121,7 +123,11 @@ impl State {
     }
 
     /// Cancels an operation and restores the previous target, if the kind of operation allows it.
-    pub(super) fn cancel_operation(&mut self, context: &mut ApplyContext, id: OperationId) -> ApplyResult {
+    pub(super) fn cancel_operation(
+        &mut self,
+        context: &mut ApplyContext,
+        id: OperationId,
+    ) -> ApplyResult {
         let operation = self
             .operations
             .get(&id)
@@ -130,10 +136,13 @@ impl State {
             let message = format!("the operation has ended: {}", operation.status.as_str());
             return Err(Rejection::conflict(message));
         }
-        if let (true, OperationSubject::Vm(vm)) = (operation.kind.is_migration(), operation.subject) {
+        if let (true, OperationSubject::Vm(vm)) = (operation.kind.is_migration(), operation.subject)
+        {
             if !self.vms.get(&vm).is_some_and(Vm::is_transferring) {
-                return Err(Rejection::conflict("cannot cancel the migration: the switchover has happened; migrate the VM \
-                 back instead"));
+                return Err(Rejection::conflict(
+                    "cannot cancel the migration: the switchover has happened; migrate the VM \
+                 back instead",
+                ));
             }
             self.stop_drain_for(vm, &format!("had its migration cancelled by {}", context.actor));
             self.cancel_migration(vm);
@@ -146,18 +155,19 @@ impl State {
             self.cancel_drain(context, host, reason);
             return Ok(Outcome::Done);
         }
-        let (vm, target, stop_mode) = match (operation.kind, operation.subject, operation.previous_target) {
-            (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
-                (vm, TargetState::Absent, StopMode::Force)
-            }
-            (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
-                (vm, before, StopMode::Graceful)
-            }
-            (kind, ..) => {
-                let message = format!("{kind} cannot be cancelled; wait for it to finish");
-                return Err(Rejection::conflict(message));
-            }
-        };
+        let (vm, target, stop_mode) =
+            match (operation.kind, operation.subject, operation.previous_target) {
+                (OperationKind::CreateVm | OperationKind::CloneVm, OperationSubject::Vm(vm), _) => {
+                    (vm, TargetState::Absent, StopMode::Force)
+                }
+                (OperationKind::StartVm, OperationSubject::Vm(vm), Some(before)) => {
+                    (vm, before, StopMode::Graceful)
+                }
+                (kind, ..) => {
+                    let message = format!("{kind} cannot be cancelled; wait for it to finish");
+                    return Err(Rejection::conflict(message));
+                }
+            };
         if let Some(vm) = self.vms.get_mut(&vm) {
             vm.action = None;
         }
@@ -209,7 +219,9 @@ impl State {
     /// Describes for users why an open operation has not finished.
     pub fn waits_for(&self, operation: &Operation) -> String {
         let vm = match operation.subject {
-            OperationSubject::Image(_) => return "the image is being replicated to the members".to_owned(),
+            OperationSubject::Image(_) => {
+                return "the image is being replicated to the members".to_owned();
+            }
             OperationSubject::Host(host) => {
                 let host = self.hosts.get(&host);
                 return host.map_or("the host is gone".to_owned(), |it| drain::progress(self, it));
@@ -220,10 +232,10 @@ impl State {
             },
         };
         let Some(host) = vm.host.and_then(|host| self.hosts.get(&host)) else {
-            return match placement::is_possible(self, vm) {
+            return match scheduler::is_possible(self, vm) {
                 true => "a host is being chosen".to_owned(),
                 false => {
-                    format!("no host can take the VM yet: {}", placement::why_unplaced(self, vm))
+                    format!("no host can take the VM yet: {}", scheduler::why_unplaced(self, vm))
                 }
             };
         };
@@ -233,21 +245,27 @@ impl State {
             return format!("the VM is migrating from host {} to host {to}", host.name);
         }
         match self.observed(vm) {
-            crate::vm::ObservedState::Unknown { .. } => {
+            crate::resources::vm::ObservedState::Unknown { .. } => {
                 format!("host {} is {}", host.name, host.connectivity)
             }
-            crate::vm::ObservedState::Known { state: VmState::Preparing, reason, .. }
-                if vm.source().is_some() && reason.is_empty() =>
-            {
+            crate::resources::vm::ObservedState::Known {
+                state: VmState::Preparing,
+                reason,
+                ..
+            } if vm.source().is_some() && reason.is_empty() => {
                 format!("its disks are being copied on host {}", host.name)
             }
-            crate::vm::ObservedState::Known { state, reason, .. } if reason.is_empty() => {
+            crate::resources::vm::ObservedState::Known { state, reason, .. }
+                if reason.is_empty() =>
+            {
                 format!("the VM is {state} on host {}", host.name)
             }
-            crate::vm::ObservedState::Known { state, reason, .. } => {
+            crate::resources::vm::ObservedState::Known { state, reason, .. } => {
                 format!("the VM is {state} on host {}: {reason}", host.name)
             }
-            crate::vm::ObservedState::Absent => format!("host {} has not reported the VM yet", host.name),
+            crate::resources::vm::ObservedState::Absent => {
+                format!("host {} has not reported the VM yet", host.name)
+            }
         }
     }
 

@@ -5,15 +5,15 @@
 //! other possible member id is revoked. An old member learns of its revocation when it contacts the
 //! new cluster.
 
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{LogIndex, MemberId};
 
 use super::ApplyContext;
-use crate::event::{EventKind, EventObject};
-use crate::member::MemberRole;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::restoration::RestoreInfo;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::member::MemberRole;
+use crate::resources::restore::RestoreInfo;
 use crate::state::State;
 
 /// Member ids resume at the next multiple of this value, which skips ids assigned by lost entries.

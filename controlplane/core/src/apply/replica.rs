@@ -1,17 +1,17 @@
 //! Placement, status and promotion of disk replicas.
 
-use novacron_protocol::replica::{ObservedReplica, ReplicaStatus};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus};
 use novacron_protocol::vm::DiskOrigin;
 use novacron_protocol::{HostId, VmId};
 
 use super::ApplyContext;
 use super::vm::infeasible;
-use crate::event::{EventKind, EventObject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::placement;
-use crate::replica::{Replica, ReplicaSet, format_minute};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::replica::{Replica, ReplicaSet, format_minute};
+use crate::scheduler;
 use crate::state::{State, leave};
-use crate::vm::Vm;
 
 impl State {
     /// Directs a VM's disk replication to a host, after validating the leader's choice.
@@ -23,11 +23,14 @@ impl State {
     ) -> ApplyResult {
         let vm = self.vms.get(&id).ok_or_else(|| Rejection::not_found(format!("VM {id}")))?;
         if vm.spec.replicate.is_none() || vm.host.is_none() || vm.migration.is_some() {
-            return Err(Rejection::conflict(format!("cannot place a replica of VM {}: it is unreplicated, unplaced or migrating", vm.name)));
+            return Err(Rejection::conflict(format!(
+                "cannot place a replica of VM {}: it is unreplicated, unplaced or migrating",
+                vm.name
+            )));
         }
         let host = self.hosts.get(&host_id);
         let host = host.ok_or_else(|| Rejection::not_found(format!("host {host_id}")))?;
-        let reasons = placement::reasons_against_replica(self, vm, host);
+        let reasons = scheduler::reasons_against_replica(self, vm, host);
         if !reasons.is_empty() {
             return Err(infeasible(host, &reasons));
         }
@@ -47,7 +50,11 @@ impl State {
 
     /// Records an agent's report on the replicas that it sends or stores. Other replicas are
     /// ignored.
-    pub(super) fn observe_replicas(&mut self, host: HostId, all: &[ObservedReplica]) -> ApplyResult {
+    pub(super) fn observe_replicas(
+        &mut self,
+        host: HostId,
+        all: &[ObservedReplica],
+    ) -> ApplyResult {
         for ObservedReplica { vm: id, status } in all {
             let applied = self.applied;
             let is_update = |vm: &&mut Vm| vm.is_replica_update(host, status);

@@ -1,13 +1,13 @@
 //! VM commands: creation, edits, power actions, placement and agent reports.
 
 use novacron_protocol::api::vm::VmStatus;
-use novacron_protocol::image::{FileRole, ImageBoot};
 use novacron_protocol::limits::VMS_MAX;
 #[cfg(feature = "planted")]
 use novacron_protocol::planted;
+use novacron_protocol::storage::image::{FileRole, ImageBoot};
 use novacron_protocol::vm::{
-    DataDisk, DiskOrigin, ChangeEffect, OneShotKind, LocalOverride, ObservedVm, StopMode, TargetState, VmSpec,
-    VmState,
+    ChangeEffect, DataDisk, DiskOrigin, LocalOverride, ObservedVm, OneShotKind, StopMode,
+    TargetState, VmSpec, VmState,
 };
 use novacron_protocol::{
     ByteCount, Generation, HostId, ImageId, LogIndex, Name, OperationId, VmId,
@@ -15,17 +15,17 @@ use novacron_protocol::{
 
 use super::{ApplyContext, check_limit};
 use crate::command::{NewVm, StartPolicy, VmAction};
-use crate::event::{EventKind, EventObject};
-use crate::host::{Host, ResourceUsage};
-use crate::migration::Phase;
-use crate::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
-use crate::placement::{self, FilterReason};
-use crate::replica::ReplicaSet;
-use crate::snapshot::Beside;
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::host::{Host, ResourceUsage};
+use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
+use crate::resources::vm::action::{self, ActionIntent};
+use crate::resources::vm::migration::Phase;
+use crate::resources::vm::replica::ReplicaSet;
+use crate::resources::vm::{Vm, VmReport};
+use crate::scheduler::{self, FilterReason};
+use crate::state::snapshot::Beside;
 use crate::state::{State, leave};
-use crate::verb::{self, ActionIntent};
-use crate::vm::{VmReport, Vm};
 
 /// A VM's boot image and optional CD-ROM image.
 type BootMedia = (ImageBoot, Option<ImageBoot>);
@@ -40,7 +40,12 @@ impl State {
         self.check_unused(new.id, &new.name)?;
         self.check_volumes(new.id, &new.spec, &[], None)?;
         self.check_mac_addresses(new.id, &new.spec, &[])?;
-        self.begin_operation(context, new.operation, OperationKind::CreateVm, OperationSubject::Vm(new.id))?;
+        self.begin_operation(
+            context,
+            new.operation,
+            OperationKind::CreateVm,
+            OperationSubject::Vm(new.id),
+        )?;
         self.insert_vm(context, self.new_vm(new, boot_media));
         Ok(Outcome::Vm { vm: new.id, operation: new.operation })
     }
@@ -119,7 +124,8 @@ impl State {
             return Err(invalid("disk", message));
         }
         if spec.disk.is_some() && boot.disk().is_none() && spec.image != ImageId::NONE {
-            let message = "the image has no disk to enlarge; use `disks` to add data disks".to_owned();
+            let message =
+                "the image has no disk to enlarge; use `disks` to add data disks".to_owned();
             return Err(invalid("disk", message));
         }
         if spec.replicate.is_some() && boot.disk().is_none() && spec.disks.is_empty() {
@@ -128,7 +134,8 @@ impl State {
         }
         let iso = spec.iso.map(|id| image(id, "iso")).transpose()?;
         if let Some(iso) = iso.filter(|iso| iso.boot.file(FileRole::RawDisk).is_none()) {
-            let message = format!("image {} cannot be used as a CD-ROM: it has no raw disk", iso.name);
+            let message =
+                format!("image {} cannot be used as a CD-ROM: it has no raw disk", iso.name);
             return Err(invalid("iso", message));
         }
         let pools = spec
@@ -154,7 +161,7 @@ impl State {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.vm_to_change(id, expected)?;
-        if let Some(reason) = verb::edit_rejection(vm.target) {
+        if let Some(reason) = action::edit_rejection(vm.target) {
             return Err(Rejection::conflict(format!("VM {} {reason}", vm.name)));
         }
         self.check_not_migrating(vm)?;
@@ -171,13 +178,16 @@ impl State {
         // Each edit retries the release of detached disks.
         let is_releasing = !vm.detached.is_empty();
         let is_adjusted = match vm.status(&self.observed(vm)) {
-            VmStatus::Running | VmStatus::Paused => effect >= Some(ChangeEffect::Live) || is_releasing,
+            VmStatus::Running | VmStatus::Paused => {
+                effect >= Some(ChangeEffect::Live) || is_releasing
+            }
             // Disks of a stopped VM are attached and detached without starting it.
             VmStatus::Stopped => spec.disks != vm.spec.disks || is_releasing,
             _ => false,
         };
-        let adjust =
-            OneShotKind::LiveUpdate { complete: effect == Some(ChangeEffect::Live) && !vm.needs_restart() };
+        let adjust = OneShotKind::LiveUpdate {
+            complete: effect == Some(ChangeEffect::Live) && !vm.needs_restart(),
+        };
         let action = Some(adjust).filter(|_| is_adjusted);
         let mut changed = Vm {
             spec: spec.clone(),
@@ -193,7 +203,7 @@ impl State {
         let before = vm.usage();
         let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
         if let Some(host) = vm.host.and_then(|host| self.hosts.get(&host)) {
-            let reasons = placement::reasons_against_resize(&changed, host, &before);
+            let reasons = scheduler::reasons_against_resize(&changed, host, &before);
             if !reasons.is_empty() {
                 return Err(infeasible(host, &reasons));
             }
@@ -240,7 +250,12 @@ impl State {
 
     /// Checks that attached disks do not reuse the name of an unreleased disk, and that no copy in
     /// progress needs the detached ones.
-    fn check_disk_changes(&self, vm: &Vm, attached: &[Name], detached: &[Name]) -> Result<(), Rejection> {
+    fn check_disk_changes(
+        &self,
+        vm: &Vm,
+        attached: &[Name],
+        detached: &[Name],
+    ) -> Result<(), Rejection> {
         if !detached.is_empty() {
             self.check_not_cloned(vm)?;
         }
@@ -287,7 +302,7 @@ impl State {
         expected: Option<LogIndex>,
     ) -> ApplyResult {
         let vm = self.vm_to_change(id, expected)?;
-        if let Some(reason) = verb::rejection(action, vm.target, vm.status(&self.observed(vm))) {
+        if let Some(reason) = action::rejection(action, vm.target, vm.status(&self.observed(vm))) {
             return Err(Rejection::conflict(format!("VM {} {reason}", vm.name)));
         }
         if matches!(action, VmAction::Delete | VmAction::DeleteAndKeepDisks) {
@@ -340,7 +355,12 @@ impl State {
         }
     }
 
-    pub(super) fn place(&mut self, context: &mut ApplyContext, id: VmId, host_id: HostId) -> ApplyResult {
+    pub(super) fn place(
+        &mut self,
+        context: &mut ApplyContext,
+        id: VmId,
+        host_id: HostId,
+    ) -> ApplyResult {
         let vm = self.vms.get(&id).ok_or_else(|| Rejection::not_found(format!("VM {id}")))?;
         if vm.host.is_some() {
             return Err(Rejection::conflict(format!("VM {} is placed already", vm.name)));
@@ -349,7 +369,7 @@ impl State {
             .hosts
             .get(&host_id)
             .ok_or_else(|| Rejection::not_found(format!("host {host_id}")))?;
-        let reasons = placement::reasons_against(self, vm, host);
+        let reasons = scheduler::reasons_against(self, vm, host);
         #[cfg(feature = "planted")]
         let reasons = match planted::is_injected(planted::InjectedBug::SkipValidation) {
             true => Vec::new(),
@@ -459,7 +479,8 @@ impl State {
         self.index.restand(vm, stood);
         let current = report.revision == vm.revision;
         let (target, restarts, moves) = (vm.target, vm.restarts, vm.is_transferring());
-        let is_switching_over = vm.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
+        let is_switching_over =
+            vm.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
         let is_migrating = vm.migration.is_some();
         let action = vm.action.as_ref().map(|_| report.actions >= vm.actions);
         let adjusts = matches!(vm.action, Some(OneShotKind::LiveUpdate { .. }));
@@ -478,7 +499,8 @@ impl State {
         if !current {
             return;
         }
-        if is_switching_over && (report.state == VmState::Running || target.is_met_by(report.state)) {
+        if is_switching_over && (report.state == VmState::Running || target.is_met_by(report.state))
+        {
             self.start_cleanup(report.id);
         }
         if moves {
@@ -489,7 +511,11 @@ impl State {
             let failed = OperationStatus::Failed { reason: report.action_failure.clone() };
             self.end_operations_of(context, OperationSubject::Vm(report.id), &failed);
         } else if action == Some(true) || (action.is_none() && is_converged) {
-            self.end_operations_of(context, OperationSubject::Vm(report.id), &OperationStatus::Done);
+            self.end_operations_of(
+                context,
+                OperationSubject::Vm(report.id),
+                &OperationStatus::Done,
+            );
         } else if report.state == VmState::Failed {
             let failed = OperationStatus::Failed { reason: report.reason.clone() };
             self.end_operations_of(context, OperationSubject::Vm(report.id), &failed);

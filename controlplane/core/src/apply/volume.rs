@@ -8,10 +8,10 @@ use novacron_protocol::{HostId, VmId, VolumeId};
 
 use super::ApplyContext;
 use super::vm::invalid;
-use crate::event::{EventKind, EventObject};
 use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::{EventKind, EventObject};
+use crate::resources::vm::Vm;
 use crate::state::State;
-use crate::vm::Vm;
 
 impl State {
     /// Checks that each volume that `spec` newly attaches exists, is on the VM's `host` and is not

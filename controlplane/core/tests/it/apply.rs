@@ -1,24 +1,25 @@
 //! Scenario tests of the state machine's commands.
 
-use crate::fixture::{self, 
-    Fixture, SECRET, addresses, code, field, host, name, new_vm, operation, redemption, event_lines, vm,
+use crate::fixture::{
+    self, Fixture, SECRET, addresses, code, event_lines, field, host, name, new_vm, operation,
+    redemption, vm,
 };
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
     DecodeCommandError, NewImage, Redemption, RequestKey, VmAction,
 };
-use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::operation::{OPERATION_TIMEOUT, OperationStatus};
 use novacron_controlplane_core::outcome::{Outcome, RejectionCode};
-use novacron_controlplane_core::vm::ObservedState;
+use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::operation::{OPERATION_TIMEOUT, OperationStatus};
+use novacron_controlplane_core::resources::vm::ObservedState;
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
     DataDisk, DiskBus, DiskCache, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
     ByteCount, Digest, Generation, ImageId, LogIndex, MemberId, RequestId, Timestamp, VcpuCount,
 };
@@ -59,7 +60,10 @@ fn placement_is_validated_again_in_apply() {
     let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert_eq!(rejection.code, RejectionCode::Infeasible);
     assert_eq!(rejection.message, "host h1 cannot take the VM: 2 CPUs wanted, 1 free");
-    assert_eq!(code(lab.apply(Command::Place { vm: vm(1), host: host(1) })), RejectionCode::Conflict);
+    assert_eq!(
+        code(lab.apply(Command::Place { vm: vm(1), host: host(1) })),
+        RejectionCode::Conflict
+    );
     assert_eq!(lab.state.host(host(1)).unwrap().allocated.cpus.0, 2);
 }
 
@@ -85,7 +89,11 @@ fn resize_is_limited_by_host_capacity_and_disks_cannot_shrink() {
     assert_eq!(field(shrunk).0, "disks/0/size");
     let moved = lab.edit(1, edit(&|spec| spec.image.0 = Digest([9; 32])), 2);
     assert_eq!(field(moved).0, "image");
-    assert_eq!(lab.state.vm(vm(1)).unwrap().revision, before, "rejected edits leave the VM unchanged");
+    assert_eq!(
+        lab.state.vm(vm(1)).unwrap().revision,
+        before,
+        "rejected edits leave the VM unchanged"
+    );
 
     lab.apply(Command::Cordon { host: host(1), reason: "full".into() }).unwrap();
     lab.edit(1, edit(&|spec| spec.cpus = VcpuCount(4)), 2).unwrap();
@@ -123,7 +131,8 @@ fn mac_addresses_are_unique() {
     };
     let (first, second) = ("52:54:00:00:00:01", "52:54:00:00:00:02");
     lab.apply(Command::CreateVm(with(1, first))).unwrap();
-    let taken = ("networks/0/mac".to_owned(), format!("VM vm-1 already has a NIC with address {first}"));
+    let taken =
+        ("networks/0/mac".to_owned(), format!("VM vm-1 already has a NIC with address {first}"));
     assert_eq!(field(lab.apply(Command::CreateVm(with(2, first)))), taken);
     lab.apply(Command::CreateVm(with(2, second))).unwrap();
     assert_eq!(field(lab.edit(2, *with(2, first).spec, 900)), taken);
@@ -166,7 +175,11 @@ fn stale_agent_reports_are_ignored() {
         lab.state.vm(vm(1)).unwrap().seen.as_ref().unwrap().state
     };
     assert_eq!(report(old), VmState::Stopped);
-    assert_eq!(report(Generation(99)), VmState::Stopped, "reports of unknown revisions are ignored");
+    assert_eq!(
+        report(Generation(99)),
+        VmState::Stopped,
+        "reports of unknown revisions are ignored"
+    );
 }
 
 #[test]
@@ -213,7 +226,11 @@ fn one_shot_operation_ends_with_the_result_of_its_action() {
             lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
             lab.state.operation(operation(op)).unwrap().status.clone()
         };
-        assert_eq!(report(known.actions - 1), OperationStatus::Running, "the action has not run yet");
+        assert_eq!(
+            report(known.actions - 1),
+            OperationStatus::Running,
+            "the action has not run yet"
+        );
         report(known.actions)
     };
     assert_eq!(run_action(VmAction::Reset, 2, ""), OperationStatus::Done);
@@ -313,7 +330,11 @@ fn memory_stays_reserved_until_the_guest_releases_it() {
     lab.apply(Command::CreateVm(other)).unwrap();
     let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert_eq!(rejection.message, "host h1 cannot take the VM: 2 GiB memory wanted, 1 GiB free");
-    assert_eq!(observe(&mut lab, VmState::Stopped, first), ByteCount::gib(3), "it is being restarted");
+    assert_eq!(
+        observe(&mut lab, VmState::Stopped, first),
+        ByteCount::gib(3),
+        "it is being restarted"
+    );
     let newest = lab.state.vm(vm(1)).unwrap().revision;
     assert_eq!(observe(&mut lab, VmState::Running, newest), ByteCount::gib(1));
     lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap();
@@ -322,7 +343,11 @@ fn memory_stays_reserved_until_the_guest_releases_it() {
     observe(&mut lab, VmState::Stopped, newest);
     lab.edit(1, VmSpec { memory: ByteCount::mib(512), ..small }, 4).unwrap();
     let left = ByteCount::gib(2) + ByteCount::mib(512);
-    assert_eq!(observe(&mut lab, VmState::Stopped, newest), left, "a stopped VM releases memory immediately");
+    assert_eq!(
+        observe(&mut lab, VmState::Stopped, newest),
+        left,
+        "a stopped VM releases memory immediately"
+    );
 }
 
 #[test]
@@ -456,7 +481,11 @@ fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     // The token determines the host, even if the key is that of another host.
     let back = Redemption { key: Digest([2; 32]), host: host(99), ..redemption(token, 9) };
     assert_eq!(lab.apply(Command::Redeem(back.clone())), Ok(Outcome::Host(host(1))));
-    assert_eq!(lab.apply(Command::Redeem(back)), Ok(Outcome::Host(host(1))), "a retry is idempotent");
+    assert_eq!(
+        lab.apply(Command::Redeem(back)),
+        Ok(Outcome::Host(host(1))),
+        "a retry is idempotent"
+    );
     let other = redemption(token, 8);
     assert_eq!(code(lab.apply(Command::Redeem(other))), RejectionCode::TokenUsedUp);
 

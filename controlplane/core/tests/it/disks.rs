@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, code, field, host, name, new_vm, operation, event_lines, vm};
+use crate::fixture::{self, Fixture, code, event_lines, field, host, name, new_vm, operation, vm};
 use novacron_controlplane_core::command::{NewClone, StartPolicy, VmAction};
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::operation::{MIGRATION_TIMEOUT, OperationStatus};
+use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::outcome::RejectionCode;
-use novacron_controlplane_core::{Command, State, placement};
+use novacron_controlplane_core::resources::operation::{MIGRATION_TIMEOUT, OperationStatus};
+use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{
-    DataDisk, DiskBus, DiskCache, DiskOrigin, DiskRetention, ObservedVm, TargetState, VmSpec, VmState,
+    DataDisk, DiskBus, DiskCache, DiskOrigin, DiskRetention, ObservedVm, TargetState, VmSpec,
+    VmState,
 };
-use novacron_protocol::volume::Volume;
 use novacron_protocol::{ByteCount, Generation, ImageId, Labels, VcpuCount, VolumeId};
 
 /// Makes host `n` report these volumes.
@@ -86,7 +87,7 @@ fn placement_follows_volumes_and_counts_their_size() {
     let rejection = lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap_err();
     let why = format!("host h2 cannot take the VM: it does not have volume {}", volume().id);
     assert_eq!(rejection.message, why);
-    assert_eq!(placement::choose(&lab.state, lab.state.vm(vm(1)).unwrap()), Some(host(1)));
+    assert_eq!(scheduler::choose(&lab.state, lab.state.vm(vm(1)).unwrap()), Some(host(1)));
 
     let large =
         Volume { id: VolumeId::from_uuid(fixture::id(61)), size: ByteCount::tib(1), ..volume() };
@@ -210,7 +211,10 @@ fn detached_disk_name_is_reserved_until_released() {
     without.disks.remove(1);
     lab.edit(1, without.clone(), 700).unwrap();
     let again = lab.edit(1, spec.clone(), 701).unwrap_err();
-    assert!(again.message.starts_with("VM db has not released its previous disk logs"), "{again:?}");
+    assert!(
+        again.message.starts_with("VM db has not released its previous disk logs"),
+        "{again:?}"
+    );
     adjusted(&mut lab, VmState::Running, "disks: the guest did not release the disk");
     assert_eq!(code(lab.edit(1, spec.clone(), 702)), RejectionCode::Conflict);
     lab.edit(1, without.clone(), 703).unwrap();
@@ -264,7 +268,8 @@ fn deleting_and_claiming_a_volume_exclude_each_other() {
     lab.add_host(1, 8, 8);
     report_volumes(&mut lab, 1, &[&volume()]);
     let delete = |lab: &mut Fixture| {
-        let (description, deleted) = ("volume old-data is to be deleted".to_owned(), Some(volume().id));
+        let (description, deleted) =
+            ("volume old-data is to be deleted".to_owned(), Some(volume().id));
         lab.apply(Command::RecordVolume { host: host(1), description, deleted })
     };
     let create = |lab: &mut Fixture, n: u128| {
@@ -296,7 +301,10 @@ fn a_host_is_not_removed_with_volumes_unless_it_is_lost() {
     let drained = "host h1 is drained: no VMs remain, but it still has 1 volume(s): old-data";
     assert!(events.contains(drained), "{events}");
     let rejection = lab.apply(Command::RemoveHost { host: host(1) }).unwrap_err();
-    assert!(rejection.message.starts_with("cannot remove host h1: it has 1 volume(s): old-data;"), "{rejection:?}");
+    assert!(
+        rejection.message.starts_with("cannot remove host h1: it has 1 volume(s): old-data;"),
+        "{rejection:?}"
+    );
     let hosts = vec![(host(1), Connectivity::Disconnected)];
     lab.apply(Command::SetConnectivity { hosts }).unwrap();
     lab.now += 3_600;
@@ -329,7 +337,10 @@ fn adoption_preserves_the_domain_and_its_disks() {
     lab.apply(adopt(2)).unwrap();
     assert_eq!(code(lab.apply(adopt(2))), RejectionCode::NameTaken);
     let desired = lab.state.desired_set(host(1)).unwrap().vms[0].clone();
-    assert_eq!((desired.id, desired.target, desired.boot.files), (vm(1), TargetState::Running, Vec::new()));
+    assert_eq!(
+        (desired.id, desired.target, desired.boot.files),
+        (vm(1), TargetState::Running, Vec::new())
+    );
 
     let seen = ObservedVm {
         defined: Generation(0),
@@ -338,7 +349,10 @@ fn adoption_preserves_the_domain_and_its_disks() {
     let generation = desired.revision;
     lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
     assert!(!lab.state.operation(operation(101)).unwrap().is_open());
-    assert!(lab.state.vm(vm(1)).unwrap().needs_restart(), "the guest still has its original hardware");
+    assert!(
+        lab.state.vm(vm(1)).unwrap().needs_restart(),
+        "the guest still has its original hardware"
+    );
     let larger = VmSpec { cpus: VcpuCount(3), ..desired.spec };
     lab.edit(1, larger, 2).unwrap();
     lab.act(1, VmAction::Delete, 3).unwrap();

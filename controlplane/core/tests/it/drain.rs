@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::fixture::{Fixture, host, operation, vm};
 use novacron_controlplane_core::command::VmAction;
-use novacron_controlplane_core::drain::{self, DrainAction};
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::operation::OperationStatus;
+use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::outcome::ApplyResult;
+use novacron_controlplane_core::resources::operation::OperationStatus;
+use novacron_controlplane_core::scheduler::drain::{self, DrainAction};
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
@@ -146,11 +146,16 @@ fn failed_migration_stops_the_drain_and_a_new_drain_resumes() {
     let mut lab = lab(4);
     drain(&mut lab, DRAIN).unwrap();
     assert_eq!(send(&mut lab).len(), 2);
-    report_outcome(&mut lab, 1, MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() });
+    report_outcome(
+        &mut lab,
+        1,
+        MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() },
+    );
     complete_cleanup(&mut lab, 1);
     assert_eq!(send(&mut lab), [], "no migration starts after a failure");
     let open = lab.state.operation(operation(DRAIN)).unwrap();
-    let waits = "VM vm-1 failed to migrate: no route; stopping after the 1 migration(s) in progress";
+    let waits =
+        "VM vm-1 failed to migrate: no route; stopping after the 1 migration(s) in progress";
     assert_eq!(lab.state.waits_for(open), waits);
     complete_migration(&mut lab, 2, VmState::Running);
     assert_eq!(send(&mut lab), []);

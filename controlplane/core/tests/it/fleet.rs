@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use crate::fixture::{self, Fixture, host, vm};
 use novacron_controlplane_core::command::FailoverScope;
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::placement;
-use novacron_controlplane_core::vm::Vm;
+use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::scheduler;
 use novacron_controlplane_core::{Command, Envelope};
 use novacron_protocol::host::{Connectivity, HostSummary, HypervisorHealth};
-use novacron_protocol::lease;
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::MigrationOutcome;
+use novacron_protocol::vm::lease;
 use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, VcpuCount};
@@ -151,7 +151,11 @@ fn report_of_an_unknown_revision_is_not_proposed_forever() {
     settle(&mut lab, &mut fleet, at(1));
     let never = Generation(u64::MAX);
     let vms = vec![ObservedVm::new(vm(1), never, VmState::Running)];
-    fleet.handle_report(at(2), host(1), HostReport { generation: never, vms, overrides: Vec::new() });
+    fleet.handle_report(
+        at(2),
+        host(1),
+        HostReport { generation: never, vms, overrides: Vec::new() },
+    );
     settle(&mut lab, &mut fleet, at(2));
     assert_eq!(lab.state.vm(vm(1)).unwrap().seen, None);
 }
@@ -223,7 +227,7 @@ fn placement_requires_the_bridges_and_networks_of_all_nics() {
     lab.apply(Command::CreateVm(new)).unwrap();
     let reasons = [1, 2, 3].map(|n| {
         let (vm, host) = (lab.state.vm(vm(1)).unwrap(), lab.state.host(host(n)).unwrap());
-        let against = placement::reasons_against(&lab.state, vm, host);
+        let against = scheduler::reasons_against(&lab.state, vm, host);
         against.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
     });
     assert_eq!(reasons, ["", "its libvirt has no network lan", "it has no bridge br0"]);

@@ -7,29 +7,32 @@
 
 use std::fmt::Write as _;
 
-use bincode::{Decode, Encode};
 use crate::fixture::{
     Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
 };
+use bincode::{Decode, Encode};
 use novacron_controlplane_core::command::{
-    FailoverScope, NewClone, NewMember, NewToken, NewUser, Redemption, RequestKey, StartPolicy, VmAction,
+    FailoverScope, NewClone, NewMember, NewToken, NewUser, Redemption, RequestKey, StartPolicy,
+    VmAction,
 };
-use novacron_controlplane_core::event::{EventKind, EventObject};
-use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::operation::{OperationKind, OperationStatus, OperationSubject};
 use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
-use novacron_controlplane_core::user::Role;
+use novacron_controlplane_core::resources::event::{EventKind, EventObject};
+use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::operation::{
+    OperationKind, OperationStatus, OperationSubject,
+};
+use novacron_controlplane_core::resources::user::Role;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
-use novacron_protocol::codec;
+use novacron_protocol::encoding::codec;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::limits::RECORD_BYTES_MAX;
-use novacron_protocol::replica::{ReplicationInterval, ObservedReplica, ReplicaStatus};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DataDisk, DesiredVm, DiskBus, DiskCache, LocalOverride, ObservedVm, ConsoleKind, StopMode, TargetState,
-    VmState,
+    ConsoleKind, DataDisk, DesiredVm, DiskBus, DiskCache, LocalOverride, ObservedVm, StopMode,
+    TargetState, VmState,
 };
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
     ByteCount, ClusterId, Digest, Generation, Labels, LogIndex, MemberId, Millis, RequestId,
     Timestamp, TokenId, UserId, VcpuCount, VolumeId,

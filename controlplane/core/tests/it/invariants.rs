@@ -2,15 +2,16 @@
 
 use crate::fixture::{self, Fixture, host, operation, vm};
 use novacron_controlplane_core::command::VmAction;
-use novacron_controlplane_core::selection::VmFilter;
-use novacron_controlplane_core::vm::ObservedState;
-use novacron_controlplane_core::{Command, State, placement};
+use novacron_controlplane_core::resources::vm::ObservedState;
+use novacron_controlplane_core::state::selection::VmFilter;
+use novacron_controlplane_core::{Command, State, scheduler};
+use novacron_protocol::encoding::codec;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::replica::{ReplicationInterval, ObservedReplica, ReplicaStatus};
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::vm::{
     DataDisk, DesiredSet, DiskOrigin, ObservedVm, StopMode, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{ByteCount, Generation, Labels, Millis, Timestamp, VcpuCount, codec};
+use novacron_protocol::{ByteCount, Generation, Labels, Millis, Timestamp, VcpuCount};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -101,7 +102,8 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             lab.edit(n, spec, op)
         }
         TestStep::Place(n, on) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
-        TestStep::Report(n, state) => match lab.state.vm(vm(n)).is_some_and(|vm| vm.host.is_some()) {
+        TestStep::Report(n, state) => match lab.state.vm(vm(n)).is_some_and(|vm| vm.host.is_some())
+        {
             true => lab.report(n, VmState::ALL[state], "because"),
             false => return,
         },
@@ -120,7 +122,9 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             lab.apply(Command::Cordon { host: host(n), reason: "work".into() })
         }
         TestStep::Cordon(n, false) => lab.apply(Command::Uncordon { host: host(n) }),
-        TestStep::PlaceReplica(n, on) => lab.apply(Command::PlaceReplica { vm: vm(n), host: host(on) }),
+        TestStep::PlaceReplica(n, on) => {
+            lab.apply(Command::PlaceReplica { vm: vm(n), host: host(on) })
+        }
         TestStep::ReportReplica(n, on, complete) => {
             let report = ReplicaStatus::Receiver(complete.then_some(Timestamp(step as u64)));
             let replicas = vec![ObservedReplica { vm: vm(n), status: report }];
@@ -181,7 +185,10 @@ fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
     for vm in state.vms() {
         let waits = state.unplaced().any(|other| other.id == vm.id);
         assert_eq!(waits, vm.host.is_none(), "{} waits or is placed", vm.name);
-        assert!(vm.host.is_some() || vm.target != TargetState::Absent, "a deleted VM is never unplaced");
+        assert!(
+            vm.host.is_some() || vm.target != TargetState::Absent,
+            "a deleted VM is never unplaced"
+        );
         assert_eq!(state.vm_by_name(&vm.name).map(|vm| vm.id), Some(vm.id));
     }
 }
@@ -192,8 +199,10 @@ fn check_lists(state: &State) {
         let labels = vm.spec.labels.iter().map(|(key, value)| VmFilter::Label(key, value));
         let mut filters: Vec<VmFilter<'_>> = labels.collect();
         filters.extend([VmFilter::NamePrefix("vm-"), VmFilter::NamePrefix(vm.name.as_str())]);
-        filters
-            .extend([VmFilter::State(vm.indexed_state()), vm.host.map_or(VmFilter::Unplaced, VmFilter::Host)]);
+        filters.extend([
+            VmFilter::State(vm.indexed_state()),
+            vm.host.map_or(VmFilter::Unplaced, VmFilter::Host),
+        ]);
         if matches!(state.observed(vm), ObservedState::Unknown { .. }) {
             filters.push(VmFilter::Unreachable);
         }
@@ -246,16 +255,16 @@ proptest! {
         }
         lab.create_vm(1, "new-1").unwrap();
         let new = lab.state.vm(vm(1)).unwrap().clone();
-        let chosen = placement::choose(&lab.state, &new);
+        let chosen = scheduler::choose(&lab.state, &new);
         let fits = |n: u128| {
             let host = lab.state.host(host(n)).unwrap();
             host.allocated.cpus.0 + 2 <= host.capacity().cpus.0
                 && host.allocated.memory.0 + (1 << 30) <= host.capacity().memory.0
         };
         prop_assert_eq!(chosen.is_some(), (1..=3).any(fits));
-        let explained = placement::explain(&lab.state, &new);
+        let explained = scheduler::explain(&lab.state, &new);
         let best = match explained.hosts.first() {
-            Some((id, placement::HostEvaluation::Feasible(_))) => Some(*id),
+            Some((id, scheduler::HostEvaluation::Feasible(_))) => Some(*id),
             _ => None,
         };
         prop_assert_eq!(chosen, best);

@@ -6,8 +6,8 @@ mod machine;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::lease::LeaseGrant;
+use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{DesiredSet, HaPolicy};
@@ -285,8 +285,12 @@ impl World {
                         leader.fleet.handle_report(at, host(from as u128 + 1), report);
                     }
                 }
-                Packet::Lease { to, incarnation, sent } => self.machines[to].receive_lease(incarnation, sent),
-                Packet::Desired { to, incarnation, set } => self.machines[to].receive_desired(incarnation, set),
+                Packet::Lease { to, incarnation, sent } => {
+                    self.machines[to].receive_lease(incarnation, sent)
+                }
+                Packet::Desired { to, incarnation, set } => {
+                    self.machines[to].receive_desired(incarnation, set)
+                }
             }
         }
     }
@@ -340,7 +344,9 @@ impl World {
             if leader.deposed.is_some_and(|(deposed, _)| deposed <= started) {
                 leader.fleet.leases().handle_unconfirmed();
             } else {
-                for LeaseGrant { host, session, sent } in leader.fleet.leases().handle_confirmed(state) {
+                for LeaseGrant { host, session, sent } in
+                    leader.fleet.leases().handle_confirmed(state)
+                {
                     let to = (1..=HOSTS).position(|n| fixture::host(n) == host).unwrap();
                     let incarnation = session.try_into().unwrap();
                     let packets = Packet::Lease { to, incarnation, sent: sent.into() };
@@ -360,7 +366,8 @@ impl World {
             let set = state.desired_set(host(to as u128 + 1)).unwrap();
             let sent_sets = (self.machines[to].session(), set.generation);
             if self.leaders[at].sent_sets.get(&to) != Some(&sent_sets) {
-                let packets = Packet::Desired { to, incarnation: self.machines[to].incarnation, set };
+                let packets =
+                    Packet::Desired { to, incarnation: self.machines[to].incarnation, set };
                 if self.machines[to].send(self.now, &mut self.rng, &mut self.packets, packets) {
                     self.leaders[at].sent_sets.insert(to, sent_sets);
                 }

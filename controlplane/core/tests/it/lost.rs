@@ -1,11 +1,12 @@
 //! Tests of hosts that are lost or unreachable during a migration or clone.
 
 use crate::fixture::{self, Fixture, host, operation, vm};
+use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::{FailoverScope, NewClone, StartPolicy, VmAction};
-use novacron_controlplane_core::{Command, failover, placement};
+use novacron_controlplane_core::scheduler::{self, failover};
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{DiskRetention, ObservedVm, TargetState, VmState};
 
 fn set(lab: &mut Fixture, host: HostId, connectivity: Connectivity) {
@@ -45,11 +46,18 @@ fn lost_migration_source_can_be_removed() {
     lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
 
     let known = lab.state.vm(vm(1)).unwrap();
-    assert_eq!((known.host, known.target, known.migration.clone()), (None, TargetState::Stopped, None));
+    assert_eq!(
+        (known.host, known.target, known.migration.clone()),
+        (None, TargetState::Stopped, None)
+    );
     assert_eq!(lab.state.host(host(2)).unwrap().allocated.vms, 0);
-    let reasons = placement::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
-    assert_eq!(reasons, [placement::FilterReason::Leftover]);
-    assert_eq!(lab.state.desired_set(host(2)).unwrap().vms[0].retention, DiskRetention::All, "the transferred disks may be complete");
+    let reasons = scheduler::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
+    assert_eq!(reasons, [scheduler::FilterReason::Leftover]);
+    assert_eq!(
+        lab.state.desired_set(host(2)).unwrap().vms[0].retention,
+        DiskRetention::All,
+        "the transferred disks may be complete"
+    );
     report_absent(&mut lab, host(2));
     lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap();
 }
@@ -60,14 +68,20 @@ fn vm_returns_to_the_source_when_the_destination_is_lost_during_switchover() {
     set(&mut lab, host(2), Connectivity::Disconnected);
     let desired = lab.state.desired_set(host(1)).unwrap();
     let ran = ObservedVm::new(vm(1), desired.vms[0].revision, VmState::Running);
-    let vms = vec![ObservedVm { migration_outcome: Some(MigrationOutcome::Completed { attempt: 1 }), ..ran }];
+    let vms = vec![ObservedVm {
+        migration_outcome: Some(MigrationOutcome::Completed { attempt: 1 }),
+        ..ran
+    }];
     lab.apply(Command::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
     assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
     lab.now += 60;
     lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
 
     let entry = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
-    assert_eq!((entry.migration_role, entry.target), (MigrationRole::Resident, TargetState::Stopped));
+    assert_eq!(
+        (entry.migration_role, entry.target),
+        (MigrationRole::Resident, TargetState::Stopped)
+    );
     assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
     assert!(!lab.state.operation(operation(50)).unwrap().is_open());
     lab.act(1, VmAction::Start, 51).unwrap();
@@ -111,9 +125,10 @@ fn deleted_vm_is_purged_when_its_destination_is_lost() {
 
 #[test]
 fn expired_clone_on_an_unreachable_host_is_kept() {
-    for (connectivity, target) in
-        [(Connectivity::Connected, TargetState::Absent), (Connectivity::Disconnected, TargetState::Running)]
-    {
+    for (connectivity, target) in [
+        (Connectivity::Connected, TargetState::Absent),
+        (Connectivity::Disconnected, TargetState::Running),
+    ] {
         let mut lab = Fixture::new();
         lab.add_host(1, 8, 8);
         lab.run_vm(1, "web", 1);

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use crate::fixture::{self, Fixture, host, vm};
 use novacron_controlplane_core::apply::RaftConfiguration;
-use novacron_controlplane_core::autopilot::Autopilot;
 use novacron_controlplane_core::command::{NewToken, Redemption};
-use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::membership::{self, MemberProgress, MembershipStep};
+use novacron_controlplane_core::controllers::autopilot::Autopilot;
+use novacron_controlplane_core::controllers::membership::{self, MemberProgress, MembershipStep};
+use novacron_controlplane_core::resources::member::MemberRole;
 use novacron_controlplane_core::{Command, Outcome, RejectionCode};
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{Digest, LogIndex, MemberId, Millis, Timestamp};
 
 /// A cluster of `voters` members led by the first, and the id of one more that is joining.
@@ -82,7 +82,10 @@ fn learner_is_promoted_and_leaving_leader_transfers_leadership() {
         "it has the only copy of an image"
     );
     let unreachable = [down(&lab, 1), up(&lab, 2), up(&lab, 3)];
-    assert_eq!(membership::next_step(&lab.state, two, &unreachable), Some(MembershipStep::Remove(one)));
+    assert_eq!(
+        membership::next_step(&lab.state, two, &unreachable),
+        Some(MembershipStep::Remove(one))
+    );
     lab.apply(Command::HoldImage { image: fixture::image(), member: two }).unwrap();
     assert_eq!(membership::next_step(&lab.state, two, &both), Some(MembershipStep::Remove(one)));
 }
@@ -127,8 +130,16 @@ fn group_member_missing_from_the_state_is_removed() {
     lab.apply(Command::RemoveMember { member: two }).unwrap();
     assert!(lab.state.member(two).is_none(), "a joining member is deleted immediately");
     let members = [up(&lab, 1), learner(&lab, 2)];
-    assert_eq!(next(&lab, &members), Some(MembershipStep::Remove(two)), "its addition was already in flight");
-    assert_eq!(membership::next_step(&lab.state, two, &[up(&lab, 2)]), None, "a leader does not remove itself");
+    assert_eq!(
+        next(&lab, &members),
+        Some(MembershipStep::Remove(two)),
+        "its addition was already in flight"
+    );
+    assert_eq!(
+        membership::next_step(&lab.state, two, &[up(&lab, 2)]),
+        None,
+        "a leader does not remove itself"
+    );
 }
 
 #[test]
@@ -175,7 +186,11 @@ fn replaced_leader_transfers_leadership_first() {
     lab.index += 1;
     lab.state.apply_configuration(LogIndex(lab.index), &learning);
     let alone = alone.map(|progress| MemberProgress { matched: LogIndex(lab.index), ..progress });
-    assert_eq!(next(&lab, &alone), Some(MembershipStep::Promote(new)), "no other voter can become leader");
+    assert_eq!(
+        next(&lab, &alone),
+        Some(MembershipStep::Promote(new)),
+        "no other voter can become leader"
+    );
     lab.index += 1;
     let both = RaftConfiguration { voters: vec![one, new], learners: vec![] };
     lab.state.apply_configuration(LogIndex(lab.index), &both);
@@ -244,7 +259,11 @@ fn reachability_changes_are_recorded_once() {
     let since = Some(Timestamp(1_004_000));
     assert_eq!(watch(&mut lab, &mut autopilot, 5..400, &[3]), [noted(since)]);
     let mut next = Autopilot::new(Duration::from_secs(400), TIMEOUT);
-    assert_eq!(watch(&mut lab, &mut next, 400..500, &[3]), [], "a new leader does not record it again");
+    assert_eq!(
+        watch(&mut lab, &mut next, 400..500, &[3]),
+        [],
+        "a new leader does not record it again"
+    );
     assert_eq!(watch(&mut lab, &mut next, 500..600, &[]), [noted(None)]);
 }
 
@@ -264,11 +283,7 @@ fn autopilot_removes_dead_members_down_to_three_voters() {
     let done = watch(&mut lab, &mut autopilot, 0..2_000, &[4, 5]);
     assert_eq!(removals(done), NONE, "off by default");
     lab.apply(Command::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
-    assert_eq!(
-        removals(watch(&mut lab, &mut autopilot, 2_000..2_900, &[4, 5])),
-        NONE,
-        "too early"
-    );
+    assert_eq!(removals(watch(&mut lab, &mut autopilot, 2_000..2_900, &[4, 5])), NONE, "too early");
     assert_eq!(removals(watch(&mut lab, &mut autopilot, 2_900..3_100, &[4, 5])), [4], "one by one");
     let settle = |lab: &mut Fixture, voters: &[u64]| {
         lab.index += 1;
@@ -367,5 +382,8 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
     admit(&mut lab, 6, None);
     assert!(lab.state.member(MemberId(101)).is_some(), "ids are never used again");
     lab.apply(Command::RemoveMember { member: MemberId(101) }).unwrap();
-    assert!(lab.state.revoked().any(|peer| *peer == Peer::Member(MemberId(1))), "member revocations never expire");
+    assert!(
+        lab.state.revoked().any(|peer| *peer == Peer::Member(MemberId(1))),
+        "member revocations never expire"
+    );
 }

@@ -6,18 +6,21 @@
 use std::time::Duration;
 
 use crate::fixture::{self, Fixture, host, operation, vm};
-use novacron_agent_core::vm::journey::{MigrationEnd, MigrationMode, SourceStatus, SourceMigration, MigrationStep};
+use novacron_agent_core::migration::source::{
+    MigrationEnd, MigrationMode, MigrationStep, SourceMigration, SourceStatus,
+};
 use novacron_agent_core::{
-    HostAction, DomainInfo, DomainState, HostReconciler, JournalState, DestinationReadiness, TaskOutcome, JournalUpdate, VmTask,
+    DestinationReadiness, DomainInfo, DomainState, HostAction, HostReconciler, JournalState,
+    JournalUpdate, TaskOutcome, VmTask,
 };
 use novacron_controlplane_core::command::VmAction;
-use novacron_controlplane_core::migration::Phase;
-use novacron_controlplane_core::operation::OperationStatus;
 use novacron_controlplane_core::outcome::RejectionCode;
+use novacron_controlplane_core::resources::operation::OperationStatus;
+use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
 use novacron_protocol::UserId;
-use novacron_protocol::lease::{FENCE_MARGIN, TTL};
-use novacron_protocol::migration::{MigrationRole, MigrationOutcome};
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
+use novacron_protocol::vm::lease::{FENCE_MARGIN, TTL};
 use novacron_protocol::vm::{DesiredVm, HaPolicy, ObservedVm, StopMode, TargetState, VmState};
 use proptest::prelude::*;
 
@@ -239,7 +242,9 @@ impl World {
                             "{task:?} without a lease"
                         );
                         let migration = match &task {
-                            VmTask::Migrate(desired) => Some(SourceMigration::new(MigrationMode::of(desired))),
+                            VmTask::Migrate(desired) => {
+                                Some(SourceMigration::new(MigrationMode::of(desired)))
+                            }
                             _ => None,
                         };
                         assert!(machine.task.replace((task, migration)).is_none());
@@ -283,7 +288,8 @@ impl World {
             (VmTask::Remove(_), Some(DomainState::Off) | None) => *copy = GuestCopy::default(),
             (VmTask::Remove(_), _) => return TaskOutcome::Rejected("the domain is on".to_owned()),
             (_, None) => return TaskOutcome::NotFound,
-            (VmTask::Start, Some(DomainState::Off)) | (VmTask::Resume, Some(DomainState::Paused)) => {
+            (VmTask::Start, Some(DomainState::Off))
+            | (VmTask::Resume, Some(DomainState::Paused)) => {
                 assert_eq!(copy.disk, Some(written), "the guest started with a stale disk");
                 copy.domain = Some(DomainState::On);
                 (copy.sent, copy.frozen) = (false, false);
@@ -292,8 +298,12 @@ impl World {
             (VmTask::Destroy | VmTask::Shutdown, _) => {
                 (copy.domain, copy.frozen) = (Some(DomainState::Off), false);
             }
-            (VmTask::Pause | VmTask::Action(..), _) => unreachable!("this test requests no such task"),
-            (VmTask::Migrate(_) | VmTask::Confirm(_), _) => unreachable!("migration tasks are handled in `work`"),
+            (VmTask::Pause | VmTask::Action(..), _) => {
+                unreachable!("this test requests no such task")
+            }
+            (VmTask::Migrate(_) | VmTask::Confirm(_), _) => {
+                unreachable!("migration tasks are handled in `work`")
+            }
         }
         TaskOutcome::Done
     }
@@ -329,26 +339,34 @@ impl World {
                     _ => SourceStatus::Off,
                 });
             }
-            MigrationStep::Prepare if !succeeds => migration.handle_prepared(Err("out of reach".to_owned())),
+            MigrationStep::Prepare if !succeeds => {
+                migration.handle_prepared(Err("out of reach".to_owned()))
+            }
             MigrationStep::Prepare => {
                 let agent = &mut self.machines[other].agent;
                 match agent.handle_prepare_migration(self.now, vm(VM), from, attempt) {
                     DestinationReadiness::Ready => migration.handle_prepared(Ok(())),
                     DestinationReadiness::Preparing => {}
                     DestinationReadiness::Failed(why) => migration.handle_prepared(Err(why)),
-                    DestinationReadiness::Unexpected => migration.handle_prepared(Err("not expected".to_owned())),
+                    DestinationReadiness::Unexpected => {
+                        migration.handle_prepared(Err("not expected".to_owned()))
+                    }
                 }
             }
             MigrationStep::Send => migration.handle_sent(self.send(at, other, guest, succeeds)),
             MigrationStep::End(MigrationEnd::Completed) => return Some(TaskOutcome::Done),
-            MigrationStep::End(MigrationEnd::Aborted { reason }) => return Some(TaskOutcome::Rejected(reason)),
+            MigrationStep::End(MigrationEnd::Aborted { reason }) => {
+                return Some(TaskOutcome::Rejected(reason));
+            }
         }
         None
     }
 
     /// Sends the handover confirmation to the destination. It may be lost.
     fn confirm(&mut self, at: usize, desired: &DesiredVm, succeeds: bool) -> TaskOutcome {
-        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to) | MigrationRole::HandedOver(to)) = &desired.migration_role
+        let (MigrationRole::Source(to)
+        | MigrationRole::Cancelling(to)
+        | MigrationRole::HandedOver(to)) = &desired.migration_role
         else {
             panic!()
         };
@@ -361,7 +379,13 @@ impl World {
 
     /// Simulates the hypervisors' transfer. On success the guest stops on the source and is paused
     /// on the destination.
-    fn send(&mut self, at: usize, other: usize, guest: MigrationMode, succeeds: bool) -> Result<(), String> {
+    fn send(
+        &mut self,
+        at: usize,
+        other: usize,
+        guest: MigrationMode,
+        succeeds: bool,
+    ) -> Result<(), String> {
         let (mut here, there) = (self.machines[at].copy, self.machines[other].copy);
         let ready = match guest {
             MigrationMode::Live => DomainState::On,
@@ -375,7 +399,8 @@ impl World {
             self.machines[at].copy = here;
         }
         let domain = Some(DomainState::Paused);
-        let complete = GuestCopy { domain, disk: here.disk, complete: true, sent: false, frozen: false };
+        let complete =
+            GuestCopy { domain, disk: here.disk, complete: true, sent: false, frozen: false };
         if succeeds {
             self.machines[at].copy =
                 GuestCopy { domain: Some(DomainState::Off), sent: true, frozen: false, ..here };
@@ -464,9 +489,18 @@ proptest! {
 /// In this history, the first attempt to remove the files fails.
 #[test]
 fn a_copy_is_not_reported_as_gone_before_its_files_are() {
-    use Event::{Act, Poll, Migrate, Pass, Persist, Report, SendDesired, Work};
+    use Event::{Act, Migrate, Pass, Persist, Poll, Report, SendDesired, Work};
     let mut world = World::new();
-    let before = [Migrate, SendDesired(0), Persist(0), SendDesired(1), Work(0, 0), Pass(10), Work(0, 0), Poll(1)];
+    let before = [
+        Migrate,
+        SendDesired(0),
+        Persist(0),
+        SendDesired(1),
+        Work(0, 0),
+        Pass(10),
+        Work(0, 0),
+        Poll(1),
+    ];
     let copied = [Work(0, 0), Persist(1), Poll(1), Work(1, 2), Persist(0), Act(1), Work(1, 10)];
     let cleared = [Report(0), SendDesired(1), Pass(10), Persist(1), Poll(1), Report(1), Persist(1)];
     let failed = [Work(1, 9)];
@@ -542,7 +576,10 @@ fn stopped_vm_migrates_without_running() {
 fn report_outcome(lab: &mut Fixture, outcome: MigrationOutcome) {
     let revision = lab.state.vm(vm(VM)).unwrap().revision;
     let outcome = Some(outcome);
-    let seen = ObservedVm { migration_outcome: outcome, ..ObservedVm::new(vm(VM), revision, VmState::Running) };
+    let seen = ObservedVm {
+        migration_outcome: outcome,
+        ..ObservedVm::new(vm(VM), revision, VmState::Running)
+    };
     lab.apply(Command::Observe { host: host(1), generation: revision, vms: vec![seen] }).unwrap();
 }
 
@@ -559,16 +596,25 @@ fn both_hosts_reserve_a_migrating_vm_and_failures_have_a_reason() {
         assert_eq!(lab.state.host(host(n)).unwrap().allocated.vms, 1, "host {n}");
     }
     assert_eq!(migrate(&mut lab, 51).unwrap_err().code, RejectionCode::Conflict);
-    report_outcome(&mut lab, MigrationOutcome::Aborted { attempt: 7, reason: "of another try".to_owned() });
+    report_outcome(
+        &mut lab,
+        MigrationOutcome::Aborted { attempt: 7, reason: "of another try".to_owned() },
+    );
     assert!(lab.state.operation(operation(50)).unwrap().is_open());
-    report_outcome(&mut lab, MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() });
+    report_outcome(
+        &mut lab,
+        MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() },
+    );
     let ended = lab.state.operation(operation(50)).unwrap();
     assert_eq!(ended.status.reason(), Some("migration aborted: no route"));
     let known = lab.state.vm(vm(VM)).unwrap();
     assert_eq!(known.host, Some(host(1)));
     assert_eq!(known.migration.as_ref().map(|it| it.phase), Some(Phase::Cleanup));
     let rejection = migrate(&mut lab, 52).unwrap_err();
-    assert_eq!(rejection.message, "host h2 is still removing its old copy of VM web; retry in a few seconds");
+    assert_eq!(
+        rejection.message,
+        "host h2 is still removing its old copy of VM web; retry in a few seconds"
+    );
 }
 
 #[test]
@@ -594,7 +640,10 @@ fn a_vm_that_does_not_run_or_has_nowhere_to_go_is_refused_with_reasons() {
     assert_eq!(migrate(&mut lab, 61).unwrap_err().code, RejectionCode::Infeasible);
     lab.report(VM, VmState::Paused, "").unwrap();
     let rejection = migrate(&mut lab, 62).unwrap_err();
-    assert_eq!(rejection.message, "VM web cannot migrate: it is paused; resume it or stop it first");
+    assert_eq!(
+        rejection.message,
+        "VM web cannot migrate: it is paused; resume it or stop it first"
+    );
 }
 
 #[test]
@@ -605,7 +654,8 @@ fn a_vm_with_snapshots_is_refused_before_anything_is_sent() {
     let vms = vec![ObservedVm { has_snapshots: true, ..seen }];
     lab.apply(Command::Observe { host: host(1), generation: revision, vms }).unwrap();
     let rejection = migrate(&mut lab, 70).unwrap_err();
-    let why = "VM web cannot migrate: it has snapshots, which cannot be migrated; delete them first";
+    let why =
+        "VM web cannot migrate: it has snapshots, which cannot be migrated; delete them first";
     assert_eq!(rejection.message, why);
 }
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, field, host, operation, event_lines, vm};
+use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
 use novacron_controlplane_core::command::{FailoverScope, VmAction};
-use novacron_controlplane_core::fleet::FleetController;
-use novacron_controlplane_core::vm::Vm;
+use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::limits::REPLICAS_PER_HOST_MAX;
-use novacron_protocol::replica::{
-    DesiredReplica, ReplicationInterval, ObservedReplica, ReplicaStatus, ReplicationSide,
+use novacron_protocol::storage::replica::{
+    DesiredReplica, ObservedReplica, ReplicaStatus, ReplicationInterval, ReplicationSide,
 };
 use novacron_protocol::vm::{DataDisk, DiskOrigin, HaPolicy, TargetState, VmSpec, VmState};
 use novacron_protocol::{ByteCount, HostId, Millis, Timestamp};
@@ -122,11 +122,16 @@ fn replicated_vm_fails_over_only_to_its_replica() {
     settle(&mut lab, &mut fleet, at(2));
     let known = db(&lab.state);
     assert_eq!((known.host, known.origin), (Some(to), DiskOrigin::Replica));
-    let moved = "VM db failed over to host h2 from its replica of 2026-12-22 12:05 UTC: host h1 is lost";
+    let moved =
+        "VM db failed over to host h2 from its replica of 2026-12-22 12:05 UTC: host h1 is lost";
     assert!(event_lines(&lab.state).contains(moved), "{}", event_lines(&lab.state));
     assert_eq!(lab.state.desired_set(to).unwrap().vms[0].origin, DiskOrigin::Replica);
     lab.report(1, VmState::Failed, "no room").unwrap();
-    assert_eq!(db(&lab.state).target, TargetState::Running, "a failed promotion does not delete the VM");
+    assert_eq!(
+        db(&lab.state).target,
+        TargetState::Running,
+        "a failed promotion does not delete the VM"
+    );
     lab.report(1, VmState::Running, "").unwrap();
     assert_eq!(db(&lab.state).origin, DiskOrigin::Image, "its disks are there");
     settle(&mut lab, &mut fleet, at(10));
@@ -160,7 +165,10 @@ fn failover_without_a_replica_needs_confirmation() {
     lose(&mut lab, host(1), FailoverScope::All);
     settle(&mut lab, &mut fleet, at(2));
     assert_eq!((db(&lab.state).host, db(&lab.state).origin), (Some(host(2)), DiskOrigin::Image));
-    assert!(event_lines(&lab.state).contains("VM db failed over to host h2 with fresh disks: host h1 is lost"));
+    assert!(
+        event_lines(&lab.state)
+            .contains("VM db failed over to host h2 with fresh disks: host h1 is lost")
+    );
 }
 
 #[test]
@@ -271,7 +279,8 @@ fn invalid_replication_settings_are_rejected() {
     let (mut lab, _) = lab(2);
     for (every, text) in [(59_000, "must be 1m to 7d, not 59s"), (700_000_000, "must be 1m to 7d")]
     {
-        let (named, message) = field(lab.edit(1, spec(Some(ReplicationInterval(Millis(every)))), 80));
+        let (named, message) =
+            field(lab.edit(1, spec(Some(ReplicationInterval(Millis(every)))), 80));
         assert_eq!(named, "replicate");
         assert!(message.contains(text), "{message}");
     }
@@ -311,12 +320,16 @@ fn replicas_per_host_are_limited() {
 #[test]
 fn replica_reports_are_recorded_once() {
     let (mut lab, mut fleet) = lab(2);
-    let failure = |text: &str| ObservedReplica { vm: vm(1), status: ReplicaStatus::Sender(text.into()) };
+    let failure =
+        |text: &str| ObservedReplica { vm: vm(1), status: ReplicaStatus::Sender(text.into()) };
     let whole = ObservedReplica { vm: vm(1), status: ReplicaStatus::Receiver(Some(NOON)) };
     fleet.handle_replicas(at(1), host(1), vec![failure("no room")]);
     fleet.handle_replicas(at(1), host(2), vec![whole]);
     settle(&mut lab, &mut fleet, at(1));
     let replicas = &db(&lab.state).replicas.0;
-    assert_eq!((replicas.last_error.as_str(), replicas.complete().unwrap().at), ("no room", Some(NOON)));
+    assert_eq!(
+        (replicas.last_error.as_str(), replicas.complete().unwrap().at),
+        ("no room", Some(NOON))
+    );
     assert_eq!(fleet.reconcile(at(9), lab.clock(), &lab.state), []);
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
 use novacron_controlplane_core::apply::RestoreParams;
 use novacron_controlplane_core::command::{NewMember, NewUser, VmAction};
-use novacron_controlplane_core::user::Role;
-use novacron_controlplane_core::{Command, State, placement};
+use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::replica::ReplicationInterval;
+use novacron_protocol::storage::replica::ReplicationInterval;
 use novacron_protocol::vm::{DataDisk, DesiredSet, DesiredVm, StopMode, TargetState, VmState};
 use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
 use proptest::prelude::*;
@@ -70,7 +70,8 @@ fn counters_resume_above_any_value_of_the_lost_cluster() {
     let counts = [after_restore.applied().0, after_restore.host(host(1)).unwrap().generation.0];
     assert_eq!(counts, [LATER_S * 1_000_000; 2]);
     assert!(counts[0] < 1 << 53, "the index is not exact as a JSON number");
-    let again = after_restore.clone().restored(&restore_params(&after_restore, LATER_S + 1)).unwrap();
+    let again =
+        after_restore.clone().restored(&restore_params(&after_restore, LATER_S + 1)).unwrap();
     assert!(again.applied().0 >= after_restore.applied().0 + 1_000_000);
     assert_eq!(again.users().count(), 2, "a second restore replaces the administrator");
 }
@@ -193,13 +194,16 @@ fn host_gets_no_desired_set_or_vm_before_resync() {
     lab.apply(Command::SetConnectivity { hosts }).unwrap();
     assert_eq!(lab.state.desired_set(host(1)), None);
     lab.create_vm(3, "new").unwrap();
-    let chosen = |lab: &Fixture, n| placement::choose(&lab.state, lab.state.vm(vm(n)).unwrap());
+    let chosen = |lab: &Fixture, n| scheduler::choose(&lab.state, lab.state.vm(vm(n)).unwrap());
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [None, None]);
     let place = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert!(place.message.contains("may already run"), "{place}");
     resync(&mut lab, 1, &held);
     let desired = lab.state.desired_set(host(1)).unwrap();
-    assert!(desired.generation > held.generation && desired.vms == held.vms, "the VMs are unchanged");
+    assert!(
+        desired.generation > held.generation && desired.vms == held.vms,
+        "the VMs are unchanged"
+    );
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [Some(host(1)); 2]);
 }
 

@@ -1,11 +1,12 @@
 //! Tests of cluster version upgrades.
 
 use crate::fixture::{Fixture, addresses, name, redemption};
+use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::Redemption;
-use novacron_controlplane_core::{Command, upgrade};
+use novacron_controlplane_core::controllers::upgrade;
 use novacron_protocol::MemberId;
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::version::Version;
+use novacron_protocol::wire::join_token::JoinRole;
 
 #[test]
 fn cluster_version_follows_the_oldest_member_and_never_decreases() {

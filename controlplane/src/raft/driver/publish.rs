@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use novacron_controlplane_core::membership::MemberProgress;
+use novacron_controlplane_core::controllers::membership::MemberProgress;
 use novacron_protocol::{LogIndex, MemberId, Term};
 use raft::StateRole;
 
@@ -90,7 +90,8 @@ impl<O: Outbound> Driver<O> {
     fn log_status_change(&mut self, before: RaftStatus, now: RaftStatus) {
         let role = self.node.raft.state;
         let is_candidate = matches!(role, StateRole::PreCandidate | StateRole::Candidate);
-        let was_candidate = matches!(self.status_log.role, StateRole::PreCandidate | StateRole::Candidate);
+        let was_candidate =
+            matches!(self.status_log.role, StateRole::PreCandidate | StateRole::Candidate);
         let term = now.term;
         if is_candidate && !was_candidate {
             self.metrics.elections.increment();
@@ -113,14 +114,17 @@ impl<O: Outbound> Driver<O> {
             tracing::info!(%term, %applied, gap_ms, "became leader; accepting writes");
         }
         if now.leader.is_some() && before.leader == now.leader {
-            self.status_log.led_until = if now.is_leader() { self.now } else { self.leader_last_seen };
+            self.status_log.led_until =
+                if now.is_leader() { self.now } else { self.leader_last_seen };
         }
         self.status_log.role = role;
     }
 }
 
 /// Selects the progress fields that can trigger a membership change. A voter's match index cannot.
-fn membership_fields(group: &[MemberProgress]) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {
+fn membership_fields(
+    group: &[MemberProgress],
+) -> impl Iterator<Item = (MemberId, bool, bool, Option<LogIndex>)> {
     group
         .iter()
         .map(|one| (one.member, one.votes, one.is_active, (!one.votes).then_some(one.matched)))

@@ -97,7 +97,8 @@ impl ReadLease {
     /// turn.
     pub(super) fn grantors(&self, term: u64) -> impl Iterator<Item = u64> {
         let clock = self.clock();
-        let holds = move |(of, end): (u64, u64)| of == term && clock < end && self.transfer_term != term;
+        let holds =
+            move |(of, end): (u64, u64)| of == term && clock < end && self.transfer_term != term;
         self.promises.iter().filter(move |(_, promise)| holds(**promise)).map(|(from, _)| *from)
     }
 

@@ -16,7 +16,7 @@ use raft::{SnapshotStatus, eraftpb};
 use super::{Driver, DriverError, Outbound};
 use crate::cluster::WriteResult;
 use crate::raft::store::StoredSnapshot;
-use crate::raft::{configuration, convert};
+use crate::raft::{convert, membership};
 
 impl<O: Outbound> Driver<O> {
     pub(super) fn handle_ready(&mut self) -> Result<(), DriverError> {
@@ -44,7 +44,8 @@ impl<O: Outbound> Driver<O> {
         }
         if self.is_leader() {
             self.apply_ahead_of_disk()?;
-            self.commit_broadcast.handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
+            self.commit_broadcast
+                .handle_committed(self.now, LogIndex(self.node.raft.raft_log.committed));
         }
         self.make_snapshot_when_due();
         self.publish();
@@ -110,7 +111,8 @@ impl<O: Outbound> Driver<O> {
             self.log.append(number, entries, hard_state);
         }
         #[cfg(feature = "planted")]
-        let needs_disk = needs_disk && !planted::is_injected(planted::InjectedBug::AcknowledgeBeforeSync);
+        let needs_disk =
+            needs_disk && !planted::is_injected(planted::InjectedBug::AcknowledgeBeforeSync);
         self.in_flight.push(number, messages, needs_disk, changes_vote, self.now);
         Ok(())
     }
@@ -142,7 +144,8 @@ impl<O: Outbound> Driver<O> {
         // them yet.
         hard_state.commit = snapshot.meta.index;
         self.log.install(snapshot.clone(), hard_state)?;
-        let arrived = self.received_snapshots.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
+        let arrived =
+            self.received_snapshots.iter().find(|(body, _)| body.applied() == snapshot.meta.index);
         self.state = arrived.expect("the snapshot was received in this turn").0.clone();
         self.notify_observer(None);
         tracing::info!(index = %snapshot.meta.index, "installed a snapshot from the leader");
@@ -191,7 +194,7 @@ impl<O: Outbound> Driver<O> {
     }
 
     fn apply_configuration(&mut self, index: LogIndex, context: &[u8]) -> Result<(), DriverError> {
-        let change = configuration::change_from_context(context)
+        let change = membership::change_from_context(context)
             .map_err(|source| DriverError::Entry { index, source: source.into() })?;
         self.persist_commit(index)?;
         self.make_deferred_snapshot();

@@ -18,7 +18,8 @@ impl<O: Outbound> Driver<O> {
         self.propose(proposals);
         self.serve_lease_reads();
         let reads = self.reads.take(self.now);
-        let may_lease = !reads.is_empty() && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
+        let may_lease = !reads.is_empty()
+            && reads.iter().all(|read| read.proof == LeadershipProof::LeaseOrQuorum);
         let replies = reads.into_iter().map(|read| read.reply).collect();
         if may_lease && self.has_lease() {
             // Check the lease again next turn: if the process was suspended, these reads may be
@@ -74,7 +75,9 @@ impl<O: Outbound> Driver<O> {
         let first = (Term(raft.term), LogIndex(raft.raft_log.last_index()).next());
         match self.append(entries) {
             Ok(()) => self.waiters.expect_entries(self.now, first, responses),
-            Err(rejection) => responses.into_iter().for_each(|responses| responses.send(&rejection)),
+            Err(rejection) => {
+                responses.into_iter().for_each(|responses| responses.send(&rejection))
+            }
         }
     }
 
@@ -129,7 +132,9 @@ impl<O: Outbound> Driver<O> {
     /// that run an older release.
     fn check_version(&self, command: &[u8]) -> Result<(), ProposeRejection> {
         #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::WriteTooNew) {
+        if novacron_protocol::planted::is_injected(
+            novacron_protocol::planted::InjectedBug::WriteTooNew,
+        ) {
             return Ok(());
         }
         match Envelope::version_of(command).unwrap_or_default() {
@@ -146,7 +151,9 @@ impl<O: Outbound> Driver<O> {
     /// arrived before the request.
     fn read(&mut self, mut reads: Vec<ReadReply>) {
         if self.leader().is_none() {
-            return reads.into_iter().for_each(|reply| _ = reply.send(Err(ReadRejection::NoLeader)));
+            return reads
+                .into_iter()
+                .for_each(|reply| _ = reply.send(Err(ReadRejection::NoLeader)));
         }
         let capacity = WAITERS_MAX.saturating_sub(self.waiters.reads());
         for reply in reads.split_off(capacity.min(reads.len())) {
@@ -157,7 +164,9 @@ impl<O: Outbound> Driver<O> {
             return;
         }
         #[cfg(feature = "planted")]
-        if novacron_protocol::planted::is_injected(novacron_protocol::planted::InjectedBug::ReadWithoutQuorum) {
+        if novacron_protocol::planted::is_injected(
+            novacron_protocol::planted::InjectedBug::ReadWithoutQuorum,
+        ) {
             return reads.into_iter().for_each(|reply| _ = reply.send(Ok(self.state.applied())));
         }
         let context = self.waiters.next_read_context();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use novacron_protocol::LogIndex;
 use novacron_protocol::Term;
-use novacron_protocol::codec::CodecError;
+use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::raft::SnapshotMeta;
 use tokio::sync::oneshot;
 
@@ -48,7 +48,11 @@ pub(super) struct SnapshotMaker {
 }
 
 impl SnapshotMaker {
-    pub(super) fn new(loaded: &LoadedLog, store: Arc<dyn SnapshotStore>, mode: ExecutionMode) -> Self {
+    pub(super) fn new(
+        loaded: &LoadedLog,
+        store: Arc<dyn SnapshotStore>,
+        mode: ExecutionMode,
+    ) -> Self {
         let last_bytes = loaded.snapshot.state.len() as u64;
         let last_attempted = LogIndex(0);
         Self {
@@ -88,7 +92,8 @@ impl<O: Outbound> Driver<O> {
             return;
         }
         let bytes = memory.bytes_on_disk();
-        let is_large_enough = bytes >= (self.snapshots.last_bytes * LOG_TO_SNAPSHOT_RATIO).min(LOG_BYTES_MAX);
+        let is_large_enough =
+            bytes >= (self.snapshots.last_bytes * LOG_TO_SNAPSHOT_RATIO).min(LOG_BYTES_MAX);
         let is_due = since >= self.options.snapshot_every && is_large_enough;
         let is_recent = |started| self.now < started + self.options.snapshot_pause;
         let is_deferred =
@@ -114,8 +119,8 @@ impl<O: Outbound> Driver<O> {
     /// Returns the metadata for a snapshot at the applied index.
     fn snapshot_meta(&self) -> SnapshotMeta {
         let (index, memory) = (self.state.applied(), self.node.store());
-        let term =
-            raft::Storage::term(memory, index.0).expect("compaction never passes the applied index");
+        let term = raft::Storage::term(memory, index.0)
+            .expect("compaction never passes the applied index");
         let configuration = convert::configuration_to_wire(memory.configuration());
         SnapshotMeta { index, term: Term(term), configuration }
     }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use novacron_protocol::join_token::JoinToken;
+use novacron_protocol::wire::join_token::JoinToken;
 use serde_json::json;
 use uuid::Uuid;
 

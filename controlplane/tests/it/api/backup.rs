@@ -2,12 +2,12 @@
 
 use std::io::Write as _;
 
-use novacron_backup::{BackupWriter, ImageInclusion, BackupKey, check};
-use novacron_controlplane::bootstrap;
+use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, check};
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::config::Config;
+use novacron_controlplane::node::bootstrap;
+use novacron_controlplane::node::restore::restore;
 use novacron_controlplane::raft::{LogStore as _, SegmentStore};
-use novacron_controlplane::restore::restore;
 use novacron_controlplane_core::State;
 use novacron_protocol::LogIndex;
 use serde_json::json;

@@ -7,24 +7,26 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::api::{self, ApiContext};
-use novacron_controlplane::audit::Auditor;
 use novacron_controlplane::blobs::{self, BlobStore};
-use novacron_controlplane::bootstrap;
 use novacron_controlplane::clock::Clock;
 use novacron_controlplane::cluster::ClusterHandle;
+use novacron_controlplane::cluster::audit::Auditor;
 use novacron_controlplane::config::Config;
+use novacron_controlplane::node::bootstrap;
 use novacron_controlplane::peers::PeerSessions;
 use novacron_controlplane::raft::{
-    Driver, DriverOptions, RaftHandle, Outbound, Pair, SegmentStore, SnapshotDelivery,
+    Driver, DriverOptions, Outbound, Pair, RaftHandle, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane::telemetry::MetricStore;
 use novacron_controlplane_core::command::{NewToken, Redemption};
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::Problem;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
-use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
-use novacron_protocol::join_token::JoinRole;
+use novacron_protocol::storage::image::{
+    FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
+};
 use novacron_protocol::vm::{ObservedVm, VmState};
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{
     ByteCount, Digest, HostId, ImageId, Labels, MemberId, Timestamp, TokenId, VcpuCount, VmId,

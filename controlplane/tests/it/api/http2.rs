@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::api::fixture::{TestMember, TIMEOUT};
+use crate::api::fixture::{TIMEOUT, TestMember};
 
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
@@ -118,7 +118,11 @@ fn requests_beyond_the_stream_limit_all_complete() {
         assert_eq!((status, &problem["code"]), (404, &json!("not-found")));
         join_all((0..200).map(create)).await;
         let unauthenticated = Http2Client { token: "wrong".to_owned(), ..client.clone() };
-        assert_eq!(unauthenticated.call("GET", "/users", None).await.0, 401, "authentication is per request");
+        assert_eq!(
+            unauthenticated.call("GET", "/users", None).await.0,
+            401,
+            "authentication is per request"
+        );
     });
 }
 
@@ -187,8 +191,10 @@ fn unauthenticated_connections_are_closed() {
 
         let mut idle = dial(&member, address).await;
         let user = Http2Client::connect_to(&member, address).await;
-        let unauthenticated =
-            Http2Client { token: "wrong".to_owned(), ..Http2Client::connect_to(&member, address).await };
+        let unauthenticated = Http2Client {
+            token: "wrong".to_owned(),
+            ..Http2Client::connect_to(&member, address).await
+        };
         assert_eq!(user.call("GET", "/hosts", None).await.0, 200);
         assert_eq!(unauthenticated.call("GET", "/hosts", None).await.0, 401);
         tokio::time::pause();

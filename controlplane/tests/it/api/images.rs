@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use novacron_controlplane_core::Command;
 use novacron_controlplane_core::command::NewImage;
-use novacron_protocol::image::ImageBoot;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
+use novacron_protocol::storage::image::ImageBoot;
 use novacron_protocol::{ByteCount, Digest, ImageId, MemberId, OperationId};
 use serde_json::json;
 use uuid::Uuid;

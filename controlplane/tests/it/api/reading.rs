@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 
 use novacron_protocol::Timestamp;
-use novacron_protocol::wire::telemetry::{SampleBatch, HostSample, VmSample};
+use novacron_protocol::wire::telemetry::{HostSample, SampleBatch, VmSample};
 use serde_json::json;
 
 use crate::api::fixture::TestMember;
@@ -123,7 +123,11 @@ fn events_are_paged_by_log_index() {
 }
 
 /// Reads the event stream up to an event of `kind`. Returns its id and all kinds read.
-fn read_until(member: &TestMember, last_event_id: Option<&str>, kind: &str) -> (String, Vec<String>) {
+fn read_until(
+    member: &TestMember,
+    last_event_id: Option<&str>,
+    kind: &str,
+) -> (String, Vec<String>) {
     let mut request =
         member.request("GET", "/events?after=0").header("accept", "text/event-stream");
     if let Some(id) = last_event_id {

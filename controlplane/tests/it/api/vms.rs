@@ -73,7 +73,11 @@ fn clone_requires_a_valid_unused_name() {
     let clone = &accepted.json["vm"];
     assert_eq!((&clone["name"], &clone["target"]), (&json!("web-2"), &json!("stopped")));
     assert_eq!(clone["host"]["name"], "h1");
-    assert_eq!(member.get("/vms/web").header("etag"), Some(etag.as_str()), "the source VM is unchanged");
+    assert_eq!(
+        member.get("/vms/web").header("etag"),
+        Some(etag.as_str()),
+        "the source VM is unchanged"
+    );
 }
 
 #[test]
@@ -134,7 +138,10 @@ fn dry_run_explains_placement_without_changes() {
         ("name-taken", "/name")
     );
     let explained = member.get("/vms/web/explain?limit=1").expect(200);
-    assert_eq!(explained.json["summary"], "would be placed on host h2, the best of 1 eligible hosts");
+    assert_eq!(
+        explained.json["summary"],
+        "would be placed on host h2, the best of 1 eligible hosts"
+    );
     assert_eq!(explained.json["hosts"].as_array().unwrap().len(), 1);
 }
 

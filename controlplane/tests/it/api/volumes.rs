@@ -1,7 +1,7 @@
 //! Tests of detached volumes.
 
 use novacron_controlplane_core::Command;
-use novacron_protocol::volume::Volume;
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Digest, VolumeId};
 use serde_json::json;
 use uuid::Uuid;

@@ -11,7 +11,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use novacron_protocol::api::{INDEX_HEADER, PREFIX};
-use novacron_protocol::image::{ImageChunk, FileRole, ImageFile, ImageManifest, ManifestFile};
+use novacron_protocol::storage::image::{
+    FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
+};
 use novacron_protocol::{ByteCount, Digest};
 use novacron_transport::ClusterAuthority;
 use serde_json::{Value, json};

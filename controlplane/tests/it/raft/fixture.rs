@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::{
-    Driver, DriverError, DriverOptions, RaftHandle, HardState, LoadedLog, LogStore, MembershipChange,
-    Outbound, Pair, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
+    Driver, DriverError, DriverOptions, HardState, LoadedLog, LogStore, MembershipChange, Outbound,
+    Pair, RaftHandle, SegmentStore, SnapshotDelivery, SnapshotStore, StoreError, StoredSnapshot,
 };
 use novacron_controlplane_core::command::{NewMember, NewToken, NewUser, Redemption, RequestKey};
-use novacron_controlplane_core::member::MemberRole;
-use novacron_controlplane_core::user::Role;
+use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::user::Role;
 use novacron_controlplane_core::{Command, Envelope, State};
-use novacron_protocol::join_token::JoinRole;
 use novacron_protocol::wire::join::MemberAddresses;
+use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::{RaftEntry, RaftMessage, SnapshotMeta};
 use novacron_protocol::{
     ClusterId, Digest, HostId, LogIndex, MemberId, RequestId, Term, Timestamp, TokenId, UserId,
@@ -61,7 +61,8 @@ impl TestNetwork {
         self.isolate(id);
         eventually(|| {
             let progress = self.handle(self.leader()?).progress();
-            let is_inactive = progress.borrow().iter().any(|one| one.member == id && !one.is_active);
+            let is_inactive =
+                progress.borrow().iter().any(|one| one.member == id && !one.is_active);
             is_inactive.then_some(())
         })
         .await;
@@ -328,7 +329,11 @@ impl RaftGroup {
 /// A driver that is not running yet, and its threads.
 pub(crate) type Opened = (Driver<TestOutbound>, Pair);
 
-pub(crate) fn open(net: &TestNetwork, id: MemberId, store: Box<dyn LogStore>) -> (Opened, RaftHandle) {
+pub(crate) fn open(
+    net: &TestNetwork,
+    id: MemberId,
+    store: Box<dyn LogStore>,
+) -> (Opened, RaftHandle) {
     let pair = Pair::start().unwrap();
     let (driver, handle) = Driver::open(&pair, options(net, id), store, wire(net, id)).unwrap();
     ((driver, pair), handle)

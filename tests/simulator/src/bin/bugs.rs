@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use novacron_protocol::planted::{self, InjectedBug};
-use novacron_simulator::batch::run_seeds;
 use novacron_simulator::case::CaseLimits;
+use novacron_simulator::runner::batch::run_seeds;
 
 /// Maximum number of seeds allowed for detecting a bug.
 const SEEDS_MAX: u64 = 200;
@@ -18,7 +18,8 @@ const LENGTH: Duration = Duration::from_secs(600);
 fn main() -> ExitCode {
     let first = u64::from(rand::random::<u32>());
     let named = std::env::args().nth(1);
-    let is_wanted = |bug: &InjectedBug| named.as_ref().is_none_or(|name| *name == format!("{bug:?}"));
+    let is_wanted =
+        |bug: &InjectedBug| named.as_ref().is_none_or(|name| *name == format!("{bug:?}"));
     let bugs: Vec<InjectedBug> = InjectedBug::ALL.into_iter().filter(is_wanted).collect();
     if bugs.is_empty() {
         eprintln!("no such bug; there are {:?}", InjectedBug::ALL);

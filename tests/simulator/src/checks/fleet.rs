@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::event::{EventKind, EventObject, EventScope};
-use novacron_controlplane_core::host::Host;
-use novacron_controlplane_core::member::{Member, MemberRole};
-use novacron_controlplane_core::vm::Vm;
+use novacron_controlplane_core::resources::event::{EventKind, EventObject, EventScope};
+use novacron_controlplane_core::resources::host::Host;
+use novacron_controlplane_core::resources::member::{Member, MemberRole};
+use novacron_controlplane_core::resources::vm::Vm;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{HaPolicy, TargetState};
 use novacron_protocol::{LogIndex, MemberId, OperationId};
@@ -105,7 +105,8 @@ fn check_host(before: &State, state: &State, host: &Host) -> Result<(), Violatio
     }
     let known = before.host(host.id).map(|before| before.generation);
     if known.is_some_and(|known| known > host.generation) {
-        let detail = format!("the generation of host {} decreased to {}", host.name, host.generation);
+        let detail =
+            format!("the generation of host {} decreased to {}", host.name, host.generation);
         return Err(Invariant::GenerationsGrow.violated(detail));
     }
     Ok(())

@@ -5,7 +5,7 @@ use novacron_controlplane::raft::HardState;
 use novacron_protocol::{LogIndex, MemberId, RequestId, Term};
 
 use super::{Invariant, Violation};
-use crate::recorder::{LogWrite, EntryFingerprint};
+use crate::checks::recorder::{EntryFingerprint, LogWrite};
 
 /// Maximum lag of a new voter: the promotion threshold plus entries added during the promotion.
 const VOTER_BEHIND_MAX: u64 = 300;
@@ -45,7 +45,11 @@ impl MemberLog {
 
 impl LogChecks {
     pub(super) fn new(members: usize) -> Self {
-        Self { members: vec![MemberLog::default(); members], seen: Vec::new(), committed: Vec::new() }
+        Self {
+            members: vec![MemberLog::default(); members],
+            seen: Vec::new(),
+            committed: Vec::new(),
+        }
     }
 
     pub(super) fn observe(&mut self, node: usize, note: LogWrite) -> Result<(), Violation> {
@@ -56,12 +60,19 @@ impl LogChecks {
                 log.entries.clear();
                 Ok(())
             }
-            LogWrite::Entry { index, fingerprint } => self.observe_entry(node, index.0, fingerprint),
+            LogWrite::Entry { index, fingerprint } => {
+                self.observe_entry(node, index.0, fingerprint)
+            }
             LogWrite::Synced(hard_state) => self.observe_synced(node, hard_state),
         }
     }
 
-    fn observe_entry(&mut self, node: usize, index: u64, fingerprint: EntryFingerprint) -> Result<(), Violation> {
+    fn observe_entry(
+        &mut self,
+        node: usize,
+        index: u64,
+        fingerprint: EntryFingerprint,
+    ) -> Result<(), Violation> {
         let log = &mut self.members[node];
         let member = node + 1;
         let is_changed = log.get(index).is_some_and(|before| *before != fingerprint);
@@ -140,8 +151,9 @@ impl LogChecks {
         let committed = at(&mut self.committed, index.0);
         match committed.replace(fingerprint) {
             Some(before) if before != fingerprint => {
-                let detail =
-                    format!("member {member} applied a different entry at {index} than other members");
+                let detail = format!(
+                    "member {member} applied a different entry at {index} than other members"
+                );
                 Err(Invariant::CommittedStays.violated(detail))
             }
             _ => Ok(()),
@@ -168,7 +180,8 @@ impl LogChecks {
         match committed {
             Some(fingerprint) if fingerprint.request == Some(key) => Ok(()),
             _ => {
-                let detail = format!("request {key} was acknowledged at {index}, but that entry differs");
+                let detail =
+                    format!("request {key} was acknowledged at {index}, but that entry differs");
                 Err(Invariant::AcknowledgedIsKept.violated(detail))
             }
         }

@@ -135,7 +135,9 @@ fn effect(owner: Option<UserId>, record: &RequestRecord) -> Option<Option<UserId
 /// Formats the requests from five seconds before `from` up to `until`.
 fn format_history(records: &[RequestRecord], from: Duration, until: Duration) -> String {
     let from = from.saturating_sub(Duration::from_secs(5));
-    let near = |record: &&RequestRecord| record.started <= until && record.end.is_none_or(|(at, _)| at >= from);
+    let near = |record: &&RequestRecord| {
+        record.started <= until && record.end.is_none_or(|(at, _)| at >= from)
+    };
     let line = |record: &RequestRecord| {
         let started = record.started.as_secs_f64();
         let end = match record.end {
@@ -156,7 +158,9 @@ mod tests {
         UserId::from_uuid(Uuid::from_u128(n))
     }
 
-    fn history(records: &[(u64, Option<u64>, RegisterOp, RegisterResult)]) -> Result<(), Violation> {
+    fn history(
+        records: &[(u64, Option<u64>, RegisterOp, RegisterResult)],
+    ) -> Result<(), Violation> {
         let mut history = History::default();
         for (client, (started, ended, op, result)) in records.iter().enumerate() {
             let end = ended.map(|at| (Duration::from_secs(at), *result));

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::event::EventScope;
+use novacron_controlplane_core::resources::event::EventScope;
 use novacron_protocol::LogIndex;
 
 use super::{Invariant, Violation};
-use crate::recorder::hash;
+use crate::checks::recorder::hash;
 
 /// Number of entries between full comparisons.
 const FULL_COMPARISON_INTERVAL: u64 = 64;
@@ -31,7 +31,8 @@ impl StateChecks {
         if is_same {
             return Ok(());
         }
-        let detail = format!("the state of member {} at {index} differs from other members", node + 1);
+        let detail =
+            format!("the state of member {} at {index} differs from other members", node + 1);
         Err(Invariant::StatesAreEqual.violated(detail))
     }
 }

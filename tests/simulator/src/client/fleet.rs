@@ -6,10 +6,10 @@ use novacron_controlplane_core::{Command, Outcome};
 use novacron_protocol::vm::{HaPolicy, OnDrift, StopMode, VmSpec};
 use novacron_protocol::{ByteCount, OperationId, VcpuCount, VmId};
 
-use super::{ClientReply, ClientIntent};
+use super::{ClientIntent, ClientReply};
+use crate::bootstrap;
 use crate::case::TestCase;
-use crate::dice::SimRng;
-use crate::origin;
+use crate::rng::SimRng;
 
 /// Maximum number of VMs per client.
 const VMS_MAX: usize = 5;
@@ -40,7 +40,7 @@ impl FleetWorkload {
         let known = (!self.vms.is_empty()).then(|| self.vms[rng.index(self.vms.len())]);
         match (rng.below(20), known, self.last) {
             (0..=2, ..) => {
-                let host = origin::host_id(rng.index(self.hosts));
+                let host = bootstrap::host_id(rng.index(self.hosts));
                 let reason = "work".to_owned();
                 let command = match rng.below(20) {
                     0 => Command::Disarm { reason },
@@ -93,7 +93,7 @@ impl FleetWorkload {
     fn new_vm(&mut self, operation: OperationId, rng: &mut SimRng) -> NewVm {
         self.created += 1;
         let (cpus, memory) = (VcpuCount(1 + rng.below(2) as u32), 1 + rng.below(2));
-        let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), origin::image_id()));
+        let mut spec = Box::new(VmSpec::new(cpus, ByteCount::gib(memory), bootstrap::image_id()));
         if self.has_leases && rng.chance(600) {
             spec.ha = HaPolicy::Restart;
         }

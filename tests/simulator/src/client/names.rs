@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane_core::command::NewUser;
-use novacron_controlplane_core::user::Role;
+use novacron_controlplane_core::resources::user::Role;
 use novacron_controlplane_core::{Command, Outcome, RejectionCode, State};
 use novacron_protocol::{Digest, Name, UserId};
 
-use super::{ClientReply, ClientIntent};
+use super::{ClientIntent, ClientReply};
 use crate::checks::{RegisterOp, RegisterResult};
-use crate::dice::SimRng;
+use crate::rng::SimRng;
 
 /// Number of names in use at a time. Names rotate, which keeps each history short.
 const NAMES: u64 = 3;
@@ -23,7 +23,11 @@ pub(super) struct NameWorkload {
 }
 
 impl NameWorkload {
-    pub(super) fn next_request(&mut self, now: Duration, rng: &mut SimRng) -> (ClientIntent, Option<Command>) {
+    pub(super) fn next_request(
+        &mut self,
+        now: Duration,
+        rng: &mut SimRng,
+    ) -> (ClientIntent, Option<Command>) {
         let age = now.as_secs() / NAME_ROTATION.as_secs();
         let name = format!("user-{age}-{}", rng.below(NAMES));
         let known = self.known.take().filter(|(known, _)| *known == name);
@@ -40,7 +44,12 @@ impl NameWorkload {
         (ClientIntent::Name { name, op }, command)
     }
 
-    pub(super) fn handle_reply(&mut self, name: &str, op: RegisterOp, reply: &ClientReply) -> RegisterResult {
+    pub(super) fn handle_reply(
+        &mut self,
+        name: &str,
+        op: RegisterOp,
+        reply: &ClientReply,
+    ) -> RegisterResult {
         let result = match reply {
             ClientReply::State(state) => RegisterResult::Seen(owner(state, name)),
             ClientReply::Written(written) => result_of(written),
@@ -49,7 +58,9 @@ impl NameWorkload {
         };
         self.known = match (op, result) {
             (RegisterOp::Take(user), RegisterResult::Done) => Some((name.to_owned(), user)),
-            (RegisterOp::Read, RegisterResult::Seen(owner)) => owner.map(|owner| (name.to_owned(), owner)),
+            (RegisterOp::Read, RegisterResult::Seen(owner)) => {
+                owner.map(|owner| (name.to_owned(), owner))
+            }
             _ => None,
         };
         result
@@ -68,7 +79,9 @@ fn owner(state: &State, name: &str) -> Option<UserId> {
 fn result_of(written: &WriteResult) -> RegisterResult {
     match &written.applied {
         Ok(Outcome::User(_) | Outcome::Done) => RegisterResult::Done,
-        Err(rejection) if matches!(rejection.code, RejectionCode::NameTaken | RejectionCode::NotFound) => {
+        Err(rejection)
+            if matches!(rejection.code, RejectionCode::NameTaken | RejectionCode::NotFound) =>
+        {
             RegisterResult::Rejected
         }
         other => panic!("unexpected response: {other:?}"),

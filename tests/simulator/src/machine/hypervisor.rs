@@ -66,15 +66,21 @@ impl Hypervisor {
             VmTask::Resume | VmTask::Pause | VmTask::Action(..) if !self.is_on(vm) => {
                 TaskOutcome::Rejected("the domain is off".to_owned())
             }
-            VmTask::Resume | VmTask::Action(OneShotKind::Resume, _) => self.switch(vm, DomainState::On),
+            VmTask::Resume | VmTask::Action(OneShotKind::Resume, _) => {
+                self.switch(vm, DomainState::On)
+            }
             VmTask::Pause => self.switch(vm, DomainState::Paused),
             VmTask::Action(..) => TaskOutcome::Done,
             // The workloads do not request migrations.
-            VmTask::Migrate(_) | VmTask::Confirm(_) => TaskOutcome::Rejected("no host takes VMs".to_owned()),
+            VmTask::Migrate(_) | VmTask::Confirm(_) => {
+                TaskOutcome::Rejected("no host takes VMs".to_owned())
+            }
             VmTask::Shutdown if self.domains.contains_key(&vm) => TaskOutcome::Done,
             VmTask::Shutdown => TaskOutcome::NotFound,
             VmTask::Destroy => self.switch(vm, DomainState::Off),
-            VmTask::Remove(_) if self.is_on(vm) => TaskOutcome::Rejected("the domain is on".to_owned()),
+            VmTask::Remove(_) if self.is_on(vm) => {
+                TaskOutcome::Rejected("the domain is on".to_owned())
+            }
             VmTask::Remove(_) => {
                 self.domains.remove(&vm);
                 TaskOutcome::Done

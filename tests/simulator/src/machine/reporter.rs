@@ -54,13 +54,18 @@ impl Reporter {
         };
         let to = leader.0 as usize - 1;
         let term = self.leadership.term();
-        let last_sent = self.last_sent.filter(|last_sent| (last_sent.term, last_sent.session) == (term, session));
+        let last_sent = self
+            .last_sent
+            .filter(|last_sent| (last_sent.term, last_sent.session) == (term, session));
         if last_sent.is_none() {
             messages.push((to, FromAgent::Inventory(inventory.clone())));
         }
         let version = core.report_version();
-        let report = core.report().filter(|_| last_sent.and_then(|last_sent| last_sent.version) != Some(version));
-        let is_sent = report.is_some() || last_sent.is_some_and(|last_sent| last_sent.version == Some(version));
+        let report = core
+            .report()
+            .filter(|_| last_sent.and_then(|last_sent| last_sent.version) != Some(version));
+        let is_sent = report.is_some()
+            || last_sent.is_some_and(|last_sent| last_sent.version == Some(version));
         messages.extend(report.map(|report| (to, FromAgent::Report(report))));
         self.last_sent = Some(LastSent { term, session, version: is_sent.then_some(version) });
         if is_beat || last_sent.is_none() {

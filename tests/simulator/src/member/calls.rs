@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane::raft::{
-    RaftHandle, ProposeRejection, ReadRejection, SnapshotDelivery, SnapshotRejection,
+    ProposeRejection, RaftHandle, ReadRejection, SnapshotDelivery, SnapshotRejection,
 };
 use novacron_controlplane_core::Envelope;
 use novacron_controlplane_core::State;
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
 
 use super::MemberTurn;
-use crate::client::{Send, ClientReply};
+use crate::client::{ClientReply, Send};
 
 /// Identifies a client request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,10 +45,23 @@ pub(super) enum DriverResponse<T> {
 }
 
 enum PendingCall {
-    Write { caller: Caller, response: DriverResponse<Result<WriteResult, ProposeRejection>> },
-    Index { caller: Caller, until: Duration, response: DriverResponse<Result<LogIndex, ReadRejection>> },
-    Read { caller: Caller, index: LogIndex },
-    Snapshot { delivery: Box<SnapshotDelivery>, response: DriverResponse<Result<(), SnapshotRejection>> },
+    Write {
+        caller: Caller,
+        response: DriverResponse<Result<WriteResult, ProposeRejection>>,
+    },
+    Index {
+        caller: Caller,
+        until: Duration,
+        response: DriverResponse<Result<LogIndex, ReadRejection>>,
+    },
+    Read {
+        caller: Caller,
+        index: LogIndex,
+    },
+    Snapshot {
+        delivery: Box<SnapshotDelivery>,
+        response: DriverResponse<Result<(), SnapshotRejection>>,
+    },
 }
 
 impl PendingCalls {
@@ -66,7 +79,11 @@ impl PendingCalls {
         match payload {
             Send::Read => {
                 let response = DriverResponse::of(async move { handle.read_index().await });
-                self.waiting.push(PendingCall::Index { caller, until: now + READ_TIMEOUT, response });
+                self.waiting.push(PendingCall::Index {
+                    caller,
+                    until: now + READ_TIMEOUT,
+                    response,
+                });
             }
             Send::Write(envelope) if status.is_leader() => {
                 let envelope = Envelope { at, ..*envelope };
@@ -87,7 +104,8 @@ impl PendingCalls {
     pub fn take_snapshot(&mut self, handle: &RaftHandle, delivery: SnapshotDelivery) {
         let handle = handle.clone();
         let (message, state) = (delivery.message.clone(), delivery.state.clone());
-        let response = DriverResponse::of(async move { handle.handle_snapshot(message, state).await });
+        let response =
+            DriverResponse::of(async move { handle.handle_snapshot(message, state).await });
         self.waiting.push(PendingCall::Snapshot { delivery: Box::new(delivery), response });
     }
 
@@ -116,11 +134,15 @@ impl PendingCall {
     ) -> Option<Self> {
         match self {
             Self::Write { caller, response } => match response.poll() {
-                DriverResponse::Ready(Ok(written)) => turn.replies.push((caller, ClientReply::Written(written))),
+                DriverResponse::Ready(Ok(written)) => {
+                    turn.replies.push((caller, ClientReply::Written(written)))
+                }
                 DriverResponse::Ready(Err(ProposeRejection::TooNew(_))) => {
                     turn.replies.push((caller, ClientReply::TooNew));
                 }
-                DriverResponse::Ready(Err(_)) => turn.replies.push((caller, ClientReply::Unavailable)),
+                DriverResponse::Ready(Err(_)) => {
+                    turn.replies.push((caller, ClientReply::Unavailable))
+                }
                 response => return Some(Self::Write { caller, response }),
             },
             Self::Index { caller, until, response } => match response.poll() {

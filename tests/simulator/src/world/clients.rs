@@ -2,9 +2,9 @@
 
 use super::{Event, Payload, World};
 use crate::checks::Violation;
-use crate::client::{ClientStep, ClientReply, ClientIntent};
+use crate::client::{ClientIntent, ClientReply, ClientStep};
+use crate::env::network::Node;
 use crate::member::Caller;
-use crate::network::Node;
 
 impl World {
     pub(super) fn step_client(&mut self, node: usize) {
@@ -17,7 +17,8 @@ impl World {
                         self.checks.machines.allow_halt(*vm);
                     }
                     let turn = client.turn;
-                    let caller = Caller { client: node, request: client.request, forwarded_by: None };
+                    let caller =
+                        Caller { client: node, request: client.request, forwarded_by: None };
                     let load = Payload::Request(caller, payload);
                     self.send(Node::Client(node), Node::Member(member), load);
                     return self.queue.schedule(until, Event::Client { client: node, turn });
@@ -45,7 +46,9 @@ impl World {
             let result = completed.written.as_ref().map(|(written, _)| written);
             format!("client {}: {:?} {:?} {result:?}", node + 1, completed.intent, completed.record)
         });
-        if let (ClientIntent::Name { name, .. }, Some(record)) = (&completed.intent, completed.record) {
+        if let (ClientIntent::Name { name, .. }, Some(record)) =
+            (&completed.intent, completed.record)
+        {
             self.checks.history.add(name, record);
         }
         let Some((written, key)) = completed.written else { return Ok(()) };

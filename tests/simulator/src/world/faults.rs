@@ -6,9 +6,9 @@ use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
 
 use super::{Event, World};
 use crate::checks::Violation;
-use crate::disk::SurvivingWrites;
+use crate::env::disk::SurvivingWrites;
+use crate::env::network::NetworkConditions;
 use crate::faults::{FaultKind, FaultTarget};
-use crate::network::NetworkConditions;
 
 impl World {
     pub(super) fn begin_fault(&mut self, number: usize) -> Result<(), Violation> {
@@ -43,7 +43,9 @@ impl World {
                 self.stop_agent(host);
                 self.observe_vms(host)?;
             }
-            FaultKind::HypervisorUnreachable { host } => self.machines[host].hypervisor.set_unreachable(true),
+            FaultKind::HypervisorUnreachable { host } => {
+                self.machines[host].hypervisor.set_unreachable(true)
+            }
             _ => {}
         }
         Ok(())
@@ -91,7 +93,9 @@ impl World {
             FaultKind::AgentStops { host } | FaultKind::HostPowerCut { host } => {
                 self.queue.schedule(now, Event::StartAgent(host));
             }
-            FaultKind::HypervisorUnreachable { host } => self.machines[host].hypervisor.set_unreachable(false),
+            FaultKind::HypervisorUnreachable { host } => {
+                self.machines[host].hypervisor.set_unreachable(false)
+            }
             _ => {}
         }
         Ok(())
@@ -146,12 +150,18 @@ impl World {
                 FaultKind::Duplicated { permille } => {
                     conditions.doubled_permille = conditions.doubled_permille.max(permille);
                 }
-                FaultKind::HostPartition { host } => conditions.partitioned_hosts.push((host, None)),
-                FaultKind::HostPartitionFrom { host, .. } => conditions.partitioned_hosts.push((host, Some(*affected))),
+                FaultKind::HostPartition { host } => {
+                    conditions.partitioned_hosts.push((host, None))
+                }
+                FaultKind::HostPartitionFrom { host, .. } => {
+                    conditions.partitioned_hosts.push((host, Some(*affected)))
+                }
                 FaultKind::LateToHosts { ms, .. } => {
                     conditions.late_to_hosts.push((*affected, Duration::from_millis(ms)));
                 }
-                FaultKind::Late { ms } => conditions.late = conditions.late.max(Duration::from_millis(ms)),
+                FaultKind::Late { ms } => {
+                    conditions.late = conditions.late.max(Duration::from_millis(ms))
+                }
                 _ => {}
             }
         }

@@ -8,10 +8,10 @@ use novacron_transport_core::backoff::Backoff;
 
 use super::{Event, World};
 use crate::checks::Violation;
+use crate::env::network::Node;
+use crate::env::sessions::{Delivery, SessionKey};
 use crate::machine::{AgentTurn, AgentWork};
 use crate::member::AgentSession;
-use crate::network::Node;
-use crate::sessions::{Delivery, SessionKey};
 
 /// Timeout of a connection attempt.
 const DIAL_MAX: Duration = Duration::from_secs(4);
@@ -104,7 +104,12 @@ impl World {
         self.queue.schedule(self.now + tried + pause, Event::Dial { pair, incarnation, attempt });
     }
 
-    pub(super) fn dial(&mut self, pair: SessionKey, incarnation: u32, attempt: u32) -> Result<(), Violation> {
+    pub(super) fn dial(
+        &mut self,
+        pair: SessionKey,
+        incarnation: u32,
+        attempt: u32,
+    ) -> Result<(), Violation> {
         let (machine, member) = pair;
         if !self.machines[machine].runs() || self.machines[machine].incarnation != incarnation {
             return Ok(());

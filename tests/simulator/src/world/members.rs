@@ -10,15 +10,17 @@ use novacron_controlplane::raft::{
 use novacron_protocol::MemberId;
 
 use super::{Event, Payload, World};
+use crate::bootstrap;
 use crate::case::TestCase;
 use crate::checks::{Invariant, Violation};
 use crate::client::ClientReply;
-use crate::dice::SimRng;
-use crate::disk::SurvivingWrites;
+use crate::env::disk::SurvivingWrites;
+use crate::env::network::Node;
 use crate::faults::FaultKind;
-use crate::member::{AgentSession, Admission, LeaderOutput, MemberProcess, Member, Peers, MemberTurn};
-use crate::network::Node;
-use crate::origin;
+use crate::member::{
+    Admission, AgentSession, LeaderOutput, Member, MemberProcess, MemberTurn, Peers,
+};
+use crate::rng::SimRng;
 
 /// Delay between a message's arrival and the next driver iteration, which batches messages.
 const REACTION: Duration = Duration::from_micros(40);
@@ -49,7 +51,7 @@ pub(super) fn create(case: &TestCase, rng: &mut SimRng) -> Vec<Member> {
         keep_entries,
         nonce: 0,
     };
-    let (first, hard_state) = origin::first_snapshot(case.members, case.hosts);
+    let (first, hard_state) = bootstrap::first_snapshot(case.members, case.hosts);
     let mut create = |node: usize| {
         let mut member = Member::new(node, options(node), sizes, rng.fork());
         member.clock.set_rate(Duration::ZERO, rng.within(DRIFT) as u32);
@@ -96,7 +98,8 @@ impl World {
 
     pub(super) fn turn(&mut self, node: usize) -> Result<(), Violation> {
         let member = &mut self.members[node];
-        let Some(process) = member.process.as_mut().filter(|process| process.due == self.now) else {
+        let Some(process) = member.process.as_mut().filter(|process| process.due == self.now)
+        else {
             return Ok(());
         };
         process.due = Duration::MAX;
@@ -151,7 +154,8 @@ impl World {
             self.send(own, to, Payload::Installed(delivery));
         }
         let Some(next) = turn.next else {
-            return Err(Invariant::MembersKeepRunning.violated(format!("member {} ended by itself", node + 1)));
+            return Err(Invariant::MembersKeepRunning
+                .violated(format!("member {} ended by itself", node + 1)));
         };
         self.start_background_work(node);
         self.lead(node);
@@ -189,7 +193,8 @@ impl World {
         let versions: Vec<_> = self.members.iter().map(version).collect();
         let member = &mut self.members[node];
         let Some(process) = &mut member.process else { return };
-        let (leadership_message, has_changed) = (process.leadership_message(), process.take_leadership_change());
+        let (leadership_message, has_changed) =
+            (process.leadership_message(), process.take_leadership_change());
         let LeaderOutput { messages, wakes_driver } =
             member.lead(self.now, Peers { hosts: &connected, members: &versions });
         if wakes_driver {
@@ -206,7 +211,12 @@ impl World {
     }
 
     pub(super) fn write_log(&mut self, node: usize, incarnation: u32) -> Result<(), Violation> {
-        self.finish_background_work(node, incarnation, Event::Write { member: node, incarnation }, MemberProcess::write_log)
+        self.finish_background_work(
+            node,
+            incarnation,
+            Event::Write { member: node, incarnation },
+            MemberProcess::write_log,
+        )
     }
 
     pub(super) fn make_snapshot(&mut self, node: usize, incarnation: u32) -> Result<(), Violation> {
@@ -227,7 +237,8 @@ impl World {
             self.queue.schedule(member.paused_until, again);
             return Ok(());
         }
-        let Some(process) = member.process.as_mut().filter(|_| member.incarnation == incarnation) else {
+        let Some(process) = member.process.as_mut().filter(|_| member.incarnation == incarnation)
+        else {
             return Ok(());
         };
         work(process);
@@ -258,7 +269,8 @@ impl World {
                         return self.send(Node::Member(node), to, Payload::Request(caller, ask));
                     }
                     Admission::Rejected => {
-                        let to = caller.forwarded_by.map_or(Node::Client(caller.client), Node::Member);
+                        let to =
+                            caller.forwarded_by.map_or(Node::Client(caller.client), Node::Member);
                         let payload = Payload::Reply(caller, ClientReply::Unavailable);
                         return self.send(Node::Member(node), to, payload);
                     }

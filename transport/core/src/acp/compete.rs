@@ -89,9 +89,14 @@ impl CompeteState {
             self.probe = None;
             let last_probe_rtt = self.last_probe_rtt.replace(probe.rtt_min);
             let is_same = last_probe_rtt.is_some_and(|last_probe_rtt| {
-                last_probe_rtt.abs_diff(probe.rtt_min) < last_probe_rtt / 50 + Duration::from_micros(500)
+                last_probe_rtt.abs_diff(probe.rtt_min)
+                    < last_probe_rtt / 50 + Duration::from_micros(500)
             });
-            return if is_same { CompeteOutcome::BaseRttIncreased } else { CompeteOutcome::Continue };
+            return if is_same {
+                CompeteOutcome::BaseRttIncreased
+            } else {
+                CompeteOutcome::Continue
+            };
         }
         self.epochs_since_probe += 1;
         if rtt >= self.peak.rtt {
@@ -103,14 +108,19 @@ impl CompeteState {
             let share = base.as_secs_f64() / self.peak.rtt.as_secs_f64();
             let window = 0.9 * share * self.peak.window;
             let rate = self.peak.rate;
-            self.probe = Some(CrossTrafficProbe { window, epochs: 0, rtt_min: Duration::MAX, rate });
+            self.probe =
+                Some(CrossTrafficProbe { window, epochs: 0, rtt_min: Duration::MAX, rate });
             self.peak = RttPeak::default();
             self.epochs_since_probe = 0;
         }
         self.was_reduced = false;
         let is_short = queue <= short_queue_max(base);
         self.short_queue_epochs = if is_short { self.short_queue_epochs + 1 } else { 0 };
-        if self.short_queue_epochs >= SHORT_QUEUE_EPOCHS { CompeteOutcome::NoCrossTraffic { rate } } else { CompeteOutcome::Continue }
+        if self.short_queue_epochs >= SHORT_QUEUE_EPOCHS {
+            CompeteOutcome::NoCrossTraffic { rate }
+        } else {
+            CompeteOutcome::Continue
+        }
     }
 }
 
@@ -132,7 +142,8 @@ enum CompeteOutcome {
 impl Acp {
     /// Enters the competing phase with a congestion window of `window_bytes`.
     pub(super) fn enter_competing(&mut self, now: Duration, window_bytes: f64) {
-        self.phase = AcpPhase::Competing { compete: CompeteState::new(now, window_bytes, self.mtu) };
+        self.phase =
+            AcpPhase::Competing { compete: CompeteState::new(now, window_bytes, self.mtu) };
     }
 
     pub(super) fn handle_epoch_competing(&mut self, now: Duration, sample: &EpochSample) {

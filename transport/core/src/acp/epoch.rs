@@ -83,7 +83,10 @@ impl Epoch {
             if self.samples[1] >= LATE_SAMPLES_MIN { self.rtt_min[1] } else { Duration::MAX };
         let rtt = if late == Duration::MAX { self.rtt_min[0].min(self.rtt_min[1]) } else { late };
         // Measure the interval as the peer saw it, excluding changes in reverse-path delay.
-        let seconds = (elapsed + self.reverse_delay).saturating_sub(reverse_delay).max(elapsed / 2).as_secs_f64();
+        let seconds = (elapsed + self.reverse_delay)
+            .saturating_sub(reverse_delay)
+            .max(elapsed / 2)
+            .as_secs_f64();
         Some(EpochSample {
             elapsed,
             delivery_rate: self.delivered as f64 / seconds,

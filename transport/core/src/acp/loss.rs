@@ -44,7 +44,8 @@ impl LossFloor {
         (self.delivered, self.lost) = (0, 0);
         let baseline = self.baseline.get_or_insert(share.min(SHARE_MAX));
         // For loss too high to be random, ignore the uncertainty of the baseline.
-        let baseline_packets = if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
+        let baseline_packets =
+            if share > SHARE_RANDOM_MAX { f64::INFINITY } else { self.baseline_packets };
         let weight = packets / (packets + baseline_packets);
         let pooled = *baseline + weight * (share - *baseline);
         let variance = pooled.max(SHARE_MIN) * (1.0 - pooled);

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use novacron_protocol::unit::Bitrate;
+use novacron_protocol::types::unit::Bitrate;
 
 /// Congestion controller state after its last decision. `rate` is the bandwidth estimate, and
 /// `queue` is the queueing delay caused by all flows on the path.

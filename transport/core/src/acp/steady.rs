@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::epoch::EpochSample;
-use super::loss::{SHARE_RANDOM_MAX, LossLevel};
+use super::loss::{LossLevel, SHARE_RANDOM_MAX};
 use super::{Acp, AcpPhase};
 
 /// State of the steady phase.
@@ -74,7 +74,8 @@ impl SteadyState {
         if let [Some(first), Some(second)] = self.last_queues {
             // Limit each sample, or one capacity drop would inflate the jitter estimate and hide
             // queues for seconds.
-            let residual = second.abs_diff((first + queue) / 2).min(self.deviation * 2 + JITTER_USUAL);
+            let residual =
+                second.abs_diff((first + queue) / 2).min(self.deviation * 2 + JITTER_USUAL);
             self.deviation = (self.deviation * 7 + residual) / 8;
         }
         self.last_queues = [self.last_queues[1], Some(queue)];
@@ -150,7 +151,8 @@ impl Acp {
             AcpPhase::ProbingRtt { until, .. } => {
                 // End the probe early if the queue has drained, for example after a capacity dip.
                 let (until, base) = (*until, self.base());
-                let least = queue_threshold(queue_target(self.rate, base), base, self.packet_time());
+                let least =
+                    queue_threshold(queue_target(self.rate, base), base, self.packet_time());
                 if now >= until || self.queue <= least.max(PROBE_MARGIN) {
                     self.base.handle_probe_done(now);
                     self.phase = AcpPhase::Steady;
@@ -188,7 +190,8 @@ impl Acp {
         self.steady.cooldown = self.steady.cooldown.saturating_sub(1);
         self.steady.rebalance_epochs = self.steady.rebalance_epochs.saturating_sub(1);
         self.steady.cooldown_low_share = self.steady.cooldown_low_share.saturating_sub(1);
-        let has_long_queue = queue > high && self.steady.cross_traffic.is_some() && self.steady.cooldown == 0;
+        let has_long_queue =
+            queue > high && self.steady.cross_traffic.is_some() && self.steady.cooldown == 0;
         let has_low_share = self.queue > target
             && self.rate < LOW_SHARE * self.steady.peak
             && self.steady.cooldown_low_share == 0;
@@ -219,7 +222,8 @@ impl Acp {
                 let gain = if self.steady.rebalance_epochs > 0 { 1.0 } else { FOLLOW_GAIN };
                 // Clamp the sample: a much higher rate means another flow paused, and a much lower
                 // one without a long queue is jitter.
-                let send_rate = sample.send_rate.clamp(self.rate / FOLLOW_MAX, self.rate * FOLLOW_MAX);
+                let send_rate =
+                    sample.send_rate.clamp(self.rate / FOLLOW_MAX, self.rate * FOLLOW_MAX);
                 self.rate += gain * (send_rate - self.rate);
             } else {
                 self.rise(sample, target, round);
@@ -229,9 +233,11 @@ impl Acp {
         self.steady.handle_rate(self.rate, sample.elapsed);
         // After rebalancing, all flows probe at the same time, so the queue empties and exposes the
         // base RTT.
-        let is_over = std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
-            && self.steady.rebalance_epochs == 0;
-        if matches!(self.phase, AcpPhase::Steady) && (is_over || self.base.stale_for(now) > PROBE_INTERVAL)
+        let is_over =
+            std::mem::replace(&mut self.steady.was_rebalancing, self.steady.rebalance_epochs > 0)
+                && self.steady.rebalance_epochs == 0;
+        if matches!(self.phase, AcpPhase::Steady)
+            && (is_over || self.base.stale_for(now) > PROBE_INTERVAL)
         {
             self.probe_rtt(now, if is_over { PROBE_ROUNDS_AFTER_REBALANCE } else { 1 });
         }
@@ -271,8 +277,10 @@ impl Acp {
         cross_traffic.epochs += u32::from(!is_rebalancing);
         let cross_traffic = *cross_traffic;
         self.rate = self.rate.min(sample.send_rate);
-        let again = self.steady.competed.filter(|(at, _)| now.saturating_sub(*at) < COMPETE_AGAIN_WINDOW);
-        let epochs_min = if again.is_some() { COMPETE_AGAIN_AFTER_EPOCHS } else { COMPETE_AFTER_EPOCHS };
+        let again =
+            self.steady.competed.filter(|(at, _)| now.saturating_sub(*at) < COMPETE_AGAIN_WINDOW);
+        let epochs_min =
+            if again.is_some() { COMPETE_AGAIN_AFTER_EPOCHS } else { COMPETE_AFTER_EPOCHS };
         if cross_traffic.epochs >= epochs_min {
             let rtt = self.base() + queue;
             let share = (self.steady.peak * PEAK_SHARE).max(self.rate) * rtt.as_secs_f64();

@@ -53,7 +53,12 @@ impl OneWayDelay {
 
     /// Returns the RTT minus the reverse-path queueing delay. `base` is the RTT without any
     /// queueing.
-    pub(super) fn handle_timestamp(&mut self, now: Duration, ack: TimestampedAck, base: Duration) -> Duration {
+    pub(super) fn handle_timestamp(
+        &mut self,
+        now: Duration,
+        ack: TimestampedAck,
+        base: Duration,
+    ) -> Duration {
         let TimestampedAck { sent, clock, rtt } = ack;
         let (first_sent, first_clock) = *self.first.get_or_insert((sent, clock));
         let clock = clock.saturating_sub(first_clock);
@@ -97,7 +102,8 @@ impl OneWayDelay {
         let reverse_delay_min = std::mem::replace(&mut self.reverse_delay_min, Duration::MAX);
         // The peer sends timestamps only while it sends heavily, so an epoch without any implies no
         // queue.
-        let queue = if reverse_delay_min == Duration::MAX { Duration::ZERO } else { reverse_delay_min };
+        let queue =
+            if reverse_delay_min == Duration::MAX { Duration::ZERO } else { reverse_delay_min };
         if reverse_delay_min == Duration::MAX {
             self.reverse_delay = Duration::ZERO;
         }

@@ -72,7 +72,10 @@ impl Default for SchedulerPolicy {
                 TrafficClass::Telemetry | TrafficClass::Bulk => 15,
                 TrafficClass::Migration => 30,
             };
-            ClassPolicy { weight: NonZeroU16::new(weight).expect("default weights are nonzero"), cap: None }
+            ClassPolicy {
+                weight: NonZeroU16::new(weight).expect("default weights are nonzero"),
+                cap: None,
+            }
         });
         Self { classes, site_cap: None }
     }

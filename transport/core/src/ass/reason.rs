@@ -88,9 +88,7 @@ impl fmt::Display for HoldReason {
             Self::FlowControl => f.write_str("blocked by the peer's flow control"),
             Self::Cap { until: Some(_) } => f.write_str("class rate cap reached"),
             Self::Cap { until: None } => f.write_str("class rate cap blocks all traffic"),
-            Self::SiteCap { until: Some(_) } => {
-                f.write_str("site rate cap reached")
-            }
+            Self::SiteCap { until: Some(_) } => f.write_str("site rate cap reached"),
             Self::SiteCap { until: None } => f.write_str("site rate cap blocks all traffic"),
             Self::Turn => f.write_str("waiting to be scheduled"),
         }

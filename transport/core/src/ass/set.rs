@@ -9,7 +9,8 @@ pub(super) struct ClassSet(u8);
 impl ClassSet {
     pub(super) const EMPTY: Self = Self(0);
     /// The priority classes, `lease` and `command`.
-    pub(super) const URGENT: Self = Self::EMPTY.with(TrafficClass::Lease).with(TrafficClass::Command);
+    pub(super) const URGENT: Self =
+        Self::EMPTY.with(TrafficClass::Lease).with(TrafficClass::Command);
     /// The classes that share the non-urgent bandwidth by weight.
     pub(super) const SHARED: Self = Self(0b111_1111).without(Self::URGENT);
 
@@ -62,7 +63,8 @@ mod tests {
     #[test]
     fn urgent_and_shared_classes_are_all_classes_in_order() {
         let urgent: Vec<_> = ClassSet::URGENT.collect();
-        let expected: Vec<_> = TrafficClass::ALL.into_iter().filter(|class| class.is_urgent()).collect();
+        let expected: Vec<_> =
+            TrafficClass::ALL.into_iter().filter(|class| class.is_urgent()).collect();
         assert_eq!(urgent, expected);
         let all: Vec<_> = ClassSet::URGENT.chain(ClassSet::SHARED).collect();
         assert_eq!(all, TrafficClass::ALL);

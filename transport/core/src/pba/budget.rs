@@ -53,7 +53,12 @@ impl ClassBudgets {
     }
 }
 
-fn allocate(bytes: ByteCount, span: Duration, demand: &PerClass, policy: &SchedulerPolicy) -> PerClass {
+fn allocate(
+    bytes: ByteCount,
+    span: Duration,
+    demand: &PerClass,
+    policy: &SchedulerPolicy,
+) -> PerClass {
     let wanted = TrafficClass::ALL.map(|class| {
         let wanted = demand[class as usize];
         policy.class(class).cap.map_or(wanted, |cap| wanted.min(cap * span))
@@ -70,12 +75,20 @@ fn allocate(bytes: ByteCount, span: Duration, demand: &PerClass, policy: &Schedu
 
 /// Water-filling: each round satisfies the classes that demand less than their share and divides
 /// the rest by weight. Takes at most one round per class.
-fn fill(mut remaining: ByteCount, wanted: &PerClass, policy: &SchedulerPolicy, shares: &mut PerClass) {
+fn fill(
+    mut remaining: ByteCount,
+    wanted: &PerClass,
+    policy: &SchedulerPolicy,
+    shares: &mut PerClass,
+) {
     let weight = |class: TrafficClass| u128::from(policy.class(class).weight.get());
-    let mut open: Vec<TrafficClass> = TrafficClass::ALL.into_iter().filter(|class| !class.is_urgent()).collect();
+    let mut open: Vec<TrafficClass> =
+        TrafficClass::ALL.into_iter().filter(|class| !class.is_urgent()).collect();
     loop {
         let weights: u128 = open.iter().map(|class| weight(*class)).sum();
-        let part = |class: TrafficClass| match (u128::from(remaining.0) * weight(class)).checked_div(weights) {
+        let part = |class: TrafficClass| match (u128::from(remaining.0) * weight(class))
+            .checked_div(weights)
+        {
             Some(part) => ByteCount(part as u64),
             None => ByteCount::ZERO,
         };
@@ -125,7 +138,8 @@ mod tests {
             (TrafficClass::Migration, u64::MAX),
             (TrafficClass::Bulk, u64::MAX),
         ]);
-        let slow_bulk = SchedulerPolicy::default().with_cap(TrafficClass::Bulk, Some(Bitrate::mbit(8)));
+        let slow_bulk =
+            SchedulerPolicy::default().with_cap(TrafficClass::Bulk, Some(Bitrate::mbit(8)));
         let mut shown = String::new();
         for (case, prediction, policy, cap) in [
             ("80 Mbit/s, low 24", prediction(24, 80, 99), SchedulerPolicy::default(), None),

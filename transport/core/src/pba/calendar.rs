@@ -103,7 +103,7 @@ fn day_of_month(days: i64) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::time::UtcTime;
+    use novacron_protocol::api::common::time::UtcTime;
     use proptest::prelude::*;
 
     fn at(text: &str) -> Timestamp {

@@ -179,7 +179,7 @@ fn exact(rate: Bitrate) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_protocol::api::time::UtcTime;
+    use novacron_protocol::api::common::time::UtcTime;
 
     fn at(text: &str) -> Timestamp {
         text.parse::<UtcTime>().unwrap().0

@@ -1,7 +1,7 @@
 //! Forecaster for one horizon: an expert mixture and its prediction interval.
 
 use super::band::PredictionBand;
-use super::experts::{Forecasts, PATTERNS, ForecastMethod};
+use super::experts::{ForecastMethod, Forecasts, PATTERNS};
 use super::mixture::ExpertMixture;
 
 /// A prediction for one horizon, in Mbit/s.

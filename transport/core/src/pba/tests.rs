@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use novacron_protocol::api::time::UtcTime;
+use novacron_protocol::api::common::time::UtcTime;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 use proptest::prelude::*;

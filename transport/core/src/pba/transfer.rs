@@ -82,7 +82,7 @@ fn time_to_send(
 mod tests {
     use super::*;
     use crate::pba::PredictionBasis;
-    use novacron_protocol::api::time::UtcTime;
+    use novacron_protocol::api::common::time::UtcTime;
     use proptest::prelude::*;
 
     fn at(text: &str) -> Timestamp {
@@ -102,18 +102,23 @@ mod tests {
     fn duration_follows_prediction_interval() {
         let bytes = ByteCount(800_000_000);
         let at = at("2026-11-30T12:00:00Z");
-        let time = TransferTime::new(bytes, at, &prediction(64, 80, 128), None, &BandwidthCaps::default());
+        let time =
+            TransferTime::new(bytes, at, &prediction(64, 80, 128), None, &BandwidthCaps::default());
         assert_eq!(time.early, seconds(50));
         assert_eq!(time.likely, seconds(80));
         assert_eq!(time.late, seconds(100));
-        let time = TransferTime::new(bytes, at, &prediction(0, 80, 128), None, &BandwidthCaps::default());
+        let time =
+            TransferTime::new(bytes, at, &prediction(0, 80, 128), None, &BandwidthCaps::default());
         assert_eq!(time.late, None);
     }
 
     #[test]
     fn typical_bandwidth_applies_after_one_minute() {
-        let typical =
-            TypicalBandwidth { low: Bitrate::mbit(1), median: Bitrate::mbit(8), high: Bitrate::mbit(80) };
+        let typical = TypicalBandwidth {
+            low: Bitrate::mbit(1),
+            median: Bitrate::mbit(8),
+            high: Bitrate::mbit(80),
+        };
         let time = TransferTime::new(
             ByteCount(610_000_000),
             at("2026-11-30T12:00:00Z"),

@@ -4,9 +4,9 @@
 mod cubic;
 mod duplex;
 mod fairness;
-mod figures;
 mod flow;
+mod goodput;
 mod hostile;
 mod random;
+mod scenarios;
 mod sim;
-mod story;

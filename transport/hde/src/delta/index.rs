@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::cut::Chunking;
+use super::chunking::Chunking;
 use super::pages::PAGE_BYTES;
-use super::signature::{ChunkHasher, BaseSignature};
+use super::signature::{BaseSignature, ChunkHasher};
 use crate::limits::EXTENSION_PAGES_MAX;
 
 /// Hash index over a [`BaseSignature`]. Uses 12 bytes of memory per chunk.
@@ -52,7 +52,8 @@ impl ChunkIndex {
     /// Returns the offset of `chunk` in the base, preferring the offset `expected`.
     pub(super) fn find(&self, chunk: &[u8], expected: u64) -> Option<u64> {
         let (hash, len) = (self.hasher.hash(chunk), chunk.len() as u64);
-        self.find_in_signature(hash, len, expected).or_else(|| self.extension().offsets.get(&hash).copied())
+        self.find_in_signature(hash, len, expected)
+            .or_else(|| self.extension().offsets.get(&hash).copied())
     }
 
     fn extension(&self) -> MutexGuard<'_, BaseExtension> {

@@ -9,7 +9,7 @@ use super::receiver::{DeltaBase, DeltaError, DeltaReceiver};
 use super::sender::DeltaSender;
 use super::signature::BaseSignature;
 use crate::block::IntegrityMode;
-use crate::planner::{LinkEstimate, EncoderOptions};
+use crate::planner::{EncoderOptions, LinkEstimate};
 
 /// Compressor memory limit. It allows at most zstd 9, which bounds the CPU time that a request can
 /// cost.
@@ -19,7 +19,8 @@ const COMPRESSOR_BYTES: usize = 16 << 20;
 /// because the input is too short to learn from.
 pub fn encode_once(signature: BaseSignature, content: &Bytes, bytes_per_s: f64) -> Bytes {
     let link = LinkEstimate { bytes_per_s, queued_bytes: 0 };
-    let options = EncoderOptions { compressor_bytes_max: COMPRESSOR_BYTES, ..EncoderOptions::default() };
+    let options =
+        EncoderOptions { compressor_bytes_max: COMPRESSOR_BYTES, ..EncoderOptions::default() };
     let mut sender = DeltaSender::new(signature, IntegrityMode::ByDigest, options);
     let mut stream = sender.preamble().to_vec();
     let mut rest = content.clone();

@@ -89,7 +89,12 @@ impl PageFinder {
 
     /// Emits segments until offset `until` is reached or more input is needed. Returns the bytes
     /// consumed.
-    fn parse(&mut self, bytes: &[u8], until: usize, emit: &mut impl FnMut(StreamSegment<'_>)) -> usize {
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        until: usize,
+        emit: &mut impl FnMut(StreamSegment<'_>),
+    ) -> usize {
         let mut consumed = 0;
         while consumed < until {
             let rest = &bytes[consumed..];

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use novacron_protocol::Digest;
 
 use crate::block::StreamError;
-use crate::receiver::{DecodedPiece, StreamDecoder};
+use crate::decoder::{DecodedPiece, StreamDecoder};
 
 /// Data that the receiver already has and has described in a signature.
 pub trait DeltaBase {
@@ -99,7 +99,8 @@ impl<B: DeltaBase> DeltaReceiver<B> {
             DecodedPiece::Bytes(bytes) => bytes,
             DecodedPiece::Fill { len, byte } => {
                 let part = len.min(PART_BYTES);
-                self.remainder = (len > part).then_some(DecodedPiece::Fill { len: len - part, byte });
+                self.remainder =
+                    (len > part).then_some(DecodedPiece::Fill { len: len - part, byte });
                 Bytes::from(vec![byte; part])
             }
             DecodedPiece::Copy { len, offset } => {

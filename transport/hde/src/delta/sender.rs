@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::cut::{Chunker, EndOfInput};
+use super::chunking::{Chunker, EndOfInput};
 use super::index::ChunkIndex;
 use super::signature::BaseSignature;
 use crate::block::IntegrityMode;
+use crate::encoder::{EncoderStats, Flush, PushError, StreamEncoder};
+use crate::job::{EncodeJob, EncodedBlock};
 use crate::limits::PENDING_BYTES_MAX;
-use crate::planner::{LinkEstimate, EncoderOptions};
-use crate::sender::{Flush, PushError, StreamEncoder, EncoderStats};
-use crate::work::{EncodedBlock, EncodeJob};
+use crate::planner::{EncoderOptions, LinkEstimate};
 
 /// Delta encoder for one stream. Drive it like a [`StreamEncoder`].
 #[derive(Debug)]

@@ -9,7 +9,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use highway::{HighwayHash as _, HighwayHasher, Key};
 
-use super::cut::{Chunking, Chunker, EndOfInput};
+use super::chunking::{Chunker, Chunking, EndOfInput};
 use crate::limits::SIGNATURE_HASHES_MAX;
 
 /// Hashes of all chunks of a delta base.
@@ -122,7 +122,11 @@ impl BaseSignature {
             Chunking::Fixed(len) => base_len.div_ceil(u64::from(len)) == count as u64,
             Chunking::Content(_) => end == base_len,
         };
-        if fits { Ok(signature) } else { Err(SignatureError::Malformed("chunks do not cover the base")) }
+        if fits {
+            Ok(signature)
+        } else {
+            Err(SignatureError::Malformed("chunks do not cover the base"))
+        }
     }
 
     /// Returns the offset and length of chunk `at`.
@@ -161,7 +165,8 @@ impl SignatureBuilder {
     /// If the chunk size is outside the supported range.
     pub fn new(chunking: Chunking, key: u64) -> Self {
         assert!(chunking.is_valid(), "unsupported chunk size of {} bytes", chunking.chunk_bytes());
-        let signature = BaseSignature { chunking, key, base_len: 0, hashes: Vec::new(), starts: Vec::new() };
+        let signature =
+            BaseSignature { chunking, key, base_len: 0, hashes: Vec::new(), starts: Vec::new() };
         Self { chunker: Chunker::new(chunking), hasher: ChunkHasher::new(key), signature }
     }
 

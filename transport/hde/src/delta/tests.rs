@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::SIGNATURE_HASHES_MAX;
-use crate::{IntegrityMode, LinkEstimate, EncoderOptions, StreamError};
+use crate::{EncoderOptions, IntegrityMode, LinkEstimate, StreamError};
 use bytes::Bytes;
 use novacron_protocol::Digest;
 use std::time::Duration;
@@ -19,7 +19,8 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
 
 /// Delta-encodes `content`, pushing `part` bytes at a time.
 fn stream(signature: BaseSignature, content: &Bytes, part: usize) -> Bytes {
-    let mut sender = DeltaSender::new(signature, IntegrityMode::ByDigest, EncoderOptions::default());
+    let mut sender =
+        DeltaSender::new(signature, IntegrityMode::ByDigest, EncoderOptions::default());
     let mut out = sender.preamble().to_vec();
     let mut rest = content.clone();
     while !sender.is_ended() {
@@ -127,7 +128,9 @@ fn oversized_and_inconsistent_signatures_are_rejected() {
 #[test]
 fn the_largest_disk_has_a_signature_within_its_bound() {
     for len in [1_u64 << 20, 4 << 30, 5 << 30, 256 << 30] {
-        let Chunking::Fixed(block) = Chunking::disk(len) else { panic!("disks use fixed-size chunks") };
+        let Chunking::Fixed(block) = Chunking::disk(len) else {
+            panic!("disks use fixed-size chunks")
+        };
         assert!(len.div_ceil(block.into()) <= SIGNATURE_HASHES_MAX as u64, "{len} {block}");
     }
 }

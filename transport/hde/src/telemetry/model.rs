@@ -113,7 +113,8 @@ impl ColumnModel {
         if leaf < LENGTHS as u32 - 1 {
             return Some(leaf);
         }
-        let length = LENGTHS as u32 - 1 + coder.raw_bits(6, (length.max(leaf) - leaf).into()) as u32;
+        let length =
+            LENGTHS as u32 - 1 + coder.raw_bits(6, (length.max(leaf) - leaf).into()) as u32;
         (length <= u64::BITS).then_some(length)
     }
 }

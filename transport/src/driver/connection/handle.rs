@@ -15,9 +15,9 @@ use quinn_proto::crypto::ExportKeyingMaterialError;
 use tokio::runtime;
 
 use super::{ConnectionNotifiers, ConnectionShared, ConnectionState, DriverTask};
+use crate::driver::connection::stream::{RecvStream, SendStream};
 use crate::driver::endpoint::{self, PacketTransport};
-use crate::driver::stream::{RecvStream, SendStream};
-use crate::driver::tunnels::TunnelConnector;
+use crate::driver::tunnel_listener::TunnelConnector;
 use crate::stats::SessionStats;
 
 /// Handle to a QUIC connection. The connection closes when all clones and streams are dropped.
@@ -78,7 +78,10 @@ impl QuicConnection {
     }
 
     /// Opens a unidirectional stream, waiting for stream credit from the peer.
-    pub(crate) async fn open_uni(&self, class: TrafficClass) -> Result<SendStream, ConnectionError> {
+    pub(crate) async fn open_uni(
+        &self,
+        class: TrafficClass,
+    ) -> Result<SendStream, ConnectionError> {
         let id = self.open(Dir::Uni, class).await?;
         Ok(SendStream::new(self.clone(), id))
     }
@@ -160,7 +163,10 @@ impl QuicConnection {
     pub(crate) fn stats(&self) -> SessionStats {
         let mut state = self.shared().lock();
         let tunnel = self.shared().endpoint.router.tunnel(state.quic.remote_address());
-        state.stats(Instant::now(), if tunnel.is_some() { PacketTransport::Tunnel } else { PacketTransport::Udp })
+        state.stats(
+            Instant::now(),
+            if tunnel.is_some() { PacketTransport::Tunnel } else { PacketTransport::Udp },
+        )
     }
 
     /// Returns the parameters negotiated by the TLS handshake.

@@ -35,7 +35,10 @@ impl DriftHarness {
     }
 
     fn observe(&mut self, (state, shutoff_reason): (DomainState, ShutoffReason)) -> &mut Self {
-        self.host.handle_observed(self.now, &[DomainInfo { shutoff_reason, ..DomainInfo::new(vm_id(1), state) }]);
+        self.host.handle_observed(
+            self.now,
+            &[DomainInfo { shutoff_reason, ..DomainInfo::new(vm_id(1), state) }],
+        );
         self.advance(0)
     }
 
@@ -84,12 +87,18 @@ fn external_state_change_becomes_a_local_override() {
 fn guest_crash_and_host_reboot_are_not_adopted() {
     let crashed = (DomainState::Off, ShutoffReason::Crashed);
     assert_eq!(DriftHarness::running().observe(crashed).outcome(), (None, vec!["prepare"]));
-    assert_eq!(DriftHarness::new(adopting(1, TargetState::Running), OFF).outcome(), (None, vec!["prepare"]));
+    assert_eq!(
+        DriftHarness::new(adopting(1, TargetState::Running), OFF).outcome(),
+        (None, vec!["prepare"])
+    );
 }
 
 #[test]
 fn external_stop_then_start_leaves_the_vm_running() {
-    assert_eq!(DriftHarness::running().observe(OFF).advance(1).observe(ON).outcome(), (None, vec![]));
+    assert_eq!(
+        DriftHarness::running().observe(OFF).advance(1).observe(ON).outcome(),
+        (None, vec![])
+    );
     let mut harness = DriftHarness::running();
     harness.observe(OFF).advance(2).observe(ON).set_target(2, TargetState::Stopped);
     assert_eq!(harness.outcome(), (Some(TargetState::Running), vec![]));
@@ -98,9 +107,16 @@ fn external_stop_then_start_leaves_the_vm_running() {
 #[test]
 fn explicit_request_supersedes_pending_drift() {
     let started = (None, vec!["prepare"]);
-    assert_eq!(DriftHarness::running().observe(OFF).set_target(2, TargetState::Running).outcome(), started);
+    assert_eq!(
+        DriftHarness::running().observe(OFF).set_target(2, TargetState::Running).outcome(),
+        started
+    );
     let mut harness = DriftHarness::running();
-    harness.observe(OFF).host.handle_override(MS, vm_id(1), TargetState::Running, StopMode::Graceful).unwrap();
+    harness
+        .observe(OFF)
+        .host
+        .handle_override(MS, vm_id(1), TargetState::Running, StopMode::Graceful)
+        .unwrap();
     assert_eq!(harness.outcome(), (Some(TargetState::Running), vec!["prepare"]));
 }
 

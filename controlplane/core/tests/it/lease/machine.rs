@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use novacron_agent_core::{HostAction, DomainInfo, DomainState, HostReconciler, JournalState, TaskOutcome, JournalUpdate, VmTask};
+use novacron_agent_core::{
+    DomainInfo, DomainState, HostAction, HostReconciler, JournalState, JournalUpdate, TaskOutcome,
+    VmTask,
+};
 use novacron_protocol::host::{HostSummary, HypervisorHealth};
-use novacron_protocol::lease::{KILL_MARGIN, TTL};
 use novacron_protocol::vm::DesiredSet;
+use novacron_protocol::vm::lease::{KILL_MARGIN, TTL};
 use novacron_protocol::wire::agent::Heartbeat;
 use novacron_protocol::{Millis, VmId};
 
-use super::{SimRng, DriftingClock, Packet, STEP};
+use super::{DriftingClock, Packet, STEP, SimRng};
 
 pub(crate) struct Machine {
     clock: DriftingClock,
@@ -277,13 +280,24 @@ impl Machine {
                     // Bound the duration of a start. A slower one could finish after the lease
                     // expires, and the VM would run until the fencer's next poll.
                     let longest = if task == VmTask::Start { 3_500 } else { 20_000 };
-                    self.calls.push((self.now + rng.span(800, longest), self.incarnation, vm, task));
+                    self.calls.push((
+                        self.now + rng.span(800, longest),
+                        self.incarnation,
+                        vm,
+                        task,
+                    ));
                 }
             }
         }
     }
 
-    fn send_updates(&mut self, at: usize, clock: Duration, rng: &mut SimRng, mail: &mut Vec<(u64, Packet)>) {
+    fn send_updates(
+        &mut self,
+        at: usize,
+        clock: Duration,
+        rng: &mut SimRng,
+        mail: &mut Vec<(u64, Packet)>,
+    ) {
         let Some(host) = &self.host else { return };
         let (to, from, incarnation) = (self.leader, at, self.incarnation);
         if self.now >= self.next_beat {

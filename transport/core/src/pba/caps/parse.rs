@@ -5,7 +5,7 @@ use std::str::FromStr;
 use novacron_protocol::limits::{CAP_MIN, CAP_RULES_MAX, TEXT_LEN_MAX};
 use novacron_protocol::{Bitrate, ByteCount};
 
-use super::{BandwidthCaps, DAY_NAMES, WeekdaySet, MonthlyVolume, RateRule};
+use super::{BandwidthCaps, DAY_NAMES, MonthlyVolume, RateRule, WeekdaySet};
 use crate::pba::calendar::{MINUTES_PER_DAY, UtcOffset};
 
 /// Error parsing bandwidth caps.
@@ -32,8 +32,10 @@ pub enum ClauseError {
     Rate(String),
     #[error("rate must be at least {CAP_MIN} so that leases can be renewed")]
     TooLow,
-    #[error("invalid quota `{0}`: expected, for example, `500GB/month`, `500GB/month from 15` or \
-     `20GB/day`")]
+    #[error(
+        "invalid quota `{0}`: expected, for example, `500GB/month`, `500GB/month from 15` or \
+     `20GB/day`"
+    )]
     Volume(String),
     #[error("the billing month must start on day 1 to 28")]
     MonthStart,
@@ -79,7 +81,10 @@ impl BandwidthCaps {
             Some((bytes, "day")) => set_once(&mut self.per_day, volume(bytes, part)?),
             Some((bytes, period)) if period.starts_with("month") => {
                 let first_day = first_day(period, part)?;
-                set_once(&mut self.per_month, MonthlyVolume { bytes: volume(bytes, part)?, first_day })
+                set_once(
+                    &mut self.per_month,
+                    MonthlyVolume { bytes: volume(bytes, part)?, first_day },
+                )
             }
             // A `/s` suffix, as in `20Mbit/s`, marks a rate rule rather than a quota.
             None | Some((_, "s")) => self.add_rule(part),
@@ -91,7 +96,8 @@ impl BandwidthCaps {
         if self.rules.iter().any(RateRule::is_always) {
             return Err(ClauseError::Unreachable);
         }
-        let mut rule = RateRule { days: WeekdaySet::ALL, from: 0, until: MINUTES_PER_DAY, rate: None };
+        let mut rule =
+            RateRule { days: WeekdaySet::ALL, from: 0, until: MINUTES_PER_DAY, rate: None };
         let mut words: Vec<&str> = part.split_whitespace().collect();
         let mut last = words.pop().unwrap_or_default().to_owned();
         // Rejoin a number and unit that are separated by a space, as in `20 Mbit/s`.

@@ -58,7 +58,8 @@ fn eight_acp_flows_share_fairly() {
 fn eight_staggered_flows_share_fairly() {
     for seed in 0..8 {
         let mut network = path(40, 1.0, seed);
-        let hosts = HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::QUIET };
+        let hosts =
+            HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::QUIET };
         for flow in 0..8 {
             network.join_acp(MS(503 * flow), hosts);
         }
@@ -107,7 +108,8 @@ fn late_joiner_converges_despite_host_stalls() {
 
 #[test]
 fn acp_shares_fairly_with_cubic() {
-    for (buffer_bdp, acp_start, cubic_start) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)] {
+    for (buffer_bdp, acp_start, cubic_start) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)]
+    {
         // Startup timing affects the shares for several seconds, so average several seeds.
         let indices = [1, 2, 3, 4].map(|seed| {
             let mut network = path(50, buffer_bdp, seed);
@@ -117,7 +119,9 @@ fn acp_shares_fairly_with_cubic() {
             jain(&network, acp_start.max(cubic_start) as usize)
         });
         let mean = indices.iter().sum::<f64>() / indices.len() as f64;
-        println!("beside CUBIC, {buffer_bdp} BDP, from {acp_start} s and {cubic_start} s: {indices:.3?}");
+        println!(
+            "beside CUBIC, {buffer_bdp} BDP, from {acp_start} s and {cubic_start} s: {indices:.3?}"
+        );
         assert!(mean >= 0.85, "{buffer_bdp} BDP, {acp_start} s, {cubic_start} s: {indices:?}");
     }
 }

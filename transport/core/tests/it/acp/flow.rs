@@ -7,7 +7,7 @@ use std::time::Duration;
 use novacron_transport_core::acp::{Acp, LossSeverity};
 
 use crate::acp::cubic::Cubic;
-use crate::acp::sim::{Ack, HostModel, PAYLOAD_BYTES, Packet, Direction};
+use crate::acp::sim::{Ack, Direction, HostModel, PAYLOAD_BYTES, Packet};
 
 /// Congestion controller of a simulated flow.
 pub(crate) enum Controller {
@@ -29,9 +29,20 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    pub(crate) fn new(index: usize, direction: Direction, start: Duration, controller: Controller, hosts: HostModel) -> Self {
+    pub(crate) fn new(
+        index: usize,
+        direction: Direction,
+        start: Duration,
+        controller: Controller,
+        hosts: HostModel,
+    ) -> Self {
         let sender = Sender::new(index, start, controller);
-        Self { direction, hosts, sender, receiver: Receiver::new(hosts, direction == Direction::Forward) }
+        Self {
+            direction,
+            hosts,
+            sender,
+            receiver: Receiver::new(hosts, direction == Direction::Forward),
+        }
     }
 
     pub(crate) fn acp(&self) -> &Acp {

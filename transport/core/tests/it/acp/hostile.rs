@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use novacron_link::{LinkConfig, Loss, Rate, Reorder};
 
-use crate::acp::figures::measure_flow;
+use crate::acp::goodput::measure_flow;
 use crate::acp::sim::{HostModel, Network};
 
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -25,8 +25,14 @@ fn jitter_is_not_taken_for_a_queue() {
 #[test]
 fn reordering_is_not_taken_for_congestion() {
     let reorder = Reorder { probability: 0.05, by: MS(10) };
-    let stats =
-        measure_flow(LinkConfig { reorder, ..path(100.0, 50) }, 100.0, HostModel::BUSY, S(3), S(10), 5);
+    let stats = measure_flow(
+        LinkConfig { reorder, ..path(100.0, 50) },
+        100.0,
+        HostModel::BUSY,
+        S(3),
+        S(10),
+        5,
+    );
     println!("5 % reordered: {stats:?}");
     assert!(stats.goodput >= 0.95, "{stats:?}");
 }
@@ -48,7 +54,8 @@ fn after_a_blackout_the_path_is_full_again_within_ten_round_trips() {
     let tenths = &network.flows[0].receiver.per_tenth;
     // Measure from the first delivered probe, because probe timing is outside the congestion
     // controller.
-    let first = (350..tenths.len()).find(|at| tenths[*at] > 0).expect("traffic resumes after the outage");
+    let first =
+        (350..tenths.len()).find(|at| tenths[*at] > 0).expect("traffic resumes after the outage");
     let full = (first..tenths.len()).find(|at| tenths[*at] * 12_000 > 9_000_000);
     println!("after a blackout: first packet {first}, full {full:?} tenths of a second");
     assert!(full.is_some_and(|full| full <= first + 5), "{:?}", &tenths[first..]);

@@ -48,7 +48,8 @@ impl HostModel {
     /// Hosts that wake up as much as 6 ms late.
     pub(crate) const OVERLOADED: Self = Self { noise: Duration::from_millis(6), ..Self::QUIET };
     /// Hosts with more runnable threads than CPUs, like a hypervisor with busy guests.
-    pub(crate) const CPU_CONTENDED: Self = Self { preemption: Duration::from_millis(10), ..Self::BUSY };
+    pub(crate) const CPU_CONTENDED: Self =
+        Self { preemption: Duration::from_millis(10), ..Self::BUSY };
     pub(crate) const SPARSE_ACKS: Self = Self { ack_every: 10, ..Self::BUSY };
 }
 
@@ -127,7 +128,13 @@ impl Network {
     }
 
     /// Adds a flow that starts sending at `start`, and returns its index.
-    pub(crate) fn join(&mut self, direction: Direction, start: Duration, controller: Controller, hosts: HostModel) -> usize {
+    pub(crate) fn join(
+        &mut self,
+        direction: Direction,
+        start: Duration,
+        controller: Controller,
+        hosts: HostModel,
+    ) -> usize {
         let index = self.flows.len();
         self.flows.push(Flow::new(index, direction, start, controller, hosts));
         self.wake(index, Side::Sender, start);

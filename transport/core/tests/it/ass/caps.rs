@@ -8,7 +8,7 @@ use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use proptest::prelude::*;
 
 use crate::ass::fluid::{Demand, divide};
-use crate::ass::link::{TestRng, Link, SECOND};
+use crate::ass::link::{Link, SECOND, TestRng};
 
 fn cap() -> impl Strategy<Value = Option<u64>> {
     prop_oneof![Just(None), (64_u64..2_000).prop_map(Some), (2_000_u64..200_000).prop_map(Some)]

@@ -7,7 +7,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::SchedulerPolicy;
 use proptest::prelude::*;
 
-use crate::ass::link::{TestRng, Link, SECOND};
+use crate::ass::link::{Link, SECOND, TestRng};
 
 /// Poisson source of messages that average `bytes` in size.
 struct Source {

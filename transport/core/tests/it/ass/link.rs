@@ -123,7 +123,8 @@ impl Link {
         let mut at = now;
         for _ in TrafficClass::ALL {
             let until = ass.poll_timeout();
-            let until = until.unwrap_or_else(|| panic!("blocked without a timer at {now:?}: {holds:?}"));
+            let until =
+                until.unwrap_or_else(|| panic!("blocked without a timer at {now:?}: {holds:?}"));
             assert!(until > at && until - now <= SECOND / 4, "{now:?}, {until:?}: {holds:?}");
             at = until;
             if ass.poll_grant(at, self.budget).is_some() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
-use novacron_transport_core::ass::{Ass, SchedulerPolicy, QUANTUM_ALONE_BYTES};
+use novacron_transport_core::ass::{Ass, QUANTUM_ALONE_BYTES, SchedulerPolicy};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]

@@ -5,14 +5,19 @@ use std::time::Duration;
 
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
-use novacron_transport_core::ass::{SchedulerPolicy, QUANTUM_BYTES};
+use novacron_transport_core::ass::{QUANTUM_BYTES, SchedulerPolicy};
 use proptest::prelude::*;
 
 use crate::ass::fluid::{Demand, divide};
-use crate::ass::link::{TestRng, Link, SECOND};
+use crate::ass::link::{Link, SECOND, TestRng};
 
-const SHARED: [TrafficClass; 5] =
-    [TrafficClass::Event, TrafficClass::Console, TrafficClass::Telemetry, TrafficClass::Migration, TrafficClass::Bulk];
+const SHARED: [TrafficClass; 5] = [
+    TrafficClass::Event,
+    TrafficClass::Console,
+    TrafficClass::Telemetry,
+    TrafficClass::Migration,
+    TrafficClass::Bulk,
+];
 
 fn weighted(weights: [u16; 5]) -> SchedulerPolicy {
     SHARED.into_iter().zip(weights).fold(SchedulerPolicy::default(), |policy, (class, weight)| {

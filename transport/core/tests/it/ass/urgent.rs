@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount};
-use novacron_transport_core::ass::{SchedulerPolicy, QUANTUM_BYTES, URGENT_RUN_BYTES};
+use novacron_transport_core::ass::{QUANTUM_BYTES, SchedulerPolicy, URGENT_RUN_BYTES};
 use proptest::prelude::*;
 
-use crate::ass::link::{TestRng, Link, SECOND};
+use crate::ass::link::{Link, SECOND, TestRng};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]

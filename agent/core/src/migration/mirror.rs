@@ -1,0 +1,240 @@
+//! Decides when a migration's disk mirror must switch to write-blocking mode.
+//!
+//! QEMU mirrors guest writes in the background, and the memory transfer starts only when no disk
+//! data is pending. That never happens if the guest writes faster than the link, or writes a block
+//! in every round trip. In write-blocking mode, each guest write waits for the destination.
+//!
+//! The switch is irreversible, so a burst must not trigger it. Progress is evaluated in windows
+//! that cover at least one second, a sixteenth of the remaining data, and QEMU's in-flight buffer.
+//! The mirror lags in a window if the guest wrote more than half of the bytes sent, the same rule
+//! that QEMU uses for memory.
+//!
+//! In the last minute of a migration the switch costs little, so [`WriteBlockingTrigger`] uses a
+//! lower threshold.
+
+use std::time::Duration;
+
+use novacron_protocol::migration::MigrationProgress;
+use novacron_protocol::{Bitrate, ByteCount, Millis};
+
+/// Detects a disk mirror that does not catch up with the guest's writes.
+#[derive(Debug, Clone, Default)]
+pub struct MirrorMonitor {
+    /// Progress at the start of the current window.
+    window_start: Option<MigrationProgress>,
+    /// Lag counter: incremented for a lagging window, decremented otherwise.
+    lags: u32,
+    /// Smallest backlog at the end of a window, and the number of windows since then.
+    least: Option<(ByteCount, u32)>,
+}
+
+/// Status of a lagging disk mirror, which should use write-blocking mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MirrorLag {
+    Started,
+    Ongoing,
+    /// The backlog has stopped shrinking and blocks the memory transfer; further waiting is
+    /// pointless.
+    Stalled,
+}
+
+const WINDOW_MIN: Millis = Millis(1_000);
+const WINDOWS: u64 = 16;
+/// Bytes that QEMU mirrors between updates of its dirty count. A shorter window could miss guest
+/// writes.
+const IN_FLIGHT_BYTES: ByteCount = ByteCount::mib(16);
+/// Lagging windows needed to switch modes. A single one can be caused by a second disk's mirror
+/// starting.
+const LAG_THRESHOLD: u32 = 2;
+const STALL_WINDOWS: u32 = 32;
+
+impl MirrorMonitor {
+    /// Records a progress sample; call it several times per second. Returns the lag status at the
+    /// end of a lagging window.
+    pub fn handle_progress(&mut self, now: &MigrationProgress) -> Option<MirrorLag> {
+        if now.disk_left == ByteCount::ZERO {
+            *self = Self::default();
+            return None;
+        }
+        let window_start = *self.window_start.get_or_insert(*now);
+        let added = now.disk_total.saturating_sub(window_start.disk_total);
+        let sent = (window_start.disk_left + added).saturating_sub(now.disk_left);
+        let enough = ByteCount(window_start.disk_left.0 / WINDOWS)
+            .max(window_start.disk_left.min(IN_FLIGHT_BYTES));
+        let is_over =
+            now.elapsed.saturating_sub(window_start.elapsed) >= WINDOW_MIN && sent >= enough;
+        if !is_over {
+            return None;
+        }
+        self.window_start = Some(*now);
+        let (least, stalled_windows) = match self.least {
+            Some((least, stalled_windows)) if now.disk_left >= least => {
+                (least, stalled_windows + 1)
+            }
+            _ => (now.disk_left, 0),
+        };
+        self.least = Some((least, stalled_windows));
+        // Once the memory transfer has started, the disk backlog matters only for the downtime.
+        let blocks_memory = now.memory_sent == ByteCount::ZERO;
+        if added.0 <= sent.0 / 2 || !(blocks_memory || now.disk_left > sent) {
+            self.lags = self.lags.saturating_sub(1);
+            return None;
+        }
+        self.lags += 1;
+        match self.lags {
+            ..LAG_THRESHOLD => None,
+            LAG_THRESHOLD => Some(MirrorLag::Started),
+            _ if blocks_memory && stalled_windows >= STALL_WINDOWS => Some(MirrorLag::Stalled),
+            _ => Some(MirrorLag::Ongoing),
+        }
+    }
+}
+
+/// Switches to write-blocking mode in the last minute of a migration if guest writes use a fifth of
+/// the link.
+///
+/// A guest that uses the fraction `s` of the link prolongs the disk copy by a factor of up to `1 /
+/// (1 - s)`. Writes are measured at the guest's disks, because the mirror does not count writes to
+/// blocks it has yet to send, although such writes defeat deduplication.
+#[derive(Debug, Clone, Default)]
+pub struct WriteBlockingTrigger {
+    /// Time and total bytes written at the previous sample.
+    last: Option<(Millis, ByteCount)>,
+    /// How long the write rate has stayed above the threshold.
+    busy: Duration,
+    has_lagged: bool,
+}
+
+const FINAL_PERIOD: Duration = Duration::from_secs(60);
+const LINK_SHARE: u64 = 5;
+/// Minimum write rate that counts as busy (1 MiB/s). An idle link's bandwidth is underestimated,
+/// and mere logging must not trigger the switch.
+const BUSY_RATE_MIN: Bitrate = Bitrate(8 << 20);
+const BUSY_FOR: Duration = Duration::from_secs(1);
+
+impl WriteBlockingTrigger {
+    /// Records the total bytes `written` by the guest and the measured `link` bandwidth. Call it
+    /// several times per second.
+    pub fn handle_progress(
+        &mut self,
+        now: &MigrationProgress,
+        written: ByteCount,
+        link: Bitrate,
+    ) -> Option<MirrorLag> {
+        let (at, before) = self.last.replace((now.elapsed, written))?;
+        let span = Duration::from(now.elapsed.saturating_sub(at));
+        let threshold = Bitrate(link.0 / LINK_SHARE).max(BUSY_RATE_MIN) * span;
+        self.busy = if written.saturating_sub(before) >= threshold {
+            self.busy + span
+        } else {
+            Duration::ZERO
+        };
+        // Compression and deduplication inflate the reported bandwidth, so cap it at the link rate.
+        let is_near = now.disk_left + now.memory_left <= now.bandwidth.min(link) * FINAL_PERIOD;
+        // The mirror reports no total until it has scanned the disk.
+        if now.disk_total == ByteCount::ZERO || !is_near || self.busy < BUSY_FOR {
+            return None;
+        }
+        Some(if std::mem::replace(&mut self.has_lagged, true) {
+            MirrorLag::Ongoing
+        } else {
+            MirrorLag::Started
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first second within an hour at which a mirror of `mib` MiB reports `expected`.
+    /// `each` gives the MiB sent and written per second.
+    fn first(expected: MirrorLag, mib: u64, each: impl Fn(u64) -> (u64, u64)) -> Option<u64> {
+        let (mut mirror, mut total, mut left) = (MirrorMonitor::default(), mib, mib);
+        (0..3_600).find(|&second| {
+            let now = MigrationProgress {
+                elapsed: Millis(second * 1_000),
+                disk_total: ByteCount::mib(total),
+                disk_left: ByteCount::mib(left),
+                ..MigrationProgress::default()
+            };
+            let (sent, written) = each(second);
+            (total, left) = (total + written, (left + written).saturating_sub(sent));
+            mirror.handle_progress(&now) == Some(expected)
+        })
+    }
+
+    #[test]
+    fn light_or_bursty_writes_do_not_lag() {
+        assert_eq!(first(MirrorLag::Started, 10_000, |_| (12, 5)), None);
+        let burst = |second| (12, if (60..80).contains(&second) { 100 } else { 0 });
+        assert_eq!(first(MirrorLag::Started, 10_000, burst), None);
+    }
+
+    #[test]
+    fn writes_at_link_speed_lag_and_then_stall() {
+        assert_eq!(first(MirrorLag::Started, 256, |_| (12, 12)), Some(4));
+        assert_eq!(first(MirrorLag::Stalled, 256, |_| (12, 12)), Some(66));
+    }
+
+    #[test]
+    fn lag_is_detected_when_writes_are_counted_in_batches() {
+        let in_lumps = |second| (2, if second % 8 == 7 { 16 } else { 0 });
+        assert_eq!(first(MirrorLag::Started, 64, in_lumps), Some(16));
+    }
+
+    #[test]
+    fn slowly_converging_mirror_does_not_stall() {
+        assert_eq!(first(MirrorLag::Stalled, 5_000, |_| (12, 10)), None);
+    }
+
+    #[test]
+    fn one_block_always_in_flight_lags() {
+        assert_eq!(first(MirrorLag::Started, 1, |_| (1, 1)), Some(2));
+    }
+
+    #[test]
+    fn dead_link_does_not_count_as_lag() {
+        assert_eq!(first(MirrorLag::Started, 256, |_| (0, 1)), None);
+    }
+
+    /// Returns the sample (two per second) at which write-blocking triggers on a 10 MiB/s link.
+    /// `disk` and `memory` are in MiB; `each` gives the KiB written per sample.
+    fn first_trigger(disk: u64, memory: u64, each: impl Fn(u64) -> u64) -> Option<u64> {
+        let (mut trigger, mut written) = (WriteBlockingTrigger::default(), ByteCount::gib(7));
+        let link = ByteCount::mib(10) / Duration::from_secs(1);
+        (0..disk / 5).find(|&sample| {
+            let now = MigrationProgress {
+                elapsed: Millis(sample * 500),
+                disk_total: ByteCount::mib(disk),
+                disk_left: ByteCount::mib(disk - sample * 5),
+                memory_left: ByteCount::mib(memory),
+                // The reported bandwidth is inflated, as after many deduplicated pages.
+                bandwidth: Bitrate(link.0 * 30),
+                ..MigrationProgress::default()
+            };
+            written.0 += each(sample) << 10;
+            trigger.handle_progress(&now, written, link) == Some(MirrorLag::Started)
+        })
+    }
+
+    #[test]
+    fn fifth_of_the_link_triggers_write_blocking_in_the_last_minute() {
+        assert_eq!(first_trigger(250, 250, |_| 1_100), Some(2));
+        assert_eq!(first_trigger(10_350, 250, |_| 1_100), Some(2_000));
+        assert_eq!(
+            first_trigger(250, 8_000, |_| 1_100),
+            None,
+            "the memory needs more than a minute"
+        );
+    }
+
+    #[test]
+    fn light_or_bursty_writes_do_not_trigger_write_blocking() {
+        assert_eq!(first_trigger(250, 250, |_| 1_000), None);
+        assert_eq!(
+            first_trigger(250, 250, |sample| if sample % 10 == 3 { 9_000 } else { 0 }),
+            None
+        );
+    }
+}

@@ -1,0 +1,198 @@
+//! Tracks which host owns a VM during a migration.
+//!
+//! | role | this host | owner |
+//! |---|---|---|
+//! | `Source` | runs and sends the VM | this host, until it journals the completion |
+//! | `Cancelling` | determines the outcome | this host, until it journals the completion |
+//! | `Destination` | prepares and receives the paused guest | the source, until it confirms |
+//! | `Received` | resumes the paused guest | this host |
+//! | `HandedOver` | confirms to the destination and keeps its disks | the destination |
+//!
+//! The outcome is journaled before the control plane or the destination learns it, so a power loss
+//! cannot reverse it.
+
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
+use novacron_protocol::vm::StopMode;
+
+use super::transition::{VmGoal, VmPhase};
+
+/// Ownership state of one VM during a migration.
+#[derive(Debug, Default)]
+pub(super) struct Handover {
+    /// Journaled outcome of the last migration from this host.
+    outcome: Option<MigrationOutcome>,
+    journal_write: JournalWrite,
+    /// Whether the destination has acknowledged the handover.
+    confirmed: bool,
+    inbound: InboundState,
+}
+
+/// Progress of journaling a migration outcome.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+enum JournalWrite {
+    #[default]
+    No,
+    Wanted(MigrationOutcome),
+    InFlight,
+}
+
+/// Progress of an inbound migration.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum InboundState {
+    /// No transfer has been accepted since the agent started or last cleaned up.
+    #[default]
+    Fresh,
+    /// The source has been allowed to send the VM.
+    Opened,
+    /// Data from an earlier transfer is being removed.
+    Discarding,
+    /// The source has handed the VM over to this host.
+    Owned,
+}
+
+/// The destination's response to a source that wants to send a VM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DestinationReadiness {
+    Ready,
+    /// The destination is still creating the disks.
+    Preparing,
+    /// Preparation failed with this error and will be retried.
+    Failed(String),
+    /// The desired set lists no such inbound migration.
+    Unexpected,
+}
+
+impl Handover {
+    /// Creates the state from the journaled migration outcome.
+    pub(super) fn new(outcome: Option<MigrationOutcome>) -> Self {
+        Self { outcome, ..Self::default() }
+    }
+
+    /// Adjusts `goal`, the VM's goal without a migration, for this host's migration role.
+    pub(super) fn goal(&self, role: &MigrationRole, goal: VmGoal) -> VmGoal {
+        let resumed = if goal == VmGoal::Run { VmGoal::Resume } else { goal };
+        match role {
+            MigrationRole::Resident => goal,
+            MigrationRole::Source(_) | MigrationRole::Cancelling(_) => match self.outcome(role) {
+                None if matches!((role, goal), (MigrationRole::Source(_), VmGoal::Stop(_))) => {
+                    VmGoal::MigrateCold
+                }
+                None => VmGoal::Migrate,
+                Some(MigrationOutcome::Aborted { .. }) => goal,
+                Some(MigrationOutcome::Completed { .. }) if self.confirmed => VmGoal::Idle,
+                Some(MigrationOutcome::Completed { .. }) => VmGoal::Confirm,
+            },
+            MigrationRole::Received => resumed,
+            MigrationRole::HandedOver(_) if self.confirmed => VmGoal::Idle,
+            MigrationRole::HandedOver(_) => VmGoal::Confirm,
+            MigrationRole::Destination { .. } => match self.inbound {
+                InboundState::Fresh => VmGoal::Receive,
+                // The hypervisor may open the disks at any moment, even if no domain exists yet.
+                InboundState::Opened => VmGoal::Idle,
+                InboundState::Discarding => VmGoal::Remove(StopMode::Force),
+                InboundState::Owned => resumed,
+            },
+        }
+    }
+
+    /// Returns whether an inbound transfer was accepted but not yet handed over, so the VM must not
+    /// run here.
+    pub(super) fn is_awaiting(&self, role: &MigrationRole) -> bool {
+        matches!(role, MigrationRole::Destination { .. }) && self.inbound == InboundState::Opened
+    }
+
+    /// Returns whether the VM was just handed over to this host. The source keeps its disks until
+    /// this host reports the VM.
+    pub(super) fn was_received(&self, role: &MigrationRole) -> bool {
+        *role == MigrationRole::Received || self.inbound == InboundState::Owned
+    }
+
+    /// Returns whether an outcome must be journaled before the next step.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.journal_write != JournalWrite::No
+    }
+
+    /// Returns the journaled outcome of the migration attempt in `role`.
+    pub(super) fn outcome(&self, role: &MigrationRole) -> Option<&MigrationOutcome> {
+        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to)) = role else { return None };
+        self.outcome.as_ref().filter(|outcome| outcome.attempt() == to.attempt)
+    }
+
+    /// Records the end of an outbound migration: completed, or aborted with `abort_reason`.
+    pub(super) fn handle_end(&mut self, role: &MigrationRole, abort_reason: Option<String>) {
+        let (MigrationRole::Source(to) | MigrationRole::Cancelling(to)) = role else { return };
+        let attempt = to.attempt;
+        self.confirmed = false;
+        self.journal_write = JournalWrite::Wanted(match abort_reason {
+            Some(reason) => MigrationOutcome::Aborted { attempt, reason },
+            None => MigrationOutcome::Completed { attempt },
+        });
+    }
+
+    /// Returns an outcome to journal. Call [`Self::handle_journalled`] when it is written.
+    pub(super) fn poll_outcome(&mut self) -> Option<MigrationOutcome> {
+        match std::mem::replace(&mut self.journal_write, JournalWrite::InFlight) {
+            JournalWrite::Wanted(outcome) => Some(outcome),
+            other => {
+                self.journal_write = other;
+                None
+            }
+        }
+    }
+
+    pub(super) fn handle_journalled(&mut self, outcome: MigrationOutcome) {
+        self.outcome = Some(outcome);
+        self.journal_write = JournalWrite::No;
+    }
+
+    pub(super) fn handle_confirmed(&mut self) {
+        self.confirmed = true;
+    }
+
+    /// Handles the source's request to start a transfer, discarding data from any earlier one.
+    /// Returns the response and whether to poll the hypervisor again.
+    pub(super) fn handle_prepare(&mut self, state: VmPhase) -> (DestinationReadiness, Repoll) {
+        let is_unknown = state.is_busy() || state == VmPhase::Unknown;
+        match (self.inbound, state) {
+            (InboundState::Owned, _) | (_, VmPhase::On) => {
+                (DestinationReadiness::Unexpected, Repoll::No)
+            }
+            _ if is_unknown => (DestinationReadiness::Preparing, Repoll::No),
+            (
+                InboundState::Fresh | InboundState::Discarding,
+                VmPhase::Absent | VmPhase::Removed,
+            ) => (DestinationReadiness::Preparing, Repoll::No),
+            (InboundState::Fresh, VmPhase::Prepared) => {
+                self.inbound = InboundState::Opened;
+                (DestinationReadiness::Ready, Repoll::No)
+            }
+            _ => {
+                self.inbound = InboundState::Discarding;
+                (DestinationReadiness::Preparing, Repoll::Needed)
+            }
+        }
+    }
+
+    pub(super) fn handle_received(&mut self) {
+        self.inbound = InboundState::Owned;
+    }
+
+    /// Records that the VM's domain and files were removed from this host.
+    pub(super) fn handle_removed(&mut self) {
+        if self.inbound == InboundState::Discarding {
+            self.inbound = InboundState::Fresh;
+        }
+    }
+
+    /// Resets the inbound state after the migration role changed.
+    pub(super) fn handle_role_changed(&mut self) {
+        self.inbound = InboundState::Fresh;
+    }
+}
+
+/// Whether the hypervisor must be polled before the next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repoll {
+    No,
+    Needed,
+}

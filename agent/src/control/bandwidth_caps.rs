@@ -1,0 +1,118 @@
+//! Enforces the configured bandwidth caps on this host's link to the control plane.
+//!
+//! The caps apply to all sessions together, so each session gets a share based on its recent
+//! traffic. Outbound traffic is limited locally, and members are asked to limit inbound traffic.
+//! Usage is saved to disk so that daily and monthly quotas survive restarts.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::FromAgent;
+use novacron_protocol::{Bitrate, ByteCount, Timestamp};
+use novacron_transport::Session;
+use novacron_transport::pba::{BandwidthCaps, QuotaMeter, divide};
+
+use crate::files;
+
+/// Interval at which the sessions' shares are recomputed.
+pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Intervals between saves of the usage meter. A crash loses at most a minute of accounting.
+const TICKS_PER_SAVE: u32 = 60;
+const FILE: &str = "link.bin";
+
+/// A control-plane link with bandwidth caps.
+#[derive(Debug)]
+pub(crate) struct CappedLink {
+    caps: BandwidthCaps,
+    meter: QuotaMeter,
+    path: PathBuf,
+    /// Counters at the last rebalance, by session id.
+    usages: BTreeMap<u64, SessionUsage>,
+    ticks: u32,
+}
+
+/// Traffic counters of one session.
+#[derive(Debug, Clone, Copy, Default)]
+struct SessionUsage {
+    /// Bytes sent since the session started.
+    sent: u64,
+    received: u64,
+    /// The inbound rate limit last sent to the member.
+    announced_rate: Option<Bitrate>,
+}
+
+impl CappedLink {
+    /// Loads the saved usage meter. An unreadable meter is logged and reset, because it must not
+    /// keep the agent from starting.
+    pub(crate) fn open(data_dir: &Path, caps: BandwidthCaps) -> Self {
+        let path = data_dir.join(FILE);
+        let meter = match fs::read(&path) {
+            Ok(bytes) => QuotaMeter::decode(&bytes).unwrap_or_else(|error| {
+                let path = path.display();
+                tracing::error!(%path, %error, "bandwidth usage file is corrupt; counting from zero");
+                QuotaMeter::default()
+            }),
+            Err(error) => {
+                if error.kind() != io::ErrorKind::NotFound {
+                    tracing::error!(path = %path.display(), %error, "cannot read bandwidth usage file");
+                }
+                QuotaMeter::default()
+            }
+        };
+        Self { caps, meter, path, usages: BTreeMap::new(), ticks: 0 }
+    }
+
+    /// Accounts for the traffic since the last call and divides the current cap among `sessions`.
+    pub(crate) fn rebalance(&mut self, at: Timestamp, sessions: &[Session]) {
+        let mut usages = Vec::new();
+        let (mut sent, mut received) = (Vec::new(), Vec::new());
+        for session in sessions {
+            let stats = session.stats();
+            let before = self.usages.get(&session.stable_id()).copied().unwrap_or_default();
+            let now =
+                SessionUsage { sent: stats.sent_bytes, received: stats.received_bytes, ..before };
+            sent.push(ByteCount(now.sent - before.sent));
+            received.push(ByteCount(now.received - before.received));
+            usages.push(now);
+        }
+        let all = sent.iter().chain(&received).copied().sum();
+        self.meter.handle_transferred(&self.caps, at, all);
+        let rate_max = self.meter.rate_max(&self.caps, at);
+        for (session, rate) in std::iter::zip(sessions, shares(rate_max, &sent)) {
+            session.set_rate_max(rate);
+        }
+        let inward = shares(rate_max, &received);
+        for ((session, usage), rate) in sessions.iter().zip(&mut usages).zip(inward) {
+            // If the send queue is full, the next rebalance sends the limit again.
+            if usage.announced_rate != rate
+                && session.try_send(TrafficClass::Command, &FromAgent::RateMax(rate)).is_ok()
+            {
+                usage.announced_rate = rate;
+            }
+        }
+        let ids = sessions.iter().map(Session::stable_id);
+        self.usages = ids.zip(usages).collect();
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(TICKS_PER_SAVE) {
+            self.save();
+        }
+    }
+
+    /// Saves the usage meter to disk.
+    pub(crate) fn save(&self) {
+        if let Err(error) = files::replace(&self.path, &self.meter.encode(), files::Fsync::No) {
+            tracing::error!(path = %self.path.display(), %error, "cannot save bandwidth usage file");
+        }
+    }
+}
+
+/// Returns each session's rate limit for one direction.
+fn shares(rate_max: Option<Bitrate>, carried: &[ByteCount]) -> Vec<Option<Bitrate>> {
+    let Some(rate_max) = rate_max else { return vec![None; carried.len()] };
+    let carried: Vec<Bitrate> = carried.iter().map(|bytes| *bytes / REBALANCE_INTERVAL).collect();
+    divide(rate_max, &carried).into_iter().map(Some).collect()
+}

@@ -1,0 +1,124 @@
+//! Joins this host to a cluster, exchanging a join token and CSR for a certificate and the member
+//! list.
+
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join::{HostWelcome, JoinRejection, JoinRequest, JoinResponse};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
+use novacron_protocol::{ClusterId, HostId, Name};
+use novacron_transport::join::join_any;
+use novacron_transport::pki::identity::IdentityError;
+use novacron_transport::{Identity, JoinError, KeyRequest};
+
+use crate::config::Config;
+use crate::control::members::{MembersError, MembersFile};
+use crate::storage::layout::make_dir;
+
+/// The host's identity after a successful join.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinedHost {
+    pub cluster: ClusterId,
+    pub host: HostId,
+    pub name: Name,
+}
+
+/// Why a host did not join.
+#[derive(Debug, thiserror::Error)]
+pub enum HostJoinError {
+    #[error(
+        "this host has already joined as {host}; to rejoin, create a token with `novacron \
+         token create --role host --host {host}` and join with `--again`"
+    )]
+    Already { host: String },
+    #[error("the token is for a different cluster than the one this host belongs to")]
+    OtherCluster,
+    #[error(
+        "the token registered this host as {theirs}, but it is already {ours}; the local \
+         state is unchanged. Remove {theirs}, and create a token with `novacron token create \
+         --role host --host {ours}`"
+    )]
+    OtherHost { ours: Peer, theirs: Peer },
+    #[error("the token is for a member; make one with `novacron token create --role host`")]
+    WrongRole,
+    #[error("{0}")]
+    Config(String),
+    #[error("the cluster refused: {0}")]
+    Refused(#[from] JoinRejection),
+    #[error("unexpected response from the cluster")]
+    WrongResponse,
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Members(#[from] MembersError),
+    #[error("cannot create the data directory: {0}")]
+    Io(#[from] std::io::Error),
+}
+
+/// Whether this is a first join or a rejoin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JoinMode {
+    First,
+    /// Rejoin with a token issued for this host, which keeps its id and gets a new certificate.
+    Rejoin,
+}
+
+/// Joins the cluster of `token`. An interrupted join can be retried and reuses the same key.
+///
+/// # Errors
+/// If the token does not fit this host, no member accepts it, or the identity cannot be saved.
+pub async fn join(
+    config: &Config,
+    token: &JoinToken,
+    mode: JoinMode,
+) -> Result<JoinedHost, HostJoinError> {
+    let dir = &config.data_dir;
+    if token.role != JoinRole::Host {
+        return Err(HostJoinError::WrongRole);
+    }
+    make_dir(dir)?;
+    let before = Identity::load(dir).ok();
+    check_existing_identity(before.as_ref(), token, mode)?;
+    let key = KeyRequest::load_or_generate(dir)?;
+    let name = config.host_name().map_err(HostJoinError::Config)?;
+    let request = JoinRequest {
+        token: token.id,
+        secret: token.secret,
+        role: JoinRole::Host,
+        csr: key.csr().to_vec(),
+        name: name.clone(),
+        member: None,
+    };
+    let welcome = match join_any(token, &request).await? {
+        JoinResponse::Host(welcome) if welcome.cluster == token.cluster => welcome,
+        JoinResponse::Rejected(rejection) => return Err(rejection.into()),
+        JoinResponse::Host(_) | JoinResponse::Member(_) => {
+            return Err(HostJoinError::WrongResponse);
+        }
+    };
+    let HostWelcome { cluster, host, certificate, ca, members } = welcome;
+    let (ours, theirs) = (before.as_ref().map(Identity::peer), Peer::Host(host));
+    if let Some(ours) = ours.filter(|ours| *ours != theirs) {
+        return Err(HostJoinError::OtherHost { ours, theirs });
+    }
+    let identity = key.into_identity(&certificate, &ca)?;
+    // Save the identity last, because its presence marks the host as joined.
+    MembersFile::create(dir, &members)?;
+    identity.save(dir)?;
+    Ok(JoinedHost { cluster, host, name })
+}
+
+/// Checks that the host's existing identity, if any, allows joining with `token`.
+fn check_existing_identity(
+    before: Option<&Identity>,
+    token: &JoinToken,
+    mode: JoinMode,
+) -> Result<(), HostJoinError> {
+    let Some(before) = before else { return Ok(()) };
+    let Peer::Host(host) = before.peer() else { return Err(HostJoinError::WrongRole) };
+    match mode {
+        JoinMode::First => Err(HostJoinError::Already { host: host.to_string() }),
+        JoinMode::Rejoin if before.cluster() != token.cluster => Err(HostJoinError::OtherCluster),
+        JoinMode::Rejoin => Ok(()),
+    }
+}

@@ -1,0 +1,129 @@
+//! The addresses of the control-plane members, saved so that a rebooted host can find its cluster.
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use novacron_protocol::encoding::record;
+use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::wire::join::MemberAddress;
+
+use crate::files;
+
+/// The list of members on disk.
+#[derive(Debug)]
+pub struct MembersFile {
+    path: PathBuf,
+    members: Vec<MemberAddress>,
+}
+
+/// Failure to read or write the member list.
+#[derive(Debug, thiserror::Error)]
+pub enum MembersError {
+    #[error("cannot decode member list {} ({detail}); join again with a new token", path.display())]
+    Damaged { path: PathBuf, detail: String },
+    #[error("cannot use {}: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+}
+
+const FILE: &str = "members.bin";
+const FORMAT: u16 = 1;
+
+impl MembersFile {
+    /// Reads the member list in `data_dir`.
+    ///
+    /// # Errors
+    /// If the file is missing or corrupt.
+    pub fn open(data_dir: &Path) -> Result<Self, MembersError> {
+        let path = data_dir.join(FILE);
+        let bytes =
+            fs::read(&path).map_err(|source| MembersError::Io { path: path.clone(), source })?;
+        let members: Vec<MemberAddress> = record::decode(FORMAT, &bytes).map_err(|error| {
+            MembersError::Damaged { path: path.clone(), detail: error.to_string() }
+        })?;
+        Ok(Self { path, members })
+    }
+
+    /// Writes the initial member list to `data_dir`.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn create(data_dir: &Path, members: &[MemberAddress]) -> Result<(), MembersError> {
+        Self { path: data_dir.join(FILE), members: Vec::new() }.replace(members).map(drop)
+    }
+
+    pub fn list(&self) -> &[MemberAddress] {
+        &self.members
+    }
+
+    /// Saves a new list and returns whether it changed. An empty or oversized list is ignored,
+    /// because it could cut the agent off permanently.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn replace(&mut self, members: &[MemberAddress]) -> Result<bool, MembersError> {
+        let plausible = (1..=MEMBERS_MAX).contains(&members.len());
+        if !plausible || members == self.members {
+            return Ok(false);
+        }
+        let bytes = record::encode(FORMAT, &members.to_vec()).map_err(|error| {
+            MembersError::Damaged { path: self.path.clone(), detail: error.to_string() }
+        })?;
+        files::replace(&self.path, &bytes, files::Fsync::Yes)
+            .map_err(|source| MembersError::Io { path: self.path.clone(), source })?;
+        self.members = members.to_vec();
+        Ok(true)
+    }
+}
+
+/// Returns this host's source address for reaching the members, or `None` if there is no route.
+pub fn own_address(members: &[MemberAddress]) -> Option<IpAddr> {
+    members.iter().find_map(|member| {
+        let any: IpAddr = match member.cluster {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        // Connecting a UDP socket performs a route lookup without sending a packet.
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(member.cluster).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use novacron_protocol::MemberId;
+
+    fn member(id: u64) -> MemberAddress {
+        MemberAddress { id: MemberId(id), cluster: "127.0.0.1:7410".parse().unwrap() }
+    }
+
+    #[test]
+    fn list_is_persisted_and_empty_list_is_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(MembersFile::open(dir.path()).is_err());
+        MembersFile::create(dir.path(), &[member(1)]).unwrap();
+        let mut file = MembersFile::open(dir.path()).unwrap();
+        assert!(!file.replace(&[]).unwrap());
+        assert!(!file.replace(&[member(1)]).unwrap());
+        assert!(file.replace(&[member(1), member(2)]).unwrap());
+        let again = MembersFile::open(dir.path()).unwrap();
+        assert_eq!(again.list(), [member(1), member(2)]);
+    }
+
+    #[test]
+    fn own_address_follows_route_to_members() {
+        assert_eq!(own_address(&[member(1)]), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(own_address(&[]), None);
+    }
+
+    #[test]
+    fn corrupt_list_error_has_a_hint() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), b"junk").unwrap();
+        let error = MembersFile::open(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("join again"), "{error}");
+    }
+}

@@ -1,0 +1,292 @@
+//! Handlers for RPCs from control-plane members.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_protocol::limits::CONSOLES_PER_HOST_MAX;
+use novacron_protocol::migration::{MigrationProgress, MigrationTarget};
+use novacron_protocol::storage::volume::VolumeRequest;
+use novacron_protocol::vm::ConsoleKind;
+use novacron_protocol::vm::unmanaged::UnmanagedDomain;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, HostState};
+use novacron_protocol::{Name, VmId, VolumeId};
+use novacron_transport::{IncomingCall, SessionError};
+use tokio::net::UnixStream;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::hypervisor::workers::{BlockingWorkers, CALL_TIMED_OUT, CALL_TIMEOUT, apart};
+use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::migration::MigrationSource;
+use crate::migration::tunnel;
+use crate::storage::images::{StorageError, blocking};
+use crate::storage::layout::VmFiles;
+
+/// Serves RPCs from this host's files, its hypervisor and the event loop.
+#[derive(Debug, Clone)]
+pub struct RpcHandler {
+    vms: VmFiles,
+    pool: Arc<BlockingWorkers>,
+    queries_tx: mpsc::Sender<LoopQuery>,
+    /// Limits the number of open consoles.
+    consoles: Arc<Semaphore>,
+    slow_calls: Arc<Semaphore>,
+}
+
+/// A query to the event loop. The response is `None` until the agent has listed the host's domains.
+#[derive(Debug)]
+pub enum LoopQuery {
+    /// Requests the host's desired set and observed state.
+    HostState(oneshot::Sender<Option<Box<HostState>>>),
+    /// Asks whether the agent manages a VM.
+    Owns(VmId, oneshot::Sender<Option<bool>>),
+}
+
+/// Maximum concurrent calls that may hang on a guest or disk. libvirtd serves five calls per client
+/// at once, and VM lifecycle operations need the rest.
+const SLOW_CALLS_MAX: usize = 2;
+/// Time to wait for a slow-call permit before reporting that the agent is busy.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
+
+impl RpcHandler {
+    pub fn new(
+        vms: VmFiles,
+        pool: Arc<BlockingWorkers>,
+        queries_tx: mpsc::Sender<LoopQuery>,
+    ) -> Self {
+        let consoles = Arc::new(Semaphore::new(CONSOLES_PER_HOST_MAX));
+        let slow_calls = Arc::new(Semaphore::new(SLOW_CALLS_MAX));
+        Self { vms, pool, queries_tx, consoles, slow_calls }
+    }
+
+    pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
+        let sent = match *call.request() {
+            CallRequest::Console { vm, port } => self.connect(call, vm, port).await,
+            CallRequest::Screenshot { vm } => {
+                match self.call_slow(move |hypervisor| hypervisor.screenshot(vm)).await {
+                    Ok(png) => call.respond_with_bytes(&CallResponse::Screenshot, png.into()).await,
+                    Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
+                }
+            }
+            _ => {
+                let response = self.respond_to(call.request(), outbound).await;
+                call.respond(&response).await
+            }
+        };
+        if let Err(error) = sent {
+            tracing::debug!(%error, "cannot send RPC response");
+        }
+    }
+
+    async fn respond_to(&self, request: &CallRequest, outbound: &MigrationSource) -> CallResponse {
+        match *request {
+            CallRequest::ConsoleTail { vm, bytes_max } => self.console_tail(vm, bytes_max).await,
+            CallRequest::Migration { vm } => CallResponse::Migration(outbound.progress(vm)),
+            CallRequest::ProbeMigration { vm, ref to } => {
+                let probed = self.probe(vm, to, outbound).await;
+                probed.map_or_else(CallResponse::Rejected, |it| CallResponse::Migration(Some(it)))
+            }
+            CallRequest::HostState => self.host_state().await,
+            CallRequest::Snapshots { vm } => {
+                let result = self.call(move |hypervisor| hypervisor.snapshots(vm)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Snapshots)
+            }
+            CallRequest::Volume(ref order) => self.apply_request(order.clone()).await,
+            CallRequest::Guest { vm } => {
+                let result = self.call_slow(move |hypervisor| hypervisor.identity(vm)).await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Guest)
+            }
+            CallRequest::Adopt { vm, ref name } => {
+                let adopted = self.adopt(vm, name.clone()).await;
+                adopted.map_or_else(CallResponse::Rejected, |domain| {
+                    CallResponse::Domains(vec![domain])
+                })
+            }
+            CallRequest::Domains { ref known } => {
+                let known: BTreeSet<VmId> = known.iter().copied().collect();
+                let is_unmanaged = move |id| !known.contains(&id);
+                let result = self
+                    .call_slow(move |hypervisor| hypervisor.unmanaged_domains(&is_unmanaged))
+                    .await;
+                result.map_or_else(CallResponse::Rejected, CallResponse::Domains)
+            }
+            _ => {
+                let text = "agents do not support this request".to_owned();
+                CallResponse::Rejected(CallRejection::Rejected(text))
+            }
+        }
+    }
+
+    /// Connects the caller to a guest's console or display. A separate task serves the session.
+    async fn connect(
+        &self,
+        call: IncomingCall,
+        vm: VmId,
+        port: ConsoleKind,
+    ) -> Result<(), SessionError> {
+        let Ok(permit) = Arc::clone(&self.consoles).try_acquire_owned() else {
+            return call.respond(&CallResponse::Rejected(CallRejection::Busy)).await;
+        };
+        let opened = self.call(move |hypervisor| hypervisor.open_port(vm, port)).await;
+        let local = opened.and_then(|socket| {
+            let adopted = socket.set_nonblocking(true).and_then(|()| UnixStream::from_std(socket));
+            adopted.map_err(|error| CallRejection::Unavailable(error.to_string()))
+        });
+        match local {
+            Ok(local) => {
+                let remote = call.open_channel(&CallResponse::Done).await?;
+                tokio::spawn(async move {
+                    let ended = tunnel::forward(local, remote).await;
+                    tracing::debug!(%vm, %port, ?ended, "a console was closed");
+                    drop(permit);
+                });
+                Ok(())
+            }
+            Err(rejection) => call.respond(&CallResponse::Rejected(rejection)).await,
+        }
+    }
+
+    /// Runs a hypervisor call on a worker thread.
+    async fn call<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, CallRejection> {
+        self.pool.ask(CALL_TIMEOUT, operation).await.map_err(rejection_of)
+    }
+
+    /// Runs a hypervisor call that may hang on a guest or an unmanaged disk, without blocking VM
+    /// lifecycle operations.
+    async fn call_slow<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, CallRejection> {
+        let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.slow_calls).acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else { return Err(CallRejection::Busy) };
+        let hypervisor = Arc::clone(self.pool.hypervisor());
+        let result = apart(move || {
+            let _permit = permit;
+            operation(&*hypervisor)
+        });
+        let response = match timeout(CALL_TIMEOUT, result).await {
+            Ok(response) => response.and_then(|response| response),
+            Err(_) => Err(HypervisorError::Busy(CALL_TIMED_OUT.to_owned())),
+        };
+        response.map_err(rejection_of)
+    }
+
+    /// Links the disks of an unmanaged domain into a VM directory. The links are harmless if the
+    /// adoption never completes.
+    async fn adopt(&self, vm: VmId, name: Name) -> Result<UnmanagedDomain, CallRejection> {
+        if self.query_loop(|response_tx| LoopQuery::Owns(vm, response_tx)).await? {
+            return Err(CallRejection::Rejected(
+                "the domain is already a VM of this host".to_owned(),
+            ));
+        }
+        let found = self.call_slow(move |hypervisor| {
+            let found = hypervisor.unmanaged_domains(&|id| id == vm)?;
+            let is_renamed = found.iter().any(|domain| domain.name != name.as_str());
+            if is_renamed && !hypervisor.snapshots(vm)?.is_empty() {
+                let text = "the domain has snapshots, so libvirt cannot rename it";
+                return Err(HypervisorError::Refused(text.to_owned()));
+            }
+            Ok((found, hypervisor.definition(vm)?))
+        });
+        let (found, definition) = found.await?;
+        let Some(mut domain) = found.into_iter().next() else {
+            return Err(CallRejection::NotFound(
+                "the domain no longer exists on this host".to_owned(),
+            ));
+        };
+        let spec = match &mut domain.adoption {
+            Ok(spec) => spec,
+            Err(blockers) => return Err(CallRejection::Rejected(blockers.join("; "))),
+        };
+        for disk in &mut spec.disks {
+            // As a volume, the disk is never recreated empty and survives deletion of the VM.
+            disk.volume = Some(VolumeId::from_uuid(Uuid::now_v7()));
+        }
+        let files = spec.disks.iter().zip(&domain.disks);
+        let files: Vec<_> = files.map(|(disk, at)| (disk.name.clone(), at.file.clone())).collect();
+        let vms = self.vms.clone();
+        let linked = blocking(move || {
+            let saved = vms.save_definition(vm, &definition);
+            saved.map_err(|error| {
+                StorageError::Refused(format!(
+                    "cannot save the original domain definition: {error}"
+                ))
+            })?;
+            vms.link_disks(vm, &files)
+        })
+        .await;
+        linked.map_err(|error| CallRejection::Rejected(error.to_string()))?;
+        Ok(domain)
+    }
+
+    async fn apply_request(&self, order: VolumeRequest) -> CallResponse {
+        let vms = self.vms.clone();
+        let done = blocking(move || vms.volumes().apply_request(&order)).await;
+        done.map_or_else(
+            |error| CallResponse::Rejected(CallRejection::Rejected(error.to_string())),
+            |()| CallResponse::Done,
+        )
+    }
+
+    async fn probe(
+        &self,
+        vm: VmId,
+        to: &MigrationTarget,
+        outbound: &MigrationSource,
+    ) -> Result<MigrationProgress, CallRejection> {
+        let host_state = self.query_loop(LoopQuery::HostState).await?;
+        let desired = host_state.desired.vms.iter().find(|it| it.id == vm);
+        let desired =
+            desired.ok_or_else(|| CallRejection::NotFound("the host has no such VM".to_owned()))?;
+        outbound.probe(desired, to).await.map_err(CallRejection::Unavailable)
+    }
+
+    async fn host_state(&self) -> CallResponse {
+        self.query_loop(LoopQuery::HostState)
+            .await
+            .map_or_else(CallResponse::Rejected, CallResponse::HostState)
+    }
+
+    async fn query_loop<T>(
+        &self,
+        query: impl FnOnce(oneshot::Sender<Option<T>>) -> LoopQuery,
+    ) -> Result<T, CallRejection> {
+        let (response_tx, response_rx) = oneshot::channel();
+        // The send fails only while the agent is shutting down.
+        let _ = self.queries_tx.send(query(response_tx)).await;
+        let response = response_rx.await.ok().flatten();
+        response.ok_or_else(|| CallRejection::Unavailable(NOT_SYNCED.to_owned()))
+    }
+
+    async fn console_tail(&self, vm: VmId, bytes_max: u32) -> CallResponse {
+        let vms = self.vms.clone();
+        let read = tokio::task::spawn_blocking(move || vms.console_tail(vm, bytes_max)).await;
+        match read {
+            Ok(Ok(tail)) => CallResponse::Console(tail),
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
+                let text = "the VM has no console output on this host";
+                CallResponse::Rejected(CallRejection::NotFound(text.to_owned()))
+            }
+            Ok(Err(error)) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
+            Err(error) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
+        }
+    }
+}
+
+fn rejection_of(error: HypervisorError) -> CallRejection {
+    match error {
+        HypervisorError::NotFound => {
+            CallRejection::NotFound("the VM has no domain on this host".to_owned())
+        }
+        HypervisorError::Unreachable(_) | HypervisorError::Busy(_) => {
+            CallRejection::Unavailable(error.to_string())
+        }
+        HypervisorError::Refused(text) => CallRejection::Rejected(text),
+    }
+}

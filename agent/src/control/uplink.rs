@@ -1,0 +1,362 @@
+//! Sessions to the control-plane members and to other agents. Messages go to the event loop and
+//! RPCs to their handlers.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use novacron_hde::delta::{self, BaseSignature, Chunking};
+use novacron_protocol::encoding::codec;
+use novacron_protocol::limits::FRAME_BYTES_MAX;
+use novacron_protocol::storage::image::ImageChunk;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::ToAgent;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join::MemberAddress;
+use novacron_protocol::{Digest, HostId, MemberId, VmId};
+use novacron_transport::renew::{self, RenewError};
+use novacron_transport::{
+    Body, CloseReason, Endpoint, EndpointOptions, IdentityStore, IncomingPeer, LinkEvent, Links,
+    Session, SessionError, TcpListen,
+};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::spawn_blocking;
+use tokio_util::task::TaskTracker;
+use uuid::Uuid;
+
+use crate::control::rpc::RpcHandler;
+use crate::migration::{MigrationDestination, MigrationSource};
+use crate::replication::ReplicaStore;
+use crate::storage::images::{BlobSource, FetchedChunk, StorageError, stored_max};
+
+/// The agent's network endpoint and its sessions to all members.
+#[derive(Debug)]
+pub struct Uplink {
+    endpoint: Endpoint,
+    links: Arc<Links>,
+    rpc_handler: RpcHandler,
+    messages_tx: mpsc::Sender<ControlMessage>,
+}
+
+/// A message received from a control-plane member.
+#[derive(Debug)]
+pub struct ControlMessage {
+    pub from: MemberId,
+    pub message: ToAgent,
+}
+
+/// Capacity of the message queue. A full queue applies backpressure to the sessions.
+const MESSAGES_MAX: usize = 64;
+/// Maximum concurrent RPCs per member; further ones wait in its session.
+const CONCURRENT_CALLS_MAX: usize = 8;
+/// Timeout after which a blob is requested from another member: 1 MiB at 150 kbit/s.
+const BLOB_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for closing sessions gracefully at shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Uplink {
+    /// Binds the endpoint and starts connecting to `members`. Returns receivers for link events and
+    /// messages.
+    ///
+    /// # Errors
+    /// If no UDP port can be bound.
+    pub fn start(
+        identity: Arc<IdentityStore>,
+        port: u16,
+        members: &[MemberAddress],
+        rpc_handler: RpcHandler,
+    ) -> std::io::Result<(Self, mpsc::Receiver<LinkEvent>, mpsc::Receiver<ControlMessage>)> {
+        let software = concat!("novacron-agent ", env!("CARGO_PKG_VERSION")).to_owned();
+        let options =
+            EndpointOptions { software, tcp: TcpListen::Enabled, ..EndpointOptions::default() };
+        let bind = |port| {
+            Endpoint::bind((wildcard(members), port).into(), identity.clone(), options.clone())
+        };
+        let endpoint = bind(port).or_else(|error| match error.kind() {
+            ErrorKind::AddrInUse => {
+                tracing::warn!(port, "port is in use; listening on a random port instead");
+                bind(0)
+            }
+            _ => Err(error),
+        })?;
+        let (links, links_rx) = Links::new(endpoint.clone());
+        let (messages_tx, messages_rx) = mpsc::channel(MESSAGES_MAX);
+        let uplink = Self { endpoint, links: Arc::new(links), rpc_handler, messages_tx };
+        uplink.set_members(members);
+        Ok((uplink, links_rx, messages_rx))
+    }
+
+    pub fn set_members(&self, members: &[MemberAddress]) {
+        let members: Vec<_> = members.iter().map(|member| (member.id, member.cluster)).collect();
+        self.links.set_members(&members);
+    }
+
+    pub fn session(&self, member: MemberId) -> Option<Session> {
+        self.links.session(member)
+    }
+
+    /// Members that are connected.
+    pub fn connected(&self) -> impl Iterator<Item = MemberId> {
+        self.links.sessions().into_iter().map(|(member, _)| member)
+    }
+
+    /// Serves a member's messages and RPCs until its session ends.
+    pub(crate) fn serve(&self, member: MemberId, session: Session, outbound: MigrationSource) {
+        tokio::spawn(receive_messages(member, session.clone(), self.messages_tx.clone()));
+        tokio::spawn(serve_member(session, self.rpc_handler.clone(), outbound));
+    }
+
+    /// Accepts migration and replication sessions from other agents until the endpoint closes.
+    pub(crate) fn receive(&self, inbound: MigrationDestination, replica_store: ReplicaStore) {
+        let endpoint = self.endpoint.clone();
+        tokio::spawn(async move {
+            while let Some(incoming) = endpoint.accept().await {
+                if let IncomingPeer::Session(session) = incoming
+                    && let Peer::Host(host) = session.peer()
+                {
+                    tokio::spawn(serve_host(host, session, inbound.clone(), replica_store.clone()));
+                }
+            }
+        });
+    }
+
+    /// Returns the endpoint shared by all sessions.
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    /// Returns the links to the members.
+    pub(crate) fn links(&self) -> Arc<Links> {
+        Arc::clone(&self.links)
+    }
+
+    /// All sessions that are up.
+    pub fn sessions(&self) -> Vec<Session> {
+        self.links.sessions().into_iter().map(|(_, session)| session).collect()
+    }
+
+    /// A handle to fetch blobs with.
+    pub fn blobs(&self) -> MemberBlobs {
+        MemberBlobs { links: Arc::clone(&self.links), next_member: AtomicUsize::new(0) }
+    }
+
+    /// Requests a new certificate from any connected member.
+    ///
+    /// # Errors
+    /// If no member is connected or all of them fail.
+    pub async fn renew(&self, csr: Vec<u8>) -> Result<Vec<u8>, RenewError> {
+        let mut failure = RenewError::NoSession;
+        for (_, session) in self.links.sessions() {
+            match renew::request_certificate(&session, csr.clone()).await {
+                Ok(certificate) => return Ok(certificate),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns those of `vms` that still exist in the cluster, or `None` if no member responds.
+    pub async fn existing(&self, vms: Vec<VmId>) -> Option<Vec<VmId>> {
+        let (_, session) = self.links.sessions().into_iter().next()?;
+        match session.call(TrafficClass::Bulk, &CallRequest::ExistingVms { vms }).await {
+            Ok((CallResponse::ExistingVms(vms), _)) => Some(vms),
+            _ => None,
+        }
+    }
+
+    /// Closes all sessions, notifying the peers of the shutdown.
+    pub async fn close(&self) {
+        let close = self.endpoint.close(CloseReason::ShuttingDown);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    }
+}
+
+/// Fetches image blobs from the connected members.
+#[derive(Debug)]
+pub struct MemberBlobs {
+    links: Arc<Links>,
+    /// Round-robin counter, which spreads load and routes around a member with a corrupt copy.
+    next_member: AtomicUsize,
+}
+
+impl MemberBlobs {
+    /// Returns the connected members in round-robin order.
+    fn sessions(&self) -> Result<Vec<(MemberId, Session)>, StorageError> {
+        let mut sessions = self.links.sessions();
+        if sessions.is_empty() {
+            let text = "no member is connected to fetch the image from";
+            return Err(StorageError::Unavailable(text.to_owned()));
+        }
+        let first = self.next_member.fetch_add(1, Ordering::Relaxed) % sessions.len();
+        sessions.rotate_left(first);
+        Ok(sessions)
+    }
+}
+
+impl BlobSource for MemberBlobs {
+    async fn fetch(&self, digest: Digest, max: usize) -> Result<Bytes, StorageError> {
+        let mut failure = String::new();
+        for (member, session) in self.sessions()? {
+            match with_timeout(fetch(&session, digest, max)).await {
+                Ok(blob) => return Ok(blob),
+                Err(text) => failure = format!("member {member}: {text}"),
+            }
+        }
+        Err(StorageError::Unavailable(format!("cannot fetch the image: {failure}")))
+    }
+
+    async fn fetch_delta(
+        &self,
+        chunk: ImageChunk,
+        base: Bytes,
+    ) -> Result<FetchedChunk, StorageError> {
+        let mut failure = String::new();
+        for (member, session) in self.sessions()? {
+            match with_timeout(fetch_delta(&session, chunk, base.clone())).await {
+                Ok(blob) => return Ok(blob),
+                Err(text) => failure = format!("member {member}: {text}"),
+            }
+        }
+        Err(StorageError::Unavailable(format!("cannot fetch the image: {failure}")))
+    }
+}
+
+async fn with_timeout<T>(fetch: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let fetched = tokio::time::timeout(BLOB_TIMEOUT, fetch).await;
+    fetched.unwrap_or_else(|_| Err(format!("no blob within {BLOB_TIMEOUT:?}")))
+}
+
+/// Fetches a chunk either compressed or as a delta against `base`, whichever the member finds
+/// smaller.
+async fn fetch_delta(
+    session: &Session,
+    chunk: ImageChunk,
+    base: Bytes,
+) -> Result<FetchedChunk, String> {
+    let max = stored_max(chunk);
+    let text = |error: SessionError| error.to_string();
+    let signature = signature_of(base.clone()).await;
+    let request = CallRequest::DeltaBlob { digest: chunk.digest, signature };
+    let (response, mut body) = session.call(TrafficClass::Bulk, &request).await.map_err(text)?;
+    let coded = match response {
+        CallResponse::DeltaBlob { delta_len } => match usize::try_from(delta_len) {
+            Ok(len) if len <= max => body.read_exactly(len).await.map_err(text)?,
+            _ => return Err(format!("delta of {delta_len} bytes exceeds the limit of {max}")),
+        },
+        other => return stored(other, body, max).await.map(FetchedChunk::Stored),
+    };
+    let rebuild = move || delta::decode_once(coded, base, chunk.digest, chunk.len as usize);
+    match spawn_blocking(rebuild).await.map_err(|error| error.to_string())? {
+        Ok(content) => Ok(FetchedChunk::Content(content)),
+        Err(error) => {
+            tracing::warn!(%error, "cannot apply blob delta; fetching the full blob");
+            fetch(session, chunk.digest, max).await.map(FetchedChunk::Stored)
+        }
+    }
+}
+
+/// Computes the signature of `base`, against which the member encodes a delta.
+async fn signature_of(base: Bytes) -> Vec<u8> {
+    let key = Uuid::new_v4().as_u64_pair().0;
+    let sign =
+        move || BaseSignature::of(base.clone(), Chunking::disk(base.len() as u64), key).encode();
+    spawn_blocking(sign).await.unwrap_or_else(|_| BaseSignature::none().encode())
+}
+
+async fn fetch(session: &Session, digest: Digest, max: usize) -> Result<Bytes, String> {
+    let call = session.call(TrafficClass::Bulk, &CallRequest::Blob { digest }).await;
+    let (response, body) = call.map_err(|error| error.to_string())?;
+    stored(response, body, max).await
+}
+
+async fn stored(response: CallResponse, mut body: Body, max: usize) -> Result<Bytes, String> {
+    match response {
+        CallResponse::Blob { stored_len } => match usize::try_from(stored_len) {
+            Ok(len) if len <= max => {
+                body.read_exactly(len).await.map_err(|error| error.to_string())
+            }
+            _ => Err(format!("blob of {stored_len} bytes exceeds the limit of {max}")),
+        },
+        CallResponse::Rejected(rejection) => Err(rejection.to_string()),
+        _ => Err("unexpected response to a blob request".to_owned()),
+    }
+}
+
+async fn receive_messages(
+    member: MemberId,
+    session: Session,
+    messages_tx: mpsc::Sender<ControlMessage>,
+) {
+    loop {
+        // A link event reports the end of the session.
+        let Ok((_, bytes)) = session.recv().await else { return };
+        match codec::decode::<ToAgent>(&bytes, FRAME_BYTES_MAX) {
+            Ok(message) => {
+                if messages_tx.send(ControlMessage { from: member, message }).await.is_err() {
+                    return;
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%member, %error, "cannot decode message from member");
+                session.close(CloseReason::Violation(error.to_string()));
+                return;
+            }
+        }
+    }
+}
+
+/// Serves another agent's RPCs. Only the session limits concurrency, because migration channels are
+/// long-lived.
+async fn serve_host(
+    host: HostId,
+    session: Session,
+    inbound: MigrationDestination,
+    replica_store: ReplicaStore,
+) {
+    let (id, calls) = (session.stable_id(), TaskTracker::new());
+    while let Ok(call) = session.accept_call().await {
+        let (inbound, replica_store) = (inbound.clone(), replica_store.clone());
+        calls.spawn(async move {
+            let sent = match call.request() {
+                CallRequest::Replica { .. }
+                | CallRequest::ReplicaBase { .. }
+                | CallRequest::ReplicaFile { .. }
+                | CallRequest::CommitReplica { .. } => replica_store.handle(host, call).await,
+                _ => inbound.handle(host, id, call).await,
+            };
+            if let Err(error) = sent {
+                tracing::debug!(%host, %error, "cannot send RPC response");
+            }
+        });
+    }
+    inbound.close(id);
+    // Calls in flight may still register a migration, so close again after they end.
+    calls.close();
+    calls.wait().await;
+    inbound.close(id);
+}
+
+async fn serve_member(session: Session, rpc_handler: RpcHandler, outbound: MigrationSource) {
+    let at_once = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
+    while let Ok(call) = session.accept_call().await {
+        let permit = Arc::clone(&at_once).acquire_owned().await;
+        let (rpc_handler, outbound) = (rpc_handler.clone(), outbound.clone());
+        tokio::spawn(async move {
+            rpc_handler.handle(call, &outbound).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Returns the wildcard bind address from which all `members` are reachable.
+fn wildcard(members: &[MemberAddress]) -> IpAddr {
+    if members.iter().all(|member| member.cluster.is_ipv4()) {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
+}

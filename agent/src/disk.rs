@@ -1,0 +1,3 @@
+//! Disk file primitives shared by the hypervisor drivers and storage.
+
+pub mod qemu_img;

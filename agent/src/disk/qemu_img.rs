@@ -1,0 +1,335 @@
+//! Creates, copies and inspects qcow2 disks with `qemu-img`. A root disk is an overlay on its
+//! image; data disks start empty.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use novacron_protocol::ByteCount;
+use novacron_protocol::storage::image::{FileRole, ImageFile};
+
+use crate::files;
+use crate::storage::images::StorageError;
+
+/// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Polling interval for the child process. `qemu-img create` takes 10 to 20 ms.
+const POLL: Duration = Duration::from_millis(2);
+
+/// Creates an overlay at `path` backed by `base`, or grows the existing disk without replacing it.
+/// `size` is the virtual size and defaults to that of the base.
+///
+/// # Errors
+/// If `size` is smaller than the image, or `qemu-img` fails.
+pub fn ensure(
+    path: &Path,
+    image: &ImageFile,
+    base: &Path,
+    size: Option<ByteCount>,
+) -> Result<(), StorageError> {
+    if path.try_exists().map_err(|error| disk(&error))? {
+        return size.map_or(Ok(()), |size| grow(path, size));
+    }
+    if let Some(size) = size.filter(|size| *size < image.virtual_size) {
+        let text = format!("a disk of {size} is smaller than the image's, {}", image.virtual_size);
+        return Err(StorageError::Refused(text));
+    }
+    let format = OsStr::new(format_of(image));
+    create(path, &[OsStr::new("-F"), format, OsStr::new("-b"), base.as_os_str()], size)
+}
+
+/// Copies the inactive disk `from` to `to`, with backing file `base` and without snapshots.
+///
+/// # Errors
+/// If `qemu-img` fails or `should_abort` returns true.
+pub fn copy(
+    from: &Path,
+    to: &Path,
+    base: Option<&(ImageFile, PathBuf)>,
+    should_abort: &dyn Fn() -> bool,
+) -> Result<(), StorageError> {
+    let mut command = Command::new("qemu-img");
+    command.args(["convert", "-q", "-f", "qcow2", "-O", "qcow2"]);
+    if let Some((image, base)) = base {
+        command.args(["-F", format_of(image), "-B"]).arg(base);
+    }
+    run(command.arg(from).arg(to), should_abort)?;
+    files::restrict_access(to);
+    Ok(())
+}
+
+/// Whether a guest has the disk at `path` open. An unreadable disk is assumed to be open.
+pub fn is_open(path: &Path) -> bool {
+    // `qemu-img info` fails on a disk that QEMU has locked for writing.
+    let result = run(Command::new("qemu-img").arg("info").arg(path), &default_deadline());
+    let indicates_open = |text: &str| text.contains("lock") || text.contains("Permission denied");
+    matches!(result, Err(StorageError::Refused(text)) if indicates_open(&text))
+}
+
+/// Whether the disk, which may be in use or missing, contains snapshot `name`. Returns `None` if it
+/// cannot be read.
+pub fn has_snapshot(path: &Path, name: &str) -> Option<bool> {
+    if !path.try_exists().ok()? {
+        return Some(false);
+    }
+    let mut command = Command::new("qemu-img");
+    command.args(["measure", "--force-share", "-f", "qcow2", "-O", "raw", "-l"]);
+    match run(command.arg(format!("snapshot.name={name}")).arg(path), &default_deadline()) {
+        Ok(()) => Some(true),
+        Err(error) => error.to_string().contains("Failed to load snapshot").then_some(false),
+    }
+}
+
+/// Removes the disk's dependency on its backing image by copying the image's data into it.
+///
+/// # Errors
+/// If `qemu-img` fails.
+pub fn flatten(path: &Path) -> Result<(), StorageError> {
+    let mut command = Command::new("qemu-img");
+    // No timeout, because the duration depends on the image size.
+    run(command.args(["rebase", "-q", "-f", "qcow2", "-b", ""]).arg(path), &|| false)
+}
+
+/// Points the disk at `base`, which must have the same content as its previous backing file.
+///
+/// # Errors
+/// If `qemu-img` fails.
+pub fn set_backing_file(path: &Path, image: &ImageFile, base: &Path) -> Result<(), StorageError> {
+    let mut command = Command::new("qemu-img");
+    command.args(["rebase", "-q", "-u", "-f", "qcow2", "-F", format_of(image), "-b"]);
+    run(command.arg(base).arg(path), &default_deadline())
+}
+
+fn format_of(image: &ImageFile) -> &'static str {
+    if image.role == FileRole::RawDisk { "raw" } else { "qcow2" }
+}
+
+/// Creates an empty disk at `path`, or grows the existing one to `size`.
+///
+/// # Errors
+/// If the file cannot be accessed or `qemu-img` fails.
+pub fn ensure_empty(path: &Path, size: ByteCount) -> Result<(), StorageError> {
+    match path.try_exists().map_err(|error| disk(&error))? {
+        true => grow(path, size),
+        false => create(path, &[], Some(size)),
+    }
+}
+
+fn create(path: &Path, options: &[&OsStr], size: Option<ByteCount>) -> Result<(), StorageError> {
+    let temp_path = path.with_extension("draft");
+    let mut command = Command::new("qemu-img");
+    command.args(["create", "-q", "-f", "qcow2"]).args(options).arg(&temp_path);
+    if let Some(size) = size {
+        command.arg(size.0.to_string());
+    }
+    run(&mut command, &default_deadline())?;
+    files::restrict_access(&temp_path);
+    File::open(&temp_path).and_then(|file| file.sync_all()).map_err(|error| disk(&error))?;
+    files::publish(&temp_path, path, files::Fsync::Yes).map_err(|error| disk(&error))
+}
+
+/// Grows the disk's virtual size to at least `size`.
+///
+/// # Errors
+/// If the header cannot be read or `qemu-img` fails.
+pub fn grow(path: &Path, size: ByteCount) -> Result<(), StorageError> {
+    if size_of(path)? >= size {
+        return Ok(());
+    }
+    let mut command = Command::new("qemu-img");
+    command.args(["resize", "-q", "-f", "qcow2"]).arg(path).arg(size.0.to_string());
+    run(&mut command, &default_deadline())
+}
+
+/// Returns the virtual size of the qcow2 disk at `path`.
+///
+/// # Errors
+/// If the header cannot be read.
+pub fn size_of(path: &Path) -> Result<ByteCount, StorageError> {
+    let mut header = [0; HEADER_BYTES as usize];
+    File::open(path)
+        .and_then(|mut file| file.read_exact(&mut header))
+        .map_err(|error| disk(&error))?;
+    Ok(ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default()))
+}
+
+/// Checks that a qcow2 image references no other file, which would expose that host file to the
+/// guest.
+///
+/// # Errors
+/// If the image has a backing or external data file, or is not readable qcow2.
+pub fn check_base(path: &Path) -> Result<(), StorageError> {
+    let rejection = rejection_of(&header_of(path).map_err(|error| disk(&error))?);
+    rejection.map_or(Ok(()), |text| Err(StorageError::Refused(format!("the image's disk {text}"))))
+}
+
+/// Returns the virtual size of a disk that is to be adopted.
+///
+/// # Errors
+/// The reason why the disk cannot be adopted; see [`check_base`].
+pub fn measure(path: &Path) -> Result<ByteCount, String> {
+    let header = header_of(path).map_err(|error| error.to_string())?;
+    let size = ByteCount(number(&header, VIRTUAL_SIZE).unwrap_or_default());
+    rejection_of(&header).map_or(Ok(size), |text| Err(format!("the file {text}")))
+}
+
+fn header_of(path: &Path) -> io::Result<Vec<u8>> {
+    let mut header = Vec::new();
+    File::open(path)?.take(HEADER_BYTES).read_to_end(&mut header)?;
+    Ok(header)
+}
+
+/// The qcow2 header layout is from QEMU's docs/interop/qcow2.txt. Numbers are big-endian.
+const HEADER_BYTES: u64 = 104;
+const BACKING_FILE_OFFSET: usize = 8;
+const VIRTUAL_SIZE: usize = 24;
+const INCOMPATIBLE_FEATURES: usize = 72;
+const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+
+fn rejection_of(header: &[u8]) -> Option<&'static str> {
+    let number = |at| number(header, at);
+    let version = header.strip_prefix(b"QFI\xfb").and_then(|rest| rest.first_chunk::<4>());
+    let Some(version) = version.map(|bytes| u32::from_be_bytes(*bytes)) else {
+        return Some("is not qcow2");
+    };
+    let external = number(INCOMPATIBLE_FEATURES).map(|bits| bits & EXTERNAL_DATA_FILE);
+    match (version, number(BACKING_FILE_OFFSET), external) {
+        (2 | 3, Some(1..), _) => Some("has a backing file"),
+        (3, _, Some(1..)) => Some("has an external data file"),
+        (2, Some(0), _) | (3, Some(0), Some(0)) => None,
+        _ => Some("has an unknown qcow2 version or is truncated"),
+    }
+}
+
+fn number(header: &[u8], at: usize) -> Option<u64> {
+    let bytes = header.get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
+    bytes.map(u64::from_be_bytes)
+}
+
+/// Returns a predicate that becomes true after [`TIMEOUT`].
+fn default_deadline() -> impl Fn() -> bool {
+    let deadline = Instant::now() + TIMEOUT;
+    move || Instant::now() > deadline
+}
+
+/// Runs `command` to completion, killing it if `should_abort` returns true.
+fn run(command: &mut Command, should_abort: &dyn Fn() -> bool) -> Result<(), StorageError> {
+    let child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(|error| StorageError::Refused(format!("cannot run qemu-img: {error}")))?;
+    let (status, text) = wait(child, should_abort).map_err(|error| disk(&error))?;
+    match status {
+        Some(true) => Ok(()),
+        Some(false) => Err(StorageError::Refused(format!("qemu-img: {}", text.trim()))),
+        None => Err(StorageError::Unavailable("qemu-img timed out or was cancelled".to_owned())),
+    }
+}
+
+/// Returns whether the child succeeded (`None` if it was killed), and its stderr.
+fn wait(mut child: Child, should_abort: &dyn Fn() -> bool) -> io::Result<(Option<bool>, String)> {
+    let status = loop {
+        match child.try_wait()? {
+            Some(status) => break Some(status.success()),
+            None if should_abort() => break None,
+            None => std::thread::sleep(POLL),
+        }
+    };
+    if status.is_none() {
+        child.kill()?;
+        child.wait()?;
+    }
+    let mut text = String::new();
+    if let Some(stderr) = child.stderr.take() {
+        // The first 4 KiB of stderr are enough for an error message.
+        let _ = stderr.take(4096).read_to_string(&mut text);
+    }
+    Ok((status, text))
+}
+
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot prepare disk: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use novacron_protocol::Digest;
+    use std::fs;
+
+    fn header(version: u32, backing: u64, features: u64) -> Vec<u8> {
+        let mut header = b"QFI\xfb".to_vec();
+        header.extend(version.to_be_bytes());
+        header.extend(backing.to_be_bytes());
+        header.resize(INCOMPATIBLE_FEATURES, 0);
+        header.extend(features.to_be_bytes());
+        header
+    }
+
+    #[test]
+    fn a_qcow2_that_names_a_file_of_the_host_is_refused() {
+        assert_eq!(rejection_of(&header(3, 0, 0)), None);
+        assert_eq!(rejection_of(&header(2, 0, 0)), None);
+        assert_eq!(rejection_of(&header(3, 0, 1)), None, "the dirty flag is allowed");
+        assert!(rejection_of(&header(3, 512, 0)).unwrap().contains("backing"));
+        assert!(rejection_of(&header(2, 512, 0)).unwrap().contains("backing"));
+        assert!(rejection_of(&header(3, 0, 4)).unwrap().contains("external"));
+        assert!(rejection_of(&header(4, 0, 0)).is_some());
+        for cut in 0..80 {
+            assert!(rejection_of(&header(3, 0, 0)[..cut]).is_some(), "{cut}");
+        }
+    }
+
+    #[test]
+    fn an_overlay_is_made_once_and_never_replaced() {
+        if Command::new("qemu-img").arg("--version").output().is_err() {
+            eprintln!("skipped: qemu-img is not installed");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (base, disk) = (dir.path().join("base"), dir.path().join("disk.qcow2"));
+        fs::write(&base, vec![7; 1 << 20]).unwrap();
+        let image = ImageFile {
+            role: FileRole::RawDisk,
+            digest: Digest::of(b""),
+            size: ByteCount::mib(1),
+            virtual_size: ByteCount::mib(1),
+        };
+        let small = ensure(&disk, &image, &base, Some(ByteCount(512)));
+        assert!(matches!(small, Err(StorageError::Refused(_))));
+        ensure(&disk, &image, &base, Some(ByteCount::mib(8))).unwrap();
+        let made = fs::read(&disk).unwrap();
+        assert_eq!(u64::from_be_bytes(made[24..32].try_into().unwrap()), 8 << 20, "virtual size");
+        assert!(rejection_of(&made).unwrap().contains("backing"));
+        ensure(&disk, &image, &base, Some(ByteCount::mib(16))).unwrap();
+        assert_eq!(number(&fs::read(&disk).unwrap(), VIRTUAL_SIZE), Some(16 << 20), "it grows");
+        fs::write(&disk, b"guest data").unwrap();
+        ensure(&disk, &image, &base, None).unwrap();
+        assert_eq!(fs::read(&disk).unwrap(), b"guest data");
+        let copy_at = dir.path().join("copy.qcow2");
+        fs::remove_file(&disk).unwrap();
+        ensure(&disk, &image, &base, Some(ByteCount::mib(16))).unwrap();
+        copy(&disk, &copy_at, Some(&(image.clone(), base.clone())), &|| false).unwrap();
+        assert_eq!(size_of(&copy_at), Ok(ByteCount::mib(16)));
+        assert!(fs::metadata(&copy_at).unwrap().len() < 1 << 20, "the image is not in the copy");
+        flatten(&copy_at).unwrap();
+        assert!(fs::metadata(&copy_at).unwrap().len() > 1 << 20, "it has the image's content now");
+        assert_eq!(rejection_of(&fs::read(&copy_at).unwrap()), None);
+        assert!(!is_open(&copy_at));
+        let aborted = copy(&disk, &copy_at, None, &|| true);
+        assert!(matches!(aborted, Err(StorageError::Unavailable(_))), "{aborted:?}");
+        fs::write(&disk, b"guest data").unwrap();
+        let data = dir.path().join("data.qcow2");
+        for size in [8, 32, 16] {
+            ensure_empty(&data, ByteCount::mib(size)).unwrap();
+        }
+        let made = fs::read(&data).unwrap();
+        assert_eq!(number(&made, VIRTUAL_SIZE), Some(32 << 20), "a disk never shrinks");
+        assert_eq!(rejection_of(&made), None);
+    }
+}

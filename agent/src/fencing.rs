@@ -1,0 +1,4 @@
+//! Self-fencing: stops lease-protected VMs before another host may start them.
+
+pub mod daemon;
+pub mod lease_file;

@@ -1,0 +1,233 @@
+//! Requests to the QEMU guest agent, `qemu-ga`.
+//!
+//! The guest agent may be absent and is untrusted, so every request has a short timeout. Shutdown
+//! falls back to the ACPI power button.
+
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_int};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use novacron_protocol::VmId;
+use novacron_protocol::vm::GuestIdentity;
+use tokio::sync::Semaphore;
+use virt::connect::Connect;
+use virt::domain::{Domain, DomainState};
+use virt::error::{Error, ErrorNumber};
+use virt::sys;
+
+use super::CallError;
+use super::connection::Connection;
+
+/// Maximum concurrent shutdowns through guest agents. Each occupies one of libvirtd's 20 worker
+/// threads for up to a minute.
+pub(super) const POWERING_OFF_MAX: usize = 8;
+/// Timeout for guest agent queries, which only read local files.
+const QUERY_TIMEOUT_S: i32 = 2;
+/// Timeout for a file system freeze, which flushes the guest's dirty pages.
+const FREEZE_TIMEOUT_S: i32 = 10;
+/// Initial backoff between attempts to thaw the guest's file systems.
+const THAW_PAUSE_MIN: Duration = Duration::from_secs(1);
+const THAW_PAUSE_MAX: Duration = Duration::from_secs(60);
+const OS_NAME: &str = "os.pretty-name";
+/// Fragment of the live XML that shows that the guest agent is connected.
+const AGENT_CONNECTED: &str = "name='org.qemu.guest_agent.0' state='connected'";
+/// Stack size of the shutdown and thaw threads, which only wait for libvirt.
+const STACK_BYTES: usize = 256 << 10;
+
+impl Connection {
+    pub(super) fn identity(&self, vm: VmId) -> Result<GuestIdentity, CallError> {
+        Ok(with_agent_timeout(&self.domain(vm)?, QUERY_TIMEOUT_S, |domain| {
+            // Query the hostname first, because it fails fastest if there is no guest agent.
+            let hostname = domain.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)?;
+            // Some guest agents do not support the remaining queries.
+            let os = os_name(domain).unwrap_or_default();
+            let source = sys::VIR_DOMAIN_INTERFACE_ADDRESSES_SRC_AGENT;
+            let nics = domain.interface_addresses(source, 0).unwrap_or_default();
+            let addresses = nics.iter().flat_map(|nic| &nic.addrs);
+            let addresses = addresses.filter_map(|address| address.addr.parse().ok());
+            Ok(GuestIdentity::identity(&hostname, &os, addresses))
+        })?)
+    }
+}
+
+/// Requests a shutdown through the guest agent, falling back to the ACPI power button. `permits`
+/// limits concurrent guest agent requests.
+pub(super) fn shut_down(
+    uri: &str,
+    domain: &Domain,
+    permits: &Arc<Semaphore>,
+) -> Result<(), CallError> {
+    let permit = Arc::clone(permits).try_acquire_owned();
+    let Some(permit) = permit.ok().filter(|_| is_agent_connected(domain)) else {
+        return Ok(press_power_button(domain)?);
+    };
+    let (uri, guest) = (uri.to_owned(), domain.clone());
+    let request_shutdown = move || {
+        let _permit = permit;
+        if let Err(error) = shut_down_via_agent(&uri, &guest) {
+            tracing::debug!(%error, "shutdown through the guest agent failed");
+            if let Err(error) = press_power_button(&guest) {
+                tracing::warn!(%error, "cannot press the guest's ACPI power button");
+            }
+        }
+    };
+    let thread = thread::Builder::new().name("shutdown".to_owned()).stack_size(STACK_BYTES);
+    match thread.spawn(request_shutdown) {
+        Ok(_) => Ok(()),
+        Err(_) => Ok(press_power_button(domain)?),
+    }
+}
+
+/// Runs `work` with the guest's file systems frozen, if its guest agent supports that.
+pub(super) fn with_frozen_file_systems<T>(domain: &Domain, work: impl FnOnce() -> T) -> T {
+    let runs = domain.state().is_ok_and(|(state, _)| state == DomainState::Running.into());
+    if !runs || !is_agent_connected(domain) {
+        return work();
+    }
+    // SAFETY: the domain is alive as long as `domain`; no list of file systems means all.
+    let freeze = |domain: &Domain| {
+        checked(unsafe { sys::virDomainFSFreeze(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
+    };
+    let frozen = with_agent_timeout(domain, FREEZE_TIMEOUT_S, freeze);
+    let done = work();
+    match frozen {
+        Err(error) if !is_unresponsive(&error) => {
+            tracing::debug!(%error, "cannot freeze guest file systems; the copy is only crash-consistent");
+        }
+        // Thaw after a timeout too, because the freeze may still take effect.
+        _ => thaw(domain),
+    }
+    done
+}
+
+/// Thaws file systems that a previous agent process may have left frozen.
+pub(super) fn thaw_if_connected(domain: &Domain) {
+    if is_agent_connected(domain) {
+        thaw(domain);
+    }
+}
+
+/// Thaws the guest's file systems, retrying in the background until the guest agent responds. A
+/// guest that stays frozen hangs.
+fn thaw(domain: &Domain) {
+    if !thaw_times_out(domain) {
+        return;
+    }
+    let guest = domain.clone();
+    let persist = move || {
+        let mut pause = THAW_PAUSE_MIN;
+        while guest.is_active().unwrap_or(false) && thaw_times_out(&guest) {
+            thread::sleep(pause);
+            pause = THAW_PAUSE_MAX.min(2 * pause);
+        }
+    };
+    let thread = thread::Builder::new().name("thaw".to_owned()).stack_size(STACK_BYTES);
+    if let Err(error) = thread.spawn(persist) {
+        tracing::error!(%error, "cannot retry thawing guest file systems; thaw them inside the guest");
+    }
+}
+
+/// Attempts a thaw and returns whether the guest agent failed to respond.
+fn thaw_times_out(domain: &Domain) -> bool {
+    // SAFETY: `domain` outlives the call, and a null list selects all file systems.
+    let thaw = |domain: &Domain| {
+        checked(unsafe { sys::virDomainFSThaw(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
+    };
+    let thawed = with_agent_timeout(domain, FREEZE_TIMEOUT_S, thaw);
+    thawed.is_err_and(|error| is_unresponsive(&error))
+}
+
+/// Whether `error` is a guest agent timeout, as opposed to a rejection.
+fn is_unresponsive(error: &Error) -> bool {
+    use ErrorNumber::{AgentCommandTimeout, AgentUnresponsive, AgentUnsynced};
+    let timeouts = [AgentCommandTimeout, AgentUnresponsive, AgentUnsynced];
+    timeouts.iter().any(|number| error.code() == (*number).into())
+}
+
+/// Converts a libvirt return code to a `Result`.
+fn checked(result: c_int) -> Result<(), Error> {
+    if result < 0 { Err(Error::last_error()) } else { Ok(()) }
+}
+
+fn is_agent_connected(domain: &Domain) -> bool {
+    domain.xml_desc(0).is_ok_and(|xml| xml.contains(AGENT_CONNECTED))
+}
+
+/// Shuts the guest down through its guest agent and blocks until it is off.
+fn shut_down_via_agent(uri: &str, domain: &Domain) -> Result<(), Error> {
+    // Use a separate connection, because this call can block for a minute.
+    let connect = Connect::open(Some(uri))?;
+    let find = || connect.lookup_domain_by_uuid(domain.uuid()?);
+    let own = find()?;
+    with_agent_timeout(&own, QUERY_TIMEOUT_S, |own| {
+        own.hostname(sys::VIR_DOMAIN_GET_HOSTNAME_AGENT)
+    })?;
+    match own.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_GUEST_AGENT) {
+        // The domain id changed, so the guest did stop. Do not shut down a restarted instance.
+        Err(_) if find()?.id() != own.id() => Ok(()),
+        other => other,
+    }
+}
+
+fn press_power_button(domain: &Domain) -> Result<(), Error> {
+    let unsupported = [ErrorNumber::InvalidArg, ErrorNumber::ArgumentUnsupported];
+    match domain.shutdown_flags(sys::VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN) {
+        Err(error) if unsupported.iter().any(|number| error.code() == (*number).into()) => {
+            domain.shutdown()
+        }
+        other => other,
+    }
+}
+
+/// Runs a guest agent request with a timeout in seconds. The timeout is a per-domain setting, so
+/// the default (no timeout) is restored for other libvirt clients.
+fn with_agent_timeout<T>(
+    domain: &Domain,
+    timeout_s: i32,
+    request: impl FnOnce(&Domain) -> Result<T, Error>,
+) -> Result<T, Error> {
+    set_agent_timeout(domain, timeout_s)?;
+    let response = request(domain);
+    // This fails only if the domain no longer exists.
+    let _ = set_agent_timeout(domain, sys::VIR_DOMAIN_AGENT_RESPONSE_TIMEOUT_BLOCK);
+    response
+}
+
+fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {
+    // SAFETY: the domain is alive as long as `domain`.
+    match unsafe { sys::virDomainAgentSetResponseTimeout(domain.as_ptr(), seconds, 0) } {
+        0.. => Ok(()),
+        _ => Err(Error::last_error()),
+    }
+}
+
+fn os_name(domain: &Domain) -> Option<String> {
+    let (mut params, mut count) = (std::ptr::null_mut(), 0);
+    // SAFETY: the domain is alive as long as `domain`; libvirt writes the list that it made to `params`, and
+    // that is freed below.
+    let result = unsafe {
+        let wanted = sys::VIR_DOMAIN_GUEST_INFO_OS;
+        sys::virDomainGetGuestInfo(domain.as_ptr(), wanted, &raw mut params, &raw mut count, 0)
+    };
+    if result < 0 || params.is_null() {
+        return None;
+    }
+    // SAFETY: libvirt returned `count` parameters with NUL-terminated names and strings, which we
+    // own until they are freed.
+    unsafe {
+        let list = std::slice::from_raw_parts(params, usize::try_from(count).unwrap_or(0));
+        let is_it = |param: &&sys::virTypedParameter| {
+            CStr::from_ptr(param.field.as_ptr()).to_bytes() == OS_NAME.as_bytes()
+                && param.type_ == sys::VIR_TYPED_PARAM_STRING as i32
+        };
+        let text = |param: &sys::virTypedParameter| {
+            CStr::from_ptr(param.value.s).to_string_lossy().into_owned()
+        };
+        let name = list.iter().find(is_it).map(text);
+        sys::virTypedParamsFree(params, count);
+        name
+    }
+}

@@ -1,0 +1,877 @@
+//! Cache of memory and disk pages from VMs that migrated away. If a VM migrates back, only pages
+//! missing from this cache are sent.
+//!
+//! During an outgoing migration, a [`CacheWriter`] passes each memory stream to a background
+//! thread. After the switchover that thread appends the disks' pages and a signature of page
+//! hashes. For a migration back, the source receives the signature and replaces known pages by
+//! references.
+//!
+//! An entry is one file named after the VM: `page* signature pages_len:u64` (little-endian).
+//!
+//! Pages are looked up by hash and verified on use, so a stale, partial or corrupt entry costs
+//! bandwidth but cannot damage a guest. The cache therefore drops data when the disk is too slow,
+//! and is evicted when disk space runs low.
+
+mod buffers;
+mod disks;
+pub(crate) mod extension;
+mod large_file;
+mod pages;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use novacron_hde::delta::{
+    BaseSignature, Chunking, DeltaBase, PAGE_BYTES, PageFinder, SignatureBuilder, StreamSegment,
+};
+use novacron_hde::limits::{SIGNATURE_BYTES_MAX, SIGNATURE_HASHES_MAX};
+use novacron_protocol::{ByteCount, VmId};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use crate::files;
+use crate::hypervisor::libvirt::release_freed_memory;
+use crate::storage::capacity;
+use buffers::BufferPool;
+use disks::DiskPages;
+use extension::CacheExtension;
+use large_file::LargeFile;
+use pages::PageFile;
+
+/// The migration cache of this host.
+#[derive(Debug, Clone)]
+pub(crate) struct MigrationCache {
+    dir: PathBuf,
+    bytes_max: ByteCount,
+    buffers: Arc<BufferPool>,
+    /// VMs whose entries are being written, listed once per writer.
+    unfinished: watch::Sender<Vec<VmId>>,
+}
+
+/// Marks a VM's entry as being written until dropped.
+#[derive(Debug)]
+struct WriteGuard {
+    all: watch::Sender<Vec<VmId>>,
+    vm: VmId,
+}
+
+/// The cached pages of one VM. They stay readable through this handle even after eviction.
+#[derive(Debug, Clone)]
+pub(crate) struct CacheEntry {
+    file: Arc<LargeFile>,
+    /// Bytes of page data in `file`.
+    len: u64,
+    /// Pages added during the incoming migration, addressed after those in `file`.
+    extension: Arc<CacheExtension>,
+}
+
+/// A cache entry being recorded from an outgoing migration. It is discarded unless [`Self::commit`]
+/// is called before the last clone and [`CacheWriter`] are dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct PendingEntry {
+    batches_tx: SyncSender<StreamBatch>,
+    streams: Arc<AtomicU32>,
+    has_left: Arc<AtomicBool>,
+    buffers: Arc<BufferPool>,
+}
+
+/// Records one memory stream of an outgoing migration.
+#[derive(Debug)]
+pub(crate) struct CacheWriter {
+    batches_tx: SyncSender<StreamBatch>,
+    /// The batch being filled.
+    batch: StreamBatch,
+}
+
+/// A run of stream data and its offset. Its memory returns to `buffers` on drop.
+#[derive(Debug)]
+struct StreamBatch {
+    stream: u32,
+    position: u64,
+    pieces: Vec<Bytes>,
+    len: usize,
+    buffers: Arc<BufferPool>,
+}
+
+/// File mode of cache entries, which contain guest memory.
+const MODE: u32 = 0o600;
+/// Batch size. Waking the writer thread for every read would cost more than forwarding the data.
+const BATCH_BYTES: usize = 1 << 20;
+/// Maximum queued batches, about half a second of a fast link. Further data is dropped so that the
+/// migration is not slowed.
+const BATCHES_MAX: usize = 52;
+/// Batches may occupy the host's RAM divided by this number before they are written to disk.
+const BUFFER_DIVISOR: u64 = 64;
+/// Delay before writing the entry, so that disk I/O does not compete with the switchover.
+const SWITCHOVER_DELAY: Duration = Duration::from_secs(1);
+/// Maximum age of an entry; covers a maintenance day and the following night.
+const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The cache leaves the file system's size divided by this number free, up to [`FREE_MAX`].
+const FREE_DIVISOR: u64 = 10;
+/// Upper bound of the free-space reserve; more than a fast disk can write between two checks.
+const FREE_MAX: ByteCount = ByteCount::gib(8);
+/// Growth of an entry between fsyncs and free-space checks. Smaller than the batch queue, and small
+/// enough not to delay other fsyncs during downtime.
+const GROWTH_BYTES: u64 = 16 << 20;
+/// Maximum page data that a signature can cover.
+const PAGES_BYTES_MAX: u64 = (SIGNATURE_HASHES_MAX * PAGE_BYTES) as u64;
+/// Interval for asking the members which cached VMs were deleted. Thousands of hosts may ask after
+/// a maintenance window.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between free-space checks while an entry is recorded.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const PART_BYTES: usize = 256 << 10;
+
+impl MigrationCache {
+    /// Opens the cache in `dir`, limited to `bytes_max`. A limit of 0 disables it.
+    pub(crate) fn open(dir: PathBuf, bytes_max: ByteCount) -> Self {
+        let migration_cache =
+            Self { dir, bytes_max, buffers: Arc::default(), unfinished: watch::Sender::default() };
+        // Remove temporary files left by a previous agent process.
+        for (path, _) in migration_cache.entries().into_iter().filter(|(_, vm)| vm.is_none()) {
+            let _ = files::remove(&path);
+        }
+        migration_cache
+    }
+
+    /// Starts recording an entry for `vm`, whose disk files are `disks`. Returns `None` if the
+    /// cache is disabled or unwritable.
+    pub(crate) fn begin(&self, vm: VmId, disks: Vec<PathBuf>) -> Option<PendingEntry> {
+        if self.bytes_max == ByteCount::ZERO {
+            return None;
+        }
+        let (batches_tx, batches_rx) = sync_channel(BATCHES_MAX);
+        let buffers = Arc::clone(&self.buffers);
+        let pending =
+            PendingEntry { batches_tx, streams: Arc::default(), has_left: Arc::default(), buffers };
+        let has_left = Arc::clone(&pending.has_left);
+        let spawned = EntryBuilder::create(self, vm).and_then(|writer| {
+            let unfinished = WriteGuard::new(self, vm);
+            let work = move || {
+                writer.run(&disks, &batches_rx, &has_left);
+                drop(unfinished);
+            };
+            thread::Builder::new().name("migration-cache".to_owned()).spawn(work)
+        });
+        spawned
+            .inspect_err(|error| tracing::warn!(%vm, %error, "cannot write migration cache entry"))
+            .ok()?;
+        Some(pending)
+    }
+
+    /// Turns a disk of an aborted incoming migration into a cache entry, so that a retry sends only
+    /// the rest. Moves the first of `disks` that is on the cache's file system, and hashes it in
+    /// the background.
+    pub(crate) fn salvage(&self, vm: VmId, disks: &[PathBuf]) {
+        if disks.is_empty() || self.bytes_max == ByteCount::ZERO {
+            return;
+        }
+        let temp_path = self.temp_path();
+        let has_one = fs::create_dir_all(&self.dir).is_ok()
+            && disks.iter().any(|disk| fs::rename(disk, &temp_path).is_ok());
+        let (migration_cache, unfinished) = (self.clone(), WriteGuard::new(self, vm));
+        let keep = move || {
+            match migration_cache.adopt_file(vm, &temp_path) {
+                Ok(bytes) => {
+                    tracing::info!(%vm, bytes, "cached partially migrated disk for the next attempt")
+                }
+                Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
+            }
+            // Remove the temporary file unless it was published.
+            let _ = files::remove(&temp_path);
+            drop(unfinished);
+        };
+        if has_one {
+            let thread = thread::Builder::new().name("migration-cache".to_owned());
+            if let Err(error) = thread.spawn(keep) {
+                tracing::warn!(%vm, %error, "cannot write migration cache entry");
+            }
+        }
+    }
+
+    /// Publishes `temp_path` as the entry of `vm`, unless a larger one exists. Returns its length
+    /// in bytes.
+    fn adopt_file(&self, vm: VmId, temp_path: &Path) -> io::Result<u64> {
+        fs::set_permissions(temp_path, fs::Permissions::from_mode(MODE))?;
+        let len = fs::metadata(temp_path)?.len().min(self.pages_bytes_max());
+        let len = len - len % PAGE_BYTES as u64;
+        if !self.find(vm).is_ok_and(|cached| cached.len >= len) {
+            self.publish(vm, temp_path, len)?;
+            self.evict()?;
+        }
+        Ok(len)
+    }
+
+    /// Maximum page data of one entry, leaving space for its signature.
+    fn pages_bytes_max(&self) -> u64 {
+        (self.bytes_max.0 - self.bytes_max.0 / 256).min(PAGES_BYTES_MAX)
+    }
+
+    /// Appends the signature of the first `len` bytes of `path`, fsyncs the file and renames it to
+    /// the entry of `vm`.
+    fn publish(&self, vm: VmId, path: &Path, len: u64) -> io::Result<()> {
+        let file = File::options().read(true).write(true).open(path)?;
+        file.set_len(len)?;
+        let mut builder = SignatureBuilder::new(
+            Chunking::Fixed(PAGE_BYTES as u32),
+            Uuid::new_v4().as_u64_pair().0,
+        );
+        for offset in (0..len).step_by(PART_BYTES) {
+            let mut part = vec![0; PART_BYTES.min((len - offset) as usize)];
+            file.read_exact_at(&mut part, offset)?;
+            builder.push(part.into());
+        }
+        let signature = builder.finish().encode();
+        file.write_all_at(&signature, len)?;
+        file.write_all_at(&len.to_le_bytes(), len + signature.len() as u64)?;
+        file.sync_data()?;
+        fs::rename(path, self.path(vm))
+    }
+
+    /// Waits until no entry of `vm` is being written.
+    pub(crate) async fn finished(&self, vm: VmId) {
+        // The channel cannot close, because `self` holds a sender.
+        let _ = self.unfinished.subscribe().wait_for(|all| !all.contains(&vm)).await;
+    }
+
+    /// Opens the entry of `vm`.
+    pub(crate) fn find(&self, vm: VmId) -> io::Result<CacheEntry> {
+        let file = File::open(self.path(vm))?;
+        let (len, signature) = read_signature(&file)?;
+        let hasher = BaseSignature::decode(&signature).map_err(io::Error::other)?.hasher();
+        let extension = Arc::new(CacheExtension::new(self, len, hasher));
+        Ok(CacheEntry { file: Arc::new(file.into()), len, extension })
+    }
+
+    /// Removes the entry of `vm`, if any.
+    pub(crate) fn remove(&self, vm: VmId) {
+        if let Err(error) = files::remove(&self.path(vm)) {
+            tracing::warn!(%vm, %error, "cannot remove migration cache entry");
+        }
+    }
+
+    /// Removes all entries and temporary files.
+    pub(crate) fn clear(&self) {
+        for (path, _) in self.entries() {
+            if let Err(error) = files::remove(&path) {
+                tracing::warn!(path = %path.display(), %error, "cannot remove migration cache entry");
+            }
+        }
+    }
+
+    /// Periodically evicts entries that are old, over the limit or of deleted VMs, and frees idle
+    /// buffers. `existing` filters VM ids down to those that still exist, or returns `None` if that
+    /// is unknown.
+    pub(crate) async fn run_cleanup(&self, existing: impl AsyncFn(Vec<VmId>) -> Option<Vec<VmId>>) {
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            if self.buffers.release_idle() {
+                release_freed_memory();
+            }
+            let mut gone: Vec<VmId> = self.entries().into_iter().filter_map(|(_, vm)| vm).collect();
+            if gone.is_empty() {
+                continue;
+            }
+            match existing(gone.clone()).await {
+                Some(existing) => gone.retain(|vm| !existing.contains(vm)),
+                None => gone.clear(),
+            }
+            let migration_cache = self.clone();
+            // Deleting large files can block for a long time.
+            let cleanup = tokio::task::spawn_blocking(move || {
+                gone.into_iter().for_each(|vm| migration_cache.remove(vm));
+                migration_cache.evict()
+            });
+            let _ = cleanup.await;
+        }
+    }
+
+    /// Evicts the oldest entries until the cache fits its limit, and returns whether it does;
+    /// temporary files are never evicted. Fails if disk space is still low.
+    fn evict(&self) -> io::Result<bool> {
+        let mut cached = Vec::new();
+        let mut bytes = 0;
+        for (path, vm) in self.entries() {
+            // Skip a file that was removed concurrently.
+            let Ok(file) = fs::metadata(&path) else { continue };
+            bytes += file.len();
+            if vm.is_some() {
+                cached.push((file.modified()?, path, file.len()));
+            }
+        }
+        cached.sort();
+        for (at, path, len) in cached {
+            let is_old = at.elapsed().is_ok_and(|age| age > AGE_MAX);
+            if !is_old && bytes <= self.bytes_max.0 && self.is_disk_free()? {
+                break;
+            }
+            files::remove(&path)?;
+            bytes -= len;
+        }
+        self.check_disk_free()?;
+        Ok(bytes <= self.bytes_max.0)
+    }
+
+    fn check_disk_free(&self) -> io::Result<()> {
+        match self.is_disk_free()? {
+            true => Ok(()),
+            false => Err(io::Error::new(ErrorKind::StorageFull, "disk space is low")),
+        }
+    }
+
+    fn is_disk_free(&self) -> io::Result<bool> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Ok(bytes(disk.f_bavail) >= FREE_MAX.0.min(bytes(disk.f_blocks) / FREE_DIVISOR))
+    }
+
+    fn path(&self, vm: VmId) -> PathBuf {
+        self.dir.join(vm.to_string())
+    }
+
+    /// Returns a unique path for a temporary file.
+    fn temp_path(&self) -> PathBuf {
+        self.dir.join(format!("draft-{}", Uuid::new_v4().simple()))
+    }
+
+    /// Lists all files in the cache with their VM, which is `None` for temporary files.
+    fn entries(&self) -> Vec<(PathBuf, Option<VmId>)> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        entries
+            .map(|it| (it.path(), it.file_name().to_str().and_then(|it| it.parse().ok())))
+            .collect()
+    }
+}
+
+impl WriteGuard {
+    fn new(migration_cache: &MigrationCache, vm: VmId) -> Self {
+        migration_cache.unfinished.send_modify(|all| all.push(vm));
+        Self { all: migration_cache.unfinished.clone(), vm }
+    }
+}
+
+impl Drop for WriteGuard {
+    fn drop(&mut self) {
+        self.all.send_modify(|all| {
+            if let Some(at) = all.iter().position(|vm| *vm == self.vm) {
+                all.swap_remove(at);
+            }
+        });
+    }
+}
+
+/// Reads an entry's page data length and signature.
+fn read_signature(file: &File) -> io::Result<(u64, Vec<u8>)> {
+    let truncated = || io::Error::new(ErrorKind::InvalidData, "the cache entry is truncated");
+    let mut len = [0; 8];
+    let end = file.metadata()?.len().checked_sub(len.len() as u64).ok_or_else(truncated)?;
+    file.read_exact_at(&mut len, end)?;
+    let len = u64::from_le_bytes(len);
+    let signature_len = end.checked_sub(len).and_then(|len| usize::try_from(len).ok());
+    let signature_len = signature_len.filter(|len| *len <= SIGNATURE_BYTES_MAX);
+    let mut signature = vec![0; signature_len.ok_or_else(truncated)?];
+    file.read_exact_at(&mut signature, len)?;
+    Ok((len, signature))
+}
+
+impl CacheEntry {
+    /// Reads the encoded signature of the entry's pages.
+    pub(crate) fn signature(&self) -> io::Result<Vec<u8>> {
+        Ok(read_signature(&self.file)?.1)
+    }
+
+    /// Subscribes to the hashes of the entry's extension, which grows only while it has a
+    /// subscriber.
+    pub(crate) fn follow(&self) -> watch::Receiver<Vec<u64>> {
+        self.extension.follow()
+    }
+}
+
+impl DeltaBase for CacheEntry {
+    fn len(&self) -> u64 {
+        self.len + self.extension.len()
+    }
+
+    fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()> {
+        let cached_len = self.len.saturating_sub(offset).min(content.len() as u64);
+        let (cached, extended) = content.split_at_mut(cached_len as usize);
+        self.file.read_exact_at(cached, offset)?;
+        if !extended.is_empty() {
+            self.extension.read_at(offset.saturating_sub(self.len), extended)?;
+        }
+        Ok(())
+    }
+
+    fn offer(&self, pages: &[u8]) {
+        self.extension.add(pages);
+    }
+}
+
+impl PendingEntry {
+    /// Creates a writer for another memory stream.
+    pub(crate) fn cache_writer(&self) -> CacheWriter {
+        let stream = self.streams.fetch_add(1, Ordering::Relaxed);
+        let batch = StreamBatch::new(stream, 0, Arc::clone(&self.buffers));
+        CacheWriter { batches_tx: self.batches_tx.clone(), batch }
+    }
+
+    /// Marks the migration as completed, so that the entry is published.
+    pub(crate) fn commit(&self) {
+        self.has_left.store(true, Ordering::Release);
+    }
+}
+
+impl CacheWriter {
+    /// Records the next stream data without blocking. The data is dropped if the disk cannot keep
+    /// up.
+    pub(crate) fn record(&mut self, content: &Bytes) {
+        self.batch.pieces.push(content.clone());
+        self.batch.len += content.len();
+        if self.batch.len >= BATCH_BYTES {
+            self.flush();
+        }
+    }
+
+    /// Returns a pooled buffer for the next read.
+    pub(crate) fn buffer(&self) -> BytesMut {
+        self.batch.buffers.take()
+    }
+
+    fn flush(&mut self) {
+        let StreamBatch { stream, position, len, ref buffers, .. } = self.batch;
+        let next = StreamBatch::new(stream, position + len as u64, Arc::clone(buffers));
+        let _ = self.batches_tx.try_send(std::mem::replace(&mut self.batch, next));
+    }
+}
+
+impl Drop for CacheWriter {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+impl StreamBatch {
+    fn new(stream: u32, position: u64, buffers: Arc<BufferPool>) -> Self {
+        Self { stream, position, pieces: Vec::new(), len: 0, buffers }
+    }
+}
+
+impl Drop for StreamBatch {
+    fn drop(&mut self) {
+        self.pieces.drain(..).for_each(|piece| self.buffers.give_back(piece));
+    }
+}
+
+/// Builds one cache entry on a background thread.
+struct EntryBuilder {
+    migration_cache: MigrationCache,
+    vm: VmId,
+    path: PathBuf,
+    file: PageFile,
+    /// Bytes of pages written so far.
+    len: u64,
+    /// Length that may be reached before the next free-space check.
+    len_max: u64,
+    /// Limit for memory pages. It leaves space for disk pages, which are more likely to be
+    /// unchanged when the VM returns.
+    memory_bytes_max: u64,
+    /// Bytes reserved at each free-space check, or 0 once the cache is full.
+    growth: u64,
+    checked_at: Instant,
+    streams: BTreeMap<u32, StreamCursor>,
+}
+
+/// Parser state of one recorded stream.
+#[derive(Default)]
+struct StreamCursor {
+    finder: PageFinder,
+    /// Expected stream offset of the next batch.
+    position: u64,
+}
+
+/// Returns how much data is buffered in RAM until the switchover, because disk writes take CPU time
+/// from the migration.
+fn buffered_bytes_max() -> usize {
+    usize::try_from(rustix::system::sysinfo().totalram / BUFFER_DIVISOR).unwrap_or(usize::MAX)
+}
+
+impl EntryBuilder {
+    fn create(migration_cache: &MigrationCache, vm: VmId) -> io::Result<Self> {
+        fs::create_dir_all(&migration_cache.dir)?;
+        let path = migration_cache.temp_path();
+        let file = PageFile::create(&path, MODE)?;
+        Ok(Self {
+            migration_cache: migration_cache.clone(),
+            vm,
+            path,
+            file,
+            len: 0,
+            len_max: 0,
+            memory_bytes_max: migration_cache.pages_bytes_max(),
+            growth: GROWTH_BYTES,
+            checked_at: Instant::now(),
+            streams: BTreeMap::new(),
+        })
+    }
+
+    fn run(mut self, disks: &[PathBuf], batches_rx: &Receiver<StreamBatch>, has_left: &AtomicBool) {
+        let vm = self.vm;
+        let bytes_max = self.migration_cache.pages_bytes_max();
+        let disks_bytes: u64 = disks.iter().map(|disk| capacity::allocated_bytes(disk)).sum();
+        self.memory_bytes_max = bytes_max - disks_bytes.min(bytes_max / 2);
+        let disks = DiskPages::open(disks, bytes_max);
+        let written = self.write(batches_rx).and_then(|buffered| {
+            if !has_left.load(Ordering::Acquire) {
+                return Ok(());
+            }
+            thread::sleep(SWITCHOVER_DELAY);
+            buffered.into_iter().try_for_each(|batch| self.take(&batch))?;
+            self.take_disks(disks)?;
+            if self.len > 0 { self.publish() } else { Ok(()) }
+        });
+        match written {
+            Ok(()) => {
+                tracing::debug!(%vm, pages_bytes = self.len, "finished writing migration cache entry")
+            }
+            Err(error) => tracing::warn!(%vm, %error, "cannot write migration cache entry"),
+        }
+        // Remove the temporary file unless it was published.
+        let _ = files::remove(&self.path);
+    }
+
+    /// Receives batches until the migration ends, writing those that exceed the RAM limit. Returns
+    /// the rest.
+    fn write(&mut self, batches_rx: &Receiver<StreamBatch>) -> io::Result<VecDeque<StreamBatch>> {
+        let buffered_max = buffered_bytes_max();
+        let (mut buffered, mut buffered_bytes) = (VecDeque::new(), 0);
+        loop {
+            match batches_rx.recv_timeout(SPACE_CHECK_INTERVAL) {
+                Ok(batch) => {
+                    buffered_bytes += batch.len;
+                    buffered.push_back(batch);
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Ok(buffered),
+            }
+            while buffered_bytes > buffered_max
+                && let Some(batch) = buffered.pop_front()
+            {
+                buffered_bytes -= batch.len;
+                self.take(&batch)?;
+            }
+            if self.checked_at.elapsed() >= SPACE_CHECK_INTERVAL {
+                self.reserve_space()?;
+            }
+        }
+    }
+
+    fn take(&mut self, batch: &StreamBatch) -> io::Result<()> {
+        // The batch may complete a page that started in the previous one.
+        let bytes = batch.len + PAGE_BYTES;
+        if self.len + bytes as u64 > self.memory_bytes_max || !self.has_space(bytes)? {
+            return Ok(());
+        }
+        let stream = self.streams.entry(batch.stream).or_default();
+        if stream.position != batch.position {
+            // Data was dropped, possibly including a page header, so resynchronize the parser.
+            stream.finder = PageFinder::default();
+        }
+        stream.position = batch.position + batch.len as u64;
+        let (file, len, mut written) = (&mut self.file, &mut self.len, Ok(()));
+        for piece in &batch.pieces {
+            stream.finder.push(piece, |part| {
+                if let (StreamSegment::Page(page), Ok(())) = (part, &written) {
+                    written = file.push(page);
+                    *len += page.len() as u64;
+                }
+            });
+        }
+        written
+    }
+
+    fn take_disks(&mut self, mut disks: DiskPages) -> io::Result<()> {
+        while let Some(pages) = disks.next_pages() {
+            if !self.has_space(pages.len() * PAGE_BYTES)? {
+                break;
+            }
+            for page in pages {
+                self.file.push(page)?;
+                self.len += page.len() as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `bytes` more fit in the entry. Pages beyond the limit are skipped.
+    fn has_space(&mut self, bytes: usize) -> io::Result<bool> {
+        let len = self.len + bytes as u64;
+        if len > self.len_max && self.growth > 0 {
+            self.reserve_space()?;
+        }
+        Ok(len <= self.len_max)
+    }
+
+    /// Fsyncs the entry and reserves space for its next growth step.
+    fn reserve_space(&mut self) -> io::Result<()> {
+        self.checked_at = Instant::now();
+        // Stop if the file was unlinked, because it would grow without being accounted for.
+        fs::metadata(&self.path)?;
+        self.file.flush()?;
+        let file = self.file.file();
+        file.sync_data()?;
+        // Extend the file to its next maximum, including the signature, so that eviction accounts
+        // for it.
+        let reserve = |pages_len: u64| file.set_len(pages_len + pages_len / 256);
+        reserve(self.len + self.growth)?;
+        if !self.migration_cache.evict()? || self.len + self.growth > PAGES_BYTES_MAX {
+            self.growth = 0;
+            reserve(self.len)?;
+        }
+        self.len_max = self.len + self.growth;
+        Ok(())
+    }
+
+    fn publish(&mut self) -> io::Result<()> {
+        self.file.flush()?;
+        self.migration_cache.publish(self.vm, &self.path, self.len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::vm_id;
+
+    fn page(byte: u8) -> Bytes {
+        [&[0, 0, 0, 0, 0, 0, 0, 0x28][..], &[byte; PAGE_BYTES]].concat().into()
+    }
+
+    #[tokio::test]
+    async fn finished_waits_for_pending_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::mib(64));
+        let pending = migration_cache.begin(vm_id(1), Vec::new()).unwrap();
+        pending.cache_writer().record(&page(1));
+        migration_cache.finished(vm_id(2)).await;
+        pending.commit();
+        drop(pending);
+        migration_cache.finished(vm_id(1)).await;
+        assert_eq!(migration_cache.find(vm_id(1)).unwrap().len, PAGE_BYTES as u64);
+    }
+
+    /// Records `pages` pages of `vm`, and commits the entry if `has_left`.
+    fn write_entry(migration_cache: &MigrationCache, vm: VmId, pages: u8, has_left: bool) {
+        let pending = migration_cache.begin(vm, Vec::new()).unwrap();
+        let mut cache_writer = pending.cache_writer();
+        (0..pages).for_each(|byte| cache_writer.record(&page(byte)));
+        if has_left {
+            pending.commit();
+        }
+        drop((pending, cache_writer));
+        wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
+    }
+
+    fn batch_at(position: u64, content: Bytes) -> StreamBatch {
+        let mut batch = StreamBatch::new(0, position, Arc::default());
+        batch.len = content.len();
+        batch.pieces.push(content);
+        batch
+    }
+
+    fn wait(condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting for the cache");
+            thread::yield_now();
+        }
+    }
+
+    fn cached(migration_cache: &MigrationCache) -> Vec<VmId> {
+        let mut cached: Vec<_> =
+            migration_cache.entries().into_iter().filter_map(|(_, vm)| vm).collect();
+        cached.sort();
+        cached
+    }
+
+    #[test]
+    fn extension_pages_follow_cached_pages() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 2, true);
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        let _hashes = cache_entry.follow();
+        let all = [0, 1, 2, 3].map(|byte| vec![byte; PAGE_BYTES]).concat();
+        cache_entry.offer(&all[2 * PAGE_BYTES..]);
+        assert_eq!(cache_entry.len(), all.len() as u64);
+        for offset in (0..all.len()).step_by(PAGE_BYTES) {
+            let mut rest = vec![9; all.len() - offset];
+            cache_entry.read_at(offset as u64, &mut rest).unwrap();
+            assert!(rest == all[offset..], "from {offset}");
+        }
+    }
+
+    #[test]
+    fn only_completed_migrations_are_cached() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 3, false);
+        assert_eq!(cached(&migration_cache), []);
+        write_entry(&migration_cache, vm_id(1), 3, true);
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert_eq!(cache_entry.len(), 3 * PAGE_BYTES as u64);
+        let mut page = [0; PAGE_BYTES];
+        cache_entry.read_at(PAGE_BYTES as u64, &mut page).unwrap();
+        assert_eq!(page, [1; PAGE_BYTES]);
+        migration_cache.remove(vm_id(1));
+        assert_eq!(cached(&migration_cache), []);
+        assert!(cache_entry.read_at(0, &mut page).is_ok(), "an open entry stays readable");
+        let unwanted = MigrationCache::open(dir.path().to_owned(), ByteCount::ZERO);
+        assert!(unwanted.begin(vm_id(1), Vec::new()).is_none());
+    }
+
+    #[test]
+    fn memory_pages_leave_space_for_disk_pages() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, capacity) = (dir.path().join("disk"), 3 * GROWTH_BYTES);
+        let migration_cache =
+            MigrationCache::open(dir.path().join("migration-cache"), ByteCount(capacity));
+        fs::write(&disk, vec![7; capacity as usize]).unwrap();
+        let pending = migration_cache.begin(vm_id(1), vec![disk]).unwrap();
+        let (mut cache_writer, memory) = (pending.cache_writer(), Bytes::from(page(1).repeat(500)));
+        (0..capacity / memory.len() as u64).for_each(|_| cache_writer.record(&memory));
+        pending.commit();
+        drop((pending, cache_writer));
+        wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        let byte_at = |offset| {
+            let mut byte = [0];
+            cache_entry.read_at(offset, &mut byte).map(|()| byte[0]).unwrap()
+        };
+        assert_eq!(
+            [0, capacity / 3, capacity / 2, cache_entry.len() - 1].map(byte_at),
+            [1, 1, 7, 7]
+        );
+    }
+
+    #[test]
+    fn oldest_entry_is_evicted_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let capacity = GROWTH_BYTES + GROWTH_BYTES / 256 + 3 * PAGE_BYTES as u64;
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount(capacity));
+        let age = |vm: VmId, hours: u64| {
+            let file = File::options().write(true).open(migration_cache.path(vm)).unwrap();
+            let at = file.metadata().unwrap().modified().unwrap();
+            file.set_modified(at - Duration::from_secs(hours * 3600)).unwrap();
+        };
+        write_entry(&migration_cache, vm_id(1), 2, true);
+        age(vm_id(1), 1);
+        write_entry(&migration_cache, vm_id(2), 1, true);
+        age(vm_id(2), 2);
+        assert_eq!(cached(&migration_cache), [vm_id(1), vm_id(2)]);
+        write_entry(&migration_cache, vm_id(3), 2, true);
+        assert_eq!(cached(&migration_cache), [vm_id(1), vm_id(3)]);
+        age(vm_id(3), 25);
+        assert!(migration_cache.evict().unwrap());
+        assert_eq!(cached(&migration_cache), [vm_id(1)], "the other is too old");
+        migration_cache.clear();
+        assert_eq!(cached(&migration_cache), []);
+    }
+
+    #[test]
+    fn oversized_guest_is_cached_partially() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache =
+            MigrationCache::open(dir.path().to_owned(), ByteCount(2 * GROWTH_BYTES));
+        let mut writer = EntryBuilder::create(&migration_cache, vm_id(1)).unwrap();
+        let content: Bytes = page(1).repeat(500).into();
+        for at in 0..3 * GROWTH_BYTES / content.len() as u64 {
+            let position = at * content.len() as u64;
+            writer.take(&batch_at(position, content.clone())).unwrap();
+        }
+        writer.publish().unwrap();
+        assert!(migration_cache.evict().unwrap());
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert!(cache_entry.len() > GROWTH_BYTES / 2, "{} bytes", cache_entry.len());
+    }
+
+    #[test]
+    fn aborted_incoming_disk_is_cached_for_retry() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache =
+            MigrationCache::open(dir.path().join("migration-cache"), ByteCount::mib(1));
+        let salvage = |vm, pages: usize| {
+            let disks = ["missing", "disk"].map(|name| dir.path().join(name));
+            fs::write(&disks[1], vec![pages as u8; pages * PAGE_BYTES + 9]).unwrap();
+            migration_cache.salvage(vm, &disks);
+            assert!(!disks[1].exists(), "the disk must be moved, not copied");
+            wait(|| migration_cache.entries().iter().all(|(_, vm)| vm.is_some()));
+        };
+        migration_cache.salvage(vm_id(1), &[]);
+        assert_eq!(cached(&migration_cache), []);
+        for pages in [2, 3, 1] {
+            salvage(vm_id(1), pages);
+        }
+        let cache_entry = migration_cache.find(vm_id(1)).unwrap();
+        assert_eq!(cache_entry.len(), 3 * PAGE_BYTES as u64, "the largest entry is kept");
+        let mut end = [0; 9];
+        cache_entry.read_at(2 * PAGE_BYTES as u64, &mut end).unwrap();
+        assert_eq!(end, [3; 9]);
+        salvage(vm_id(2), 300);
+        // The older entry is evicted, and the oversized disk is truncated.
+        wait(|| cached(&migration_cache) == [vm_id(2)]);
+    }
+
+    #[test]
+    fn truncated_entry_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        write_entry(&migration_cache, vm_id(1), 3, true);
+        let file = File::options().write(true).open(migration_cache.path(vm_id(1))).unwrap();
+        for len in [3 * PAGE_BYTES as u64, 7, 0] {
+            file.set_len(len).unwrap();
+            let error = migration_cache.find(vm_id(1)).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidData, "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn dropped_data_loses_only_adjacent_pages() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        let mut writer = EntryBuilder::create(&migration_cache, vm_id(1)).unwrap();
+        let stream: Bytes = (0..9).flat_map(page).collect();
+        for range in [0..5000, 9000..20_000, 20_000..stream.len()] {
+            let (position, content) = (range.start as u64, stream.slice(range));
+            writer.take(&batch_at(position, content)).unwrap();
+        }
+        assert_eq!(writer.len, 7 * PAGE_BYTES as u64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entry_of_deleted_vm_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), ByteCount::gib(1));
+        (1..3).for_each(|vm| write_entry(&migration_cache, vm_id(vm), 1, true));
+        let duration = 3 * CLEANUP_INTERVAL;
+        let unknown = migration_cache.run_cleanup(async |_| None);
+        assert!(tokio::time::timeout(duration, unknown).await.is_err());
+        assert_eq!(
+            cached(&migration_cache),
+            [vm_id(1), vm_id(2)],
+            "no member has said that they are gone"
+        );
+        let known = migration_cache.run_cleanup(async |_| Some(vec![vm_id(2)]));
+        assert!(tokio::time::timeout(duration, known).await.is_err());
+        assert_eq!(cached(&migration_cache), [vm_id(2)]);
+    }
+}

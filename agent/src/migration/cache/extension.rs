@@ -1,0 +1,162 @@
+//! Extends a cache entry with pages received during an incoming migration.
+//!
+//! Data that a guest wrote recently is usually both on its disks and in its page cache. Pages that
+//! arrive in full are added to the entry and their hashes are sent to the source, so the second
+//! occurrence is deduplicated. The source references only hashes that it has received, so streams
+//! never wait for each other and the extension may stop growing at any time.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::sync::{Mutex, OnceLock};
+
+use bytes::{Buf as _, BytesMut};
+use novacron_hde::delta::{ChunkHasher, ChunkIndex, PAGE_BYTES};
+use novacron_hde::limits::EXTENSION_PAGES_MAX;
+use novacron_transport::{ChannelReader, ChannelWriter, SessionError};
+use tokio::sync::watch;
+
+use super::{LargeFile, MODE, MigrationCache};
+
+/// The pages added to one cache entry during one migration.
+#[derive(Debug)]
+pub(super) struct CacheExtension {
+    migration_cache: MigrationCache,
+    hasher: ChunkHasher,
+    /// An unlinked file, so that a crash leaves no data behind.
+    file: OnceLock<LargeFile>,
+    /// Remaining capacity in pages. The lock also serializes writers.
+    pages_left: Mutex<usize>,
+    /// Hashes of the stored pages, in file order.
+    hashes: watch::Sender<Vec<u64>>,
+}
+
+impl CacheExtension {
+    /// Creates an extension for an entry of `entry_bytes` whose signature uses `hasher`.
+    pub(super) fn new(
+        migration_cache: &MigrationCache,
+        entry_bytes: u64,
+        hasher: ChunkHasher,
+    ) -> Self {
+        let pages_left =
+            migration_cache.bytes_max.0.saturating_sub(entry_bytes) / PAGE_BYTES as u64;
+        Self {
+            migration_cache: migration_cache.clone(),
+            hasher,
+            file: OnceLock::new(),
+            pages_left: Mutex::new(pages_left.min(EXTENSION_PAGES_MAX as u64) as usize),
+            hashes: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the size of the stored pages in bytes.
+    pub(super) fn len(&self) -> u64 {
+        (self.hashes.borrow().len() * PAGE_BYTES) as u64
+    }
+
+    /// Subscribes to the page hashes. Pages are stored only while there is a subscriber.
+    pub(super) fn follow(&self) -> watch::Receiver<Vec<u64>> {
+        self.hashes.subscribe()
+    }
+
+    /// Stores as many of `pages` as fit. Skips them if another stream is writing.
+    pub(super) fn add(&self, pages: &[u8]) {
+        let Ok(mut pages_left) = self.pages_left.try_lock() else { return };
+        let pages = &pages[..pages.len().min(*pages_left * PAGE_BYTES)];
+        if pages.is_empty() || self.hashes.is_closed() {
+            return;
+        }
+        if let Err(error) = self.write(pages) {
+            tracing::info!(%error, "cannot extend migration cache entry; duplicate pages will be sent in full");
+            *pages_left = 0;
+            return;
+        }
+        let added: Vec<_> = pages.chunks(PAGE_BYTES).map(|page| self.hasher.hash(page)).collect();
+        *pages_left -= added.len();
+        self.hashes.send_modify(|hashes| hashes.extend(added));
+    }
+
+    pub(super) fn read_at(&self, offset: u64, content: &mut [u8]) -> io::Result<()> {
+        self.file.get().ok_or(io::ErrorKind::UnexpectedEof)?.read_exact_at(content, offset)
+    }
+
+    fn write(&self, pages: &[u8]) -> io::Result<()> {
+        self.migration_cache.check_disk_free()?;
+        self.file()?.write_all_at(pages, self.len())
+    }
+
+    fn file(&self) -> io::Result<&File> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        let path = self.migration_cache.temp_path();
+        let file =
+            File::options().read(true).write(true).create_new(true).mode(MODE).open(&path)?;
+        fs::remove_file(path)?;
+        Ok(self.file.get_or_init(|| file.into()))
+    }
+}
+
+/// Streams the hashes of added pages to the source until the extension is dropped.
+pub(crate) async fn send_hashes(
+    mut hashes: watch::Receiver<Vec<u64>>,
+    mut channel: ChannelWriter,
+) -> Result<(), SessionError> {
+    let mut sent = 0;
+    while hashes.wait_for(|hashes| hashes.len() > sent).await.is_ok() {
+        let encoded: Vec<u8> =
+            hashes.borrow()[sent..].iter().flat_map(|it| it.to_be_bytes()).collect();
+        sent += encoded.len() / size_of::<u64>();
+        channel.write(encoded.into()).await?;
+    }
+    channel.finish();
+    Ok(())
+}
+
+/// Adds the hashes from [`send_hashes`] to the source's index `known`.
+pub(crate) async fn receive_hashes(mut channel: ChannelReader, known: &ChunkIndex) {
+    let mut received = BytesMut::new();
+    while let Ok(Some(chunk)) = channel.chunk().await {
+        received.extend_from_slice(&chunk);
+        known.extend(std::iter::from_fn(|| received.try_get_u64().ok()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use novacron_hde::delta::BaseSignature;
+    use novacron_protocol::ByteCount;
+
+    use super::*;
+
+    fn with_capacity(pages: usize, dir: &tempfile::TempDir) -> CacheExtension {
+        let bytes_max = ByteCount(((pages + 1) * PAGE_BYTES) as u64);
+        let migration_cache = MigrationCache::open(dir.path().to_owned(), bytes_max);
+        CacheExtension::new(&migration_cache, PAGE_BYTES as u64, BaseSignature::none().hasher())
+    }
+
+    #[test]
+    fn grows_to_its_limit_while_subscribed_and_leaves_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let extension = with_capacity(3, &dir);
+        extension.add(&[9; PAGE_BYTES]);
+        let hashes = extension.follow();
+        (1..=3).for_each(|byte| extension.add(&[byte; 2 * PAGE_BYTES]));
+        let pages = [1, 1, 2].map(|byte| [byte; PAGE_BYTES]);
+        assert_eq!(*hashes.borrow(), pages.map(|page| extension.hasher.hash(&page)));
+        let mut found = [0; 3 * PAGE_BYTES];
+        extension.read_at(0, &mut found).unwrap();
+        assert_eq!(found, pages.as_flattened());
+        assert_eq!(extension.migration_cache.entries(), []);
+    }
+
+    #[test]
+    fn unwritten_pages_are_not_announced() {
+        let dir = tempfile::tempdir().unwrap();
+        let extension = with_capacity(3, &dir);
+        let hashes = extension.follow();
+        drop(dir);
+        extension.add(&[1; PAGE_BYTES]);
+        assert!(hashes.borrow().is_empty());
+    }
+}

@@ -1,0 +1,580 @@
+//! The source side of a live migration.
+//!
+//! The VM's reconciler runs two tasks. [`MigrationSource::migrate`] transfers the guest, leaving it
+//! off here and paused on the destination. After that outcome is journaled,
+//! [`MigrationSource::confirm`] hands ownership to the destination.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU8;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use novacron_agent_core::TaskOutcome;
+use novacron_agent_core::migration::mirror::MirrorLag;
+use novacron_agent_core::migration::source::{
+    MigrationEnd, MigrationMode, MigrationStep, SourceMigration,
+};
+use novacron_protocol::VmId;
+use novacron_protocol::migration::{
+    MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
+};
+use novacron_protocol::version::MULTIFD;
+use novacron_protocol::vm::{DesiredVm, TargetState};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
+use novacron_protocol::wire::hello::Peer;
+use novacron_transport::{Endpoint, Links, Session};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::cache::MigrationCache;
+use super::estimate::ConvergenceEstimator;
+use super::socket_dir::SocketDir;
+use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
+use super::{ask, ask_for_hours, nic_mapping};
+use crate::control::uplink::Uplink;
+use crate::hypervisor::migrations::{
+    GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationRoute,
+};
+use crate::hypervisor::path_map;
+use crate::hypervisor::workers::BlockingWorkers;
+use crate::hypervisor::{DiskKind, Hypervisor, HypervisorError};
+use crate::storage::images::{ImageStore, blocking};
+use crate::storage::layout::VmFiles;
+
+/// Runs this host's outgoing migrations.
+#[derive(Debug, Clone)]
+pub(crate) struct MigrationSource {
+    hypervisor: Arc<dyn Hypervisor>,
+    pub(super) pool: Arc<BlockingWorkers>,
+    endpoint: Endpoint,
+    links: Arc<Links>,
+    pub(super) vms: VmFiles,
+    pub(super) images: Arc<ImageStore>,
+    migration_cache: MigrationCache,
+    multifd: Option<NonZeroU8>,
+    /// Outgoing migrations in progress.
+    active: Arc<Mutex<BTreeMap<VmId, OutgoingMigration>>>,
+}
+
+/// State of one outgoing migration.
+#[derive(Debug, Default)]
+struct OutgoingMigration {
+    /// The most recently polled progress.
+    progress: Option<MigrationProgress>,
+    /// Notified on each libvirt event for the domain.
+    changed: Arc<Notify>,
+    /// Set after the transfer: its session, and the time at which downtime began.
+    sent: Option<(Session, Instant)>,
+}
+
+/// Connection attempts before the destination counts as unreachable. Each takes up to 4 s.
+const DIALS: u32 = 3;
+/// How long the destination may keep rejecting the prepare request, for example before it receives
+/// its desired set.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay between prepare requests. The destination holds each one for seconds unless it is ready.
+const PREPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Delays before each attempt to hand the VM over. If all fail, the control plane completes the
+/// handover.
+const CONFIRM_DELAYS: [Duration; 5] = [
+    Duration::ZERO,
+    Duration::from_millis(50),
+    Duration::from_millis(500),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+];
+/// Time allowed for sending the console history, after which it is discarded.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for sending UEFI variables: 64 MiB at 10 Mbit/s.
+const NVRAM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval for polling progress and adjusting the downtime limit.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// Polling interval while the guest is paused for its disk mirrors to start.
+const MIRROR_POLL: Duration = Duration::from_millis(2);
+/// Consecutive polls (one minute) without a migration job, after which the migrate call counts as
+/// hung. libvirt's client can hang if its daemon is killed.
+const IDLE_POLLS_MAX: u32 = 120;
+/// Time that the tunnel stays open after the switchover so that the libvirt daemons can disconnect,
+/// which takes two round trips.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl MigrationSource {
+    pub(crate) fn new(
+        hypervisor: &Arc<dyn Hypervisor>,
+        pool: &Arc<BlockingWorkers>,
+        uplink: &Uplink,
+        vms: VmFiles,
+        images: Arc<ImageStore>,
+        migration_cache: MigrationCache,
+        multifd: Option<NonZeroU8>,
+    ) -> Self {
+        let (hypervisor, pool) = (Arc::clone(hypervisor), Arc::clone(pool));
+        let (endpoint, links) = (uplink.endpoint().clone(), uplink.links());
+        Self {
+            hypervisor,
+            pool,
+            endpoint,
+            links,
+            vms,
+            images,
+            migration_cache,
+            multifd,
+            active: Arc::default(),
+        }
+    }
+
+    /// Migrates `desired` to its destination. The VM stays here if `cancellation` fires before the
+    /// switchover.
+    pub(crate) async fn migrate(
+        &self,
+        desired: &DesiredVm,
+        cancellation: CancellationToken,
+    ) -> TaskOutcome {
+        let to = match &desired.migration_role {
+            MigrationRole::Source(to) => to,
+            MigrationRole::Cancelling(to) => {
+                cancellation.cancel();
+                to
+            }
+            _ => return TaskOutcome::Rejected("the VM is not migrating".to_owned()),
+        };
+        if self.hypervisor.migrations().is_none() {
+            return TaskOutcome::Rejected(
+                "the source's hypervisor does not support migration".to_owned(),
+            );
+        }
+        let ended = self.run_attempt(desired, MigrationMode::of(desired), to, &cancellation).await;
+        if ended != Ok(MigrationEnd::Completed) {
+            self.active().remove(&desired.id);
+        }
+        tracing::info!(vm = %desired.id, attempt = to.attempt, to = %to.to, ?ended, "migration ended");
+        match ended {
+            Ok(MigrationEnd::Completed) => TaskOutcome::Done,
+            Ok(MigrationEnd::Aborted { reason }) => TaskOutcome::Rejected(reason),
+            // The outcome is unknown, so retry: the next attempt first checks the domain's state.
+            Err(HypervisorError::Refused(reason)) => TaskOutcome::Unavailable(reason),
+            Err(error) => error.into_outcome(),
+        }
+    }
+
+    /// Returns this host's migration cache.
+    pub(crate) fn migration_cache(&self) -> &MigrationCache {
+        &self.migration_cache
+    }
+
+    /// Returns the progress of the VM's outgoing migration.
+    pub(crate) fn progress(&self, vm: VmId) -> Option<MigrationProgress> {
+        self.active().get(&vm)?.progress
+    }
+
+    /// Executes the steps of the migration state machine until it ends. Fails only if the local
+    /// hypervisor does.
+    async fn run_attempt(
+        &self,
+        desired: &DesiredVm,
+        guest: MigrationMode,
+        to: &MigrationTarget,
+        cancellation: &CancellationToken,
+    ) -> Result<MigrationEnd, HypervisorError> {
+        let vm = desired.id;
+        let mut migration = SourceMigration::new(guest);
+        let mut tunnel: Option<(MigrationTunnel, ConvergenceEstimator)> = None;
+        loop {
+            if cancellation.is_cancelled() {
+                migration.handle_cancelled();
+            }
+            match migration.step().clone() {
+                MigrationStep::Recover => {
+                    let here = ask(&self.pool, move |it| it.reclaim(vm, guest));
+                    migration.handle_recovered(here.await?);
+                }
+                MigrationStep::Prepare => {
+                    match cancellation.run_until_cancelled(self.open_tunnel(desired, to)).await {
+                        None => {}
+                        Some(Ok(opened)) => {
+                            tunnel = Some(opened);
+                            migration.handle_prepared(Ok(()));
+                        }
+                        Some(Err(reason)) => migration.handle_prepared(Err(reason)),
+                    }
+                }
+                MigrationStep::Send => {
+                    let tunnel = tunnel.take().expect("the prepare step precedes the send step");
+                    let sent = self.drive(vm, guest, tunnel, cancellation).await;
+                    migration.handle_sent(sent.map_err(|error| error.to_string()));
+                }
+                MigrationStep::End(end) => return Ok(end),
+            }
+        }
+    }
+
+    /// Waits until the destination is prepared, then opens a tunnel to it.
+    async fn open_tunnel(
+        &self,
+        desired: &DesiredVm,
+        to: &MigrationTarget,
+    ) -> Result<(MigrationTunnel, ConvergenceEstimator), String> {
+        let vm = desired.id;
+        let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
+        let spec = blocking(move || vms.domain_spec(&wanted, &images)).await;
+        let spec = spec.map_err(|error| error.to_string())?;
+        let session = self.dial(to).await?;
+        let id = Uuid::new_v4().as_u128();
+        let io = |error: std::io::Error| format!("cannot listen for the hypervisor: {error}");
+        let socket_dir = SocketDir::create(id).map_err(io)?;
+        let (estimator, response) = tokio::join!(
+            ConvergenceEstimator::begin(&self.pool, desired, session.clone()),
+            prepare_destination(&session, vm, to, id)
+        );
+        let (destination_paths, cache_offer) = response?;
+        if desired.target != TargetState::Running {
+            self.send_nvram(vm, to, &session).await?;
+        }
+        let mut path_map =
+            path_map::pair(&self.vms.migration_paths(vm, &self.images), &destination_paths);
+        path_map.extend(
+            self.vms
+                .linked_disk_paths(desired, &destination_paths)
+                .map_err(|error| error.to_string())?,
+        );
+        let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
+        let (dir, nics) =
+            (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &destination_paths));
+        let route = MigrationRoute { dir, path_map, nics, disks: spec.disks, multifd };
+        let own = route.disks.iter().filter(|disk| disk.kind == DiskKind::Writable);
+        let pending_entry =
+            self.migration_cache.begin(vm, own.map(|disk| disk.path.clone()).collect());
+        let tunnel = MigrationTunnel::open(
+            session,
+            (vm, to.attempt),
+            socket_dir,
+            route,
+            pending_entry,
+            cache_offer,
+        )
+        .await;
+        Ok((tunnel.map_err(io)?, estimator))
+    }
+
+    /// Sends the UEFI variables of a stopped or paused VM. QEMU migrates them with memory, but
+    /// writes them to the file only once the guest runs.
+    async fn send_nvram(
+        &self,
+        vm: VmId,
+        to: &MigrationTarget,
+        session: &Session,
+    ) -> Result<(), String> {
+        let lost = |why: &dyn std::fmt::Display| format!("cannot send UEFI variables: {why}");
+        let Some(nvram) = self.vms.nvram(vm).map_err(|error| lost(&error))? else { return Ok(()) };
+        let request = CallRequest::Nvram { vm, attempt: to.attempt };
+        let sent =
+            session.call_with_body(TrafficClass::Migration, &request, &*nvram, NVRAM_TIMEOUT).await;
+        match sent.map_err(|error| lost(&error))? {
+            (CallResponse::Done, _) => Ok(()),
+            (CallResponse::Rejected(rejection), _) => Err(lost(&rejection)),
+            _ => Err(lost(&"unexpected response from the destination")),
+        }
+    }
+
+    /// Wakes the migration of `vm`, if any, after a libvirt event.
+    pub(crate) fn handle_domain_event(&self, vm: VmId) {
+        if let Some(active) = self.active().get(&vm) {
+            active.changed.notify_one();
+        }
+    }
+
+    /// Runs the libvirt migration through `tunnel` until the guest has left.
+    async fn drive(
+        &self,
+        vm: VmId,
+        guest: MigrationMode,
+        (tunnel, estimator): (MigrationTunnel, ConvergenceEstimator),
+        cancellation: &CancellationToken,
+    ) -> Result<(), HypervisorError> {
+        // Some hypervisors reject this before the migration starts and use their default limit at
+        // first.
+        let _ = ask(&self.pool, move |it| it.allow_downtime(vm, downtime_max(0))).await;
+        let (hypervisor, route) = (Arc::clone(&self.hypervisor), tunnel.route.clone());
+        let mut sending = tokio::spawn(async move {
+            ask_for_hours(&hypervisor, move |it| it.send(vm, guest, &route)).await
+        });
+        let downtime = self.watch(vm, &mut sending, &tunnel, estimator, cancellation).await?;
+        // From here on the outcome is final: libvirt reports the domain as migrated, even after an
+        // agent crash.
+        tunnel.handle_left();
+        let since = Instant::now().checked_sub(downtime).unwrap_or_else(Instant::now);
+        self.active().entry(vm).or_default().sent = Some((tunnel.session.clone(), since));
+        tokio::spawn(async move {
+            if !sending.is_finished() {
+                let _ = timeout(DISCONNECT_TIMEOUT, sending).await;
+            }
+            drop(tunnel);
+        });
+        Ok(())
+    }
+
+    /// Supervises a running migration and returns the downtime so far once the guest has left.
+    async fn watch(
+        &self,
+        vm: VmId,
+        sending: &mut JoinHandle<Result<Duration, HypervisorError>>,
+        tunnel: &MigrationTunnel,
+        estimator: ConvergenceEstimator,
+        cancellation: &CancellationToken,
+    ) -> Result<Duration, HypervisorError> {
+        let rejection = OnceLock::new();
+        let left = async {
+            self.begin_mirrors(vm, tunnel).await?;
+            Ok(self.await_left(vm, tunnel).await)
+        };
+        // Watch concurrently, because libvirt does not respond for about 200 ms while it reaps the
+        // QEMU process.
+        tokio::select! {
+            downtime = left => downtime,
+            error = self.monitor_progress(vm, estimator, cancellation, &rejection) => Err(error),
+            sent = sending => {
+                let sent = sent.expect("the migration task is never aborted");
+                sent.map_err(|error| rejection.into_inner().map_or(error, HypervisorError::Refused))
+            }
+        }
+    }
+
+    /// Opens the tunnel in stages, so that no guest write is missed while the disk mirrors start.
+    async fn begin_mirrors(
+        &self,
+        vm: VmId,
+        tunnel: &MigrationTunnel,
+    ) -> Result<(), HypervisorError> {
+        tunnel.await_prepared().await;
+        let paused_at = Instant::now();
+        let mirrors = ask(&self.pool, move |it| it.hold_for_mirrors(vm)).await?;
+        tunnel.enter(TunnelStage::Disks);
+        if mirrors > 0 {
+            let released = async {
+                while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
+                    sleep(MIRROR_POLL).await;
+                }
+                Ok::<(), HypervisorError>(())
+            };
+            timeout(MIRROR_START_TIMEOUT, released)
+                .await
+                .map_err(|_| HypervisorError::Refused(MIRROR_START_FAILED.to_owned()))??;
+            let held_ms = paused_at.elapsed().as_millis();
+            tracing::info!(%vm, held_ms, "paused guest while disk mirrors started (workaround for QEMU issue 3273)");
+        }
+        tunnel.enter(TunnelStage::Memory);
+        Ok(())
+    }
+
+    /// Waits until the guest has left, and returns how long it has been paused.
+    async fn await_left(&self, vm: VmId, tunnel: &MigrationTunnel) -> Duration {
+        let changed = Arc::clone(&self.active().entry(vm).or_default().changed);
+        let mut halted: Option<Instant> = None;
+        let mut end: Option<BoxFuture<'_, bool>> = None;
+        loop {
+            let poll = async {
+                changed.notified().await;
+                ask(&self.pool, move |it| it.guest_location(vm)).await
+            };
+            tokio::select! {
+                has_left = async { end.as_mut().expect("guarded by the branch condition").await }, if end.is_some() => {
+                    end = None;
+                    if has_left {
+                        break;
+                    }
+                }
+                seen = poll => match seen {
+                    Ok(GuestLocation::Destination) => break,
+                    Ok(GuestLocation::Switchover) if halted.is_none() => {
+                        halted = Some(Instant::now());
+                        let process = ask(&self.pool, move |it| it.process(vm)).await;
+                        end = process.ok().map(|process| tunnel.await_end(vm, process).boxed());
+                    }
+                    Ok(GuestLocation::Switchover) => {}
+                    _ => (halted, end) = (None, None),
+                },
+            }
+        }
+        halted.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Polls progress and raises the downtime limit as rounds pass. Aborts the migration on
+    /// `cancellation` or once `rejection` is set. Returns only if the migration job disappears.
+    async fn monitor_progress(
+        &self,
+        vm: VmId,
+        mut estimator: ConvergenceEstimator,
+        cancellation: &CancellationToken,
+        rejection: &OnceLock<String>,
+    ) -> HypervisorError {
+        let (mut allowed, mut idle_polls) = (downtime_max(0), 0);
+        while idle_polls <= IDLE_POLLS_MAX {
+            sleep(PROGRESS_INTERVAL).await;
+            if cancellation.is_cancelled() || rejection.get().is_some() {
+                // An abort fails before the job starts and after the switchover, so repeat it on
+                // every poll.
+                let _ = ask(&self.pool, move |hypervisor| hypervisor.abort(vm)).await;
+            }
+            let seen = ask(&self.pool, move |hypervisor| hypervisor.progress(vm)).await;
+            let Ok(Some(progress)) = seen else {
+                idle_polls += u32::from(seen.is_ok());
+                continue;
+            };
+            idle_polls = 0;
+            let progress = estimator.complete(&self.pool, progress).await;
+            self.active().entry(vm).or_default().progress = Some(progress);
+            if let Some(reason) = estimator.check_convergence(&progress)
+                && !self.may_auto_converge(vm).await
+            {
+                let _ = rejection.set(reason);
+            }
+            let lag = estimator.lag(&self.pool, &progress).await;
+            if let Err(reason) = self.throttle_disk_writes(vm, lag).await {
+                let _ = rejection.set(reason);
+            }
+            let next = downtime_max(progress.rounds);
+            if next > allowed {
+                allowed = next;
+                let _ = ask(&self.pool, move |it| it.allow_downtime(vm, allowed)).await;
+            }
+        }
+        HypervisorError::Busy("the migration job disappeared without reporting a result".to_owned())
+    }
+
+    /// Switches lagging disk mirrors to write-blocking mode. Fails if they cannot converge and QEMU
+    /// lacks that mode.
+    async fn throttle_disk_writes(&self, vm: VmId, lag: Option<MirrorLag>) -> Result<(), String> {
+        let Some(lag) = lag else { return Ok(()) };
+        // Repeat on every poll, because another disk's mirror may have started.
+        match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
+            (Ok(()), MirrorLag::Started) => {
+                tracing::info!(%vm, "disk mirror lags behind the guest; switched to write-blocking mode");
+            }
+            (Err(error), MirrorLag::Stalled) => {
+                return Err(format!(
+                    "the disk mirror does not catch up with the guest, and {error}; migrate \
+                     the VM when it writes less or is stopped"
+                ));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Asks the control plane whether heavy CPU throttling is allowed. Defaults to yes if no member
+    /// responds.
+    async fn may_auto_converge(&self, vm: VmId) -> bool {
+        for (_, session) in self.links.sessions() {
+            let result =
+                session.call(TrafficClass::Command, &CallRequest::AutoConvergeAllowed { vm }).await;
+            if let Ok((CallResponse::AutoConvergeAllowed(may_auto_converge), _)) = result {
+                return may_auto_converge;
+            }
+        }
+        true
+    }
+
+    /// Hands the VM over to the destination, which resumes it. If the destination is unreachable,
+    /// the control plane completes the handover.
+    pub(crate) async fn confirm(&self, desired: &DesiredVm) -> TaskOutcome {
+        let vm = desired.id;
+        let (MigrationRole::Source(to)
+        | MigrationRole::Cancelling(to)
+        | MigrationRole::HandedOver(to)) = &desired.migration_role
+        else {
+            return TaskOutcome::Done;
+        };
+        let (mut session, since) = self.active().remove(&vm).and_then(|it| it.sent).unzip();
+        let sent_bytes = session.as_ref().map(|session| session.stats().sent_bytes);
+        let request = CallRequest::ConfirmMigration { vm, attempt: to.attempt };
+        for pause in CONFIRM_DELAYS {
+            sleep(pause).await;
+            if session.as_ref().is_none_or(|session| session.ended().is_some()) {
+                session = self.dial(to).await.ok();
+            }
+            let Some(open) = &session else { continue };
+            match open.call(TrafficClass::Lease, &request).await {
+                Ok((CallResponse::Done, _)) => {
+                    let downtime_ms = since.map(|since| since.elapsed().as_millis());
+                    let to_host = to.to;
+                    tracing::info!(%vm, to = %to_host, downtime_ms, sent_bytes, "VM is running on the destination");
+                    self.send_console(vm, to, open).await;
+                    return TaskOutcome::Done;
+                }
+                Ok((response, _)) => {
+                    tracing::debug!(%vm, ?response, "handover was not accepted yet")
+                }
+                Err(error) => tracing::debug!(%vm, %error, "handover request failed"),
+            }
+        }
+        tracing::warn!(%vm, to = %to.to, "cannot confirm handover; the control plane will complete it");
+        TaskOutcome::Done
+    }
+
+    /// Copies the console log to the destination, on a best-effort basis.
+    async fn send_console(&self, vm: VmId, to: &MigrationTarget, session: &Session) {
+        let before = self.vms.console_tail(vm, u32::MAX).unwrap_or_default();
+        let request = CallRequest::ConsoleHistory { vm, attempt: to.attempt };
+        let sent =
+            session.call_with_body(TrafficClass::Bulk, &request, &*before, CONSOLE_TIMEOUT).await;
+        if let Err(error) = sent {
+            tracing::debug!(%vm, %error, "cannot send console history");
+        }
+    }
+
+    fn active(&self) -> MutexGuard<'_, BTreeMap<VmId, OutgoingMigration>> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) async fn dial(&self, to: &MigrationTarget) -> Result<Session, String> {
+        let mut reason = String::new();
+        for _ in 0..DIALS {
+            match self.endpoint.connect_for_bulk(to.address, Some(Peer::Host(to.to))).await {
+                Ok(session) => return Ok(session),
+                Err(error) => reason = error.to_string(),
+            }
+        }
+        Err(reason)
+    }
+}
+
+/// Waits until the destination is prepared, which may include downloading the image. Returns its
+/// paths and its offer of cached pages.
+async fn prepare_destination(
+    session: &Session,
+    vm: VmId,
+    to: &MigrationTarget,
+    socket_dir: u128,
+) -> Result<(Vec<(String, String)>, Option<CacheOffer>), String> {
+    let mut last_progress = Instant::now();
+    loop {
+        let request =
+            CallRequest::PrepareMigration { vm, attempt: to.attempt, socket_dir_id: socket_dir };
+        let (response, cache_offer) = tokio::join!(
+            session.call(TrafficClass::Command, &request),
+            CacheOffer::request(session, vm, to.attempt)
+        );
+        let rejection = match response {
+            Ok((CallResponse::DestinationStatus(DestinationStatus::Ready(path_map)), _)) => {
+                return Ok((path_map, cache_offer));
+            }
+            Ok((CallResponse::DestinationStatus(DestinationStatus::Preparing), _)) => None,
+            Ok((CallResponse::Rejected(rejection), _)) => Some(rejection.to_string()),
+            Ok(_) => return Err("unexpected response from the destination".to_owned()),
+            Err(error) if session.ended().is_some() => return Err(error.to_string()),
+            Err(error) => Some(error.to_string()),
+        };
+        match rejection {
+            None => last_progress = Instant::now(),
+            Some(reason) if last_progress.elapsed() > PREPARE_TIMEOUT => return Err(reason),
+            Some(_) => {}
+        }
+        sleep(PREPARE_RETRY_DELAY).await;
+    }
+}

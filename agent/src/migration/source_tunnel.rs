@@ -1,0 +1,363 @@
+//! The source end of the tunnel that carries one migration's libvirt and QEMU connections.
+
+use std::fs::{Permissions, set_permissions};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use novacron_hde::delta::{BaseSignature, ChunkIndex};
+use novacron_hde::limits::SIGNATURE_BYTES_MAX;
+use novacron_protocol::VmId;
+use novacron_protocol::migration::MigrationSocket;
+use novacron_protocol::version::SUPPLEMENT;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_transport::{Body, ChannelReader, Session};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::unix::OwnedWriteHalf;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::cache::{PendingEntry, extension};
+use super::replies::PrepareDetector;
+use super::socket_dir::SocketDir;
+use crate::hypervisor::migrations::MigrationRoute;
+use crate::hypervisor::workers;
+use crate::migration::tunnel::{self, StreamContext};
+
+/// The tunnel of one outgoing migration, closed on drop.
+pub(super) struct MigrationTunnel {
+    pub(super) session: Session,
+    pub(super) route: MigrationRoute,
+    attempt: u32,
+    pending_entry: Option<PendingEntry>,
+    /// Set once the connection between the libvirt daemons has ended.
+    is_control_lost: Arc<AtomicBool>,
+    stage: watch::Sender<TunnelStage>,
+    /// Keeps the socket directory until the tunnel is dropped.
+    _socket_dir: SocketDir,
+    _tunnels: JoinSet<()>,
+}
+
+/// The stages in which a tunnel opens, in order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TunnelStage {
+    /// Only the libvirt control connection is forwarded.
+    Negotiating,
+    /// The destination has replied to Prepare. The reply is held back, because it makes the source
+    /// start the disk mirrors.
+    Prepared,
+    /// Disk streams are forwarded. Memory is held back, so the switchover cannot happen yet.
+    Disks,
+    Memory,
+}
+
+/// Forwards local hypervisor connections to the destination.
+#[derive(Clone)]
+struct SocketForwarder {
+    session: Session,
+    vm: VmId,
+    attempt: u32,
+    pending_entry: Option<PendingEntry>,
+    is_control_lost: Arc<AtomicBool>,
+    stage: watch::Sender<TunnelStage>,
+    /// Whether the main memory connection has reached the destination's QEMU.
+    is_memory_open: watch::Sender<bool>,
+    /// Index of the pages in the destination's migration cache, once its signature has arrived.
+    known: watch::Receiver<Option<Arc<ChunkIndex>>>,
+}
+
+/// The destination's offer of cached pages, with the signature still to be read.
+pub(super) struct CacheOffer {
+    signature_len: usize,
+    signature: Body,
+}
+
+/// Time allowed for receiving the cache signature while the guest keeps running. At 10 Mbit/s this
+/// fits the largest signature, which saves hours.
+const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A signature up to this size (256 MiB of pages) is read while the libvirt daemons negotiate.
+const SMALL_SIGNATURE_BYTES: usize = 512 << 10;
+
+impl MigrationTunnel {
+    /// Listens for the hypervisor's connections in `socket_dir`. Memory streams are also recorded
+    /// in `pending_entry`.
+    pub(super) async fn open(
+        session: Session,
+        (vm, attempt): (VmId, u32),
+        socket_dir: SocketDir,
+        route: MigrationRoute,
+        pending_entry: Option<PendingEntry>,
+        offer: Option<CacheOffer>,
+    ) -> io::Result<Self> {
+        let (known_tx, known) = watch::channel(None);
+        let mut tunnels = JoinSet::new();
+        if let Some(offer) = offer {
+            let is_short = offer.signature_len <= SMALL_SIGNATURE_BYTES;
+            let read = async move { drop(known_tx.send_replace(offer.read(vm).await)) };
+            // The guest stalls while QEMU waits for a disk connection, so a large signature is read
+            // up front instead of delaying that connection.
+            if is_short {
+                tunnels.spawn(read);
+            } else {
+                let _ = timeout(SIGNATURE_TIMEOUT, read).await;
+            }
+        }
+        let is_control_lost = Arc::new(AtomicBool::new(false));
+        let stage = watch::Sender::new(TunnelStage::Negotiating);
+        let forwarder = SocketForwarder {
+            session: session.clone(),
+            vm,
+            attempt,
+            pending_entry: pending_entry.clone(),
+            is_control_lost: Arc::clone(&is_control_lost),
+            stage: stage.clone(),
+            is_memory_open: watch::Sender::default(),
+            known,
+        };
+        if session.version() >= SUPPLEMENT {
+            tunnels.spawn(forwarder.clone().receive_extension());
+        }
+        for socket in MigrationSocket::ALL {
+            let path = socket_dir.socket(socket);
+            let listener = UnixListener::bind(&path)?;
+            set_permissions(&path, Permissions::from_mode(0o666))?;
+            tunnels.spawn(forwarder.clone().serve(socket, listener));
+        }
+        Ok(Self {
+            session,
+            route,
+            attempt,
+            pending_entry,
+            is_control_lost,
+            stage,
+            _socket_dir: socket_dir,
+            _tunnels: tunnels,
+        })
+    }
+
+    /// Waits for [`TunnelStage::Prepared`], which lasts until the caller enters the next stage.
+    pub(super) async fn await_prepared(&self) {
+        reached(&self.stage, TunnelStage::Prepared).await;
+    }
+
+    pub(super) fn enter(&self, stage: TunnelStage) {
+        self.stage.send_replace(stage);
+    }
+
+    /// Waits for the paused guest's QEMU `process` to exit, and returns whether the migration
+    /// completed. That requires the destination to have the whole guest and the control connection
+    /// to be intact; otherwise libvirt may have resumed the guest here. libvirt reports the same
+    /// about 200 ms later.
+    pub(super) async fn await_end(&self, vm: VmId, process: OwnedFd) -> bool {
+        let request = CallRequest::AwaitTransfer { vm, attempt: self.attempt };
+        let arrived = self.session.call(TrafficClass::Command, &request);
+        let (ended, arrived) = tokio::join!(workers::apart(move || has_ended(&process)), arrived);
+        ended.unwrap_or(false)
+            && matches!(arrived, Ok((CallResponse::Done, _)))
+            && !self.is_control_lost.load(Ordering::Relaxed)
+    }
+
+    /// Commits the cache entry after a completed migration.
+    pub(super) fn handle_left(&self) {
+        if let Some(pending_entry) = &self.pending_entry {
+            pending_entry.commit();
+        }
+    }
+}
+
+async fn reached(now: &watch::Sender<TunnelStage>, stage: TunnelStage) {
+    let _ = now.subscribe().wait_for(|now| *now >= stage).await;
+}
+
+/// Waits up to 10 s for a process to exit.
+fn has_ended(process: &OwnedFd) -> bool {
+    let within = Timespec { tv_sec: 10, tv_nsec: 0 };
+    let ended = poll(&mut [PollFd::new(process, PollFlags::IN)], Some(&within));
+    ended.is_ok_and(|ended| ended > 0)
+}
+
+impl SocketForwarder {
+    async fn serve(self, socket: MigrationSocket, listener: UnixListener) {
+        let mut carried = JoinSet::new();
+        let mut accepted = 0_u8;
+        while let Ok((local, _)) = listener.accept().await {
+            let socket = match (socket, accepted) {
+                (MigrationSocket::Memory, 1..) => MigrationSocket::Multifd(accepted),
+                _ => socket,
+            };
+            accepted = accepted.saturating_add(1);
+            let forwarder = self.clone();
+            carried.spawn(async move {
+                let ended = forwarder.carry(socket, local).await;
+                let (vm, name) = (forwarder.vm, socket.as_str());
+                match &ended {
+                    // Log the cause, because QEMU reports only a broken connection.
+                    Err(error) if socket.is_compressed() => {
+                        tracing::info!(%vm, socket = name, %error, "outgoing migration stream failed");
+                    }
+                    _ => tracing::debug!(%vm, socket = name, ?ended, "migration socket closed"),
+                }
+            });
+        }
+    }
+
+    /// Carries one connection until it ends.
+    async fn carry(&self, socket: MigrationSocket, local: UnixStream) -> io::Result<()> {
+        let Self { session, vm, attempt, .. } = self;
+        let (vm, attempt) = (*vm, *attempt);
+        if socket.is_compressed() && *self.stage.borrow() < TunnelStage::Disks {
+            return Err(io::Error::other(
+                "the hypervisor sent data before the destination's Prepare reply",
+            ));
+        }
+        if socket.is_memory() {
+            reached(&self.stage, TunnelStage::Memory).await;
+        }
+        if matches!(socket, MigrationSocket::Multifd(_)) {
+            // QEMU before 8.0 tells its connections apart by their order.
+            let _ = self.is_memory_open.subscribe().wait_for(|is_open| *is_open).await;
+        }
+        // Control messages are small and add to downtime, so they get the higher priority.
+        let class =
+            if socket.is_compressed() { TrafficClass::Migration } else { TrafficClass::Command };
+        let known = self.known.borrow().clone().filter(|_| socket.is_compressed());
+        let request = match known {
+            Some(_) => CallRequest::DeduplicatedSocket { vm, attempt, socket },
+            None => CallRequest::MigrationSocket { vm, attempt, socket },
+        };
+        let (to_remote, response) =
+            session.begin_channel(class, &request).await.map_err(io::Error::other)?;
+        let from_remote = async {
+            let response = response.await;
+            if socket == MigrationSocket::Memory {
+                self.is_memory_open.send_replace(true);
+            }
+            match response {
+                Ok((CallResponse::Done, reader)) => Ok(reader),
+                Ok((response, _)) => Err(io::Error::other(format!("{response:?}"))),
+                Err(error) => Err(io::Error::other(error)),
+            }
+        };
+        if !socket.is_compressed() {
+            let (from_local, to_local) = local.into_split();
+            let inwards = async { self.carry_replies(from_remote.await?, to_local).await };
+            let ended =
+                tokio::try_join!(tunnel::forward_out(from_local, to_remote), inwards).map(drop);
+            self.is_control_lost.store(true, Ordering::Relaxed);
+            return ended;
+        }
+        let cache_writer = self
+            .pending_entry
+            .as_ref()
+            .filter(|_| socket.is_memory())
+            .map(PendingEntry::cache_writer);
+        let (consumed_tx, consumed) = watch::channel(0);
+        // Disk streams need no extra flow control, because NBD acknowledges each write.
+        let consumed = socket.is_memory().then_some(consumed);
+        let _flow_control = consumed.is_some().then(|| {
+            AbortOnDropHandle::new(tokio::spawn(self.clone().receive_consumed(socket, consumed_tx)))
+        });
+        tunnel::send(
+            local,
+            to_remote,
+            from_remote,
+            session,
+            StreamContext { known, cache_writer, consumed },
+        )
+        .await
+    }
+
+    /// Forwards the destination libvirt's replies, holding back the Prepare reply until the disk
+    /// stage.
+    async fn carry_replies(
+        &self,
+        mut remote: ChannelReader,
+        mut local: OwnedWriteHalf,
+    ) -> io::Result<()> {
+        let mut replies = PrepareDetector::default();
+        while let Some(chunk) = remote.chunk().await.map_err(io::Error::other)? {
+            if *self.stage.borrow() == TunnelStage::Negotiating && replies.push(&chunk) {
+                self.stage.send_replace(TunnelStage::Prepared);
+                reached(&self.stage, TunnelStage::Disks).await;
+            }
+            local.write_all(&chunk).await?;
+        }
+        local.shutdown().await
+    }
+
+    /// Receives the hashes of pages that the destination adds to its cache entry, if it has one.
+    async fn receive_extension(mut self) {
+        let known = self.known.wait_for(Option::is_some).await.map(|known| known.clone());
+        let Ok(Some(known)) = known else { return };
+        let request = CallRequest::CacheExtension { vm: self.vm, attempt: self.attempt };
+        if let Ok((CallResponse::Done, channel)) =
+            self.session.open_channel(TrafficClass::Migration, &request).await
+        {
+            let (channel, _) = channel.split();
+            extension::receive_hashes(channel, &known).await;
+        }
+    }
+
+    /// Receives the count of memory bytes that the destination's QEMU has consumed from `socket`.
+    async fn receive_consumed(self, socket: MigrationSocket, consumed_tx: watch::Sender<u64>) {
+        let Self { vm, attempt, .. } = self;
+        let request = match socket {
+            MigrationSocket::Multifd(number) => {
+                CallRequest::MultifdConsumed { vm, attempt, number }
+            }
+            _ => CallRequest::MemoryConsumed { vm, attempt },
+        };
+        if let Ok((CallResponse::Done, channel)) =
+            self.session.open_channel(TrafficClass::Command, &request).await
+        {
+            let (mut channel, _) = channel.split();
+            let mut number = BytesMut::new();
+            while let Ok(Some(chunk)) = channel.chunk().await {
+                number.extend_from_slice(&chunk);
+                while number.len() >= size_of::<u64>() {
+                    consumed_tx.send_replace(number.get_u64());
+                }
+            }
+        }
+        // Without further reports, disable flow control so that the stream cannot stall.
+        consumed_tx.send_replace(u64::MAX);
+    }
+}
+
+impl CacheOffer {
+    /// Requests the destination's cache signature, which it sends once prepared. `None` means that
+    /// all pages are sent.
+    pub(super) async fn request(session: &Session, vm: VmId, attempt: u32) -> Option<Self> {
+        let result = session
+            .call(TrafficClass::Migration, &CallRequest::MigrationCache { vm, attempt })
+            .await;
+        let (CallResponse::DeltaSignature { signature_len }, signature) = result.ok()? else {
+            return None;
+        };
+        let signature_len = usize::try_from(signature_len).ok()?;
+        (signature_len <= SIGNATURE_BYTES_MAX).then_some(Self { signature_len, signature })
+    }
+
+    async fn read(mut self, vm: VmId) -> Option<Arc<ChunkIndex>> {
+        let signature = self.signature.read_exactly(self.signature_len).await.ok()?;
+        let index = workers::apart(move || BaseSignature::decode(&signature).map(ChunkIndex::new))
+            .await
+            .ok()?;
+        match index {
+            Ok(index) => Some(Arc::new(index)),
+            Err(error) => {
+                tracing::warn!(%vm, %error, "cannot decode the destination's migration cache signature");
+                None
+            }
+        }
+    }
+}

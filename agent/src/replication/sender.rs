@@ -1,0 +1,371 @@
+//! Replicates the disks of this host's VMs, one VM at a time.
+//!
+//! The core's [`Schedule`] decides when. An aborted run leaves no files here, and the next run
+//! reuses the data that already reached the replica host.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_agent_core::replication::ReplicationSchedule;
+use novacron_daemon::{Clock, clock};
+use novacron_hde::delta::BaseSignature;
+use novacron_hde::limits::SIGNATURE_BYTES_MAX;
+use novacron_protocol::limits::REPLICA_ERROR_LEN_MAX;
+use novacron_protocol::storage::replica::ReplicaFile;
+use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{ByteCount, HostId, Timestamp, VmId};
+use novacron_transport::{Endpoint, Session, SessionError};
+use tokio::io::AsyncWriteExt as _;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::delta;
+use crate::hypervisor::workers;
+use crate::storage::copy::{DiskCopier, FileStamp, PointInTimeCopy};
+use crate::storage::images::blocking;
+
+/// A VM to replicate and its replica host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReplicationJob {
+    pub(crate) vm: Arc<DesiredVm>,
+    pub(crate) to: HostId,
+    pub(crate) address: SocketAddr,
+}
+
+/// All replication jobs of this host.
+pub(crate) type ReplicationJobs = BTreeMap<VmId, ReplicationJob>;
+
+/// The error of each VM whose last replication failed.
+pub(crate) type ReplicationErrors = BTreeMap<VmId, String>;
+
+#[derive(Debug)]
+pub(crate) struct Replicator {
+    copier: DiskCopier,
+    endpoint: Endpoint,
+    clock: Clock,
+    jobs_rx: watch::Receiver<ReplicationJobs>,
+    last_errors: watch::Sender<ReplicationErrors>,
+    /// The last replica of each VM sent by this process, used to skip VMs whose disks are
+    /// unchanged.
+    copied: BTreeMap<VmId, LastReplica>,
+}
+
+#[derive(Debug, Clone)]
+struct LastReplica {
+    to: HostId,
+    file_stamps: Vec<FileStamp>,
+    files: Vec<ReplicaFile>,
+}
+
+/// Failure of one replication run.
+#[derive(Debug, thiserror::Error)]
+enum ReplicationError {
+    /// Another operation on the VM took priority.
+    #[error("preempted by another operation")]
+    Preempted,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Delay before retrying the startup cleanup while the hypervisor is unreachable.
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Time allowed for the replica host to receive its desired set and scan its files.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Time allowed for the replica host to hash its copy: 1 TiB on slow disks.
+const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+/// Upper bound for sending one file. The session detects a stalled link much earlier.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// Buffer between the encoder thread and the network task.
+const PIPE_BYTES: usize = 1 << 20;
+
+impl Replicator {
+    pub(crate) fn new(
+        copier: DiskCopier,
+        endpoint: Endpoint,
+        clock: Clock,
+        jobs_rx: watch::Receiver<ReplicationJobs>,
+    ) -> Self {
+        let last_errors = watch::Sender::default();
+        Self { copier, endpoint, clock, jobs_rx, last_errors, copied: BTreeMap::new() }
+    }
+
+    pub(crate) fn last_errors(&self) -> watch::Receiver<ReplicationErrors> {
+        self.last_errors.subscribe()
+    }
+
+    /// Runs replication until the job channel closes.
+    pub(crate) async fn run(mut self) {
+        self.abort_stale_copies().await;
+        let mut schedule = ReplicationSchedule::default();
+        let mut replica_hosts: BTreeMap<VmId, HostId> = BTreeMap::new();
+        loop {
+            let (now, jobs) = (clock::since_boot(), self.jobs_rx.borrow_and_update().clone());
+            let wanted = jobs.iter().filter_map(|(vm, job)| Some((*vm, job.interval()?))).collect();
+            schedule.handle_wanted(now, &wanted);
+            replica_hosts.retain(|vm, _| jobs.contains_key(vm));
+            for (vm, job) in &jobs {
+                if replica_hosts.insert(*vm, job.to).is_some_and(|before| before != job.to) {
+                    schedule.schedule_now(now, *vm);
+                }
+            }
+            self.forget_others(&jobs);
+            let Some(job) = schedule.due(now).and_then(|vm| jobs.get(&vm)) else {
+                let due = schedule.poll_timeout().map(|at| at.saturating_sub(now));
+                tokio::select! {
+                    changed = self.jobs_rx.changed() => if changed.is_err() {
+                        return;
+                    },
+                    () = sleep(due.unwrap_or(Duration::MAX)), if due.is_some() => {}
+                }
+                continue;
+            };
+            let (vm, copied) = (job.vm.id, self.copy(job).await);
+            let now = clock::since_boot();
+            match copied {
+                Ok(age) => {
+                    schedule.handle_copied(now, vm, age);
+                    self.set_error(vm, None);
+                }
+                Err(failure) => {
+                    schedule.handle_failed(now, vm);
+                    tracing::info!(%vm, to = %job.to, %failure, "replication failed");
+                    if let ReplicationError::Failed(text) = failure {
+                        self.set_error(vm, Some(text));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Aborts copies left by a previous agent process, retrying until that succeeds.
+    async fn abort_stale_copies(&self) {
+        loop {
+            let copier = self.copier.clone();
+            match workers::apart(move || copier.abort_stale_copies()).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) | Err(error) => {
+                    tracing::debug!(%error, "cannot abort stale disk copies yet");
+                }
+            }
+            sleep(CLEANUP_RETRY_DELAY).await;
+        }
+    }
+
+    fn forget_others(&mut self, jobs: &ReplicationJobs) {
+        self.copied.retain(|vm, copied| jobs.get(vm).is_some_and(|job| job.to == copied.to));
+        self.last_errors.send_if_modified(|last_errors| {
+            let before = last_errors.len();
+            last_errors.retain(|vm, _| jobs.contains_key(vm));
+            last_errors.len() < before
+        });
+    }
+
+    fn set_error(&self, vm: VmId, error: Option<String>) {
+        self.last_errors.send_if_modified(|last_errors| match error {
+            None => last_errors.remove(&vm).is_some(),
+            Some(text) => {
+                let text = truncate_error(text);
+                last_errors.insert(vm, text.clone()) != Some(text)
+            }
+        });
+    }
+
+    /// Ensures that the replica host has a recent replica, and returns its age.
+    async fn copy(&mut self, job: &ReplicationJob) -> Result<Duration, ReplicationError> {
+        let cancellation = CancellationToken::new();
+        let _cancel_on_drop = cancellation.clone().drop_guard();
+        let mut jobs_rx = self.jobs_rx.clone();
+        let vm = job.vm.id;
+        let should_abort =
+            jobs_rx.wait_for(|jobs| jobs.get(&vm).is_none_or(|now| now.to != job.to));
+        tokio::select! {
+            copied = self.copy_until(job, &cancellation) => copied,
+            _ = should_abort => Err(ReplicationError::Preempted),
+        }
+    }
+
+    async fn copy_until(
+        &mut self,
+        job: &ReplicationJob,
+        cancellation: &CancellationToken,
+    ) -> Result<Duration, ReplicationError> {
+        let session = self.endpoint.connect_for_bulk(job.address, Some(Peer::Host(job.to))).await;
+        let session = session.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let vm = job.vm.id;
+        let interval = job.interval().unwrap_or_default();
+        let age = request_age(&session, vm).await?;
+        // A previous agent process, or the VM's previous host, sent a replica that is still recent.
+        if let Some(age) = age.filter(|age| *age < interval)
+            && !self.copied.contains_key(&vm)
+        {
+            return Ok(age);
+        }
+        if let Some(copied) = self.copied.get(&vm).cloned()
+            && self.file_stamps(job).await? == copied.file_stamps
+        {
+            self.copied.remove(&vm);
+            self.publish(&session, vm, self.clock.timestamp(), copied.files.clone()).await?;
+            self.copied.insert(vm, copied);
+            return Ok(Duration::ZERO);
+        }
+        let (copier, desired, clock) = (self.copier.clone(), Arc::clone(&job.vm), self.clock);
+        let token = cancellation.clone();
+        // Create the guard first, so that the files are removed even if this future is cancelled.
+        let _removal = CopyCleanup { copier: self.copier.clone(), vm };
+        let taken =
+            workers::apart(move || copier.take_replication_copy(&desired, clock, &token)).await;
+        let taken = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let point_in_time = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
+        let point_in_time = point_in_time.ok_or(ReplicationError::Preempted)?;
+        let PointInTimeCopy { at, files, file_stamps } = point_in_time;
+        let mut sent_bytes = 0;
+        for (file, path) in &files {
+            sent_bytes += send(&session, vm, file, path).await?;
+        }
+        let files: Vec<ReplicaFile> = files.into_iter().map(|(file, _)| file).collect();
+        self.publish(&session, vm, at, files.clone()).await?;
+        tracing::info!(%vm, to = %job.to, sent_bytes, "replicated VM disks");
+        self.copied.insert(vm, LastReplica { to: job.to, file_stamps, files });
+        Ok(Duration::from(self.clock.timestamp() - at))
+    }
+
+    async fn file_stamps(&self, job: &ReplicationJob) -> Result<Vec<FileStamp>, ReplicationError> {
+        let (copier, desired) = (self.copier.clone(), Arc::clone(&job.vm));
+        let file_stamps = blocking(move || copier.file_stamps(&desired)).await;
+        file_stamps.map_err(|error| ReplicationError::Failed(error.to_string()))
+    }
+
+    async fn publish(
+        &self,
+        session: &Session,
+        vm: VmId,
+        at: Timestamp,
+        files: Vec<ReplicaFile>,
+    ) -> Result<(), ReplicationError> {
+        let request = CallRequest::CommitReplica { vm, at, files };
+        let response = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
+        expect_done(response.map(|(response, _)| response))
+    }
+}
+
+impl ReplicationJob {
+    fn interval(&self) -> Option<Duration> {
+        self.vm.spec.replicate.map(|interval| interval.0.into())
+    }
+}
+
+/// Removes a VM's local point-in-time copy on drop.
+struct CopyCleanup {
+    copier: DiskCopier,
+    vm: VmId,
+}
+
+impl Drop for CopyCleanup {
+    fn drop(&mut self) {
+        let (copier, vm) = (self.copier.clone(), self.vm);
+        drop(spawn_blocking(move || copier.remove_replication_copy(vm)));
+    }
+}
+
+/// Returns the age of the replica host's current replica.
+async fn request_age(session: &Session, vm: VmId) -> Result<Option<Duration>, ReplicationError> {
+    let began = clock::since_boot();
+    loop {
+        match session.call(TrafficClass::Bulk, &CallRequest::Replica { vm }).await {
+            Ok((CallResponse::Replica { age }, _)) => return Ok(age.map(Duration::from)),
+            Ok((
+                CallResponse::Rejected(CallRejection::NotFound(_) | CallRejection::Unavailable(_)),
+                _,
+            )) if clock::since_boot().saturating_sub(began) < READY_TIMEOUT => {
+                sleep(READY_RETRY_DELAY).await;
+            }
+            response => return expect_done(response.map(|(response, _)| response)).map(|()| None),
+        }
+    }
+}
+
+/// Sends one file as a delta against the previous replica, and returns the bytes sent.
+async fn send(
+    session: &Session,
+    vm: VmId,
+    file: &ReplicaFile,
+    path: &Path,
+) -> Result<u64, ReplicationError> {
+    let io = |error: io::Error| ReplicationError::Failed(format!("cannot read the copy: {error}"));
+    let measured = path.to_owned();
+    let measured = spawn_blocking(move || delta::measure(&measured)).await;
+    let (len, digest) = measured.map_err(io::Error::other).and_then(|it| it).map_err(io)?;
+    let signature = request_signature(session, vm, file, len).await?;
+    let (body, mut pipe) = tokio::io::duplex(PIPE_BYTES);
+    let (path, runtime): (PathBuf, _) = (path.to_owned(), Handle::current());
+    let link = session.clone();
+    let coded = spawn_blocking(move || {
+        let measured_rate = || link.stats().path_bytes_per_s();
+        delta::encode(&path, signature, measured_rate, |bytes| {
+            runtime.block_on(pipe.write_all(&bytes))
+        })
+    });
+    let request = CallRequest::ReplicaFile { vm, file: file.clone(), len, digest };
+    let response =
+        session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
+    // If the call failed, the encoder ends with a broken pipe.
+    let coded = coded.await.map_err(io::Error::other).and_then(|it| it);
+    expect_done(response.map(|(response, _)| response))?;
+    coded.map_err(io)
+}
+
+async fn request_signature(
+    session: &Session,
+    vm: VmId,
+    file: &ReplicaFile,
+    len: ByteCount,
+) -> Result<BaseSignature, ReplicationError> {
+    let request = CallRequest::ReplicaBase { vm, file: file.clone(), len };
+    let lost = |error: SessionError| ReplicationError::Failed(error.to_string());
+    let result = session.call_within(TrafficClass::Bulk, &request, SIGNATURE_TIMEOUT).await;
+    let (response, mut body) = result.map_err(lost)?;
+    let len = match response {
+        CallResponse::DeltaSignature { signature_len } => {
+            usize::try_from(signature_len).unwrap_or(usize::MAX)
+        }
+        other => return Err(expect_done(Ok(other)).err().unwrap_or(ReplicationError::Preempted)),
+    };
+    if len > SIGNATURE_BYTES_MAX {
+        return Err(ReplicationError::Failed(
+            "the replica host's signature is too large".to_owned(),
+        ));
+    }
+    let signature = body.read_exactly(len).await.map_err(lost)?;
+    BaseSignature::decode(&signature).map_err(|error| ReplicationError::Failed(error.to_string()))
+}
+
+fn truncate_error(mut text: String) -> String {
+    let end = (0..=text.len().min(REPLICA_ERROR_LEN_MAX)).rev();
+    let end = end.into_iter().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    text.truncate(end);
+    text
+}
+
+fn expect_done(response: Result<CallResponse, SessionError>) -> Result<(), ReplicationError> {
+    match response {
+        Ok(CallResponse::Done) => Ok(()),
+        Ok(CallResponse::Rejected(rejection)) => {
+            Err(ReplicationError::Failed(rejection.to_string()))
+        }
+        Ok(_) => {
+            Err(ReplicationError::Failed("unexpected response from the replica host".to_owned()))
+        }
+        Err(error) => Err(ReplicationError::Failed(error.to_string())),
+    }
+}

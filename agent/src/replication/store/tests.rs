@@ -1,0 +1,261 @@
+//! Tests of receiving, committing, promoting and removing replicas.
+
+use novacron_hde::delta::BaseSignature;
+use novacron_protocol::storage::replica::DesiredReplica;
+use novacron_protocol::vm::DataDisk;
+use uuid::Uuid;
+
+use super::*;
+use crate::testing::{desired_vm, vm_files};
+
+/// The host that runs the VM.
+const HOST: HostId = HostId::from_uuid(Uuid::from_u128(1));
+
+/// A replica store fixture for a VM with two disks.
+struct StoreFixture {
+    dir: tempfile::TempDir,
+    vm: DesiredVm,
+    set: DesiredSet,
+}
+
+impl StoreFixture {
+    fn new() -> Self {
+        let mut vm = desired_vm(1);
+        vm.spec.disks = ["a", "b"].map(disk).to_vec();
+        let side = ReplicationSide::Receiver { from: None };
+        let replicas = vec![DesiredReplica { vm: vm.id, side }];
+        let set = DesiredSet { generation: Generation(1), replicas, ..DesiredSet::default() };
+        Self { dir: tempfile::tempdir().unwrap(), vm, set }
+    }
+
+    fn files(&self) -> VmFiles {
+        vm_files(self.dir.path())
+    }
+
+    /// Opens the store as a restarted agent would.
+    fn store(&self) -> ReplicaStore {
+        let store = ReplicaStore::open(self.files(), Clock::start());
+        store.state().wanted = BTreeMap::from([(self.vm.id, Some(HOST))]);
+        store
+    }
+
+    /// Returns the replica timestamp that the store reports.
+    fn timestamp(&self, store: &ReplicaStore) -> Option<Timestamp> {
+        *store.watch().borrow().get(&self.vm.id).expect("the manifest was loaded")
+    }
+
+    /// Promotes the replica to the VM's disks.
+    fn promote(&self, store: &ReplicaStore) -> Result<(), StorageError> {
+        let images = ImageStore::open(self.dir.path().join("images")).unwrap();
+        store.promote(&self.vm, &images)
+    }
+
+    fn disk(&self, name: &str) -> PathBuf {
+        self.dir.path().join("vms").join(self.vm.id.to_string()).join(format!("data-{name}.qcow2"))
+    }
+
+    /// Sends `content` as the disk `name`.
+    fn send(&self, store: &ReplicaStore, name: &str, content: &str) -> Result<(), StorageError> {
+        self.send_and(store, name, content, || {})
+    }
+
+    /// Sends `content` as disk `name`, calling `meanwhile` before the store decodes it.
+    fn send_and(
+        &self,
+        store: &ReplicaStore,
+        name: &str,
+        content: &str,
+        meanwhile: impl FnOnce(),
+    ) -> Result<(), StorageError> {
+        let file = self.dir.path().join("outgoing");
+        fs::write(&file, content).unwrap();
+        let (len, digest) = delta::measure(&file).unwrap();
+        let signature = store.sign((HOST, self.vm.id), &role(name), len)?;
+        let (bytes_tx, bytes_rx) = mpsc::channel(100);
+        delta::encode(
+            &file,
+            BaseSignature::decode(&signature).unwrap(),
+            || 1e8,
+            |bytes| bytes_tx.try_send(bytes).map_err(io::Error::other),
+        )
+        .unwrap();
+        drop(bytes_tx);
+        meanwhile();
+        store.write((HOST, self.vm.id), &role(name), (len, digest), bytes_rx)
+    }
+}
+
+fn disk(name: &str) -> DataDisk {
+    DataDisk {
+        name: name.parse().unwrap(),
+        size: ByteCount::mib(1),
+        bus: Default::default(),
+        cache: Default::default(),
+        pool: None,
+        volume: None,
+    }
+}
+
+fn role(name: &str) -> ReplicaFile {
+    ReplicaFile { role: ReplicaFileRole::Data(name.parse().unwrap()), pool: None }
+}
+
+#[test]
+fn replica_is_replaced_atomically_across_restarts() {
+    let fixture = StoreFixture::new();
+    let (vm, both) = (fixture.vm.id, [role("a"), role("b")]);
+    let mut store = fixture.store();
+    for (name, content) in [("a", "first"), ("b", "first")] {
+        fixture.send(&store, name, content).unwrap();
+    }
+    assert_eq!(fixture.timestamp(&store), None, "the replica is not committed yet");
+    store.publish(vm, Timestamp(1), &both).unwrap();
+    fixture.send(&store, "a", "second").unwrap();
+    // Restart the agent. A file that the next transfer omits must keep its committed content.
+    store = fixture.store();
+    assert_eq!(fixture.timestamp(&store), Some(Timestamp(1)));
+    store.begin(vm).unwrap();
+    fixture.send(&store, "b", "third").unwrap();
+    store.publish(vm, Timestamp(3), &both).unwrap();
+    assert_eq!(fixture.timestamp(&store), Some(Timestamp(3)));
+    assert!(store.publish(vm, Timestamp(4), &[role("c")]).is_err(), "this disk was never sent");
+    let many: Vec<_> = (0..=REPLICA_FILES_MAX).map(|n| role(&format!("d{n}"))).collect();
+    let refused = store.publish(vm, Timestamp(4), &many).unwrap_err().to_string();
+    assert_eq!(refused, "invalid list of replica files");
+    let left = fs::read_dir(&fixture.files().replica_dirs(vm)[0]).unwrap().count();
+    assert_eq!(left, 3, "two files and a manifest");
+    fixture.promote(&store).unwrap();
+    let content = ["a", "b"].map(|name| fs::read_to_string(fixture.disk(name)).unwrap());
+    assert_eq!(content, ["first", "third"]);
+}
+
+#[test]
+fn replica_is_not_reported_until_mounted() {
+    let fixture = StoreFixture::new();
+    let (dir, away) = (fixture.dir.path().join("vms"), fixture.dir.path().join("away"));
+    let store = || {
+        let store = ReplicaStore::open(fixture.files(), Clock::start());
+        store.state().wanted = BTreeMap::from([(fixture.vm.id, Some(HOST))]);
+        store.load_pending();
+        store
+    };
+    let before = store();
+    assert_eq!(fixture.timestamp(&before), None);
+    fixture.send(&before, "a", "copied").unwrap();
+    before.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    fs::rename(&dir, &away).unwrap();
+    let after = store();
+    assert_eq!(after.watch().borrow().len(), 0);
+    assert!(matches!(after.begin(fixture.vm.id), Err(StorageError::Unavailable(_))));
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&away, &dir).unwrap();
+    after.load_pending();
+    assert_eq!(fixture.timestamp(&after), Some(Timestamp(1)));
+}
+
+#[test]
+fn replica_with_missing_file_must_be_resent() {
+    let fixture = StoreFixture::new();
+    let (store, vm, both) = (fixture.store(), fixture.vm.id, [role("a"), role("b")]);
+    for name in ["a", "b"] {
+        fixture.send(&store, name, "copied").unwrap();
+    }
+    store.publish(vm, Timestamp(1), &both).unwrap();
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: Some(_) })));
+    fs::remove_file(fixture.files().replica_dirs(vm)[0].join(numbered(1, &role("b")))).unwrap();
+    let refused = store.publish(vm, Timestamp(2), &both).unwrap_err().to_string();
+    assert!(refused.ends_with("is missing"), "{refused}");
+    assert!(matches!(store.begin(vm), Ok(CallResponse::Replica { age: None })));
+    fixture.send(&store, "b", "copied").unwrap();
+    store.publish(vm, Timestamp(3), &both).unwrap();
+}
+
+#[test]
+fn replica_from_the_future_has_no_age() {
+    let manifest =
+        ReplicaManifest { at: Timestamp(1), received_at: Timestamp(5), files: Vec::new() };
+    assert_eq!(manifest.age(Timestamp(4)), None);
+    assert_eq!(manifest.age(Timestamp(7)), Some(Millis(2)));
+}
+
+#[test]
+fn transfer_is_cancelled_when_source_host_is_lost() {
+    let fixture = StoreFixture::new();
+    let (store, vm) = (fixture.store(), fixture.vm.id);
+    fixture.send(&store, "a", "copied").unwrap();
+    store.publish(vm, Timestamp(1), &[role("a")]).unwrap();
+    let lose = || store.state().wanted.clear();
+    let written = fixture.send_and(&store, "a", "newer", lose).unwrap_err().to_string();
+    let signed = store.sign((HOST, vm), &role("a"), ByteCount(6)).unwrap_err().to_string();
+    for error in [written, signed] {
+        assert!(error.ends_with("the transfer was cancelled"), "{error}");
+    }
+}
+
+#[test]
+fn replica_is_promoted_once() {
+    let fixture = StoreFixture::new();
+    let store = fixture.store();
+    assert!(fixture.promote(&store).is_err(), "the VM must not start with empty disks");
+    for name in ["a", "b"] {
+        fixture.send(&store, name, "copied").unwrap();
+    }
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a"), role("b")]).unwrap();
+    // Simulate a crash after the first disk was promoted.
+    fs::create_dir_all(fixture.disk("a").parent().unwrap()).unwrap();
+    let from = fixture.files().replica_dirs(fixture.vm.id)[0].join(numbered(1, &role("a")));
+    fs::rename(from, fixture.disk("a")).unwrap();
+    let store = fixture.store();
+    assert_eq!(fixture.timestamp(&store), None, "a partly promoted replica is not reported");
+    fixture.promote(&store).unwrap();
+    assert_eq!(fs::read_to_string(fixture.disk("b")).unwrap(), "copied");
+    fs::write(fixture.disk("b"), "written by its guest").unwrap();
+    for store in [store, fixture.store()] {
+        fixture.promote(&store).unwrap();
+        assert_eq!(fs::read_to_string(fixture.disk("b")).unwrap(), "written by its guest");
+    }
+}
+
+#[test]
+fn promotion_never_overwrites_a_file() {
+    let fixture = StoreFixture::new();
+    let store = fixture.store();
+    fixture.send(&store, "a", "copied").unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    fs::create_dir_all(fixture.disk("a").parent().unwrap()).unwrap();
+    fs::write(fixture.disk("a"), "existing").unwrap();
+    let refused = fixture.promote(&store).unwrap_err().to_string();
+    assert!(refused.contains("a file already exists"), "{refused}");
+    assert_eq!(fs::read_to_string(fixture.disk("a")).unwrap(), "existing");
+}
+
+#[test]
+fn only_unneeded_replicas_are_removed() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _inside = runtime.enter();
+    let mut fixture = StoreFixture::new();
+    let store = fixture.store();
+    fixture.send(&store, "a", "copied").unwrap();
+    store.publish(fixture.vm.id, Timestamp(1), &[role("a")]).unwrap();
+    let has = |store: &ReplicaStore| {
+        store.clear();
+        // Wait for the background cleanup that the desired set started.
+        while !store.state().busy.is_empty() {
+            std::thread::yield_now();
+        }
+        store.watch().borrow().values().flatten().count()
+    };
+    store.handle_desired(&fixture.set);
+    assert_eq!(has(&store), 1);
+    store.handle_desired(&DesiredSet::default());
+    assert_eq!(has(&store), 1, "a host without a desired set keeps its replicas");
+    fixture.set.replicas.clear();
+    fixture.vm.origin = DiskOrigin::Replica;
+    fixture.set.vms = vec![fixture.vm.clone()];
+    store.handle_desired(&fixture.set);
+    assert_eq!(has(&store), 1, "the replica awaits promotion");
+    fixture.set.vms.clear();
+    store.handle_desired(&fixture.set);
+    assert_eq!(has(&store), 0);
+    assert!(fixture.files().replicated().is_empty());
+}

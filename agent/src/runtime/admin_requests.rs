@@ -1,0 +1,182 @@
+//! Handles requests from the admin socket.
+
+use novacron_agent_core::HostReconciler;
+use novacron_protocol::VmId;
+use novacron_protocol::api::local::{LocalRequest, LocalResponse, LocalVm};
+use novacron_protocol::vm::{StopMode, TargetState, VmState};
+use tokio::sync::oneshot;
+
+use super::calls::HypervisorCalls;
+use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::storage::layout::VmFiles;
+
+/// Responds to `request`, applying a local override if it changes a VM's target state.
+pub(super) fn handle(
+    core: &mut HostReconciler,
+    files: &VmFiles,
+    calls: &HypervisorCalls,
+    now: std::time::Duration,
+    request: LocalRequest,
+    response_tx: oneshot::Sender<LocalResponse>,
+) {
+    let response = match request {
+        LocalRequest::List => LocalResponse::Vms(vms(core).collect()),
+        LocalRequest::Start { vm } => {
+            apply_override(core, now, &vm, TargetState::Running, StopMode::Graceful)
+        }
+        LocalRequest::Stop { vm, how } => match how.stop_mode() {
+            Ok(mode) => apply_override(core, now, &vm, TargetState::Stopped, mode),
+            Err(message) => LocalResponse::Rejected(message),
+        },
+        LocalRequest::Pause { vm } => {
+            apply_override(core, now, &vm, TargetState::Paused, StopMode::Graceful)
+        }
+        LocalRequest::Resume { vm } => match find(core, &vm) {
+            Some(vm) if vm.state != VmState::Paused => refuse(&vm),
+            // The hypervisor paused the guest on its own, so no override is needed.
+            Some(vm) if vm.target == TargetState::Running => {
+                return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
+                    hypervisor.resume(vm)
+                });
+            }
+            _ => apply_override(core, now, &vm, TargetState::Running, StopMode::Graceful),
+        },
+        LocalRequest::Reset { vm } => match find(core, &vm) {
+            Some(vm) if !matches!(vm.state, VmState::Running | VmState::Paused) => refuse(&vm),
+            Some(vm) => {
+                return call_hypervisor(core, calls, vm, response_tx, |hypervisor, vm| {
+                    hypervisor.reset(vm)
+                });
+            }
+            None => unknown(&vm),
+        },
+        LocalRequest::Console { vm, bytes_max } => match find(core, &vm) {
+            Some(vm) => return tail(files.clone(), vm.id, bytes_max, response_tx),
+            None => unknown(&vm),
+        },
+    };
+    // The client may have disconnected.
+    let _ = response_tx.send(response);
+}
+
+fn apply_override(
+    core: &mut HostReconciler,
+    now: std::time::Duration,
+    text: &str,
+    target: TargetState,
+    mode: StopMode,
+) -> LocalResponse {
+    let Some(mut vm) = find(core, text) else { return unknown(text) };
+    match core.handle_override(now, vm.id, target, mode) {
+        Ok(()) => {
+            tracing::info!(vm = %vm.id, %target, "applied local override");
+            (vm.target, vm.overridden) = (target, true);
+            LocalResponse::Vms(vec![vm])
+        }
+        Err(rejection) => LocalResponse::Rejected(rejection.to_string()),
+    }
+}
+
+/// Makes a hypervisor call, such as a reset, that does not change the VM's target state.
+fn call_hypervisor(
+    core: &HostReconciler,
+    calls: &HypervisorCalls,
+    vm: LocalVm,
+    response_tx: oneshot::Sender<LocalResponse>,
+    call: fn(&dyn Hypervisor, VmId) -> Result<(), HypervisorError>,
+) {
+    let id = vm.id;
+    if let Some(text) = direct_call_blocker(core, &vm) {
+        let _ = response_tx.send(LocalResponse::Rejected(text));
+        return;
+    }
+    calls.call_then(
+        move |hypervisor| call(hypervisor, id),
+        move |done| {
+            let refused = |error: HypervisorError| LocalResponse::Rejected(error.to_string());
+            let _ = response_tx.send(done.map_or_else(refused, |()| LocalResponse::Vms(vec![vm])));
+        },
+    );
+}
+
+/// Returns the reason why `vm` cannot be reset or resumed directly right now.
+fn direct_call_blocker(core: &HostReconciler, vm: &LocalVm) -> Option<String> {
+    let (name, target) = (&vm.name, vm.target);
+    // During a migration the other host may be running this guest.
+    if !core.vms().any(|(it, _)| it.id == vm.id && it.migration_role.is_resident()) {
+        return Some(format!("{name} is migrating between hosts; retry afterwards"));
+    }
+    let is_settled = core.is_settled(vm.id);
+    (!is_settled).then(|| format!("{name} is changing to {target}; retry afterwards"))
+}
+
+fn refuse(vm: &LocalVm) -> LocalResponse {
+    LocalResponse::Rejected(format!("{} is {}", vm.name, vm.state))
+}
+
+fn tail(files: VmFiles, vm: VmId, bytes_max: u32, response_tx: oneshot::Sender<LocalResponse>) {
+    tokio::task::spawn_blocking(move || {
+        let response = match files.console_tail(vm, bytes_max) {
+            Ok(bytes) => LocalResponse::Console(String::from_utf8_lossy(&bytes).into_owned()),
+            Err(error) => LocalResponse::Rejected(format!("cannot read console log: {error}")),
+        };
+        let _ = response_tx.send(response);
+    });
+}
+
+fn vms(core: &HostReconciler) -> impl Iterator<Item = LocalVm> {
+    core.observed().map(|(vm, seen)| LocalVm {
+        id: vm.id,
+        name: vm.name.clone(),
+        state: seen.state,
+        target: vm.target,
+        overridden: core.local_override(vm.id).is_some(),
+        reason: seen.reason,
+    })
+}
+
+fn find(core: &HostReconciler, text: &str) -> Option<LocalVm> {
+    vms(core).find(|vm| vm.name.as_str() == text || vm.id.to_string() == text)
+}
+
+fn unknown(text: &str) -> LocalResponse {
+    LocalResponse::Rejected(format!("this host has no VM {text:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use novacron_agent_core::{DomainInfo, DomainState, JournalState};
+    use novacron_protocol::migration::MigrationRole;
+    use novacron_protocol::vm::DesiredSet;
+    use novacron_protocol::{Generation, HostId};
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::testing::desired_vm;
+
+    #[test]
+    fn incoming_vm_cannot_be_resumed_locally() {
+        let from = HostId::from_uuid(Uuid::from_u128(2));
+        for (motion, is_away) in [
+            (MigrationRole::Resident, false),
+            (MigrationRole::Destination { attempt: 1, from }, true),
+        ] {
+            let mut vm = desired_vm(1);
+            (vm.migration_role, vm.target) = (motion, TargetState::Paused);
+            let domain = DomainInfo::new(vm.id, DomainState::Paused);
+            let desired =
+                DesiredSet { generation: Generation(1), vms: vec![vm], ..DesiredSet::default() };
+            let mut core = HostReconciler::new(
+                Duration::ZERO,
+                JournalState { desired, ..JournalState::default() },
+            );
+            core.handle_observed(Duration::ZERO, &[domain]);
+            let vm = find(&core, "vm1").unwrap();
+            let why = direct_call_blocker(&core, &vm);
+            let is_refused = why.as_ref().is_some_and(|why| why.contains("between hosts"));
+            assert_eq!(is_refused, is_away, "{why:?}");
+        }
+    }
+}

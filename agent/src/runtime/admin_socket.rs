@@ -1,0 +1,77 @@
+//! The admin socket: a root-only Unix socket for managing this host's VMs while the control plane
+//! is unreachable.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use novacron_protocol::api::local::{LocalRequest, LocalResponse};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::runtime::LoopInput;
+
+/// File name of the admin socket in the agent's data directory.
+pub const SOCKET: &str = "local.sock";
+/// Maximum request size. Typical requests have 100 bytes; longer ones are truncated and fail to
+/// parse.
+const REQUEST_BYTES_MAX: u64 = 4 << 10;
+/// Time limit per request, so that an idle client cannot block later ones.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Binds the admin socket in `data_dir`, replacing a stale one.
+///
+/// # Errors
+/// If the socket cannot be bound or restricted to its owner.
+pub fn listen(data_dir: &Path) -> io::Result<UnixListener> {
+    let path = data_dir.join(SOCKET);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Serves admin requests one at a time, forever.
+pub(crate) async fn serve(listener: UnixListener, inputs_tx: mpsc::Sender<LoopInput>) {
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            // Accept fails when file descriptors run out, so back off and retry.
+            tokio::time::sleep(REQUEST_TIMEOUT).await;
+            continue;
+        };
+        if let Ok(Err(error)) =
+            timeout(REQUEST_TIMEOUT, handle_connection(stream, &inputs_tx)).await
+        {
+            tracing::debug!(%error, "admin socket request failed");
+        }
+    }
+}
+
+async fn handle_connection(
+    stream: UnixStream,
+    inputs_tx: &mpsc::Sender<LoopInput>,
+) -> io::Result<()> {
+    let mut reader = BufReader::new(stream).take(REQUEST_BYTES_MAX);
+    let mut line = String::new();
+    reader.read_line(&mut line).await?;
+    let response = match serde_json::from_str::<LocalRequest>(&line) {
+        Ok(request) => {
+            let (response_tx, response_rx) = oneshot::channel();
+            let stopping = || io::Error::other("the agent is stopping");
+            let input = LoopInput::Local { request, response_tx };
+            inputs_tx.send(input).await.map_err(|_| stopping())?;
+            response_rx.await.map_err(|_| stopping())?
+        }
+        Err(error) => LocalResponse::Rejected(format!("invalid request: {error}")),
+    };
+    let mut text = serde_json::to_vec(&response).map_err(io::Error::other)?;
+    text.push(b'\n');
+    reader.into_inner().write_all(&text).await
+}

@@ -1,0 +1,117 @@
+//! Detects domain changes made outside NovaCron. The agent records a digest whenever it changes a
+//! domain, and compares against it later.
+
+use std::collections::BTreeSet;
+
+use novacron_protocol::VmId;
+
+use crate::hypervisor::{DefinitionDigest, Hypervisor, HypervisorError};
+use crate::storage::layout::VmFiles;
+
+/// VMs waiting for a drift check.
+#[derive(Debug, Default)]
+pub(super) struct DriftCheckQueue {
+    wanted: BTreeSet<VmId>,
+    /// The last VM selected by the round robin.
+    last: Option<VmId>,
+}
+
+/// Drift checks per domain poll, which covers a thousand VMs in about an hour.
+const CHECKS_PER_POLL: usize = 4;
+
+impl DriftCheckQueue {
+    /// Queues a VM for which the hypervisor reported a change.
+    pub(super) fn push(&mut self, vm: VmId) {
+        self.wanted.insert(vm);
+    }
+
+    /// Queues the next few of the sorted `vms` in round-robin order, because libvirt does not
+    /// report every change.
+    pub(super) fn handle_poll(&mut self, vms: &[VmId]) {
+        let next = vms.partition_point(|vm| Some(*vm) <= self.last);
+        let batch = vms[next..].iter().chain(&vms[..next]).take(CHECKS_PER_POLL);
+        for vm in batch {
+            self.wanted.insert(*vm);
+            self.last = Some(*vm);
+        }
+    }
+
+    pub(super) fn take(&mut self) -> BTreeSet<VmId> {
+        std::mem::take(&mut self.wanted)
+    }
+}
+
+/// Whether a guest has applied the agent's changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LiveState {
+    /// All changes are applied, or will be at the next start.
+    Settled,
+    /// The guest may still release a disk or vCPU, which must not count as drift.
+    Lagging,
+}
+
+/// Records the domain's current definition as the baseline. If that fails, the agent's own changes
+/// are later reported as drift.
+pub(super) fn record(vms: &VmFiles, hypervisor: &dyn Hypervisor, vm: VmId, guest: LiveState) {
+    let recorded = hypervisor.definition(vm).and_then(|defined| {
+        let definition = match guest {
+            LiveState::Settled => {
+                let live = hypervisor.live_definition(vm)?;
+                digest(&defined, Some(live.as_ref().unwrap_or(&defined)))?
+            }
+            LiveState::Lagging => digest(&defined, None)?,
+        };
+        vms.record_definition(vm, &definition).map_err(|error| refused(&error))
+    });
+    if let Err(error) = recorded {
+        tracing::warn!(%vm, %error, "cannot record domain definition");
+    }
+}
+
+/// Returns the tags of the parts that differ from the baseline. A domain without a baseline, as
+/// after a migration, gets its current definition as one.
+pub(super) fn changes(
+    vms: &VmFiles,
+    hypervisor: &dyn Hypervisor,
+    vm: VmId,
+) -> Result<Vec<String>, HypervisorError> {
+    let now = digest(&hypervisor.definition(vm)?, hypervisor.live_definition(vm)?.as_deref())?;
+    let Some(recorded) = vms.recorded_definition(vm).map_err(|error| refused(&error))? else {
+        vms.record_definition(vm, &now).map_err(|error| refused(&error))?;
+        return Ok(Vec::new());
+    };
+    Ok(now.changes_since(&recorded).into_iter().map(str::to_owned).collect())
+}
+
+fn digest(defined: &str, guest: Option<&str>) -> Result<DefinitionDigest, HypervisorError> {
+    let definition = DefinitionDigest::of(defined).and_then(|definition| match guest {
+        Some(xml) => definition.with_guest(xml),
+        None => Ok(definition),
+    });
+    definition.map_err(|error| refused(&error))
+}
+
+fn refused(error: &dyn std::error::Error) -> HypervisorError {
+    HypervisorError::Refused(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::vm_id;
+
+    #[test]
+    fn vms_are_checked_round_robin_and_on_change() {
+        let mut queue = DriftCheckQueue::default();
+        queue.handle_poll(&[]);
+        assert_eq!(queue.take(), BTreeSet::new());
+        let mut poll = |vms: u64, also: Option<u64>| {
+            queue.handle_poll(&(1..=vms).map(vm_id).collect::<Vec<_>>());
+            also.into_iter().for_each(|vm| queue.push(vm_id(vm)));
+            queue.take().into_iter().collect::<Vec<_>>()
+        };
+        assert_eq!(poll(6, None), [1, 2, 3, 4].map(vm_id));
+        assert_eq!(poll(6, Some(3)), [1, 2, 3, 5, 6].map(vm_id));
+        assert_eq!(poll(2, None), [1, 2].map(vm_id), "the round robin wraps after VMs are removed");
+    }
+}

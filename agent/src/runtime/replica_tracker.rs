@@ -1,0 +1,98 @@
+//! Connects replication to the event loop: derives jobs from the desired set and collects replica
+//! status for the leader.
+
+use novacron_agent_core::HostReconciler;
+use novacron_agent_core::vm::transition::VmPhase;
+use novacron_protocol::Generation;
+use novacron_protocol::storage::replica::{DesiredReplica, ObservedReplica, ReplicationSide};
+use novacron_protocol::vm::{DiskOrigin, TargetState};
+use tokio::sync::watch;
+
+use crate::replication::{
+    ReplicaStore, ReplicaTimes, ReplicationErrors, ReplicationJob, ReplicationJobs, observed,
+};
+
+/// The event loop's handle to the replicator and the replica store.
+pub(super) struct ReplicationTracker {
+    replica_store: ReplicaStore,
+    jobs_tx: watch::Sender<ReplicationJobs>,
+    replicas_rx: watch::Receiver<ReplicaTimes>,
+    errors_rx: watch::Receiver<ReplicationErrors>,
+    /// The reconciler's report version at the last sync.
+    version: Option<u64>,
+    generation: Option<Generation>,
+    observed: Vec<ObservedReplica>,
+}
+
+impl ReplicationTracker {
+    pub(super) fn new(
+        replica_store: ReplicaStore,
+        jobs_tx: watch::Sender<ReplicationJobs>,
+        errors_rx: watch::Receiver<ReplicationErrors>,
+    ) -> Self {
+        let replicas_rx = replica_store.watch();
+        let (version, generation) = (None, None);
+        Self {
+            replica_store,
+            jobs_tx,
+            replicas_rx,
+            errors_rx,
+            version,
+            generation,
+            observed: Vec::new(),
+        }
+    }
+
+    /// Propagates changes of the desired set and returns the replica status to report.
+    pub(super) fn sync(&mut self, core: &HostReconciler) -> &[ObservedReplica] {
+        let desired = core.desired();
+        let is_new = self.generation != Some(desired.generation);
+        if is_new {
+            self.generation = Some(desired.generation);
+            self.replica_store.handle_desired(desired);
+        }
+        if self.version != Some(core.report_version()) {
+            self.version = Some(core.report_version());
+            let jobs = desired.replicas.iter().filter_map(|replica| job(core, replica));
+            let jobs: ReplicationJobs = jobs.map(|job| (job.vm.id, job)).collect();
+            self.jobs_tx.send_if_modified(|before| {
+                let differs = *before != jobs;
+                *before = jobs;
+                differs
+            });
+        }
+        let has_changed = |changed: Result<bool, _>| changed.unwrap_or(false);
+        if is_new
+            || has_changed(self.replicas_rx.has_changed())
+            || has_changed(self.errors_rx.has_changed())
+        {
+            let (stored, last_errors) =
+                (self.replicas_rx.borrow_and_update(), self.errors_rx.borrow_and_update());
+            self.observed = observed(&desired.replicas, &stored, &last_errors);
+        }
+        &self.observed
+    }
+
+    /// Completes when the replica status changes.
+    pub(super) async fn changed(&self) {
+        let (mut replicas_rx, mut errors_rx) = (self.replicas_rx.clone(), self.errors_rx.clone());
+        tokio::select! {
+            Ok(()) = replicas_rx.changed() => {}
+            Ok(()) = errors_rx.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+/// Returns the replication job for `replica` if its VM is on this host and its disks are ready.
+fn job(core: &HostReconciler, replica: &DesiredReplica) -> Option<ReplicationJob> {
+    let ReplicationSide::Sender { to, address } = replica.side else { return None };
+    let (vm, state) = core.vm(replica.vm)?;
+    let has_disks = !matches!(
+        state,
+        VmPhase::Absent | VmPhase::Preparing | VmPhase::Prepared | VmPhase::Removed
+    );
+    let owns_disks = vm.origin == DiskOrigin::Image && vm.migration_role.is_resident();
+    let is_wanted = has_disks && owns_disks && vm.target != TargetState::Absent;
+    is_wanted.then(|| ReplicationJob { vm: vm.clone(), to, address })
+}

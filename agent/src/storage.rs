@@ -1,0 +1,9 @@
+//! Local storage: pools, VM files, volumes, the image cache and disk copies.
+
+pub mod capacity;
+pub mod cloud_init;
+pub(crate) mod copy;
+pub mod images;
+pub mod layout;
+pub mod pools;
+pub mod volumes;

@@ -1,0 +1,79 @@
+//! Builds a VM's cloud-init NoCloud seed.
+//!
+//! The seed is a small ISO image labeled `cidata`. Its instance id depends on the content, so
+//! cloud-init applies a changed seed at the next boot.
+
+mod iso9660;
+
+use novacron_protocol::Digest;
+use novacron_protocol::vm::{CloudInit, DesiredVm};
+
+/// Whether `vm` needs a seed. A directly booted kernel without cloud-init settings does not.
+pub fn is_needed(vm: &DesiredVm) -> bool {
+    vm.boot.disk().is_some() || vm.spec.cloud_init != CloudInit::default()
+}
+
+/// Returns the seed image of `vm`, if it needs one.
+pub fn seed_image(vm: &DesiredVm) -> Option<Vec<u8>> {
+    if !is_needed(vm) {
+        return None;
+    }
+    let cloud_init = &vm.spec.cloud_init;
+    let hostname = cloud_init.hostname.as_ref().unwrap_or(&vm.name);
+    let keys: Vec<String> = cloud_init.ssh_keys.iter().map(|key| quoted(key)).collect();
+    let user_data = cloud_init.user_data.as_deref().unwrap_or("#cloud-config\n");
+    let network_config = cloud_init.network_config.as_deref();
+    let settings =
+        [hostname.as_str(), &keys.join("\n"), user_data, network_config.unwrap_or_default()];
+    let version = Digest::of(settings.join("\0").as_bytes()).to_string();
+    // JSON is valid YAML.
+    let meta_data = format!(
+        "{{\"instance-id\": \"{}-{}\", \"local-hostname\": \"{hostname}\", \"public-keys\": [{}]}}\n",
+        vm.id,
+        &version[..8],
+        keys.join(", ")
+    );
+    let mut files = vec![("meta-data", meta_data.as_bytes()), ("user-data", user_data.as_bytes())];
+    if let Some(text) = network_config {
+        files.insert(1, ("network-config", text.as_bytes()));
+    }
+    Some(iso9660::image("cidata", &files))
+}
+
+/// Quotes `text`, which has no control characters, as a JSON string (RFC 8259 section 7).
+fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::desired_vm;
+
+    fn text_of(image: &[u8]) -> String {
+        String::from_utf8_lossy(image).into_owned()
+    }
+
+    #[test]
+    fn seed_contains_hostname_keys_and_configuration() {
+        let mut vm = desired_vm(1);
+        assert_eq!(seed_image(&vm), None, "a bare kernel needs no seed");
+        vm.spec.cloud_init.ssh_keys = vec!["ssh-ed25519 AAAA \"ann\" \\".to_owned()];
+        let first = seed_image(&vm).unwrap();
+        let text = text_of(&first);
+        assert!(text.contains(r#""local-hostname": "vm1""#));
+        assert!(text.contains(r#""public-keys": ["ssh-ed25519 AAAA \"ann\" \\"]"#));
+        assert!(text.contains("#cloud-config\n"));
+        vm.revision = vm.revision.next();
+        assert_eq!(
+            seed_image(&vm).as_ref(),
+            Some(&first),
+            "unchanged settings keep the instance id"
+        );
+        vm.spec.cloud_init.network_config = Some("version: 2\n".to_owned());
+        let second = text_of(&seed_image(&vm).unwrap());
+        assert!(second.contains("version: 2\n"));
+        let instance = |text: &str| text[text.find("instance-id").unwrap()..][..60].to_owned();
+        assert_ne!(instance(&text), instance(&second), "changed settings need a new instance id");
+    }
+}

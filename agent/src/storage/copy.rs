@@ -1,0 +1,491 @@
+//! Point-in-time copies of VM disks, for cloning and replication.
+//!
+//! A copy has the same backing image as its source. A running guest keeps running, so the copy is
+//! crash-consistent. The disks of a stopped VM are read as files, and the VM is not started until
+//! the copy ends.
+
+mod claims;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use novacron_agent_core::TaskOutcome;
+use novacron_daemon::Clock;
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::{ByteCount, Timestamp, VmId};
+use tokio_util::sync::CancellationToken;
+
+use crate::disk::qemu_img;
+use crate::hypervisor::workers;
+use crate::hypervisor::{Hypervisor, HypervisorError};
+use crate::storage::images::{ImageStore, StorageError};
+use crate::storage::layout::{DiskCopy, VmFiles, file_name};
+use claims::{DiskClaim, DiskClaims};
+
+/// Copies disks on this host.
+#[derive(Debug, Clone)]
+pub(crate) struct DiskCopier {
+    pub(crate) hypervisor: Arc<dyn Hypervisor>,
+    pub(crate) vms: VmFiles,
+    pub(crate) images: Arc<ImageStore>,
+    claims: DiskClaims,
+}
+
+/// A point-in-time copy of a VM's disks, stored in separate files.
+#[derive(Debug)]
+pub(crate) struct PointInTimeCopy {
+    pub(crate) at: Timestamp,
+    pub(crate) files: Vec<(ReplicaFile, PathBuf)>,
+    /// Stamps of the source disks, taken before the copy started.
+    pub(crate) file_stamps: Vec<FileStamp>,
+}
+
+/// Modification time and size of a file, used to detect changes without reading it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FileStamp {
+    file: ReplicaFile,
+    written_at: SystemTime,
+    len: ByteCount,
+}
+
+/// Unit of `st_blocks`; see stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
+/// Status message of a VM whose start is delayed by a clone.
+const CLONE_IN_PROGRESS: &str = "VM is being cloned and will start when the clone completes";
+
+impl DiskCopier {
+    pub(crate) fn new(
+        hypervisor: &Arc<dyn Hypervisor>,
+        vms: VmFiles,
+        images: Arc<ImageStore>,
+    ) -> Self {
+        Self { hypervisor: Arc::clone(hypervisor), vms, images, claims: DiskClaims::default() }
+    }
+
+    /// Claims the VM's disks for a start. Fails with `Busy` while they are being cloned.
+    pub(crate) fn hold_to_start(&self, vm: VmId) -> Result<DiskClaim, HypervisorError> {
+        match self.claims.is_cloned(vm) {
+            true => Err(HypervisorError::Busy(CLONE_IN_PROGRESS.to_owned())),
+            false => Ok(self.hold(vm)),
+        }
+    }
+
+    /// Cancels any replication copy of `vm` and blocks new ones until the claim is dropped.
+    pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
+        self.claims.hold(vm)
+    }
+
+    /// Copies the disks of `vm` for replication. Returns `None` if another operation needs the VM.
+    /// The files remain until [`Self::remove_replication_copy`].
+    pub(crate) fn take_replication_copy(
+        &self,
+        vm: &DesiredVm,
+        clock: Clock,
+        cancellation: &CancellationToken,
+    ) -> Result<Option<PointInTimeCopy>, StorageError> {
+        let Some(_claim) = self.claims.copy(vm.id, cancellation) else { return Ok(None) };
+        // The destination files must be empty.
+        self.vms.remove_outgoing(vm.id).map_err(|error| disk(&error))?;
+        let point_in_time = self.copy_to_outgoing(vm, clock, cancellation);
+        if cancellation.is_cancelled() || point_in_time.is_err() {
+            let _ = self.vms.remove_outgoing(vm.id);
+        }
+        if cancellation.is_cancelled() { Ok(None) } else { point_in_time.map(Some) }
+    }
+
+    fn copy_to_outgoing(
+        &self,
+        vm: &DesiredVm,
+        clock: Clock,
+        cancellation: &CancellationToken,
+    ) -> Result<PointInTimeCopy, StorageError> {
+        let file_stamps = self.file_stamps(vm)?;
+        let (mut files, copies): (Vec<_>, Vec<_>) = self
+            .vms
+            .outgoing(vm, &self.images)?
+            .into_iter()
+            .map(|(file, copy)| ((file, copy.to.clone()), copy))
+            .unzip();
+        check_free_space(&copies, free_in)?;
+        let at = self.fill(&copies, vm.id, clock, &|| cancellation.is_cancelled())?;
+        if let Some(nvram) = self.vms.nvram(vm.id).map_err(|error| disk(&error))? {
+            let role = ReplicaFileRole::Nvram;
+            let dir = files.first().and_then(|(_, path)| path.parent());
+            let path = dir.unwrap_or(Path::new("/")).join(file_name(&role));
+            fs::write(&path, nvram).map_err(|error| disk(&error))?;
+            files.push((ReplicaFile { role, pool: None }, path));
+        }
+        Ok(PointInTimeCopy { at, files, file_stamps })
+    }
+
+    /// Returns the current stamps of the VM's files. Replacing a file with an older one also
+    /// changes its stamp.
+    pub(crate) fn file_stamps(&self, vm: &DesiredVm) -> Result<Vec<FileStamp>, StorageError> {
+        let files = self.vms.copied_files(vm)?.into_iter().filter(|(_, path)| path.exists());
+        let stamp = |(file, path): (ReplicaFile, PathBuf)| {
+            let metadata = fs::metadata(path)?;
+            Ok(FileStamp { file, written_at: metadata.modified()?, len: ByteCount(metadata.len()) })
+        };
+        let file_stamps: io::Result<Vec<FileStamp>> = files.map(stamp).collect();
+        match file_stamps.map_err(|error| disk(&error))? {
+            file_stamps if file_stamps.is_empty() => {
+                Err(StorageError::Unavailable("the VM has no disks yet".to_owned()))
+            }
+            file_stamps => Ok(file_stamps),
+        }
+    }
+
+    /// Removes the replication copy of `vm`, unless the next copy has already started.
+    pub(crate) fn remove_replication_copy(&self, vm: VmId) {
+        if let Some(_claim) = self.claims.between_copies(vm) {
+            let removed = self.vms.remove_outgoing(vm);
+            let _ = removed
+                .inspect_err(|error| tracing::warn!(%vm, %error, "cannot remove replication copy"));
+        }
+    }
+
+    /// Aborts replication copies left by a previous agent process, whose mirror jobs may still be
+    /// running.
+    pub(crate) fn abort_stale_copies(&self) -> Result<(), HypervisorError> {
+        for vm in self.vms.left_outgoing() {
+            let _claim = self.hold(vm);
+            self.hypervisor.copy_disks(vm, &[], &|| false)?;
+            let removed = self.vms.remove_outgoing(vm);
+            removed.map_err(|error| HypervisorError::Refused(error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    /// Clones the disks of `source` for `vm`, unless `vm` already has disks.
+    pub(crate) async fn copy(
+        &self,
+        vm: &DesiredVm,
+        source: VmId,
+        cancellation: &CancellationToken,
+    ) -> Result<TaskOutcome, StorageError> {
+        let (copier, vm, cancellation) = (self.clone(), vm.clone(), cancellation.clone());
+        let copied = workers::apart(move || copier.clone_disks(&vm, source, &cancellation)).await;
+        copied.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
+    }
+
+    /// Aborts an unfinished clone into `vm`, which is about to be removed.
+    pub(crate) fn abort_clone(&self, vm: VmId) {
+        if let Some(source) = self.vms.copied_from(vm)
+            && !self.claims.is_cloned(source)
+        {
+            // A failure is harmless: the leftover mirror job only delays a migration of the source.
+            let _ = self.hypervisor.copy_disks(source, &[], &|| false);
+        }
+    }
+
+    fn clone_disks(
+        &self,
+        vm: &DesiredVm,
+        source: VmId,
+        cancellation: &CancellationToken,
+    ) -> Result<TaskOutcome, StorageError> {
+        let Some(claim) = self.claims.clone_from(source) else {
+            return Err(StorageError::Unavailable(
+                "another clone of the source VM is in progress".to_owned(),
+            ));
+        };
+        let copied = self.clone_claimed(vm, source, cancellation);
+        drop(claim);
+        if cancellation.is_cancelled() { Ok(TaskOutcome::Abandoned) } else { copied }
+    }
+
+    fn clone_claimed(
+        &self,
+        vm: &DesiredVm,
+        source: VmId,
+        cancellation: &CancellationToken,
+    ) -> Result<TaskOutcome, StorageError> {
+        if self.vms.copied_from(vm.id).is_some() {
+            self.discard_partial_clone(vm.id, source)?;
+        }
+        let copies = self.vms.copies(vm, source, &self.images)?;
+        if copies.is_empty() {
+            return Ok(TaskOutcome::Done);
+        }
+        check_free_space(&copies, free_in)?;
+        self.vms.mark_copying(vm.id, source).map_err(|error| disk(&error))?;
+        let filled = self.fill(&copies, source, Clock::start(), &|| cancellation.is_cancelled());
+        let filled =
+            filled.and_then(|_| sync(&copies)).and_then(|()| self.copy_nvram(source, vm.id));
+        let whole = filled.and_then(|()| self.vms.mark_copied(vm.id).map_err(|error| disk(&error)));
+        if whole.is_err() {
+            // The likely cause is a full disk, so free the space of the partial copy.
+            let _ = self.discard_partial_clone(vm.id, source);
+        }
+        whole.map(|()| TaskOutcome::Done)
+    }
+
+    /// Discards a partial clone. The in-progress marker is removed last, so the cleanup is retried
+    /// while the source may still be paused.
+    fn discard_partial_clone(&self, vm: VmId, source: VmId) -> Result<(), StorageError> {
+        let ended = self.hypervisor.copy_disks(source, &[], &|| false);
+        ended.map_err(|error| StorageError::Unavailable(error.to_string()))?;
+        self.vms.remove(vm)
+    }
+
+    /// Fills `copies` from the disks of `source` and returns the time at which they are consistent.
+    fn fill(
+        &self,
+        copies: &[DiskCopy],
+        source: VmId,
+        clock: Clock,
+        should_abort: &dyn Fn() -> bool,
+    ) -> Result<Timestamp, StorageError> {
+        for copy in copies {
+            self.vms.make_empty(copy)?;
+        }
+        let closed =
+            self.hypervisor.copy_disks(source, copies, should_abort).map_err(
+                |error| match error {
+                    HypervisorError::Refused(text) => StorageError::Refused(text),
+                    error => StorageError::Unavailable(error.to_string()),
+                },
+            )?;
+        let at = clock.timestamp();
+        for copy in closed {
+            qemu_img::copy(&copy.from, &copy.to, copy.base.as_ref(), should_abort)?;
+        }
+        Ok(at)
+    }
+
+    /// Copies the UEFI variables, which hold the boot entries.
+    fn copy_nvram(&self, source: VmId, vm: VmId) -> Result<(), StorageError> {
+        match self.vms.nvram(source) {
+            Ok(Some(nvram)) => self.vms.save_nvram(vm, &nvram),
+            other => other.map(drop),
+        }
+        .map_err(|error| disk(&error))
+    }
+}
+
+fn sync(copies: &[DiskCopy]) -> Result<(), StorageError> {
+    let sync = |copy: &DiskCopy| File::open(&copy.to)?.sync_all();
+    copies.iter().try_for_each(sync).map_err(|error| disk(&error))
+}
+
+/// Returns the free bytes of the file system that holds `dir`.
+pub(crate) fn free_in(dir: &Path) -> io::Result<u64> {
+    let found = rustix::fs::statvfs(dir)?;
+    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Rejects copies that do not fit, before they fill the file system and stall other guests.
+fn check_free_space(
+    copies: &[DiskCopy],
+    free_in: impl Fn(&Path) -> io::Result<u64>,
+) -> Result<(), StorageError> {
+    let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
+    for copy in copies {
+        let taken = fs::metadata(&copy.from).map_err(|error| disk(&error))?.blocks();
+        let pool = copy.to.parent().and_then(Path::parent).unwrap_or(Path::new("/"));
+        *wanted.entry(pool).or_default() += taken * STAT_BLOCK_BYTES;
+    }
+    for (pool, wanted) in wanted {
+        let free = ByteCount(free_in(pool).map_err(|error| disk(&error))?);
+        let wanted = ByteCount(wanted);
+        if wanted > free {
+            let text = format!(
+                "not enough disk space: the copy needs {wanted}, but {} has {free} left",
+                pool.display()
+            );
+            return Err(StorageError::Refused(text));
+        }
+    }
+    Ok(())
+}
+
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot copy the disks: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::time::Duration;
+
+    use novacron_protocol::vm::DataDisk;
+
+    use super::*;
+    use crate::hypervisor::testing::recorded;
+    use crate::hypervisor::{Acceleration, Libvirt};
+    use crate::testing::{desired_vm, vm_files};
+
+    /// Two VMs with one data disk each. Only the first disk exists: 1 MiB filled with `7`.
+    struct CopyFixture {
+        copier: DiskCopier,
+        vms: [DesiredVm; 2],
+        dir: tempfile::TempDir,
+    }
+
+    impl CopyFixture {
+        /// Returns `None` if `qemu-img` is not installed.
+        fn new() -> Option<Self> {
+            Command::new("qemu-img").arg("--version").output().ok()?;
+            let dir = tempfile::tempdir().unwrap();
+            let node = dir.path().join("node.xml");
+            fs::write(&node, "<node/>").unwrap();
+            let uri = format!("test://{}", node.display());
+            let libvirt = Libvirt::new(&uri, Acceleration::Auto, recorded().0);
+            let hypervisor: Arc<dyn Hypervisor> = Arc::new(libvirt);
+            let files = vm_files(dir.path());
+            let images = Arc::new(ImageStore::open(dir.path().join("images")).unwrap());
+            let data = DataDisk {
+                name: "data".parse().unwrap(),
+                size: ByteCount::mib(1),
+                bus: Default::default(),
+                cache: Default::default(),
+                pool: None,
+                volume: None,
+            };
+            let vms = [1, 2].map(|id| {
+                let mut vm = desired_vm(id);
+                vm.spec.disks = vec![data.clone()];
+                vm
+            });
+            let disks = Self { copier: DiskCopier::new(&hypervisor, files, images), vms, dir };
+            let raw = disks.dir.path().join("raw");
+            fs::write(&raw, vec![7; 1 << 20]).unwrap();
+            fs::create_dir(disks.disk(0).parent().unwrap()).unwrap();
+            disks.convert(&raw, "qcow2", &disks.disk(0));
+            Some(disks)
+        }
+
+        fn disk(&self, at: usize) -> std::path::PathBuf {
+            let vm = self.vms[at].id.to_string();
+            self.dir.path().join("vms").join(vm).join("data-data.qcow2")
+        }
+
+        fn convert(&self, from: &Path, format: &str, to: &Path) {
+            let mut command = Command::new("qemu-img");
+            assert!(
+                command
+                    .args(["convert", "-O", format])
+                    .args([from, to])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        }
+
+        /// Returns the guest-visible content of the second VM's disk.
+        fn content(&self) -> Vec<u8> {
+            let raw = self.dir.path().join("read");
+            self.convert(&self.disk(1), "raw", &raw);
+            fs::read(raw).unwrap()
+        }
+
+        fn copy(&self) -> Result<TaskOutcome, StorageError> {
+            let [source, vm] = &self.vms;
+            self.copier.clone_disks(vm, source.id, &CancellationToken::new())
+        }
+    }
+
+    #[test]
+    fn clone_is_complete_and_never_overwrites_a_disk() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let files = &disks.copier.vms;
+        files.save_nvram(disks.vms[0].id, b"boot from its disk").unwrap();
+        assert_eq!(disks.copy(), Ok(TaskOutcome::Done));
+        assert_eq!(disks.content(), vec![7; 1 << 20]);
+        assert_eq!(files.nvram(disks.vms[1].id).unwrap().unwrap(), b"boot from its disk");
+        let later = disks.dir.path().join("later");
+        fs::write(&later, vec![8; 1 << 20]).unwrap();
+        disks.convert(&later, "qcow2", &disks.disk(1));
+        assert_eq!(disks.copy(), Ok(TaskOutcome::Done));
+        assert_eq!(disks.content(), vec![8; 1 << 20], "the guest's writes were lost");
+    }
+
+    #[test]
+    fn interrupted_clone_restarts() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let [source, vm] = &disks.vms;
+        disks.copier.vms.mark_copying(vm.id, source.id).unwrap();
+        fs::write(disks.disk(1), "half a disk").unwrap();
+        assert_eq!(disks.copy(), Ok(TaskOutcome::Done));
+        assert_eq!(disks.content(), vec![7; 1 << 20]);
+        assert_eq!(disks.copier.vms.copied_from(vm.id), None);
+    }
+
+    #[test]
+    fn failed_clone_cleans_up_and_reports_the_cause() {
+        let Some(disks) = CopyFixture::new() else { return };
+        fs::write(disks.disk(0), vec![0; 1 << 20]).unwrap();
+        let failed = disks.copy();
+        assert!(matches!(&failed, Err(StorageError::Refused(_))), "{failed:?}");
+        assert!(!disks.disk(1).parent().unwrap().exists());
+        fs::remove_dir_all(disks.disk(0).parent().unwrap()).unwrap();
+        let text = disks.copy().unwrap_err().to_string();
+        assert!(text.contains("no longer on this host"), "{text}");
+    }
+
+    #[test]
+    fn a_copy_waits_for_a_disk_that_its_source_does_not_have_yet() {
+        let Some(disks) = CopyFixture::new() else { return };
+        fs::remove_file(disks.disk(0)).unwrap();
+        assert!(matches!(disks.copy(), Err(StorageError::Unavailable(_))));
+        assert!(!disks.disk(1).exists(), "an empty disk would be mistaken for a finished clone");
+    }
+
+    #[test]
+    fn a_disk_that_does_not_fit_is_refused_before_it_fills_the_file_system() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let [source, vm] = &disks.vms;
+        let copies = disks.copier.vms.copies(vm, source.id, &disks.copier.images).unwrap();
+        assert_eq!(check_free_space(&copies, |_| Ok(8 << 20)), Ok(()));
+        let text = check_free_space(&copies, |_| Ok(4096)).unwrap_err().to_string();
+        assert!(text.contains("has 4 KiB left") || text.contains("has 4.0 KiB left"), "{text}");
+    }
+
+    #[test]
+    fn replication_copy_is_removed_while_vm_is_held() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let (copier, vm) = (&disks.copier, &disks.vms[0]);
+        let point_in_time =
+            copier.take_replication_copy(vm, Clock::start(), &CancellationToken::new());
+        assert_eq!(point_in_time.unwrap().unwrap().files.len(), 1);
+        let _migration = copier.hold(vm.id);
+        copier.remove_replication_copy(vm.id);
+        assert_eq!(copier.vms.left_outgoing(), []);
+    }
+
+    #[test]
+    fn replaced_disk_is_detected_even_if_older() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let mut vm = disks.vms[0].clone();
+        let mut second = vm.spec.disks[0].clone();
+        second.name = "second".parse().unwrap();
+        vm.spec.disks.push(second);
+        let path = disks.disk(0).with_file_name("data-second.qcow2");
+        let put = |written_at| {
+            fs::write(&path, "a disk").unwrap();
+            File::options().write(true).open(&path).unwrap().set_modified(written_at).unwrap();
+            disks.copier.file_stamps(&vm).unwrap()
+        };
+        let since_1970 = |days: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(days * 86_400);
+        let before = put(since_1970(2));
+        assert_eq!(disks.copier.file_stamps(&vm).unwrap(), before);
+        assert_ne!(put(since_1970(1)), before);
+    }
+
+    #[test]
+    fn start_waits_for_clone() {
+        let Some(disks) = CopyFixture::new() else { return };
+        let [source, _] = &disks.vms;
+        disks.copier.hold_to_start(source.id).unwrap();
+        let _claim = disks.copier.claims.clone_from(source.id).unwrap();
+        let refused = disks.copier.hold_to_start(source.id);
+        assert!(matches!(refused, Err(HypervisorError::Busy(_))));
+        assert!(matches!(disks.copy(), Err(StorageError::Unavailable(_))), "one copy at a time");
+    }
+}

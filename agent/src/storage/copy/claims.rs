@@ -1,0 +1,164 @@
+//! Per-VM locks on disks. A replication copy is cancelled by any other operation on the VM. A clone
+//! is not, so conflicting operations wait for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use novacron_protocol::VmId;
+use tokio_util::sync::CancellationToken;
+
+/// The disk claims of all VMs on this host.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DiskClaims(Arc<SharedClaims>);
+
+#[derive(Debug, Default)]
+struct SharedClaims {
+    claims: Mutex<ClaimTable>,
+    released: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct ClaimTable {
+    /// VMs that are being cloned.
+    cloned: BTreeSet<VmId>,
+    /// VMs with a replication copy in progress, and the token that cancels it.
+    copied: BTreeMap<VmId, CancellationToken>,
+    /// Number of other operations in progress per VM.
+    held: BTreeMap<VmId, u32>,
+}
+
+/// A claim on one VM's disks, released on drop.
+#[derive(Debug)]
+pub(crate) struct DiskClaim {
+    claims: DiskClaims,
+    vm: VmId,
+    kind: ClaimKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ClaimKind {
+    Clone,
+    Copy,
+    Hold,
+}
+
+/// Time allowed for a cancelled copy to end. libvirt detaches a mirror within 10 s or not at all.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl DiskClaims {
+    /// Whether `vm` is being cloned.
+    pub(crate) fn is_cloned(&self, vm: VmId) -> bool {
+        self.all().cloned.contains(&vm)
+    }
+
+    /// Claims `vm` as the source of a clone, after cancelling any replication copy. Returns `None`
+    /// if it is already being cloned.
+    pub(crate) fn clone_from(&self, vm: VmId) -> Option<DiskClaim> {
+        if !self.all().cloned.insert(vm) {
+            return None;
+        }
+        self.end_copy(vm);
+        Some(self.claim(vm, ClaimKind::Clone))
+    }
+
+    /// Claims `vm` for a replication copy that `cancellation` can cancel. Returns `None` if its
+    /// disks are already claimed.
+    pub(crate) fn copy(&self, vm: VmId, cancellation: &CancellationToken) -> Option<DiskClaim> {
+        let mut all = self.all();
+        if all.cloned.contains(&vm) || all.held.contains_key(&vm) || all.copied.contains_key(&vm) {
+            return None;
+        }
+        all.copied.insert(vm, cancellation.clone());
+        Some(self.claim(vm, ClaimKind::Copy))
+    }
+
+    /// Blocks new replication copies of `vm` so that old copy files can be removed. Returns `None`
+    /// if a copy is in progress; other claims do not conflict.
+    pub(crate) fn between_copies(&self, vm: VmId) -> Option<DiskClaim> {
+        let mut all = self.all();
+        if all.copied.contains_key(&vm) {
+            return None;
+        }
+        all.copied.insert(vm, CancellationToken::new());
+        Some(self.claim(vm, ClaimKind::Copy))
+    }
+
+    /// Claims `vm` for an operation that excludes replication copies. Cancels a running copy and
+    /// waits for it to end.
+    pub(crate) fn hold(&self, vm: VmId) -> DiskClaim {
+        *self.all().held.entry(vm).or_default() += 1;
+        self.end_copy(vm);
+        self.claim(vm, ClaimKind::Hold)
+    }
+
+    fn claim(&self, vm: VmId, kind: ClaimKind) -> DiskClaim {
+        DiskClaim { claims: self.clone(), vm, kind }
+    }
+
+    fn end_copy(&self, vm: VmId) {
+        let all = self.all();
+        let Some(cancellation) = all.copied.get(&vm) else { return };
+        cancellation.cancel();
+        let is_copied = |all: &mut ClaimTable| all.copied.contains_key(&vm);
+        drop(self.0.released.wait_timeout_while(all, CANCEL_TIMEOUT, is_copied));
+    }
+
+    fn all(&self) -> MutexGuard<'_, ClaimTable> {
+        self.0.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for DiskClaim {
+    fn drop(&mut self) {
+        let mut all = self.claims.all();
+        match self.kind {
+            ClaimKind::Clone => drop(all.cloned.remove(&self.vm)),
+            ClaimKind::Copy => drop(all.copied.remove(&self.vm)),
+            ClaimKind::Hold => {
+                let left = all.held.get(&self.vm).map_or(0, |count| count - 1);
+                match left {
+                    0 => drop(all.held.remove(&self.vm)),
+                    _ => drop(all.held.insert(self.vm, left)),
+                }
+            }
+        }
+        self.claims.0.released.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::vm_id;
+
+    #[test]
+    fn replication_copy_yields_to_every_other_claim() {
+        let (claims, vm) = (DiskClaims::default(), vm_id(1));
+        for disturb in [DiskClaims::hold as fn(&DiskClaims, VmId) -> DiskClaim, |claims, vm| {
+            claims.clone_from(vm).unwrap()
+        }] {
+            let cancellation = CancellationToken::new();
+            let copy = claims.copy(vm, &cancellation).unwrap();
+            assert!(claims.copy(vm, &cancellation).is_none(), "one copy at a time");
+            let copying = std::thread::spawn(move || {
+                while !cancellation.is_cancelled() {
+                    std::thread::yield_now();
+                }
+                drop(copy);
+            });
+            let disturbance = disturb(&claims, vm);
+            assert!(claims.copy(vm, &CancellationToken::new()).is_none());
+            copying.join().unwrap();
+            drop(disturbance);
+        }
+        let (first, second) = (claims.hold(vm), claims.hold(vm));
+        drop(first);
+        assert!(
+            claims.copy(vm, &CancellationToken::new()).is_none(),
+            "the second claim is still held"
+        );
+        drop(second);
+        assert!(claims.copy(vm, &CancellationToken::new()).is_some());
+    }
+}

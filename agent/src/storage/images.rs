@@ -1,0 +1,377 @@
+//! This host's image cache. Files are fetched in chunks from the control plane and stored by
+//! digest.
+//!
+//! `<dir>/<digest>` is a complete, verified and immutable file. `<dir>/partial/<digest>` is a
+//! download in progress; an interrupted one resumes after its last valid chunk. VMs that need the
+//! same file share one download. If a similar image is cached, only the differences are fetched.
+//! Every received blob is bounded in decompressed size and verified against its digest.
+
+mod delta_base;
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use novacron_protocol::limits::{BLOB_BYTES_MAX, CHUNK_BYTES};
+use novacron_protocol::storage::image::{
+    FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
+};
+use novacron_protocol::vm::DesiredVm;
+use novacron_protocol::{Digest, ImageId};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::spawn_blocking;
+
+use crate::files;
+use delta_base::DeltaBase;
+
+/// A source of image blobs, normally the control-plane members.
+pub trait BlobSource: Send + Sync {
+    /// Fetches the zstd-compressed blob whose content has `digest`, accepting at most `max` bytes.
+    ///
+    /// # Errors
+    /// If no member can provide the blob.
+    fn fetch(
+        &self,
+        digest: Digest,
+        max: usize,
+    ) -> impl Future<Output = Result<Bytes, StorageError>> + Send;
+
+    /// Fetches a chunk, using the similar local data in `base` for delta compression.
+    ///
+    /// # Errors
+    /// If no member can provide the chunk.
+    fn fetch_delta(
+        &self,
+        chunk: ImageChunk,
+        base: Bytes,
+    ) -> impl Future<Output = Result<FetchedChunk, StorageError>> + Send {
+        drop(base);
+        async move { self.fetch(chunk.digest, stored_max(chunk)).await.map(FetchedChunk::Stored) }
+    }
+}
+
+/// A fetched image chunk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FetchedChunk {
+    /// Compressed bytes, not yet verified.
+    Stored(Bytes),
+    /// Decompressed content, verified against the digest.
+    Content(Vec<u8>),
+}
+
+/// Returns the maximum compressed size of `chunk`, in bytes.
+pub fn stored_max(chunk: ImageChunk) -> usize {
+    chunk.len as usize + STORED_SLACK_BYTES
+}
+
+/// Failure of an operation on an image or disk.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StorageError {
+    /// A temporary failure; retry later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The image or disk is invalid, or local I/O failed.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The images of this host.
+#[derive(Debug)]
+pub struct ImageStore {
+    dir: PathBuf,
+    /// Per-file locks of the downloads in progress.
+    download_lock: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// Number of chunks requested concurrently; enough to saturate 100 MB/s at 40 ms RTT.
+const CHUNKS_AHEAD: usize = 4;
+/// Generous allowance for zstd's overhead: a header, and 3 bytes per 128 KiB of incompressible
+/// data.
+const STORED_SLACK_BYTES: usize = 64 << 10;
+/// Largest window a blob's decoder may ask for, as a power of two: 16 MiB, twice what zstd's
+/// highest ordinary level uses.
+const WINDOW_LOG_MAX: u32 = 24;
+const PARTIAL: &str = "partial";
+
+impl ImageStore {
+    /// Opens the image cache in `dir`.
+    ///
+    /// # Errors
+    /// If the directory cannot be created.
+    pub fn open(dir: PathBuf) -> io::Result<Self> {
+        fs::create_dir_all(dir.join(PARTIAL))?;
+        Ok(Self { dir, download_lock: Mutex::default() })
+    }
+
+    /// Returns the cache directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the path of the file with `digest`, which exists after [`Self::ensure`] succeeds.
+    pub fn path(&self, digest: Digest) -> PathBuf {
+        self.dir.join(digest.to_string())
+    }
+
+    /// Downloads any missing files of the boot image and ISO of `vm`. Cancel safe.
+    ///
+    /// # Errors
+    /// See [`Self::ensure`].
+    pub async fn ensure_all(
+        &self,
+        vm: &DesiredVm,
+        source: &impl BlobSource,
+    ) -> Result<(), StorageError> {
+        for boot in [Some(&vm.boot), vm.iso.as_ref()].into_iter().flatten() {
+            self.ensure(boot, source).await?;
+        }
+        Ok(())
+    }
+
+    /// Downloads any missing files of `boot`. Cancel safe.
+    ///
+    /// # Errors
+    /// [`StorageError::Unavailable`] if a blob is missing or corrupt; [`StorageError::Refused`] if
+    /// the image is invalid or cannot be written.
+    pub async fn ensure(
+        &self,
+        boot: &ImageBoot,
+        source: &impl BlobSource,
+    ) -> Result<(), StorageError> {
+        let mut manifest = None;
+        for file in &boot.files {
+            let download_guard = self.download_lock(file.digest).lock_owned().await;
+            if self.has(file)? {
+                continue;
+            }
+            if manifest.is_none() {
+                manifest = Some(fetch_manifest(boot.image, source).await?);
+            }
+            let manifest = manifest.as_ref().expect("fetched just before");
+            let wanted = manifest.files.iter().find(|candidate| candidate.file == *file);
+            let wanted = wanted.ok_or_else(|| {
+                StorageError::Refused(format!("image {} has no file {}", boot.image, file.digest))
+            })?;
+            self.download(wanted, source, download_guard).await?;
+        }
+        self.forget_idle();
+        Ok(())
+    }
+
+    /// Deletes all cached files that are not in `in_use`, and returns their number.
+    ///
+    /// # Errors
+    /// If the cache cannot be listed or a file cannot be removed.
+    pub fn collect(&self, in_use: &[Digest]) -> io::Result<usize> {
+        let mut removed = 0;
+        for dir in [&self.dir, &self.dir.join(PARTIAL)] {
+            for entry in fs::read_dir(dir)? {
+                let entry = entry?;
+                let digest = entry.file_name().to_str().and_then(|name| name.parse().ok());
+                if digest.is_some_and(|digest: Digest| !in_use.contains(&digest)) {
+                    fs::remove_file(entry.path())?;
+                    removed += 1;
+                }
+            }
+        }
+        Ok(removed)
+    }
+
+    fn download_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(download_lock.entry(digest).or_default())
+    }
+
+    fn forget_idle(&self) {
+        let mut download_lock = self.download_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        download_lock.retain(|_, download_guard| Arc::strong_count(download_guard) > 1);
+    }
+
+    fn has(&self, file: &ImageFile) -> Result<bool, StorageError> {
+        match fs::metadata(self.path(file.digest)) {
+            Ok(found) => Ok(found.len() == file.size.0),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(disk(&error)),
+        }
+    }
+
+    async fn download(
+        &self,
+        wanted: &ManifestFile,
+        source: &impl BlobSource,
+        download_guard: OwnedMutexGuard<()>,
+    ) -> Result<(), StorageError> {
+        let partial = self.dir.join(PARTIAL).join(wanted.file.digest.to_string());
+        let chunks = wanted.chunks.clone();
+        let mut in_progress =
+            blocking(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
+        let (dir, like) = (self.dir.clone(), wanted.clone());
+        let delta_base =
+            blocking(move || DeltaBase::closest(&dir, &like).map_err(|error| disk(&error))).await?;
+        let rest = wanted.chunks.iter().copied().enumerate().skip(in_progress.chunks_done);
+        let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
+            let delta_base = delta_base.clone();
+            async move { (chunk, fetch_chunk(index, chunk, delta_base, source).await) }
+        });
+        let mut fetched = futures_util::stream::iter(fetches).buffered(CHUNKS_AHEAD);
+        while let Some((chunk, blob)) = fetched.next().await {
+            let blob = blob?;
+            in_progress = blocking(move || in_progress.append(chunk, blob)).await?;
+        }
+        let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
+        blocking(move || in_progress.finish(&file, &path)).await
+    }
+}
+
+/// An image file that is being downloaded.
+struct PartialDownload {
+    path: PathBuf,
+    file: File,
+    chunks_done: usize,
+    hasher: blake3::Hasher,
+    /// Keeps the file locked until pending writes finish, even if the download was cancelled.
+    _download_guard: OwnedMutexGuard<()>,
+}
+
+impl PartialDownload {
+    /// Opens the partial file at `path` and truncates it after its last valid chunk.
+    fn open(
+        path: &Path,
+        chunks: &[ImageChunk],
+        download_guard: OwnedMutexGuard<()>,
+    ) -> Result<Self, StorageError> {
+        let open = File::options().read(true).write(true).create(true).truncate(false).open(path);
+        let mut file = open.map_err(|error| disk(&error))?;
+        let mut hasher = blake3::Hasher::new();
+        let mut content = Vec::new();
+        let mut chunks_done = 0;
+        let mut good_bytes = 0;
+        for chunk in chunks {
+            content.clear();
+            let read = (&mut file).take(u64::from(chunk.len)).read_to_end(&mut content);
+            read.map_err(|error| disk(&error))?;
+            if content.len() != chunk.len as usize || Digest::of(&content) != chunk.digest {
+                break;
+            }
+            hasher.update(&content);
+            chunks_done += 1;
+            good_bytes += u64::from(chunk.len);
+        }
+        file.set_len(good_bytes).map_err(|error| disk(&error))?;
+        file.seek(SeekFrom::Start(good_bytes)).map_err(|error| disk(&error))?;
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            chunks_done,
+            hasher,
+            _download_guard: download_guard,
+        })
+    }
+
+    fn append(mut self, chunk: ImageChunk, blob: FetchedChunk) -> Result<Self, StorageError> {
+        let content = match blob {
+            FetchedChunk::Stored(stored) => decompress(chunk.digest, &stored, chunk.len as usize)?,
+            FetchedChunk::Content(content) => content,
+        };
+        if content.len() != chunk.len as usize {
+            return Err(damaged(chunk.digest));
+        }
+        self.hasher.update(&content);
+        let zeros = content.iter().all(|byte| *byte == 0);
+        let written = if zeros {
+            // Leave a hole, which reads as zeros and uses no disk space.
+            self.file.seek(SeekFrom::Current(i64::from(chunk.len))).map(drop)
+        } else {
+            self.file.write_all(&content)
+        };
+        written.map_err(|error| disk(&error))?;
+        Ok(self)
+    }
+
+    /// Verifies the digest of the whole file and renames it to `path`.
+    fn finish(self, file: &ImageFile, path: &Path) -> Result<(), StorageError> {
+        let found = Digest(*self.hasher.finalize().as_bytes());
+        if found != file.digest {
+            // Every chunk was valid, so the manifest is inconsistent and a retry cannot help.
+            let _ = fs::remove_file(&self.path);
+            let text = format!("the manifest's chunks do not match file digest {}", file.digest);
+            return Err(StorageError::Refused(text));
+        }
+        self.file.set_len(file.size.0).map_err(|error| disk(&error))?;
+        if file.role == FileRole::Qcow2Disk {
+            crate::disk::qemu_img::check_base(&self.path)?;
+        }
+        self.file.sync_all().map_err(|error| disk(&error))?;
+        files::publish(&self.path, path, files::Fsync::Yes).map_err(|error| disk(&error))
+    }
+}
+
+/// Returns a chunk from the local delta base if it is identical there, else fetches it from
+/// `source`.
+async fn fetch_chunk(
+    index: usize,
+    chunk: ImageChunk,
+    delta_base: Option<DeltaBase>,
+    source: &impl BlobSource,
+) -> Result<FetchedChunk, StorageError> {
+    let base = match delta_base {
+        Some(delta_base) => blocking(move || Ok(delta_base.chunk(index, chunk))).await?,
+        None => Bytes::new(),
+    };
+    if base.len() == chunk.len as usize {
+        let copy = base.clone();
+        if blocking(move || Ok(Digest::of(&copy))).await? == chunk.digest {
+            return Ok(FetchedChunk::Content(base.into()));
+        }
+    }
+    source.fetch_delta(chunk, base).await
+}
+
+async fn fetch_manifest(
+    image: ImageId,
+    source: &impl BlobSource,
+) -> Result<ImageManifest, StorageError> {
+    let stored = source.fetch(image.0, BLOB_BYTES_MAX).await?;
+    blocking(move || {
+        let content = decompress(image.0, &stored, BLOB_BYTES_MAX)?;
+        ImageManifest::from_blob(&content)
+            .map_err(|error| StorageError::Refused(format!("image {image}: {error}")))
+    })
+    .await
+}
+
+/// Decompresses `stored`, verifying that the content has `digest` and at most `max` bytes.
+fn decompress(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, StorageError> {
+    let bad = |_| damaged(digest);
+    let mut decoder = zstd::stream::read::Decoder::with_buffer(stored).map_err(bad)?;
+    decoder.window_log_max(WINDOW_LOG_MAX).map_err(bad)?;
+    let mut content = Vec::with_capacity(max.min(CHUNK_BYTES as usize));
+    decoder.take(max as u64 + 1).read_to_end(&mut content).map_err(bad)?;
+    if content.len() > max || Digest::of(&content) != digest {
+        return Err(damaged(digest));
+    }
+    Ok(content)
+}
+
+/// Does `work` on a thread that may wait for the disk. It is done though nobody waits for it.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    spawn_blocking(work).await.expect("the work does not panic, and the runtime outlives it")
+}
+
+/// Returns a retryable error, because another member may have an intact copy.
+fn damaged(digest: Digest) -> StorageError {
+    StorageError::Unavailable(format!("a member sent a damaged blob for {digest}"))
+}
+
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot store image: {error}"))
+}
+
+#[cfg(test)]
+mod tests;

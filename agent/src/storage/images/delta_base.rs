@@ -1,0 +1,54 @@
+//! Selects a cached image file, usually an older version, as the base for delta downloads.
+
+use std::cmp::Reverse;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use novacron_protocol::Digest;
+use novacron_protocol::limits::CHUNK_BYTES;
+use novacron_protocol::storage::image::{ImageChunk, ManifestFile};
+
+/// A complete file of another cached image.
+#[derive(Debug, Clone)]
+pub(super) struct DeltaBase {
+    path: PathBuf,
+}
+
+impl DeltaBase {
+    /// The file in `dir` that is nearest in size to `wanted`, and the newest of those.
+    pub(super) fn closest(dir: &Path, wanted: &ManifestFile) -> io::Result<Option<Self>> {
+        let mut best = None;
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let digest: Option<Digest> = name.to_str().and_then(|name| name.parse().ok());
+            if digest.is_none_or(|digest| digest == wanted.file.digest) {
+                continue;
+            }
+            let metadata = entry.metadata()?;
+            let far = metadata.len().abs_diff(wanted.file.size.0);
+            let rank = (far, Reverse(metadata.modified().ok()));
+            if metadata.is_file() && best.as_ref().is_none_or(|(least, _)| rank < *least) {
+                best = Some((rank, entry.path()));
+            }
+        }
+        Ok(best.map(|(_, path)| Self { path }))
+    }
+
+    /// Reads the base's data at the position of chunk `index`. Returns no bytes if that fails, so
+    /// the full chunk is fetched.
+    pub(super) fn chunk(&self, index: usize, chunk: ImageChunk) -> Bytes {
+        let read = || -> io::Result<Vec<u8>> {
+            let file = File::open(&self.path)?;
+            let start = index as u64 * CHUNK_BYTES;
+            let len = file.metadata()?.len().saturating_sub(start).min(chunk.len.into());
+            let mut content = vec![0; len as usize];
+            file.read_exact_at(&mut content, start)?;
+            Ok(content)
+        };
+        read().unwrap_or_default().into()
+    }
+}

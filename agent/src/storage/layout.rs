@@ -1,0 +1,682 @@
+//! The on-disk layout of VM files.
+//!
+//! `<vms_dir>/<id>/` holds a VM's disks, cloud-init seed, console log and metadata. Disks in a
+//! storage pool are in `<pool>/<id>/`. An adopted disk stays in place and is symlinked; the
+//! domain's original XML is saved in `<vms_dir>/adopted/`.
+
+mod metadata;
+mod replicas;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::iter;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use novacron_protocol::limits::CONSOLE_TAIL_BYTES_MAX;
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::storage::image::{FileRole, ImageFile};
+use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention, Firmware, MacAddress, Nic};
+use novacron_protocol::{Name, VmId};
+
+use crate::disk::qemu_img;
+use crate::files;
+use crate::hypervisor::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
+use crate::storage::cloud_init;
+use crate::storage::images::{ImageStore, StorageError, blocking};
+use crate::storage::pools::StoragePools;
+use crate::storage::volumes::VolumeStore;
+
+pub(crate) use replicas::file_name;
+
+/// The directories of all VMs.
+#[derive(Debug, Clone)]
+pub struct VmFiles {
+    dirs: Arc<StoragePools>,
+    volumes: VolumeStore,
+}
+
+/// Directory mode that lets QEMU's user open known paths but not list them.
+pub const DIR_MODE: u32 = 0o711;
+/// A larger console log is rotated before the next start. This is for hosts without virtlogd, which
+/// rotates at 2 MiB.
+const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
+const DISK: &str = "disk.qcow2";
+/// Disk name used when a root disk becomes a volume.
+const ROOT: &str = "root";
+const SEED: &str = "seed.iso";
+/// File name of the UEFI variable store.
+const NVRAM: &str = "nvram.fd";
+const CONSOLE: &str = "console.log";
+/// Console output from the VM's previous host.
+const CONSOLE_BEFORE: &str = "console.before";
+const COPYING: &str = "copying";
+const ADOPTED: &str = "adopted";
+
+/// Source and destination of one disk copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskCopy {
+    pub from: PathBuf,
+    pub to: PathBuf,
+    /// The backing image of both disks.
+    pub base: Option<(ImageFile, PathBuf)>,
+}
+
+impl VmFiles {
+    /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. `data_dir` records which
+    /// directories are in use.
+    ///
+    /// # Errors
+    /// If `dir` cannot be created or that record cannot be read.
+    pub fn open(data_dir: &Path, dir: PathBuf, pools: BTreeMap<Name, PathBuf>) -> io::Result<Self> {
+        make_dir(&dir)?;
+        let dirs = Arc::new(StoragePools::open(data_dir, dir, pools)?);
+        let volumes = VolumeStore::open(Arc::clone(&dirs));
+        Ok(Self { dirs, volumes })
+    }
+
+    /// Returns the storage directories.
+    pub(crate) fn dirs(&self) -> &Arc<StoragePools> {
+        &self.dirs
+    }
+
+    /// Checks that the VM's pools are mounted and records them. Must precede file creation, because
+    /// only recorded pools are searched later.
+    fn register_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        let pools = pools_in(vm);
+        for pool in iter::once(None).chain(pools.iter().copied().map(Some)) {
+            self.dirs.require_mounted(pool)?;
+        }
+        self.add_pools(vm.id, &pools).map_err(|error| disk(&error))
+    }
+
+    /// Returns this host's detached volumes.
+    pub fn volumes(&self) -> &VolumeStore {
+        &self.volumes
+    }
+
+    /// Resolves `vm` to a domain spec with local paths.
+    ///
+    /// # Errors
+    /// If one of its pools is unknown or not mounted.
+    pub fn domain_spec(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> Result<DomainSpec, StorageError> {
+        let spec = &vm.spec;
+        let path = |role| vm.boot.file(role).map(|file| images.path(file.digest));
+        let kernel = path(FileRole::Kernel).map(|kernel| KernelBoot {
+            kernel,
+            initrd: path(FileRole::Initrd),
+            cmdline: vm.boot.cmdline.clone(),
+        });
+        Ok(DomainSpec {
+            name: vm.name.clone(),
+            revision: vm.revision,
+            cpus_max: spec.cpus_max.unwrap_or(spec.cpus),
+            memory_max: spec.memory_limit(),
+            cpu_model: spec.cpu_model.clone(),
+            machine: spec.machine.clone(),
+            firmware: spec.firmware,
+            nvram: (spec.firmware == Firmware::Uefi).then(|| self.of(vm.id).join(NVRAM)),
+            display: spec.display,
+            kernel,
+            disks: self.domain_disks(vm, images)?,
+            detaching: self
+                .detached(vm)?
+                .into_iter()
+                .map(|(.., path)| resolve_symlink(path))
+                .collect(),
+            nics: nics(vm),
+            console_log: Some(self.of(vm.id).join(CONSOLE)),
+            ..DomainSpec::new(vm.id, spec.cpus, spec.memory)
+        })
+    }
+
+    fn domain_disks(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> Result<Vec<DomainDisk>, StorageError> {
+        let mut disks = Vec::new();
+        let root = &vm.spec.root;
+        if vm.boot.disk().is_some() {
+            let own = DomainDisk::writable(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
+            disks.push(DomainDisk { bus: root.bus, cache: root.cache, size: vm.spec.disk, ..own });
+        }
+        for disk in &vm.spec.disks {
+            let own = DomainDisk::writable(resolve_symlink(self.data_disk(vm.id, disk)?));
+            let (name, size) = (Some(disk.name.clone()), Some(disk.size));
+            disks.push(DomainDisk { bus: disk.bus, cache: disk.cache, name, size, ..own });
+        }
+        let raw = |kind, path| DomainDisk { kind, ..DomainDisk::writable(path) };
+        if cloud_init::is_needed(vm) {
+            disks.push(raw(DiskKind::Seed, self.of(vm.id).join(SEED)));
+        }
+        if let Some(cd) = vm.iso.as_ref().and_then(|iso| iso.file(FileRole::RawDisk)) {
+            disks.push(raw(DiskKind::Cd, images.path(cd.digest)));
+        }
+        Ok(disks)
+    }
+
+    /// Records the image files that `vm` uses. Call this before downloading them, to protect them
+    /// from garbage collection.
+    ///
+    /// # Errors
+    /// If a pool is unavailable or the record cannot be written.
+    pub async fn record_bases(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        let (files, vm) = (self.clone(), vm.clone());
+        blocking(move || {
+            files.register_pools(&vm)?;
+            files.add_bases(&vm).map_err(|error| disk(&error))
+        })
+        .await
+    }
+
+    /// Creates the VM's disks and seed; its images must be cached. Idempotent.
+    ///
+    /// # Errors
+    /// If a pool or volume is unavailable, or a file cannot be created.
+    pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
+        let base = vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)));
+        let (files, vm) = (self.clone(), vm.clone());
+        blocking(move || files.make_on(&vm, base)).await
+    }
+
+    /// Creates the VM's files, with `base` as the root disk's backing image.
+    fn make_on(
+        &self,
+        vm: &DesiredVm,
+        base: Option<(ImageFile, PathBuf)>,
+    ) -> Result<(), StorageError> {
+        let dir = self.of(vm.id);
+        rotate_console_log(&dir.join(CONSOLE)).map_err(|error| disk(&error))?;
+        if let Some((image, base)) = base {
+            let dir = self.dir_of(vm.id, vm.spec.root.pool.as_ref())?;
+            make_dir(&dir).map_err(|error| disk(&error))?;
+            qemu_img::ensure(&dir.join(DISK), &image, &base, vm.spec.disk)?;
+        }
+        for data in &vm.spec.disks {
+            self.make_data_disk(vm, data)?;
+        }
+        let (path, seed) = (dir.join(SEED), cloud_init::seed_image(vm));
+        match seed {
+            Some(seed) if fs::read(&path).ok().as_ref() != Some(&seed) => {
+                files::replace(&path, &seed, files::Fsync::Yes).map_err(|error| disk(&error))?;
+                files::restrict_access(&path);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Lists the disk copies needed to clone `source` as `vm`; empty if `vm` already has disks.
+    ///
+    /// # Errors
+    /// If the source, one of its disks or a pool is missing.
+    pub fn copies(
+        &self,
+        vm: &DesiredVm,
+        source: VmId,
+        images: &ImageStore,
+    ) -> Result<Vec<DiskCopy>, StorageError> {
+        self.register_pools(vm)?;
+        if !self.of(source).is_dir() {
+            let text = "cannot clone: the source VM is no longer on this host";
+            return Err(StorageError::Refused(text.to_owned()));
+        }
+        let mut copies = Vec::new();
+        if let Some(image) = vm.boot.disk() {
+            let pool = vm.spec.root.pool.as_ref();
+            let place = |vm| self.dir_of(vm, pool).map(|dir| dir.join(DISK));
+            let base = Some((image.clone(), images.path(image.digest)));
+            copies.push(DiskCopy { from: place(source)?, to: place(vm.id)?, base });
+        }
+        for disk in &vm.spec.disks {
+            let (from, to) = (self.data_disk(source, disk)?, self.data_disk(vm.id, disk)?);
+            copies.push(DiskCopy { from: resolve_symlink(from), to, base: None });
+        }
+        if copies.iter().any(|copy| copy.to.exists()) {
+            return Ok(Vec::new());
+        }
+        // Wait for a missing source disk, or the clone would silently get an empty one.
+        if let Some(missing) = copies.iter().find(|copy| !copy.from.exists()) {
+            let path = missing.from.display();
+            let text = format!("cannot clone: the source VM has no disk {path} yet");
+            return Err(StorageError::Unavailable(text));
+        }
+        Ok(copies)
+    }
+
+    /// Reads the VM's UEFI variables, if it has any.
+    ///
+    /// # Errors
+    /// If the file exists but cannot be read.
+    pub fn nvram(&self, vm: VmId) -> io::Result<Option<Vec<u8>>> {
+        match fs::read(self.of(vm).join(NVRAM)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
+    /// Writes the initial UEFI variables of a VM that has not run on this host.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_nvram(&self, vm: VmId, nvram: &[u8]) -> io::Result<()> {
+        let path = self.of(vm).join(NVRAM);
+        files::replace(&path, nvram, files::Fsync::Yes)?;
+        files::restrict_access(&path);
+        Ok(())
+    }
+
+    /// Creates the empty destination disk of `copy`.
+    ///
+    /// # Errors
+    /// If the source cannot be read or the disk cannot be created.
+    pub fn make_empty(&self, copy: &DiskCopy) -> Result<(), StorageError> {
+        let size = qemu_img::size_of(&copy.from)?;
+        if let Some(dir) = copy.to.parent() {
+            make_dir(dir).map_err(|error| disk(&error))?;
+        }
+        match &copy.base {
+            Some((image, base)) => qemu_img::ensure(&copy.to, image, base, Some(size)),
+            None => qemu_img::ensure_empty(&copy.to, size),
+        }
+    }
+
+    /// Fsyncs the VM's disks and drops them from the page cache.
+    ///
+    /// # Errors
+    /// If a disk cannot be opened or synced.
+    pub fn write_out_disks(&self, vm: VmId) -> io::Result<()> {
+        let dirs =
+            self.dirs.mounted().filter_map(|(_, dir)| fs::read_dir(dir.join(vm.to_string())).ok());
+        let files = dirs.flatten().flatten().map(|entry| entry.path());
+        let mut disks =
+            files.filter(|file| file.extension().is_some_and(|ending| ending == "qcow2"));
+        disks.try_for_each(|disk| {
+            let disk = fs::File::open(disk)?;
+            disk.sync_data()?;
+            Ok(rustix::fs::fadvise(&disk, 0, None, rustix::fs::Advice::DontNeed)?)
+        })
+    }
+
+    /// Returns the disks of an aborted incoming migration that will be deleted with `vm`, largest
+    /// first.
+    pub fn partial_disks(&self, vm: &DesiredVm) -> Vec<PathBuf> {
+        if !self.is_arriving(vm.id) || vm.retention == DiskRetention::All {
+            return Vec::new();
+        }
+        let root = self.dir_of(vm.id, vm.spec.root.pool.as_ref()).map(|dir| dir.join(DISK));
+        let data = vm.spec.disks.iter().filter(|disk| is_deleted_with_vm(vm, disk));
+        let data = data.map(|disk| self.data_disk(vm.id, disk));
+        let is_file = |path: &PathBuf| path.is_file() && !path.is_symlink();
+        let mut disks: Vec<PathBuf> =
+            [root].into_iter().chain(data).flatten().filter(is_file).collect();
+        disks.sort_by_key(|path| Reverse(fs::metadata(path).map_or(0, |file| file.len())));
+        disks
+    }
+
+    /// Returns the name and path of each directory that the VM's domain XML can refer to.
+    pub fn migration_paths(&self, vm: VmId, images: &ImageStore) -> Vec<(String, String)> {
+        let text = |path: &Path| path.to_string_lossy().into_owned();
+        let pools = self
+            .dirs
+            .pools()
+            .map(|(name, pool)| (format!("pool/{name}"), text(&pool.join(vm.to_string()))));
+        let own =
+            [("vm".to_owned(), text(&self.of(vm))), ("images".to_owned(), text(images.dir()))];
+        own.into_iter().chain(pools).collect()
+    }
+
+    /// Creates the missing data disks of `vm`. Existing disks may be open and are left to the
+    /// hypervisor.
+    ///
+    /// # Errors
+    /// If a pool or volume is unavailable, or a disk cannot be created.
+    pub fn make_new_disks(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        self.register_pools(vm)?;
+        for data in &vm.spec.disks {
+            if !self.data_disk(vm.id, data)?.exists() {
+                self.make_data_disk(vm, data)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ensures that a data disk exists, by attaching its volume or creating it empty.
+    fn make_data_disk(&self, vm: &DesiredVm, data: &DataDisk) -> Result<(), StorageError> {
+        let (path, pool) = (self.data_disk(vm.id, data)?, data.pool.as_ref());
+        make_dir(&self.dir_of(vm.id, pool)?).map_err(|error| disk(&error))?;
+        if path.is_symlink() && !path.exists() {
+            // The adopted disk's file system may not be mounted yet.
+            let text =
+                format!("disk {} is missing: {}", data.name, resolve_symlink(path).display());
+            return Err(StorageError::Unavailable(text));
+        }
+        // An incoming migration fills an empty disk instead of using a local volume.
+        let is_incoming = matches!(vm.migration_role, MigrationRole::Destination { .. });
+        if let Some(volume) = data.volume.filter(|_| !is_incoming && !path.exists()) {
+            self.volumes.attach(volume, pool, &path)?;
+        }
+        let sized = qemu_img::ensure_empty(&path, data.size);
+        match fs::read_link(&path) {
+            // An adopted disk may be in a directory that the agent cannot write to.
+            Ok(file) => sized.map_err(|error| {
+                let (file, size) = (file.display(), data.size.0);
+                let text = format!("{error}; resize it manually: qemu-img resize {file} {size}");
+                StorageError::Refused(text)
+            }),
+            Err(_) => sized,
+        }
+    }
+
+    /// Saves an adopted domain's original XML so that the adoption can be undone. The file outlives
+    /// the VM.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_definition(&self, vm: VmId, definition: &str) -> io::Result<()> {
+        let dir = self.dirs.default_dir().join(ADOPTED);
+        make_dir(&dir)?;
+        files::replace(&dir.join(format!("{vm}.xml")), definition.as_bytes(), files::Fsync::Yes)
+    }
+
+    /// Symlinks the `(name, file)` disks of a domain being adopted into the directory of `vm`.
+    ///
+    /// # Errors
+    /// If a file is already managed by NovaCron, or the links cannot be created.
+    pub fn link_disks(&self, vm: VmId, disks: &[(Name, String)]) -> Result<(), StorageError> {
+        let is_ours = |file: &Path| {
+            let mut dirs = self.dirs.pools().map(|(_, dir)| dir).chain([self.dirs.default_dir()]);
+            dirs.any(|dir| file.starts_with(dir))
+        };
+        if let Some((_, file)) = disks.iter().find(|(_, file)| is_ours(Path::new(file))) {
+            return Err(StorageError::Refused(format!("{file} is already managed by NovaCron")));
+        }
+        for (_, name, path) in self.data_disks(vm)? {
+            let Ok(file) = fs::read_link(&path) else {
+                let text = format!("a VM with the same id already has a disk {name}");
+                return Err(StorageError::Refused(text));
+            };
+            // Keep correct links from an earlier attempt, which may have succeeded.
+            if !disks.iter().any(|(it, at)| *it == name && Path::new(at) == file) {
+                fs::remove_file(path).map_err(|error| disk(&error))?;
+            }
+        }
+        let dir = self.of(vm);
+        self.add_pools(vm, &BTreeSet::new()).map_err(|error| disk(&error))?;
+        let link = |(name, file): &(Name, String)| {
+            let path = dir.join(data_disk_file(name));
+            if path.is_symlink() { Ok(()) } else { symlink(file, path) }
+        };
+        let linked = disks.iter().try_for_each(link);
+        linked.and_then(|()| File::open(&dir)?.sync_all()).map_err(|error| disk(&error))
+    }
+
+    /// Returns the source and destination path of each adopted disk, for a migration.
+    ///
+    /// # Errors
+    /// If a pool is unavailable.
+    pub fn linked_disk_paths(
+        &self,
+        vm: &DesiredVm,
+        destination_paths: &[(String, String)],
+    ) -> Result<Vec<(String, String)>, StorageError> {
+        let mut linked_disk_paths = Vec::new();
+        for data in &vm.spec.disks {
+            let Ok(file) = fs::read_link(self.data_disk(vm.id, data)?) else { continue };
+            let place = data.pool.as_ref().map_or("vm".to_owned(), |pool| format!("pool/{pool}"));
+            let there = destination_paths.iter().find(|(name, _)| *name == place);
+            let to = |(_, dir): &(String, String)| format!("{dir}/{}", data_disk_file(&data.name));
+            linked_disk_paths
+                .extend(there.map(|there| (file.to_string_lossy().into_owned(), to(there))));
+        }
+        Ok(linked_disk_paths)
+    }
+
+    /// Turns data disks that are no longer in the VM's spec into volumes.
+    ///
+    /// # Errors
+    /// If the guest still has such a disk open; its name stays reserved until then.
+    pub fn release_detached(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        let mut in_use = Vec::new();
+        for (pool, name, path) in self.detached(vm)? {
+            if qemu_img::is_open(&path) {
+                in_use.push(name.to_string());
+                continue;
+            }
+            self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+        }
+        match in_use.is_empty() {
+            true => self.leave_pools(vm),
+            false => {
+                Err(StorageError::Refused(format!("still in use: disk {}", in_use.join(", "))))
+            }
+        }
+    }
+
+    /// Forgets pools in which `vm` has no files, so that it no longer depends on them.
+    fn leave_pools(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        let wanted = pools_in(vm);
+        let mut left = Vec::new();
+        for (pool, dir) in self.all_dirs_of(vm.id)? {
+            let Some(pool) = pool.filter(|pool| !wanted.contains(pool)) else { continue };
+            match fs::remove_dir(dir) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {}
+                _ => left.push(pool),
+            }
+        }
+        self.forget_pools(vm.id, &left).map_err(|error| disk(&error))
+    }
+
+    /// Lists the VM's local data disks that are no longer in its spec.
+    fn detached(&self, vm: &DesiredVm) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
+        let mut disks = self.data_disks(vm.id)?;
+        disks.retain(|(pool, name, _)| {
+            !vm.spec.disks.iter().any(|disk| disk.name == *name && disk.pool == *pool)
+        });
+        Ok(disks)
+    }
+
+    /// Turns the disks that outlive `vm` into volumes. The VM must be off. A disk that is not in
+    /// the spec is always retained, because it was detached and has no other copy.
+    ///
+    /// # Errors
+    /// If a pool is unavailable, or a disk cannot be flattened or moved.
+    pub fn release_retained(&self, vm: &DesiredVm) -> Result<(), StorageError> {
+        if self.copied_from(vm.id).is_some() {
+            // The disks of an unfinished clone are incomplete.
+            return Ok(());
+        }
+        for (pool, name, path) in self.data_disks(vm.id)? {
+            let is_it = |disk: &DataDisk| disk.name == name && disk.pool == pool;
+            if !vm.spec.disks.iter().any(|disk| is_it(disk) && is_deleted_with_vm(vm, disk)) {
+                self.volumes.detach(&path, pool.as_ref(), (&vm.name, name.as_str()))?;
+            }
+        }
+        let pool = vm.spec.root.pool.as_ref();
+        let root = self.dir_of(vm.id, pool)?.join(DISK);
+        if vm.retention == DiskRetention::All && root.exists() {
+            qemu_img::flatten(&root)?;
+            self.volumes.detach(&root, pool, (&vm.name, ROOT))?;
+        }
+        Ok(())
+    }
+
+    /// Lists the VM's directories with their pools. Fails while one is unmounted; skips pools that
+    /// are no longer configured.
+    fn all_dirs_of(&self, vm: VmId) -> Result<Vec<(Option<Name>, PathBuf)>, StorageError> {
+        let mut pools = self.pools_of(vm).map_err(|error| disk(&error))?;
+        pools.retain(|pool| self.dirs.of(Some(pool)).is_ok());
+        let all = iter::once(None).chain(pools.into_iter().map(Some));
+        all.map(|pool| Ok((pool.clone(), self.dir_of(vm, pool.as_ref())?))).collect()
+    }
+
+    /// All data disks that `vm` has on this host, each with its pool and its name.
+    fn data_disks(&self, vm: VmId) -> Result<Vec<(Option<Name>, Name, PathBuf)>, StorageError> {
+        let mut disks = Vec::new();
+        for (pool, dir) in self.all_dirs_of(vm)? {
+            let entries = match fs::read_dir(dir) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                entries => entries.map_err(|error| disk(&error))?,
+            };
+            for entry in entries {
+                let entry = entry.map_err(|error| disk(&error))?;
+                let name = entry.file_name().to_str().and_then(data_disk_name);
+                disks.extend(name.map(|name| (pool.clone(), name, entry.path())));
+            }
+        }
+        Ok(disks)
+    }
+
+    /// Removes all files of a VM. Idempotent.
+    ///
+    /// # Errors
+    /// If one of its pools is unavailable or a file cannot be removed.
+    pub fn remove(&self, vm: VmId) -> Result<(), StorageError> {
+        let dirs = self.all_dirs_of(vm)?;
+        let mut pools = dirs.iter().filter(|(pool, _)| pool.is_some());
+        let removed = pools.try_for_each(|(_, dir)| files::remove_all(dir));
+        removed.and_then(|()| self.remove_own(vm)).map_err(|error| {
+            StorageError::Refused(format!("cannot remove the VM's files: {error}"))
+        })
+    }
+
+    /// Removes the VM's files outside pools.
+    fn remove_own(&self, vm: VmId) -> io::Result<()> {
+        if self.copied_from(vm).is_some() {
+            // Remove the marker last, or a partial clone could appear complete after a crash.
+            for entry in fs::read_dir(self.of(vm))? {
+                let entry = entry?;
+                if entry.file_name() != COPYING {
+                    files::remove(&entry.path())?;
+                }
+            }
+        }
+        files::remove_all(&self.of(vm))
+    }
+
+    /// Returns the last `max` bytes of a VM's console output.
+    ///
+    /// # Errors
+    /// If the console log is missing or unreadable.
+    pub fn console_tail(&self, vm: VmId, max: u32) -> io::Result<Vec<u8>> {
+        let max = u64::from(max).min(CONSOLE_TAIL_BYTES_MAX as u64);
+        let dir = self.of(vm);
+        let here = tail(&dir.join(CONSOLE), max)?;
+        let mut all = tail(&dir.join(CONSOLE_BEFORE), max - here.len() as u64).unwrap_or_default();
+        all.extend(here);
+        Ok(all)
+    }
+
+    /// Saves a migrated VM's console output from its previous host.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_console_history(&self, vm: VmId, before: &[u8]) -> io::Result<()> {
+        files::replace(&self.of(vm).join(CONSOLE_BEFORE), before, files::Fsync::No)
+    }
+
+    fn of(&self, vm: VmId) -> PathBuf {
+        self.dirs.default_dir().join(vm.to_string())
+    }
+
+    /// Returns the VM's directory in `pool`. Fails while the pool is not mounted.
+    fn dir_of(&self, vm: VmId, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+        Ok(self.dirs.require_mounted(pool)?.join(vm.to_string()))
+    }
+
+    fn data_disk(&self, vm: VmId, disk: &DataDisk) -> Result<PathBuf, StorageError> {
+        let dir = self.dir_of(vm, disk.pool.as_ref())?;
+        Ok(dir.join(data_disk_file(&disk.name)))
+    }
+}
+
+/// The pools that the spec of `vm` has disks in.
+fn pools_in(vm: &DesiredVm) -> BTreeSet<&Name> {
+    let data = vm.spec.disks.iter().map(|disk| &disk.pool);
+    data.chain([&vm.spec.root.pool]).flatten().collect()
+}
+
+/// Whether `disk` is deleted together with `vm`.
+fn is_deleted_with_vm(vm: &DesiredVm, disk: &DataDisk) -> bool {
+    match vm.retention {
+        DiskRetention::DetachedOnly => true,
+        DiskRetention::Volumes => disk.volume.is_none(),
+        DiskRetention::All => false,
+    }
+}
+
+/// Returns the file name of a data disk.
+fn data_disk_file(name: &Name) -> String {
+    format!("data-{name}.qcow2")
+}
+
+/// Returns the target of `path` if it is a symlink, else `path`.
+fn resolve_symlink(path: PathBuf) -> PathBuf {
+    fs::read_link(&path).unwrap_or(path)
+}
+
+/// Extracts a data disk's name from its file name.
+fn data_disk_name(file: &str) -> Option<Name> {
+    file.strip_prefix("data-")?.strip_suffix(".qcow2")?.parse().ok()
+}
+
+/// Returns the NICs of `vm` with their MAC addresses assigned.
+pub(crate) fn nics(vm: &DesiredVm) -> Vec<DomainNic> {
+    vm.spec.networks.iter().enumerate().map(|(at, nic)| domain_nic(vm.id, at, nic)).collect()
+}
+
+fn domain_nic(vm: VmId, at: usize, nic: &Nic) -> DomainNic {
+    let link = match (&nic.bridge, &nic.network) {
+        (Some(bridge), _) => NicLink::Bridge(bridge.clone()),
+        (None, Some(network)) => NicLink::Network(network.clone()),
+        (None, None) => NicLink::HostDefault,
+    };
+    let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm, at));
+    DomainNic { mac, link, vlan: nic.vlan, model: nic.model }
+}
+
+/// The newest `max` bytes of a file.
+fn tail(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    let len = file.metadata()?.len();
+    file.seek(SeekFrom::Start(len.saturating_sub(max)))?;
+    let mut tail = Vec::new();
+    file.take(max).read_to_end(&mut tail)?;
+    Ok(tail)
+}
+
+fn rotate_console_log(console: &Path) -> io::Result<()> {
+    match fs::metadata(console) {
+        Ok(found) if found.len() > CONSOLE_LOG_BYTES_MAX => {
+            fs::rename(console, console.with_extension("log.0"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Creates `dir` with [`DIR_MODE`] if it does not exist.
+///
+/// # Errors
+/// If the directory cannot be created.
+pub fn make_dir(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))
+}
+
+fn disk(error: &io::Error) -> StorageError {
+    StorageError::Refused(format!("cannot create the VM's files: {error}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,130 @@
+//! The on-disk layout of replication files.
+//!
+//! Each storage directory has `outgoing/<vm>/` for a copy being sent and `replicas/<vm>/` for a
+//! replica of another host's VM. They share a file system with the VM's disks, so promotion is a
+//! rename.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
+use novacron_protocol::vm::{DesiredVm, Firmware};
+use novacron_protocol::{Name, VmId};
+
+use super::{DISK, DiskCopy, NVRAM, VmFiles, data_disk_file, disk, make_dir, resolve_symlink};
+use crate::files;
+use crate::storage::images::{ImageStore, StorageError};
+
+const OUTGOING: &str = "outgoing";
+const REPLICAS: &str = "replicas";
+
+impl VmFiles {
+    /// Lists the replicated files of `vm` with their local paths.
+    pub(crate) fn copied_files(
+        &self,
+        vm: &DesiredVm,
+    ) -> Result<Vec<(ReplicaFile, PathBuf)>, StorageError> {
+        self.register_pools(vm)?;
+        let mut files = Vec::new();
+        if vm.boot.disk().is_some() {
+            let pool = vm.spec.root.pool.clone();
+            let path = self.dir_of(vm.id, pool.as_ref())?.join(DISK);
+            files.push((ReplicaFile { role: ReplicaFileRole::Root, pool }, path));
+        }
+        for data in &vm.spec.disks {
+            let path = resolve_symlink(self.data_disk(vm.id, data)?);
+            let role = ReplicaFileRole::Data(data.name.clone());
+            files.push((ReplicaFile { role, pool: data.pool.clone() }, path));
+        }
+        if vm.spec.firmware == Firmware::Uefi {
+            let file = ReplicaFile { role: ReplicaFileRole::Nvram, pool: None };
+            files.push((file, self.of(vm.id).join(NVRAM)));
+        }
+        Ok(files)
+    }
+
+    /// Lists the disk copies needed to replicate `vm`, and creates their directories.
+    pub(crate) fn outgoing(
+        &self,
+        vm: &DesiredVm,
+        images: &ImageStore,
+    ) -> Result<Vec<(ReplicaFile, DiskCopy)>, StorageError> {
+        // Create this directory even if all disks are in pools: a restarted agent must find stale
+        // mirror jobs while a pool is unmounted.
+        let own = self.subdir(OUTGOING, None)?.join(vm.id.to_string());
+        make_dir(&own).map_err(|error| disk(&error))?;
+        let mut copies = Vec::new();
+        for (file, from) in self.copied_files(vm)? {
+            let base = match file.role {
+                ReplicaFileRole::Root => {
+                    vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)))
+                }
+                ReplicaFileRole::Data(_) => None,
+                ReplicaFileRole::Nvram => continue,
+            };
+            if !from.exists() {
+                let text = format!("the VM has no disk {} yet", from.display());
+                return Err(StorageError::Unavailable(text));
+            }
+            let dir = self.subdir(OUTGOING, file.pool.as_ref())?.join(vm.id.to_string());
+            make_dir(&dir).map_err(|error| disk(&error))?;
+            let to = dir.join(file_name(&file.role));
+            copies.push((file, DiskCopy { from, to, base }));
+        }
+        Ok(copies)
+    }
+
+    /// Removes the VM's outgoing replication files.
+    pub(crate) fn remove_outgoing(&self, vm: VmId) -> io::Result<()> {
+        self.dirs
+            .mounted()
+            .try_for_each(|(_, dir)| files::remove_all(&dir.join(OUTGOING).join(vm.to_string())))
+    }
+
+    /// Lists the VMs that have outgoing replication files.
+    pub(crate) fn left_outgoing(&self) -> Vec<VmId> {
+        self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(OUTGOING))).collect()
+    }
+
+    /// Returns the directory of the VM's replica files in `pool`.
+    pub(crate) fn replica_dir(
+        &self,
+        vm: VmId,
+        pool: Option<&Name>,
+    ) -> Result<PathBuf, StorageError> {
+        Ok(self.subdir(REPLICAS, pool)?.join(vm.to_string()))
+    }
+
+    /// Returns the VM's replica directories in all mounted pools.
+    pub(crate) fn replica_dirs(&self, vm: VmId) -> Vec<PathBuf> {
+        self.dirs.mounted().map(|(_, dir)| dir.join(REPLICAS).join(vm.to_string())).collect()
+    }
+
+    /// Lists the VMs that have replica files on this host.
+    pub(crate) fn replicated(&self) -> Vec<VmId> {
+        let mut vms: Vec<VmId> =
+            self.dirs.mounted().flat_map(|(_, dir)| vms_in(&dir.join(REPLICAS))).collect();
+        vms.sort_unstable();
+        vms.dedup();
+        vms
+    }
+
+    fn subdir(&self, name: &str, pool: Option<&Name>) -> Result<PathBuf, StorageError> {
+        Ok(self.dirs.require_mounted(pool)?.join(name))
+    }
+}
+
+/// Returns the file name for a replica file with `role`.
+pub(crate) fn file_name(role: &ReplicaFileRole) -> String {
+    match role {
+        ReplicaFileRole::Root => DISK.to_owned(),
+        ReplicaFileRole::Data(name) => data_disk_file(name),
+        ReplicaFileRole::Nvram => NVRAM.to_owned(),
+    }
+}
+
+fn vms_in(dir: &Path) -> Vec<VmId> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}

@@ -1,0 +1,231 @@
+//! Tests of the VM file layout, using real directories.
+
+use super::*;
+use crate::testing::{desired_vm, vm_files};
+use novacron_protocol::Digest;
+use std::os::unix::fs::MetadataExt as _;
+
+#[test]
+fn a_console_tail_is_the_newest_part_and_bounded() {
+    let dir = tempfile::tempdir().unwrap();
+    let vms = vm_files(dir.path());
+    let vm = desired_vm(1);
+    assert!(vms.console_tail(vm.id, 10).is_err(), "there is none");
+    vms.add_bases(&vm).unwrap();
+    let mut content = vec![b'x'; CONSOLE_TAIL_BYTES_MAX + 10];
+    content.extend(b"login:");
+    fs::write(vms.of(vm.id).join(CONSOLE), content).unwrap();
+    assert_eq!(vms.console_tail(vm.id, 6).unwrap(), b"login:");
+    let all = vms.console_tail(vm.id, u32::MAX).unwrap();
+    assert_eq!(all.len(), CONSOLE_TAIL_BYTES_MAX);
+    assert!(all.ends_with(b"login:"));
+
+    fs::write(vms.of(vm.id).join(CONSOLE), b"here").unwrap();
+    vms.save_console_history(vm.id, b"there and ").unwrap();
+    assert_eq!(vms.console_tail(vm.id, u32::MAX).unwrap(), b"there and here");
+    assert_eq!(vms.console_tail(vm.id, 8).unwrap(), b"and here");
+}
+
+#[test]
+fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
+    // The default temporary directory may be a tmpfs, whose pages cannot be evicted.
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
+    vms.add_bases(&vm).unwrap();
+    let (disk, content) = (vms.of(vm.id).join(DISK), vec![7; 16 << 20]);
+    fs::write(&disk, &content).unwrap();
+    vms.write_out_disks(vm.id).unwrap();
+    let fincore = std::process::Command::new("fincore").args(["-nbo", "RES"]).arg(&disk).output();
+    let output = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
+    let cached_bytes: usize = output.trim().parse().unwrap();
+    // The kernel leaves pages that it is busy with.
+    assert!(cached_bytes < content.len() / 2, "{cached_bytes} bytes are cached");
+    assert!(fs::read(&disk).unwrap() == content);
+}
+
+#[test]
+fn a_disk_that_was_detached_outlives_its_vm_and_goes_to_another() {
+    if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
+        eprintln!("skipped: qemu-img is not installed");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let vms = vm_files(dir.path());
+    let volumes = vms.volumes().watch();
+    let names = || {
+        let names = volumes.borrow().iter().map(|it| it.name.to_string()).collect::<Vec<_>>();
+        names.join(" ")
+    };
+    let disk = |name: &str, volume| DataDisk {
+        name: name.parse().unwrap(),
+        size: novacron_protocol::ByteCount::mib(1),
+        bus: Default::default(),
+        cache: Default::default(),
+        pool: None,
+        volume,
+    };
+    let (mut one, mut two) = (desired_vm(1), desired_vm(2));
+    one.spec.disks = vec![disk("data", None), disk("logs", None)];
+    vms.make_on(&one, None).unwrap();
+    one.spec.disks.remove(0);
+    vms.release_detached(&one).unwrap();
+    assert_eq!(names(), "vm1-data");
+
+    let id = volumes.borrow()[0].id;
+    two.spec.disks = vec![disk("old", Some(id)), disk("new", None)];
+    vms.make_on(&two, None).unwrap();
+    assert_eq!(names(), "");
+    vms.make_on(&two, None).expect("it has its disks");
+    two.retention = DiskRetention::Volumes;
+    vms.release_retained(&two).unwrap();
+    vms.remove(two.id).unwrap();
+    assert_eq!(names(), "vm2-old", "its new disk went with it");
+    let late = vms.make_on(&two, None).unwrap_err().to_string();
+    assert_eq!(late, format!("there is no volume {id} on this host"));
+    two.migration_role = MigrationRole::Destination {
+        attempt: 1,
+        from: novacron_protocol::HostId::from_uuid(two.id.as_uuid()),
+    };
+    vms.make_on(&two, None).expect("the disk comes from another host");
+
+    one.retention = DiskRetention::DetachedOnly;
+    vms.release_retained(&one).unwrap();
+    assert_eq!(names(), "vm2-old", "the source's disk does not become a volume after a migration");
+    one.retention = DiskRetention::All;
+    vms.release_retained(&one).unwrap();
+    assert_eq!(names(), "vm2-old vm1-logs");
+}
+
+#[test]
+fn adopted_disk_is_never_moved_or_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let pools = [("fast".parse().unwrap(), dir.path().join("fast"))].into();
+    let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools).unwrap();
+    let images = ImageStore::open(dir.path().join("images")).unwrap();
+    let volumes = vms.volumes().watch();
+    let file = dir.path().join("theirs.qcow2");
+    fs::write(&file, "guest data").unwrap();
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let name: Name = "vda".parse().unwrap();
+    let mut vm = desired_vm(1);
+    let own = text(&dir.path().join("fast/x/data-a.qcow2"));
+    assert!(vms.link_disks(vm.id, &[(name.clone(), own)]).is_err(), "another VM's");
+    let earlier = ("old".parse().unwrap(), "/nowhere".to_owned());
+    vms.link_disks(vm.id, &[earlier]).unwrap();
+    vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
+    let link = vms.of(vm.id).join("data-vda.qcow2");
+    let made = || fs::symlink_metadata(&link).unwrap().ino();
+    let first = made();
+    // The hard link prevents reuse of the inode number.
+    fs::hard_link(&link, dir.path().join("first")).unwrap();
+    vms.link_disks(vm.id, &[(name.clone(), text(&file))]).unwrap();
+    assert_eq!(made(), first, "a correct link must not be recreated");
+    vms.save_definition(vm.id, "<domain/>").unwrap();
+    vm.spec.disks = vec![DataDisk {
+        name,
+        size: novacron_protocol::ByteCount::mib(1),
+        bus: Default::default(),
+        cache: Default::default(),
+        pool: None,
+        volume: Some(novacron_protocol::VolumeId::from_uuid(vm.id.as_uuid())),
+    }];
+    assert_eq!(vms.domain_disks(&vm, &images).unwrap(), {
+        let disk = &vm.spec.disks[0];
+        let (name, size) = (Some(disk.name.clone()), Some(disk.size));
+        [DomainDisk { name, size, ..DomainDisk::writable(file.clone()) }]
+    });
+    let other = DesiredVm { spec: desired_vm(1).spec, ..vm.clone() };
+    assert_eq!(vms.domain_spec(&other, &images).unwrap().detaching, std::slice::from_ref(&file));
+    let theirs = [("vm".to_owned(), "/there".to_owned())];
+    let there = "/there/data-vda.qcow2".to_owned();
+    assert_eq!(vms.linked_disk_paths(&vm, &theirs).unwrap(), [(text(&file), there)]);
+
+    let away = dir.path().join("away");
+    fs::rename(&file, &away).unwrap();
+    let missing = vms.make_new_disks(&vm).unwrap_err();
+    assert!(matches!(&missing, StorageError::Unavailable(_)), "{missing:?}");
+    assert!(!file.exists(), "an empty disk took its place");
+    fs::rename(&away, &file).unwrap();
+
+    // A bare qcow2 header, which qemu-img cannot resize.
+    let mut header = vec![0; 104];
+    header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+    fs::write(&file, &header).unwrap();
+    let small = vms.make_data_disk(&vm, &vm.spec.disks[0]).unwrap_err().to_string();
+    assert!(small.contains("resize it manually: qemu-img resize /"), "{small}");
+    fs::write(&file, "guest data").unwrap();
+
+    vm.retention = DiskRetention::Volumes;
+    vms.release_retained(&vm).unwrap();
+    vms.remove(vm.id).unwrap();
+    let definition = dir.path().join("vms/adopted").join(format!("{}.xml", vm.id));
+    assert_eq!(fs::read(definition).unwrap(), b"<domain/>");
+    let id = volumes.borrow()[0].id;
+    assert_eq!(volumes.borrow()[0].name.as_str(), "vm1-vda");
+    let delete = novacron_protocol::storage::volume::VolumeRequest::Delete { id };
+    vms.volumes().apply_request(&delete).unwrap();
+    assert!(volumes.borrow().is_empty());
+    assert_eq!(fs::read(&file).unwrap(), b"guest data");
+}
+
+#[test]
+fn pools_are_searched_without_a_record_and_forgotten_when_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let pools = ["fast", "slow"].map(|name| (name.parse().unwrap(), dir.path().join(name)));
+    let vms = VmFiles::open(dir.path(), dir.path().join("vms"), pools.into()).unwrap();
+    let vm = desired_vm(1);
+    let there = dir.path().join("fast").join(vm.id.to_string());
+    for dir in [&vms.of(vm.id), &there] {
+        make_dir(dir).unwrap();
+    }
+    fs::write(there.join("data-logs.qcow2"), "guest data").unwrap();
+    assert_eq!(vms.pools_of(vm.id).unwrap().len(), 2);
+    vms.release_detached(&vm).unwrap();
+    assert_eq!(vms.volumes().watch().borrow()[0].name.as_str(), "vm1-logs");
+    assert_eq!(vms.pools_of(vm.id).unwrap().len(), 0);
+    assert!(!there.exists());
+}
+
+#[test]
+fn only_disks_that_the_spec_names_are_removed_with_an_old_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let vms = vm_files(dir.path());
+    let volumes = vms.volumes().watch();
+    let mut vm = desired_vm(1);
+    vms.add_bases(&vm).unwrap();
+    for name in ["data", "logs"] {
+        fs::write(vms.of(vm.id).join(format!("data-{name}.qcow2")), name).unwrap();
+    }
+    vm.spec.disks = vec![DataDisk {
+        name: "data".parse().unwrap(),
+        size: novacron_protocol::ByteCount::mib(1),
+        bus: Default::default(),
+        cache: Default::default(),
+        pool: None,
+        volume: None,
+    }];
+    vm.retention = DiskRetention::DetachedOnly;
+    vms.mark_copying(vm.id, desired_vm(2).id).unwrap();
+    vms.release_retained(&vm).unwrap();
+    assert!(volumes.borrow().is_empty(), "a partial clone does not become a volume");
+    vms.mark_copied(vm.id).unwrap();
+    vms.release_retained(&vm).unwrap();
+    vms.remove(vm.id).unwrap();
+    let kept: Vec<_> = volumes.borrow().iter().map(|it| it.name.to_string()).collect();
+    assert_eq!(kept, ["vm1-logs"]);
+}
+
+#[test]
+fn the_bases_of_all_vms_on_disk_are_known_also_of_those_that_left_the_set() {
+    let dir = tempfile::tempdir().unwrap();
+    let vms = vm_files(dir.path());
+    let mut vm = desired_vm(1);
+    vms.add_bases(&vm).unwrap();
+    let old = vm.boot.files[0].digest;
+    vm.boot.files[0].digest = Digest::of(b"newer kernel");
+    vms.add_bases(&vm).unwrap();
+    assert_eq!(vms.bases().unwrap(), [old, Digest::of(b"newer kernel")]);
+    vms.remove(vm.id).unwrap();
+    vms.remove(vm.id).expect("remove is idempotent");
+    assert_eq!(vms.bases().unwrap(), []);
+}

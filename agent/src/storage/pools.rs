@@ -1,0 +1,266 @@
+//! Storage pool directories and their mount state.
+//!
+//! An unmounted directory looks empty, and VMs would get new, empty disks in it. Each directory
+//! therefore gets a marker on first use, and the agent's data directory lists the marked ones.
+//!
+//! A network file system can also hang, blocking every thread that touches it. The marker is
+//! therefore checked on a separate thread with a timeout, so a hang affects only the VMs in that
+//! pool.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io, iter, thread};
+
+use novacron_protocol::Name;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::files;
+use crate::storage::images::StorageError;
+
+/// The directories that hold VM disks.
+#[derive(Debug)]
+pub struct StoragePools {
+    /// Directory for disks that are in no pool.
+    default_dir: PathBuf,
+    pools: BTreeMap<Name, PathBuf>,
+    list: PathBuf,
+    marked: Mutex<BTreeSet<PathBuf>>,
+    /// Paths whose probe timed out and is still blocked.
+    hung: Arc<Mutex<BTreeSet<PathBuf>>>,
+    /// Directories that were mounted at the last check.
+    mounted: watch::Sender<Vec<PathBuf>>,
+}
+
+/// Result of checking a directory for its marker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MountState {
+    Marked,
+    Unmarked,
+    /// The file system does not respond.
+    Hung,
+}
+
+/// File that lists the marked directories, one per line.
+const LIST: &str = "disk-dirs";
+/// Name of the marker subdirectory.
+const MARKER: &str = ".novacron";
+/// Time allowed for a file system to respond. A busy file server can take seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between mount checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+impl StoragePools {
+    /// Loads the list of marked directories from `data_dir`.
+    ///
+    /// # Errors
+    /// If the list exists but cannot be read.
+    pub fn open(
+        data_dir: &Path,
+        default_dir: PathBuf,
+        pools: BTreeMap<Name, PathBuf>,
+    ) -> io::Result<Self> {
+        let list = data_dir.join(LIST);
+        let text = match fs::read_to_string(&list) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            read => read?,
+        };
+        let marked = Mutex::new(text.lines().map(PathBuf::from).collect());
+        let mounted = watch::Sender::default();
+        let dirs = Self { default_dir, pools, list, marked, hung: Arc::default(), mounted };
+        dirs.mounted.send_replace(dirs.mounted_dirs());
+        Ok(dirs)
+    }
+
+    /// Returns the directory for all VM files except disks in pools.
+    pub fn default_dir(&self) -> &Path {
+        &self.default_dir
+    }
+
+    /// Returns all configured pools, mounted or not.
+    pub fn pools(&self) -> impl Iterator<Item = (&Name, &Path)> {
+        self.pools.iter().map(|(name, dir)| (name, dir.as_path()))
+    }
+
+    /// Returns the directory of `pool`, mounted or not, or [`Self::default_dir`] for `None`.
+    ///
+    /// # Errors
+    /// If the pool is not configured.
+    pub fn of(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
+        let Some(name) = pool else { return Ok(&self.default_dir) };
+        let missing = || StorageError::Refused(format!("this host has no pool {name}"));
+        self.pools.get(name).map(PathBuf::as_path).ok_or_else(missing)
+    }
+
+    /// Returns the mounted directories with their pool names.
+    pub fn mounted(&self) -> impl Iterator<Item = (Option<&Name>, &Path)> {
+        let pools = self.pools().map(|(name, dir)| (Some(name), dir));
+        iter::once((None, self.default_dir())).chain(pools).filter(|(_, dir)| self.is_mounted(dir))
+    }
+
+    /// Whether `dir` is usable: it has its marker, or has never been used.
+    pub fn is_mounted(&self, dir: &Path) -> bool {
+        match self.check_marker(dir) {
+            MountState::Marked => true,
+            MountState::Unmarked => !locked(&self.marked).contains(dir),
+            MountState::Hung => false,
+        }
+    }
+
+    /// Returns the directory of `pool`, marking it on first use.
+    ///
+    /// # Errors
+    /// If the pool is not configured, or its file system is unmounted, replaced or hung.
+    pub fn require_mounted(&self, pool: Option<&Name>) -> Result<&Path, StorageError> {
+        let dir = self.of(pool)?;
+        let shown = dir.display();
+        let mount_state = self.check_marker(dir);
+        let mut marked = locked(&self.marked);
+        match (mount_state, marked.contains(dir)) {
+            (MountState::Marked, true) => return Ok(dir),
+            (MountState::Unmarked, true) => {
+                let mark = dir.join(MARKER);
+                let text = format!(
+                    "cannot access the disks in {shown}: its file system is not mounted. To \
+                     use it as an empty pool, run: mkdir {}",
+                    mark.display()
+                );
+                return Err(StorageError::Unavailable(text));
+            }
+            (MountState::Hung, _) => {
+                let text = format!(
+                    "cannot access the disks in {shown}: its file system does not respond. If \
+                     it is permanently lost, run: umount --force --lazy {shown}"
+                );
+                return Err(StorageError::Unavailable(text));
+            }
+            (_, false) => {}
+        }
+        let noted = (|| {
+            fs::create_dir_all(dir.join(MARKER))?;
+            marked.insert(dir.to_owned());
+            let lines = marked.iter().map(|dir| format!("{}\n", dir.display()));
+            files::replace(&self.list, lines.collect::<String>().as_bytes(), files::Fsync::Yes)
+        })();
+        noted.map(|()| dir).map_err(|error| {
+            marked.remove(dir);
+            StorageError::Unavailable(format!("cannot use {shown}: {error}"))
+        })
+    }
+
+    /// Subscribes to the list of mounted directories, which [`Self::monitor`] updates.
+    pub fn watch(&self) -> watch::Receiver<Vec<PathBuf>> {
+        self.mounted.subscribe()
+    }
+
+    /// Checks periodically which directories are mounted.
+    pub async fn monitor(self: Arc<Self>) {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let dirs = Arc::clone(&self);
+            let Ok(now) = spawn_blocking(move || dirs.mounted_dirs()).await else { return };
+            self.mounted.send_if_modified(|before| {
+                let has_changed = *before != now;
+                *before = now;
+                has_changed
+            });
+        }
+    }
+
+    fn mounted_dirs(&self) -> Vec<PathBuf> {
+        self.mounted().map(|(_, dir)| dir.to_owned()).collect()
+    }
+
+    fn check_marker(&self, dir: &Path) -> MountState {
+        let mount_state = |dir: &Path| match dir.join(MARKER).is_dir() {
+            true => MountState::Marked,
+            false => MountState::Unmarked,
+        };
+        if dir == self.default_dir {
+            // Check the default directory inline: the agent cannot work without it, and most VMs
+            // use no other.
+            return mount_state(dir);
+        }
+        let seen = self.probe(dir, mount_state);
+        if seen.is_none() {
+            self.mounted.send_if_modified(|mounted| {
+                let before = mounted.len();
+                mounted.retain(|it| it != dir);
+                mounted.len() < before
+            });
+        }
+        seen.unwrap_or(MountState::Hung)
+    }
+
+    /// Runs `check` on `path` with a timeout. Returns `None` if the file system hangs.
+    pub fn probe<T: Send + 'static>(
+        &self,
+        path: &Path,
+        check: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> Option<T> {
+        if locked(&self.hung).contains(path) {
+            return None;
+        }
+        let (response_tx, response_rx) = sync_channel(1);
+        let (hung, probed_path) = (Arc::clone(&self.hung), path.to_owned());
+        let work = move || {
+            let _ = response_tx.send(check(&probed_path));
+            if locked(&hung).remove(&probed_path) {
+                tracing::info!(path = %probed_path.display(), "file system responds again");
+            }
+        };
+        if let Err(error) = thread::Builder::new().name("disk-dirs".to_owned()).spawn(work) {
+            tracing::warn!(%error, "cannot start file system probe");
+            return None;
+        }
+        response_rx.recv_timeout(PROBE_TIMEOUT).ok().or_else(|| {
+            let mut hung = locked(&self.hung);
+            // Check again under the lock: the probe sends its result before it clears the hung
+            // flag.
+            response_rx.try_recv().ok().or_else(|| {
+                if hung.insert(path.to_owned()) {
+                    let path = path.display();
+                    tracing::warn!(%path, "file system does not respond; VMs with disks on it are blocked");
+                }
+                None
+            })
+        })
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmounted_directory_is_unusable_until_marked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let default_dir = dir.path().join("vms");
+        fs::create_dir(&default_dir).unwrap();
+        let open = || StoragePools::open(dir.path(), default_dir.clone(), BTreeMap::new()).unwrap();
+        open().require_mounted(None).expect("a new directory is usable");
+        open().require_mounted(None).expect("a marked directory is usable");
+        fs::remove_dir_all(&default_dir).unwrap();
+        fs::create_dir(&default_dir).unwrap();
+        let dirs = open();
+        let Err(StorageError::Unavailable(text)) = dirs.require_mounted(None) else {
+            panic!("an unmounted directory was used")
+        };
+        assert!(text.ends_with(&format!("mkdir {}", default_dir.join(MARKER).display())), "{text}");
+        assert_eq!(
+            fs::read_dir(&default_dir).unwrap().count(),
+            0,
+            "the mount point must stay empty"
+        );
+        fs::create_dir(default_dir.join(MARKER)).unwrap();
+        dirs.require_mounted(None).unwrap();
+    }
+}

@@ -1,0 +1,3 @@
+//! Collects host metrics and sends samples to the control plane.
+
+pub mod host;

@@ -1,0 +1,95 @@
+//! Open-loop load generator: sends requests on schedule, regardless of outstanding responses.
+//!
+//! Latency is measured from the scheduled time, which avoids coordinated omission.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+/// Request rate and total request count.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OpenLoop {
+    pub(crate) per_second: u32,
+    pub(crate) count: usize,
+}
+
+/// Timing and result of one request.
+#[derive(Debug)]
+pub(crate) struct TimedRequest<T> {
+    pub(crate) due: Instant,
+    pub(crate) answered: Instant,
+    pub(crate) response: Result<T>,
+}
+
+impl OpenLoop {
+    pub(crate) fn lasting(per_second: u32, duration: Duration) -> Self {
+        let count = duration.as_secs_f64() * f64::from(per_second);
+        Self { per_second, count: count as usize }
+    }
+
+    /// Invokes `call` with 0, 1, 2, ... at the configured rate and waits for all responses.
+    pub(crate) fn run<T: Send>(
+        self,
+        call: impl Fn(usize) -> Result<T> + Sync,
+    ) -> Vec<TimedRequest<T>> {
+        let next = AtomicUsize::new(0);
+        let done = Mutex::new(Vec::with_capacity(self.count));
+        let began = Instant::now();
+        thread::scope(|scope| {
+            for _ in 0..WORKERS.min(self.count) {
+                scope.spawn(|| {
+                    loop {
+                        let number = next.fetch_add(1, Ordering::Relaxed);
+                        if number >= self.count {
+                            return;
+                        }
+                        let due = began + self.offset(number);
+                        thread::sleep(due.saturating_duration_since(Instant::now()));
+                        let response = call(number);
+                        let exchange = TimedRequest { due, answered: Instant::now(), response };
+                        done.lock().expect("no worker panics with the lock").push(exchange);
+                    }
+                });
+            }
+        });
+        done.into_inner().expect("no worker panics with the lock")
+    }
+
+    fn offset(self, number: usize) -> Duration {
+        Duration::from_secs_f64(number as f64 / f64::from(self.per_second))
+    }
+}
+
+/// Maximum requests in flight: 0.6 s at 50 per second. Beyond that, the queueing delay counts as
+/// latency.
+const WORKERS: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_is_charged_to_every_request_that_was_due_in_it() {
+        let stall = Duration::from_millis(200);
+        let load = OpenLoop { per_second: 1000, count: 4 * WORKERS };
+        let exchanges = load.run(|_| {
+            thread::sleep(stall);
+            Ok(())
+        });
+        let latency = |exchange: &TimedRequest<()>| exchange.answered - exchange.due;
+        let slowest = exchanges.iter().map(latency).max().unwrap();
+        assert_eq!(exchanges.len(), 4 * WORKERS);
+        // The last ones were sent by workers that had stalled three times before.
+        assert!(slowest >= 3 * stall, "{slowest:?}");
+    }
+
+    #[test]
+    fn requests_are_due_by_the_clock() {
+        let load = OpenLoop::lasting(50, Duration::from_secs(2));
+        assert_eq!(load.count, 100);
+        assert_eq!(load.offset(75), Duration::from_millis(1500));
+    }
+}

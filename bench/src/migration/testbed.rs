@@ -1,0 +1,480 @@
+//! Migration testbed: two libvirt hosts, one control-plane member, and the link between the hosts.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use novacron_emulator::{Emulator, LinkEnd, Setup};
+use novacron_link::{LinkConfig, Loss, Rate};
+use novacron_tests::lab::agent::{self, BOOT_DISK, Host};
+use novacron_tests::lab::binaries::Binaries;
+use novacron_tests::lab::cli::Cli;
+use novacron_tests::lab::fleet::Fleet;
+use novacron_tests::lab::guest::{self, Guest};
+use novacron_tests::lab::hypervisor::{Acceleration, Driver, virsh};
+use novacron_tests::lab::member::Member;
+use novacron_tests::lab::namespace::NetNamespace;
+use novacron_tests::lab::network::{self, Network};
+use novacron_tests::lab::{process, teardown};
+use novacron_tests::wait;
+use serde_json::{Value, json};
+
+use super::load::GuestWorkload;
+use super::peer::{self, LibvirtTransport};
+use crate::harness::plain;
+
+/// Network link between the two hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum LinkProfile {
+    /// Unshaped virtual Ethernet, limited only by the CPU
+    Clean,
+    /// Emulated WAN: 100 Mbit/s, 50 ms RTT, 1 % loss
+    Slow,
+}
+
+/// Measurements of one migration.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MigrationResult {
+    pub(super) took: Duration,
+    /// Downtime from the source agent's log, or `None` if it was not reported.
+    pub(super) downtime: Option<Duration>,
+    /// Bytes on the wire in both directions, including headers and retransmissions.
+    pub(super) bytes: u64,
+    /// For a return migration, the incompressible disk data written since the outbound migration.
+    pub(super) new_bytes: Option<u64>,
+    /// Whether the migration completed before its timeout.
+    pub(super) is_complete: bool,
+}
+
+impl fmt::Display for MigrationResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.2} s, {:.1} MB", self.took.as_secs_f64(), self.bytes as f64 / 1e6)?;
+        if let Some(new_bytes) = self.new_bytes {
+            write!(f, " ({:.1} new on its disk)", new_bytes as f64 / 1e6)?;
+        }
+        match self.downtime {
+            Some(downtime) => write!(f, ", downtime {} ms", downtime.as_millis()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A running testbed with one NovaCron VM and one unmanaged libvirt domain.
+#[derive(Debug)]
+pub(super) struct Testbed {
+    guest: Guest,
+    load: GuestWorkload,
+    dir: PathBuf,
+    hosts: Vec<Host>,
+    member: Member,
+    fleet: Fleet,
+    /// Domain XML of the baseline guest, with paths for the second host.
+    domain: String,
+    /// Workload rounds that the NovaCron guest had completed after its last migration.
+    worked: u64,
+    /// Index of the host that runs the baseline guest.
+    plain_at: usize,
+    /// IP addresses of the two hosts.
+    addresses: [Ipv4Addr; 2],
+    link: HostLink,
+}
+
+#[derive(Debug)]
+enum HostLink {
+    Cable { _network: Network },
+    Emulated { _emulator: Emulator },
+}
+
+const LAB: &str = "benchmig";
+const RATE_MBPS: f64 = 100.0;
+const RTT_MS: u64 = 50;
+const LOSS_PERCENT: f64 = 1.0;
+/// Fixed seed for a reproducible loss pattern.
+const SEED: u64 = 1;
+const VM: &str = "bench";
+const SEED_IMAGE: &str = "seed.iso";
+/// Transport used to return the baseline guest to the first host between measurements.
+const QUICKEST: LibvirtTransport = LibvirtTransport::Bbr;
+const REST: Duration = Duration::from_secs(1);
+/// Delay before a timed migration. A virtual benchmark machine returns freed memory to its
+/// hypervisor after 2 s, and reusing it is then twenty times slower. Waiting makes all systems pay
+/// that cost.
+const FREE_PAGE_DELAY: Duration = Duration::from_secs(2);
+const LIMIT: Duration = Duration::from_secs(300);
+/// Seconds before an interrupted `virsh` is killed. Draining its buffers can take minutes with
+/// CUBIC.
+const GRACE_S: &str = "5";
+
+impl LinkProfile {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Clean => "clean link",
+            Self::Slow => "slow link",
+        }
+    }
+
+    pub(super) fn rate_mbps(self) -> Option<f64> {
+        (self == Self::Slow).then_some(RATE_MBPS)
+    }
+
+    /// Lists the baselines for this link. TLS matters only when the link is CPU-bound.
+    pub(super) fn peers(self) -> &'static [LibvirtTransport] {
+        match self {
+            Self::Clean => &[LibvirtTransport::Cubic, LibvirtTransport::Bbr, LibvirtTransport::Tls],
+            Self::Slow => &[LibvirtTransport::Cubic, LibvirtTransport::Bbr],
+        }
+    }
+
+    /// Target upper bound on NovaCron's migration time relative to `peer`.
+    pub(super) fn ratio_max(self, peer: LibvirtTransport) -> f64 {
+        match (self, peer) {
+            (Self::Clean, _) => 1.2,
+            (Self::Slow, LibvirtTransport::Cubic | LibvirtTransport::Tls) => 0.2,
+            (Self::Slow, LibvirtTransport::Bbr) => 1.0,
+        }
+    }
+
+    pub(super) fn case(self) -> Value {
+        match self {
+            Self::Clean => json!({ "name": self.name() }),
+            Self::Slow => json!({
+                "name": self.name(),
+                "rate_mbps": RATE_MBPS,
+                "rtt_ms": RTT_MS,
+                "loss_percent": LOSS_PERCENT,
+            }),
+        }
+    }
+
+    fn addresses(self) -> [Ipv4Addr; 2] {
+        let first = match self {
+            Self::Clean => network::host_address(1),
+            // The first host shares the member's namespace and address.
+            Self::Slow => network::member_address(1),
+        };
+        [first, network::host_address(2)]
+    }
+
+    /// Creates the link and returns the namespaces of the member and both hosts.
+    fn create_network(self) -> Result<(HostLink, [NetNamespace; 3])> {
+        if self == Self::Clean {
+            let network = Network::create(LAB, 1)?;
+            let hosts = [network.attach_host(LAB, 1)?, network.attach_host(LAB, 2)?];
+            let [first, second] = hosts;
+            let member = network.net.clone();
+            return Ok((HostLink::Cable { _network: network }, [member, first, second]));
+        }
+        let loss = Loss::percent(LOSS_PERCENT);
+        let rtt = Duration::from_millis(RTT_MS);
+        let config = LinkConfig::path(Rate::mbps(RATE_MBPS), rtt, loss, 1.0);
+        let emulator = Setup::symmetric(config, SEED).create()?;
+        emulator.a().add_address(network::member_address(1))?;
+        emulator.b().add_address(network::host_address(2))?;
+        let (near, far) = (namespace(emulator.a())?, namespace(emulator.b())?);
+        Ok((HostLink::Emulated { _emulator: emulator }, [near.clone(), near, far]))
+    }
+}
+
+impl Testbed {
+    /// Builds everything and starts the guests.
+    pub(super) fn create(
+        wire: LinkProfile,
+        load: GuestWorkload,
+        binaries: &Binaries,
+    ) -> Result<Self> {
+        teardown::down(LAB)?;
+        let guest = Guest::obtain(&binaries.guest_cache())?;
+        let acceleration = Acceleration::probe(&guest, &binaries.guest_cache())?;
+        let dir = teardown::state_dir(LAB);
+        fs::create_dir_all(&dir)?;
+        let (link, [net, first, second]) = wire.create_network()?;
+        let mut member = Member::prepare(1, &dir, &net, binaries)?;
+        member.init()?;
+        member.daemon.start()?;
+        let cli = Cli::new(&net, &binaries.cli, &member.admin_context());
+        let fleet = Fleet::new(cli);
+        wait::for_true("the member to answer", LIMIT, || {
+            member.daemon.expect_running()?;
+            fleet.status().map(|_| true)
+        })?;
+        let mut hosts = Vec::new();
+        for (number, net) in (1..).zip([first, second]) {
+            let hypervisor = (Driver::Qemu, acceleration);
+            let mut host = Host::prepare(number, &dir, net, hypervisor, binaries)?;
+            host.start_libvirtd()?;
+            host.join(&agent::host_token(&fleet.cli)?)?;
+            host.agent.start()?;
+            hosts.push(host);
+        }
+        fleet.wait_complete(1, 2, LIMIT)?;
+        let domain = import(&fleet, &hosts[1], &guest, load, &dir)?;
+        let (worked, plain_at, addresses) = (0, 0, wire.addresses());
+        let configured: Vec<_> = hosts.iter().map(|host| host.space.dir().join("etc")).collect();
+        peer::write_certificates(&configured, &addresses)?;
+        let site = Self {
+            guest,
+            load,
+            dir,
+            hosts,
+            member,
+            fleet,
+            domain,
+            worked,
+            plain_at,
+            addresses,
+            link,
+        };
+        site.start_guests()?;
+        Ok(site)
+    }
+
+    /// Migrates the NovaCron VM to the second host, with an empty migration cache.
+    pub(super) fn send(&mut self) -> Result<MigrationResult> {
+        let _ = fs::remove_file(self.cache_path(1)?);
+        self.fleet.cli.run(&["vm", "resume", VM])?;
+        warm_page_cache(&vm_dir(&self.fleet, &self.hosts[0])?)?;
+        self.migrate(0)
+    }
+
+    /// Migrates the VM back to the first host, which has it in its migration cache.
+    pub(super) fn send_back(&mut self) -> Result<MigrationResult> {
+        let left_at = self.worked;
+        let sent = self.migrate(1)?;
+        ensure!(
+            !self.fleet.console(VM)?.contains(guest::DAMAGED),
+            "guest detected data corruption after migration"
+        );
+        self.fleet.cli.run(&["vm", "pause", VM])?;
+        Ok(MigrationResult {
+            new_bytes: Some(self.load.written_bytes(self.worked - left_at)),
+            ..sent
+        })
+    }
+
+    /// Times `novacron vm migrate`, then waits for cleanup on the source.
+    fn migrate(&mut self, from: usize) -> Result<MigrationResult> {
+        let host = &self.hosts[from];
+        let before = self.settle()?;
+        let began = Instant::now();
+        self.fleet.cli.run(&["vm", "migrate", VM])?;
+        let took = began.elapsed();
+        let bytes = self.sent_bytes()? - before;
+        self.worked = wait::until("the guest's console to follow it", LIMIT, || {
+            let worked = guest::worked(&self.fleet.console(VM)?);
+            Ok((worked > self.worked || self.load == GuestWorkload::Resting).then_some(worked))
+        })?;
+        let cache = self.cache_path(from)?;
+        wait::for_true("migration cleanup on the source", LIMIT, || {
+            Ok(cache.exists() && self.fleet.vm(VM)?.migration.is_none())
+        })?;
+        let log = fs::read_to_string(self.dir.join(host.name()).join("agent.log"))?;
+        let newest = log.split_whitespace().rev().find_map(|it| it.strip_prefix("downtime_ms="));
+        let downtime = newest.and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+        Ok(MigrationResult { took, downtime, bytes, new_bytes: None, is_complete: true })
+    }
+
+    /// Path of the VM's migration cache entry on `host`.
+    fn cache_path(&self, host: usize) -> Result<PathBuf> {
+        let vm = self.fleet.vm(VM)?.id.to_string();
+        Ok(self.hosts[host].data().join("migration-cache").join(vm))
+    }
+
+    /// Migrates the baseline guest to the second host with `virsh`, aborting after `limit`.
+    pub(super) fn send_by_libvirt(
+        &mut self,
+        peer: LibvirtTransport,
+        limit: Duration,
+    ) -> Result<MigrationResult> {
+        virsh(&self.hosts[self.plain_at].space, &["resume", plain::NAME])?;
+        if self.plain_at == 1 {
+            self.move_plain(QUICKEST, LIMIT)?;
+        }
+        warm_page_cache(&self.plain_dir(&self.hosts[0]))?;
+        let sent = self.move_plain(peer, limit)?;
+        virsh(&self.hosts[self.plain_at].space, &["suspend", plain::NAME])?;
+        Ok(sent)
+    }
+
+    /// Migrates the baseline guest to the other host.
+    fn move_plain(&mut self, peer: LibvirtTransport, limit: Duration) -> Result<MigrationResult> {
+        let congestion = peer.congestion();
+        for host in &self.hosts {
+            let set = format!("echo {congestion} > /proc/sys/net/ipv4/tcp_congestion_control");
+            host.space.shell(&set)?;
+        }
+        let destination_at = 1 - self.plain_at;
+        let (source, destination) = (&self.hosts[self.plain_at], &self.hosts[destination_at]);
+        let domain = text(&self.make_plain(destination)?);
+        let address = self.addresses[destination_at];
+        let desturi = format!("qemu+tcp://{address}/system");
+        let (memory, disks) = (format!("tcp://{address}:49200"), format!("tcp://{address}:49300"));
+        let before = self.settle()?;
+        let began = Instant::now();
+        let limit_s = limit.as_secs().to_string();
+        let mut command =
+            source.space.command("timeout", &["-s", "INT", "-k", GRACE_S, &limit_s])?;
+        command.args(["virsh", "-q", "-c", "qemu:///system", "migrate", plain::NAME]);
+        command.args(["--live", "--p2p", "--copy-storage-inc", "--desturi", &desturi]);
+        command.args(["--migrateuri", &memory, "--disks-uri", &disks, "--xml", &domain]);
+        if peer == LibvirtTransport::Tls {
+            command.arg("--tls");
+        }
+        if self.load == GuestWorkload::Working && matches!(self.link, HostLink::Emulated { .. }) {
+            // Without these flags, a guest that writes faster than the link never converges.
+            command.args(["--auto-converge", "--copy-storage-synchronous-writes"]);
+        }
+        let output = command.output().context("start virsh")?;
+        let (took, bytes) = (began.elapsed(), self.sent_bytes()? - before);
+        let is_complete = output.status.success();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(is_complete || took >= limit, "virsh migrate: {}", stderr.trim());
+        let left = if is_complete { source } else { destination };
+        if !is_complete {
+            let _ = virsh(&source.space, &["domjobabort", plain::NAME]);
+            let _ = virsh(&destination.space, &["destroy", plain::NAME]);
+            wait::for_true("libvirt to have given up", LIMIT, || {
+                Ok(virsh(&source.space, &["domjobinfo", plain::NAME])?.contains("None"))
+            })?;
+        }
+        fs::remove_dir_all(self.plain_dir(left))?;
+        if is_complete {
+            self.plain_at = destination_at;
+        }
+        Ok(MigrationResult { took, downtime: None, bytes, new_bytes: None, is_complete })
+    }
+
+    /// Creates the baseline guest's blank disk and domain XML on `host`, and returns the XML path.
+    fn make_plain(&self, host: &Host) -> Result<PathBuf> {
+        let dir = self.plain_dir(host);
+        fs::create_dir_all(&dir)?;
+        let (blank, disk) = (text(&self.guest.blank), text(&dir.join(BOOT_DISK)));
+        let size = format!("{}M", self.load.disk_mib());
+        let overlay = ["create", "-q", "-f", "qcow2", "-F", "raw", "-b", &blank, &disk, &size];
+        self.on(host, "qemu-img", &overlay)?;
+        fs::copy(self.dir.join(SEED_IMAGE), dir.join(SEED_IMAGE))?;
+        let domain = dir.join("domain.xml");
+        fs::write(&domain, self.domain(host))?;
+        Ok(domain)
+    }
+
+    /// Starts both guests on the first host, waits until they have filled memory and disk, and
+    /// pauses them until they are measured.
+    fn start_guests(&self) -> Result<()> {
+        self.fleet.cli.run(&["host", "cordon", "h2"])?;
+        create(&self.fleet, self.load, &[])?;
+        self.fleet.cli.run(&["host", "uncordon", "h2"])?;
+        // Creating the NovaCron VM has already fetched the image to this host.
+        let first = &self.hosts[0];
+        virsh(&first.space, &["create", &text(&self.make_plain(first)?)])?;
+        let console = self.plain_dir(first).join("console.log");
+        wait::for_true("the guests to be full", LIMIT, || {
+            let plain = process::tail(&console, 1 << 16)?;
+            Ok(self.load.is_full(&plain) && self.load.is_full(&self.fleet.console(VM)?))
+        })?;
+        virsh(&first.space, &["suspend", plain::NAME])?;
+        self.fleet.cli.run(&["vm", "pause", VM]).map(drop)
+    }
+
+    pub(super) fn take_down(self) -> Result<()> {
+        let Self { hosts, member, link, .. } = self;
+        drop((hosts, member, link));
+        teardown::down(LAB)
+    }
+
+    /// Flushes I/O left by the previous migration and returns the bytes sent so far. Otherwise,
+    /// discarding deleted files could add 0.1 s to the next migration.
+    fn settle(&self) -> Result<u64> {
+        rustix::fs::sync();
+        thread::sleep(REST);
+        self.sent_bytes()
+    }
+
+    /// Bytes that both hosts have sent.
+    fn sent_bytes(&self) -> Result<u64> {
+        let mut sum = 0;
+        for host in &self.hosts {
+            let devices = self.on(host, "cat", &["/proc/net/dev"])?;
+            let sent = devices.lines().filter_map(|line| {
+                let (name, counters) = line.split_once(':')?;
+                // The ninth column is transmitted bytes.
+                let sent = counters.split_whitespace().nth(8)?.parse::<u64>().ok()?;
+                (name.trim() != "lo").then_some(sent)
+            });
+            sum += sent.sum::<u64>();
+        }
+        Ok(sum)
+    }
+
+    fn plain_dir(&self, host: &Host) -> PathBuf {
+        self.dir.join(host.name()).join(plain::NAME)
+    }
+
+    /// Returns the baseline guest's domain XML with paths for `host`.
+    fn domain(&self, host: &Host) -> String {
+        let dir_of = |host: &Host| text(&self.dir.join(host.name()));
+        self.domain.replace(&dir_of(&self.hosts[1]), &dir_of(host))
+    }
+
+    fn on(&self, host: &Host, program: &str, args: &[&str]) -> Result<String> {
+        process::output(&mut host.space.command(program, args)?)
+    }
+}
+
+/// Imports the image and prefetches it to the second host. Returns baseline domain XML derived from
+/// a NovaCron VM, so that both guests are identical.
+fn import(
+    fleet: &Fleet,
+    second: &Host,
+    guest: &Guest,
+    load: GuestWorkload,
+    dir: &Path,
+) -> Result<String> {
+    let files = [&guest.kernel, &guest.initrd, &guest.blank].map(|it| text(it));
+    let cmdline = load.cmdline();
+    let args = ["image", "import", VM, "--kernel", &files[0], "--initrd", &files[1]];
+    fleet.cli.run(&[&args[..], &["--disk", &files[2], "--cmdline", &cmdline]].concat())?;
+    fleet.cli.run(&["host", "cordon", "h1"])?;
+    create(fleet, load, &["--stopped"])?;
+    let domain = plain::domain(fleet, &second.space, VM)?;
+    let vm_dir = vm_dir(fleet, second)?;
+    fs::copy(vm_dir.join(SEED_IMAGE), dir.join(SEED_IMAGE))?;
+    fleet.cli.run(&["vm", "delete", VM])?;
+    fleet.cli.run(&["host", "uncordon", "h1"])?;
+    let plain_dir = dir.join(second.name()).join(plain::NAME);
+    Ok(domain.replace(&text(&vm_dir), &text(&plain_dir)))
+}
+
+fn create(fleet: &Fleet, load: GuestWorkload, more: &[&str]) -> Result<()> {
+    let disk = format!("{}MiB", load.disk_mib());
+    let create = ["vm", "create", VM, "--image", VM, "--memory", "256MiB", "--disk", &disk];
+    fleet.cli.run(&[&create, more].concat()).map(drop)
+}
+
+/// Directory of the NovaCron VM on `host`.
+fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
+    Ok(host.vm_dir(&fleet.vm(VM)?.id.to_string()))
+}
+
+/// Reads the disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This equalizes
+/// the guests, since the kernel may have evicted the pages of the one paused longer.
+fn warm_page_cache(dir: &Path) -> Result<()> {
+    let disk = dir.join(BOOT_DISK);
+    let read = File::open(&disk).and_then(|mut disk| io::copy(&mut disk, &mut io::sink()));
+    read.with_context(|| format!("read {}", disk.display()))?;
+    thread::sleep(FREE_PAGE_DELAY);
+    Ok(())
+}
+
+fn namespace(end: &LinkEnd) -> Result<NetNamespace> {
+    let found = NetNamespace::existing(|name| name == end.name())?;
+    found.into_iter().next().context("find the link's namespace")
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}

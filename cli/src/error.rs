@@ -1,0 +1,123 @@
+//! User-facing errors: a cause, optional field errors and a hint.
+
+use std::fmt;
+use std::io;
+
+/// The error type of all commands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CliError {
+    cause: String,
+    /// Invalid request fields, each with its message.
+    fields: Vec<(String, String)>,
+    hint: Option<String>,
+    kind: Reporting,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reporting {
+    Message,
+    /// The command already printed the problem; only the exit code is set.
+    Silent,
+    /// The reader closed stdout, as `head` does. Exits with status 0.
+    BrokenPipe,
+}
+
+impl CliError {
+    pub(crate) fn new(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), fields: Vec::new(), hint: None, kind: Reporting::Message }
+    }
+
+    /// Creates an error that exits with status 1 without printing a message.
+    pub(crate) fn silent() -> Self {
+        Self { kind: Reporting::Silent, ..Self::new("") }
+    }
+
+    #[must_use]
+    pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn fields(self, fields: Vec<(String, String)>) -> Self {
+        Self { fields, ..self }
+    }
+
+    pub(crate) fn hint_text(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
+    pub(crate) fn exit_code(&self) -> u8 {
+        u8::from(self.kind != Reporting::BrokenPipe)
+    }
+
+    /// Returns the text for stderr, or `None` for silent errors.
+    pub(crate) fn render(&self, styled: impl Fn(&str) -> String) -> Option<String> {
+        if self.kind != Reporting::Message {
+            return None;
+        }
+        let mut text = format!("{} {}\n", styled("error:"), one_line(&self.cause));
+        for (field, message) in &self.fields {
+            text.push_str(&format!("  {}: {}\n", one_line(field), one_line(message)));
+        }
+        if let Some(hint) = &self.hint {
+            text.push_str(&format!("{} {}\n", styled("hint:"), one_line(hint)));
+        }
+        Some(text)
+    }
+}
+
+/// Trims the text and escapes terminal control characters.
+fn one_line(text: &str) -> String {
+    crate::sanitize::one_line(text.trim())
+}
+
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.cause)
+    }
+}
+
+impl std::error::Error for CliError {}
+
+/// Only for errors writing to stdout. File errors should be mapped to include the path.
+impl From<io::Error> for CliError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self { kind: Reporting::BrokenPipe, ..Self::new("") },
+            _ => Self::new(format!("cannot write the output: {error}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_one_line_of_cause_the_fields_and_one_line_of_hint() {
+        let failure = CliError::new("the request is not valid\n")
+            .fields(vec![
+                ("spec.memory".into(), "must be 16 MiB to 16 TiB, not 1 B".into()),
+                ("name".into(), "a name needs\nat least one character".into()),
+            ])
+            .hint("see `novacron vm create --help`");
+        insta::assert_snapshot!(failure.render(str::to_owned).unwrap(), @r"
+        error: the request is not valid
+          spec.memory: must be 16 MiB to 16 TiB, not 1 B
+          name: a name needs at least one character
+        hint: see `novacron vm create --help`
+        ");
+    }
+
+    #[test]
+    fn control_characters_in_a_cause_are_escaped() {
+        let text = CliError::new("\x1b]0;owned\x07").render(str::to_owned).unwrap();
+        assert!(!text.contains('\x1b') && !text.contains('\x07'), "{text:?}");
+    }
+
+    #[test]
+    fn broken_pipe_exits_successfully() {
+        let failure = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        assert_eq!((failure.exit_code(), failure.render(str::to_owned)), (0, None));
+    }
+}

@@ -1,0 +1,107 @@
+//! Tracks unreachable members and, if the operator enables it, removes them.
+//!
+//! The start of an outage is stored in the state, so it survives leader changes. A new leader waits
+//! one timeout before it marks a member unreachable, and ten minutes before it removes a member
+//! that it has never seen. Removal always leaves at least three voters and a reachable quorum.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use novacron_protocol::{MemberId, Millis, Timestamp};
+
+use crate::command::Command;
+use crate::controllers::membership::MemberProgress;
+use crate::resources::member::{Member, MemberRole};
+use crate::state::State;
+
+/// Minimum number of voters after an automatic removal. Fewer voters tolerate no failure.
+const VOTERS_MIN: usize = 3;
+/// Grace period for a member that this leader has never seen. After a full outage, machines boot
+/// minutes apart.
+const STARTUP_GRACE: Duration = Duration::from_secs(600);
+
+/// The leader's view of member reachability. `now` is monotonic time.
+#[derive(Debug, Clone)]
+pub struct Autopilot {
+    timeout: Duration,
+    /// Start of this member's leadership.
+    since: Duration,
+    last_seen: BTreeMap<MemberId, Duration>,
+}
+
+impl Autopilot {
+    /// Creates the controller. A member counts as unreachable after `timeout` without a message.
+    pub fn new(now: Duration, timeout: Duration) -> Self {
+        Self { timeout, since: now, last_seen: BTreeMap::new() }
+    }
+
+    /// Records which members Raft currently considers active.
+    pub fn handle_group(&mut self, now: Duration, group: &[MemberProgress]) {
+        let active = group.iter().filter(|progress| progress.is_active);
+        self.last_seen.extend(active.map(|progress| (progress.member, now)));
+    }
+
+    /// Returns the command to propose, if any. `at` is wall-clock time.
+    pub fn reconcile(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
+        let members: Vec<_> = state
+            .members()
+            .filter_map(|member| self.reachability_change(now, at, member))
+            .collect();
+        match members.is_empty() {
+            true => self.removal(now, at, state),
+            false => Some(Command::SetReachability { members }),
+        }
+    }
+
+    /// The new `unreachable_since` of `member`, if it differs from the state.
+    fn reachability_change(
+        &self,
+        now: Duration,
+        at: Timestamp,
+        member: &Member,
+    ) -> Option<(MemberId, Option<Timestamp>)> {
+        if member.role == MemberRole::Joining {
+            return None;
+        }
+        let unseen_for = self.unseen_for(now, member.id);
+        let change = match member.unreachable_since {
+            None if unseen_for >= self.timeout => {
+                Some(Timestamp(at.0.saturating_sub(Millis::from(unseen_for).0)))
+            }
+            Some(_) if self.has_seen(member.id) && unseen_for < self.timeout => None,
+            _ => return None,
+        };
+        Some((member.id, change))
+    }
+
+    fn has_seen(&self, member: MemberId) -> bool {
+        self.last_seen.contains_key(&member)
+    }
+
+    /// Time since the last message from a member, or since the start of this leadership.
+    fn unseen_for(&self, now: Duration, member: MemberId) -> Duration {
+        now.saturating_sub(self.last_seen.get(&member).copied().unwrap_or(self.since))
+    }
+
+    /// Picks one member that has been unreachable for long enough and is safe to remove.
+    fn removal(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
+        let grace_period = state.remove_dead_after()?;
+        if state.members().any(|member| member.role == MemberRole::Leaving) {
+            return None;
+        }
+        let is_missed = |member: &Member| match self.has_seen(member.id) {
+            true => self.unseen_for(now, member.id) >= grace_period.into(),
+            false => self.unseen_for(now, member.id) >= STARTUP_GRACE,
+        };
+        let is_dead = |member: &&Member| {
+            is_missed(member)
+                && member.unreachable_since.is_some_and(|since| at - since >= grace_period)
+        };
+        let is_safe = |member: &&Member| {
+            let remaining = state.voters_without(member.id);
+            remaining.all >= VOTERS_MIN && remaining.has_quorum()
+        };
+        let dead = state.members().filter(is_dead).find(is_safe)?;
+        Some(Command::RemoveMember { member: dead.id })
+    }
+}

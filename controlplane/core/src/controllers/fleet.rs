@@ -1,0 +1,397 @@
+//! The leader's controller for hosts and VMs: turns agent reports and desired state into commands.
+//!
+//! [`FleetController::reconcile`] is level-triggered and idempotent, so lost commands are proposed
+//! again and duplicates are harmless. The caller proposes the returned commands, waits until they
+//! are applied or fail, and calls again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::storage::replica::ObservedReplica;
+use novacron_protocol::vm::lease;
+use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, TargetState};
+use novacron_protocol::wire::agent::{Heartbeat, HostReport};
+use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
+
+use crate::command::Command;
+use crate::controllers::lease::LeaseIssuer;
+use crate::controllers::liveness::HostLiveness;
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::resources::vm::replica::ReplicaPlacer;
+use crate::scheduler;
+use crate::scheduler::drain::{self, DrainStep};
+use crate::scheduler::failover;
+use crate::state::State;
+
+/// VMs per `Observe` command. With three strings of 1,024 bytes per VM this is 200 kB, below the
+/// command size limit.
+const OBSERVATIONS_PER_COMMAND: usize = 64;
+/// Replicas per `ObserveReplicas` command. Each may carry an error of 512 bytes.
+const REPLICAS_PER_COMMAND: usize = 256;
+/// Maximum placements per round, so that a burst of new VMs does not delay host reports.
+const PLACEMENTS_PER_ROUND: usize = 256;
+/// Operations expired by one command.
+const EXPIRIES_PER_COMMAND: usize = 1_000;
+
+/// Agent messages received during the current leadership, and the controllers that use them.
+#[derive(Debug)]
+pub struct FleetController {
+    liveness: HostLiveness,
+    leases: LeaseIssuer,
+    /// Time of the last message from any host.
+    last_contact: Duration,
+    /// Start of the current period without a long gap in host messages.
+    contact_since: Duration,
+    /// The last `now` of [`Self::reconcile`].
+    reconciled_at: Duration,
+    inventories: BTreeMap<HostId, HostInventory>,
+    reports: BTreeMap<HostId, HostReport>,
+    /// Local overrides that have been proposed at least once.
+    adopted: BTreeSet<(VmId, Generation)>,
+    /// Hosts whose latest report may differ from the state.
+    unsettled: BTreeSet<HostId>,
+    /// The latest replica report of each host.
+    replicas: BTreeMap<HostId, Vec<ObservedReplica>>,
+    /// Hosts that sent a replica report since the last round.
+    new_replica_reports: BTreeSet<HostId>,
+    replica_placer: ReplicaPlacer,
+}
+
+impl FleetController {
+    /// Creates the controller for a new leader. A host counts as disconnected after `host_timeout`
+    /// without a message.
+    pub fn new(now: Duration, host_timeout: Duration) -> Self {
+        Self {
+            liveness: HostLiveness::new(now, host_timeout),
+            leases: LeaseIssuer::default(),
+            last_contact: now,
+            contact_since: now,
+            reconciled_at: now,
+            inventories: BTreeMap::new(),
+            reports: BTreeMap::new(),
+            adopted: BTreeSet::new(),
+            unsettled: BTreeSet::new(),
+            replicas: BTreeMap::new(),
+            new_replica_reports: BTreeSet::new(),
+            replica_placer: ReplicaPlacer::default(),
+        }
+    }
+
+    pub fn handle_heartbeat(
+        &mut self,
+        now: Duration,
+        host: HostId,
+        session: u64,
+        heartbeat: &Heartbeat,
+    ) {
+        self.handle_contact(now, host);
+        self.leases.handle_heartbeat(host, session, heartbeat);
+    }
+
+    fn handle_contact(&mut self, now: Duration, host: HostId) {
+        self.liveness.handle_contact(now, host);
+        if now.saturating_sub(self.last_contact) > lease::HEARTBEAT_INTERVAL_MAX * 2 {
+            self.contact_since = now;
+        }
+        self.last_contact = now;
+    }
+
+    /// The heartbeats that are waiting for a lease.
+    pub fn leases(&mut self) -> &mut LeaseIssuer {
+        &mut self.leases
+    }
+
+    pub fn handle_inventory(&mut self, now: Duration, host: HostId, inventory: HostInventory) {
+        self.handle_contact(now, host);
+        self.inventories.insert(host, inventory);
+    }
+
+    pub fn handle_report(&mut self, now: Duration, host: HostId, report: HostReport) {
+        self.handle_contact(now, host);
+        #[cfg(feature = "planted")]
+        if novacron_protocol::planted::is_injected(
+            novacron_protocol::planted::InjectedBug::LoseOperation,
+        ) && self.reports.get(&host).is_none_or(|before| before.vms == report.vms)
+        {
+            self.reports.insert(host, report);
+            return;
+        }
+        self.reports.insert(host, report);
+        self.unsettled.insert(host);
+    }
+
+    /// Records a host's report on all replicas in its desired set.
+    pub fn handle_replicas(&mut self, now: Duration, host: HostId, replicas: Vec<ObservedReplica>) {
+        self.handle_contact(now, host);
+        self.replicas.insert(host, replicas);
+        self.new_replica_reports.insert(host);
+    }
+
+    /// Returns the commands to propose. `now` is monotonic; `at` is wall-clock time, for operation
+    /// deadlines.
+    pub fn reconcile(&mut self, now: Duration, at: Timestamp, state: &State) -> Vec<Command> {
+        self.reconciled_at = now;
+        self.forget_removed(state);
+        let mut commands = self.new_inventories(state);
+        let changes = self.liveness.poll_changes(now, state);
+        if !changes.is_empty() {
+            commands.push(Command::SetConnectivity { hosts: changes });
+        }
+        commands.extend(self.new_observations(state));
+        commands.extend(self.new_overrides(state));
+        commands.extend(self.new_replicas(now, state));
+        let mut plan = state.clone();
+        commands.extend(self.failovers(now, &mut plan));
+        commands.extend(placements(state, &mut plan));
+        commands.extend(self.replica_placer.placements(now, &mut plan));
+        commands.extend(drains(state, at));
+        commands.extend(expiries(state, at));
+        commands
+    }
+
+    /// The time at which `reconcile` must run even without new messages or state changes.
+    pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
+        let disconnected =
+            state.hosts().filter(|host| host.connectivity == Connectivity::Disconnected);
+        let lost = disconnected
+            .map(|host| self.lost_at(host.id))
+            .filter(|at| *at > self.reconciled_at)
+            .min();
+        [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
+    }
+
+    /// The time by which all leases of `host` have expired.
+    ///
+    /// The wait restarts after an outage of all hosts. Otherwise the first host to reconnect would
+    /// receive the VMs of all others.
+    fn lost_at(&self, host: HostId) -> Duration {
+        self.liveness.last_seen(host).max(self.contact_since) + lease::EXPIRED_AFTER
+    }
+
+    /// Proposes failovers for lost hosts, and reserves the chosen capacity in `plan`.
+    fn failovers(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
+        self.leases.settle(plan);
+        let is_armed = plan.disarmed().is_none();
+        let is_lost = |host: &Host| match host.connectivity {
+            // After a restore, the host's VMs are unknown until it resyncs.
+            _ if host.needs_resync => false,
+            Connectivity::Down => true,
+            Connectivity::Disconnected => is_armed && now >= self.lost_at(host.id),
+            Connectivity::Joining | Connectivity::Connected => false,
+        };
+        let known = plan.clone();
+        let lost: Vec<&Host> = known.hosts().filter(|host| is_lost(host)).collect();
+        let mut moves = failover::moves(plan, &lost);
+        let mut commands = Vec::new();
+        for host in known.hosts() {
+            let moves = moves.remove(&host.id).unwrap_or_default();
+            if !moves.is_empty() || self.leases.is_suspended(host.id) {
+                let generation = host.generation;
+                commands.push(Command::FailOver { host: host.id, generation, moves });
+            }
+        }
+        for command in &commands {
+            if let Command::FailOver { host, generation, .. } = command {
+                self.leases.suspend(*host, *generation);
+            }
+        }
+        commands
+    }
+
+    fn forget_removed(&mut self, state: &State) {
+        let known = |id: &HostId| state.host(*id).is_some();
+        self.liveness.retain_known(state);
+        self.inventories.retain(|id, _| known(id));
+        self.reports.retain(|id, _| known(id));
+        self.unsettled.retain(known);
+        self.replicas.retain(|id, _| known(id));
+    }
+
+    /// Proposes replica reports that differ from the state. All reports are rechecked periodically,
+    /// because a replica may be dropped and placed again without its host noticing.
+    fn new_replicas(&mut self, now: Duration, state: &State) -> Vec<Command> {
+        let mut hosts = std::mem::take(&mut self.new_replica_reports);
+        if self.replica_placer.is_scan_due(now) {
+            hosts.extend(self.replicas.keys().copied());
+        }
+        let mut commands = Vec::new();
+        for host in hosts {
+            let is_update = |replica: &&ObservedReplica| {
+                let vm = state.vm(replica.vm);
+                vm.is_some_and(|vm| vm.is_replica_update(host, &replica.status))
+            };
+            let reported = self.replicas.get(&host).into_iter().flatten();
+            let updates: Vec<ObservedReplica> = reported.filter(is_update).cloned().collect();
+            commands.extend(
+                updates
+                    .chunks(REPLICAS_PER_COMMAND)
+                    .map(|replicas| Command::ObserveReplicas { host, replicas: replicas.to_vec() }),
+            );
+        }
+        commands
+    }
+
+    fn new_inventories(&self, state: &State) -> Vec<Command> {
+        let differs = |host: &HostId, inventory: &HostInventory| {
+            state.host(*host).is_some_and(|known| known.inventory.as_ref() != Some(inventory))
+        };
+        self.inventories
+            .iter()
+            .filter(|(host, inventory)| differs(host, inventory))
+            .map(|(host, inventory)| Command::SetInventory {
+                host: *host,
+                inventory: inventory.clone(),
+            })
+            .collect()
+    }
+
+    /// Proposes the local overrides that agents have reported.
+    fn new_overrides(&mut self, state: &State) -> Vec<Command> {
+        let mut commands = Vec::new();
+        for (host, report) in &self.reports {
+            for (id, order) in &report.overrides {
+                let Some(vm) = state.vm(*id).filter(|vm| vm.host == Some(*host)) else { continue };
+                // A current override is proposed until applied; a superseded one only once, for the
+                // audit log.
+                let is_new = self.adopted.insert((*id, order.revision));
+                if is_new || (order.revision == vm.revision && vm.target != TargetState::Absent) {
+                    commands.push(Command::AdoptOverride { host: *host, vm: *id, order: *order });
+                }
+            }
+        }
+        self.adopted.retain(|(vm, _)| state.vm(*vm).is_some());
+        commands
+    }
+
+    fn new_observations(&mut self, state: &State) -> Vec<Command> {
+        let mut commands = Vec::new();
+        let mut settled = Vec::new();
+        for id in &self.unsettled {
+            // Skip hosts that await resync: reports on unknown VMs would be proposed forever.
+            let host = state.host(*id).filter(|host| !host.needs_resync);
+            let (Some(report), Some(host)) = (self.reports.get(id), host) else { continue };
+            let updates: Vec<ObservedVm> =
+                report.vms.iter().filter(|seen| is_update(state, *id, seen)).cloned().collect();
+            if updates.is_empty() && report.generation.min(host.generation) <= host.accepted {
+                settled.push(*id);
+                continue;
+            }
+            let mut chunks: Vec<Vec<ObservedVm>> =
+                updates.chunks(OBSERVATIONS_PER_COMMAND).map(<[ObservedVm]>::to_vec).collect();
+            if chunks.is_empty() {
+                chunks.push(Vec::new());
+            }
+            let generation = report.generation;
+            let observe = |vms| Command::Observe { host: *id, generation, vms };
+            commands.extend(chunks.into_iter().map(observe));
+        }
+        for id in settled {
+            self.unsettled.remove(&id);
+        }
+        commands
+    }
+}
+
+/// Whether applying `report` would change the state.
+fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
+    if let Some(host) = state.host(host).filter(|host| host.has_leftover(report.id)) {
+        return host.confirms_leftover_removed(report);
+    }
+    let Some(vm) = state.vm(report.id) else { return false };
+    if vm.migration_event(host, report).is_some() {
+        return true;
+    }
+    // `apply` ignores such a report, so it would be proposed forever.
+    if vm.host != Some(host) || report.revision > vm.revision {
+        return false;
+    }
+    match &vm.seen {
+        None => true,
+        Some(seen) if report.revision < seen.revision => false,
+        Some(seen) => {
+            seen.state != report.state
+                || seen.revision != report.revision
+                || seen.restarts != report.restarts
+                || seen.reason != report.reason
+                || seen.actions != report.actions
+                || seen.action_failure != report.action_failure
+                || seen.defined != report.defined
+                || seen.has_snapshots != report.has_snapshots
+        }
+    }
+}
+
+/// Places unplaced VMs by priority, then by age, and reserves the chosen capacity in `plan`.
+fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
+    // Free capacity only shrinks within a round, so skip VMs at least as large as one that did not
+    // fit.
+    let mut unplaceable: Vec<&Vm> = Vec::new();
+    let place = |vm: &'a Vm| {
+        // A VM with a replica reuses the replica's disk space, so it may fit where others do not.
+        let has_no_replica = vm.replicas.0.complete().is_none();
+        if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
+            return None;
+        }
+        let Some(host) = scheduler::choose(plan, vm) else {
+            if !has_specific_constraints(plan, vm) {
+                unplaceable.push(vm);
+            }
+            return None;
+        };
+        plan.assume_placed(vm.id, host);
+        Some(Command::Place { vm: vm.id, host })
+    };
+    let mut waiting: Vec<&Vm> = state.unplaced().collect();
+    waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
+    waiting.into_iter().filter_map(place).take(PLACEMENTS_PER_ROUND).collect()
+}
+
+/// Whether a host that cannot take `known` cannot take `vm` either.
+fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
+    fn attachments(vm: &Vm) -> impl Iterator<Item = (&Option<LocalName>, &Option<LocalName>)> {
+        vm.spec.networks.iter().map(|nic| (&nic.bridge, &nic.network))
+    }
+    let (more, less) = (vm.usage(), known.usage());
+    vm.spec.host_labels == known.spec.host_labels
+        && more.pools == less.pools
+        && attachments(vm).eq(attachments(known))
+        && (more.cpus >= less.cpus && more.memory >= less.memory)
+        && (more.disk >= less.disk && more.desired_set_bytes >= less.desired_set_bytes)
+}
+
+/// Whether `vm` has placement constraints that other VMs of the same size do not share.
+fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
+    state.may_run_already(vm)
+        || vm.origin == DiskOrigin::Replica
+        || vm.volumes().next().is_some()
+        || state.hosts().any(|host| host.has_leftover(vm.id))
+}
+
+/// Proposes the next migrations of each drain, or its end.
+fn drains(state: &State, at: Timestamp) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for host in state.hosts() {
+        let Some(drain) = &host.drain else { continue };
+        match drain::next(state, host, drain) {
+            DrainStep::Wait => {}
+            DrainStep::Done | DrainStep::Stuck(_) => {
+                commands.push(Command::EndDrain { host: host.id })
+            }
+            DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(id, to)| {
+                let operation = drain::operation_id(host.id, state.vm(id)?, at);
+                Some(Command::MigrateVm { vm: id, to: Some(to), operation, expected: None })
+            })),
+        }
+    }
+    commands
+}
+
+fn expiries(state: &State, at: Timestamp) -> Option<Command> {
+    let late = state.open_operations().filter(|operation| operation.deadline <= at);
+    let operations: Vec<OperationId> =
+        late.map(|operation| operation.id).take(EXPIRIES_PER_COMMAND).collect();
+    (!operations.is_empty()).then_some(Command::ExpireOperations { operations })
+}

@@ -1,0 +1,154 @@
+//! Reconciles the Raft configuration with the members in the state, one change at a time.
+//!
+//! A new member starts as a learner and is promoted when it has caught up. A replacement is swapped
+//! in by joint consensus, so the number of voters never drops. A leader transfers leadership before
+//! it leaves. No member is removed unless the remaining voters have a reachable quorum.
+
+use novacron_protocol::{LogIndex, MemberId};
+
+use crate::resources::member::{Member, MemberRole};
+use crate::state::State;
+
+/// Maximum lag, in log entries, at which a learner is promoted. It can catch up within one
+/// heartbeat.
+const CAUGHT_UP_WITHIN: u64 = 100;
+
+/// The next change to the Raft group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MembershipStep {
+    AddLearner(MemberId),
+    Promote(MemberId),
+    /// Promotes `new` and removes `old` in one joint configuration change.
+    Replace {
+        old: MemberId,
+        new: MemberId,
+    },
+    Remove(MemberId),
+    /// Transfers leadership to the given member, so that the current leader can leave.
+    TransferLeadership(MemberId),
+}
+
+/// How the leader sees one member of the Raft group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemberProgress {
+    pub member: MemberId,
+    /// Highest log index known to match the leader's log.
+    pub matched: LogIndex,
+    pub votes: bool,
+    /// Whether the member responded within the last election timeout.
+    pub is_active: bool,
+}
+
+/// The next step for the leader `own` of the Raft group `group`.
+pub fn next_step(state: &State, own: MemberId, group: &[MemberProgress]) -> Option<MembershipStep> {
+    let group = RaftGroup { own, members: group };
+    let unknown = group.members.iter().map(|progress| progress.member);
+    // A member may be deleted from the state while the entry that adds it to the group is in
+    // flight.
+    let unknown = unknown.filter(|id| *id != own && state.member(*id).is_none());
+    let mut unknown = unknown.filter_map(|id| group.removal(id));
+    unknown.next().or_else(|| state.members().find_map(|member| group.step(state, member)))
+}
+
+/// The best target for a leadership transfer from `own`: the active, remaining voter with the
+/// longest log.
+pub fn successor(state: &State, own: MemberId, group: &[MemberProgress]) -> Option<MemberId> {
+    let stays = |id| state.member(id).is_some_and(|member| member.role == MemberRole::Voter);
+    let candidates = group.iter().filter(|progress| progress.votes && progress.is_active);
+    let candidates = candidates.filter(|progress| progress.member != own && stays(progress.member));
+    candidates.max_by_key(|progress| progress.matched).map(|progress| progress.member)
+}
+
+struct RaftGroup<'a> {
+    own: MemberId,
+    members: &'a [MemberProgress],
+}
+
+impl RaftGroup<'_> {
+    fn step(&self, state: &State, member: &Member) -> Option<MembershipStep> {
+        match (member.role, self.find(member.id)) {
+            (MemberRole::Joining | MemberRole::Learner, None) => {
+                Some(MembershipStep::AddLearner(member.id))
+            }
+            (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
+                self.promotion(state, member)
+            }
+            // The replaced member was the leader and had no successor until this member became a
+            // voter.
+            (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
+            (MemberRole::Leaving, Some(_)) => self.retire(state, member.id),
+            _ => None,
+        }
+    }
+
+    fn find(&self, id: MemberId) -> Option<&MemberProgress> {
+        self.members.iter().find(|progress| progress.member == id)
+    }
+
+    /// The group member that `member` replaces.
+    fn replaced_by(&self, member: &Member) -> Option<MemberId> {
+        member.replaces.filter(|old| self.find(*old).is_some())
+    }
+
+    fn promotion(&self, state: &State, member: &Member) -> Option<MembershipStep> {
+        let new = member.id;
+        match self.replaced_by(member) {
+            None => Some(MembershipStep::Promote(new)),
+            Some(old) if old == self.own => {
+                let successor = successor(state, self.own, self.members);
+                Some(
+                    successor
+                        .map_or(MembershipStep::Promote(new), MembershipStep::TransferLeadership),
+                )
+            }
+            Some(old) => {
+                let votes =
+                    |one: &MemberProgress| one.member == new || one.votes && one.member != old;
+                let may_go = self.has_quorum(votes) && !self.is_sole_image_holder(state, old);
+                may_go.then_some(MembershipStep::Replace { old, new })
+            }
+        }
+    }
+
+    /// Removes member `id`, after a leadership transfer if it is the leader.
+    fn retire(&self, state: &State, id: MemberId) -> Option<MembershipStep> {
+        match id == self.own {
+            true => {
+                successor(state, self.own, self.members).map(MembershipStep::TransferLeadership)
+            }
+            false if self.is_sole_image_holder(state, id) => None,
+            false => self.removal(id),
+        }
+    }
+
+    /// Whether member `id` is reachable and holds an image that no remaining member has.
+    fn is_sole_image_holder(&self, state: &State, id: MemberId) -> bool {
+        let stays = |other: &MemberId| {
+            *other != id && state.member(*other).is_some_and(|it| it.role != MemberRole::Leaving)
+        };
+        self.find(id).is_some_and(|one| one.is_active)
+            && state.images().any(|it| it.holders.contains(&id) && !it.holders.iter().any(stays))
+    }
+
+    fn removal(&self, id: MemberId) -> Option<MembershipStep> {
+        self.has_quorum(|one| one.votes && one.member != id).then_some(MembershipStep::Remove(id))
+    }
+
+    /// Whether a majority of the members selected by `votes` are reachable.
+    fn has_quorum(&self, votes: impl Fn(&MemberProgress) -> bool) -> bool {
+        let voters: Vec<&MemberProgress> = self.members.iter().filter(|one| votes(one)).collect();
+        voters.iter().filter(|one| one.is_active).count() > voters.len() / 2
+    }
+}
+
+/// Whether a learner can be promoted. An unreachable one would only enlarge the quorum.
+fn has_caught_up(state: &State, progress: &MemberProgress) -> bool {
+    #[cfg(feature = "planted")]
+    if novacron_protocol::planted::is_injected(
+        novacron_protocol::planted::InjectedBug::PromoteEarly,
+    ) {
+        return true;
+    }
+    let reached = progress.matched.0;
+    progress.is_active && reached > 0 && reached + CAUGHT_UP_WITHIN >= state.applied().0
+}

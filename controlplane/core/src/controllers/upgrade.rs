@@ -1,0 +1,22 @@
+//! Raises the cluster version to the newest one that all members support.
+//!
+//! Members are upgraded one at a time, and any of them may be leader. New commands and changed
+//! rules are therefore gated on [`State::version`]: the leader rejects a newer command before it
+//! reaches the log. The version changes through a log entry, so all members switch at the same
+//! index, also on replay. It never decreases.
+
+use novacron_protocol::MemberId;
+use novacron_protocol::version::{CLUSTER_VERSION, Version};
+
+use crate::command::Command;
+use crate::state::State;
+
+/// Returns the upgrade command once all members support a newer version. `negotiated` gives the
+/// version agreed with a member, or `None` if it is unreachable.
+pub fn reconcile(
+    state: &State,
+    negotiated: impl Fn(MemberId) -> Option<Version>,
+) -> Option<Command> {
+    let to = state.members().map(|member| negotiated(member.id)).min()??;
+    (to > state.version() && to >= CLUSTER_VERSION).then_some(Command::Upgrade { to })
+}

@@ -1,0 +1,217 @@
+//! Migration state of a VM.
+//!
+//! A migrating VM involves two hosts: its assigned host and a peer. The phase determines the role
+//! in both desired sets:
+//!
+//! | phase | assigned host | peer |
+//! |---|---|---|
+//! | `Transferring` | source, sending | destination, receiving |
+//! | `Cancelling` | source, aborting | destination, receiving |
+//! | `Switchover` | destination | source, keeping its old copy |
+//! | `Cleanup` | runs the VM normally | removes its copy |
+//!
+//! The assignment changes only on entering `Switchover`: when the source reports the handover, or
+//! when the destination runs the VM, which requires that handover. It is reverted only if the
+//! destination is removed as lost in that phase. Both hosts reserve resources until the end.
+//!
+//! Leases belong to hosts. The source stops its copy before the handover, and the destination
+//! resumes the VM only under its own lease. A host without a lease neither sends nor receives a VM
+//! that needs one, and a migrating VM never fails over.
+
+use std::net::SocketAddr;
+
+use bincode::{Decode, Encode};
+use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
+use novacron_protocol::vm::{DesiredVm, DiskRetention, ObservedVm, StopMode, TargetState, VmState};
+use novacron_protocol::{Generation, HostId};
+
+use crate::resources::vm::{ObservedState, Vm};
+
+/// A migration in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Migration {
+    /// Sequence number among the VM's migrations.
+    pub attempt: u32,
+    /// The destination before the switchover, and the source after it.
+    pub peer: HostId,
+    /// Generation of the peer's desired set at which the VM's entry last changed.
+    pub revision: Generation,
+    /// Address of the destination's agent.
+    pub address: SocketAddr,
+    pub phase: Phase,
+}
+
+/// Migration phases, in order. An aborted migration skips `Switchover`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Phase {
+    /// Memory and disks are being sent.
+    Transferring,
+    /// An abort was requested. The migration may still complete first.
+    Cancelling,
+    /// The source has handed the VM over, and the destination has not reported it yet.
+    Switchover,
+    /// The peer is removing its copy of the VM.
+    Cleanup,
+}
+
+/// Whether a VM can migrate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MigrationReadiness {
+    /// The VM is running and can migrate live.
+    Running,
+    /// The VM is stopped, so only its disks are sent.
+    Off,
+    /// A temporary condition prevents migration.
+    NotYet(String),
+    /// The VM cannot migrate until an operator intervenes.
+    Blocked(String),
+}
+
+/// Migration progress derived from an agent's report.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum MigrationEvent {
+    Completed,
+    Aborted {
+        reason: String,
+    },
+    /// The peer has removed its copy of the VM.
+    CleanedUp,
+}
+
+impl MigrationReadiness {
+    /// Derives readiness from a VM's target and status. `reason` is the error of a failed VM.
+    pub(crate) fn of(target: TargetState, status: VmStatus, reason: &str) -> Self {
+        let soon = |reason: &str| Self::NotYet(reason.to_owned());
+        match (target, status) {
+            (_, VmStatus::Unknown) => soon("its host is unreachable"),
+            (TargetState::Absent, _) | (_, VmStatus::Deleting) => soon("it is being deleted"),
+            (_, VmStatus::Pending) => soon("it has no host yet"),
+            (_, VmStatus::Placed) => soon("its host has not created it yet"),
+            (TargetState::Running, VmStatus::Running) => Self::Running,
+            (TargetState::Stopped, VmStatus::Stopped) => Self::Off,
+            (_, VmStatus::Failed) => Self::Blocked(format!("it has failed: {reason}")),
+            (TargetState::Paused, _) | (_, VmStatus::Paused) => {
+                Self::Blocked("it is paused; resume it or stop it first".to_owned())
+            }
+            (TargetState::Running, _) => {
+                Self::NotYet(format!("it is {status} and waiting to start"))
+            }
+            (TargetState::Stopped, _) => {
+                Self::NotYet(format!("it is {status} and waiting to stop"))
+            }
+        }
+    }
+}
+
+impl Vm {
+    /// The VM's entry in the desired set of `host`, which is its assigned host or its migration
+    /// peer.
+    pub fn desired_on(&self, host: HostId) -> DesiredVm {
+        let (own, desired) = (self.host, self.desired());
+        let Some(migration) = &self.migration else { return desired };
+        let (attempt, address) = (migration.attempt, migration.address);
+        let route = |to| MigrationTarget { attempt, to, address };
+        if own == Some(host) {
+            let migration_role = match migration.phase {
+                Phase::Transferring => MigrationRole::Source(route(migration.peer)),
+                Phase::Cancelling => MigrationRole::Cancelling(route(migration.peer)),
+                Phase::Switchover => MigrationRole::Received,
+                Phase::Cleanup => MigrationRole::Resident,
+            };
+            return DesiredVm { migration_role, ..desired };
+        }
+        // The peer keeps no disks on removal, because the assigned host has them.
+        let (revision, retention) = (migration.revision, DiskRetention::DetachedOnly);
+        let other = DesiredVm { revision, retention, ..desired };
+        let own = own.unwrap_or(host);
+        match migration.phase {
+            Phase::Transferring | Phase::Cancelling => DesiredVm {
+                migration_role: MigrationRole::Destination { attempt, from: own },
+                ..other
+            },
+            Phase::Switchover => {
+                DesiredVm { migration_role: MigrationRole::HandedOver(route(own)), ..other }
+            }
+            Phase::Cleanup => {
+                DesiredVm { target: TargetState::Absent, stop_mode: StopMode::Force, ..other }
+            }
+        }
+    }
+
+    /// Whether the VM can migrate, given its target and observed state.
+    pub fn readiness(&self, observed: &ObservedState) -> MigrationReadiness {
+        let reason = match observed {
+            ObservedState::Known { reason, .. } => reason,
+            ObservedState::Absent | ObservedState::Unknown { .. } => "",
+        };
+        let has_snapshots = self.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
+        match MigrationReadiness::of(self.target, self.status(observed), reason) {
+            MigrationReadiness::Running | MigrationReadiness::Off if has_snapshots => {
+                MigrationReadiness::Blocked(
+                    "it has snapshots, which cannot be migrated; delete them first".to_owned(),
+                )
+            }
+            readiness => readiness,
+        }
+    }
+
+    /// Extracts migration progress from a report of `host`.
+    pub(crate) fn migration_event(
+        &self,
+        host: HostId,
+        report: &ObservedVm,
+    ) -> Option<MigrationEvent> {
+        let migration = self.migration.as_ref()?;
+        let attempt = migration.attempt;
+        let is_newest = report.revision == migration.revision;
+        match migration.phase {
+            Phase::Transferring | Phase::Cancelling if self.host == Some(host) => {
+                match &report.migration_outcome {
+                    Some(MigrationOutcome::Completed { attempt: of }) if *of == attempt => {
+                        Some(MigrationEvent::Completed)
+                    }
+                    Some(MigrationOutcome::Aborted { attempt: of, reason }) if *of == attempt => {
+                        Some(MigrationEvent::Aborted { reason: reason.clone() })
+                    }
+                    _ => None,
+                }
+            }
+            Phase::Transferring | Phase::Cancelling if migration.peer == host => {
+                (is_newest && report.state == VmState::Running).then_some(MigrationEvent::Completed)
+            }
+            Phase::Cleanup if migration.peer == host => {
+                (is_newest && report.state == VmState::Absent).then_some(MigrationEvent::CleanedUp)
+            }
+            _ => None,
+        }
+    }
+
+    /// The VM's host, assuming that any migration in progress succeeds.
+    pub(crate) fn destination(&self) -> Option<HostId> {
+        let moving = self.migration.as_ref().filter(|_| self.is_transferring());
+        moving.map(|migration| migration.peer).or(self.host)
+    }
+
+    /// The migration destination before the switchover. It may already have a complete copy.
+    pub(crate) fn receiver(&self) -> Option<HostId> {
+        let is_sent = |it: &&Migration| matches!(it.phase, Phase::Transferring | Phase::Cancelling);
+        self.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
+    }
+
+    /// Whether `report` shows the brief pause on the destination before a migrated guest resumes.
+    pub(crate) fn is_about_to_resume(&self, report: &ObservedVm) -> bool {
+        let is_switching_over =
+            self.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
+        is_switching_over
+            && self.target == TargetState::Running
+            && matches!(report.state, VmState::Preparing | VmState::Paused)
+            && report.reason.is_empty()
+    }
+
+    /// Whether a migration is transferring. A running VM then does not mean that the operation
+    /// succeeded.
+    pub(crate) fn is_transferring(&self) -> bool {
+        self.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Transferring)
+    }
+}

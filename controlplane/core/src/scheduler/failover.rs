@@ -1,0 +1,65 @@
+//! Chooses destinations for the VMs of lost hosts.
+//!
+//! A VM without a feasible destination stays assigned, so it keeps its disks if its host
+//! reconnects. A replicated VM fails over only to its complete replica. Without one, an operator
+//! must confirm the restart with fresh disks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::{HaPolicy, TargetState};
+use novacron_protocol::{HostId, VmId};
+
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::scheduler;
+use crate::state::State;
+
+/// Maximum VMs per failover command, which keeps it far below the command size limit.
+const MOVES_MAX: usize = 256;
+
+/// VMs with their destinations. `None` means that the VM is being deleted.
+pub type FailoverMoves = Vec<(VmId, Option<HostId>)>;
+
+/// Plans the failover of the `lost` hosts, and reserves the chosen capacity in `plan`. VMs are
+/// served by priority across all hosts, then by age.
+pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves> {
+    let off_on = |host: &Host| -> Vec<Vm> {
+        let is_there = |vm: &&Vm| plan.is_sole_owner(host.id, vm);
+        plan.vms_on(host.id).filter(is_there).filter(|vm| is_fenced(vm, host)).cloned().collect()
+    };
+    let off = lost.iter().flat_map(|host| off_on(host).into_iter().map(move |vm| (vm, *host)));
+    let mut off: Vec<(Vm, &Host)> = off.collect();
+    off.sort_by_key(|(vm, _)| (Reverse(vm.spec.priority), vm.id));
+    let mut all: BTreeMap<HostId, FailoverMoves> = BTreeMap::new();
+    for (vm, host) in off {
+        let moves = all.entry(host.id).or_default();
+        if moves.len() < MOVES_MAX {
+            moves.extend(move_of(plan, &vm, host));
+        }
+    }
+    all
+}
+
+/// The move for one VM of a lost `host`, or `None` if the VM stays.
+fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostId>)> {
+    match vm.target {
+        TargetState::Absent => Some((vm.id, None)),
+        TargetState::Running if vm.is_only_on(host) => None,
+        TargetState::Running if vm.spec.ha == HaPolicy::Restart || host.given_up => {
+            let to = scheduler::choose(plan, vm)?;
+            plan.assume_placed(vm.id, to);
+            Some((vm.id, Some(to)))
+        }
+        // A paused VM has lost its memory and is not restarted.
+        TargetState::Running | TargetState::Paused | TargetState::Stopped => None,
+    }
+}
+
+/// Whether `vm` is certain not to run: its host is confirmed down, or acknowledged that the VM
+/// needs a lease.
+fn is_fenced(vm: &Vm, host: &Host) -> bool {
+    host.connectivity == Connectivity::Down
+        || (vm.spec.needs_lease() && host.accepted >= vm.lease_generation)
+}

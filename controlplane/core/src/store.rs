@@ -1,0 +1,4 @@
+//! Generic storage of resources.
+
+pub(crate) mod queue;
+pub(crate) mod table;

@@ -1,0 +1,128 @@
+//! Rate limit on failed logins per client address.
+//!
+//! Secrets have 256 random bits and cannot be guessed; the limit keeps attempts from costing
+//! linearizable reads and log space. Valid tokens are never limited, even from the same address.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::clock::Clock;
+
+/// Failed logins per address and window before the API returns 429. Well above the rate of a person
+/// retrying with an expired token.
+const FAILURES_MAX: u32 = 20;
+const WINDOW: Duration = Duration::from_secs(60);
+/// Maximum number of tracked addresses, about 64 bytes each. At the limit, expired windows are
+/// evicted first, then all: a per-address limit cannot stop an attacker with that many addresses.
+const ADDRESSES_MAX: usize = 10_000;
+
+/// Counts failed logins per address in fixed windows.
+#[derive(Debug)]
+pub(crate) struct LoginLimiter {
+    clock: Clock,
+    state: Mutex<FailureTable>,
+}
+
+#[derive(Debug, Default)]
+struct FailureTable {
+    windows: BTreeMap<IpAddr, FailureWindow>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct FailureWindow {
+    since: Duration,
+    failures: u32,
+}
+
+impl LoginLimiter {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { clock, state: Mutex::default() }
+    }
+
+    /// Counts a failed login.
+    ///
+    /// # Errors
+    /// The time to wait, if the address is over the limit.
+    pub(crate) fn count_failure(&self, address: IpAddr) -> Result<(), Duration> {
+        self.locked().count_failure(self.clock.now(), network_of(address))
+    }
+
+    fn locked(&self) -> std::sync::MutexGuard<'_, FailureTable> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl FailureTable {
+    fn count_failure(&mut self, now: Duration, address: IpAddr) -> Result<(), Duration> {
+        if self.windows.len() >= ADDRESSES_MAX && !self.windows.contains_key(&address) {
+            self.windows.retain(|_, window| now < window.since + WINDOW);
+            if self.windows.len() >= ADDRESSES_MAX {
+                self.windows.clear();
+            }
+        }
+        let window =
+            self.windows.entry(address).or_insert(FailureWindow { since: now, failures: 0 });
+        if now >= window.since + WINDOW {
+            *window = FailureWindow { since: now, failures: 0 };
+        }
+        window.failures = window.failures.saturating_add(1);
+        match window.failures > FAILURES_MAX {
+            true => Err(window.since + WINDOW - now),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Returns the rate limit key: the IPv4 address, or the IPv6 /64 prefix, which one host may own
+/// entirely.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => {
+            let [a, b, c, d, ..] = address.segments();
+            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
+        }
+        address => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn address(n: u32) -> IpAddr {
+        IpAddr::V4(std::net::Ipv4Addr::from_bits(n))
+    }
+
+    #[test]
+    fn limit_applies_per_address() {
+        let mut table = FailureTable::default();
+        for _ in 0..FAILURES_MAX {
+            assert_eq!(table.count_failure(SECOND, address(1)), Ok(()));
+        }
+        assert_eq!(table.count_failure(2 * SECOND, address(1)), Err(WINDOW - SECOND));
+        assert_eq!(table.count_failure(2 * SECOND, address(2)), Ok(()));
+        assert_eq!(table.count_failure(SECOND + WINDOW, address(1)), Ok(()));
+    }
+
+    #[test]
+    fn table_size_is_bounded() {
+        let mut table = FailureTable::default();
+        for n in 0..3 * u32::try_from(ADDRESSES_MAX).unwrap() {
+            let _ = table.count_failure(SECOND, address(n));
+            assert!(table.windows.len() <= ADDRESSES_MAX);
+        }
+    }
+
+    #[test]
+    fn neighbours_in_one_ipv6_subnet_are_one_address() {
+        let one: IpAddr = "2001:db8:1:2::1".parse().unwrap();
+        let other: IpAddr = "2001:db8:1:2:ffff::9".parse().unwrap();
+        assert_eq!(network_of(one), network_of(other));
+        let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
+        assert_eq!(network_of(mapped), "10.0.0.1".parse::<IpAddr>().unwrap());
+    }
+}

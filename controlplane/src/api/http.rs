@@ -1,0 +1,9 @@
+//! HTTP building blocks: the server, extractors, responses and errors.
+
+pub(crate) mod body;
+pub mod cork;
+pub(crate) mod extract;
+pub(crate) mod page;
+pub(crate) mod problem;
+pub(crate) mod response;
+pub mod server;

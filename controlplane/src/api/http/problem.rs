@@ -1,0 +1,228 @@
+//! The API's error type, and its mapping from internal errors to problem codes.
+//!
+//! An error is attached to an empty response as an extension. The middleware then renders it with
+//! the request id.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use novacron_controlplane_core::{Rejection, RejectionCode};
+use novacron_protocol::api::{Problem, ProblemCode};
+
+use crate::blobs::BlobError;
+use crate::cluster::ClusterError;
+use crate::peers::PeerError;
+
+/// An error response: a problem document (RFC 9457) and an optional `Retry-After`.
+#[derive(Debug, Clone)]
+pub(crate) struct ApiError {
+    pub(crate) problem: Box<Problem>,
+    pub(crate) retry_after: Option<Duration>,
+}
+
+impl ApiError {
+    pub(crate) fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
+        Self { problem: Box::new(Problem::new(code, detail)), retry_after: None }
+    }
+
+    /// Builds a 500 error. The cause is logged but not sent to the client.
+    pub(crate) fn internal(cause: impl std::fmt::Display) -> Self {
+        tracing::error!("API request failed: {cause}");
+        let failure = Self::new(ProblemCode::Internal, "internal error; see this member's log");
+        failure.hint("retry, or use another member; include the request id in a bug report")
+    }
+
+    #[must_use]
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.problem.hint = Some(hint.into());
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn on(mut self, pointer: impl Into<String>, message: impl Into<String>) -> Self {
+        *self.problem = self.problem.on(pointer, message);
+        self
+    }
+
+    #[must_use]
+    pub(crate) fn retry_after(mut self, after: Duration) -> Self {
+        self.retry_after = Some(after);
+        self
+    }
+
+    /// Translates field pointers from the command to the request body. A field that refers to a
+    /// missing object turns 404 into 422, because the URL itself exists.
+    #[must_use]
+    pub(crate) fn map_pointers(mut self, map: impl Fn(&str) -> String) -> Self {
+        if self.problem.is(ProblemCode::NotFound) && !self.problem.errors.is_empty() {
+            let errors = std::mem::take(&mut self.problem.errors);
+            *self.problem = Problem::new(ProblemCode::InvalidRequest, self.problem.detail);
+            self.problem.errors = errors;
+        }
+        for error in &mut self.problem.errors {
+            error.pointer = map(&error.pointer);
+        }
+        self
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.problem.status);
+        let mut response =
+            status.expect("every code has a valid status, as a test proves").into_response();
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+/// Maps a state machine rejection to a problem code.
+pub(crate) const fn code_of(code: RejectionCode) -> ProblemCode {
+    match code {
+        RejectionCode::NotFound => ProblemCode::NotFound,
+        RejectionCode::NameTaken => ProblemCode::NameTaken,
+        RejectionCode::Conflict => ProblemCode::Conflict,
+        RejectionCode::PreconditionFailed => ProblemCode::PreconditionFailed,
+        RejectionCode::KeyReused => ProblemCode::IdempotencyKeyReused,
+        RejectionCode::LimitReached => ProblemCode::LimitReached,
+        RejectionCode::Infeasible => ProblemCode::Infeasible,
+        RejectionCode::TokenUnknown
+        | RejectionCode::TokenExpired
+        | RejectionCode::TokenUsedUp
+        | RejectionCode::TokenWrongRole => ProblemCode::Forbidden,
+        RejectionCode::WrongPhase => ProblemCode::NotReady,
+        RejectionCode::Invalid => ProblemCode::InvalidRequest,
+    }
+}
+
+const fn hint_for(code: RejectionCode) -> Option<&'static str> {
+    match code {
+        RejectionCode::PreconditionFailed => {
+            Some("read the object again and retry with its new ETag")
+        }
+        RejectionCode::KeyReused => Some("use a new key for a new request"),
+        RejectionCode::NameTaken => Some("choose another name"),
+        _ => None,
+    }
+}
+
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> Self {
+        let mut failure = Self::new(code_of(rejection.code), rejection.message.clone());
+        failure.problem.hint = hint_for(rejection.code).map(str::to_owned);
+        match rejection.field {
+            Some(field) => failure.on(format!("/{field}"), rejection.message),
+            None => failure,
+        }
+    }
+}
+
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        match error {
+            ClusterError::Unavailable { ref retry_after, .. } => {
+                let after = *retry_after;
+                let failure = Self::new(ProblemCode::Unavailable, error.to_string());
+                failure
+                    .hint("try again with the same Idempotency-Key, here or at another member")
+                    .retry_after(after)
+            }
+            ClusterError::Busy { retry_after } => {
+                Self::new(ProblemCode::TooManyRequests, error.to_string()).retry_after(retry_after)
+            }
+            ClusterError::TooLarge(detail) => Self::new(ProblemCode::BodyTooLarge, detail),
+            ClusterError::TooNew(detail) => Self::new(ProblemCode::Conflict, detail)
+                .hint("upgrade and start all members; `novacron doctor` shows their releases"),
+            ClusterError::NotLeader { .. } => {
+                Self::new(ProblemCode::NotLeader, "this member is not the leader")
+            }
+        }
+    }
+}
+
+impl From<PeerError> for ApiError {
+    fn from(error: PeerError) -> Self {
+        match error {
+            PeerError::NotConnected(_) => Self::new(ProblemCode::NotConnected, error.to_string())
+                .hint("use another member, or check that the host is connected"),
+            PeerError::Session(_) => {
+                Self::new(ProblemCode::BadGateway, error.to_string()).hint("try again in a moment")
+            }
+        }
+    }
+}
+
+impl From<BlobError> for ApiError {
+    fn from(error: BlobError) -> Self {
+        let detail = error.to_string();
+        match error {
+            BlobError::Full => Self::new(ProblemCode::StorageFull, detail)
+                .hint("free space in the member's data_dir, or import through another member"),
+            BlobError::WrongDigest { .. } | BlobError::Malformed(_) => {
+                Self::new(ProblemCode::InvalidBlob, detail)
+            }
+            BlobError::TooLarge { .. } => Self::new(ProblemCode::BodyTooLarge, detail),
+            BlobError::Interrupted(_) => Self::new(ProblemCode::RequestTimeout, detail),
+            BlobError::Missing(_) => Self::new(ProblemCode::NotFound, detail),
+            BlobError::Invalid(_) => Self::new(ProblemCode::InvalidBlob, detail),
+            BlobError::Disk(_) => Self::internal(detail),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_code_becomes_a_response_of_its_status() {
+        for code in ProblemCode::ALL {
+            let response = ApiError::new(*code, "x").into_response();
+            assert_eq!(response.status().as_u16(), code.status());
+        }
+    }
+
+    #[test]
+    fn rejections_map_to_http_statuses() {
+        use RejectionCode::{
+            Conflict, Infeasible, Invalid, KeyReused, LimitReached, NameTaken, NotFound,
+            PreconditionFailed, TokenExpired, TokenUnknown, TokenUsedUp, TokenWrongRole,
+            WrongPhase,
+        };
+        let codes = [
+            NotFound,
+            NameTaken,
+            Conflict,
+            PreconditionFailed,
+            KeyReused,
+            LimitReached,
+            Infeasible,
+            TokenUnknown,
+            TokenExpired,
+            TokenUsedUp,
+            TokenWrongRole,
+            WrongPhase,
+            Invalid,
+        ];
+        let line = |code: RejectionCode| {
+            let problem = code_of(code);
+            format!("{code:?}: {} {}\n", problem.status(), problem.as_str())
+        };
+        insta::assert_snapshot!(codes.map(line).concat(), @r"
+        NotFound: 404 not-found
+        NameTaken: 409 name-taken
+        Conflict: 409 conflict
+        PreconditionFailed: 412 precondition-failed
+        KeyReused: 422 idempotency-key-reused
+        LimitReached: 409 limit-reached
+        Infeasible: 409 infeasible
+        TokenUnknown: 403 forbidden
+        TokenExpired: 403 forbidden
+        TokenUsedUp: 403 forbidden
+        TokenWrongRole: 403 forbidden
+        WrongPhase: 503 not-ready
+        Invalid: 422 invalid-request
+        ");
+    }
+}

@@ -1,0 +1,288 @@
+//! Handler for `/events`: JSON pages, or server-sent events that resume by log index.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::{Stream, stream};
+use novacron_controlplane_core::State as Replicated;
+use novacron_controlplane_core::resources::event::{Event, EventScope, EventsEvicted};
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::event::EventPage;
+use novacron_protocol::{LogIndex, UserId};
+use tokio::sync::watch;
+
+use super::view;
+use crate::api::SharedApi;
+use crate::api::auth::authenticate::Caller;
+use crate::api::http::extract::{QueryParams, bad_header};
+use crate::api::http::problem::ApiError;
+use crate::api::http::response::ApiResponse;
+use crate::api::http::server::ShutdownSignal;
+
+/// Keep-alive interval of an idle event stream, below the idle timeout of common proxies.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Number of events that a stream reads from the state at a time.
+const BATCH: usize = 256;
+
+/// List or stream events.
+///
+/// With `Accept: text/event-stream` the response is an endless stream. Each event's `id` is its log
+/// index; resume with `Last-Event-ID` or `after`. Otherwise the response is a page that starts
+/// after `after`, or holds the newest events. Requesting expired events returns 410. Audit events
+/// are retained separately, so a busy cluster does not evict them.
+#[utoipa::path(get, path = "/api/v1/events", tag = "events",
+    params(
+        ("after" = Option<u64>, Query, description = "Events of log entries after this index"),
+        ("limit" = Option<u32>, Query, description = "Page size, 1 to 1000; the events of one log entry are never split"),
+        ("audit" = Option<bool>, Query, description = "Return only audit events (user actions)"),
+        ("Last-Event-ID" = Option<u64>, Header, description = "As `after`, for streams"),
+    ),
+    responses((status = 200, description = "A page or a stream of events", body = EventPage)))]
+pub(crate) async fn read(
+    State(api): State<SharedApi>,
+    caller: Caller,
+    headers: HeaderMap,
+    mut params: QueryParams,
+    stopping: ShutdownSignal,
+) -> Result<Response, ApiError> {
+    let after: Option<LogIndex> = params.one("after")?;
+    let limit = params.limit()?;
+    let scope = if params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
+    let read = api.read_as(params).await?;
+    if wants_stream(&headers) {
+        let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
+        // Check for expired events now: once the stream starts, the status code cannot change.
+        drop(read.state.events().after(scope, after).map_err(events_expired)?);
+        let follower = EventStream {
+            states: api.cluster.watch(),
+            stopping,
+            user: caller.user,
+            scope,
+            after,
+            ready: VecDeque::new(),
+        };
+        let alive = KeepAlive::new().interval(KEEP_ALIVE);
+        return Ok(Sse::new(follower.into_stream()).keep_alive(alive).into_response());
+    }
+    let page = page(&read.state, scope, after, limit)?;
+    Ok(ApiResponse::ok(&page).read_from(&read).into_response())
+}
+
+fn wants_stream(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    accept.is_some_and(|accept| accept.contains("text/event-stream"))
+}
+
+fn last_event_id(headers: &HeaderMap) -> Result<Option<LogIndex>, ApiError> {
+    let Some(value) = headers.get("last-event-id") else { return Ok(None) };
+    let index = value.to_str().ok().and_then(|text| text.parse().ok());
+    index.map(Some).ok_or_else(|| bad_header("Last-Event-ID", "must be the id of an event"))
+}
+
+fn events_expired(error: EventsEvicted) -> ApiError {
+    let mut failure = ApiError::new(ProblemCode::EventsExpired, error.to_string());
+    failure.problem.resume_after = Some(error.evicted);
+    failure.hint(format!("read the current state, then resume after {}", error.evicted))
+}
+
+fn page(
+    state: &Replicated,
+    scope: EventScope,
+    after: Option<LogIndex>,
+    limit: usize,
+) -> Result<EventPage, ApiError> {
+    let log = state.events();
+    // The start is rounded back to an entry boundary, so applying the limit again could drop the
+    // newest events.
+    let (after, limit) = match after {
+        Some(after) => (after, limit),
+        None => (log.before_newest(scope, limit), usize::MAX),
+    };
+    let mut events = log.after(scope, after).map_err(events_expired)?.peekable();
+    let taken = take_whole_entries(&mut events, limit);
+    Ok(EventPage {
+        resume_after: taken.last().map_or(after, |event| event.index),
+        more: events.peek().is_some(),
+        items: taken.into_iter().map(|event| view::event(state, event)).collect(),
+    })
+}
+
+/// Takes up to `limit` events, plus the remaining events of the last log entry.
+fn take_whole_entries<'a>(
+    events: &mut std::iter::Peekable<impl Iterator<Item = &'a Event>>,
+    limit: usize,
+) -> Vec<&'a Event> {
+    let mut taken: Vec<&Event> = Vec::new();
+    while let Some(next) = events.peek() {
+        let last = taken.last().map(|event| event.index);
+        if taken.len() >= limit && last != Some(next.index) {
+            break;
+        }
+        taken.extend(events.next());
+    }
+    taken
+}
+
+/// One client's position in the event log. Holds no copy of the state while it waits.
+struct EventStream {
+    states: watch::Receiver<Arc<Replicated>>,
+    stopping: ShutdownSignal,
+    user: UserId,
+    scope: EventScope,
+    /// The last entry whose events are in `ready` or sent.
+    after: LogIndex,
+    ready: VecDeque<SseEvent>,
+}
+
+impl EventStream {
+    fn into_stream(self) -> impl Stream<Item = Result<SseEvent, Infallible>> {
+        stream::unfold(self, |mut follower| async move {
+            let event = follower.next().await?;
+            Some((Ok(event), follower))
+        })
+    }
+
+    /// Returns the next event. The stream ends when the member stops, the user is deleted, or the
+    /// client falls behind the retained events. The client learns the cause when it reconnects.
+    async fn next(&mut self) -> Option<SseEvent> {
+        loop {
+            if let Some(event) = self.ready.pop_front() {
+                return Some(event);
+            }
+            let state = self.states.borrow_and_update().clone();
+            state.user(self.user)?;
+            let mut events = state.events().after(self.scope, self.after).ok()?.peekable();
+            let taken = take_whole_entries(&mut events, BATCH);
+            self.after = taken.last().map_or(self.after, |event| event.index);
+            self.ready = sse_events(&state, &taken);
+            if !self.ready.is_empty() {
+                continue;
+            }
+            drop((taken, events));
+            drop(state);
+            tokio::select! {
+                changed = self.states.changed() => changed.ok()?,
+                () = self.stopping.cancelled() => return None,
+            }
+        }
+    }
+}
+
+/// Encodes events for SSE. Only the last event of a log entry carries an id, so a client that
+/// disconnects in mid-entry receives the whole entry again.
+fn sse_events(state: &Replicated, events: &[&Event]) -> VecDeque<SseEvent> {
+    let ends_entry =
+        |at: usize| events.get(at + 1).is_none_or(|next| next.index != events[at].index);
+    let sse = |(at, event): (usize, &&Event)| {
+        let data = serde_json::to_string(&view::event(state, event))
+            .expect("an event is strings and numbers, which always serialise");
+        let sse = SseEvent::default().event(event.kind.as_str()).data(data);
+        if ends_entry(at) { sse.id(event.index.to_string()) } else { sse }
+    };
+    events.iter().enumerate().map(sse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use novacron_controlplane_core::command::{Actor, Command, Envelope, NewMember, NewUser};
+    use novacron_controlplane_core::resources::user::Role;
+    use novacron_protocol::limits::EVENTS_RETAINED;
+    use novacron_protocol::wire::join::MemberAddresses;
+    use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp};
+    use uuid::Uuid;
+
+    /// Builds a state in which log entry 1 emits two events and each later entry emits one.
+    fn state(entries: u64) -> Replicated {
+        let address = "127.0.0.1:1".parse().unwrap();
+        let member = NewMember {
+            id: MemberId(1),
+            name: "one".parse().unwrap(),
+            addresses: MemberAddresses { cluster: address, api: address },
+            key: Digest([1; 32]),
+        };
+        let admin = NewUser {
+            id: UserId::from_uuid(Uuid::from_u128(1)),
+            name: "admin".parse().unwrap(),
+            role: Role::Admin,
+            secret: Digest([2; 32]),
+        };
+        let cluster = ClusterId::from_uuid(Uuid::from_u128(2));
+        let first = Command::Initialise { cluster, name: "c".parse().unwrap(), member, admin };
+        let refusal =
+            Command::RecordRejection { request: "login".to_owned(), reason: "x".to_owned() };
+        let mut state = Replicated::default();
+        for index in 1..=entries {
+            let command = if index == 1 { first.clone() } else { refusal.clone() };
+            let envelope = Envelope::from_actor(Timestamp(index), Actor::System, command);
+            state.apply(LogIndex(index), &envelope).unwrap();
+        }
+        state
+    }
+
+    fn indexes(page: &EventPage) -> Vec<u64> {
+        page.items.iter().map(|event| event.index.0).collect()
+    }
+
+    #[test]
+    fn a_page_never_ends_inside_an_entry() {
+        let state = state(4);
+        let first = page(&state, EventScope::Everything, Some(LogIndex(0)), 1).unwrap();
+        assert_eq!((indexes(&first), first.more), (vec![1, 1], true));
+        let rest = page(&state, EventScope::Everything, Some(first.resume_after), 10).unwrap();
+        assert_eq!((indexes(&rest), rest.more), (vec![2, 3, 4], false));
+        let end = page(&state, EventScope::Everything, Some(rest.resume_after), 10).unwrap();
+        assert_eq!((indexes(&end), end.resume_after), (vec![], LogIndex(4)));
+    }
+
+    #[test]
+    fn default_page_has_the_newest_events() {
+        let state = state(5);
+        assert_eq!(indexes(&page(&state, EventScope::Everything, None, 2).unwrap()), [4, 5]);
+        assert_eq!(
+            indexes(&page(&state, EventScope::Everything, None, 5).unwrap()),
+            [1, 1, 2, 3, 4, 5]
+        );
+        assert_eq!(
+            indexes(&page(&state, EventScope::Everything, None, 100).unwrap()),
+            [1, 1, 2, 3, 4, 5]
+        );
+    }
+
+    #[test]
+    fn the_newest_entry_is_never_cut_off() {
+        assert_eq!(indexes(&page(&state(1), EventScope::Everything, None, 1).unwrap()), [1, 1]);
+    }
+
+    #[test]
+    fn expired_events_return_410_with_a_resume_index() {
+        let state = state(EVENTS_RETAINED as u64 + 10);
+        let problem =
+            page(&state, EventScope::Everything, Some(LogIndex(1)), 5).unwrap_err().problem;
+        assert_eq!((problem.status, problem.code.as_str()), (410, "events-forgotten"));
+        let resume = problem.resume_after.unwrap();
+        assert_eq!(
+            page(&state, EventScope::Everything, Some(resume), 1).unwrap().items[0].index,
+            resume.next()
+        );
+        assert_eq!(
+            page(&state, EventScope::Everything, None, EVENTS_RETAINED).unwrap().items.len(),
+            EVENTS_RETAINED
+        );
+    }
+
+    #[test]
+    fn only_the_last_event_of_an_entry_carries_its_index() {
+        let state = state(3);
+        let events: Vec<&Event> = state.events().iter().collect();
+        let sent = sse_events(&state, &events);
+        let with_id = |event: &SseEvent| format!("{event:?}").contains("id: ");
+        assert_eq!(sent.iter().map(with_id).collect::<Vec<_>>(), [false, true, true, true]);
+    }
+}

@@ -1,0 +1,251 @@
+//! Handlers for a VM's serial console, VNC display, screenshot and guest agent information.
+//!
+//! Consoles are WebSockets. The member relays their bytes unchanged to and from a `console` class
+//! channel to the VM's host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::extract::State;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::http::StatusCode;
+use axum::response::Response as HttpResponse;
+use novacron_controlplane_core::State as Replicated;
+use novacron_controlplane_core::command::Command;
+use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::resources::vm::action;
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::limits::SCREENSHOT_BYTES_MAX;
+use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{HostId, UserId};
+use novacron_transport::Channel;
+use tokio::sync::watch;
+use tokio::time::{Instant, interval_at, timeout};
+
+use super::{VmRequest, unexpected_response};
+use crate::api::SharedApi;
+use crate::api::auth::authenticate::Caller;
+use crate::api::find;
+use crate::api::http::extract::QueryParams;
+use crate::api::http::problem::ApiError;
+use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::http::server::ShutdownSignal;
+use crate::cluster::Consistency;
+use crate::peers::PeerError;
+
+/// Maximum size of a WebSocket message from the client, large enough for pasted text.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
+/// Interval between WebSocket pings, which detect clients that vanish without closing the
+/// connection.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+const PINGS_UNANSWERED_MAX: u32 = 3;
+
+const HOST_UNREACHABLE: &str = "the VM's host became unreachable";
+
+/// Connect to a VM's serial console.
+///
+/// Upgrades to a WebSocket (RFC 6455) whose binary messages carry terminal bytes. The console is
+/// exclusive: a new connection closes the previous one.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/serial", tag = "vms",
+    params(("vm" = String, Path, description = "Id or name")),
+    responses((status = 101, description = "The WebSocket")))]
+pub(crate) async fn serial(
+    vm: VmRequest,
+    stopping: ShutdownSignal,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<HttpResponse, ApiError> {
+    open(vm, ConsoleKind::Serial, stopping, upgrade).await
+}
+
+/// Connect to a VM's VNC display.
+///
+/// Upgrades to a WebSocket (RFC 6455) whose binary messages carry the RFB protocol (RFC 6143). The
+/// VM's `display` must be `vnc`.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/vnc", tag = "vms",
+    params(("vm" = String, Path, description = "Id or name")),
+    responses((status = 101, description = "The WebSocket")))]
+pub(crate) async fn vnc(
+    vm: VmRequest,
+    stopping: ShutdownSignal,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<HttpResponse, ApiError> {
+    open(vm, ConsoleKind::Vnc, stopping, upgrade).await
+}
+
+/// Take a screenshot of a VM.
+///
+/// The VM must be running and its `display` must be `vnc`.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/screenshot", tag = "vms",
+    params(("vm" = String, Path, description = "Id or name")),
+    responses((status = 200, description = "The screenshot as a PNG image", body = Vec<u8>, content_type = "image/png")))]
+pub(crate) async fn screenshot(
+    State(api): State<SharedApi>,
+    caller: Caller,
+    Path(vm): Path<String>,
+    params: QueryParams,
+) -> ApiResult {
+    let read = api.read_as(params).await?;
+    let vm = find::vm(&read.state, &vm)?;
+    let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Vnc)?);
+    let request = CallRequest::Screenshot { vm: vm.id };
+    let png = match api.peers.call(host, TrafficClass::Console, &request).await? {
+        (CallResponse::Screenshot, mut png) => png.read_to_end(SCREENSHOT_BYTES_MAX).await,
+        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+            return Err(rejected_by_host(vm, &reason));
+        }
+        (other, _) => return Err(unexpected_response(&other)),
+    };
+    let png = png.map_err(PeerError::from)?.to_vec();
+    api.change(&caller, Command::RecordConsole { vm: vm.id, port: ConsoleKind::Vnc }).await?;
+    Ok(ApiResponse::bytes(StatusCode::OK, "image/png", png).read_from(&read))
+}
+
+/// Show information reported by the guest agent.
+///
+/// Requires `qemu-ga` in the guest. The guest controls these values, so treat them as untrusted.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/guest", tag = "vms",
+    params(("vm" = String, Path, description = "Id or name")),
+    responses((status = 200, description = "Host name, OS and IP addresses reported by the guest agent", body = GuestIdentity)))]
+pub(crate) async fn guest(
+    State(api): State<SharedApi>,
+    Path(vm): Path<String>,
+    params: QueryParams,
+) -> ApiResult {
+    let read = api.read_as(params).await?;
+    let vm = find::vm(&read.state, &vm)?;
+    let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Serial)?);
+    match api.peers.call(host, TrafficClass::Command, &CallRequest::Guest { vm: vm.id }).await? {
+        (CallResponse::Guest(guest), _) => Ok(ApiResponse::ok(&guest).read_from(&read)),
+        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+            Err(rejected_by_host(vm, &reason))
+        }
+        (other, _) => Err(unexpected_response(&other)),
+    }
+}
+
+/// Builds the error for a request that the VM's hypervisor rejected.
+fn rejected_by_host(vm: &Vm, reason: &str) -> ApiError {
+    ApiError::new(ProblemCode::Conflict, format!("VM {}: {reason}", vm.name))
+}
+
+async fn open(
+    VmRequest { api, caller, name, .. }: VmRequest,
+    port: ConsoleKind,
+    stopping: ShutdownSignal,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<HttpResponse, ApiError> {
+    let upgrade = upgrade.map_err(|error| {
+        ApiError::new(ProblemCode::InvalidHeader, error.body_text())
+            .hint("this route requires a WebSocket; use `novacron vm console` or `novacron vm vnc`")
+    })?;
+    let read = api.read(Consistency::Linearizable).await?;
+    let vm = find::vm(&read.state, &name)?;
+    let host = Peer::Host(host_of(&read.state, vm, port)?);
+    let busy = |_| {
+        ApiError::new(ProblemCode::TooManyRequests, "too many consoles are open on this member")
+    };
+    let permit = Arc::clone(&api.consoles).try_acquire_owned().map_err(busy)?;
+    let session = api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
+    let request = CallRequest::Console { vm: vm.id, port };
+    let opened = session.open_channel(TrafficClass::Console, &request).await;
+    let channel = match opened.map_err(PeerError::from)? {
+        (CallResponse::Done, channel) => channel,
+        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+            return Err(rejected_by_host(vm, &reason));
+        }
+        (CallResponse::Rejected(CallRejection::Busy), _) => {
+            let detail = "too many consoles are open on the VM's host";
+            return Err(ApiError::new(ProblemCode::TooManyRequests, detail));
+        }
+        (other, _) => return Err(unexpected_response(&other)),
+    };
+    api.change(&caller, Command::RecordConsole { vm: vm.id, port }).await?;
+    let (states, user) = (api.cluster.watch(), caller.user);
+    Ok(upgrade.max_message_size(MESSAGE_BYTES_MAX).on_upgrade(async move |mut socket| {
+        let reason = tokio::select! {
+            reason = splice(&mut socket, channel) => reason,
+            () = wait_for_user_deletion(states, user) => Some("the user was deleted"),
+            () = stopping.cancelled() => Some("this member is shutting down; reconnect"),
+        };
+        if let Some(reason) = reason {
+            let close = CloseFrame { code: close_code::AWAY, reason: reason.into() };
+            // The client may already have disconnected.
+            let _ = send(&mut socket, Message::Close(Some(close))).await;
+        }
+        drop(permit);
+    }))
+}
+
+async fn wait_for_user_deletion(mut states: watch::Receiver<Arc<Replicated>>, user: UserId) {
+    let _ = states.wait_for(|state| state.user(user).is_none()).await;
+}
+
+/// Returns the VM's host if the host is reachable and the guest can serve `port`.
+fn host_of(state: &Replicated, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
+    let (name, status) = (&vm.name, vm.status(&state.observed(vm)));
+    let reject = |code, reason: &str| ApiError::new(code, format!("VM {name} {reason}"));
+    match (vm.host.and_then(|host| state.host(host)), action::console_rejection(status)) {
+        (Some(host), reason) if host.connectivity != Connectivity::Connected => {
+            let failure = reject(ProblemCode::NotConnected, reason.unwrap_or("cannot be reached"));
+            Err(failure.hint(format!("host {} is {}", host.name, host.connectivity)))
+        }
+        (Some(_), None) if port == ConsoleKind::Vnc && vm.spec.display != DisplayKind::Vnc => {
+            let failure = reject(ProblemCode::Conflict, "has no display");
+            Err(failure.hint("set its display to `vnc` with `vm edit`"))
+        }
+        (Some(host), None) => Ok(host.id),
+        (_, reason) => {
+            let failure = reject(ProblemCode::Conflict, reason.unwrap_or("has no host"));
+            Err(failure.hint("`vm console --tail` prints the most recent console output"))
+        }
+    }
+}
+
+/// Relays bytes in both directions until one side closes. Returns the close reason, or `None` if
+/// the client disconnected.
+async fn splice(socket: &mut WebSocket, channel: Channel) -> Option<&'static str> {
+    let (mut output, mut input) = channel.split();
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    let mut unanswered = 0;
+    loop {
+        tokio::select! {
+            chunk = output.chunk() => match chunk {
+                Ok(Some(chunk)) => send(socket, Message::Binary(chunk)).await?,
+                Ok(None) => return Some("the VM stopped, or another client opened the console"),
+                Err(_) => return Some(HOST_UNREACHABLE),
+            },
+            message = socket.recv() => {
+                unanswered = 0;
+                let bytes = match message?.ok()? {
+                    Message::Binary(bytes) => bytes,
+                    Message::Text(text) => text.into(),
+                    // The WebSocket library replies to pings.
+                    Message::Ping(_) | Message::Pong(_) => continue,
+                    Message::Close(_) => return None,
+                };
+                if input.write(bytes).await.is_err() {
+                    return Some(HOST_UNREACHABLE);
+                }
+            }
+            _ = pings.tick() => {
+                if unanswered == PINGS_UNANSWERED_MAX {
+                    return None;
+                }
+                unanswered += 1;
+                send(socket, Message::Ping(Default::default())).await?;
+            }
+        }
+    }
+}
+
+/// Sends a message. Returns `None` if the client disconnected or did not read within the ping
+/// timeout.
+async fn send(socket: &mut WebSocket, message: Message) -> Option<()> {
+    timeout(PING_INTERVAL * PINGS_UNANSWERED_MAX, socket.send(message)).await.ok()?.ok()
+}

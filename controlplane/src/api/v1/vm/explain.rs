@@ -1,0 +1,97 @@
+//! Renders the scheduler's evaluation of each host for `vm explain`.
+
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::vm::Vm;
+use novacron_controlplane_core::scheduler::{self, HostScore};
+use novacron_protocol::HostId;
+use novacron_protocol::api::host::HostRef;
+use novacron_protocol::api::vm::{HostEvaluation, PlacementExplanation, ScorePart};
+
+use crate::api::v1::view;
+
+/// Explains the current or prospective placement of `vm`, with details for at most `limit` hosts.
+pub(crate) fn explain(state: &State, vm: &Vm, limit: usize) -> PlacementExplanation {
+    let explained = scheduler::explain(state, vm);
+    let is_feasible = |(_, evaluation): &&(HostId, scheduler::HostEvaluation)| {
+        matches!(evaluation, scheduler::HostEvaluation::Feasible(_))
+    };
+    let feasible = explained.hosts.iter().filter(is_feasible).count();
+    let evaluations = explained.hosts.iter().filter_map(|(id, evaluation)| {
+        let host = state.host(*id)?;
+        Some(host_evaluation(view::host_ref(host), evaluation))
+    });
+    let hosts: Vec<HostEvaluation> = evaluations.take(limit).collect();
+    let placed_on = explained.placed_on.and_then(|id| state.host(id)).map(view::host_ref);
+    let best = hosts.first().filter(|evaluation| evaluation.score.is_some()).map(|best| &best.host);
+    PlacementExplanation {
+        summary: summary(placed_on.as_ref(), best, feasible, explained.hosts.len()),
+        placed_on,
+        hosts,
+        feasible: count(feasible),
+        infeasible: count(explained.hosts.len() - feasible),
+    }
+}
+
+fn summary(
+    placed_on: Option<&HostRef>,
+    best: Option<&HostRef>,
+    feasible: usize,
+    all: usize,
+) -> String {
+    match (placed_on, best) {
+        (Some(current), Some(best)) if current.id == best.id => {
+            format!("on host {}, the best of {feasible} eligible hosts", current.name)
+        }
+        (Some(current), Some(best)) => {
+            format!("on host {}; a new placement would choose host {}", current.name, best.name)
+        }
+        (Some(current), None) => {
+            format!("on host {}; none of {all} hosts is eligible for a new placement", current.name)
+        }
+        (None, Some(best)) => {
+            format!("would be placed on host {}, the best of {feasible} eligible hosts", best.name)
+        }
+        (None, None) if all == 0 => "pending: the cluster has no hosts yet".to_owned(),
+        (None, None) => format!("pending: none of {all} hosts is eligible"),
+    }
+}
+
+fn host_evaluation(host: HostRef, evaluation: &scheduler::HostEvaluation) -> HostEvaluation {
+    match evaluation {
+        scheduler::HostEvaluation::Feasible(score) => HostEvaluation {
+            summary: format!(
+                "host {} scores {} of 1000: {}",
+                host.name,
+                score.permille,
+                texts(score).join(", ")
+            ),
+            host,
+            score: Some(score.permille),
+            parts: score.parts.iter().map(part).collect(),
+            filter_reasons: Vec::new(),
+        },
+        scheduler::HostEvaluation::Infeasible(reasons) => {
+            let filter_reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
+            let summary =
+                format!("host {} is not eligible: {}", host.name, filter_reasons.join("; "));
+            HostEvaluation { host, score: None, summary, parts: Vec::new(), filter_reasons }
+        }
+    }
+}
+
+fn texts(score: &HostScore) -> Vec<String> {
+    score.parts.iter().map(ToString::to_string).collect()
+}
+
+fn part(part: &scheduler::ScorePart) -> ScorePart {
+    ScorePart {
+        name: part.aspect.as_str().to_owned(),
+        permille: part.permille,
+        weight: part.weight,
+        text: part.to_string(),
+    }
+}
+
+fn count(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
+}

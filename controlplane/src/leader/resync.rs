@@ -1,0 +1,167 @@
+//! Resyncs the state from agents after a restore.
+//!
+//! The leader asks each reconnecting host for its last desired set and proposes it for merging into
+//! the state. A host receives no new desired set until then.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::HostId;
+use novacron_protocol::encoding::codec::{self, CodecError};
+use novacron_protocol::limits::COMMAND_BYTES_MAX;
+use novacron_protocol::storage::replica::ReplicationSide;
+use novacron_protocol::vm::{DesiredVm, VmState};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{
+    CallRejection, CallRequest, CallResponse, HostState, HostStateError,
+};
+use novacron_protocol::wire::hello::Peer;
+use novacron_transport::{Session, SessionError};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use crate::clock::Clock;
+use crate::cluster::{ClusterError, ClusterHandle};
+use crate::peers::PeerSessions;
+
+/// Number of hosts resynced concurrently. Each needs a few Raft entries.
+const CONCURRENCY: usize = 16;
+/// Interval between checks for reconnected hosts.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a host's response. The request is retried afterwards.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes of VM data per command: half the limit, leaving space for the envelope.
+const BATCH_BYTES_MAX: usize = COMMAND_BYTES_MAX / 2;
+
+/// Error from resyncing one host.
+#[derive(Debug, thiserror::Error)]
+enum ResyncError {
+    #[error("the host did not respond")]
+    Timeout,
+    #[error(transparent)]
+    Session(#[from] SessionError),
+    #[error("the host rejected the request: {0}")]
+    Refused(CallRejection),
+    #[error("the host sent an unexpected response")]
+    UnexpectedResponse,
+    #[error(transparent)]
+    Held(#[from] HostStateError),
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    #[error("{0}")]
+    Rejected(String),
+}
+
+/// Resyncs hosts whenever this member leads a restored cluster. Runs until the member stops.
+pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
+    let mut states = cluster.watch_throttled();
+    while states.current().last_restore().is_none() {
+        if !states.changed().await {
+            return;
+        }
+    }
+    let resyncer = HostResyncer { cluster, clock, slots: Semaphore::new(CONCURRENCY) };
+    let (mut pending, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+    // Never finish: a host that joined after the backup may reconnect at any time.
+    loop {
+        let poll_at = Instant::now() + POLL_INTERVAL;
+        if resyncer.cluster.status().ready {
+            let state = resyncer.cluster.state();
+            let due = peers.sessions().into_iter().filter_map(|session| due(&state, session));
+            let due = due.filter(|(host, _)| pending.insert(*host));
+            tasks.extend(due.map(|(host, session)| resyncer.try_resync(host, session)));
+        }
+        // Stop waiting at the next poll, so that an unresponsive host does not delay others.
+        while let Ok(Some(host)) = timeout_at(poll_at, tasks.next()).await {
+            pending.remove(&host);
+        }
+        sleep_until(poll_at).await;
+    }
+}
+
+/// Returns the session's host if it is unknown or has not been resynced since the restore.
+fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
+    let Peer::Host(id) = session.peer() else { return None };
+    state.host(id).is_none_or(|host| host.needs_resync).then_some((id, session))
+}
+
+struct HostResyncer {
+    cluster: ClusterHandle,
+    clock: Clock,
+    slots: Semaphore,
+}
+
+impl HostResyncer {
+    async fn try_resync(&self, host: HostId, session: Session) -> HostId {
+        let _slot = self.slots.acquire().await;
+        match self.resync(host, &session).await {
+            Ok(vms) => tracing::info!(%host, vms, "resynced host"),
+            Err(error) => tracing::info!(%host, %error, "cannot resync host yet"),
+        }
+        host
+    }
+
+    /// Resyncs one host and returns its number of VMs.
+    async fn resync(&self, host: HostId, session: &Session) -> Result<usize, ResyncError> {
+        let pending =
+            timeout(RESPONSE_TIMEOUT, session.call(TrafficClass::Command, &CallRequest::HostState))
+                .await;
+        let held = match pending.map_err(|_| ResyncError::Timeout)??.0 {
+            CallResponse::HostState(held) => held,
+            CallResponse::Rejected(rejection) => return Err(ResyncError::Refused(rejection)),
+            _ => return Err(ResyncError::UnexpectedResponse),
+        };
+        held.check()?;
+        let HostState { inventory, desired, states } = *held;
+        if self.cluster.state().host(host).is_none() {
+            self.propose(Command::AdoptHost { host, inventory }).await?;
+        }
+        let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
+        let (count, generation) = (vms.len(), desired.generation);
+        let replicas = desired
+            .replicas
+            .into_iter()
+            .filter(|it| matches!(it.side, ReplicationSide::Receiver { .. }));
+        let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
+        for held in batches(desired.vms.into_iter().zip(states))? {
+            self.propose(Command::ResyncVms { host, held }).await?;
+        }
+        if !replicas.is_empty() {
+            self.propose(Command::ResyncReplicas { host, vms: replicas }).await?;
+        }
+        self.propose(Command::FinishResync { host, generation, vms }).await?;
+        Ok(count)
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), ResyncError> {
+        let envelope = Envelope::system(self.clock.timestamp(), command);
+        let written = self.cluster.propose(envelope).await?;
+        written.applied.map(drop).map_err(|rejection| ResyncError::Rejected(rejection.to_string()))
+    }
+}
+
+/// Splits VMs into batches that each fit in one command.
+fn batches(
+    held: impl Iterator<Item = (DesiredVm, VmState)>,
+) -> Result<Vec<Vec<(DesiredVm, VmState)>>, CodecError> {
+    let mut batches = Vec::new();
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for vm in held {
+        let len = codec::encode(&vm)?.len();
+        if bytes + len > BATCH_BYTES_MAX && !batch.is_empty() {
+            batches.push(std::mem::take(&mut batch));
+            bytes = 0;
+        }
+        bytes += len;
+        batch.push(vm);
+    }
+    if !batch.is_empty() {
+        batches.push(batch);
+    }
+    Ok(batches)
+}

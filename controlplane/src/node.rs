@@ -1,0 +1,7 @@
+//! Lifecycle of a member: bootstrap, run, removal, recovery and restore.
+
+pub mod bootstrap;
+pub mod recover;
+pub mod removal;
+pub mod restore;
+pub mod run;

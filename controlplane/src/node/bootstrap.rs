@@ -1,0 +1,240 @@
+//! Initialises a member's data directory, for a new cluster or by joining an existing one.
+//!
+//! The identity file is written last. A directory without it is incomplete and can be overwritten.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use novacron_controlplane_core::command::{NewMember, NewUser};
+use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_daemon::Clock;
+use novacron_protocol::encoding::record::{self, RecordError};
+use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::version::SUPPORTED;
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join::{JoinRejection, JoinRequest, JoinResponse, MemberAddress};
+use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
+use novacron_protocol::{ClusterId, LogIndex, MemberId, Name, Term, UserId};
+use novacron_transport::pki::authority::{AuthorityError, key_digest};
+use novacron_transport::pki::identity::IdentityError;
+use novacron_transport::{ClusterAuthority, Identity, JoinError, KeyRequest};
+use uuid::Uuid;
+
+use crate::api::auth::bearer::BearerToken;
+use crate::config::{Config, MemberConfigError};
+use crate::files;
+use crate::raft::{HardState, SegmentStore, StoreError, StoredSnapshot};
+
+/// The first member's log starts with a snapshot taken after the initial command.
+const FIRST_INDEX: LogIndex = LogIndex(1);
+const FIRST_TERM: Term = Term(1);
+/// Format version of the contacts file, which lists the members to dial at startup.
+const CONTACTS_FORMAT: u16 = 1;
+
+/// Error from initialising or joining a cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    #[error("{0} already contains a member; use another data_dir, or remove it to start over")]
+    Exists(PathBuf),
+    #[error("{path}: {source}")]
+    File { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Config(#[from] MemberConfigError),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error("the cluster rejected the join: {0}")]
+    Refused(#[from] JoinRejection),
+    #[error("{0}")]
+    Unexpected(String),
+}
+
+/// Result of [`init`].
+#[derive(Debug)]
+pub struct NewCluster {
+    pub cluster: ClusterId,
+    /// The admin's token, shown once.
+    pub admin: BearerToken,
+    /// Path of the CLI context file that contains the admin token.
+    pub context: PathBuf,
+}
+
+/// Creates a new cluster, with its first member's data in `config.data_dir`.
+///
+/// # Errors
+/// If the directory already contains a member or cannot be written.
+pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, BootstrapError> {
+    let addresses = config.addresses()?;
+    let dir = prepare(&config.data_dir)?;
+    let cluster = ClusterId::from_uuid(Uuid::now_v7());
+    let member = MemberId(1);
+    let authority = ClusterAuthority::create(cluster)?;
+    let request = KeyRequest::generate()?;
+    let ips = [addresses.cluster.ip(), addresses.api.ip()];
+    let certificate =
+        authority.sign_member(request.csr(), member, &ips, config.certificate_ttl())?;
+    let key = key_digest(request.csr())?;
+    let identity = request.into_identity(&certificate, authority.certificate())?;
+
+    let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
+    let user = NewUser {
+        id: admin.user,
+        name: "admin".parse().expect("admin is a name"),
+        role: Role::Admin,
+        secret: admin.secret.digest(),
+    };
+    let member = NewMember { id: member, name: config.member_name()?, addresses, key };
+    let command = Command::Initialise { cluster, name, member, admin: user };
+    let envelope =
+        Envelope { version: SUPPORTED.newest, ..Envelope::system(clock.timestamp(), command) };
+    let mut state = State::default();
+    state.apply(FIRST_INDEX, &envelope).map_err(unexpected)?;
+    write_first_log(&dir, &state, MemberId(1), FIRST_TERM)?;
+
+    authority.save(&dir)?;
+    let context = dir.join("admin.toml");
+    let endpoint = format!("https://{}", addresses.api);
+    write_context(&context, &endpoint, &admin, &authority.certificate_pem())?;
+    identity.save(&dir)?;
+    Ok(NewCluster { cluster, admin, context })
+}
+
+/// Joins the cluster of `token` as an additional member.
+///
+/// # Errors
+/// If the directory is in use, no member is reachable, or the token is rejected.
+pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, BootstrapError> {
+    if token.role != JoinRole::Member {
+        return Err(BootstrapError::Refused(JoinRejection::WrongRole));
+    }
+    let dir = prepare(&config.data_dir)?;
+    let request = KeyRequest::load_or_generate(&dir)?;
+    let join = JoinRequest {
+        token: token.id,
+        secret: token.secret,
+        role: JoinRole::Member,
+        csr: request.csr().to_vec(),
+        name: config.member_name()?,
+        member: Some(config.addresses()?),
+    };
+    let welcome = match novacron_transport::join::join_any(token, &join).await? {
+        JoinResponse::Member(welcome) => welcome,
+        JoinResponse::Rejected(refusal) => return Err(refusal.into()),
+        JoinResponse::Host(_) => {
+            return Err(BootstrapError::Unexpected(
+                "the cluster sent a join response for a host, not a member".into(),
+            ));
+        }
+    };
+    let identity = request.into_identity(&welcome.certificate, &welcome.ca)?;
+    if identity.peer() != Peer::Member(welcome.member) {
+        return Err(BootstrapError::Unexpected(
+            "the cluster issued a certificate for a different member".into(),
+        ));
+    }
+    SegmentStore::create(&log_path(&dir), &StoredSnapshot::default(), HardState::default())?;
+    ClusterAuthority::from_parts(&welcome.ca, &welcome.ca_key)?.save(&dir)?;
+    save_contacts(&dir, &welcome.members)?;
+    identity.save(&dir)?;
+    Ok(welcome.member)
+}
+
+/// Returns the Raft log directory within the data directory `dir`.
+pub fn log_path(dir: &Path) -> PathBuf {
+    dir.join("log")
+}
+
+/// Returns the members to dial before the state is known. Empty for the first member.
+///
+/// # Errors
+/// If the contacts file is unreadable or corrupt.
+pub fn contacts(dir: &Path) -> Result<Vec<MemberAddress>, BootstrapError> {
+    let path = contacts_path(dir);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(source) => return Err(BootstrapError::File { path, source }),
+    };
+    let path = path.display();
+    record::decode(CONTACTS_FORMAT, &bytes).map_err(|error| {
+        BootstrapError::Unexpected(match error {
+            RecordError::Version { .. } => format!("cannot read {path}: {error}"),
+            damage => {
+                format!("{path} is damaged ({damage}); move the directory away and join again")
+            }
+        })
+    })
+}
+
+fn save_contacts(dir: &Path, members: &[MemberAddress]) -> Result<(), BootstrapError> {
+    let members: Vec<MemberAddress> = members.iter().copied().take(MEMBERS_MAX).collect();
+    let bytes = record::encode(CONTACTS_FORMAT, &members).map_err(unexpected)?;
+    write_file(&contacts_path(dir), &bytes)
+}
+
+/// Clears the contacts file, so that only members in the state are dialled.
+pub(crate) fn clear_contacts(dir: &Path) -> Result<(), BootstrapError> {
+    save_contacts(dir, &[])
+}
+
+fn contacts_path(dir: &Path) -> PathBuf {
+    dir.join("contacts")
+}
+
+/// Creates the data directory with mode 0700. Removes the log of an incomplete earlier attempt but
+/// keeps its join key.
+pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, BootstrapError> {
+    let file = |source| BootstrapError::File { path: dir.to_owned(), source };
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(file)?;
+    match Identity::load(dir) {
+        Err(IdentityError::Missing(_)) => {}
+        _ => return Err(BootstrapError::Exists(dir.to_owned())),
+    }
+    match fs::remove_dir_all(log_path(dir)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(file(error)),
+        _ => Ok(dir.to_owned()),
+    }
+}
+
+/// Creates a single-voter Raft log that starts with a snapshot of `state`.
+pub(crate) fn write_first_log(
+    dir: &Path,
+    state: &State,
+    member: MemberId,
+    term: Term,
+) -> Result<(), BootstrapError> {
+    let (snapshot, hard_state) =
+        StoredSnapshot::single_voter(state, member, term).map_err(unexpected)?;
+    SegmentStore::create(&log_path(dir), &snapshot, hard_state)?;
+    Ok(())
+}
+
+pub(crate) fn write_context(
+    path: &Path,
+    endpoint: &str,
+    admin: &BearerToken,
+    ca_pem: &str,
+) -> Result<(), BootstrapError> {
+    let text = format!(
+        "# Admin credentials for the `novacron` CLI. Keep this file secret.\n\
+         endpoints = [\"{endpoint}\"]\ntoken = \"{admin}\"\nca_pem = \"\"\"\n{ca_pem}\"\"\"\n"
+    );
+    write_file(path, text.as_bytes())
+}
+
+fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {
+    let file = |source| BootstrapError::File { path: path.to_owned(), source };
+    files::replace(path, bytes).map_err(file)
+}
+
+fn unexpected(error: impl std::fmt::Display) -> BootstrapError {
+    BootstrapError::Unexpected(error.to_string())
+}

@@ -1,0 +1,273 @@
+//! `novacron-controlplane recover`: forces a single-member cluster after permanent loss of quorum.
+//!
+//! It works on a stopped member's data directory and refuses if any other member is reachable. The
+//! log is atomically replaced by a snapshot in which this member is the only voter and the others
+//! are revoked. The term jumps far ahead, so agents that reach both groups follow the new one.
+
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use novacron_controlplane_core::command::DecodeCommandError;
+use novacron_controlplane_core::{Command, Envelope, Rejection, State};
+use novacron_daemon::Clock;
+use novacron_protocol::api::UtcTime;
+use novacron_protocol::encoding::codec::CodecError;
+use novacron_protocol::encoding::record::RecordError;
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{LogIndex, MemberId, Name, Term, Timestamp};
+use novacron_transport::pki::identity::IdentityError;
+use novacron_transport::{
+    CloseReason, ConnectError, Endpoint, EndpointOptions, Identity, IdentityStore,
+};
+
+use crate::config::Config;
+use crate::node::bootstrap::{self, BootstrapError};
+use crate::node::removal::{self, MemberRemoved};
+use crate::raft::{
+    LoadedLog, LogStore as _, SegmentStore, StoreError, StoredSnapshot, replay_entry,
+};
+
+/// The recovered term is the next multiple of this, which a surviving old group cannot reach
+/// through elections.
+const TERM_JUMP: u64 = 1_000_000;
+/// Log indexes to skip, so that none is reused: more than the old group can have written without
+/// this member.
+const INDEX_JUMP: u64 = 1_000_000_000;
+/// Timeout for connecting to another member.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Error from forcing a single-member cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("the identity in the data directory belongs to a host, not a member")]
+    NotAMember,
+    #[error(transparent)]
+    Removed(#[from] MemberRemoved),
+    #[error("cannot read this member's log; the member must be stopped")]
+    Store(#[from] StoreError),
+    #[error("cannot read the snapshot in the log")]
+    Snapshot(#[from] RecordError),
+    #[error("cannot read entry {index}")]
+    Entry { index: LogIndex, source: DecodeCommandError },
+    #[error("this member never received the cluster state, so it cannot be recovered from")]
+    Empty,
+    #[error("{0} is the only member and needs no recovery; start it normally")]
+    Alone(Name),
+    #[error("cannot probe the other members: {0}")]
+    Endpoint(std::io::Error),
+    #[error(
+        "{0}. Start as many members as possible: with a quorum the cluster resumes without \
+         data loss. If that is permanently impossible, stop all other members and retry"
+    )]
+    PeerReachable(String),
+    #[error("the cluster is called {actual}, not {given}; no changes were made")]
+    WrongName { actual: Name, given: Name },
+    #[error(transparent)]
+    Refused(#[from] Rejection),
+    #[error("the state does not fit a snapshot: {0}")]
+    Codec(#[from] CodecError),
+    #[error(transparent)]
+    Contacts(#[from] BootstrapError),
+}
+
+/// A recovery that is checked but not yet executed. Holds the lock on the member's log.
+#[derive(Debug)]
+pub struct QuorumRecovery {
+    store: SegmentStore,
+    own: MemberId,
+    state: State,
+    plan: RecoveryPlan,
+}
+
+/// Summary that the operator reviews before confirming a recovery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecoveryPlan {
+    pub cluster: Name,
+    pub member: Name,
+    pub term: Term,
+    pub last: LogIndex,
+    pub committed: LogIndex,
+    /// Timestamp of the newest command in this member's log.
+    pub newest: Timestamp,
+    pub now: Timestamp,
+    pub others: Vec<(Name, SocketAddr)>,
+}
+
+impl QuorumRecovery {
+    /// Reads the log and checks that no other member is reachable. Makes no changes.
+    ///
+    /// # Errors
+    /// If the log is locked or unreadable, or recovery is unnecessary.
+    pub async fn examine(config: &Config, clock: &Clock) -> Result<Self, RecoverError> {
+        let dir = &config.data_dir;
+        removal::check(dir)?;
+        let identity = Identity::load(dir)?;
+        let Peer::Member(own) = identity.peer() else { return Err(RecoverError::NotAMember) };
+        let mut store = SegmentStore::open(&bootstrap::log_path(dir))?;
+        let loaded = store.load()?;
+        let state = replay(&loaded)?;
+        let (Some(cluster), Some(member)) = (state.cluster(), state.member(own)) else {
+            return Err(RecoverError::Empty);
+        };
+        let others = state.members().filter(|other| other.id != own);
+        let others: Vec<_> =
+            others.map(|other| (other.id, other.name.clone(), other.addresses.cluster)).collect();
+        if others.is_empty() {
+            return Err(RecoverError::Alone(member.name.clone()));
+        }
+        ensure_unreachable(identity, &others).await?;
+        let plan = RecoveryPlan {
+            cluster: cluster.name.clone(),
+            member: member.name.clone(),
+            term: loaded.hard_state.term,
+            last: state.applied(),
+            committed: loaded.hard_state.commit,
+            newest: state.clock(),
+            now: clock.timestamp(),
+            others: others.into_iter().map(|(_, name, address)| (name, address)).collect(),
+        };
+        Ok(Self { store, own, state, plan })
+    }
+
+    pub fn plan(&self) -> &RecoveryPlan {
+        &self.plan
+    }
+
+    /// Makes this member the only voter. `confirmed` is the cluster name that the operator typed.
+    ///
+    /// # Errors
+    /// If the name does not match or the log cannot be written.
+    pub fn execute(mut self, config: &Config, confirmed: &Name) -> Result<(), RecoverError> {
+        let RecoveryPlan { cluster, term, last, now, .. } = &self.plan;
+        if confirmed != cluster {
+            let (actual, given) = (cluster.clone(), confirmed.clone());
+            return Err(RecoverError::WrongName { actual, given });
+        }
+        let index = LogIndex(last.0.saturating_add(INDEX_JUMP));
+        let term = Term((term.0 / TERM_JUMP + 1) * TERM_JUMP);
+        let command = Command::Recover { survivor: self.own, last: *last };
+        self.state.apply(index, &Envelope::system(*now, command))?;
+        let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
+        // Clear contacts first: after a crash here, the old state still lists the other members.
+        bootstrap::clear_contacts(&config.data_dir)?;
+        Ok(self.store.install_snapshot(&snapshot, hard_state)?)
+    }
+}
+
+/// Applies all entries, including those not known to be committed: the lost members may have
+/// committed them.
+fn replay(loaded: &LoadedLog) -> Result<State, RecoverError> {
+    let mut state = loaded.snapshot.decode()?;
+    for entry in &loaded.entries {
+        let failed = |source| RecoverError::Entry { index: entry.index, source };
+        replay_entry(&mut state, entry).map_err(failed)?;
+    }
+    Ok(state)
+}
+
+/// Fails if any of `others` is reachable.
+async fn ensure_unreachable(
+    identity: Identity,
+    others: &[(MemberId, Name, SocketAddr)],
+) -> Result<(), RecoverError> {
+    let options = EndpointOptions {
+        software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
+        connect_timeout: PROBE_TIMEOUT,
+        ..EndpointOptions::default()
+    };
+    let any: SocketAddr = match others.iter().all(|(_, _, address)| address.is_ipv4()) {
+        true => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        false => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let endpoint = Endpoint::bind(any, IdentityStore::new(identity), options);
+    let endpoint = endpoint.map_err(RecoverError::Endpoint)?;
+    let reachable = others.iter().map(|other| probe(&endpoint, other));
+    let reachable: Vec<String> = join_all(reachable).await.into_iter().flatten().collect();
+    endpoint.close(CloseReason::Finished).await;
+    match reachable.is_empty() {
+        true => Ok(()),
+        false => Err(RecoverError::PeerReachable(reachable.join(", "))),
+    }
+}
+
+/// Connects to a member and returns a description if it is reachable.
+async fn probe(
+    endpoint: &Endpoint,
+    (id, name, address): &(MemberId, Name, SocketAddr),
+) -> Option<String> {
+    match endpoint.connect(*address, Some(Peer::Member(*id))).await {
+        Ok(_) => Some(format!("{name} is reachable at {address}")),
+        // An untrusted peer is a different member that reuses the address.
+        Err(ConnectError::Unreachable { .. } | ConnectError::Untrusted { .. }) => None,
+        Err(error) => Some(format!("{name} is reachable: {error}")),
+    }
+}
+
+impl fmt::Display for RecoveryPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, member, term, last, committed, .. } = self;
+        let (newest, age_s) = (UtcTime(self.newest), (self.now - self.newest).0 / 1000);
+        let names: Vec<&str> = self.others.iter().map(|(name, _)| name.as_str()).collect();
+        let names = names.join(", ");
+        writeln!(f, "member {member} of cluster {cluster}")?;
+        writeln!(f, "  term            {term}")?;
+        writeln!(f, "  last entry      {last}, up to {committed} known to be committed")?;
+        writeln!(f, "  newest change   {newest}, {age_s} s ago")?;
+        for (name, address) in &self.others {
+            writeln!(f, "  unreachable      {name} at {address}")?;
+        }
+        write!(
+            f,
+            "\nIf {member} becomes the only member:\n\
+             - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, even if it was acknowledged. Run this on each\n  \
+             member whose disk survives, and recover the one with the highest term, then\n  \
+             the highest last entry.\n\
+             - {names} will be revoked permanently and exit when they connect. Switch them off,\n  \
+             and keep them off until their data directories are moved away.\n\
+             - VMs keep running. The state is resynced from each host before the host gets updates.\n\
+             If a majority of the members can be started in any way, do that instead: no data is lost.\n"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_warns_about_data_loss() {
+        let name = |text: &str| text.parse::<Name>().unwrap();
+        let address = |n| SocketAddr::from(([10, 0, 0, n], 7410));
+        let plan = RecoveryPlan {
+            cluster: name("lab"),
+            member: name("m1"),
+            term: Term(7),
+            last: LogIndex(4_711),
+            committed: LogIndex(4_709),
+            newest: Timestamp(1_766_000_000_000),
+            now: Timestamp(1_766_000_180_500),
+            others: vec![(name("m2"), address(2)), (name("m3"), address(3))],
+        };
+        insta::assert_snapshot!(plan.to_string(), @r"
+        member m1 of cluster lab
+          term            7
+          last entry      4711, up to 4709 known to be committed
+          newest change   2025-12-17T19:33:20.000Z, 180 s ago
+          no answer from  m2 at 10.0.0.2:7410
+          no answer from  m3 at 10.0.0.3:7410
+
+        If m1 goes on alone:
+        - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, also if it was acknowledged. Run this on each
+          member whose disk is left, and go on with the one that has the highest term, and of those
+          the highest last entry.
+        - m2, m3 can never come back: they are refused, and end by themselves. Switch them off,
+          and keep them off until their data directories are moved away.
+        - VMs run on. Each host is asked what it was told last before it is told anything.
+        If a majority of the members can be started in any way, do that instead: nothing is lost.
+        ");
+    }
+}

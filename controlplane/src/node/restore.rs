@@ -1,0 +1,237 @@
+//! Restores a lost control plane from a backup, as the first member of a new Raft group.
+//!
+//! The cluster id, CA and tokens are preserved. Member ids, terms and indexes restart beyond any
+//! value that the old members can have reached, so hosts that reach both groups follow the new one.
+//! The identity file is written last, as in bootstrap.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use novacron_backup::{
+    Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest, ImageInclusion,
+};
+use novacron_controlplane_core::apply::RestoreParams;
+use novacron_controlplane_core::command::{NewMember, NewUser};
+use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::{Rejection, State};
+use novacron_daemon::Clock;
+use novacron_protocol::encoding::record::{self, RecordError};
+use novacron_protocol::limits::RECORD_BYTES_MAX;
+use novacron_protocol::wire::raft::RaftEntry;
+use novacron_protocol::{Digest, ImageId, LogIndex, MemberId, Term, UserId};
+use novacron_transport::pki::authority::key_digest;
+use novacron_transport::{ClusterAuthority, KeyRequest};
+use tokio::runtime::Runtime;
+use uuid::Uuid;
+
+use crate::api::auth::bearer::BearerToken;
+use crate::backup::LOG_FORMAT;
+use crate::blobs::{BlobError, BlobStore};
+use crate::config::Config;
+use crate::node::bootstrap::{self, BootstrapError};
+use crate::raft::replay_entry;
+
+/// Admin user that a restore creates or re-keys, because all earlier tokens may be lost.
+const ADMIN: &str = "restorer";
+/// Maximum size of the CA file in a backup. A typical one is 1 KiB.
+const AUTHORITY_BYTES_MAX: u64 = 64 << 10;
+/// Buffer size for copying blobs.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// Error from restoring a backup.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error("cannot read the backup")]
+    Backup(#[from] BackupError),
+    #[error("the backup holds entries {first} to {last}, not {wanted}")]
+    Index { wanted: LogIndex, first: LogIndex, last: LogIndex },
+    #[error("cannot read the state in the backup")]
+    State(#[from] RecordError),
+    #[error("entry {index} of the backup cannot be applied: {detail}")]
+    Entry { index: LogIndex, detail: String },
+    #[error(transparent)]
+    Refused(#[from] Rejection),
+    #[error("cannot store an image")]
+    Blob(#[from] BlobError),
+    #[error(transparent)]
+    Member(#[from] BootstrapError),
+}
+
+/// Result of [`restore`].
+#[derive(Debug)]
+pub struct RestoreSummary {
+    pub about: BackupManifest,
+    /// Index of the last restored log entry.
+    pub index: LogIndex,
+    pub member: MemberId,
+    /// Path of the CLI context file with the new admin token.
+    pub context: PathBuf,
+    /// Images whose contents are not in the backup and must be imported again.
+    pub missing_images: Vec<String>,
+}
+
+/// Restores `backup` into `config.data_dir`, at log index `to` or at its last entry.
+///
+/// # Errors
+/// If the backup cannot be decrypted or is corrupt, `to` is out of range, or the directory is in
+/// use.
+pub fn restore(
+    config: &Config,
+    backup: impl Read,
+    key: &BackupKey,
+    to: Option<LogIndex>,
+    clock: &Clock,
+    runtime: &Runtime,
+) -> Result<RestoreSummary, RestoreError> {
+    let addresses = config.addresses().map_err(BootstrapError::from)?;
+    let mut archive = Archive::open(novacron_backup::open(backup, key)?)?;
+    let about = archive.about().clone();
+    let (first, last) = (about.first_index, about.last_index);
+    let index = to.unwrap_or(last);
+    if !(first..=last).contains(&index) {
+        return Err(RestoreError::Index { wanted: index, first, last });
+    }
+    let dir = bootstrap::prepare(&config.data_dir)?;
+    let content = BackupContent::read(&mut archive, &dir, index, runtime)?;
+    let (authority, state, blobs) = (content.authority, content.state, content.blobs);
+
+    let at = clock.timestamp();
+    let member = state.first_member_after(at);
+    let request = KeyRequest::generate().map_err(BootstrapError::from)?;
+    let ips = [addresses.cluster.ip(), addresses.api.ip()];
+    let ttl = config.certificate_ttl();
+    let signed = authority.sign_member(request.csr(), member, &ips, ttl);
+    let certificate = signed.map_err(BootstrapError::from)?;
+    let key = key_digest(request.csr()).map_err(BootstrapError::from)?;
+    let identity = request.into_identity(&certificate, authority.certificate());
+    let identity = identity.map_err(BootstrapError::from)?;
+
+    let images = match about.images {
+        ImageInclusion::Included => complete_images(&state, &blobs, runtime),
+        ImageInclusion::LeftOut => BTreeSet::new(),
+    };
+    let missing_images = state.images().filter(|image| !images.contains(&image.id));
+    let missing_images = missing_images.map(|image| image.name.to_string()).collect();
+    let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
+    let name = config.member_name().map_err(BootstrapError::from)?;
+    let state = state.restored(&RestoreParams {
+        at,
+        member: NewMember { id: member, name, addresses, key },
+        admin: NewUser {
+            id: admin.user,
+            name: ADMIN.parse().expect("ADMIN is a valid name"),
+            role: Role::Admin,
+            secret: admin.secret.digest(),
+        },
+        images,
+    })?;
+    // Use a term that no old member can have reached.
+    bootstrap::write_first_log(&dir, &state, member, Term(state.applied().0))?;
+    authority.save(&dir).map_err(BootstrapError::from)?;
+    let context = dir.join("admin.toml");
+    let endpoint = format!("https://{}", addresses.api);
+    bootstrap::write_context(&context, &endpoint, &admin, &authority.certificate_pem())?;
+    identity.save(&dir).map_err(BootstrapError::from)?;
+    Ok(RestoreSummary { about, index, member, context, missing_images })
+}
+
+/// Contents of a backup. Its blobs have already been written to the store.
+struct BackupContent {
+    authority: ClusterAuthority,
+    state: State,
+    blobs: BlobStore,
+}
+
+impl BackupContent {
+    /// Reads the archive to its end, which is required to detect truncation.
+    fn read(
+        archive: &mut Archive<impl Read>,
+        dir: &Path,
+        to: LogIndex,
+        runtime: &Runtime,
+    ) -> Result<Self, RestoreError> {
+        let blobs = BlobStore::open(dir)?;
+        let mut authority = None;
+        let mut state = State::default();
+        while let Some(part) = archive.next_part()? {
+            match part {
+                ArchiveEntry::About => {}
+                ArchiveEntry::Authority => {
+                    let text = read_all(archive, AUTHORITY_BYTES_MAX)?;
+                    let read = ClusterAuthority::from_pem(&String::from_utf8_lossy(&text));
+                    authority = Some(read.map_err(BootstrapError::from)?);
+                }
+                ArchiveEntry::State => {
+                    let record = read_all(archive, RECORD_BYTES_MAX as u64)?;
+                    if !record.is_empty() {
+                        state = State::from_snapshot(&record)?;
+                    }
+                }
+                ArchiveEntry::Log => {
+                    let record = read_all(archive, RECORD_BYTES_MAX as u64)?;
+                    replay(&mut state, record::decode(LOG_FORMAT, &record)?, to)?;
+                }
+                ArchiveEntry::Blob(digest) => {
+                    runtime.block_on(store_blob(&blobs, digest, archive))?;
+                }
+            }
+        }
+        let authority = authority.expect("the archive reader requires a CA");
+        Ok(Self { authority, state, blobs })
+    }
+}
+
+fn read_all(part: &mut impl Read, bytes_max: u64) -> Result<Vec<u8>, BackupError> {
+    let mut content = Vec::new();
+    part.take(bytes_max).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// Applies entries up to `to`.
+fn replay(state: &mut State, entries: Vec<RaftEntry>, to: LogIndex) -> Result<(), RestoreError> {
+    for entry in entries.into_iter().take_while(|entry| entry.index <= to) {
+        let failed = |detail| RestoreError::Entry { index: entry.index, detail };
+        if entry.index != state.applied().next() {
+            return Err(failed(format!("the previous entry is {}", state.applied())));
+        }
+        replay_entry(state, &entry).map_err(|error| failed(error.to_string()))?;
+    }
+    Ok(())
+}
+
+/// Streams a blob into the store, verifying its digest.
+async fn store_blob(
+    blobs: &BlobStore,
+    digest: Digest,
+    content: &mut impl Read,
+) -> Result<(), RestoreError> {
+    let mut upload = blobs.upload(digest).await?;
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let len = content.read(&mut buffer).map_err(BackupError::from)?;
+        if len == 0 {
+            upload.finish().await?;
+            return Ok(());
+        }
+        upload.write(Bytes::copy_from_slice(&buffer[..len])).await?;
+    }
+}
+
+/// Returns the images whose blobs are all present. An image deleted after `--to-index` has none.
+fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTreeSet<ImageId> {
+    let is_complete = |image: &ImageId| {
+        runtime.block_on(async {
+            let digests = blobs.blobs_of([*image]).await?;
+            blobs.touch_all(digests).await.map(drop)
+        })
+    };
+    state.images().map(|image| image.id).filter(|image| is_complete(image).is_ok()).collect()
+}
+
+impl From<io::Error> for RestoreError {
+    fn from(error: io::Error) -> Self {
+        Self::Backup(error.into())
+    }
+}

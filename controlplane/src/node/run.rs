@@ -1,0 +1,370 @@
+//! The composition root: starts a member's components and shuts them down.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_controlplane_core::State;
+use novacron_daemon::{Clock, systemd};
+use novacron_protocol::MemberId;
+use novacron_protocol::wire::call::CallRejection;
+use novacron_protocol::wire::hello::{HelloRejection, Peer};
+use novacron_transport::pki::identity::IdentityError;
+use novacron_transport::renew::{RenewError, keep_renewed};
+use novacron_transport::{
+    AuthorityError, CloseReason, ClusterAuthority, ConnectError, Endpoint, EndpointOptions,
+    Identity, IdentityStore, LinkEvent, Links, RevokedSet, Session, TcpListen,
+};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+
+use crate::api::{self, ApiContext};
+use crate::backup::{BackupSource, run_backup_schedule};
+use crate::blobs::{self, BlobError, BlobStore};
+use crate::cluster::ClusterHandle;
+use crate::cluster::audit::Auditor;
+use crate::config::Config;
+use crate::leader::resync::resync;
+use crate::leader::{AGENT_QUEUE_MAX, LeaderLoop};
+use crate::node::bootstrap::{self, BootstrapError};
+use crate::node::removal::{self, MemberRemoved};
+use crate::peers::PeerSessions;
+use crate::raft::net::mesh::RaftMesh;
+use crate::raft::net::snapshot_transfer::SnapshotReceiver;
+use crate::raft::{Driver, DriverError, DriverOptions, Pair, RaftHandle, SegmentStore, StoreError};
+use crate::rpc::admission::{Admission, addresses};
+use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::rpc::sessions::{ClusterInfo, SessionServer};
+use crate::telemetry::{self, MetricStore};
+use crate::threads;
+
+/// Minimum interval between snapshots during a burst of writes. Hand-tuned.
+const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+/// Log entries retained before a snapshot, so that slightly lagging members need no snapshot
+/// transfer.
+const KEEP_ENTRIES: u64 = 2_000;
+/// Timeout for Raft shutdown, which waits up to a second for a leadership transfer.
+const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The Raft driver's task.
+type DriverTask = JoinHandle<Result<(), DriverError>>;
+
+/// Error that prevents a member from starting or continuing.
+#[derive(Debug, thiserror::Error)]
+pub enum MemberError {
+    #[error("{0}; run `novacron-controlplane init` or `join` first")]
+    NoIdentity(IdentityError),
+    #[error("the identity in the data directory belongs to a host, not a member")]
+    NotAMember,
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Driver(#[from] DriverError),
+    #[error("cannot open the image store: {0}")]
+    Blobs(#[from] BlobError),
+    #[error("cannot create the bandwidth profile directory: {0}")]
+    BandwidthProfiles(std::io::Error),
+    #[error("cannot listen on {addr}: {source}")]
+    Listen { addr: std::net::SocketAddr, source: std::io::Error },
+    #[error("cannot start a thread: {0}")]
+    Thread(std::io::Error),
+    #[error(transparent)]
+    Removed(#[from] MemberRemoved),
+    /// The panic message has already been printed.
+    #[error("the Raft thread panicked; see the panic message above")]
+    Panicked,
+}
+
+/// Runs the member in `config.data_dir` until it receives a stop signal.
+///
+/// # Errors
+/// [`MemberError`] if startup fails, Raft fails, or the member is removed from the cluster.
+pub async fn run(config: Config) -> Result<(), MemberError> {
+    let clock = Clock::start();
+    let dir = config.data_dir.clone();
+    removal::check(&dir)?;
+    let identity = Identity::load(&dir).map_err(MemberError::NoIdentity)?;
+    let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
+    let authority = Arc::new(ClusterAuthority::load(&dir)?);
+    let identity = IdentityStore::new(identity);
+    // Raft shares a runtime with the member sessions, so a packet is processed without waking
+    // another thread.
+    let pair = Pair::start().map_err(MemberError::Thread)?;
+    let raft_runtime = pair.runtime().clone();
+    let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
+    let endpoint = bind(&config, &identity, &raft_runtime)?;
+    let listener = TcpListener::bind(config.api_listen)
+        .await
+        .map_err(|source| MemberError::Listen { addr: config.api_listen, source })?;
+
+    let peers = PeerSessions::default();
+    let mesh = RaftMesh::new(own, peers.clone());
+    let (raft, mut driver_task) = start_driver(&config, own, &mesh, &pair)?;
+    let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
+    let auditor = Auditor::new(cluster.clone(), clock);
+    let admission = Admission::new(
+        cluster.clone(),
+        Arc::clone(&authority),
+        config.certificate_ttl(),
+        auditor.clone(),
+        clock,
+    );
+    let blobs = BlobStore::open(&dir)?;
+    let metrics = MetricStore::new(clock);
+    let bandwidth_profiles =
+        BandwidthProfiles::open(&dir, clock).map_err(MemberError::BandwidthProfiles)?;
+    let (agent_events_tx, agent_events) = mpsc::channel(AGENT_QUEUE_MAX);
+
+    let leader = LeaderLoop {
+        raft: raft.clone(),
+        peers: peers.clone(),
+        clock,
+        authority: Arc::clone(&authority),
+        unreachable_after: Duration::from_millis(config.agents.disconnect_after_ms),
+    };
+    tokio::spawn(leader.run(agent_events));
+    let sessions = Arc::new(SessionServer {
+        cluster: cluster.clone(),
+        raft: raft.clone(),
+        peers: peers.clone(),
+        admission: admission.clone(),
+        auditor: auditor.clone(),
+        blobs: blobs.clone(),
+        metrics: metrics.clone(),
+        agent_events: agent_events_tx,
+        snapshot_receiver: SnapshotReceiver::default(),
+        cluster_info: ClusterInfo::follow(cluster.clone()),
+        bandwidth_profiles: bandwidth_profiles.clone(),
+        mesh,
+        runtime: Runtime::current(),
+        raft_runtime,
+    });
+    tokio::spawn(Arc::clone(&sessions).run(endpoint.clone()));
+    let contacts = bootstrap::contacts(&dir)?;
+    let contacts = contacts.into_iter().map(|member| (member.id, member.cluster)).collect();
+    let links = maintain_links(endpoint.clone(), sessions, own, contacts);
+    let links = tokio::spawn(links);
+    tokio::spawn(sync_revocations(endpoint.clone(), cluster.clone()));
+    tokio::spawn(telemetry::sweep(metrics.clone(), cluster.clone()));
+    tokio::spawn(bandwidth_profiles.sweep(cluster.clone()));
+    tokio::spawn(resync(cluster.clone(), peers.clone(), clock));
+    tokio::spawn(renew(Arc::clone(&identity), dir.clone(), admission, own));
+    tokio::spawn(blobs::replicate(blobs.clone(), cluster.clone(), peers.clone(), clock));
+
+    if let Some(schedule) = &config.backup {
+        let backups = BackupSource {
+            cluster: cluster.clone(),
+            blobs: blobs.clone(),
+            authority: Arc::clone(&authority),
+            clock,
+        };
+        tokio::spawn(run_backup_schedule(backups, schedule.clone()));
+    }
+
+    let context =
+        ApiContext { cluster: cluster.clone(), peers, blobs, metrics, auditor, clock, authority };
+    let (stop_api, api_stopped) = oneshot::channel::<()>();
+    let shutdown = async {
+        let _ = api_stopped.await;
+    };
+    let tls = Arc::clone(&identity);
+    let router = api::router(context);
+    let api = api_runtime.spawn(api::serve(
+        listener,
+        move || tls.https_server_config(),
+        router,
+        shutdown,
+    ));
+
+    systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
+    tracing::info!(member = %own, quic = %endpoint.local_addr(), api = %config.api_listen, "member started");
+    let end = tokio::select! {
+        () = systemd::stop_requested() => {
+            tracing::info!("stopping");
+            None
+        }
+        () = systemd::feed_watchdog(|| std::future::ready(())) => None,
+        end = &mut driver_task => Some(end),
+        by = wait_for_removal(links) => {
+            tracing::error!(%by, "this member was removed from the cluster; shutting down permanently");
+            if let Err(error) = removal::write_marker(&dir, by) {
+                tracing::error!(%error, "cannot write the removal marker; do not restart this member");
+            }
+            None
+        }
+    };
+    systemd::stopping();
+    raft.stop();
+    let _ = stop_api.send(());
+    let _ = api.await;
+    // Keep sessions open until the driver exits, because leadership transfer needs them.
+    let end = match end {
+        Some(end) => Ok(end),
+        None => tokio::time::timeout(RAFT_SHUTDOWN_TIMEOUT, driver_task).await,
+    };
+    endpoint.close(CloseReason::ShuttingDown).await;
+    removal::check(&dir)?;
+    match end {
+        Ok(Ok(ended)) => Ok(ended?),
+        Ok(Err(_)) => Err(MemberError::Panicked),
+        Err(_) => {
+            tracing::warn!("timed out waiting for Raft to stop");
+            Ok(())
+        }
+    }
+}
+
+fn bind(
+    config: &Config,
+    identity: &Arc<IdentityStore>,
+    raft_runtime: &Runtime,
+) -> Result<Endpoint, MemberError> {
+    let options = EndpointOptions {
+        software: concat!("novacron-controlplane ", env!("CARGO_PKG_VERSION")).into(),
+        tcp: TcpListen::Enabled,
+        members_runtime: Some(raft_runtime.clone()),
+        ..EndpointOptions::default()
+    };
+    Endpoint::bind(config.listen, Arc::clone(identity), options)
+        .map_err(|source| MemberError::Listen { addr: config.listen, source })
+}
+
+fn start_driver(
+    config: &Config,
+    own: MemberId,
+    mesh: &RaftMesh,
+    pair: &Pair,
+) -> Result<(RaftHandle, DriverTask), MemberError> {
+    let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir))?;
+    let options = DriverOptions {
+        member: own,
+        tick: config.tick(),
+        election_ticks: config.raft.election_ticks as usize,
+        heartbeat_ticks: config.raft.heartbeat_ticks as usize,
+        read_lease: Duration::from_millis(config.raft.read_lease_ms),
+        snapshot_every: config.raft.snapshot_every,
+        snapshot_pause: SNAPSHOT_PAUSE,
+        keep_entries: KEEP_ENTRIES,
+        nonce: rand::random(),
+    };
+    let (driver, handle) = Driver::open(pair, options, Box::new(store), mesh.clone())?;
+    Ok((handle, pair.runtime().spawn(driver.run())))
+}
+
+/// Waits until a peer reports that this member was removed, and returns that peer.
+async fn wait_for_removal(links: JoinHandle<Option<MemberId>>) -> MemberId {
+    match links.await {
+        Ok(Some(by)) => by,
+        _ => std::future::pending().await,
+    }
+}
+
+/// Maintains an outbound session to each other member. Returns a peer's id if it rejects this
+/// member as revoked.
+async fn maintain_links(
+    endpoint: Endpoint,
+    sessions: Arc<SessionServer>,
+    own: MemberId,
+    contacts: Vec<(MemberId, std::net::SocketAddr)>,
+) -> Option<MemberId> {
+    let (links, mut events) = Links::new(endpoint);
+    links.set_members(&contacts);
+    let mut states = sessions.cluster.watch_throttled();
+    let mut known = contacts;
+    let mut up: BTreeMap<MemberId, Session> = BTreeMap::new();
+    loop {
+        let members: Vec<_> = addresses(&states.current())
+            .into_iter()
+            .filter(|member| member.id != own)
+            .map(|member| (member.id, member.cluster))
+            .collect();
+        if !members.is_empty() && members != known {
+            links.set_members(&members);
+            known = members;
+        }
+        tokio::select! {
+            is_running = states.changed() => is_running.then_some(())?,
+            event = events.recv() => match event? {
+                LinkEvent::Failed(by, error) if is_removal(&error) => return Some(by),
+                event => handle_link(event, &sessions, &mut up),
+            },
+        }
+    }
+}
+
+fn handle_link(
+    event: LinkEvent,
+    sessions: &Arc<SessionServer>,
+    up: &mut BTreeMap<MemberId, Session>,
+) {
+    match event {
+        LinkEvent::Up(id, session) => {
+            tracing::info!(member = %id, "connected");
+            sessions.handle_dialled(id, session.clone());
+            up.insert(id, session);
+        }
+        LinkEvent::Down(id, reason) => {
+            tracing::info!(member = %id, %reason, "disconnected");
+            if let Some(session) = up.remove(&id) {
+                sessions.peers.remove(&session);
+            }
+        }
+        LinkEvent::Failed(id, ConnectError::WrongMember { addr, found }) => {
+            tracing::error!(
+                member = %id, %addr, %found,
+                "found a different member at this peer's address; if the cluster was restored \
+                 from a backup, this member belongs to the old control plane and must be \
+                 stopped"
+            );
+        }
+        LinkEvent::Failed(id, error) => tracing::debug!(member = %id, %error, "cannot connect"),
+    }
+}
+
+fn is_removal(error: &ConnectError) -> bool {
+    matches!(error, ConnectError::Rejected { rejection: HelloRejection::Revoked, .. })
+}
+
+async fn sync_revocations(endpoint: Endpoint, cluster: ClusterHandle) {
+    let mut states = cluster.watch_throttled();
+    let mut current = RevokedSet::default();
+    loop {
+        let revoked = revoked_in(&states.current());
+        if revoked != current {
+            endpoint.set_revoked(revoked.clone());
+            current = revoked;
+        }
+        if !states.changed().await {
+            return;
+        }
+    }
+}
+
+fn revoked_in(state: &State) -> RevokedSet {
+    RevokedSet {
+        peers: state.revoked().copied().collect(),
+        replaced: state.rejoined().map(|(host, at)| (Peer::Host(host), at)).collect(),
+        first_member: state.last_restore().map(|from| from.first_member).unwrap_or_default(),
+        ..RevokedSet::default()
+    }
+}
+
+/// Renews this member's certificate, signing it with the local copy of the CA.
+async fn renew(
+    identity: Arc<IdentityStore>,
+    dir: impl AsRef<Path>,
+    admission: Admission,
+    own: MemberId,
+) {
+    let refused = |detail| RenewError::Rejected(CallRejection::Rejected(detail));
+    let sign =
+        |csr: Vec<u8>| std::future::ready(admission.renew_member(&csr, own).map_err(refused));
+    keep_renewed(identity, dir.as_ref(), sign).await;
+}

@@ -1,0 +1,95 @@
+//! Raft's tick interval and election timeouts.
+//!
+//! The configured tick suits a LAN. It grows with the round-trip time to the slowest member, so
+//! that a round trip always fits well within the election timeout. Members need not agree on it,
+//! because a longer tick only delays that member's elections.
+//!
+//! Election timeouts are staggered: each voter has its own range, chosen by the rank of its ID.
+//! This avoids both split votes and the delay of a wide random range.
+
+use std::time::Duration;
+
+use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::{MemberId, Term};
+
+/// Maximum ticks per round trip. With the default of 15 election ticks, a round trip takes at most
+/// a fifth of the timeout.
+const TICKS_PER_ROUND_TRIP: u32 = 3;
+/// Upper limit of the adaptive tick interval.
+const TICK_MAX: Duration = Duration::from_secs(1);
+
+/// Highest voter rank, allowing for extra members during a replacement.
+const RANK_MAX: usize = 2 * MEMBERS_MAX;
+
+/// A range of election timeouts, `min_ticks..max_ticks`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ElectionTimeout {
+    pub(crate) min_ticks: usize,
+    pub(crate) max_ticks: usize,
+}
+
+impl ElectionTimeout {
+    /// Returns the timeout range of member `own`. Each range spans a third of `election_ticks`,
+    /// which is longer than an election takes.
+    pub(crate) fn of(own: MemberId, voters: &[u64], election_ticks: usize) -> Self {
+        let rank = voters.iter().filter(|voter| **voter < own.0).count().min(RANK_MAX);
+        let width = (election_ticks / 3).max(2);
+        let min_ticks = election_ticks + rank * width;
+        Self { min_ticks, max_ticks: min_ticks + width }
+    }
+
+    /// Returns the range that covers all members' timeouts.
+    pub(crate) fn full_range(election_ticks: usize) -> Self {
+        let before_all = vec![0; RANK_MAX];
+        let last = Self::of(MemberId(1), &before_all, election_ticks);
+        Self { min_ticks: election_ticks, ..last }
+    }
+
+    /// Picks the timeout for `term`. Unlike raft-rs's thread-local RNG, it is deterministic for a
+    /// given `nonce`.
+    pub(crate) fn ticks_in(self, term: Term, nonce: u64) -> usize {
+        // One step of SplitMix64 (Steele, Lea, Flood 2014).
+        let mut mixed = (nonce ^ term.0).wrapping_add(0x9E37_79B9_7F4A_7C15);
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^= mixed >> 31;
+        self.min_ticks + (mixed % (self.max_ticks - self.min_ticks) as u64) as usize
+    }
+}
+
+/// Returns the tick interval for a network whose highest round-trip time is `slowest`.
+pub(crate) fn tick(configured: Duration, slowest: Duration) -> Duration {
+    configured.max(slowest / TICKS_PER_ROUND_TRIP).min(TICK_MAX.max(configured))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn election_timeouts_of_members_do_not_overlap() {
+        let voters = [5, 9, 2];
+        let slots = [2, 5, 9].map(|own| ElectionTimeout::of(MemberId(own), &voters, 15));
+        assert_eq!(slots[0], ElectionTimeout { min_ticks: 15, max_ticks: 20 });
+        assert!(slots.windows(2).all(|pair| pair[0].max_ticks <= pair[1].min_ticks), "{slots:?}");
+        let whole = ElectionTimeout::full_range(15);
+        assert!(whole.min_ticks <= slots[0].min_ticks && slots[2].max_ticks <= whole.max_ticks);
+    }
+
+    #[test]
+    fn election_timeout_covers_exactly_its_range() {
+        let slot = ElectionTimeout { min_ticks: 15, max_ticks: 20 };
+        let drawn: std::collections::BTreeSet<usize> =
+            (0..100).map(|term| slot.ticks_in(Term(term), 7)).collect();
+        assert_eq!(drawn.into_iter().collect::<Vec<_>>(), [15, 16, 17, 18, 19]);
+    }
+
+    #[test]
+    fn tick_grows_with_round_trip_time() {
+        let lan = Duration::from_millis(10);
+        assert_eq!(tick(lan, Duration::from_micros(300)), lan);
+        assert_eq!(tick(lan, Duration::from_millis(90)), Duration::from_millis(30));
+        assert_eq!(tick(lan, Duration::from_secs(60)), TICK_MAX);
+        assert_eq!(tick(TICK_MAX * 2, Duration::ZERO), TICK_MAX * 2);
+    }
+}

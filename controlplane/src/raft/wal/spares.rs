@@ -1,0 +1,179 @@
+//! Preallocated files (*spares*) for future WAL segments. Writing into allocated blocks changes no
+//! file metadata, which keeps fsyncs fast.
+//!
+//! A background thread creates spares, recycles old segments and removes old snapshots. If no spare
+//! is ready, the writer creates one itself.
+
+use std::io;
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::record::LogPosition;
+use super::sector::SECTOR_BYTES;
+use super::snapshots::SnapshotFiles;
+use super::writer::{FullSegment, segment_name};
+use crate::raft::wal::disk::Disk;
+
+const PREFIX: &str = "spare-";
+/// Size of one zero-filling write. A concurrent WAL write waits for one chunk at most.
+const CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of recycled segments: as many as a write burst fills between two snapshots.
+const SPARES_MAX: usize = 7;
+
+/// The pool of preallocated segment files of one WAL.
+#[derive(Debug)]
+pub(super) struct SparePool {
+    allocator: SpareAllocator,
+    /// Queue of the background thread, or `None` to run jobs inline. Each segment causes only a few
+    /// jobs.
+    jobs: Option<Sender<SpareJob>>,
+}
+
+#[derive(Debug)]
+enum SpareJob {
+    Prepare,
+    Retire(FullSegment),
+    /// Removes the snapshots older than this position.
+    RemoveSnapshots(LogPosition),
+}
+
+#[derive(Debug, Clone)]
+struct SpareAllocator {
+    disk: Arc<dyn Disk>,
+    sectors: u32,
+    ready: Arc<Mutex<ReadySpares>>,
+}
+
+#[derive(Debug, Default)]
+struct ReadySpares {
+    names: Vec<String>,
+    /// Counter for unique file names.
+    made: u64,
+    /// Set when removing a segment failed. Later segments must then stay until restart, to avoid a
+    /// gap.
+    is_stuck: bool,
+}
+
+impl SparePool {
+    /// Creates a pool with a background thread, which exits when the pool is dropped.
+    pub(super) fn in_background(disk: Arc<dyn Disk>, sectors: u32) -> Self {
+        let allocator = SpareAllocator::new(disk, sectors);
+        let (jobs, todo) = channel();
+        let worker = allocator.clone();
+        let started = std::thread::Builder::new().name("log-spares".to_owned()).spawn(move || {
+            for job in todo {
+                worker.work(job);
+            }
+        });
+        // Fall back to inline work if the thread cannot be started.
+        Self { allocator, jobs: started.ok().map(|_| jobs) }
+    }
+
+    /// Creates a pool that runs its jobs on the calling thread.
+    pub(super) fn inline(disk: Arc<dyn Disk>, sectors: u32) -> Self {
+        Self { allocator: SpareAllocator::new(disk, sectors), jobs: None }
+    }
+
+    /// Returns the name of a spare file, creating one if none is ready.
+    pub(super) fn take(&self) -> io::Result<String> {
+        let ready = self.allocator.ready().names.pop();
+        ready.map_or_else(|| self.allocator.make(), Ok)
+    }
+
+    /// Schedules the creation of a spare unless one is ready.
+    pub(super) fn prepare(&self) {
+        self.submit(SpareJob::Prepare);
+    }
+
+    /// Recycles an obsolete segment as a spare, or removes it.
+    pub(super) fn retire(&self, segment: FullSegment) {
+        self.submit(SpareJob::Retire(segment));
+    }
+
+    /// Schedules the removal of snapshots older than `position`. Freeing their blocks takes
+    /// milliseconds.
+    pub(super) fn remove_snapshots_before(&self, position: LogPosition) {
+        self.submit(SpareJob::RemoveSnapshots(position));
+    }
+
+    /// Removes spares left by an earlier process, which may be incomplete.
+    pub(super) fn remove_leftovers(&self) {
+        let names = self.allocator.disk.names().unwrap_or_default();
+        for name in names.iter().filter(|name| name.starts_with(PREFIX)) {
+            let _ = self.allocator.disk.remove(name);
+        }
+    }
+
+    fn submit(&self, job: SpareJob) {
+        match &self.jobs {
+            Some(jobs) => drop(jobs.send(job)),
+            None => self.allocator.work(job),
+        }
+    }
+}
+
+impl SpareAllocator {
+    fn new(disk: Arc<dyn Disk>, sectors: u32) -> Self {
+        Self { disk, sectors, ready: Arc::default() }
+    }
+
+    /// Runs a job. Failures are only logged: the writer then allocates the segment itself and
+    /// reports any error.
+    fn work(&self, job: SpareJob) {
+        let done = match job {
+            SpareJob::Prepare if !self.ready().names.is_empty() => Ok(()),
+            SpareJob::Prepare => self.make().map(|name| self.offer(name)),
+            SpareJob::Retire(_) if self.ready().is_stuck => Ok(()),
+            SpareJob::Retire(segment) => self.retire(segment).inspect_err(|_| {
+                self.ready().is_stuck = true;
+            }),
+            SpareJob::RemoveSnapshots(position) => {
+                return SnapshotFiles::new(Arc::clone(&self.disk)).remove_older(position);
+            }
+        };
+        if let Err(error) = done {
+            tracing::warn!(%error, "cannot preallocate or recycle a WAL segment");
+        }
+    }
+
+    fn make(&self) -> io::Result<String> {
+        let name = self.fresh_name();
+        let mut file = self.disk.create(&name)?;
+        let len = self.sectors as usize * SECTOR_BYTES;
+        let zeros = vec![0; CHUNK_BYTES.min(len)];
+        for offset in (0..len).step_by(CHUNK_BYTES) {
+            file.write_at(offset as u64, &zeros[..CHUNK_BYTES.min(len - offset)])?;
+        }
+        file.sync()?;
+        Ok(name)
+    }
+
+    /// Recycles or removes a segment. Fsyncs the directory each time, so that a crash leaves no gap
+    /// between segments.
+    fn retire(&self, segment: FullSegment) -> io::Result<()> {
+        let name = segment_name(segment.sequence);
+        if segment.sectors == self.sectors && self.ready().names.len() < SPARES_MAX {
+            let spare = self.fresh_name();
+            self.disk.rename(&name, &spare)?;
+            self.disk.sync_dir()?;
+            self.offer(spare);
+            return Ok(());
+        }
+        self.disk.remove(&name)?;
+        self.disk.sync_dir()
+    }
+
+    fn offer(&self, name: String) {
+        self.ready().names.push(name);
+    }
+
+    fn fresh_name(&self) -> String {
+        let mut ready = self.ready();
+        ready.made += 1;
+        format!("{PREFIX}{}", ready.made)
+    }
+
+    fn ready(&self) -> std::sync::MutexGuard<'_, ReadySpares> {
+        self.ready.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

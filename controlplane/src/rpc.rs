@@ -1,0 +1,5 @@
+//! Serves the QUIC sessions of agents, other members and joining nodes.
+
+pub mod admission;
+pub mod bandwidth_profile;
+pub mod sessions;

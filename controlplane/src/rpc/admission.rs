@@ -1,0 +1,213 @@
+//! Admits hosts and members that present a join token, and renews their certificates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use novacron_controlplane_core::command::Redemption;
+use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
+use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::{Actor, Command, Envelope, State};
+use novacron_daemon::Clock;
+use novacron_protocol::wire::join::{
+    HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberWelcome,
+};
+use novacron_protocol::wire::join_token::JoinRole;
+use novacron_protocol::{HostId, MemberId};
+use novacron_transport::pki::authority::key_digest;
+use novacron_transport::{ClusterAuthority, JoinExchange};
+use uuid::Uuid;
+
+use crate::cluster::audit::Auditor;
+use crate::cluster::{ClusterError, ClusterHandle, Consistency};
+
+/// Validates join requests and signs certificates with the cluster CA.
+#[derive(Debug, Clone)]
+pub struct Admission {
+    cluster: ClusterHandle,
+    authority: Arc<ClusterAuthority>,
+    certificate_ttl: Duration,
+    auditor: Auditor,
+    clock: Clock,
+}
+
+impl Admission {
+    pub fn new(
+        cluster: ClusterHandle,
+        authority: Arc<ClusterAuthority>,
+        certificate_ttl: Duration,
+        auditor: Auditor,
+        clock: Clock,
+    ) -> Self {
+        Self { cluster, authority, certificate_ttl, auditor, clock }
+    }
+
+    /// Responds to one join request. Rejections go to the audit log.
+    pub async fn handle(&self, exchange: JoinExchange) {
+        let (request, from) = (exchange.request().clone(), exchange.remote_addr());
+        let response = match self.admit(&request, from.to_string()).await {
+            Ok(response) => response,
+            Err(rejection) => {
+                let actor = Actor::Unknown { address: from.ip().to_string() };
+                self.auditor.record(
+                    actor,
+                    &format!("join of {}", request.name),
+                    rejection.to_string(),
+                );
+                JoinResponse::Rejected(rejection)
+            }
+        };
+        // Harmless: a joiner may disconnect before it acknowledges the response, and retries if it
+        // received none.
+        if let Err(error) = exchange.respond(&response).await {
+            tracing::debug!(name = %request.name, %from, %error, "joining node disconnected before acknowledging the response");
+        }
+    }
+
+    /// Signs a DER certificate signing request for a registered host.
+    ///
+    /// # Errors
+    /// If the host was removed or the request is invalid.
+    pub fn renew_host(&self, csr: &[u8], host: HostId) -> Result<Vec<u8>, String> {
+        if self.cluster.state().host(host).is_none() {
+            return Err("this host was removed".to_owned());
+        }
+        self.authority.sign_host(csr, host, self.certificate_ttl).map_err(|error| error.to_string())
+    }
+
+    /// Signs a DER certificate signing request for this member or a peer.
+    ///
+    /// # Errors
+    /// If the member was removed or the request is invalid.
+    pub fn renew_member(&self, csr: &[u8], member: MemberId) -> Result<Vec<u8>, String> {
+        let state = self.cluster.state();
+        let known = state.member(member).ok_or("this member was removed")?;
+        let ips = [known.addresses.cluster.ip(), known.addresses.api.ip()];
+        self.authority
+            .sign_member(csr, member, &ips, self.certificate_ttl)
+            .map_err(|error| error.to_string())
+    }
+
+    async fn admit(
+        &self,
+        request: &JoinRequest,
+        from: String,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let key = key_digest(&request.csr)
+            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        if (request.role == JoinRole::Member) != request.member.is_some() {
+            let message = "listen addresses are required for a member and not allowed for a host";
+            return Err(JoinRejection::BadRequest(message.to_owned()));
+        }
+        let redemption = Redemption {
+            token: request.token,
+            secret: request.secret.digest(),
+            role: request.role,
+            key,
+            name: request.name.clone(),
+            host: HostId::from_uuid(Uuid::now_v7()),
+            member: request.member,
+        };
+        self.check(&redemption).await?;
+        let command = Command::Redeem(redemption);
+        let actor = Actor::Unknown { address: from };
+        let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
+        let written = self.cluster.propose(envelope).await.map_err(|error| match error {
+            ClusterError::Unavailable { reason, .. } => JoinRejection::Unavailable(reason),
+            error @ ClusterError::Busy { .. } => JoinRejection::Unavailable(error.to_string()),
+            other => JoinRejection::Unavailable(other.to_string()),
+        })?;
+        let state = self.cluster.state();
+        match written.applied.map_err(|rejection| join_rejection(rejection, request))? {
+            Outcome::Host(host) => self.welcome_host(&request.csr, host, &state),
+            Outcome::Member(member) => self.welcome_member(request, member, &state),
+            other => Err(JoinRejection::Rejected(format!("unexpected outcome {other:?}"))),
+        }
+    }
+
+    /// Validates the token before proposing, so that an invalid token does not cost a Raft entry.
+    async fn check(&self, redemption: &Redemption) -> Result<(), JoinRejection> {
+        let now = self.clock.timestamp();
+        if self.cluster.state().check_redemption(redemption, now).is_ok() {
+            return Ok(());
+        }
+        // This replica may lag behind the member that created the token.
+        let view = self.cluster.read(Consistency::Linearizable).await;
+        let view = view.map_err(|error| JoinRejection::Unavailable(error.to_string()))?;
+        view.state.check_redemption(redemption, now).map_err(rejection_to_wire)
+    }
+
+    fn welcome_host(
+        &self,
+        csr: &[u8],
+        host: HostId,
+        state: &State,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let certificate = self
+            .authority
+            .sign_host(csr, host, self.certificate_ttl)
+            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        tracing::info!(%host, "host joined");
+        Ok(JoinResponse::Host(HostWelcome {
+            cluster: self.authority.cluster(),
+            host,
+            certificate,
+            ca: self.authority.certificate().to_vec(),
+            members: addresses(state),
+        }))
+    }
+
+    fn welcome_member(
+        &self,
+        request: &JoinRequest,
+        member: MemberId,
+        state: &State,
+    ) -> Result<JoinResponse, JoinRejection> {
+        let addresses_of_joiner =
+            request.member.ok_or_else(|| JoinRejection::BadRequest("no address".into()))?;
+        let ips = [addresses_of_joiner.cluster.ip(), addresses_of_joiner.api.ip()];
+        let certificate = self
+            .authority
+            .sign_member(&request.csr, member, &ips, self.certificate_ttl)
+            .map_err(|error| JoinRejection::BadRequest(error.to_string()))?;
+        tracing::info!(%member, "member joined");
+        Ok(JoinResponse::Member(MemberWelcome {
+            cluster: self.authority.cluster(),
+            member,
+            certificate,
+            ca: self.authority.certificate().to_vec(),
+            ca_key: self.authority.key().to_vec(),
+            members: addresses(state).into_iter().filter(|other| other.id != member).collect(),
+        }))
+    }
+}
+
+/// Returns the cluster addresses of all members that are not leaving.
+pub fn addresses(state: &State) -> Vec<MemberAddress> {
+    state
+        .members()
+        .filter(|member| member.role != MemberRole::Leaving)
+        .map(|member| MemberAddress { id: member.id, cluster: member.addresses.cluster })
+        .collect()
+}
+
+/// Converts a rejection for the joiner. If a host's name is taken, adds a hint on how to rejoin.
+fn join_rejection(rejection: Rejection, request: &JoinRequest) -> JoinRejection {
+    if rejection.code == RejectionCode::NameTaken && request.role == JoinRole::Host {
+        return JoinRejection::Rejected(format!(
+            "{rejection}, or rejoin the existing host: novacron token create --role host \
+             --host {}",
+            request.name
+        ));
+    }
+    rejection_to_wire(rejection)
+}
+
+fn rejection_to_wire(rejection: Rejection) -> JoinRejection {
+    match rejection.code {
+        RejectionCode::TokenUnknown => JoinRejection::UnknownToken,
+        RejectionCode::TokenExpired => JoinRejection::Expired,
+        RejectionCode::TokenUsedUp => JoinRejection::UsedUp,
+        RejectionCode::TokenWrongRole => JoinRejection::WrongRole,
+        _ => JoinRejection::Rejected(rejection.message),
+    }
+}

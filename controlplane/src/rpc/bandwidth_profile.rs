@@ -1,0 +1,176 @@
+//! Per-host bandwidth profiles by hour of the week, used to predict a path that has no recent
+//! measurement.
+//!
+//! A member samples its own sessions while they are network-limited and stores one small file per
+//! host. Profiles are not replicated; a lost profile is learned again.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use novacron_protocol::{Bitrate, HostId, Timestamp};
+use novacron_transport::pba::{BandwidthProfile, PredictionBasis, UtcOffset};
+use novacron_transport::{Prediction, Session};
+use tokio::task::spawn_blocking;
+
+use crate::clock::Clock;
+use crate::cluster::ClusterHandle;
+use crate::files;
+
+/// Interval between bandwidth samples of a session.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Samples between saves. The profile is also saved when the session ends.
+const SAMPLES_PER_SAVE: u32 = 360;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The directory of all hosts' bandwidth profiles.
+#[derive(Debug, Clone)]
+pub struct BandwidthProfiles {
+    dir: PathBuf,
+    clock: Clock,
+}
+
+/// One host's bandwidth profile and its file.
+#[derive(Debug)]
+pub(crate) struct HostProfile {
+    /// Allocated on the first sample, because most links are never saturated.
+    profile: Option<Box<BandwidthProfile>>,
+    path: PathBuf,
+    clock: Clock,
+    is_saved: bool,
+}
+
+impl BandwidthProfiles {
+    pub fn open(data_dir: &Path, clock: Clock) -> io::Result<Self> {
+        let dir = data_dir.join("sites");
+        fs::create_dir_all(&dir)?;
+        Ok(Self { dir, clock })
+    }
+
+    /// Loads the bandwidth profile of `host`.
+    pub(crate) fn of(&self, host: HostId) -> HostProfile {
+        HostProfile::open(self.dir.join(host.to_string()), self.clock)
+    }
+
+    /// Periodically deletes the profiles of removed hosts. Runs until dropped.
+    pub async fn sweep(self, cluster: ClusterHandle) {
+        let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
+        // Skip the immediate first tick, when the state is not loaded yet.
+        ticks.tick().await;
+        loop {
+            ticks.tick().await;
+            let state = cluster.state();
+            let Ok(entries) = fs::read_dir(&self.dir) else { continue };
+            for entry in entries.flatten() {
+                let host = entry.file_name().to_str().and_then(|name| name.parse::<HostId>().ok());
+                if host.is_some_and(|host| state.host(host).is_none()) {
+                    // Best effort: a leftover file takes 4 KiB.
+                    let _ = fs::remove_file(entry.path());
+                }
+            }
+        }
+    }
+}
+
+impl HostProfile {
+    fn open(path: PathBuf, clock: Clock) -> Self {
+        let known = match fs::read(&path) {
+            Ok(bytes) => {
+                BandwidthProfile::decode(&bytes).map(Some).map_err(|error| error.to_string())
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error.to_string()),
+        };
+        let profile = known.unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "cannot read a bandwidth profile; starting a new one");
+            None
+        });
+        Self { profile: profile.map(Box::new), path, clock, is_saved: true }
+    }
+
+    /// Samples a session's bandwidth and feeds the profile to its predictor. Runs until dropped.
+    pub(crate) async fn follow(&mut self, session: &Session) -> Infallible {
+        let (mut ticks, mut samples) = (tokio::time::interval(SAMPLE_INTERVAL), 0_u32);
+        loop {
+            ticks.tick().await;
+            samples = samples.wrapping_add(1);
+            let (at, stats) = (self.clock.timestamp(), session.stats());
+            self.sample(at, &stats.in_one_second, stats.bandwidth);
+            if let Some(profile) = &self.profile {
+                session.set_typical_bandwidth(profile.typical_at(at));
+            }
+            if samples.is_multiple_of(SAMPLES_PER_SAVE) {
+                self.save().await;
+            }
+        }
+    }
+
+    /// Records `bandwidth` if the session is network-limited.
+    fn sample(&mut self, at: Timestamp, prediction: &Prediction, bandwidth: Bitrate) {
+        if matches!(prediction.reason, PredictionBasis::Measured(_)) && bandwidth > Bitrate::ZERO {
+            let profile =
+                self.profile.get_or_insert_with(|| Box::new(BandwidthProfile::new(UtcOffset::UTC)));
+            profile.handle_sample(at, bandwidth);
+            self.is_saved = false;
+        }
+    }
+
+    /// Writes the profile to disk if it has changed.
+    pub(crate) async fn save(&mut self) {
+        let Some(profile) = self.profile.as_ref().filter(|_| !self.is_saved) else { return };
+        let (path, bytes) = (self.path.clone(), profile.encode());
+        self.is_saved = true;
+        let saved = spawn_blocking(move || files::replace(&path, &bytes)).await;
+        if let Ok(Err(error)) = saved {
+            let path = self.path.display();
+            tracing::warn!(%path, %error, "cannot save a bandwidth profile");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use novacron_transport::pba::ForecastMethod;
+
+    use super::*;
+
+    fn prediction(reason: PredictionBasis) -> Prediction {
+        let rate = Bitrate::mbit(1);
+        Prediction { bandwidth: rate, low: rate, high: rate, reason }
+    }
+
+    #[tokio::test]
+    async fn profile_persists_across_sessions() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("host");
+        let clock = Clock::start();
+        let mut site = HostProfile::open(path.clone(), clock);
+        for at in 0..120 {
+            let at = Timestamp(at * 10_000);
+            site.sample(
+                at,
+                &prediction(PredictionBasis::Measured(ForecastMethod::Last)),
+                Bitrate::mbit(20),
+            );
+            // Application-limited samples are ignored.
+            site.sample(
+                at + novacron_protocol::Millis(5_000),
+                &prediction(PredictionBasis::LowerBound),
+                Bitrate::mbit(1),
+            );
+        }
+        site.save().await;
+        let usual =
+            HostProfile::open(path, clock).profile.unwrap().typical_at(Timestamp(0)).unwrap();
+        assert_eq!((usual.median.0 + 500_000) / 1_000_000, 20);
+    }
+
+    #[test]
+    fn corrupt_profile_is_discarded() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("host");
+        fs::write(&path, b"nonsense").unwrap();
+        assert_eq!(HostProfile::open(path, Clock::start()).profile, None);
+    }
+}

@@ -1,0 +1,404 @@
+//! Serves inbound sessions from agents, other members and joining nodes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use novacron_controlplane_core::Actor;
+use novacron_hde::telemetry::{BatchDecoder, BatchError};
+use novacron_protocol::encoding::codec;
+use novacron_protocol::limits::{FRAME_BYTES_MAX, RECORD_BYTES_MAX};
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::agent::{FromAgent, ToAgent};
+use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::wire::join::MemberAddress;
+use novacron_protocol::wire::member::FromMember;
+use novacron_protocol::wire::raft::RaftMessage;
+use novacron_protocol::{HostId, MemberId, Term};
+use novacron_transport::{
+    CloseReason, Endpoint, IncomingCall, IncomingPeer, Session, SessionError,
+};
+use tokio::runtime::Handle as Runtime;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::blobs::BlobStore;
+use crate::cluster::ClusterHandle;
+use crate::cluster::audit::Auditor;
+use crate::leader::{AgentEvent, AgentMessage};
+use crate::peers::PeerSessions;
+use crate::raft::net::mesh::RaftMesh;
+use crate::raft::net::snapshot_transfer::SnapshotReceiver;
+use crate::raft::{RaftHandle, SnapshotRejection};
+use crate::rpc::admission::{Admission, addresses};
+use crate::rpc::bandwidth_profile::BandwidthProfiles;
+use crate::telemetry::MetricStore;
+
+/// Maximum concurrent joins. Each costs a Raft entry.
+const CONCURRENT_JOINS_MAX: usize = 16;
+/// Maximum concurrent RPCs per peer.
+const CONCURRENT_CALLS_MAX: usize = 64;
+
+/// Dispatches the messages and RPCs of all sessions.
+#[derive(Debug)]
+pub struct SessionServer {
+    pub cluster: ClusterHandle,
+    pub raft: RaftHandle,
+    pub peers: PeerSessions,
+    pub admission: Admission,
+    pub auditor: Auditor,
+    pub blobs: BlobStore,
+    pub metrics: MetricStore,
+    pub agent_events: mpsc::Sender<AgentEvent>,
+    pub snapshot_receiver: SnapshotReceiver,
+    pub cluster_info: watch::Receiver<ClusterInfo>,
+    pub bandwidth_profiles: BandwidthProfiles,
+    pub mesh: RaftMesh,
+    /// Runtime for Raft messages and forwarded proposals. Other work uses `runtime`.
+    pub raft_runtime: Runtime,
+    pub runtime: Runtime,
+}
+
+/// The leader and member addresses, sent to each agent on connect and on change.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterInfo {
+    leadership: (Term, Option<MemberId>),
+    members: Vec<MemberAddress>,
+}
+
+impl ClusterInfo {
+    /// Spawns a task that derives this value from the state, so that sessions wake only when it
+    /// changes.
+    pub fn follow(cluster: ClusterHandle) -> watch::Receiver<Self> {
+        let (cluster_info_tx, cluster_info) = watch::channel(Self::default());
+        tokio::spawn(async move {
+            let (mut status, mut states) = (cluster.watch_status(), cluster.watch_throttled());
+            loop {
+                let now = *status.borrow_and_update();
+                let members = addresses(&states.current());
+                let next = Self { leadership: (now.term, now.leader), members };
+                cluster_info_tx.send_if_modified(|current| {
+                    let changed = *current != next;
+                    *current = next;
+                    changed
+                });
+                let is_running = tokio::select! {
+                    changed = status.changed() => changed.is_ok(),
+                    is_running = states.changed() => is_running,
+                };
+                if !is_running {
+                    return;
+                }
+            }
+        });
+        cluster_info
+    }
+}
+
+impl SessionServer {
+    /// Accepts and serves sessions until the endpoint closes.
+    pub async fn run(self: Arc<Self>, endpoint: Endpoint) {
+        let joins = Arc::new(Semaphore::new(CONCURRENT_JOINS_MAX));
+        while let Some(incoming) = endpoint.accept().await {
+            match incoming {
+                IncomingPeer::Session(session) => {
+                    let runtime = match session.peer() {
+                        Peer::Member(_) => &self.raft_runtime,
+                        Peer::Host(_) => &self.runtime,
+                    };
+                    runtime.spawn(Arc::clone(&self).serve(session));
+                }
+                IncomingPeer::Rejected(refused) => {
+                    let actor = Actor::Unknown { address: refused.from.ip().to_string() };
+                    self.auditor.record(actor, "session", refused.reason.to_string());
+                }
+                IncomingPeer::Join(exchange) => {
+                    let (admission, joins) = (self.admission.clone(), Arc::clone(&joins));
+                    tokio::spawn(async move {
+                        if let Ok(_permit) = joins.acquire().await {
+                            admission.handle(exchange).await;
+                        }
+                    });
+                }
+            }
+        }
+    }
+
+    /// Registers an outbound session to another member and receives its Raft messages.
+    pub fn handle_dialled(self: &Arc<Self>, id: MemberId, session: Session) {
+        self.peers.insert(session.clone());
+        let this = Arc::clone(self);
+        self.raft_runtime.spawn(async move { this.receive_from_member(&session, id).await });
+    }
+
+    async fn serve(self: Arc<Self>, session: Session) {
+        let peer = session.peer();
+        tracing::debug!(%peer, addr = %session.remote_addr(), "session up");
+        let calls = self.serve_calls(&session);
+        let end = match peer {
+            Peer::Member(id) => {
+                self.mesh.handle_accepted(id, &session);
+                let end = tokio::select! {
+                    end = self.receive_from_member(&session, id) => end,
+                    end = calls => end,
+                };
+                self.mesh.handle_ended(&session);
+                end
+            }
+            Peer::Host(id) => {
+                self.peers.insert(session.clone());
+                let mut profile = self.bandwidth_profiles.of(id);
+                let end = tokio::select! {
+                    end = self.receive_from_agent(&session, id) => end,
+                    end = self.send_cluster_info(&session) => end,
+                    end = calls => end,
+                    never = profile.follow(&session) => match never {},
+                };
+                self.peers.remove(&session);
+                profile.save().await;
+                end
+            }
+        };
+        tracing::debug!(%peer, %end, "session ended");
+    }
+
+    async fn receive_from_member(&self, session: &Session, id: MemberId) -> SessionError {
+        // Reject an outdated member: it would acknowledge entries that it cannot apply.
+        let (version, needed) = (session.version(), self.cluster.state().version());
+        if version < needed {
+            let detail = format!(
+                "member {id} supports protocol {version}, but the cluster requires {needed}: \
+             upgrade it"
+            );
+            tracing::error!("{detail}");
+            session.close(CloseReason::Version(detail));
+            return session.closed().await;
+        }
+        loop {
+            let bytes = match session.recv().await {
+                Ok((_, bytes)) => bytes,
+                Err(end) => return end,
+            };
+            match codec::decode::<FromMember>(&bytes, FRAME_BYTES_MAX) {
+                Ok(FromMember::Raft(message)) if message.from == id => {
+                    self.raft.handle_message(message);
+                }
+                Ok(FromMember::Raft(_)) => {
+                    return violation(
+                        session,
+                        "the Raft message's sender does not match the session's identity",
+                    );
+                }
+                Err(error) => return violation(session, &error.to_string()),
+            }
+        }
+    }
+
+    async fn receive_from_agent(&self, session: &Session, host: HostId) -> SessionError {
+        let mut samples = BatchDecoder::default();
+        loop {
+            let bytes = match session.recv().await {
+                Ok((_, bytes)) => bytes,
+                Err(end) => return end,
+            };
+            let agent_message = match FromAgent::from_frame(&bytes) {
+                Ok(FromAgent::Telemetry(batch)) => {
+                    self.metrics.push(host, batch);
+                    continue;
+                }
+                Ok(FromAgent::CompressedTelemetry(message)) => match samples.decode(&message) {
+                    Ok(batch) => {
+                        let plain = codec::encode(&batch).map_or(0, |plain| plain.len());
+                        session.count_compressed(plain as u64, message.len() as u64);
+                        self.metrics.push(host, batch);
+                        continue;
+                    }
+                    // The agent dropped a batch because its queue was full.
+                    Err(BatchError::OutOfSync) => continue,
+                    Err(error) => return violation(session, &error.to_string()),
+                },
+                Ok(FromAgent::RateMax(rate)) => {
+                    session.set_rate_max(rate);
+                    continue;
+                }
+                Ok(FromAgent::Heartbeat(heartbeat)) => AgentMessage::Heartbeat(heartbeat),
+                Ok(FromAgent::Inventory(inventory)) => AgentMessage::Inventory(inventory),
+                Ok(FromAgent::Report(report)) => AgentMessage::Report(report),
+                Ok(FromAgent::Replicas(replicas)) => AgentMessage::Replicas(replicas),
+                Err(error) => return violation(session, &error.to_string()),
+            };
+            if self
+                .agent_events
+                .send(AgentEvent { host, session: session.stable_id(), message: agent_message })
+                .await
+                .is_err()
+            {
+                return session.closed().await;
+            }
+        }
+    }
+
+    /// Sends an agent the leader and the member addresses whenever they change.
+    async fn send_cluster_info(&self, session: &Session) -> SessionError {
+        let mut cluster_info = self.cluster_info.clone();
+        let mut sent = ClusterInfo::default();
+        loop {
+            let now = cluster_info.borrow_and_update().clone();
+            if sent.leadership != now.leadership {
+                let (term, leader) = now.leadership;
+                let agent_message = ToAgent::Leadership { term, leader };
+                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
+                    return end;
+                }
+            }
+            if sent.members != now.members {
+                let agent_message = ToAgent::Members(now.members.clone());
+                if let Err(end) = session.send(TrafficClass::Command, &agent_message).await {
+                    return end;
+                }
+            }
+            sent = now;
+            if cluster_info.changed().await.is_err() {
+                return session.closed().await;
+            }
+        }
+    }
+
+    async fn serve_calls(self: &Arc<Self>, session: &Session) -> SessionError {
+        let permits = Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX));
+        loop {
+            let permit = Arc::clone(&permits).acquire_owned().await;
+            match session.accept_call().await {
+                Ok(call) => {
+                    let (sessions, session) = (Arc::clone(self), session.clone());
+                    let runtime = match (call.request(), session.peer()) {
+                        (CallRequest::Propose { .. }, Peer::Member(_)) => &self.raft_runtime,
+                        _ => &self.runtime,
+                    };
+                    runtime.spawn(async move {
+                        let peer = session.peer();
+                        if let Err(error) = sessions.handle_call(&session, call).await {
+                            tracing::debug!(%peer, %error, "cannot respond to an RPC");
+                        }
+                        drop(permit);
+                    });
+                }
+                Err(end) => return end,
+            }
+        }
+    }
+
+    async fn handle_call(
+        &self,
+        session: &Session,
+        mut call: IncomingCall,
+    ) -> Result<(), SessionError> {
+        let peer = session.peer();
+        if let (CallRequest::Propose { commands }, Peer::Member(_)) = (call.request(), peer) {
+            let proposed = self.cluster.propose_forwarded(commands).await;
+            return call.respond(&CallResponse::Proposed(proposed)).await;
+        }
+        let response = match (call.request().clone(), peer) {
+            (CallRequest::RenewCertificate { csr }, _) => self.renew(peer, &csr),
+            (CallRequest::Blob { digest }, _) => {
+                return self.blobs.serve(session, call, digest).await;
+            }
+            (CallRequest::DeltaBlob { digest, signature }, _) => {
+                let bytes_per_s = session.stats().path_bytes_per_s();
+                let blobs = &self.blobs;
+                return blobs.serve_encoded(session, call, digest, &signature, bytes_per_s).await;
+            }
+            (CallRequest::ExistingVms { mut vms }, Peer::Host(_)) => {
+                let state = self.cluster.state();
+                vms.retain(|vm| state.vm(*vm).is_some());
+                CallResponse::ExistingVms(vms)
+            }
+            (CallRequest::AutoConvergeAllowed { vm }, Peer::Host(_)) => {
+                CallResponse::AutoConvergeAllowed(self.cluster.state().auto_converges(vm))
+            }
+            (CallRequest::TransferLeadership { to }, Peer::Member(_)) => {
+                match self.cluster.start_leadership_transfer(to) {
+                    Ok(()) => CallResponse::Done,
+                    Err(reason) => reject(CallRejection::Unavailable(reason.to_owned())),
+                }
+            }
+            (CallRequest::Metrics { host, since }, Peer::Member(_)) => {
+                CallResponse::Metrics(self.metrics.range(host, since))
+            }
+            (CallRequest::SnapshotOffset { digest }, Peer::Member(_)) => {
+                CallResponse::SnapshotOffset { len: self.snapshot_receiver.len_of(digest) }
+            }
+            (
+                CallRequest::InstallSnapshot { message, state_len, digest, from },
+                Peer::Member(id),
+            ) => match self.check_snapshot(id, &message, state_len) {
+                Ok(len) => {
+                    let state =
+                        self.snapshot_receiver.receive(digest, len, from, call.body()).await;
+                    self.install(*message, state).await
+                }
+                Err(reason) => reject(CallRejection::Rejected(reason.to_owned())),
+            },
+            _ => reject(CallRejection::Forbidden(format!(
+                "{peer} is not allowed to make this request"
+            ))),
+        };
+        call.respond(&response).await
+    }
+
+    fn renew(&self, peer: Peer, csr: &[u8]) -> CallResponse {
+        let signed = match peer {
+            Peer::Host(host) => self.admission.renew_host(csr, host),
+            Peer::Member(member) => self.admission.renew_member(csr, member),
+        };
+        match signed {
+            Ok(certificate) => CallResponse::Certificate { certificate },
+            Err(detail) => reject(CallRejection::Rejected(detail)),
+        }
+    }
+
+    /// Validates a snapshot's header before its body is read, and returns its total length.
+    fn check_snapshot(
+        &self,
+        from: MemberId,
+        message: &RaftMessage,
+        state_len: u64,
+    ) -> Result<usize, &'static str> {
+        let len = usize::try_from(state_len).unwrap_or(usize::MAX);
+        if message.from != from || message.snapshot.is_none() || len > RECORD_BYTES_MAX {
+            return Err("invalid snapshot header");
+        }
+        if message.term < self.cluster.watch_status().borrow().term {
+            return Err("the snapshot is from an earlier term");
+        }
+        Ok(len)
+    }
+
+    async fn install(
+        &self,
+        message: RaftMessage,
+        state: Result<Bytes, SessionError>,
+    ) -> CallResponse {
+        let state = match state {
+            Ok(state) => state,
+            Err(error) => return reject(CallRejection::Rejected(error.to_string())),
+        };
+        match self.raft.handle_snapshot(message, state).await {
+            Ok(()) => CallResponse::Done,
+            Err(rejection @ SnapshotRejection::Unusable(_)) => {
+                reject(CallRejection::Rejected(rejection.to_string()))
+            }
+            Err(rejection) => reject(CallRejection::Unavailable(rejection.to_string())),
+        }
+    }
+}
+
+fn reject(rejection: CallRejection) -> CallResponse {
+    CallResponse::Rejected(rejection)
+}
+
+fn violation(session: &Session, detail: &str) -> SessionError {
+    let reason = CloseReason::Violation(detail.to_owned());
+    tracing::warn!(peer = %session.peer(), %detail, "session closed");
+    session.close(reason.clone());
+    SessionError::Closed(reason)
+}

@@ -1,0 +1,152 @@
+//! Bounded binary encoding: bincode 2, little-endian, with variable-length integers.
+//!
+//! Decoding limits allocations according to the input size, rejects trailing bytes and never
+//! panics.
+
+use std::io::Write;
+
+use bincode::{Decode, Encode, config};
+
+use crate::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX, RECORD_BYTES_MAX};
+
+/// Error encoding or decoding a value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    #[error("{len} bytes exceed the limit of {max}")]
+    TooLong { len: usize, max: usize },
+    #[error("malformed {type_name}: {detail}")]
+    Malformed { type_name: &'static str, detail: String },
+    #[error("{count} trailing bytes after {type_name}")]
+    Trailing { type_name: &'static str, count: usize },
+}
+
+/// Runs bincode with an allocation limit of at least 64 times the input size.
+///
+/// The densest types (Raft entries, events) take about 20 times their encoded size in memory. A
+/// short message from an unauthenticated peer can allocate at most 1 MiB.
+macro_rules! bounded {
+    ($bytes:expr) => {{
+        let bytes: &[u8] = $bytes;
+        match bytes.len() {
+            ..=HELLO_BYTES_MAX => bincode::decode_from_slice(
+                bytes,
+                config::standard().with_limit::<{ HELLO_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
+            ),
+            ..=FRAME_BYTES_MAX => bincode::decode_from_slice(
+                bytes,
+                config::standard().with_limit::<{ FRAME_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
+            ),
+            // Inputs of this size come only from the local disk or a leader's snapshot, and are
+            // checksummed.
+            _ => bincode::decode_from_slice(
+                bytes,
+                config::standard().with_limit::<{ RECORD_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
+            ),
+        }
+    }};
+}
+
+const ALLOCATION_PER_BYTE: usize = 64;
+
+/// Encodes `value`.
+///
+/// # Errors
+/// [`CodecError::Malformed`] if the value has no encoding, which no protocol type causes.
+pub fn encode<T: Encode>(value: &T) -> Result<Vec<u8>, CodecError> {
+    bincode::encode_to_vec(value, config::standard()).map_err(|error| CodecError::Malformed {
+        type_name: short_name::<T>(),
+        detail: error.to_string(),
+    })
+}
+
+/// Appends the encoding of `value` to `out`.
+///
+/// # Errors
+/// [`CodecError::Malformed`] if encoding or writing fails.
+pub fn encode_into<T: Encode>(value: &T, out: &mut impl Write) -> Result<(), CodecError> {
+    let written = bincode::encode_into_std_write(value, out, config::standard());
+    written.map(drop).map_err(|error| CodecError::Malformed {
+        type_name: short_name::<T>(),
+        detail: error.to_string(),
+    })
+}
+
+/// Decodes a `T` that spans all of `bytes`.
+///
+/// # Errors
+/// If the input is longer than `max` bytes, is malformed or has trailing bytes.
+pub fn decode<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
+    let type_name = short_name::<T>;
+    if bytes.len() > max {
+        return Err(CodecError::TooLong { len: bytes.len(), max });
+    }
+    let (value, used) = bounded!(bytes).map_err(|error| CodecError::Malformed {
+        type_name: type_name(),
+        detail: error.to_string(),
+    })?;
+    match bytes.len() - used {
+        0 => Ok(value),
+        count => Err(CodecError::Trailing { type_name: type_name(), count }),
+    }
+}
+
+/// Decodes a `T` from the start of `bytes` and ignores the rest. Used for message headers that are
+/// identical in all protocol versions.
+///
+/// # Errors
+/// If the input is longer than `max` bytes or malformed.
+pub fn decode_prefix<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
+    let type_name = short_name::<T>;
+    if bytes.len() > max {
+        return Err(CodecError::TooLong { len: bytes.len(), max });
+    }
+    bounded!(bytes).map(|(value, _)| value).map_err(|error| CodecError::Malformed {
+        type_name: type_name(),
+        detail: error.to_string(),
+    })
+}
+
+/// Returns a type's name without its module path, for error messages.
+fn short_name<T>() -> &'static str {
+    let full = std::any::type_name::<T>();
+    let end = full.find('<').unwrap_or(full.len());
+    full[..end].rsplit("::").next().unwrap_or(full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_huge_length_prefix_is_rejected_without_reserving_memory() {
+        let mut bytes = vec![253];
+        bytes.extend(u64::MAX.to_le_bytes());
+        assert!(matches!(decode::<Vec<u64>>(&bytes, 64), Err(CodecError::Malformed { .. })));
+    }
+
+    #[test]
+    fn values_that_take_far_more_memory_than_bytes_are_decoded() {
+        for len in [HELLO_BYTES_MAX / 2, HELLO_BYTES_MAX + 1, FRAME_BYTES_MAX + 1] {
+            let many = vec![None::<[u8; 40]>; len];
+            let bytes = encode(&many).unwrap();
+            assert_eq!(decode::<Vec<Option<[u8; 40]>>>(&bytes, RECORD_BYTES_MAX), Ok(many));
+        }
+    }
+
+    #[test]
+    fn short_input_cannot_force_a_large_allocation() {
+        let mut bytes = vec![252];
+        bytes.extend(((1_u32 << 20) + 1).to_le_bytes());
+        let error = decode::<Vec<u8>>(&bytes, HELLO_BYTES_MAX).unwrap_err();
+        assert!(error.to_string().contains("LimitExceeded"), "{error}");
+    }
+
+    #[test]
+    fn trailing_and_oversize_input_is_rejected() {
+        assert_eq!(
+            decode::<u8>(&[1, 2], 8),
+            Err(CodecError::Trailing { type_name: "u8", count: 1 })
+        );
+        assert_eq!(decode::<u8>(&[1, 2], 1), Err(CodecError::TooLong { len: 2, max: 1 }));
+    }
+}

@@ -1,0 +1,5 @@
+//! Images, volumes and disk replicas.
+
+pub mod image;
+pub mod replica;
+pub mod volume;

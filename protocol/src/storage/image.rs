@@ -1,0 +1,174 @@
+//! Images: a few files, split into content-addressed chunks.
+//!
+//! A blob (chunk or manifest) is stored and sent as zstd frames, but is identified by the digest of
+//! its uncompressed content, so recompression does not change its id.
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::codec::{self, CodecError};
+use crate::limits::{BLOB_BYTES_MAX, CHUNK_BYTES, CHUNKS_MAX, IMAGE_FILES_MAX, TEXT_LEN_MAX};
+use crate::{ByteCount, Digest, ImageId};
+
+/// Purpose of a file in an image.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum FileRole {
+    /// A bootable raw disk; VMs get a qcow2 overlay on it.
+    RawDisk,
+    /// A bootable qcow2 disk; VMs get a qcow2 overlay on it.
+    Qcow2Disk,
+    /// A Linux kernel for direct boot.
+    Kernel,
+    /// The initrd that goes with the kernel.
+    Initrd,
+}
+
+/// One file of an image. The agent fetches all files before it starts a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImageFile {
+    pub role: FileRole,
+    /// Digest of the whole file.
+    pub digest: Digest,
+    pub size: ByteCount,
+    /// Virtual size of a disk: equal to `size` for raw, from the header for qcow2, 0 otherwise.
+    pub virtual_size: ByteCount,
+}
+
+/// The image metadata that an agent needs to boot a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ImageBoot {
+    pub image: ImageId,
+    pub files: Vec<ImageFile>,
+    /// Kernel command line of a direct boot; empty without a kernel.
+    pub cmdline: String,
+}
+
+/// Digest and length of one chunk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct ImageChunk {
+    pub digest: Digest,
+    pub len: u32,
+}
+
+/// An image file and its chunks, in order.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ManifestFile {
+    pub file: ImageFile,
+    pub chunks: Vec<ImageChunk>,
+}
+
+/// Lists the content of an image. The encoded manifest is a blob whose digest is the image id.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ImageManifest {
+    pub files: Vec<ManifestFile>,
+    pub cmdline: String,
+}
+
+/// Error decoding or validating an image manifest.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestError {
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+    #[error("an image must have 1 to {IMAGE_FILES_MAX} files, not {0}")]
+    FileCount(usize),
+    #[error("an image needs exactly one disk, or a kernel with an optional initrd and disk")]
+    Roles,
+    #[error("the chunks of the {role:?} file do not add up to its size of {size}")]
+    Chunks { role: FileRole, size: ByteCount },
+    #[error("a kernel command line must have at most {TEXT_LEN_MAX} printable characters")]
+    Cmdline,
+}
+
+impl ImageManifest {
+    /// Encodes the manifest and returns the image id with the encoded bytes.
+    ///
+    /// # Errors
+    /// If the manifest fails validation.
+    pub fn to_blob(&self) -> Result<(ImageId, Vec<u8>), ManifestError> {
+        self.validate()?;
+        let bytes = codec::encode(self)?;
+        Ok((ImageId(Digest::of(&bytes)), bytes))
+    }
+
+    /// Decodes and validates an untrusted manifest.
+    ///
+    /// # Errors
+    /// If the bytes are malformed or the manifest is inconsistent.
+    pub fn from_blob(bytes: &[u8]) -> Result<Self, ManifestError> {
+        let manifest: Self = codec::decode(bytes, BLOB_BYTES_MAX)?;
+        manifest.validate()?;
+        Ok(manifest)
+    }
+
+    pub fn boot(&self, image: ImageId) -> ImageBoot {
+        let files = self.files.iter().map(|file| file.file.clone()).collect();
+        ImageBoot { image, files, cmdline: self.cmdline.clone() }
+    }
+
+    /// Iterates over all chunks in file order. Digests can repeat.
+    pub fn chunks(&self) -> impl Iterator<Item = &ImageChunk> {
+        self.files.iter().flat_map(|file| &file.chunks)
+    }
+
+    fn validate(&self) -> Result<(), ManifestError> {
+        if !(1..=IMAGE_FILES_MAX).contains(&self.files.len()) {
+            return Err(ManifestError::FileCount(self.files.len()));
+        }
+        let count = |wanted: &[FileRole]| {
+            self.files.iter().filter(|file| wanted.contains(&file.file.role)).count()
+        };
+        let disks = count(&[FileRole::RawDisk, FileRole::Qcow2Disk]);
+        let (kernels, initrds) = (count(&[FileRole::Kernel]), count(&[FileRole::Initrd]));
+        if disks > 1 || kernels > 1 || initrds > kernels || disks + kernels == 0 {
+            return Err(ManifestError::Roles);
+        }
+        let text = |c: char| !c.is_control();
+        if self.cmdline.len() > TEXT_LEN_MAX || !self.cmdline.chars().all(text) {
+            return Err(ManifestError::Cmdline);
+        }
+        self.files.iter().try_for_each(ManifestFile::validate)
+    }
+}
+
+impl ManifestFile {
+    fn validate(&self) -> Result<(), ManifestError> {
+        let invalid = || ManifestError::Chunks { role: self.file.role, size: self.file.size };
+        let full_chunks = self.file.size.0 / CHUNK_BYTES;
+        let rest = self.file.size.0 % CHUNK_BYTES;
+        let expected = full_chunks + u64::from(rest > 0);
+        if self.chunks.len() as u64 != expected || self.chunks.len() > CHUNKS_MAX || expected == 0 {
+            return Err(invalid());
+        }
+        let expected_len = |at: usize| if (at as u64) < full_chunks { CHUNK_BYTES } else { rest };
+        let has_expected_len =
+            |(at, chunk): (usize, &ImageChunk)| u64::from(chunk.len) == expected_len(at);
+        if self.chunks.iter().enumerate().all(has_expected_len) { Ok(()) } else { Err(invalid()) }
+    }
+}
+
+impl ImageBoot {
+    pub fn file(&self, role: FileRole) -> Option<&ImageFile> {
+        self.files.iter().find(|file| file.role == role)
+    }
+
+    pub fn disk(&self) -> Option<&ImageFile> {
+        self.file(FileRole::RawDisk).or_else(|| self.file(FileRole::Qcow2Disk))
+    }
+
+    pub fn size(&self) -> ByteCount {
+        self.files.iter().map(|file| file.size).sum()
+    }
+
+    /// Upper bound of the encoded size in bytes.
+    pub fn encoded_len_max(&self) -> usize {
+        /// A role, a digest and two sizes.
+        const FILE: usize = 1 + 32 + 2 * 9;
+        32 + 6 + self.files.len() * FILE + self.cmdline.len()
+    }
+}

@@ -1,0 +1,104 @@
+//! Disk replicas: copies of a VM's disks on another host, used for failover.
+//!
+//! The desired sets of the sending and the receiving host both list the replica. The agents
+//! transfer the data directly ([`wire::call`](crate::wire::call)) and report the result.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
+use crate::types::unit::DurationError;
+use crate::{HostId, Millis, Name, Timestamp, VmId};
+
+/// Interval between two replications of a VM's disks, written like `15m`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ReplicationInterval(pub Millis);
+
+/// A host's assignment in the replication of one VM.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct DesiredReplica {
+    pub vm: VmId,
+    pub side: ReplicationSide,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum ReplicationSide {
+    /// This host runs the VM and replicates its disks to host `to`.
+    Sender { to: HostId, address: SocketAddr },
+    /// This host stores the replica and accepts updates from host `from`.
+    Receiver { from: Option<HostId> },
+}
+
+/// An agent's report on a replica in its desired set.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ObservedReplica {
+    pub vm: VmId,
+    pub status: ReplicaStatus,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum ReplicaStatus {
+    /// Point in time that the stored replica reflects; `None` until a full copy exists.
+    Receiver(Option<Timestamp>),
+    /// Error of the last replication attempt, empty on success. At most `REPLICA_ERROR_LEN_MAX`
+    /// bytes.
+    Sender(String),
+}
+
+/// One file of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct ReplicaFile {
+    pub role: ReplicaFileRole,
+    /// Storage pool in which the file is placed on failover.
+    pub pool: Option<Name>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum ReplicaFileRole {
+    Root,
+    Data(Name),
+    /// The UEFI variable store.
+    Nvram,
+}
+
+impl ReplicationInterval {
+    /// Returns a validation message if the interval is out of range.
+    pub(crate) fn error(self) -> Option<String> {
+        let is_valid = (REPLICATE_MIN..=REPLICATE_MAX).contains(&self.0);
+        let text = || format!("must be {REPLICATE_MIN} to {REPLICATE_MAX}, not {self}");
+        (!is_valid).then(text)
+    }
+}
+
+impl FromStr for ReplicationInterval {
+    type Err = DurationError;
+
+    fn from_str(text: &str) -> Result<Self, DurationError> {
+        text.parse().map(Self)
+    }
+}
+
+impl fmt::Display for ReplicationInterval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl TryFrom<String> for ReplicationInterval {
+    type Error = DurationError;
+
+    fn try_from(text: String) -> Result<Self, DurationError> {
+        text.parse()
+    }
+}
+
+impl From<ReplicationInterval> for String {
+    fn from(interval: ReplicationInterval) -> Self {
+        interval.to_string()
+    }
+}

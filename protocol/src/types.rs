@@ -1,0 +1,6 @@
+//! Basic value types: ids, names, digests and units.
+
+pub mod digest;
+pub mod id;
+pub mod name;
+pub mod unit;

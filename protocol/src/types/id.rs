@@ -1,0 +1,187 @@
+//! Typed identifiers and counters.
+//!
+//! Ids are UUIDv7, so they sort by creation time, and are never reused. Counters (`Generation`,
+//! `LogIndex`, `Term`) only increase.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::Digest;
+
+/// Error parsing an id.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{text}` is not a {kind} id ({expected})")]
+pub struct IdError {
+    pub kind: &'static str,
+    pub text: String,
+    pub expected: &'static str,
+}
+
+macro_rules! uuid_id {
+    ($($(#[$doc:meta])* $name:ident = $kind:literal;)*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize)]
+        #[serde(try_from = "String", into = "String")]
+        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, format = "uuid"))]
+        pub struct $name([u8; 16]);
+
+        impl $name {
+            pub const fn from_uuid(uuid: Uuid) -> Self {
+                Self(uuid.into_bytes())
+            }
+
+            pub const fn as_uuid(self) -> Uuid {
+                Uuid::from_bytes(self.0)
+            }
+
+            /// The id's sixteen bytes, for keys and hashes.
+            pub const fn as_bytes(&self) -> &[u8; 16] {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.as_uuid().as_hyphenated().fmt(f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!($kind, ":{}"), self)
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = IdError;
+
+            fn from_str(text: &str) -> Result<Self, IdError> {
+                Uuid::try_parse(text).map(Self::from_uuid).map_err(|_| IdError {
+                    kind: $kind,
+                    text: text.chars().take(64).collect(),
+                    expected: "a UUID",
+                })
+            }
+        }
+
+        impl TryFrom<String> for $name {
+            type Error = IdError;
+
+            fn try_from(text: String) -> Result<Self, IdError> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(id: $name) -> Self {
+                id.to_string()
+            }
+        }
+    )*};
+}
+
+uuid_id! {
+    /// Id of a cluster, assigned by `init`.
+    ClusterId = "cluster";
+    /// Id of a hypervisor host, assigned when its agent joins.
+    HostId = "host";
+    /// Id of a VM; also the UUID of its libvirt domain.
+    VmId = "vm";
+    /// Id of a detached volume. A disk gets a new id each time it is detached.
+    VolumeId = "volume";
+    /// Id of a long-running operation.
+    OperationId = "operation";
+    /// Id of a join token. Unlike the token's secret, it is public.
+    TokenId = "token";
+    /// Id of an API user.
+    UserId = "user";
+    /// Id of a request to the replicated state. A retry with the same id returns the original
+    /// result.
+    RequestId = "request";
+}
+
+macro_rules! counter {
+    ($($(#[$doc:meta])* $name:ident = $kind:literal;)*) => {$(
+        $(#[$doc])*
+        #[derive(
+            Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+        )]
+        #[serde(transparent)]
+        #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = u64))]
+        pub struct $name(pub u64);
+
+        impl $name {
+            /// Returns the next value, saturating at `u64::MAX`.
+            #[must_use]
+            pub const fn next(self) -> Self {
+                Self(self.0.saturating_add(1))
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+
+        impl FromStr for $name {
+            type Err = IdError;
+
+            fn from_str(text: &str) -> Result<Self, IdError> {
+                text.parse().map(Self).map_err(|_| IdError {
+                    kind: $kind,
+                    text: text.chars().take(64).collect(),
+                    expected: "a number",
+                })
+            }
+        }
+    )*};
+}
+
+counter! {
+    /// Version number of a host's desired set. An agent rejects sets older than its current one.
+    Generation = "generation";
+    /// Position in the Raft log; also the version of the state after it and the cursor of events.
+    LogIndex = "log index";
+    /// Raft term.
+    Term = "term";
+    /// Id of a control-plane member. Never 0, which Raft reserves as the invalid id.
+    MemberId = "member";
+}
+
+/// Id of an image: the digest of its manifest.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String))]
+pub struct ImageId(pub Digest);
+
+impl ImageId {
+    /// No image: what a VM has that boots from disks of its own, as an adopted one does.
+    pub const NONE: Self = Self(Digest([0; 32]));
+}
+
+impl fmt::Display for ImageId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Debug for ImageId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "image:{}", self.0)
+    }
+}
+
+impl FromStr for ImageId {
+    type Err = crate::types::digest::DigestError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self)
+    }
+}

@@ -1,0 +1,116 @@
+//! The initial cluster state: one voter, the other members joining, registered hosts and one image.
+
+use novacron_controlplane::raft::{HardState, StoredSnapshot};
+use novacron_controlplane_core::command::{NewImage, NewMember, NewToken, NewUser, Redemption};
+use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
+use novacron_protocol::wire::join::MemberAddresses;
+use novacron_protocol::wire::join_token::JoinRole;
+use novacron_protocol::{
+    ByteCount, ClusterId, Digest, HostId, ImageId, MemberId, Name, OperationId, Term, Timestamp,
+    TokenId, UserId,
+};
+use uuid::Uuid;
+
+const SECRET: Digest = Digest([1; 32]);
+
+/// The snapshot and hard state with which the first member starts.
+pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardState) {
+    let mut state = State::default();
+    let mut apply = |command| {
+        let index = state.applied().next();
+        let applied = state.apply(index, &Envelope::system(Timestamp(1), command));
+        applied.expect("bootstrap commands are valid");
+    };
+    apply(initialise());
+    apply(Command::CreateImage(image()));
+    for role in [JoinRole::Member, JoinRole::Host] {
+        let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
+        let (id, replaces) = (token(role), None);
+        let token = NewToken { id, role, secret, expires_at, uses, replaces };
+        apply(Command::CreateToken(token));
+    }
+    for number in 2..=members {
+        let number = u8::try_from(number).expect("there are a few members");
+        let name = member_name(number);
+        let host = HostId::from_uuid(Uuid::nil());
+        apply(redeem(JoinRole::Member, number, name, host, Some(addresses(number))));
+    }
+    for node in 0..hosts {
+        let number = u8::try_from(100 + node).expect("there are a few hosts");
+        apply(redeem(JoinRole::Host, number, host_name(node), host_id(node), None));
+    }
+    StoredSnapshot::single_voter(&state, MemberId(1), Term(1)).expect("the initial state is small")
+}
+
+pub fn host_id(node: usize) -> HostId {
+    HostId::from_uuid(Uuid::from_u128(node as u128 + 1))
+}
+
+pub fn host_name(node: usize) -> Name {
+    format!("h{}", node + 1).parse().expect("it is a name")
+}
+
+pub fn image_id() -> ImageId {
+    ImageId(Digest([7; 32]))
+}
+
+fn image() -> NewImage {
+    let file = ImageFile {
+        role: FileRole::Kernel,
+        digest: Digest([8; 32]),
+        size: ByteCount::mib(8),
+        virtual_size: ByteCount(0),
+    };
+    NewImage {
+        name: "tiny".parse().expect("it is a name"),
+        boot: ImageBoot { image: image_id(), files: vec![file], cmdline: String::new() },
+        size: ByteCount::mib(8),
+        holder: MemberId(1),
+        operation: OperationId::from_uuid(Uuid::from_u128(1)),
+    }
+}
+
+fn token(role: JoinRole) -> TokenId {
+    TokenId::from_uuid(Uuid::from_u128(if role == JoinRole::Member { 1 } else { 2 }))
+}
+
+fn redeem(
+    role: JoinRole,
+    number: u8,
+    name: Name,
+    host: HostId,
+    member: Option<MemberAddresses>,
+) -> Command {
+    let (token, secret, key) = (token(role), SECRET, Digest([number; 32]));
+    Command::Redeem(Redemption { token, secret, role, key, name, host, member })
+}
+
+fn initialise() -> Command {
+    Command::Initialise {
+        cluster: ClusterId::from_uuid(Uuid::from_u128(1)),
+        name: "simulated".parse().expect("it is a name"),
+        member: NewMember {
+            id: MemberId(1),
+            name: member_name(1),
+            addresses: addresses(1),
+            key: Digest([1; 32]),
+        },
+        admin: NewUser {
+            id: UserId::from_uuid(Uuid::from_u128(1)),
+            name: "admin".parse().expect("it is a name"),
+            role: Role::Admin,
+            secret: SECRET,
+        },
+    }
+}
+
+fn member_name(number: u8) -> Name {
+    format!("m{number}").parse().expect("it is a name")
+}
+
+fn addresses(number: u8) -> MemberAddresses {
+    let at = |port| ([10, 0, 0, number], port).into();
+    MemberAddresses { cluster: at(1), api: at(2) }
+}

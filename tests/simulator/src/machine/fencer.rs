@@ -1,0 +1,71 @@
+//! The simulated fencer and its lease file. It outlives the agent and kills protected VMs when
+//! their lease expires.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use novacron_agent_core::HostReconciler;
+use novacron_protocol::VmId;
+use novacron_protocol::vm::lease::{self, FENCE_MARGIN, KILL_MARGIN};
+use novacron_protocol::vm::{DesiredVm, TargetState};
+
+#[derive(Debug, Default)]
+pub(super) struct Fencer {
+    /// Send time of the latest heartbeat that a leader answered during this boot.
+    lease_start: Option<Duration>,
+    protected: BTreeMap<VmId, ProtectedVm>,
+}
+
+#[derive(Debug)]
+struct ProtectedVm {
+    /// The time at which an already running VM started to need a lease.
+    since: Option<Duration>,
+    /// Whether the VM is being removed, possibly after a failover.
+    is_leaving: bool,
+}
+
+impl Fencer {
+    pub(super) fn lease_start(&self) -> Option<Duration> {
+        self.lease_start
+    }
+
+    pub(super) fn renew(&mut self, sent: Duration) {
+        self.lease_start = self.lease_start.max(Some(sent));
+    }
+
+    /// Updates the protected VMs from the agent's desired set.
+    pub(super) fn update(&mut self, core: &HostReconciler) {
+        let protected = |(vm, since): (&DesiredVm, _)| {
+            (vm.id, ProtectedVm { since, is_leaving: vm.target == TargetState::Absent })
+        };
+        self.protected = core.protected().map(protected).collect();
+    }
+
+    /// Drops the lease, which does not survive a reboot.
+    pub(super) fn handle_power_lost(&mut self) {
+        self.lease_start = None;
+        self.protected.values_mut().for_each(|vm| vm.since = None);
+    }
+
+    /// The lease expiry of each protected VM.
+    pub(super) fn leases(&self) -> impl Iterator<Item = (VmId, Duration)> {
+        let held = self.protected.iter().filter(|(_, vm)| !vm.is_leaving);
+        held.map(|(id, vm)| (*id, self.end_of(vm)))
+    }
+
+    /// VMs that the fencer must kill now.
+    pub(super) fn overdue(&self, now: Duration) -> impl Iterator<Item = VmId> {
+        let is_over = move |vm: &ProtectedVm| now + KILL_MARGIN >= self.end_of(vm);
+        self.protected.iter().filter(move |(_, vm)| is_over(vm)).map(|(id, _)| *id)
+    }
+
+    /// Whether the agent may stop `vm` without a client request.
+    pub(super) fn may_halt(&self, now: Duration, vm: VmId) -> bool {
+        let vm = self.protected.get(&vm);
+        vm.is_some_and(|vm| vm.is_leaving || now + FENCE_MARGIN >= self.end_of(vm))
+    }
+
+    fn end_of(&self, vm: &ProtectedVm) -> Duration {
+        lease::expiry(self.lease_start, vm.since)
+    }
+}

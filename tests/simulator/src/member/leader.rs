@@ -1,0 +1,205 @@
+//! The leader's loop in virtual time. All decisions come from the real controllers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use novacron_controlplane::cluster::WriteResult;
+use novacron_controlplane::raft::{ProposeRejection, RaftHandle, ReadRejection};
+use novacron_controlplane_core::controllers::autopilot::Autopilot;
+use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::controllers::lease::LeaseGrant;
+use novacron_controlplane_core::controllers::upgrade;
+use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_protocol::version::Version;
+use novacron_protocol::wire::agent::{FromAgent, ToAgent};
+use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
+
+use super::calls::DriverResponse;
+
+/// These timeouts match the production defaults.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of one term as leader.
+#[derive(Debug)]
+pub(super) struct LeaderTerm {
+    term: Term,
+    fleet: FleetController,
+    autopilot: Autopilot,
+    /// The session and generation of the last desired set sent to each host.
+    sent_sets: BTreeMap<HostId, (u64, Generation)>,
+    proposals: Vec<DriverResponse<Result<WriteResult, ProposeRejection>>>,
+    /// Time at which the leader stops waiting for its proposals.
+    proposal_deadline: Duration,
+    /// The leadership confirmation in progress, with its deadline.
+    confirmation: Option<(DriverResponse<Result<LogIndex, ReadRejection>>, Duration)>,
+    /// Index of the last reconciled state.
+    acted_on: LogIndex,
+    reconcile_at: Duration,
+}
+
+/// The output of one leader step.
+#[derive(Debug, Default)]
+pub struct LeaderOutput {
+    /// Outgoing messages, each with the index of the receiving host.
+    pub messages: Vec<(usize, ToAgent)>,
+    /// Whether the step gave the Raft driver new work.
+    pub wakes_driver: bool,
+}
+
+/// A machine that has a session with the leader.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentSession {
+    pub machine: usize,
+    pub host: HostId,
+    pub session: u64,
+}
+
+/// The hosts and members connected to a leader.
+#[derive(Debug, Clone, Copy)]
+pub struct Peers<'a> {
+    pub hosts: &'a [AgentSession],
+    /// The version negotiated with each member, or `None` if it is not running.
+    pub members: &'a [Option<Version>],
+}
+
+impl LeaderTerm {
+    /// `now` is the member's own clock.
+    pub(super) fn new(term: Term, now: Duration) -> Self {
+        Self {
+            term,
+            fleet: FleetController::new(now, UNREACHABLE_AFTER),
+            autopilot: Autopilot::new(now, UNREACHABLE_AFTER),
+            sent_sets: BTreeMap::new(),
+            proposals: Vec::new(),
+            proposal_deadline: now,
+            confirmation: None,
+            acted_on: LogIndex(0),
+            reconcile_at: now,
+        }
+    }
+
+    pub(super) fn term(&self) -> Term {
+        self.term
+    }
+
+    pub(super) fn receive(&mut self, now: Duration, from: AgentSession, message: FromAgent) {
+        let AgentSession { host, session, .. } = from;
+        match message {
+            FromAgent::Heartbeat(beat) => self.fleet.handle_heartbeat(now, host, session, &beat),
+            FromAgent::Inventory(inventory) => self.fleet.handle_inventory(now, host, inventory),
+            FromAgent::Report(report) => self.fleet.handle_report(now, host, report),
+            // Telemetry and transport messages are not simulated.
+            _ => return,
+        }
+        self.reconcile_at = self.reconcile_at.min(now);
+    }
+
+    /// Grants leases and runs the controllers if they are due.
+    pub(super) fn step(
+        &mut self,
+        now: Duration,
+        at: Timestamp,
+        handle: &RaftHandle,
+        peers: Peers<'_>,
+    ) -> LeaderOutput {
+        let mut output = LeaderOutput::default();
+        self.grant_leases(now, handle, peers.hosts, &mut output);
+        self.reconcile(now, at, handle, peers, &mut output);
+        output
+    }
+
+    fn reconcile(
+        &mut self,
+        now: Duration,
+        at: Timestamp,
+        handle: &RaftHandle,
+        peers: Peers<'_>,
+        output: &mut LeaderOutput,
+    ) {
+        let proposals = std::mem::take(&mut self.proposals).into_iter().map(DriverResponse::poll);
+        self.proposals = proposals.filter(DriverResponse::is_pending).collect();
+        if !self.proposals.is_empty() && now < self.proposal_deadline {
+            return;
+        }
+        let states = handle.state();
+        if states.borrow().applied() == self.acted_on && now < self.reconcile_at {
+            return;
+        }
+        let state = states.borrow().clone();
+        self.acted_on = state.applied();
+        self.send_desired_sets(&state, peers.hosts, output);
+        handle.step_membership(&state);
+        self.autopilot.handle_group(now, &handle.progress().borrow());
+        let mut commands = self.fleet.reconcile(now, at, &state);
+        commands.extend(self.autopilot.reconcile(now, at, &state));
+        commands.extend(upgrade::reconcile(&state, |id| peers.members[id.0 as usize - 1]));
+        self.propose(at, handle, commands);
+        self.proposal_deadline = now + PROPOSAL_TIMEOUT;
+        let next = self.fleet.poll_timeout(&state).unwrap_or(Duration::MAX);
+        self.reconcile_at = next.clamp(now + Duration::from_millis(10), now + RECONCILE_INTERVAL);
+        output.wakes_driver = true;
+    }
+
+    /// Answers heartbeats once a quorum has confirmed leadership.
+    fn grant_leases(
+        &mut self,
+        now: Duration,
+        handle: &RaftHandle,
+        connected: &[AgentSession],
+        output: &mut LeaderOutput,
+    ) {
+        let leases = self.fleet.leases();
+        if let Some((response, until)) = self.confirmation.take() {
+            let state = handle.state().borrow().clone();
+            match response.poll() {
+                DriverResponse::Ready(Ok(index)) if index <= state.applied() => {
+                    for LeaseGrant { host, session, sent } in leases.handle_confirmed(&state) {
+                        let machine =
+                            connected.iter().find(|it| (it.host, it.session) == (host, session));
+                        let lease = ToAgent::Lease { sent };
+                        output.messages.extend(machine.map(|connected| (connected.machine, lease)));
+                    }
+                }
+                DriverResponse::Ready(Err(_)) => leases.handle_unconfirmed(),
+                _ if now >= until => leases.handle_unconfirmed(),
+                response => self.confirmation = Some((response, until)),
+            }
+        }
+        if leases.poll_confirmation() {
+            let handle = handle.clone();
+            let response = DriverResponse::of(async move { handle.confirmed_index().await });
+            self.confirmation = Some((response, now + CONFIRMATION_TIMEOUT));
+            output.wakes_driver = true;
+        }
+    }
+
+    fn propose(&mut self, at: Timestamp, handle: &RaftHandle, commands: Vec<Command>) {
+        let proposals = commands.into_iter().map(|command| {
+            let command = Envelope::system(at, command)
+                .encode()
+                .expect("controllers bound their command size");
+            let handle = handle.clone();
+            DriverResponse::of(async move { handle.propose(command).await })
+        });
+        self.proposals = proposals.collect();
+    }
+
+    /// Sends the desired set to each connected host that lacks the latest one.
+    fn send_desired_sets(
+        &mut self,
+        state: &State,
+        connected: &[AgentSession],
+        output: &mut LeaderOutput,
+    ) {
+        for AgentSession { machine, host, session } in connected {
+            let Some(set) = state.desired_set(*host) else { continue };
+            let latest = (*session, set.generation);
+            if self.sent_sets.insert(*host, latest) != Some(latest) {
+                output.messages.push((*machine, ToAgent::Desired { set, signature: Vec::new() }));
+            }
+        }
+    }
+}

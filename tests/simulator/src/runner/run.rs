@@ -1,0 +1,61 @@
+//! Runs one test case. A panic counts as an invariant violation.
+
+use std::cell::RefCell;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Once;
+use std::time::Duration;
+
+use crate::case::TestCase;
+use crate::checks::{Invariant, Violation};
+use crate::trace::TraceLog;
+use crate::world::{RunSummary, World};
+
+/// An invariant violation and its simulation time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    pub violation: Violation,
+    pub at: Duration,
+    /// The last events before the failure, if tracing was enabled.
+    pub trace_log: Vec<String>,
+}
+
+thread_local! {
+    /// The last panic message of a simulation thread. `None` on other threads.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Runs `case`. Pass [`TraceLog::enabled`] to record the events before a failure.
+///
+/// # Errors
+/// The first invariant violation.
+pub fn run(case: &TestCase, trace_log: TraceLog) -> Result<RunSummary, Failure> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(capture_panics);
+    PANIC.set(Some(String::new()));
+    let mut world = World::new(case.clone(), trace_log);
+    let ended = panic::catch_unwind(AssertUnwindSafe(|| world.run()));
+    let panicked = PANIC.take().unwrap_or_default();
+    let violation = match ended {
+        Ok(Ok(summary)) => return Ok(summary),
+        Ok(Err(violation)) => violation,
+        Err(_) => Invariant::NoPanic.violated(panicked),
+    };
+    Err(Failure { violation, at: world.now(), trace_log: world.into_trace_log() })
+}
+
+/// Installs a hook that captures panics on simulation threads and prints all others.
+fn capture_panics() {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        let is_captured = PANIC.with_borrow_mut(|panic| match panic {
+            Some(text) => {
+                *text = info.to_string();
+                true
+            }
+            None => false,
+        });
+        if !is_captured {
+            report(info);
+        }
+    }));
+}

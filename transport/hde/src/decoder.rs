@@ -1,0 +1,259 @@
+//! Sans-I/O decoder for compressed streams.
+//!
+//! Push received bytes, then poll until `None`. Memory use stays below
+//! [`crate::limits::RECEIVER_BYTES_MAX`] plus the last push, because declared sizes are checked
+//! before allocation.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use zstd::zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer, ResetDirective};
+
+use crate::block::{self, BlockHeader, IntegrityMode, PREAMBLE_BYTES, StreamError, ZstdPosition};
+use crate::limits::WINDOW_LOG_MAX;
+use crate::rope::Rope;
+
+/// The next range of decoded content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DecodedPiece {
+    Bytes(Bytes),
+    /// `byte` repeated `len` times. Zeros can be written as a hole.
+    Fill {
+        len: usize,
+        byte: u8,
+    },
+    /// `len` bytes at `offset` in the receiver's base. The range has been bounds-checked.
+    Copy {
+        len: usize,
+        offset: u64,
+    },
+}
+
+impl DecodedPiece {
+    /// Returns the uncompressed length in bytes.
+    pub fn content_len(&self) -> usize {
+        match self {
+            Self::Bytes(bytes) => bytes.len(),
+            Self::Fill { len, .. } | Self::Copy { len, .. } => *len,
+        }
+    }
+}
+
+/// Decompresses one stream.
+pub struct StreamDecoder {
+    input: Rope,
+    state: DecodeState,
+    checks: IntegrityMode,
+    content_len: u64,
+    content_max: u64,
+    /// Length of the delta base, which bounds copy blocks.
+    base_len: u64,
+    zstd: Option<DCtx<'static>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum DecodeState {
+    Preamble,
+    Header,
+    /// Passing through a raw block with this many bytes remaining.
+    RawBody(usize),
+    Payload(BlockHeader),
+    End,
+}
+
+impl std::fmt::Debug for StreamDecoder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StreamDecoder")
+            .field("state", &self.state)
+            .field("input_bytes", &self.input.len())
+            .field("content_len", &self.content_len)
+            .finish_non_exhaustive()
+    }
+}
+
+impl StreamDecoder {
+    /// Creates a decoder for at most `content_max` uncompressed bytes, without a delta base.
+    pub fn new(content_max: u64) -> Self {
+        Self::with_base(content_max, 0)
+    }
+
+    /// Creates a decoder for a stream that may reference a base of `base_len` bytes.
+    pub fn with_base(content_max: u64, base_len: u64) -> Self {
+        Self {
+            input: Rope::default(),
+            state: DecodeState::Preamble,
+            checks: IntegrityMode::default(),
+            content_len: 0,
+            content_max,
+            base_len,
+            zstd: None,
+        }
+    }
+
+    /// Appends received bytes to the input buffer.
+    pub fn push(&mut self, bytes: Bytes) {
+        self.input.push(bytes);
+    }
+
+    /// Returns the next decoded piece, or `None` if more input is needed.
+    ///
+    /// # Errors
+    /// [`StreamError`] if the stream is malformed, corrupt or too long. The decoder is unusable
+    /// afterwards.
+    pub fn poll(&mut self) -> Result<Option<DecodedPiece>, StreamError> {
+        loop {
+            match self.state {
+                DecodeState::Preamble => {
+                    let Some(bytes) = self.take(PREAMBLE_BYTES) else { return Ok(None) };
+                    let bytes = [bytes[0], bytes[1]];
+                    self.checks = block::read_preamble(bytes)?;
+                    self.state = DecodeState::Header;
+                }
+                DecodeState::Header => {
+                    let Some(header) = self.header()? else { return Ok(None) };
+                    if let Some(piece) = self.begin(header)? {
+                        return Ok(Some(piece));
+                    }
+                }
+                DecodeState::RawBody(remaining) => {
+                    let Some(mut piece) = self.input.take_front() else { return Ok(None) };
+                    if piece.len() > remaining {
+                        self.input.unshift(piece.split_off(remaining));
+                    }
+                    let remaining = remaining - piece.len();
+                    self.state = if remaining == 0 {
+                        DecodeState::Header
+                    } else {
+                        DecodeState::RawBody(remaining)
+                    };
+                    return Ok(Some(DecodedPiece::Bytes(piece)));
+                }
+                DecodeState::Payload(header) => {
+                    let Some(payload) = self.take(header.body_len()) else { return Ok(None) };
+                    self.state = DecodeState::Header;
+                    return self.decompress(header, payload).map(DecodedPiece::Bytes).map(Some);
+                }
+                DecodeState::End if self.input.is_empty() => return Ok(None),
+                DecodeState::End => return Err(StreamError::Trailing),
+            }
+        }
+    }
+
+    /// Returns whether the end of the stream has been decoded.
+    pub fn is_finished(&self) -> bool {
+        matches!(self.state, DecodeState::End) && self.input.is_empty()
+    }
+
+    /// Returns the total content length once the input has ended.
+    ///
+    /// # Errors
+    /// [`StreamError::Truncated`] if the stream is incomplete.
+    pub fn finish(&self) -> Result<u64, StreamError> {
+        if self.is_finished() { Ok(self.content_len) } else { Err(StreamError::Truncated) }
+    }
+
+    /// Returns the number of received bytes not yet decoded.
+    pub fn buffered_bytes(&self) -> usize {
+        self.input.len()
+    }
+
+    /// Returns the total uncompressed length of the blocks started so far.
+    pub fn content_len(&self) -> u64 {
+        self.content_len
+    }
+
+    fn take(&mut self, len: usize) -> Option<Bytes> {
+        (self.input.len() >= len).then(|| self.input.copy_to_bytes(len))
+    }
+
+    fn header(&mut self) -> Result<Option<BlockHeader>, StreamError> {
+        let Some(kind) = self.input.first() else { return Ok(None) };
+        let len = BlockHeader::encoded_len(kind, self.checks)?;
+        let Some(bytes) = self.take(len) else { return Ok(None) };
+        BlockHeader::decode(&bytes, self.checks).map(Some)
+    }
+
+    /// Starts a block. Fill and copy blocks have no payload and are returned immediately.
+    fn begin(&mut self, header: BlockHeader) -> Result<Option<DecodedPiece>, StreamError> {
+        self.content_len += header.content_len();
+        if self.content_len > self.content_max {
+            return Err(StreamError::TooLong { max: self.content_max });
+        }
+        match header {
+            BlockHeader::End { content_len } if content_len == self.content_len => {
+                self.state = DecodeState::End;
+                Ok(None)
+            }
+            BlockHeader::End { .. } => {
+                Err(StreamError::Malformed("total length does not match the blocks"))
+            }
+            BlockHeader::Fill { len, byte } => Ok(Some(DecodedPiece::Fill { len, byte })),
+            BlockHeader::Copy { len, offset } => {
+                let end = offset.checked_add(len as u64).ok_or(StreamError::UnknownContent)?;
+                if end > self.base_len {
+                    return Err(StreamError::UnknownContent);
+                }
+                Ok(Some(DecodedPiece::Copy { len, offset }))
+            }
+            BlockHeader::Raw { len } => {
+                self.state = DecodeState::RawBody(len);
+                Ok(None)
+            }
+            BlockHeader::Lz4 { .. } | BlockHeader::Zstd { .. } => {
+                self.state = DecodeState::Payload(header);
+                Ok(None)
+            }
+        }
+    }
+
+    fn decompress(&mut self, header: BlockHeader, payload: Bytes) -> Result<Bytes, StreamError> {
+        let (content, check) = match header {
+            BlockHeader::Lz4 { len, check, .. } => {
+                let mut content = BytesMut::zeroed(len);
+                let written = lz4_flex::block::decompress_into(&payload, &mut content);
+                if !matches!(written, Ok(written) if written == len) {
+                    return Err(StreamError::Corrupt);
+                }
+                (content.freeze(), check)
+            }
+            BlockHeader::Zstd { position, len, check, .. } => {
+                let zstd = self.zstd_at(position).ok_or(StreamError::Corrupt)?;
+                (decompress_zstd(zstd, &payload, len).ok_or(StreamError::Corrupt)?, check)
+            }
+            _ => unreachable!("other blocks have no payload"),
+        };
+        match check {
+            Some(check) if crc32c::crc32c(&content) != check => Err(StreamError::Corrupt),
+            _ => Ok(content),
+        }
+    }
+
+    /// Returns the zstd context for a block, or `None` for a continuation without a first block.
+    fn zstd_at(&mut self, position: ZstdPosition) -> Option<&mut DCtx<'static>> {
+        if self.zstd.is_none() && position == ZstdPosition::First {
+            let mut zstd = DCtx::try_create()?;
+            zstd.set_parameter(DParameter::WindowLogMax(WINDOW_LOG_MAX)).ok()?;
+            self.zstd = Some(zstd);
+        }
+        let zstd = self.zstd.as_mut()?;
+        if position == ZstdPosition::First {
+            zstd.reset(ResetDirective::SessionOnly).ok()?;
+        }
+        Some(zstd)
+    }
+}
+
+/// Decompresses the next zstd `payload`. Returns `None` unless it yields exactly `len` bytes.
+fn decompress_zstd(zstd: &mut DCtx<'static>, payload: &[u8], len: usize) -> Option<Bytes> {
+    // The spare byte detects output that is longer than declared.
+    let mut content = Vec::with_capacity(len + 1);
+    let mut output = OutBuffer::around(&mut content);
+    let mut input = InBuffer::around(payload);
+    loop {
+        let before = (input.pos(), output.pos());
+        zstd.decompress_stream(&mut output, &mut input).ok()?;
+        if (input.pos(), output.pos()) == before {
+            break;
+        }
+    }
+    let is_whole = input.pos() == payload.len() && output.pos() == len;
+    is_whole.then(|| content.into())
+}

@@ -1,0 +1,84 @@
+//! Detects level inversion: content on which higher zstd levels compress worse than level 1.
+//!
+//! Level 1 uses only long matches. Where short matches are coincidental, as in text full of UUIDs,
+//! its output is an eighth smaller than that of levels 2 to 15. The estimator sees only the level
+//! in use, so while the link has a backlog, an occasional block is also compressed at a second
+//! level for comparison.
+
+use crate::codec::Codec;
+
+/// Tracks whether zstd 1 currently compresses better than higher levels.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct InversionDetector {
+    /// Consecutive comparisons won by [`BASELINE`].
+    wins: u32,
+    /// Stream offset of the last comparison.
+    compared_at_bytes: u64,
+}
+
+const BASELINE: Codec = Codec::Zstd(1);
+/// Represents the higher levels in comparisons while they are disabled.
+const STRONG: Codec = Codec::Zstd(6);
+/// Wins needed to disable higher levels. A single win may be one unusual file, which does not
+/// justify losing the zstd history.
+const WINS_MIN: u32 = 2;
+/// Initial distance between comparisons. It doubles after each one and resets after a first win.
+const INTERVAL_BYTES_MIN: u64 = 512 << 10;
+const INTERVAL_BYTES_MAX: u64 = 8 << 20;
+
+impl InversionDetector {
+    /// Returns whether `codec` may be used at stream offset `content_bytes`. Stale comparison
+    /// results are ignored.
+    pub(crate) fn allows(&self, codec: Codec, content_bytes: u64) -> bool {
+        let is_stale = content_bytes > self.compared_at_bytes + 2 * INTERVAL_BYTES_MAX;
+        codec <= BASELINE || self.wins < WINS_MIN || is_stale
+    }
+
+    /// Returns the codec to compare with `codec`, if a comparison is due at offset `content_bytes`.
+    pub(crate) fn alternative(&self, codec: Codec, content_bytes: u64) -> Option<Codec> {
+        let interval = match self.wins {
+            0 => self.compared_at_bytes.max(INTERVAL_BYTES_MIN),
+            wins => INTERVAL_BYTES_MIN.saturating_mul(2_u64.saturating_pow(wins - 1)),
+        };
+        let alternative = match codec {
+            BASELINE if self.wins >= WINS_MIN => Some(STRONG),
+            _ => (codec > BASELINE).then_some(BASELINE),
+        };
+        alternative
+            .filter(|_| content_bytes >= self.compared_at_bytes + interval.min(INTERVAL_BYTES_MAX))
+    }
+
+    /// Records the compressed sizes of the block at offset `content_bytes` under both codecs.
+    pub(crate) fn handle_compared(&mut self, content_bytes: u64, sizes: [(Codec, usize); 2]) {
+        let smaller = sizes.into_iter().min_by_key(|(_, len)| *len);
+        let has_won = smaller.is_some_and(|(codec, _)| codec == BASELINE);
+        self.wins = if has_won { self.wins.saturating_add(1) } else { 0 };
+        self.compared_at_bytes = content_bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn higher_levels_are_disabled_after_two_losses_until_win_or_expiry() {
+        let (mut inversion, nine) = (InversionDetector::default(), Codec::Zstd(9));
+        assert_eq!([0, MIB].map(|at| inversion.alternative(nine, at)), [None, Some(BASELINE)]);
+        assert_eq!(
+            inversion.alternative(BASELINE, MIB),
+            None,
+            "no comparison is needed when level 1 was chosen for speed"
+        );
+        for at in [MIB, 2 * MIB] {
+            assert!(inversion.allows(nine, at));
+            inversion.handle_compared(at, [(nine, 35), (BASELINE, 31)]);
+        }
+        assert_eq!([3, 30].map(|mib| inversion.allows(nine, mib * MIB)), [false, true]);
+        assert_eq!(inversion.alternative(BASELINE, 3 * MIB), Some(STRONG));
+        inversion.handle_compared(3 * MIB, [(BASELINE, 400), (STRONG, 340)]);
+        assert!(inversion.allows(nine, 3 * MIB));
+    }
+}

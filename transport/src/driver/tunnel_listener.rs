@@ -1,0 +1,292 @@
+//! Opens and accepts TCP tunnels. The fast path omits the outer TLS, because QUIC packets are
+//! already encrypted and authenticated.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use novacron_transport_core::fallback::Fallback;
+use rustls::SignatureScheme;
+use rustls::client::ResolvesClientCert;
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use super::endpoint::{EndpointShared, PacketTransport};
+use super::tunnel::{ALPN_TUNNEL, Tunnel, TunnelMode, TunnelStream, configure_socket};
+use super::{connection, endpoint};
+
+/// Maximum concurrent accepted tunnels; more wait in the listen backlog. Each uses about 100 KiB,
+/// or up to 512 KiB on the fast path.
+const TUNNELS_MAX: usize = 8_192;
+/// Maximum tunnels from one source network, because tunnels are unauthenticated.
+const TUNNELS_PER_NETWORK_MAX: usize = TUNNELS_MAX / 2;
+/// Timeout for the TCP and TLS handshakes.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after an accept error, such as too many open files.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The kind of traffic that a connection is opened for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DialPurpose {
+    /// Mixed traffic of all classes.
+    General,
+    /// Large transfers such as a migration, which may use the TCP fast path.
+    Bulk,
+}
+
+/// Opens TCP tunnels to the peer of one connection.
+#[derive(Debug, Clone)]
+pub(super) struct TunnelConnector {
+    pub(super) addr: SocketAddr,
+    tls: Arc<rustls::ClientConfig>,
+    purpose: DialPurpose,
+}
+
+/// First byte of a TLS connection: the handshake record type.
+const TLS_HANDSHAKE_RECORD: u8 = 22;
+/// The first bytes of a fast path connection.
+const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
+
+impl TunnelConnector {
+    pub(super) fn new(
+        addr: SocketAddr,
+        mut tls: rustls::ClientConfig,
+        purpose: DialPurpose,
+    ) -> Self {
+        tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
+        // Send no client certificate: the inner session authenticates us, and may outlive its
+        // original certificate.
+        tls.client_auth_cert_resolver = Arc::new(NoClientCert);
+        Self { addr, tls: Arc::new(tls), purpose }
+    }
+
+    /// Returns the state machine that decides when to open a tunnel.
+    pub(super) fn fallback(&self) -> Fallback {
+        match self.purpose {
+            DialPurpose::General => Fallback::default(),
+            DialPurpose::Bulk => Fallback::for_bulk(),
+        }
+    }
+
+    /// Opens a tunnel and carries the connection's packets until it ends.
+    pub(super) async fn run(
+        self,
+        mode: TunnelMode,
+        endpoint: Arc<endpoint::EndpointShared>,
+        connection: Arc<connection::ConnectionShared>,
+    ) {
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, self.open(mode)).await;
+        let stream = match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::debug!(to = %self.addr, ?mode, "cannot open TCP tunnel: {error}");
+                return connection.handle_no_tunnel(Instant::now());
+            }
+        };
+        let tunnel = Arc::new(Tunnel::new(self.addr, mode));
+        endpoint.router.add_tunnel(self.addr, Arc::clone(&tunnel));
+        if connection.handle_tunnel_opened(Instant::now(), &tunnel) {
+            let why = match mode {
+                TunnelMode::Tls => "no response over UDP",
+                TunnelMode::Plain => "the peer is nearby and TCP uses less CPU",
+            };
+            tracing::info!(to = %self.addr, "switching to TCP: {why}");
+            let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, self.addr, packets);
+            if let Err(error) = tunnel.run(stream, arrived).await {
+                tracing::debug!(to = %self.addr, "TCP tunnel closed: {error}");
+            }
+        }
+        endpoint.router.remove_tunnel(self.addr, &tunnel);
+        connection.handle_tunnel_closed(Instant::now(), &tunnel);
+    }
+
+    async fn open(&self, mode: TunnelMode) -> io::Result<TunnelStream> {
+        let mut stream = TcpStream::connect(self.addr).await?;
+        configure_socket(&stream, mode)?;
+        if mode == TunnelMode::Plain {
+            stream.write_all(FAST_PATH_PREAMBLE).await?;
+            return Ok(TunnelStream::Plain(stream));
+        }
+        let name = ServerName::IpAddress(self.addr.ip().into());
+        let connector = TlsConnector::from(Arc::clone(&self.tls));
+        Ok(TunnelStream::Tls(Box::new(connector.connect(name, stream).await?)))
+    }
+}
+
+/// A client certificate resolver that presents no certificate.
+#[derive(Debug)]
+struct NoClientCert;
+
+impl ResolvesClientCert for NoClientCert {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        None
+    }
+
+    fn has_certs(&self) -> bool {
+        false
+    }
+}
+
+/// Number of accepted tunnels per source network.
+#[derive(Debug, Clone, Default)]
+struct TunnelCounts(Arc<Mutex<HashMap<IpAddr, usize>>>);
+
+/// Counts one accepted tunnel against the limits until dropped.
+#[derive(Debug)]
+struct TunnelSlot {
+    counts: TunnelCounts,
+    network: IpAddr,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl TunnelCounts {
+    /// Reserves a slot, or returns `None` if the source network has reached its limit.
+    fn admit(&self, from: SocketAddr, permit: OwnedSemaphorePermit) -> Option<TunnelSlot> {
+        let network = network(from.ip());
+        let mut counts = self.lock();
+        let count = counts.entry(network).or_default();
+        if *count >= TUNNELS_PER_NETWORK_MAX {
+            return None;
+        }
+        *count += 1;
+        drop(counts);
+        Some(TunnelSlot { counts: self.clone(), network, _permit: permit })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for TunnelSlot {
+    fn drop(&mut self) {
+        let mut counts = self.counts.lock();
+        if let Some(count) = counts.get_mut(&self.network) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.network);
+            }
+        }
+    }
+}
+
+/// Returns the source network of an address: the IPv4 address itself, or the IPv6 /64 prefix (RFC
+/// 6177).
+fn network(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+        ip => ip,
+    }
+}
+
+/// Accepts tunnels until the endpoint is unused.
+pub(super) async fn accept(
+    endpoint: Arc<EndpointShared>,
+    listener: TcpListener,
+    mut tls: rustls::ServerConfig,
+) {
+    tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
+    let acceptor = TlsAcceptor::from(Arc::new(tls));
+    let (permits, counts) = (Arc::new(Semaphore::new(TUNNELS_MAX)), TunnelCounts::default());
+    loop {
+        let next = async {
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("never closed");
+            listener.accept().await.map(|(stream, from)| (permit, stream, from))
+        };
+        let accepted = tokio::select! {
+            () = endpoint.unused() => return,
+            accepted = next => accepted,
+        };
+        let (permit, stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!("cannot accept a tunnel: {error}");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        let Some(slot) = counts.admit(from, permit) else {
+            tracing::debug!(%from, "rejected TCP tunnel: too many from this network");
+            continue;
+        };
+        let (endpoint, acceptor) = (Arc::clone(&endpoint), acceptor.clone());
+        tokio::spawn(async move {
+            if let Err(error) = serve(&endpoint, &acceptor, stream, from).await {
+                tracing::debug!(%from, "TCP tunnel closed: {error}");
+            }
+            drop(slot);
+        });
+    }
+}
+
+async fn serve(
+    endpoint: &Arc<EndpointShared>,
+    acceptor: &TlsAcceptor,
+    stream: TcpStream,
+    from: SocketAddr,
+) -> io::Result<()> {
+    let (mode, stream) = tokio::time::timeout(OPEN_TIMEOUT, handshake(acceptor, stream))
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let addr = endpoint.router.synthetic_address();
+    let tunnel = Arc::new(Tunnel::new(from, mode));
+    endpoint.router.add_tunnel(addr, Arc::clone(&tunnel));
+    let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, addr, packets);
+    let carried = tokio::select! {
+        carried = tunnel.run(stream, arrived) => carried,
+        () = endpoint.unused() => Ok(()),
+    };
+    endpoint.router.remove_tunnel(addr, &tunnel);
+    carried
+}
+
+/// Detects from the first byte whether a connection uses TLS or the fast path, and completes its
+/// handshake.
+async fn handshake(
+    acceptor: &TlsAcceptor,
+    mut stream: TcpStream,
+) -> io::Result<(TunnelMode, TunnelStream)> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    let mode = if first == [TLS_HANDSHAKE_RECORD] { TunnelMode::Tls } else { TunnelMode::Plain };
+    configure_socket(&stream, mode)?;
+    if mode == TunnelMode::Tls {
+        return Ok((mode, TunnelStream::Tls(Box::new(acceptor.accept(stream).await?))));
+    }
+    let mut preamble = [0; FAST_PATH_PREAMBLE.len()];
+    stream.read_exact(&mut preamble).await?;
+    if preamble != *FAST_PATH_PREAMBLE {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "unknown tunnel protocol"));
+    }
+    Ok((mode, TunnelStream::Plain(stream)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_network_cannot_take_all_tunnel_slots() {
+        let (permits, counts) = (Arc::new(Semaphore::new(TUNNELS_MAX)), TunnelCounts::default());
+        let connect = |from: &str| {
+            let permit = Arc::clone(&permits).try_acquire_owned().expect("permits remain");
+            counts.admit(from.parse().unwrap(), permit)
+        };
+        let from = |n: usize| format!("[2001:db8::{:x}]:{}", n % 7, n + 1);
+        let mut held: Vec<_> =
+            (0..TUNNELS_PER_NETWORK_MAX).map(|n| connect(&from(n)).unwrap()).collect();
+        assert!(connect("[2001:db8::ffff]:1").is_none());
+        connect("[2001:db8:0:1::1]:1").expect("a different network");
+        connect("192.0.2.1:1").expect("a different network");
+        held.pop();
+        connect("[2001:db8::ffff]:1").expect("a slot was freed");
+        held.clear();
+        assert_eq!(counts.lock().len(), 0);
+    }
+}

@@ -1,0 +1,10 @@
+//! The cluster's public key infrastructure: the CA, node identities, certificate verification and
+//! TLS.
+
+pub mod authority;
+pub mod certificate;
+pub mod identity;
+pub(crate) mod pem_file;
+pub mod revocation;
+pub(crate) mod signature;
+pub(crate) mod tls;

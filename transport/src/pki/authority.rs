@@ -1,0 +1,297 @@
+//! The cluster's certificate authority (CA), which signs host and member certificates.
+//!
+//! It is created once by `init`. Every member holds its key, so any member can admit hosts. Only
+//! the public key of a certificate signing request (CSR) is used; the signer chooses the identity,
+//! validity and key usage.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+use std::time::Duration;
+
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{ClusterId, Digest, HostId, MemberId};
+use pem::Pem;
+use rcgen::PublicKeyData as _;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+    date_time_ymd,
+};
+use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
+
+use crate::clock;
+use crate::pki::certificate::{authority_cluster, spiffe_authority_uri, spiffe_uri};
+use crate::pki::pem_file;
+
+/// The cluster's certificate authority. Its key is never printed.
+pub struct ClusterAuthority {
+    cluster: ClusterId,
+    certificate: CertificateDer<'static>,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// Why the CA could not be loaded, saved or used for signing.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthorityError {
+    /// The CSR is not a self-signed PKCS #10 request for a P-256 key.
+    #[error("certificate request is not valid: {0}")]
+    BadRequest(String),
+    /// The stored authority is damaged; restore it from another member.
+    #[error("the stored CA is not usable: {0}")]
+    Unusable(String),
+    #[error("cannot sign the certificate")]
+    Signing(#[source] rcgen::Error),
+    #[error("cannot read or write {path}")]
+    File { path: String, source: std::io::Error },
+}
+
+impl ClusterAuthority {
+    /// Generates the CA of a new cluster.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Signing`] if key generation or signing fails.
+    pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
+        let key = new_key().map_err(AuthorityError::Signing)?;
+        let mut params = CertificateParams::default();
+        set_validity(&mut params, BACKDATE, AUTHORITY_TTL);
+        params.serial_number = Some(new_serial());
+        params.distinguished_name = common_name(format!("NovaCron {cluster}"));
+        params.subject_alt_names = vec![uri(spiffe_authority_uri(cluster))];
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let certificate = params.self_signed(&key).map_err(AuthorityError::Signing)?;
+        Self::from_parts(certificate.der(), key.serialized_der())
+    }
+
+    /// Builds the CA from its certificate (DER) and private key (PKCS #8 DER).
+    ///
+    /// # Errors
+    /// [`AuthorityError::Unusable`] if either is malformed or they do not match.
+    pub fn from_parts(certificate: &[u8], key: &[u8]) -> Result<Self, AuthorityError> {
+        let unusable =
+            |detail: &dyn std::fmt::Display| AuthorityError::Unusable(detail.to_string());
+        let cluster = authority_cluster(certificate).map_err(|error| unusable(&error))?;
+        let certificate = CertificateDer::from(certificate.to_vec());
+        let key = KeyPair::try_from(key).map_err(|error| unusable(&error))?;
+        if !matches_key(&certificate, &key) {
+            return Err(unusable(&"the private key does not match the certificate"));
+        }
+        let issuer =
+            Issuer::from_ca_cert_der(&certificate, key).map_err(|error| unusable(&error))?;
+        Ok(Self { cluster, certificate, issuer })
+    }
+
+    /// Loads the CA from `<dir>/authority.pem`.
+    ///
+    /// # Errors
+    /// [`AuthorityError`] if the file is unreadable or invalid.
+    pub fn load(dir: &Path) -> Result<Self, AuthorityError> {
+        let path = dir.join(FILE_NAME);
+        let sections = pem_file::read(&path)
+            .map_err(|source| AuthorityError::File { path: path.display().to_string(), source })?;
+        Self::from_sections(&sections)
+    }
+
+    /// Parses the output of [`Self::to_pem`].
+    ///
+    /// # Errors
+    /// [`AuthorityError::Unusable`] if the text is not a valid CA.
+    pub fn from_pem(text: &str) -> Result<Self, AuthorityError> {
+        let sections =
+            pem::parse_many(text).map_err(|error| AuthorityError::Unusable(error.to_string()))?;
+        Self::from_sections(&sections)
+    }
+
+    fn from_sections(sections: &[Pem]) -> Result<Self, AuthorityError> {
+        let part = |label| {
+            pem_file::section(sections, label, 0)
+                .ok_or_else(|| AuthorityError::Unusable(format!("missing PEM section `{label}`")))
+        };
+        Self::from_parts(part("CERTIFICATE")?, part("PRIVATE KEY")?)
+    }
+
+    /// Returns the private key and certificate as PEM. Keep it secret: it can sign any identity in
+    /// the cluster.
+    pub fn to_pem(&self) -> String {
+        pem::encode_many(&self.sections())
+    }
+
+    fn sections(&self) -> [Pem; 2] {
+        [Pem::new("PRIVATE KEY", self.key()), Pem::new("CERTIFICATE", self.certificate())]
+    }
+
+    /// Writes `<dir>/authority.pem`, mode 0600, atomically.
+    ///
+    /// # Errors
+    /// [`AuthorityError::File`] if the file cannot be written.
+    pub fn save(&self, dir: &Path) -> Result<(), AuthorityError> {
+        let path = dir.join(FILE_NAME);
+        pem_file::write(&path, &self.sections())
+            .map_err(|source| AuthorityError::File { path: path.display().to_string(), source })
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns the CA certificate as DER.
+    pub fn certificate(&self) -> &[u8] {
+        &self.certificate
+    }
+
+    pub fn certificate_pem(&self) -> String {
+        pem::encode(&Pem::new("CERTIFICATE", self.certificate()))
+    }
+
+    /// Returns the CA's private key as PKCS #8 DER.
+    pub fn key(&self) -> &[u8] {
+        self.issuer.key().serialized_der()
+    }
+
+    pub(crate) fn signing_key(&self) -> &KeyPair {
+        self.issuer.key()
+    }
+
+    /// SHA-256 of the certificate.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        fingerprint(&self.certificate)
+    }
+
+    /// Issues a host certificate (DER) for the public key in `csr`.
+    ///
+    /// # Errors
+    /// [`AuthorityError::BadRequest`] if the CSR is invalid.
+    pub fn sign_host(
+        &self,
+        csr: &[u8],
+        host: HostId,
+        ttl: Duration,
+    ) -> Result<Vec<u8>, AuthorityError> {
+        self.sign(csr, Peer::Host(host), &[], ttl)
+    }
+
+    /// Issues a member certificate (DER). The HTTPS API uses the same certificate, so it also names
+    /// `addresses`, `localhost` and the loopback addresses.
+    ///
+    /// # Errors
+    /// [`AuthorityError::BadRequest`] if the CSR is invalid.
+    pub fn sign_member(
+        &self,
+        csr: &[u8],
+        member: MemberId,
+        addresses: &[IpAddr],
+        ttl: Duration,
+    ) -> Result<Vec<u8>, AuthorityError> {
+        let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+        let others = addresses.iter().filter(|addr| !addr.is_unspecified() && !addr.is_loopback());
+        let mut names: Vec<_> =
+            loopback.iter().chain(others).map(|addr| SanType::IpAddress(*addr)).collect();
+        names.push(SanType::DnsName("localhost".try_into().expect("localhost is ASCII")));
+        self.sign(csr, Peer::Member(member), &names, ttl)
+    }
+
+    fn sign(
+        &self,
+        csr: &[u8],
+        peer: Peer,
+        names: &[SanType],
+        ttl: Duration,
+    ) -> Result<Vec<u8>, AuthorityError> {
+        let public_key = public_key(csr)?;
+        let mut params = CertificateParams::default();
+        set_validity(&mut params, BACKDATE.min(ttl / 10), ttl);
+        params.serial_number = Some(new_serial());
+        params.distinguished_name = common_name(peer.to_string());
+        params.subject_alt_names = vec![uri(spiffe_uri(self.cluster, peer))];
+        params.subject_alt_names.extend_from_slice(names);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let signed =
+            params.signed_by(&public_key, &self.issuer).map_err(AuthorityError::Signing)?;
+        Ok(signed.der().to_vec())
+    }
+}
+
+impl std::fmt::Debug for ClusterAuthority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ClusterAuthority").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
+}
+
+/// Returns the SHA-256 of a certificate. Join tokens pin the CA by it.
+pub(crate) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
+    let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// A new ECDSA P-256 key.
+pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
+/// Whether a certificate is for this key.
+pub(crate) fn matches_key(certificate: &[u8], key: &KeyPair) -> bool {
+    use rcgen::PublicKeyData as _;
+    use x509_parser::prelude::{FromDer, X509Certificate};
+    X509Certificate::from_der(certificate)
+        .is_ok_and(|(_, parsed)| parsed.public_key().raw == key.subject_public_key_info())
+}
+
+/// Returns the BLAKE3 digest of a CSR's public key, which identifies a retried join.
+///
+/// # Errors
+/// [`AuthorityError::BadRequest`] if the CSR is invalid.
+pub fn key_digest(csr: &[u8]) -> Result<Digest, AuthorityError> {
+    Ok(Digest::of(public_key(csr)?.der_bytes()))
+}
+
+/// Verifies a CSR's self-signature and returns its public key.
+fn public_key(csr: &[u8]) -> Result<rcgen::PublicKey, AuthorityError> {
+    if csr.len() > REQUEST_BYTES_MAX {
+        return Err(AuthorityError::BadRequest(format!("too large ({} bytes)", csr.len())));
+    }
+    let request =
+        CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr))
+            .map_err(|error| AuthorityError::BadRequest(error.to_string()))?;
+    if request.public_key.algorithm() != &rcgen::PKCS_ECDSA_P256_SHA256 {
+        return Err(AuthorityError::BadRequest("its key is not ECDSA P-256".into()));
+    }
+    Ok(request.public_key)
+}
+
+fn new_serial() -> SerialNumber {
+    let mut bytes: [u8; 16] = rand::random();
+    // Clear the sign bit and set the next: always one positive number of exactly 16 bytes.
+    bytes[0] = bytes[0] & 0x7f | 0x40;
+    SerialNumber::from_slice(&bytes)
+}
+
+fn common_name(name: String) -> DistinguishedName {
+    let mut names = DistinguishedName::new();
+    names.push(DnType::CommonName, name);
+    names
+}
+
+fn uri(text: String) -> SanType {
+    SanType::URI(text.try_into().expect("a URI of ids is ASCII"))
+}
+
+/// Sets the validity period from `before` ago until `ttl` from now.
+fn set_validity(params: &mut CertificateParams, before: Duration, ttl: Duration) {
+    let now = Duration::from_millis(clock::now().0);
+    let epoch = date_time_ymd(1970, 1, 1);
+    params.not_before = epoch + Duration::from_secs(now.saturating_sub(before).as_secs());
+    params.not_after = epoch + Duration::from_secs((now + ttl.min(TTL_MAX)).as_secs());
+}
+
+const FILE_NAME: &str = "authority.pem";
+/// Certificates are backdated by this much, at most a tenth of their TTL, to tolerate clock skew.
+const BACKDATE: Duration = Duration::from_secs(5 * 60);
+/// Validity of the CA certificate. It is long because CA rotation is manual.
+const AUTHORITY_TTL: Duration = Duration::from_secs(20 * 365 * 86_400);
+/// Upper limit of any validity period, which keeps X.509 dates in range.
+const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// Maximum CSR size. Ours are about 200 bytes.
+const REQUEST_BYTES_MAX: usize = 4 << 10;

@@ -1,0 +1,288 @@
+//! TLS 1.3 configuration: mutual authentication against the cluster CA, without resumption or
+//! 0-RTT.
+//!
+//! Every handshake therefore verifies a certificate in full, no ticket can outlive a revocation,
+//! and no data can be replayed.
+
+use std::sync::{Arc, LazyLock, OnceLock};
+
+use novacron_protocol::ClusterId;
+use novacron_protocol::version::{ALPN_JOIN, ALPN_SESSION};
+use novacron_protocol::wire::hello::Peer;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::crypto::{CryptoProvider, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig,
+    SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use crate::clock;
+use crate::pki::authority::fingerprint;
+use crate::pki::certificate::{self, CertificateError, PeerCertificate, TlsRole};
+use crate::pki::identity::{Identity, IdentityStore};
+
+/// The server identity that a client accepts.
+#[derive(Debug, Clone)]
+pub(crate) enum ExpectedServer {
+    /// A specific peer in the identity's cluster.
+    Peer(Arc<Identity>, Peer),
+    /// Any member of this identity's cluster.
+    AnyMember(Arc<Identity>),
+    /// Any member of the cluster whose CA has this fingerprint, as given by a join token.
+    Pinned { cluster: ClusterId, fingerprint: [u8; 32] },
+}
+
+impl ExpectedServer {
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Result<PeerCertificate, CertificateError> {
+        let (ca, cluster) = match self {
+            Self::Peer(identity, _) | Self::AnyMember(identity) => {
+                (identity.ca_certificate(), identity.cluster())
+            }
+            Self::Pinned { cluster, fingerprint: pin } => {
+                let pinned = others.iter().find(|other| fingerprint(other) == *pin);
+                (pinned.ok_or(CertificateError::NotSigned)?, *cluster)
+            }
+        };
+        let found = certificate::verify(leaf, ca, cluster, TlsRole::Server, clock::now())?;
+        let expected = match (self, found.peer) {
+            (Self::Peer(_, wanted), peer) if *wanted == peer => return Ok(found),
+            (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Member(_)) => return Ok(found),
+            (Self::Peer(_, wanted), _) => wanted.to_string(),
+            (Self::AnyMember(_) | Self::Pinned { .. }, Peer::Host(_)) => "a member".into(),
+        };
+        Err(CertificateError::WrongPeer { expected, found: found.peer })
+    }
+}
+
+/// Verifies the server's certificate and records why it failed, because TLS reports only an alert
+/// code.
+#[derive(Debug)]
+pub(crate) struct ServerVerifier {
+    expected: ExpectedServer,
+    problem: OnceLock<CertificateError>,
+}
+
+impl ServerVerifier {
+    pub(crate) fn new(expected: ExpectedServer) -> Arc<Self> {
+        Arc::new(Self { expected, problem: OnceLock::new() })
+    }
+
+    /// Returns why the server's certificate was rejected.
+    pub(crate) fn problem(&self) -> Option<&CertificateError> {
+        self.problem.get()
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        match self.expected.verify(leaf, others) {
+            Ok(_) => Ok(ServerCertVerified::assertion()),
+            Err(problem) => {
+                let alert = alert(&problem);
+                let _ = self.problem.set(problem);
+                Err(alert)
+            }
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _leaf: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::Error::General("only TLS 1.3 is supported".into()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        verify_tls13_signature(message, leaf, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ECDSA_NISTP256_SHA256]
+    }
+}
+
+/// Verifies client certificates. They are optional here because joining nodes have none; the
+/// endpoint rejects sessions without one.
+#[derive(Debug)]
+struct ClientVerifier {
+    identity: Arc<IdentityStore>,
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _others: &[CertificateDer<'_>],
+        _now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        let own = self.identity.current();
+        let ca = own.ca_certificate();
+        match certificate::verify(leaf, ca, own.cluster(), TlsRole::Client, clock::now()) {
+            Ok(_) => Ok(ClientCertVerified::assertion()),
+            Err(problem) => Err(alert(&problem)),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _leaf: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::Error::General("only TLS 1.3 is supported".into()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &PROVIDER.signature_verification_algorithms;
+        verify_tls13_signature(message, leaf, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ECDSA_NISTP256_SHA256]
+    }
+}
+
+/// Presents the identity store's current certificate.
+#[derive(Debug)]
+struct CurrentCertificate(Arc<IdentityStore>);
+
+impl ResolvesServerCert for CurrentCertificate {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(self.0.current().certified()))
+    }
+}
+
+/// Presents a fixed client certificate, ignoring the server's CA hints.
+#[derive(Debug)]
+struct FixedCertificate(Arc<CertifiedKey>);
+
+impl ResolvesClientCert for FixedCertificate {
+    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(Arc::clone(&self.0))
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// Returns the client configuration for a session authenticated as `identity`.
+pub(crate) fn session_client(identity: &Identity, check: Arc<ServerVerifier>) -> ClientConfig {
+    let resolver = Arc::new(FixedCertificate(Arc::clone(identity.certified())));
+    let config = client_builder(check).with_client_cert_resolver(resolver);
+    finish_client(config, ALPN_SESSION)
+}
+
+/// Returns the client configuration for a join request, without a client certificate.
+pub(crate) fn join_client(check: Arc<ServerVerifier>) -> ClientConfig {
+    finish_client(client_builder(check).with_no_client_auth(), ALPN_JOIN)
+}
+
+/// Returns the server configuration for sessions and join requests.
+pub(crate) fn server(identity: &Arc<IdentityStore>) -> ServerConfig {
+    let check = Arc::new(ClientVerifier { identity: Arc::clone(identity) });
+    let mut config = server_builder()
+        .with_client_cert_verifier(check)
+        .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
+    config.alpn_protocols = vec![ALPN_SESSION.to_vec(), ALPN_JOIN.to_vec()];
+    without_resumption(&mut config);
+    config
+}
+
+/// Returns the server configuration for the HTTPS API.
+pub(crate) fn https(identity: &Arc<IdentityStore>) -> ServerConfig {
+    let mut config = server_builder()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    without_resumption(&mut config);
+    config
+}
+
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = rustls::crypto::ring::default_provider();
+    // Prefer AES-128: it takes 10 rounds instead of AES-256's 14, and TLS 1.3 mandates it.
+    let first = CipherSuite::TLS13_AES_128_GCM_SHA256;
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != first);
+    Arc::new(provider)
+});
+
+fn client_builder(
+    check: Arc<ServerVerifier>,
+) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
+    ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider has TLS 1.3 suites")
+        .dangerous()
+        .with_custom_certificate_verifier(check)
+}
+
+fn finish_client(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
+    config.alpn_protocols = vec![alpn.to_vec()];
+    config.resumption = Resumption::disabled();
+    config.enable_sni = false;
+    config.enable_early_data = false;
+    config
+}
+
+fn server_builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+    ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider has TLS 1.3 suites")
+}
+
+fn without_resumption(config: &mut ServerConfig) {
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config.max_early_data_size = 0;
+}
+
+/// Maps a certificate error to the closest TLS alert.
+fn alert(problem: &CertificateError) -> rustls::Error {
+    rustls::Error::InvalidCertificate(match problem {
+        CertificateError::Malformed(_) => rustls::CertificateError::BadEncoding,
+        CertificateError::NotSigned => rustls::CertificateError::UnknownIssuer,
+        CertificateError::Expired => rustls::CertificateError::Expired,
+        CertificateError::NotYetValid => rustls::CertificateError::NotValidYet,
+        CertificateError::WrongCluster(_) | CertificateError::WrongPeer { .. } => {
+            rustls::CertificateError::ApplicationVerificationFailure
+        }
+    })
+}

@@ -1,0 +1,92 @@
+//! Bidirectional byte streams, used for migration traffic.
+//!
+//! A channel starts as a call: the request states its purpose and the response accepts or rejects
+//! it. The caller may write before the response arrives. Each side finishes its own direction;
+//! dropping a side without finishing aborts the channel, and the peer gets an error.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::driver::WriteError;
+use crate::session::SessionError;
+use crate::session::body::Body;
+use crate::session::connection::PeerConnection;
+use crate::session::writer::FrameWriter;
+
+/// One end of a channel.
+#[derive(Debug)]
+pub struct Channel {
+    reader: ChannelReader,
+    writer: ChannelWriter,
+}
+
+/// The receiving half of a channel. Dropping it tells the peer to stop sending.
+#[derive(Debug)]
+pub struct ChannelReader(Body);
+
+/// The sending half of a channel. Dropping it before [`Self::finish`] aborts the channel.
+#[derive(Debug)]
+pub struct ChannelWriter {
+    writer: FrameWriter,
+    connection: Arc<PeerConnection>,
+}
+
+impl Channel {
+    pub(crate) fn new(reader: ChannelReader, writer: ChannelWriter) -> Self {
+        Self { reader, writer }
+    }
+
+    /// Splits the channel into halves that separate tasks can use.
+    pub fn split(self) -> (ChannelReader, ChannelWriter) {
+        (self.reader, self.writer)
+    }
+}
+
+impl ChannelReader {
+    pub(crate) fn new(body: Body) -> Self {
+        Self(body)
+    }
+
+    /// Returns the next chunk, or `None` once the peer has finished. Has no timeout and is
+    /// cancel-safe.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the peer aborted the channel or the session ended.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, SessionError> {
+        self.0.next_chunk().await
+    }
+}
+
+impl ChannelWriter {
+    pub(crate) fn new(writer: FrameWriter, connection: Arc<PeerConnection>) -> Self {
+        Self { writer, connection }
+    }
+
+    /// Queues a whole chunk, waiting while the send queue is full. If cancelled, no bytes are
+    /// written.
+    ///
+    /// # Errors
+    /// [`SessionError`] if the peer stopped reading or the session ended.
+    pub async fn write(&mut self, chunk: Bytes) -> Result<(), SessionError> {
+        self.writer.write(chunk).await.map_err(|error| match error {
+            WriteError::Stopped => SessionError::BadBody("the peer stopped reading".to_owned()),
+            WriteError::ConnectionLost(error) => self.connection.session_error(error),
+        })
+    }
+
+    /// Returns the number of bytes queued but not yet sent.
+    pub fn queued_bytes(&self) -> usize {
+        self.writer.queued_bytes()
+    }
+
+    /// Waits until at most `queued_max` bytes are queued.
+    pub async fn drained(&mut self, queued_max: usize) {
+        self.writer.drained(queued_max).await;
+    }
+
+    /// Closes the sending direction after the queued bytes.
+    pub fn finish(mut self) {
+        self.writer.finish();
+    }
+}

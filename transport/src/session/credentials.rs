@@ -1,0 +1,119 @@
+//! Tracks the peer's certificate and verifies renewals on a live session.
+//!
+//! A renewed certificate comes with its key's signature over keying material exported from this TLS
+//! session, which proves that the session's peer holds that key.
+
+use std::sync::Arc;
+
+use novacron_protocol::wire::hello::CertificateUpdate;
+use quinn::Side;
+use rustls::SignatureScheme;
+use rustls_pki_types::CertificateDer;
+use tokio::sync::watch;
+use webpki::EndEntityCert;
+
+use super::connection::PeerConnection;
+use crate::pki::authority::fingerprint;
+use crate::pki::certificate::{self, CertificateError, PeerCertificate, Serial, TlsRole};
+use crate::pki::revocation::RevokedSet;
+use crate::{Identity, IdentityStore, clock};
+
+/// The peer's current certificate, and the serial number of the one from the handshake.
+#[derive(Debug)]
+pub(crate) struct PeerCredentials {
+    identity: Arc<IdentityStore>,
+    first: Serial,
+    current: watch::Sender<PeerCertificate>,
+}
+
+/// Why a certificate update was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UpdateError {
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error("the certificate is for another peer")]
+    OtherPeer,
+    #[error("invalid signature")]
+    BadSignature,
+}
+
+impl PeerCredentials {
+    pub(crate) fn new(identity: Arc<IdentityStore>, presented: PeerCertificate) -> Arc<Self> {
+        let first = presented.serial;
+        Arc::new(Self { identity, first, current: watch::Sender::new(presented) })
+    }
+
+    pub(crate) fn current(&self) -> PeerCertificate {
+        self.current.borrow().clone()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<PeerCertificate> {
+        self.current.subscribe()
+    }
+
+    pub(crate) fn is_revoked(&self, revoked: &RevokedSet) -> bool {
+        let current = self.current.borrow();
+        revoked.covers(&current) || revoked.serials.contains(&self.first)
+    }
+
+    /// Verifies a renewed certificate and adopts it if it expires later.
+    pub(crate) fn apply_update(
+        &self,
+        connection: &PeerConnection,
+        update: &CertificateUpdate,
+    ) -> Result<(), UpdateError> {
+        let own = self.identity.current();
+        let der = CertificateDer::from(update.certificate.as_slice());
+        let theirs = !connection.quic.side();
+        let role = if theirs == Side::Client { TlsRole::Client } else { TlsRole::Server };
+        let ca = own.ca_certificate();
+        let presented = certificate::verify(&der, ca, own.cluster(), role, clock::now())?;
+        if presented.peer != self.current.borrow().peer {
+            return Err(UpdateError::OtherPeer);
+        }
+        let leaf = EndEntityCert::try_from(&der).map_err(|_| UpdateError::BadSignature)?;
+        let statement = statement(connection, theirs, &update.certificate);
+        leaf.verify_signature(webpki::ring::ECDSA_P256_SHA256, &statement, &update.signature)
+            .map_err(|_| UpdateError::BadSignature)?;
+        tracing::debug!(peer = %presented.peer, serial = %presented.serial, "peer renewed its certificate");
+        self.current.send_if_modified(|current| {
+            let later = presented.not_after > current.not_after;
+            if later {
+                *current = presented;
+            }
+            later
+        });
+        Ok(())
+    }
+}
+
+/// Builds the signed update that presents this side's certificate on a live session.
+pub(crate) fn sign_update(
+    connection: &PeerConnection,
+    identity: &Identity,
+) -> Result<CertificateUpdate, rustls::Error> {
+    let certificate = identity.certificate().to_vec();
+    let signer = identity
+        .certified()
+        .key
+        .choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256])
+        .ok_or(rustls::Error::General("the key is not ECDSA P-256".into()))?;
+    let signature = signer.sign(&statement(connection, connection.quic.side(), &certificate))?;
+    Ok(CertificateUpdate { certificate, signature })
+}
+
+/// Returns the bytes to sign, bound to this session, the signer's side and the certificate.
+fn statement(connection: &PeerConnection, side: Side, certificate: &[u8]) -> Vec<u8> {
+    let mut context = vec![u8::from(side.is_server())];
+    context.extend(fingerprint(certificate));
+    let mut exported = [0; 32];
+    connection
+        .quic
+        .export_keying_material(&mut exported, EXPORTER_LABEL, &context)
+        .expect("32 bytes may be exported after the handshake");
+    let mut statement = b"novacron certificate update\0".to_vec();
+    statement.extend(exported);
+    statement
+}
+
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-novacron-certificate-update";

@@ -1,0 +1,74 @@
+//! Monitors a session's certificates: closes it when the peer's expires or is revoked, and presents
+//! ours after a renewal.
+
+use std::sync::Arc;
+
+use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::header::StreamHeader;
+use tokio::sync::watch;
+
+use super::connection::PeerConnection;
+use super::credentials::{PeerCredentials, sign_update};
+use super::writer::{FrameWriter, framed};
+use crate::close::CloseReason;
+use crate::pki::certificate::Serial;
+use crate::pki::revocation::RevokedSet;
+use crate::{Identity, IdentityStore, clock};
+
+/// The certificate monitor task of one session.
+#[derive(Debug)]
+pub(crate) struct CertificateMonitor {
+    pub(crate) connection: Arc<PeerConnection>,
+    pub(crate) credentials: Arc<PeerCredentials>,
+    pub(crate) identity: Arc<IdentityStore>,
+    pub(crate) revoked: Arc<watch::Sender<RevokedSet>>,
+    /// Serial number of the certificate that this side presented last.
+    pub(crate) presented: Serial,
+}
+
+impl CertificateMonitor {
+    /// Runs until the session ends. The senders of all three channels are held, so `changed`
+    /// never fails.
+    pub(crate) async fn run(mut self) {
+        let mut revoked_rx = self.revoked.subscribe();
+        let mut identity_rx = self.identity.subscribe();
+        let mut certificate_rx = self.credentials.subscribe();
+        loop {
+            if self.credentials.is_revoked(&revoked_rx.borrow_and_update()) {
+                return self.connection.close(CloseReason::Revoked);
+            }
+            let left = certificate_rx.borrow_and_update().validity().remaining(clock::now());
+            if left.is_zero() {
+                return self.connection.close(CloseReason::Expired);
+            }
+            let own = Arc::clone(&identity_rx.borrow_and_update());
+            if own.serial() != self.presented {
+                self.presented = own.serial();
+                tokio::spawn(send_update(Arc::clone(&self.connection), own));
+            }
+            tokio::select! {
+                _ = self.connection.closed() => return,
+                _ = revoked_rx.changed() => {}
+                _ = identity_rx.changed() => {}
+                _ = certificate_rx.changed() => {}
+                () = tokio::time::sleep(left.min(clock::RECHECK_AFTER)) => {}
+            }
+        }
+    }
+}
+
+/// Sends one certificate update.
+async fn send_update(connection: Arc<PeerConnection>, identity: Arc<Identity>) {
+    let update = match sign_update(&connection, &identity) {
+        Ok(update) => update,
+        Err(error) => return tracing::error!("cannot sign a certificate update: {error}"),
+    };
+    let frame = framed(Some(StreamHeader::CertificateUpdate.to_byte()), &update)
+        .expect("a certificate and a signature fit a frame");
+    let Ok(stream) = connection.quic.open_uni(TrafficClass::Lease).await else { return };
+    let mut writer = FrameWriter::new(stream);
+    // Fails only when the session ended meanwhile.
+    if writer.write(frame).await.is_ok() {
+        writer.finish();
+    }
+}
