@@ -6,5 +6,4 @@
 pub mod chaos;
 pub mod demo;
 pub mod lab;
-pub mod tidy;
 pub mod wait;

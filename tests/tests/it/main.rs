@@ -1,4 +1,4 @@
-//! End-to-end tests on real processes, libvirt and QEMU, and source tree checks.
+//! End-to-end tests on real processes, libvirt and QEMU.
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
@@ -17,7 +17,6 @@ mod offline;
 mod replicas;
 mod restoration;
 mod states;
-mod tidy;
 mod verbs;
 mod vlan;
 mod watchdog;

@@ -1,12 +1,11 @@
-//! Applies the source rules in `src/tidy.rs` to the whole repository.
+//! Applies the source rules in `src/lib.rs` to the whole repository.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use novacron_tests::lab::binaries::workspace;
-use novacron_tests::tidy::{self, Violation};
+use novacron_tidy::{self as tidy, Violation};
 
 /// Crates that must not use I/O, clocks or system randomness.
 const PURE: [(&str, &str); 5] = [
@@ -124,4 +123,9 @@ fn files(root: &Path, wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
     }
     found.sort();
     found
+}
+
+/// Root of the source tree.
+fn workspace() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/tidy")
 }
