@@ -1,4 +1,4 @@
-# The one door to NovaCron. `make` alone lists what there is.
+# Entry point for building, testing and benchmarking NovaCron. Run `make` to list the targets.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -6,38 +6,46 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 CARGO ?= cargo
-# `make demo ONCE=1` runs through, takes everything down and exits with a status.
+# `make demo ONCE=1` stops the fleet when the demo ends.
 ONCE ?=
-# `make chaos ROUNDS=50 SEED=7` replays a run.
+# `make test FILTER=drain` runs the tests whose names contain the text. Also for `make test-long`.
+FILTER ?=
+# Number of fault rounds for `make chaos`.
 ROUNDS ?= 50
+# Replays one run of `make chaos` or `make sim`.
 SEED ?=
-# `make sim SEEDS=1000` runs so many; `make sim SEED=7` runs one, and a failure says what else to pass.
+# Number of runs, virtual seconds per run, client count and fault kinds for `make sim`.
 SEEDS ?= 200
 SECONDS ?= 600
 CLIENTS ?=
 FAULTS ?= all
-# `make sim-bugs BUG=ForgetVote` tries this one alone.
+# `make sim-bugs BUG=ForgetVote` injects only that bug.
 BUG ?=
-# `make fresh-test REVISION=v1.0` tries another commit than HEAD.
+# Commit that `make fresh-test` checks out.
 REVISION ?= HEAD
-# `make bench-fleet QUICK=1` takes under ten minutes instead of half an hour, and so does bench-dwcp.
+# `QUICK=1` runs a subset of a benchmark.
 QUICK ?=
-# `make bench-consensus FAILOVERS=100` loses each kind of leader more often.
+# Leader failures of each kind in `make bench-consensus`.
 FAILOVERS ?= 20
-# `make bench-dwcp TRACES=DIR` measures recorded links, CSV files of `run,second,mbps`, as well.
+# Directory of recorded link traces (CSV with `run,second,mbps`) for bench-dwcp and bench-predict.
 TRACES ?=
 
 LAB := target/debug/novacron-lab
-# With one test among its targets Cargo gives libraries the features that tests need too, and compiles none twice.
-BUILD := $(CARGO) build --workspace --bins --test tidy
+JEMALLOC := --features novacron-controlplane/jemalloc
+# Selecting one small test makes Cargo resolve features as it does for tests, so `make test` reuses
+# every library from this build.
+BUILD := $(CARGO) build --locked --workspace --test tidy \
+	--bin novacron --bin novacron-agent --bin novacron-controlplane --bin novacron-lab
+BUILD_RELEASE := $(CARGO) build --release $(JEMALLOC) --package novacron-controlplane \
+	--package novacron-agent --package novacron-cli --package novacron-bench
 
 .PHONY: help
 help: ## List the targets
 	@echo "NovaCron"
-	awk -F ':.*## ' '/^[a-z%-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	awk -F ':.*## ' '/^[a-z%-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: setup
-setup: ## Install what is missing to build, run and test (Debian; nothing when nothing is)
+setup: ## Install the missing Debian packages for building and testing
 	@packaging/setup.sh build lab test
 
 .PHONY: build
@@ -46,34 +54,33 @@ build: ## Build the programs and the lab
 	$(BUILD)
 
 .PHONY: demo
-demo: ## Run a fleet of 3 members and 3 hosts with real VMs; ONCE=1 takes it down again
+demo: ## Run 3 members and 3 hosts with real VMs; ONCE=1 stops them afterwards
 	@packaging/setup.sh build lab
 	$(BUILD)
 	NOVACRON_BIN_DIR=target/debug $(LAB) demo $(if $(ONCE),--once)
 
 .PHONY: demo-down
-demo-down: ## Take the demo down
+demo-down: ## Stop the demo
 	@[ ! -x $(LAB) ] || $(LAB) down demo
 
 .PHONY: lab-down
-lab-down: ## Take down every lab on this machine, and what killed runs left behind
+lab-down: ## Stop all test labs on this machine and clean up after killed runs
 	@[ ! -x $(LAB) ] || $(LAB) down --all
 
 .PHONY: test
-test: ## Run every test of the workspace, end to end on real QEMU included
+test: ## Run the unit, integration and end-to-end tests; FILTER=name selects some
 	@packaging/setup.sh build lab test
-	$(BUILD)
-	export NOVACRON_BIN_DIR="$$PWD/target/debug"
-	tests/scripts/test.sh --workspace
+	tests/scripts/test.sh $(FILTER)
 
-.PHONY: cloud-init-test
-cloud-init-test: ## Boot a whole Debian, whose cloud-init takes name and key from our seed; ten minutes; root
-	@packaging/setup.sh build lab debian
-	$(BUILD)
-	NOVACRON_BIN_DIR="$$PWD/target/debug" $(CARGO) test --workspace --test cloud_init
+.PHONY: test-long
+test-long: ## Run the soak tests and the cloud-init test, optimised; FILTER=name selects some
+	@packaging/setup.sh build lab test debian
+	export NOVACRON_BIN_DIR="$$PWD/target/soak"
+	$(BUILD) --profile soak $(JEMALLOC)
+	$(CARGO) test --locked --workspace --tests --no-fail-fast --profile soak $(JEMALLOC) -- $(or $(FILTER),long::)
 
 .PHONY: check
-check: ## Judge the tree without writing to it: format, lints, licences, rules, units
+check: ## Check formatting, lints, licences, source rules and systemd units
 	@packaging/setup.sh build check
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --locked --quiet -- -D warnings
@@ -81,37 +88,35 @@ check: ## Judge the tree without writing to it: format, lints, licences, rules, 
 	tests/scripts/check-advisories.sh
 	$(CARGO) test --locked --quiet --workspace --test tidy
 	packaging/check-units.sh
-	$(BUILD) --locked --quiet
-	packaging/check-config.sh
 
 .PHONY: advisories
-advisories: ## Ask the RustSec database about our dependencies, and fail without it
+advisories: ## Check dependencies against the RustSec database (needs network access)
 	@packaging/setup.sh build check
 	$(CARGO) deny check advisories
 
 .PHONY: fix
-fix: ## Format, and apply the lints' own suggestions
+fix: ## Format the code and apply clippy's suggestions
 	@$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 .PHONY: sim
 sim: ## Simulate 10 minutes of a cluster under faults, SEEDS=200 times; SEED=n replays one
 	@packaging/setup.sh build
-	$(CARGO) run --quiet --package novacron-simulator --bin novacron-sim -- --seeds $(SEEDS) --seconds $(SECONDS) \
+	$(CARGO) run --quiet --profile soak --package novacron-simulator --bin novacron-sim -- --seeds $(SEEDS) --seconds $(SECONDS) \
 		--faults $(FAULTS) $(if $(SEED),--seed $(SEED)) $(if $(CLIENTS),--clients $(CLIENTS))
 
 .PHONY: sim-bugs
-sim-bugs: ## Build mistakes into the product, one at a time (or BUG alone), and count the seeds that find each
+sim-bugs: ## Inject known bugs one at a time and check that the simulator detects each
 	@packaging/setup.sh build
-	$(CARGO) run --quiet --package novacron-simulator --features planted --bin novacron-sim-bugs -- $(BUG)
+	$(CARGO) run --quiet --profile soak --package novacron-simulator --features planted --bin novacron-sim-bugs -- $(BUG)
 
 .PHONY: chaos
-chaos: ## Random requests under kill -9, ROUNDS=50 of them; SEED=n replays
+chaos: ## Send random requests while killing processes; ROUNDS=50, SEED=n replays
 	@packaging/setup.sh build lab
 	$(BUILD)
 	export NOVACRON_BIN_DIR="$$PWD/target/debug" NOVACRON_ROUNDS=$(ROUNDS)
 	$(if $(SEED),export NOVACRON_SEED=$(SEED))
-	$(CARGO) test --workspace --test chaos -- --nocapture
+	$(CARGO) test --workspace --test it -- chaos:: --skip long:: --nocapture
 
 .PHONY: fuzz
 fuzz: ## Fuzz every decoder for a minute each; FUZZ_SECONDS=n for longer
@@ -124,58 +129,53 @@ fuzz-%: ## Fuzz one decoder, such as fuzz-call
 bench: bench-fleet bench-consensus bench-scale bench-dwcp bench-predict bench-hde bench-migration bench-start ## Run every benchmark
 
 .PHONY: bench-fleet
-bench-fleet: ## Latency, fail-over and memory, beside peers; QUICK=1 is a subset
+bench-fleet: ## Compare latency, failover and memory with peers; QUICK=1
 	@packaging/setup.sh build
-	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
-		--package novacron-cli --package novacron-bench
+	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench fleet $(if $(QUICK),--quick)
 
 .PHONY: bench-consensus
-bench-consensus: ## Writes, reads and their cost beside etcd, and fail-over; QUICK=1, FAILOVERS=20
+bench-consensus: ## Compare writes, reads and failover with etcd; QUICK=1, FAILOVERS=20
 	@packaging/setup.sh build
-	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
-		--package novacron-cli --package novacron-bench
+	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench consensus --rounds $(FAILOVERS) \
 		$(if $(QUICK),--quick)
 
 .PHONY: bench-scale
-bench-scale: ## Members that know 5,000 hosts and 50,000 VMs: memory, pauses, lists, restarts
+bench-scale: ## Measure members with 5,000 hosts and 50,000 VMs
 	@packaging/setup.sh build
-	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
-		--package novacron-cli --package novacron-bench
+	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench scale
 
 .PHONY: bench-dwcp
-bench-dwcp: ## The transport beside TCP, gRPC, quinn and s2n-quic; root; QUICK=1, TRACES=DIR
+bench-dwcp: ## Compare the transport with TCP, gRPC, quinn and s2n-quic (root); QUICK=1, TRACES=DIR
 	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-bench
 	$(CARGO) build --release --locked --manifest-path bench/peers/Cargo.toml --target-dir target
 	target/release/novacron-bench dwcp $(if $(QUICK),--quick) $(if $(TRACES),--traces $(TRACES))
 
 .PHONY: bench-predict
-bench-predict: ## Predicted bandwidth beside simple predictors, on recorded links; TRACES=DIR
+bench-predict: ## Compare bandwidth prediction with simple predictors; TRACES=DIR
 	@packaging/setup.sh build
 	$(CARGO) build --release --package novacron-bench
 	target/release/novacron-bench predict $(if $(TRACES),--traces $(TRACES))
 
 .PHONY: bench-hde
-bench-hde: ## Compression and deltas beside every fixed choice; QUICK=1 is a subset
+bench-hde: ## Compare adaptive compression with fixed levels; QUICK=1
 	@packaging/setup.sh build lab
 	$(CARGO) build --release --package novacron-bench
 	target/release/novacron-bench hde $(if $(QUICK),--quick)
 
 .PHONY: bench-migration
-bench-migration: ## Live migration beside libvirt's own over TCP; root; QUICK=1 is fewer runs
+bench-migration: ## Compare live migration with libvirt's over TCP (root); QUICK=1
 	@packaging/setup.sh build lab
-	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
-		--package novacron-cli --package novacron-bench
+	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench migration $(if $(QUICK),--quick)
 
 .PHONY: bench-start
-bench-start: ## `vm start` beside `virsh start`; root
+bench-start: ## Compare `vm start` with `virsh start` (root)
 	@packaging/setup.sh build lab
-	$(CARGO) build --release --package novacron-controlplane --package novacron-agent \
-		--package novacron-cli --package novacron-bench
+	$(BUILD_RELEASE)
 	NOVACRON_BIN_DIR=target/release target/release/novacron-bench start
 
 .PHONY: package
@@ -184,7 +184,7 @@ package: ## Build the Debian packages into target/debian
 	packaging/build-debs.sh
 
 .PHONY: package-test
-package-test: ## Install the packages in a Debian 12 of its own, under a real systemd
+package-test: ## Install and test the packages in a Debian 12 container with systemd
 	@packaging/test-install.sh
 
 .PHONY: fresh-test

@@ -1,21 +1,21 @@
 #!/bin/sh
-# Installs what NovaCron needs from Debian, and nothing when nothing is missing.
+# Installs the missing Debian packages and Cargo tools that NovaCron needs.
 #
 #   packaging/setup.sh build      compiler, pkg-config, libvirt's headers
 #   packaging/setup.sh lab        libvirt, QEMU and the tools that the demo and the tests drive
-#   packaging/setup.sh test       what only the tests need: Open vSwitch, fincore
+#   packaging/setup.sh test       test-only tools: Open vSwitch, fincore
 #   packaging/setup.sh check      systemd-analyze, rustfmt, clippy, cargo-deny
 #   packaging/setup.sh package    cargo-deb
 #   packaging/setup.sh fuzz       a C++ compiler, for the fuzzer's own library
-#   packaging/setup.sh debian     what a Debian guest is made with
+#   packaging/setup.sh debian     tools that build a Debian guest image
 #
-# Several may be named at once. Idempotent; well under a second when there is nothing to do.
+# Accepts several modes at once. Idempotent.
 set -eu
 
 BUILD="gcc libc6-dev make libvirt-dev pkg-config"
 LAB="libvirt-daemon libvirt-daemon-system libvirt-daemon-driver-qemu libvirt-clients
      qemu-system-x86 qemu-utils ovmf dnsmasq-base busybox-static cpio gzip iproute2 util-linux procps"
-TEST="openvswitch-switch util-linux-extra"
+TEST="openvswitch-switch util-linux-extra age"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"
@@ -25,7 +25,7 @@ say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
-# Root's commands: as we are, through sudo, or not at all.
+# Runs a command as root, through sudo if necessary.
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then
         "$@"
@@ -49,8 +49,8 @@ apt() {
     return 1
 }
 
-# Before QEMU 9.0 emulated guests lose writes while they migrate, and a release that has an older one may have a
-# newer one in its backports. They are asked this once: the system's own list of sources stays as it is.
+# Before QEMU 9.0, emulated guests lose writes during live migration. Installs a newer QEMU from
+# backports if there is one, without changing the system's APT sources.
 install_newer_qemu() {
     offered=$(apt-cache policy qemu-system-x86 | awk '/Candidate:/ { print $2 }')
     if dpkg --compare-versions "$offered" ge 1:9.0; then return 0; fi
@@ -65,7 +65,7 @@ install_newer_qemu() {
         apt -o "Dir::Etc::SourceParts=$sources" update &&
             apt -o "Dir::Etc::SourceParts=$sources" install -y --no-install-recommends \
                 -t "$release-backports" qemu-system-x86 qemu-utils
-    } || say "no newer QEMU in $release-backports: emulated guests will stand still while they migrate"
+    } || say "no newer QEMU in $release-backports: emulated guests will be paused while they migrate"
     rm -rf "$sources"
 }
 
@@ -73,7 +73,7 @@ is_installed() {
     [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null || true)" = installed ]
 }
 
-# Without dpkg only the presence of the tools can be asked for.
+# On systems without dpkg, only checks that the tools exist.
 require_tools() {
     have cc || die "no C compiler: install gcc"
     have pkg-config || die "no pkg-config: install it"
@@ -92,7 +92,7 @@ install_packages() {
         require_tools
         return
     fi
-    # A second time for what the first pushed out: packages of different releases do not get on.
+    # The second pass reinstalls packages that a backport removed because of a conflict.
     for _ in 1 2; do
         missing=
         for package in "$@"; do
@@ -101,7 +101,7 @@ install_packages() {
         [ -n "$missing" ] || return 0
         # shellcheck disable=SC2086
         say "installing" $missing
-        apt update || say "could not refresh the package lists; trying with what is there"
+        apt update || say "could not refresh the package lists; using the cached lists"
         case "$missing" in *qemu*) install_newer_qemu ;; esac
         # shellcheck disable=SC2086 # a list of words on purpose
         apt install -y --no-install-recommends $missing || die "could not install:$missing"

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Asks the RustSec database about our dependencies. Where it cannot be reached there is nothing to
-# judge: that is said, and is no failure, so that `make check` works without the network.
+# Checks dependencies against the RustSec database. If the database is unreachable, prints a warning
+# and succeeds, so that `make check` works offline.
 set -euo pipefail
 
 CARGO=${CARGO:-cargo}

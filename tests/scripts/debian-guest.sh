@@ -1,14 +1,14 @@
 #!/bin/bash
-# Makes a Debian guest as one would install it, with cloud-init and an SSH server:
+# Builds a Debian guest image with cloud-init and an SSH server:
 #
 #   tests/scripts/debian-guest.sh DIR      makes DIR/vmlinuz, DIR/initrd.img and DIR/root.raw
 #
-# Once cloud-init has told it who it is, it says so on its serial console. Needs root, debootstrap and
+# After cloud-init, the guest prints its hostname and SSH key on the serial console. Needs root, debootstrap and
 # mke2fs; takes some minutes and 3 GB.
 set -euo pipefail
 
 DIR=$1
-# The last is what cryptography needs under another name, which debootstrap does not know.
+# debootstrap cannot resolve the virtual package through which python3-cryptography needs cffi.
 PACKAGES=systemd-sysv,udev,linux-image-cloud-amd64,cloud-init,openssh-server,python3-cffi-backend
 DISK_MB=1500
 
@@ -20,7 +20,7 @@ debootstrap --variant=minbase --include="$PACKAGES" --cache-dir="$(realpath "$DI
     bookworm "$root" >"$DIR/log" 2>&1 ||
     { tail -n 20 "$DIR/log" "$root/debootstrap/debootstrap.log" >&2; exit 1; }
 
-cat >"$root/etc/systemd/system/who-am-i.service" <<'UNIT'
+cat >"$root/etc/systemd/system/report-identity.service" <<'UNIT'
 [Unit]
 After=cloud-init.service
 [Service]
@@ -30,7 +30,7 @@ ExecStart=/bin/sh -c 'echo "NOVACRON CLOUD-INIT $(hostname) $(cat /home/debian/.
 WantedBy=multi-user.target
 UNIT
 mkdir -p "$root/etc/systemd/system/multi-user.target.wants"
-ln -s ../who-am-i.service "$root/etc/systemd/system/multi-user.target.wants/"
+ln -s ../report-identity.service "$root/etc/systemd/system/multi-user.target.wants/"
 
 rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/usr/share/{doc,man,locale}
 cp "$root"/boot/vmlinuz-* "$DIR/vmlinuz"

@@ -1,8 +1,8 @@
 #!/bin/bash
-# Tries what a newcomer does: `make demo ONCE=1` and `make test`, unattended, in a Debian 12 that has
-# git, curl, a compiler and a Rust toolchain, and nothing else.
+# Runs `make demo ONCE=1` and `make test` in a Debian 12 container that has only git, curl, a C
+# compiler and a Rust toolchain.
 #
-#   tests/scripts/fresh-system.sh [REVISION]     HEAD by default; what is not committed is not there
+#   tests/scripts/fresh-system.sh [REVISION]     HEAD by default; uncommitted changes are not included
 #
 # Needs root, debootstrap and systemd-nspawn. The system shares this machine's network, and gets
 # CAP_NET_ADMIN for the lab's namespaces. Its Rust toolchain is this machine's, read only. The base
@@ -40,13 +40,13 @@ cp -a --reflink=auto "$BASE/." "$root"
 git clone --quiet --no-hardlinks --no-checkout . "$root/novacron"
 git -C "$root/novacron" checkout --quiet --detach "$REVISION"
 
-# What this machine needs to reach the registries, its clone needs too.
+# Copy the host's registry configuration and CA certificates.
 mkdir -p "$root/opt/rust" "$root/root/.cargo"
 cargo_config=${CARGO_HOME:-$HOME/.cargo}/config.toml
 [ ! -e "$cargo_config" ] || cp "$cargo_config" "$root/root/.cargo/"
 cp -r /usr/local/share/ca-certificates/. "$root/usr/local/share/ca-certificates/" 2>/dev/null || true
 
-cat >"$root/newcomer.sh" <<'NEWCOMER'
+cat >"$root/steps.sh" <<'STEPS'
 set -euo pipefail
 update-ca-certificates >/dev/null 2>&1
 cd /novacron
@@ -55,20 +55,20 @@ make demo ONCE=1
 echo "step: make test"
 make test
 echo "step: the end"
-NEWCOMER
+STEPS
 
-# Each line with the seconds since the start.
+# Prefixes each line with the elapsed seconds.
 stamp() { while IFS= read -r line; do printf '%5d  %s\n' $SECONDS "$line"; done; }
-say "trying $REVISION; all of it in $DIR/log"
+say "testing $REVISION; log: $DIR/log"
 SECONDS=0
 status=0
 # Links between namespaces are set up in /proc/sys/net.
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network systemd-nspawn --quiet --directory="$root" --as-pid2 --register=no --keep-unit --pipe \
     --capability=CAP_NET_ADMIN --resolv-conf=copy-host --bind-ro="$(rustc --print sysroot):/opt/rust" \
     --setenv=HOME=/root --setenv=PATH=/opt/rust/bin:/usr/sbin:/usr/bin:/sbin:/bin \
-    /bin/bash /newcomer.sh </dev/null 2>&1 | stamp >"$DIR/log" || status=$?
+    /bin/bash /steps.sh </dev/null 2>&1 | stamp >"$DIR/log" || status=$?
 
-# The demo begins where cargo says that it is built, and ends where the tests begin.
+# Time the demo from the end of the build to the start of the tests.
 demo_seconds=$(awk '
     /step: make test/ { end = $1 }
     /Finished/ && !end && !start { start = $1 }

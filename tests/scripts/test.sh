@@ -1,23 +1,28 @@
 #!/bin/bash
-# Runs tests with nextest where it is installed and with cargo test elsewhere; the arguments go to
-# either. The last line of the output is the runner's count.
+# Builds the workspace and runs its tests, except those in modules named `long`. Arguments go to the
+# test harness. The last line of output is the total count.
+#
+# Uses `cargo test` because end-to-end tests share fleets within one process.
 set -euo pipefail
+cd "$(dirname "$0")/../.."
 
 CARGO=${CARGO:-cargo}
+export NOVACRON_BIN_DIR=$PWD/target/debug
+# Many tests mostly wait for timers or other processes.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) * 2))}
 
-if command -v cargo-nextest >/dev/null 2>&1; then
-    exec "$CARGO" nextest run --locked --no-fail-fast "$@"
-fi
+"$CARGO" build --locked --workspace --bins --tests
 
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 status=0
-"$CARGO" test --locked --no-fail-fast "$@" 2>&1 | tee "$log" || status=$?
-# "test result: ok. 12 passed; 0 failed; 0 ignored; ..." comes once for each test binary.
+"$CARGO" test --locked --workspace --tests --no-fail-fast -- --skip long:: "$@" 2>&1 | tee "$log" ||
+    status=$?
+# Each test binary prints one line such as "test result: ok. 12 passed; 0 failed; ...".
 awk -v status="$status" '
-    /^test result:/ { passed += $4; failed += $6; ignored += $8 }
+    /^test result:/ { passed += $4; failed += $6 }
     END {
-        if (status != 0 && failed == 0) print "the tests did not run to their end"
-        printf "%d passed, %d failed, %d ignored\n", passed, failed, ignored
+        if (status != 0 && failed == 0) print "a test binary exited before reporting its results"
+        printf "%d passed, %d failed\n", passed, failed
     }' "$log"
 exit "$status"
