@@ -1,19 +1,18 @@
 //! Inventory and health of a hypervisor host.
 
-use std::collections::BTreeMap;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 
 use crate::storage::volume::Volume;
 use crate::vm::LocalName;
 use crate::{ByteCount, Labels, Name, VcpuCount, VolumeId};
 
 /// The resources that a host offers to VMs. The agent reports them on connect and on every change.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostInventory {
     pub name: Name,
     /// Software version of the agent, for display.
@@ -21,26 +20,41 @@ pub struct HostInventory {
     /// Hypervisor driver and version, such as `QEMU 7.2.0 via libvirt 9.0.0 (tcg)`.
     pub hypervisor: String,
     pub capacity: HostCapacity,
+    pub cpu: HostCpu,
+    /// The named storage pools that are currently usable.
+    pub pools: BTreeMap<Name, PoolCapacity>,
+    /// `None` if the agent cannot list all networks, as with Open vSwitch. Placement then skips its
+    /// network check for this host.
+    pub networks: Option<HostNetworks>,
+    /// Labels from the agent's configuration.
     pub labels: Labels,
     /// Address at which the agent accepts migrations and replicas; `None` if it accepts none.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub address: Option<SocketAddr>,
     /// Detached volumes, sorted by id.
     pub volumes: Vec<Volume>,
 }
 
+crate::impl_tagged!(HostInventory);
+
 impl HostInventory {
-    pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
-        self.volumes.iter().find(|volume| volume.id == id)
+    /// Creates an inventory with all other fields empty or unknown.
+    pub fn new(name: Name, capacity: HostCapacity) -> Self {
+        Self {
+            name,
+            agent_version: String::new(),
+            hypervisor: String::new(),
+            capacity,
+            cpu: HostCpu::default(),
+            pools: BTreeMap::new(),
+            networks: None,
+            labels: Labels::default(),
+            address: None,
+            volumes: Vec::new(),
+        }
     }
 
-    /// Its pools for disks, as its labels have them.
-    pub fn pools(&self) -> BTreeMap<Name, PoolCapacity> {
-        let pool = |(key, value): (&str, &str)| {
-            let name = key.strip_prefix(POOL_LABEL)?.parse().ok()?;
-            Some((name, PoolCapacity::from_label(value)))
-        };
-        self.labels.iter().filter_map(pool).collect()
+    pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
+        self.volumes.iter().find(|volume| volume.id == id)
     }
 
     /// Returns the capacity of `pool`, or of the default location for `None`. Returns `None` for an
@@ -48,57 +62,43 @@ impl HostInventory {
     pub fn pool_capacity(&self, pool: Option<&Name>) -> Option<PoolCapacity> {
         let shared = PoolCapacity { file_system: 0, disk: self.capacity.disk };
         let Some(pool) = pool else { return Some(shared) };
-        let room = PoolCapacity::from_label(self.labels.value(&pool_label(pool))?);
-        Some(if room.file_system == 0 { shared } else { room })
+        self.pools.get(pool).map(|pool| if pool.file_system == 0 { shared } else { *pool })
     }
 }
 
-const POOL_LABEL: &str = "pool/";
-
-/// The label by which a host says that it has the pool `name` for disks; its value is a [`Room`].
-pub fn pool_label(name: &Name) -> String {
-    format!("{POOL_LABEL}{name}")
+/// The physical CPUs of a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostCpu {
+    /// CPU architecture, such as `x86_64` or `aarch64`.
+    pub architecture: String,
+    /// Number of hardware threads, before overcommit.
+    pub threads: u32,
 }
 
-/// What placement may hand out of a file system. As a label's value: `107374182400:1`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Allocatable size of the file system that holds a storage pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolCapacity {
-    /// Pools with the same number share it; 0 is that of the VMs' other files.
+    /// Pools with the same number share a file system. 0 is that of the default disk location.
     pub file_system: u32,
     pub disk: ByteCount,
 }
 
-impl PoolCapacity {
-    /// Of a pool whose host does not say what it has: no disk is too large.
-    const UNKNOWN: Self = Self { file_system: u32::MAX, disk: ByteCount(u64::MAX) };
-
-    fn from_label(value: &str) -> Self {
-        let parts = value.split_once(':').and_then(|(disk, file_system)| {
-            Some(Self {
-                file_system: file_system.parse().ok()?,
-                disk: ByteCount(disk.parse().ok()?),
-            })
-        });
-        parts.unwrap_or(Self::UNKNOWN)
-    }
-
-    pub fn to_label(self) -> String {
-        format!("{}:{}", self.disk.0, self.file_system)
-    }
+/// The bridges and libvirt networks that NICs can connect to on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostNetworks {
+    /// Names of the Linux bridges.
+    pub bridges: BTreeSet<LocalName>,
+    /// Names of the libvirt networks.
+    pub networks: BTreeSet<LocalName>,
 }
 
-/// A host with this label has one for each of its bridges and networks: what has none is not there. Of a
-/// host without it nothing is known.
-pub const NETWORKS_LABEL: &str = "networks/known";
-
-/// The label by which a host says that it has the bridge `name`.
-pub fn bridge_label(name: &LocalName) -> String {
-    format!("bridge/{name}")
-}
-
-/// The label by which a host says that its libvirt has the network `name`.
-pub fn network_label(name: &LocalName) -> String {
-    format!("network/{name}")
+impl HostNetworks {
+    /// Returns the total number of bridges and libvirt networks.
+    pub fn count(&self) -> usize {
+        self.bridges.len() + self.networks.len()
+    }
 }
 
 /// Resources that the scheduler may allocate, excluding the host's reserve.
@@ -135,8 +135,21 @@ pub enum HypervisorHealth {
 
 /// Connection state of a host's agent, in lifecycle order.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    Display,
+    IntoStaticStr,
 )]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Connectivity {
@@ -151,18 +164,7 @@ pub enum Connectivity {
 }
 
 impl Connectivity {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Joining => "joining",
-            Self::Connected => "connected",
-            Self::Disconnected => "disconnected",
-            Self::Down => "down",
-        }
-    }
-}
-
-impl fmt::Display for Connectivity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }

@@ -1,6 +1,7 @@
 //! System limits. Input that exceeds a limit is rejected, unless the limit's documentation says
 //! otherwise.
 
+pub use crate::types::name::{LABEL_LEN_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_LEN_MAX};
 use crate::types::unit::{Bitrate, ByteCount, Millis};
 
 /// Maximum frame size. A larger frame closes the session. 4 MiB holds a desired set of 1,000 VMs of
@@ -8,7 +9,11 @@ use crate::types::unit::{Bitrate, ByteCount, Millis};
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Maximum encoded size of all VMs on one host, so that its desired set fits in a frame. At the
 /// limit, placement treats the host as full.
-pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (64 << 10));
+pub const DESIRED_BYTES_MAX: ByteCount = ByteCount(FRAME_BYTES_MAX as u64 - (256 << 10));
+/// Upper bound of a desired set entry's encoded size, excluding its spec and image metadata.
+pub const DESIRED_VM_OVERHEAD_BYTES: usize = 512;
+/// Maximum nesting depth of a CBOR value, which bounds the decoder's stack use.
+pub const TAGGED_DEPTH_MAX: usize = 32;
 /// Maximum frame size before a peer is authenticated.
 pub const HELLO_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a Raft entry. Larger commands are rejected before they are proposed.
@@ -17,14 +22,6 @@ pub const COMMAND_BYTES_MAX: usize = 256 << 10;
 /// record is treated as corrupt.
 pub const RECORD_BYTES_MAX: usize = 1536 << 20;
 
-/// Longest name of a VM, host, image, user or cluster: one DNS label (RFC 1035 section 2.3.4).
-pub const NAME_LEN_MAX: usize = 63;
-/// Maximum number of labels on an object.
-pub const LABELS_MAX: usize = 32;
-/// Maximum length of a label key or value.
-pub const LABEL_LEN_MAX: usize = 63;
-/// Maximum total size of an object's label keys and values.
-pub const LABELS_BYTES_MAX: usize = 1024;
 /// Maximum length in bytes of descriptions, reasons and kernel command lines. Longer user input is
 /// rejected; longer driver errors are truncated.
 pub const TEXT_LEN_MAX: usize = 1024;
@@ -73,6 +70,11 @@ pub const DISKS_MAX: usize = 16;
 /// Maximum number of detached volumes on a host. At the limit, disks can be neither detached nor
 /// kept when a VM is deleted.
 pub const VOLUMES_PER_HOST_MAX: usize = 256;
+/// Maximum number of storage pools on a host.
+pub const POOLS_PER_HOST_MAX: usize = 256;
+/// Maximum number of bridges and libvirt networks in a host's inventory, which must fit in a Raft
+/// entry. An agent with more logs a warning and reports its networks as unknown.
+pub const NETWORKS_PER_HOST_MAX: usize = 2_048;
 /// Maximum length of a disk serial number, set by virtio-blk.
 pub const DISK_SERIAL_LEN_MAX: usize = 20;
 /// Maximum number of NICs of a VM.

@@ -16,7 +16,7 @@ mod forecast;
 pub use forecast::{MigrationForecast, diverges, downtime_max};
 
 /// A host's role in the migration of a VM in its desired set.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum MigrationRole {
     /// The VM is not migrating, and this host owns it.
     #[default]
@@ -44,7 +44,7 @@ impl MigrationRole {
 }
 
 /// The destination of a migration attempt.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct MigrationTarget {
     /// Sequence number of this migration among the VM's migrations.
     pub attempt: u32,
@@ -54,7 +54,7 @@ pub struct MigrationTarget {
 }
 
 /// Final outcome of a migration attempt, as reported by the source.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum MigrationOutcome {
     /// The VM remains on the source. `reason` has at most `TEXT_LEN_MAX` bytes.
     Aborted { attempt: u32, reason: String },

@@ -3,4 +3,5 @@
 pub mod digest;
 pub mod id;
 pub mod name;
+pub(crate) mod repr;
 pub mod unit;

@@ -7,6 +7,7 @@
 use std::fmt;
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 /// ALPN name of a session between processes that hold certificates.
 pub const ALPN_SESSION: &[u8] = b"novacron/1";
@@ -14,12 +15,19 @@ pub const ALPN_SESSION: &[u8] = b"novacron/1";
 pub const ALPN_JOIN: &[u8] = b"novacron-join/1";
 
 /// One version of the protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize,
+)]
 pub struct Version(pub u16);
+
+impl Version {
+    /// The protocol version of the first release.
+    pub const FIRST: Self = Self(1);
+}
 
 impl Default for Version {
     fn default() -> Self {
-        Self(1)
+        Self::FIRST
     }
 }
 
@@ -37,15 +45,7 @@ pub struct VersionRange {
 }
 
 /// The protocol versions that this build supports.
-pub const SUPPORTED: VersionRange = VersionRange { oldest: Version(4), newest: Version(8) };
-/// From this one on a member hears Raft also on the sessions that it has dialled.
-pub const RAFT_BOTH_WAYS: Version = Version(5);
-/// From this one on an agent takes in the memory of a guest through several connections.
-pub const MULTIFD: Version = Version(6);
-/// From this one on members know the version of their cluster, and none is asked to apply what it cannot read.
-pub const CLUSTER_VERSION: Version = Version(7);
-/// From this one on a keepsake gains the pages that its guest brings back.
-pub const SUPPLEMENT: Version = Version(8);
+pub const SUPPORTED: VersionRange = VersionRange { oldest: Version::FIRST, newest: Version::FIRST };
 
 /// Two peers have no version in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

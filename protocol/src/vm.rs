@@ -1,23 +1,22 @@
 //! Desired and observed state of VMs.
 
-use std::fmt;
-
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 
-use crate::encoding::codec::{self, CodecError};
+use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
-use crate::storage::image::ImageBoot;
+use crate::storage::image::{ImageBoot, ImageFile};
 use crate::storage::replica::DesiredReplica;
-use crate::{Digest, Generation, HostId, Millis, Name, Timestamp, VmId};
+use crate::{Generation, Millis, Name, Timestamp, VmId};
 
 mod cloud_init;
 mod console;
 mod device;
-mod encoding;
 mod guest;
 pub mod lease;
 mod policy;
+mod signed;
 mod spec;
 pub mod unmanaged;
 
@@ -29,10 +28,11 @@ pub use device::{
 };
 pub use guest::GuestIdentity;
 pub use policy::{HaPolicy, OnDisconnect, OnDisconnectError, OnDrift};
+pub use signed::SignedDesiredSet;
 pub use spec::{ChangeEffect, SpecError, VmSpec};
 
 /// How to stop a running VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum StopMode {
     /// Requests an ACPI shutdown, and forces the VM off after [`STOP_GRACE`].
     Graceful,
@@ -57,7 +57,20 @@ impl StopMode {
 }
 
 /// The desired power state of a VM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    Display,
+    IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum TargetState {
@@ -71,8 +84,22 @@ pub enum TargetState {
 
 /// The state of a VM as observed by its agent, in lifecycle order.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+    Display,
+    IntoStaticStr,
 )]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum VmState {
@@ -100,35 +127,16 @@ impl VmState {
         Self::Failed,
     ];
 
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Absent => "absent",
-            Self::Preparing => "preparing",
-            Self::Stopped => "stopped",
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Stopping => "stopping",
-            Self::Failed => "failed",
-        }
-    }
-}
-
-impl fmt::Display for VmState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
 impl TargetState {
     pub const ALL: [Self; 4] = [Self::Running, Self::Stopped, Self::Absent, Self::Paused];
 
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Stopped => "stopped",
-            Self::Absent => "absent",
-            Self::Paused => "paused",
-        }
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 
     /// Returns whether `state` satisfies this target.
@@ -143,14 +151,8 @@ impl TargetState {
     }
 }
 
-impl fmt::Display for TargetState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
 /// An action, such as a reset or snapshot, that runs at most once on a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct OneShotAction {
     /// Sequence number of the action. The agent journals it before running the action, so a crash
     /// never causes a repeat.
@@ -158,7 +160,8 @@ pub struct OneShotAction {
     pub kind: OneShotKind,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+/// The operation that a [`OneShotAction`] performs.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum OneShotKind {
     /// Resumes a paused guest, regardless of how it was paused.
     Resume,
@@ -176,7 +179,8 @@ pub enum OneShotKind {
 }
 
 /// One VM of a host's desired set.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DesiredVm {
     pub id: VmId,
     pub name: Name,
@@ -186,22 +190,41 @@ pub struct DesiredVm {
     pub target: TargetState,
     pub stop_mode: StopMode,
     /// Number of restarts requested. The agent restarts the VM when this exceeds its own count.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub restarts: u32,
     pub spec: VmSpec,
-    pub boot: ImageBoot,
+    /// The image that the VM boots from; `None` for an adopted VM.
+    pub boot: Option<ImageBoot>,
     /// The image in the VM's CD-ROM drive.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub iso: Option<ImageBoot>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub migration_role: MigrationRole,
     /// The most recently requested one-shot action.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub action: Option<OneShotAction>,
     /// Initial content of the VM's disks; ignored once they exist.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub origin: DiskOrigin,
     /// The disks to retain when the VM is removed from this host.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub retention: DiskRetention,
 }
 
+impl DesiredVm {
+    /// Iterates over the images that the VM needs: its boot image and its CD-ROM image.
+    pub fn images(&self) -> impl Iterator<Item = &ImageBoot> {
+        self.boot.iter().chain(&self.iso)
+    }
+
+    /// Returns the image file that backs the root disk, if the VM has a root disk.
+    pub fn boot_disk(&self) -> Option<&ImageFile> {
+        self.boot.as_ref()?.disk()
+    }
+}
+
 /// Source of the initial content of a VM's disks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskOrigin {
     /// The root disk is based on the image, and data disks are empty.
     #[default]
@@ -213,7 +236,7 @@ pub enum DiskOrigin {
 }
 
 /// Which disks of a VM stay on its host as volumes when the VM is removed there.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum DiskRetention {
     /// Deletes all disks in the spec, which are stale copies. Disks detached earlier are retained.
     #[default]
@@ -225,7 +248,8 @@ pub enum DiskRetention {
 
 /// The complete desired state of one host. The agent leaves unlisted VMs alone; deletion is
 /// requested with [`TargetState::Absent`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DesiredSet {
     pub generation: Generation,
     /// Whether HA is disarmed, for example for network maintenance. VMs then need no lease and do
@@ -238,17 +262,10 @@ pub struct DesiredSet {
     pub replicas: Vec<DesiredReplica>,
 }
 
-impl DesiredSet {
-    /// What is signed, so that a set is good for one host, and also without a session: the host's id
-    /// and a digest of the whole.
-    pub fn signing_input(&self, host: HostId) -> Result<Vec<u8>, CodecError> {
-        let digest = Digest::of(&codec::encode(self)?);
-        Ok(format!("NovaCron desired set of host {host}: {digest}").into_bytes())
-    }
-}
+crate::impl_tagged!(DesiredVm, DesiredSet);
 
 /// An agent's report on one VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct ObservedVm {
     pub id: VmId,
     /// The [`DesiredVm::revision`] that the agent acted on.
@@ -301,7 +318,7 @@ pub struct VmSnapshot {
 }
 
 /// A target state set by an operator on the host, for use while the control plane is unreachable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct LocalOverride {
     pub target: TargetState,
     pub stop_mode: StopMode,

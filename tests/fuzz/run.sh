@@ -1,13 +1,13 @@
 #!/bin/bash
-# Fuzzes every decoder, FUZZ_SECONDS each (60), beginning with the golden bytes. `tests/fuzz/run.sh call
-# join` takes those targets only. A crash leaves its input in tests/fuzz/artifacts/<target>/ and ends
-# the run with a status.
+# Fuzzes each decoder for FUZZ_SECONDS (default 60), seeded with the golden encodings.
+# `tests/fuzz/run.sh call join` runs only those targets. A crash saves its input in
+# tests/fuzz/artifacts/<target>/ and makes the script fail.
 set -euo pipefail
 cd "$(dirname "$0")"
 
 FUZZ_SECONDS=${FUZZ_SECONDS:-60}
 export PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
-# The sanitizer's flags are unstable, its runtime comes with the stable compiler.
+# The sanitizer flags are unstable, but the stable compiler ships the runtime.
 export RUSTC_BOOTSTRAP=1
 
 if ! command -v cargo-fuzz >/dev/null; then
@@ -20,7 +20,7 @@ fi
 PROTOCOL=../../protocol/tests/it/snapshots/it__golden__
 CORE=../../controlplane/core/tests/it/snapshots/it__golden__
 
-# Golden bytes of a snapshot file, one file for each line that `pattern` picks.
+# Writes one corpus file for each line of a golden snapshot that matches `pattern`.
 seed() {
     local target=$1 snapshot=$2 pattern=$3
     mkdir -p "corpus/$target"
@@ -35,28 +35,29 @@ seed() {
 }
 
 seed frames "${PROTOCOL}envelopes" frame
-seed hello "${PROTOCOL}hello" '(hello|answer|update)/'
-seed join "${PROTOCOL}join" '(request|answer)/'
+seed hello "${PROTOCOL}hello" '(hello|hello-response|certificate-update)/'
+seed join "${PROTOCOL}join" 'join-(request|response)/'
 seed agent "${PROTOCOL}agent" '(from-agent|to-agent)/'
 seed member "${PROTOCOL}member" from-member/
 seed call "${PROTOCOL}call" '(request|response)/'
-seed telemetry "${PROTOCOL}telemetry" metrics/
+seed telemetry "${PROTOCOL}telemetry" telemetry/
 seed record "${PROTOCOL}envelopes" record
 seed record "${PROTOCOL}agent" desired/
+seed tagged "${PROTOCOL}tagged" '(vm-spec|desired|inventory)/'
 seed manifest "${PROTOCOL}manifest" bytes
 seed command "${CORE}an_entry_of_the_log_has_not_changed" '(plain|once)'
 mkdir -p corpus/join_token corpus/snapshot corpus/page_token
 grep -ho 'novacron1\..*' ../../protocol/tests/it/snapshots/it__golden__join_token.snap |
     while read -r text; do printf %s "$text" >"corpus/join_token/golden-${#text}"; done
 
-# Small streams, signatures and batches of samples, behind the byte that says which.
+# Small HDE inputs. The first byte selects the decoder.
 mkdir -p corpus/hde
 printf '\0\1\0\1\5\0\0\0hello\0\5\0\0\0\0\0\0\0' >corpus/hde/raw
 printf '\1\1\1\2\0\4\0\0\7\0\0\4\0\0\0\0\0\0' >corpus/hde/fill
 printf '\0\1\0\5\4\0\0\0\1\0\0\0\0\0\0\0\0\4\0\0\0\0\0\0\0' >corpus/hde/copy
 printf '\3\0\0\0\0' >corpus/hde/samples
 
-# An archive whose headers fit.
+# A backup archive with valid tar headers.
 mkdir -p corpus/backup
 (cd "$(mktemp -d)" && printf '{"format":1}' >about.json && : >authority.pem && : >state && : >log &&
     tar --format=ustar -c about.json authority.pem state log) >corpus/backup/headers

@@ -37,7 +37,7 @@ pub struct JournalState {
     pub desired: DesiredSet,
     pub counts: BTreeMap<VmId, VmProgress>,
     /// Final outcome of each VM's last migration from this host.
-    pub verdicts: BTreeMap<VmId, MigrationOutcome>,
+    pub outcomes: BTreeMap<VmId, MigrationOutcome>,
     /// Active local overrides.
     pub overrides: BTreeMap<VmId, LocalOverride>,
 }
@@ -74,7 +74,7 @@ pub struct JournalUpdate {
     /// Replaces the desired set and drops the records of VMs that are not in it.
     pub desired: Option<Arc<DesiredSet>>,
     pub counts: BTreeMap<VmId, VmProgress>,
-    pub verdicts: BTreeMap<VmId, MigrationOutcome>,
+    pub outcomes: BTreeMap<VmId, MigrationOutcome>,
     pub overrides: BTreeMap<VmId, LocalOverride>,
 }
 
@@ -82,12 +82,12 @@ impl JournalState {
     /// Applies `change`. Every journal implementation must behave like this function.
     pub fn apply(&mut self, change: &JournalUpdate) {
         self.counts.extend(&change.counts);
-        self.verdicts.extend(change.verdicts.clone());
+        self.outcomes.extend(change.outcomes.clone());
         self.overrides.extend(&change.overrides);
         if let Some(desired) = &change.desired {
             self.desired = (**desired).clone();
             self.counts.retain(|vm, _| contains_vm(desired, *vm));
-            self.verdicts.retain(|vm, _| contains_vm(desired, *vm));
+            self.outcomes.retain(|vm, _| contains_vm(desired, *vm));
         }
         let desired = &self.desired;
         self.overrides.retain(|vm, local_override| override_applies(desired, *vm, local_override));
@@ -98,7 +98,7 @@ impl JournalUpdate {
     pub fn is_empty(&self) -> bool {
         self.desired.is_none()
             && self.counts.is_empty()
-            && self.verdicts.is_empty()
+            && self.outcomes.is_empty()
             && self.overrides.is_empty()
     }
 }
@@ -189,11 +189,11 @@ mod tests {
         let restarted = |restarts| VmProgress { restarts, ..VmProgress::default() };
         let counts = BTreeMap::from([(one, restarted(3)), (two, restarted(4))]);
         let completed = MigrationOutcome::Completed { attempt: 1 };
-        let verdicts = BTreeMap::from([(one, completed.clone()), (two, completed.clone())]);
-        journal.apply(&JournalUpdate { counts, verdicts, ..JournalUpdate::default() });
+        let outcomes = BTreeMap::from([(one, completed.clone()), (two, completed.clone())]);
+        journal.apply(&JournalUpdate { counts, outcomes, ..JournalUpdate::default() });
         let desired = Some(Arc::new(set(2, &[2])));
         journal.apply(&JournalUpdate { desired, ..JournalUpdate::default() });
-        let retained = (journal.counts, journal.verdicts);
+        let retained = (journal.counts, journal.outcomes);
         assert_eq!(retained, ([(two, restarted(4))].into(), [(two, completed)].into()));
         assert_eq!(journal.desired.generation, Generation(2));
     }

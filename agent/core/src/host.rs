@@ -113,7 +113,7 @@ impl HostReconciler {
             health: HypervisorHealth::Ready,
             version: 0,
         };
-        host.apply_desired(Arc::new(journal.desired), &journal.counts, &journal.verdicts);
+        host.apply_desired(Arc::new(journal.desired), &journal.counts, &journal.outcomes);
         host
     }
 
@@ -221,7 +221,7 @@ impl HostReconciler {
                 managed.reconciler.handle_progress_journaled(counts);
             }
         }
-        for (vm, outcome) in written.verdicts {
+        for (vm, outcome) in written.outcomes {
             if let Some(managed) = self.vms.get_mut(&vm) {
                 managed.reconciler.handle_outcome_journaled(outcome);
             }
@@ -367,7 +367,7 @@ impl HostReconciler {
                 self.unwritten.counts.insert(*vm, counts);
             }
             if let Some(outcome) = managed.reconciler.poll_migration_outcome() {
-                self.unwritten.verdicts.insert(*vm, outcome);
+                self.unwritten.outcomes.insert(*vm, outcome);
             }
         }
         if self.writing.is_none() && !self.unwritten.is_empty() {
@@ -491,7 +491,7 @@ impl HostReconciler {
         let mut digests: Vec<Digest> = managed
             .chain(incoming)
             .filter(|vm| vm.target != TargetState::Absent)
-            .flat_map(|vm| [Some(&vm.boot), vm.iso.as_ref()].into_iter().flatten())
+            .flat_map(DesiredVm::images)
             .flat_map(|boot| boot.files.iter().map(|file| file.digest))
             .collect();
         digests.sort_unstable();
@@ -504,7 +504,7 @@ impl HostReconciler {
         &mut self,
         desired: Arc<DesiredSet>,
         counts: &BTreeMap<VmId, VmProgress>,
-        verdicts: &BTreeMap<VmId, MigrationOutcome>,
+        outcomes: &BTreeMap<VmId, MigrationOutcome>,
     ) {
         for (id, managed) in &mut self.vms {
             if !contains_vm(&desired, *id) {
@@ -514,7 +514,7 @@ impl HostReconciler {
         self.overrides.retain(|vm, local_override| override_applies(&desired, *vm, local_override));
         for vm in &desired.vms {
             let counts = counts.get(&vm.id).copied().unwrap_or_else(|| VmProgress::settled(vm));
-            let outcome = verdicts.get(&vm.id).cloned();
+            let outcome = outcomes.get(&vm.id).cloned();
             let mut vm = vm.clone();
             if let Some(local_override) = self.overrides.get(&vm.id) {
                 (vm.target, vm.stop_mode) = (local_override.target, local_override.stop_mode);

@@ -519,7 +519,7 @@ impl VmReconciler {
     }
 
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let retry = self.retry.as_ref().and_then(|trouble| trouble.until);
+        let retry = self.retry.as_ref().and_then(|retry| retry.until);
         [self.grace_until, retry, self.drift.poll_timeout()].into_iter().flatten().min()
     }
 

@@ -20,30 +20,42 @@ pub enum CodecError {
     Trailing { type_name: &'static str, count: usize },
 }
 
+impl CodecError {
+    pub(super) fn malformed<T>(error: impl std::fmt::Display) -> Self {
+        Self::Malformed { type_name: short_name::<T>(), detail: error.to_string() }
+    }
+
+    pub(super) fn check_len(bytes: &[u8], max: usize) -> Result<(), Self> {
+        if bytes.len() > max { Err(Self::TooLong { len: bytes.len(), max }) } else { Ok(()) }
+    }
+
+    pub(super) fn check_trailing<T>(value: T, count: usize) -> Result<T, Self> {
+        match count {
+            0 => Ok(value),
+            _ => Err(Self::Trailing { type_name: short_name::<T>(), count }),
+        }
+    }
+}
+
 /// Runs bincode with an allocation limit of at least 64 times the input size.
 ///
 /// The densest types (Raft entries, events) take about 20 times their encoded size in memory. A
 /// short message from an unauthenticated peer can allocate at most 1 MiB.
-macro_rules! bounded {
-    ($bytes:expr) => {{
-        let bytes: &[u8] = $bytes;
-        match bytes.len() {
-            ..=HELLO_BYTES_MAX => bincode::decode_from_slice(
-                bytes,
-                config::standard().with_limit::<{ HELLO_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
-            ),
-            ..=FRAME_BYTES_MAX => bincode::decode_from_slice(
-                bytes,
-                config::standard().with_limit::<{ FRAME_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
-            ),
-            // Inputs of this size come only from the local disk or a leader's snapshot, and are
-            // checksummed.
-            _ => bincode::decode_from_slice(
-                bytes,
-                config::standard().with_limit::<{ RECORD_BYTES_MAX * ALLOCATION_PER_BYTE }>(),
-            ),
-        }
-    }};
+fn decode_bounded<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<(T, usize), CodecError> {
+    const SMALL: usize = HELLO_BYTES_MAX * ALLOCATION_PER_BYTE;
+    const MEDIUM: usize = FRAME_BYTES_MAX * ALLOCATION_PER_BYTE;
+    const LARGE: usize = RECORD_BYTES_MAX * ALLOCATION_PER_BYTE;
+    CodecError::check_len(bytes, max)?;
+    let config = config::standard();
+    let decoded = if bytes.len() <= HELLO_BYTES_MAX {
+        bincode::decode_from_slice(bytes, config.with_limit::<SMALL>())
+    } else if bytes.len() <= FRAME_BYTES_MAX {
+        bincode::decode_from_slice(bytes, config.with_limit::<MEDIUM>())
+    } else {
+        // Such large inputs are checksummed, and come from the local disk or a leader's snapshot.
+        bincode::decode_from_slice(bytes, config.with_limit::<LARGE>())
+    };
+    decoded.map_err(CodecError::malformed::<T>)
 }
 
 const ALLOCATION_PER_BYTE: usize = 64;
@@ -53,10 +65,7 @@ const ALLOCATION_PER_BYTE: usize = 64;
 /// # Errors
 /// [`CodecError::Malformed`] if the value has no encoding, which no protocol type causes.
 pub fn encode<T: Encode>(value: &T) -> Result<Vec<u8>, CodecError> {
-    bincode::encode_to_vec(value, config::standard()).map_err(|error| CodecError::Malformed {
-        type_name: short_name::<T>(),
-        detail: error.to_string(),
-    })
+    bincode::encode_to_vec(value, config::standard()).map_err(CodecError::malformed::<T>)
 }
 
 /// Appends the encoding of `value` to `out`.
@@ -65,10 +74,7 @@ pub fn encode<T: Encode>(value: &T) -> Result<Vec<u8>, CodecError> {
 /// [`CodecError::Malformed`] if encoding or writing fails.
 pub fn encode_into<T: Encode>(value: &T, out: &mut impl Write) -> Result<(), CodecError> {
     let written = bincode::encode_into_std_write(value, out, config::standard());
-    written.map(drop).map_err(|error| CodecError::Malformed {
-        type_name: short_name::<T>(),
-        detail: error.to_string(),
-    })
+    written.map(drop).map_err(CodecError::malformed::<T>)
 }
 
 /// Decodes a `T` that spans all of `bytes`.
@@ -76,18 +82,8 @@ pub fn encode_into<T: Encode>(value: &T, out: &mut impl Write) -> Result<(), Cod
 /// # Errors
 /// If the input is longer than `max` bytes, is malformed or has trailing bytes.
 pub fn decode<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
-    let type_name = short_name::<T>;
-    if bytes.len() > max {
-        return Err(CodecError::TooLong { len: bytes.len(), max });
-    }
-    let (value, used) = bounded!(bytes).map_err(|error| CodecError::Malformed {
-        type_name: type_name(),
-        detail: error.to_string(),
-    })?;
-    match bytes.len() - used {
-        0 => Ok(value),
-        count => Err(CodecError::Trailing { type_name: type_name(), count }),
-    }
+    let (value, used) = decode_bounded(bytes, max)?;
+    CodecError::check_trailing(value, bytes.len() - used)
 }
 
 /// Decodes a `T` from the start of `bytes` and ignores the rest. Used for message headers that are
@@ -96,14 +92,7 @@ pub fn decode<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> 
 /// # Errors
 /// If the input is longer than `max` bytes or malformed.
 pub fn decode_prefix<T: Decode<()>>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
-    let type_name = short_name::<T>;
-    if bytes.len() > max {
-        return Err(CodecError::TooLong { len: bytes.len(), max });
-    }
-    bounded!(bytes).map(|(value, _)| value).map_err(|error| CodecError::Malformed {
-        type_name: type_name(),
-        detail: error.to_string(),
-    })
+    decode_bounded(bytes, max).map(|(value, _)| value)
 }
 
 /// Returns a type's name without its module path, for error messages.

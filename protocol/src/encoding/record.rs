@@ -9,7 +9,9 @@ use bincode::{Decode, Encode};
 use crate::encoding::codec::{self, CodecError};
 use crate::limits::RECORD_BYTES_MAX;
 
-const MAGIC: u8 = 0xAC;
+const MAGIC: u8 = b'N';
+/// Magic byte of pre-release builds, whose formats are incompatible with version 1.
+const PRE_RELEASE_MAGIC: u8 = 0xAC;
 const HEADER_BYTES: usize = 7;
 
 /// Error reading an on-disk record.
@@ -19,6 +21,8 @@ pub enum RecordError {
     Truncated(usize),
     #[error("not a NovaCron record")]
     BadMagic,
+    #[error("the data is in a pre-release format that this version of NovaCron cannot read")]
+    PreRelease,
     #[error("record is corrupt: checksum is {found:08x}, expected {expected:08x}")]
     Checksum { expected: u32, found: u32 },
     #[error("format version {found}; this program reads up to {newest}: install a newer release")]
@@ -75,6 +79,9 @@ pub fn verify(newest: u16, record: &[u8]) -> Result<(u16, &[u8]), RecordError> {
     let [magic, v0, v1, c0, c1, c2, c3, payload @ ..] = record else {
         return Err(RecordError::Truncated(record.len()));
     };
+    if is_pre_release(record) {
+        return Err(RecordError::PreRelease);
+    }
     if *magic != MAGIC {
         return Err(RecordError::BadMagic);
     }
@@ -88,6 +95,11 @@ pub fn verify(newest: u16, record: &[u8]) -> Result<(u16, &[u8]), RecordError> {
         return Err(RecordError::Version { found: version, newest });
     }
     Ok((version, payload))
+}
+
+/// Returns whether `record` was written by a pre-release build.
+pub fn is_pre_release(record: &[u8]) -> bool {
+    record.first() == Some(&PRE_RELEASE_MAGIC)
 }
 
 fn checksum(version: u16, payload: &[u8]) -> u32 {
@@ -105,6 +117,13 @@ mod tests {
         assert_eq!(decode::<u32>(3, &record), Ok(7));
         let error = decode::<u32>(2, &record).unwrap_err();
         assert_eq!(error, RecordError::Version { found: 3, newest: 2 });
+    }
+
+    #[test]
+    fn pre_release_record_is_recognized() {
+        let mut record = encode(1, &7_u32).unwrap();
+        record[0] = 0xAC;
+        assert_eq!(decode::<u32>(1, &record), Err(RecordError::PreRelease));
     }
 
     proptest! {

@@ -165,10 +165,9 @@ impl ImageBoot {
         self.files.iter().map(|file| file.size).sum()
     }
 
-    /// Upper bound of the encoded size in bytes.
+    /// Upper bound of the size in bytes of the tagged encoding.
     pub fn encoded_len_max(&self) -> usize {
-        /// A role, a digest and two sizes.
-        const FILE: usize = 1 + 32 + 2 * 9;
-        32 + 6 + self.files.len() * FILE + self.cmdline.len()
+        // Field names, a digest and lengths; each file adds a role, a digest and two sizes.
+        64 + self.files.len() * 96 + self.cmdline.len()
     }
 }

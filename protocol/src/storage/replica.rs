@@ -11,22 +11,22 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{REPLICATE_MAX, REPLICATE_MIN};
+use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 use crate::{HostId, Millis, Name, Timestamp, VmId};
 
 /// Interval between two replications of a VM's disks, written like `15m`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ReplicationInterval(pub Millis);
 
 /// A host's assignment in the replication of one VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct DesiredReplica {
     pub vm: VmId,
     pub side: ReplicationSide,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum ReplicationSide {
     /// This host runs the VM and replicates its disks to host `to`.
     Sender { to: HostId, address: SocketAddr },
@@ -35,13 +35,13 @@ pub enum ReplicationSide {
 }
 
 /// An agent's report on a replica in its desired set.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct ObservedReplica {
     pub vm: VmId,
     pub status: ReplicaStatus,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum ReplicaStatus {
     /// Point in time that the stored replica reflects; `None` until a full copy exists.
     Receiver(Option<Timestamp>),
@@ -89,16 +89,4 @@ impl fmt::Display for ReplicationInterval {
     }
 }
 
-impl TryFrom<String> for ReplicationInterval {
-    type Error = DurationError;
-
-    fn try_from(text: String) -> Result<Self, DurationError> {
-        text.parse()
-    }
-}
-
-impl From<ReplicationInterval> for String {
-    fn from(interval: ReplicationInterval) -> Self {
-        interval.to_string()
-    }
-}
+serde_as_text!(ReplicationInterval);

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ByteCount, Name, VolumeId};
 
+/// A detached disk in a host's inventory.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Volume {
@@ -18,7 +19,7 @@ pub struct Volume {
 }
 
 /// An idempotent request to a host to change a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum VolumeRequest {
     /// Creates an empty volume.
     Create(Volume),

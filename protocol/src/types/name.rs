@@ -9,12 +9,19 @@ use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{LABEL_LEN_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_LEN_MAX};
+/// Longest name of a VM, host, image, user or cluster: one DNS label (RFC 1035 section 2.3.4).
+pub const NAME_LEN_MAX: usize = 63;
+/// Maximum number of labels on an object.
+pub const LABELS_MAX: usize = 32;
+/// Maximum length of a label key or value.
+pub const LABEL_LEN_MAX: usize = 63;
+/// Maximum total size of an object's label keys and values.
+pub const LABELS_BYTES_MAX: usize = 1024;
 
 /// A DNS label: 1 to 63 lower-case letters, digits and hyphens, no hyphen at either end
 /// (RFC 1123 section 2.1). Safe as a file name, host name, XML text and URL path segment.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))]
 pub struct Name(String);
 
@@ -96,7 +103,7 @@ bincode::impl_borrow_decode!(Name);
 
 /// Key-value pairs for selectors and placement, sorted by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Serialize, Deserialize)]
-#[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
+#[serde(try_from = "BTreeMap<String, String>")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = BTreeMap<String, String>))]
 pub struct Labels(BTreeMap<String, String>);
 
@@ -170,11 +177,6 @@ impl Labels {
         self.0.is_empty()
     }
 
-    /// Upper bound of the encoded size in bytes.
-    pub(crate) fn encoded_len_max(&self) -> usize {
-        1 + self.iter().map(|(key, value)| 2 + key.len() + value.len()).sum::<usize>()
-    }
-
     /// The first of `self`'s pairs that `other` lacks, or `None` when `other` has them all.
     pub fn first_missing_in(&self, other: &Self) -> Option<(&str, &str)> {
         self.iter().find(|(key, value)| other.value(key) != Some(value))
@@ -218,8 +220,8 @@ mod tests {
 
     #[test]
     fn names_are_dns_labels() {
-        for good in ["a", "web1", "a-b", &"x".repeat(63)] {
-            assert_eq!(good.parse::<Name>().map(String::from), Ok(good.to_owned()));
+        for valid in ["a", "web1", "a-b", &"x".repeat(63)] {
+            assert_eq!(valid.parse::<Name>().map(String::from), Ok(valid.to_owned()));
         }
         for bad in ["", "-a", "a-", "Web", "a_b", "a/b", "../x", "a b", "ä", "a\0", &"x".repeat(64)]
         {

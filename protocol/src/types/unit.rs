@@ -126,15 +126,9 @@ impl FromStr for ByteCount {
     type Err = SizeError;
 
     fn from_str(text: &str) -> Result<Self, SizeError> {
-        let invalid = || SizeError(text.chars().take(32).collect());
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| invalid())?;
-        let (_, scale) = SIZE_UNITS
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(unit.trim()))
-            .ok_or_else(invalid)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
+        let value =
+            parse_scaled(text, &SIZE_UNITS, |name, unit| name.eq_ignore_ascii_case(unit.trim()));
+        value.map(Self).ok_or_else(|| SizeError(text.chars().take(32).collect()))
     }
 }
 
@@ -170,19 +164,7 @@ impl<'de> Deserialize<'de> for ByteCount {
 impl fmt::Display for ByteCount {
     /// Formats in the largest binary unit with at most one decimal: `512 MiB`, `1.5 GiB`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-        let mut step = 0;
-        let mut scale = 1_u64;
-        while step + 1 < UNITS.len() && self.0 >= scale << 10 {
-            scale <<= 10;
-            step += 1;
-        }
-        let text = if self.0.is_multiple_of(scale) {
-            format!("{} {}", self.0 / scale, UNITS[step])
-        } else {
-            format!("{:.1} {}", self.0 as f64 / scale as f64, UNITS[step])
-        };
-        f.pad(&text)
+        f.pad(&format_scaled(self.0, 1024, &["B", "KiB", "MiB", "GiB", "TiB"]))
     }
 }
 
@@ -212,36 +194,18 @@ impl FromStr for Bitrate {
     type Err = BitrateError;
 
     fn from_str(text: &str) -> Result<Self, BitrateError> {
-        let invalid = || BitrateError(text.chars().take(32).collect());
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| invalid())?;
-        let unit = unit.trim();
-        let unit = unit.strip_suffix("/s").unwrap_or(unit);
-        let (_, scale) = BITRATE_UNITS
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(unit))
-            .ok_or_else(invalid)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
+        let value = parse_scaled(text, &BITRATE_UNITS, |name, unit| {
+            let unit = unit.trim();
+            name.eq_ignore_ascii_case(unit.strip_suffix("/s").unwrap_or(unit))
+        });
+        value.map(Self).ok_or_else(|| BitrateError(text.chars().take(32).collect()))
     }
 }
 
 impl fmt::Display for Bitrate {
     /// Formats in the largest decimal unit with at most one decimal: `800 kbit/s`, `1.5 Gbit/s`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const UNITS: [&str; 4] = ["bit/s", "kbit/s", "Mbit/s", "Gbit/s"];
-        let mut step = 0;
-        let mut scale = 1_u64;
-        while step + 1 < UNITS.len() && self.0 >= scale * 1_000 {
-            scale *= 1_000;
-            step += 1;
-        }
-        let text = if self.0.is_multiple_of(scale) {
-            format!("{} {}", self.0 / scale, UNITS[step])
-        } else {
-            format!("{:.1} {}", self.0 as f64 / scale as f64, UNITS[step])
-        };
-        f.pad(&text)
+        f.pad(&format_scaled(self.0, 1000, &["bit/s", "kbit/s", "Mbit/s", "Gbit/s"]))
     }
 }
 
@@ -297,13 +261,8 @@ impl FromStr for Millis {
     type Err = DurationError;
 
     fn from_str(text: &str) -> Result<Self, DurationError> {
-        let invalid = || DurationError(text.chars().take(32).collect());
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| invalid())?;
-        let (_, scale) =
-            DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-        number.checked_mul(*scale).map(Self).ok_or_else(invalid)
+        let value = parse_scaled(text, &DURATION_UNITS, |name, unit| name == unit);
+        value.map(Self).ok_or_else(|| DurationError(text.chars().take(32).collect()))
     }
 }
 
@@ -347,6 +306,24 @@ impl Sub for Timestamp {
 impl fmt::Display for VcpuCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// Parses an integer with a unit suffix. `matches` compares a name in `units` with the suffix.
+fn parse_scaled(text: &str, units: &[(&str, u64)], matches: fn(&str, &str) -> bool) -> Option<u64> {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let (_, scale) = units.iter().find(|(name, _)| matches(name, unit))?;
+    number.parse::<u64>().ok()?.checked_mul(*scale)
+}
+
+/// Formats `value` in the largest of `units`, which are successive powers of `base`.
+fn format_scaled(value: u64, base: u64, units: &[&str]) -> String {
+    let power = value.max(1).ilog(base).min(units.len() as u32 - 1);
+    let (scale, unit) = (base.pow(power), units[power as usize]);
+    match value.is_multiple_of(scale) {
+        true => format!("{} {unit}", value / scale),
+        false => format!("{:.1} {unit}", value as f64 / scale as f64),
     }
 }
 

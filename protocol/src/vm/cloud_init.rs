@@ -1,6 +1,5 @@
 //! First-boot configuration, passed to cloud-init as a NoCloud seed.
 
-use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::Name;
@@ -8,7 +7,7 @@ use crate::limits::{CLOUD_INIT_BYTES_MAX, SSH_KEY_LEN_MAX, SSH_KEYS_MAX};
 
 /// A VM's cloud-init settings. Any user with read access to the VM can see them, so do not include
 /// secrets.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CloudInit {
@@ -47,7 +46,7 @@ impl CloudInit {
                 return invalid(field, "must not contain NUL characters".to_owned());
             }
         }
-        let len = self.encoded_len_max();
+        let len = self.size();
         if len > CLOUD_INIT_BYTES_MAX {
             let message = format!(
                 "cloud-init data must total at most {CLOUD_INIT_BYTES_MAX} bytes, not {len}"
@@ -57,7 +56,8 @@ impl CloudInit {
         None
     }
 
-    pub(super) fn encoded_len_max(&self) -> usize {
+    /// Returns the size in bytes that counts against [`CLOUD_INIT_BYTES_MAX`].
+    fn size(&self) -> usize {
         /// Encoding overhead per string or list.
         const OVERHEAD: usize = 6;
         let text = |text: &Option<String>| OVERHEAD + text.as_ref().map_or(0, String::len);

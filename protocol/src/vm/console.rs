@@ -1,9 +1,10 @@
 //! Interactive consoles of a guest.
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 /// The type of an interactive console.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub enum ConsoleKind {
     /// The guest's first serial port.
     Serial,

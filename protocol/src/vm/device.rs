@@ -3,18 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
-use bincode::de::Decoder;
-use bincode::error::DecodeError;
-use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{DISK_SERIAL_LEN_MAX, INTERFACE_NAME_LEN_MAX, NAME_LEN_MAX, VLAN_MAX};
+use crate::types::repr::serde_as_text;
 use crate::{ByteCount, Digest, Name, VmId, VolumeId};
 
 /// Name of a host-defined object such as a bridge, libvirt network or CPU model: 1 to 63 letters,
 /// digits, `.`, `_` and `-`, starting with a letter or digit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"))]
 pub struct LocalName(String);
 
@@ -64,16 +62,8 @@ impl fmt::Display for LocalName {
     }
 }
 
-impl<C> Decode<C> for LocalName {
-    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let text = String::decode(decoder)?;
-        text.try_into().map_err(|error: LocalNameError| DecodeError::OtherString(error.to_string()))
-    }
-}
-bincode::impl_borrow_decode!(LocalName);
-
 /// Boot firmware of a VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum Firmware {
@@ -85,7 +75,7 @@ pub enum Firmware {
 }
 
 /// Graphical display of a VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DisplayKind {
@@ -96,7 +86,7 @@ pub enum DisplayKind {
 }
 
 /// The bus through which a disk is attached.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DiskBus {
@@ -109,7 +99,7 @@ pub enum DiskBus {
 }
 
 /// QEMU cache mode of a disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum DiskCache {
@@ -123,27 +113,32 @@ pub enum DiskCache {
 }
 
 /// Bus, cache mode and storage pool of a disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskOptions {
+    /// Bus through which the disk is attached.
     pub bus: DiskBus,
+    /// QEMU cache mode.
     pub cache: DiskCache,
     /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
     pub pool: Option<Name>,
 }
 
 /// An additional disk of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DataDisk {
     /// Name of the disk. The first 20 characters are its serial number and must be unique in the
     /// VM. Linux shows the disk as `/dev/disk/by-id/virtio-NAME`.
     pub name: Name,
+    /// Virtual size of the disk.
     pub size: ByteCount,
+    /// Bus through which the disk is attached.
     #[serde(default)]
     pub bus: DiskBus,
+    /// QEMU cache mode.
     #[serde(default)]
     pub cache: DiskCache,
     /// A storage pool from the host's `agent.toml`. Defaults to the VM's own directory.
@@ -161,7 +156,7 @@ pub fn serial_of(name: &Name) -> &str {
 }
 
 /// Device model of a NIC.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum NicModel {
@@ -172,7 +167,7 @@ pub enum NicModel {
 }
 
 /// A NIC. Without `bridge` or `network` it connects to the host's default network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Nic {
@@ -184,6 +179,7 @@ pub struct Nic {
     pub vlan: Option<u16>,
     /// MAC address. Defaults to a stable address derived from the VM id.
     pub mac: Option<MacAddress>,
+    /// Device model presented to the guest.
     pub model: NicModel,
 }
 
@@ -213,8 +209,7 @@ impl Nic {
 }
 
 /// A unicast MAC address such as `52:54:00:12:34:56`. The prefix `fe` is reserved by libvirt.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(
     feature = "openapi",
     derive(utoipa::ToSchema),
@@ -286,27 +281,7 @@ impl fmt::Debug for MacAddress {
     }
 }
 
-impl TryFrom<String> for MacAddress {
-    type Error = MacAddressError;
-
-    fn try_from(text: String) -> Result<Self, MacAddressError> {
-        text.parse()
-    }
-}
-
-impl From<MacAddress> for String {
-    fn from(address: MacAddress) -> Self {
-        address.to_string()
-    }
-}
-
-impl<C> Decode<C> for MacAddress {
-    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        Self::from_bytes(<[u8; 6]>::decode(decoder)?)
-            .map_err(|error| DecodeError::OtherString(error.to_string()))
-    }
-}
-bincode::impl_borrow_decode!(MacAddress);
+serde_as_text!(MacAddress);
 
 #[cfg(test)]
 mod tests {
@@ -315,8 +290,8 @@ mod tests {
 
     #[test]
     fn local_names_reject_path_and_xml_characters() {
-        for good in ["br0", "Skylake-Server", "pc-q35-7.2", "486", &"x".repeat(63)] {
-            assert!(good.parse::<LocalName>().is_ok(), "{good}");
+        for valid in ["br0", "Skylake-Server", "pc-q35-7.2", "486", &"x".repeat(63)] {
+            assert!(valid.parse::<LocalName>().is_ok(), "{valid}");
         }
         for bad in ["", "-a", "..", "../x", "a/b", "a b", "a'/><x", "ä", &"x".repeat(64)] {
             assert!(bad.parse::<LocalName>().is_err(), "{bad}");

@@ -3,17 +3,17 @@
 use std::fmt;
 use std::str::FromStr;
 
-use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 
 use crate::Millis;
 use crate::limits::STOP_AFTER_MIN;
+use crate::types::repr::serde_as_text;
 use crate::types::unit::DurationError;
 
 /// How a host treats a running VM while the control plane is unreachable: `keep`, `stop-after 10m`
 /// or `fence`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OnDisconnect {
     /// The VM keeps running.
     #[default]
@@ -25,7 +25,10 @@ pub enum OnDisconnect {
 }
 
 /// Failover policy for a VM whose host fails.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display, IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum HaPolicy {
@@ -64,7 +67,7 @@ impl OnDisconnect {
     /// Returns a validation message if the `stop-after` delay is too short.
     pub(super) fn error(self) -> Option<String> {
         match self {
-            Self::StopAfter(span) if span < STOP_AFTER_MIN => {
+            Self::StopAfter(delay) if delay < STOP_AFTER_MIN => {
                 Some(format!("the stop-after delay must be at least {STOP_AFTER_MIN}"))
             }
             _ => None,
@@ -80,8 +83,8 @@ impl FromStr for OnDisconnect {
             "keep" => Ok(Self::Keep),
             "fence" => Ok(Self::Fence),
             other => {
-                let span = other.strip_prefix("stop-after").ok_or(OnDisconnectError::Unknown)?;
-                Ok(Self::StopAfter(span.trim().parse()?))
+                let delay = other.strip_prefix("stop-after").ok_or(OnDisconnectError::Unknown)?;
+                Ok(Self::StopAfter(delay.trim().parse()?))
             }
         }
     }
@@ -91,38 +94,17 @@ impl fmt::Display for OnDisconnect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Keep => f.pad("keep"),
-            Self::StopAfter(span) => f.pad(&format!("stop-after {span}")),
+            Self::StopAfter(delay) => f.pad(&format!("stop-after {delay}")),
             Self::Fence => f.pad("fence"),
         }
     }
 }
 
-impl TryFrom<String> for OnDisconnect {
-    type Error = OnDisconnectError;
-
-    fn try_from(text: String) -> Result<Self, OnDisconnectError> {
-        text.parse()
-    }
-}
-
-impl From<OnDisconnect> for String {
-    fn from(policy: OnDisconnect) -> Self {
-        policy.to_string()
-    }
-}
+serde_as_text!(OnDisconnect);
 
 impl HaPolicy {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Restart => "restart",
-        }
-    }
-}
-
-impl fmt::Display for HaPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 

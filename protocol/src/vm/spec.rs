@@ -5,87 +5,98 @@ use serde::{Deserialize, Serialize};
 use super::cloud_init::CloudInit;
 use super::device::{DataDisk, DiskOptions, DisplayKind, Firmware, LocalName, Nic, serial_of};
 use super::policy::{HaPolicy, OnDisconnect, OnDrift};
+use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
     DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, VCPUS_MAX, VCPUS_MIN,
 };
 use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, VcpuCount};
 
-mod encoding;
+sparse_struct! {
+    defaults = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
+    required = "cpus", "memory";
 
-/// Hardware and policies of a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct VmSpec {
-    /// Number of vCPUs.
-    pub cpus: VcpuCount,
-    /// Memory size.
-    pub memory: ByteCount,
-    /// The image to boot from; cannot be changed. An adopted VM has none and boots from the first
-    /// of its `disks`.
-    pub image: ImageId,
-    /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
-    /// Ignored if the image has no disk.
-    #[serde(default)]
-    pub disk: Option<ByteCount>,
-    /// Labels of the VM, used by selectors and to spread VMs across hosts.
-    #[serde(default)]
-    pub labels: Labels,
-    /// Labels that a host must carry to run this VM.
-    #[serde(default)]
-    pub host_labels: Labels,
-    /// Maximum number of vCPUs for hotplug. Defaults to `cpus`.
-    #[serde(default)]
-    pub cpus_max: Option<VcpuCount>,
-    /// Maximum memory for ballooning, all of which is reserved on the host. Defaults to `memory`.
-    #[serde(default)]
-    pub memory_max: Option<ByteCount>,
-    /// QEMU CPU model, such as `Skylake-Server`. Defaults to the host's CPU.
-    #[serde(default)]
-    pub cpu_model: Option<LocalName>,
-    /// QEMU machine type. Defaults to the newest `q35` (`virt` on ARM).
-    #[serde(default)]
-    pub machine: Option<LocalName>,
-    #[serde(default)]
-    pub firmware: Firmware,
-    #[serde(default)]
-    pub display: DisplayKind,
-    /// Bus, cache mode and storage pool of the root disk.
-    #[serde(default)]
-    pub root: DiskOptions,
-    /// Data disks. A disk removed from this list is detached and becomes a volume.
-    #[serde(default)]
-    pub disks: Vec<DataDisk>,
-    /// NICs. Defaults to one NIC on the host's default network.
-    #[serde(default = "one_nic")]
-    pub networks: Vec<Nic>,
-    #[serde(default)]
-    pub cloud_init: CloudInit,
-    /// A raw disk image to insert into the CD-ROM drive.
-    #[serde(default)]
-    pub iso: Option<ImageId>,
-    /// Scheduling priority from 0 to 100. Higher priorities are placed first when capacity is
-    /// short.
-    #[serde(default)]
-    pub priority: u8,
-    /// How the host treats the VM while the control plane is unreachable: `keep`, `stop-after
-    /// DURATION` or `fence`.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
-    pub on_disconnect: OnDisconnect,
-    /// How to handle power state changes made outside NovaCron.
-    #[serde(default)]
-    pub on_drift: OnDrift,
-    /// Whether the VM restarts on another host when its host fails.
-    #[serde(default)]
-    pub ha: HaPolicy,
-    /// Interval at which point-in-time copies of the disks are sent to another host. On failover
-    /// the VM starts only on that host, from the latest replica.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
-    pub replicate: Option<ReplicationInterval>,
+    /// Hardware and policies of a VM.
+    #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+    pub struct VmSpec {
+        /// Number of vCPUs.
+        pub cpus: VcpuCount,
+        /// Memory size.
+        pub memory: ByteCount,
+        /// The image to boot from. Required for a new VM and immutable. An adopted VM has none and
+        /// boots from the first of its `disks`.
+        #[serde(default)]
+        pub image: Option<ImageId>,
+        /// Virtual size of the root disk. The default and minimum is the size of the image's disk.
+        /// Ignored if the image has no disk.
+        #[serde(default)]
+        pub disk: Option<ByteCount>,
+        /// Labels of the VM, used by selectors and to spread VMs across hosts.
+        #[serde(default)]
+        pub labels: Labels,
+        /// Labels that a host must carry to run this VM.
+        #[serde(default)]
+        pub host_labels: Labels,
+        /// Maximum number of vCPUs for hotplug. Defaults to `cpus`.
+        #[serde(default)]
+        pub cpus_max: Option<VcpuCount>,
+        /// Maximum memory for ballooning, all of which is reserved on the host. Defaults to
+        /// `memory`.
+        #[serde(default)]
+        pub memory_max: Option<ByteCount>,
+        /// QEMU CPU model, such as `Skylake-Server`. Defaults to the host's CPU.
+        #[serde(default)]
+        pub cpu_model: Option<LocalName>,
+        /// QEMU machine type. Defaults to the newest `q35` (`virt` on ARM).
+        #[serde(default)]
+        pub machine: Option<LocalName>,
+        /// Boot firmware.
+        #[serde(default)]
+        pub firmware: Firmware,
+        /// Graphical display. The serial console is always available.
+        #[serde(default)]
+        pub display: DisplayKind,
+        /// Bus, cache mode and storage pool of the root disk.
+        #[serde(default)]
+        pub root: DiskOptions,
+        /// Data disks. A disk removed from this list is detached and becomes a volume.
+        #[serde(default)]
+        pub disks: Vec<DataDisk>,
+        /// NICs. Defaults to one NIC on the host's default network.
+        #[serde(default = "one_nic")]
+        pub networks: Vec<Nic>,
+        /// First-boot configuration.
+        #[serde(default)]
+        pub cloud_init: CloudInit,
+        /// A raw disk image to insert into the CD-ROM drive.
+        #[serde(default)]
+        pub iso: Option<ImageId>,
+        /// Scheduling priority from 0 to 100. Higher priorities are placed first when capacity is
+        /// short.
+        #[serde(default)]
+        pub priority: u8,
+        /// How the host treats the VM while the control plane is unreachable: `keep`, `stop-after
+        /// DURATION` or `fence`.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(value_type = String, example = "stop-after 10m"))]
+        pub on_disconnect: OnDisconnect,
+        /// How to handle power state changes made outside NovaCron.
+        #[serde(default)]
+        pub on_drift: OnDrift,
+        /// Whether the VM restarts on another host when its host fails.
+        #[serde(default)]
+        pub ha: HaPolicy,
+        /// Interval at which point-in-time copies of the disks are sent to another host. On
+        /// failover the VM starts only on that host, from the latest replica.
+        #[serde(default)]
+        #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
+        pub replicate: Option<ReplicationInterval>,
+    }
 }
+
+crate::impl_tagged!(VmSpec);
 
 fn one_nic() -> Vec<Nic> {
     vec![Nic::default()]
@@ -114,11 +125,11 @@ pub enum ChangeEffect {
 
 impl VmSpec {
     /// Creates a spec with defaults for all other fields.
-    pub fn new(cpus: VcpuCount, memory: ByteCount, image: ImageId) -> Self {
+    pub fn new(cpus: VcpuCount, memory: ByteCount, image: impl Into<Option<ImageId>>) -> Self {
         Self {
             cpus,
             memory,
-            image,
+            image: image.into(),
             disk: None,
             labels: Labels::default(),
             host_labels: Labels::default(),
@@ -167,7 +178,7 @@ impl VmSpec {
         if let Some(message) = self.replicate.and_then(ReplicationInterval::error) {
             errors.push("replicate", message);
         }
-        if self.replicate.is_some() && self.image == ImageId::NONE {
+        if self.replicate.is_some() && self.image.is_none() {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message.to_owned());
         }
@@ -251,32 +262,14 @@ impl VmSpec {
     /// Returns when all changes since `before` will have taken effect, or `None` if the specs are
     /// equal.
     pub fn effect_since(&self, before: &Self) -> Option<ChangeEffect> {
-        // These field lists must match `effect_of`. All other fields take effect at the next start.
-        let Self { labels, host_labels, priority, on_disconnect, on_drift, ha, replicate, .. } =
-            before.clone();
-        let policies = Self { on_disconnect, on_drift, ha, replicate, ..self.clone() };
-        let as_before = Self { labels, host_labels, priority, ..policies };
-        let Self { cpus, memory, disk, disks, .. } = before.clone();
-        match () {
-            () if self == before => None,
-            () if as_before == *before => Some(ChangeEffect::Now),
-            () if self.exceeds_hotplug_limits(before) => Some(ChangeEffect::NextStart),
-            () if Self { cpus, memory, disk, disks, ..as_before } == *before => {
-                Some(ChangeEffect::Live)
-            }
-            () => Some(ChangeEffect::NextStart),
-        }
+        let effect = self.changed_fields(before).map(Self::effect_of).max()?;
+        let needs_restart = effect == ChangeEffect::Live && self.exceeds_hotplug_limits(before);
+        Some(if needs_restart { ChangeEffect::NextStart } else { effect })
     }
 
-    /// No encoding of it is longer. Cheap: it is asked for with every placement.
+    /// Returns the number of bytes that the spec adds to a desired set.
     pub fn encoded_len_max(&self) -> usize {
-        /// Numbers, sizes, digests, choices, and the lengths of all lists.
-        const FIXED: usize = 256;
-        /// Two names, or a name and a few numbers.
-        const DEVICE: usize = 160;
-        let labels = self.labels.encoded_len_max() + self.host_labels.encoded_len_max();
-        let devices = self.disks.len() + self.networks.len() + 3;
-        FIXED + labels + devices * DEVICE + self.cloud_init.encoded_len_max()
+        tagged::encoded_len(self)
     }
 }
 
@@ -300,6 +293,15 @@ impl SpecErrors {
 mod tests {
     use super::*;
     use crate::{Digest, VolumeId};
+
+    #[test]
+    fn defaults_are_omitted_in_cbor_and_shown_in_json() {
+        let spec = VmSpec::new(VcpuCount(0), ByteCount::ZERO, None);
+        let bytes = tagged::encode(&spec).unwrap();
+        assert_eq!(bytes, b"\xa2\x64cpus\0\x66memory\0");
+        assert_eq!(serde_json::to_value(&spec).unwrap()["ha"], "none");
+        assert_eq!(tagged::decode(&bytes, 64), Ok(spec), "`new` and serde have the same defaults");
+    }
 
     #[test]
     fn clone_drops_hostname_and_mac_addresses() {

@@ -3,14 +3,14 @@
 use bincode::{Decode, Encode};
 
 use crate::encoding::codec::{self, CodecError};
-use crate::host::{HostInventory, HostSummary, HypervisorHealth};
+use crate::host::{HostInventory, HostNetworks, HostSummary, HypervisorHealth};
 use crate::limits::{
-    CAP_MIN, FRAME_BYTES_MAX, REPLICA_ERROR_LEN_MAX, REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX,
-    VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
+    CAP_MIN, FRAME_BYTES_MAX, NETWORKS_PER_HOST_MAX, POOLS_PER_HOST_MAX, REPLICA_ERROR_LEN_MAX,
+    REPLICAS_PER_HOST_MAX, TEXT_LEN_MAX, VMS_PER_HOST_MAX, VOLUMES_PER_HOST_MAX,
 };
 use crate::migration::MigrationOutcome;
 use crate::storage::replica::{ObservedReplica, ReplicaStatus};
-use crate::vm::{DesiredSet, LocalOverride, ObservedVm};
+use crate::vm::{LocalOverride, ObservedVm, SignedDesiredSet};
 use crate::wire::join::MemberAddress;
 use crate::wire::telemetry::SampleBatch;
 use crate::{Bitrate, Generation, MemberId, Millis, Term, VmId};
@@ -40,16 +40,12 @@ pub enum FromAgent {
 pub enum FromAgentError {
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("report lists {0} VMs; the limit is {VMS_PER_HOST_MAX}")]
-    TooManyVms(usize),
+    #[error("message lists {count} {items}; the limit is {max}")]
+    TooMany { items: &'static str, count: usize, max: usize },
     #[error("report is not sorted or lists a VM twice")]
     Unsorted,
     #[error("bandwidth cap {0} is below the minimum of {CAP_MIN}")]
     RateTooLow(Bitrate),
-    #[error("inventory lists {0} volumes; the limit is {VOLUMES_PER_HOST_MAX}")]
-    TooManyVolumes(usize),
-    #[error("report lists {0} replicas, more than a host can have")]
-    TooManyReplicas(usize),
     #[error("text field has {0} bytes; the limit is {TEXT_LEN_MAX}")]
     TextTooLong(usize),
 }
@@ -66,10 +62,11 @@ impl FromAgent {
             Self::Inventory(inventory) => {
                 check_text(&inventory.agent_version)?;
                 check_text(&inventory.hypervisor)?;
-                let volumes = inventory.volumes.len();
-                if volumes > VOLUMES_PER_HOST_MAX {
-                    return Err(FromAgentError::TooManyVolumes(volumes));
-                }
+                check_text(&inventory.cpu.architecture)?;
+                check_count("volumes", inventory.volumes.len(), VOLUMES_PER_HOST_MAX)?;
+                check_count("pools", inventory.pools.len(), POOLS_PER_HOST_MAX)?;
+                let networks = inventory.networks.as_ref().map_or(0, HostNetworks::count);
+                check_count("networks", networks, NETWORKS_PER_HOST_MAX)?;
             }
             Self::Report(report) => report.check()?,
             Self::Replicas(replicas) => check_replicas(replicas)?,
@@ -85,10 +82,7 @@ impl FromAgent {
 
 impl HostReport {
     fn check(&self) -> Result<(), FromAgentError> {
-        let len = self.vms.len().max(self.overrides.len());
-        if len > VMS_PER_HOST_MAX {
-            return Err(FromAgentError::TooManyVms(len));
-        }
+        check_count("VMs", self.vms.len().max(self.overrides.len()), VMS_PER_HOST_MAX)?;
         let is_sorted = self.overrides.is_sorted_by(|a, b| a.0 < b.0);
         if !is_sorted || !self.vms.is_sorted_by(|a, b| a.id < b.id) {
             return Err(FromAgentError::Unsorted);
@@ -105,9 +99,7 @@ impl HostReport {
 }
 
 fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
-    if replicas.len() > VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX {
-        return Err(FromAgentError::TooManyReplicas(replicas.len()));
-    }
+    check_count("replicas", replicas.len(), VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX)?;
     if !replicas.is_sorted_by(|a, b| a.vm < b.vm) {
         return Err(FromAgentError::Unsorted);
     }
@@ -116,6 +108,10 @@ fn check_replicas(replicas: &[ObservedReplica]) -> Result<(), FromAgentError> {
         _ => None,
     });
     long.map_or(Ok(()), |len| Err(FromAgentError::TextTooLong(len)))
+}
+
+fn check_count(items: &'static str, count: usize, max: usize) -> Result<(), FromAgentError> {
+    if count <= max { Ok(()) } else { Err(FromAgentError::TooMany { items, count, max }) }
 }
 
 fn check_text(text: &str) -> Result<(), FromAgentError> {
@@ -153,7 +149,7 @@ pub enum ToAgent {
     Members(Vec<MemberAddress>),
     /// The host's desired set, signed with the cluster CA's key. Sent by the leader, in class
     /// `command`.
-    Desired { set: DesiredSet, signature: Vec<u8> },
+    Desired(SignedDesiredSet),
     /// The leader's acknowledgement of the heartbeat sent at `sent`, which renews the
     /// [`lease`](crate::vm::lease) from that time.
     Lease { sent: Millis },
@@ -162,10 +158,10 @@ pub enum ToAgent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::HostCapacity;
+    use crate::host::{HostCapacity, PoolCapacity};
     use crate::storage::volume::Volume;
     use crate::vm::VmState;
-    use crate::{ByteCount, Labels, VolumeId};
+    use crate::{ByteCount, VolumeId};
     use uuid::Uuid;
 
     fn report(vms: impl IntoIterator<Item = (u128, usize)>) -> Result<FromAgent, FromAgentError> {
@@ -186,29 +182,36 @@ mod tests {
         assert_eq!(open(Some(low)), Err(FromAgentError::RateTooLow(low)));
     }
 
+    fn one_too_many(items: &'static str, count: usize) -> FromAgentError {
+        FromAgentError::TooMany { items, count, max: count - 1 }
+    }
+
     #[test]
-    fn a_host_has_a_bounded_number_of_volumes() {
-        let volume = Volume {
-            id: VolumeId::from_uuid(Uuid::nil()),
-            name: "web-data".parse().unwrap(),
-            size: ByteCount::gib(1),
-            pool: None,
-        };
-        let open = |volumes| {
+    fn inventory_is_bounded_and_fits_in_a_raft_entry() {
+        let names = |count: usize| (0..count).map(|n| format!("{n:063}"));
+        let (name, size): (crate::Name, _) = ("x".repeat(63).parse().unwrap(), ByteCount(u64::MAX));
+        let id = VolumeId::from_uuid(Uuid::nil());
+        let volume = Volume { id, name: name.clone(), size, pool: Some(name.clone()) };
+        let pool = PoolCapacity { file_system: u32::MAX, disk: size };
+        let frame = |volumes, pools, networks| {
+            let networks = names(networks).map(|name| name.parse().unwrap()).collect();
             let inventory = HostInventory {
-                name: "h1".parse().unwrap(),
-                agent_version: String::new(),
-                hypervisor: String::new(),
-                capacity: HostCapacity::default(),
-                labels: Labels::default(),
-                address: None,
                 volumes: vec![volume.clone(); volumes],
+                pools: names(pools).map(|name| (name.parse().unwrap(), pool)).collect(),
+                networks: Some(HostNetworks { networks, ..HostNetworks::default() }),
+                ..HostInventory::new(name.clone(), HostCapacity::default())
             };
-            FromAgent::from_frame(&codec::encode(&FromAgent::Inventory(inventory)).unwrap())
+            codec::encode(&FromAgent::Inventory(inventory)).unwrap()
         };
-        assert!(open(VOLUMES_PER_HOST_MAX).is_ok());
-        let many = VOLUMES_PER_HOST_MAX + 1;
-        assert_eq!(open(many), Err(FromAgentError::TooManyVolumes(many)));
+        let [volumes, pools, networks] =
+            [VOLUMES_PER_HOST_MAX, POOLS_PER_HOST_MAX, NETWORKS_PER_HOST_MAX];
+        let largest = frame(volumes, pools, networks);
+        assert!(FromAgent::from_frame(&largest).is_ok());
+        assert!(largest.len() + 8 * TEXT_LEN_MAX < crate::limits::COMMAND_BYTES_MAX);
+        let error = |frame: Vec<u8>| FromAgent::from_frame(&frame).unwrap_err();
+        assert_eq!(error(frame(volumes + 1, 0, 0)), one_too_many("volumes", volumes + 1));
+        assert_eq!(error(frame(0, pools + 1, 0)), one_too_many("pools", pools + 1));
+        assert_eq!(error(frame(0, 0, networks + 1)), one_too_many("networks", networks + 1));
     }
 
     #[test]
@@ -226,7 +229,7 @@ mod tests {
         assert_eq!(open(vec![(1, long)]), Err(FromAgentError::TextTooLong(long)));
         let many = VMS_PER_HOST_MAX + REPLICAS_PER_HOST_MAX + 1;
         let all = open((0..many as u128).map(|vm| (vm, 0)).collect());
-        assert_eq!(all, Err(FromAgentError::TooManyReplicas(many)));
+        assert_eq!(all, Err(one_too_many("replicas", many)));
     }
 
     #[test]
@@ -238,6 +241,6 @@ mod tests {
         assert_eq!(report([(1, long)]), Err(FromAgentError::TextTooLong(long)));
         let many = VMS_PER_HOST_MAX + 1;
         let all = report((0..many as u128).map(|id| (id, 0)));
-        assert_eq!(all, Err(FromAgentError::TooManyVms(many)));
+        assert_eq!(all, Err(one_too_many("VMs", many)));
     }
 }

@@ -4,6 +4,7 @@
 //! says that data follows, raw bytes follow the frame until the stream ends.
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 use crate::host::HostInventory;
 use crate::limits::{REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
@@ -172,7 +173,7 @@ pub enum ProposalResult {
 }
 
 /// A host's inventory, journaled desired set and VM states, used to resync after a restore.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct HostState {
     pub inventory: HostInventory,
     pub desired: DesiredSet,

@@ -1,11 +1,13 @@
 //! Traffic classes, which determine send priority.
 
-use std::fmt;
-
 use bincode::{Decode, Encode};
+use strum::{Display, IntoStaticStr};
 
 /// A traffic class, most urgent first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Display, IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum TrafficClass {
     /// Latency-critical traffic: heartbeats, leases and Raft.
     Lease,
@@ -36,21 +38,7 @@ impl TrafficClass {
         matches!(self, Self::Lease | Self::Command)
     }
 
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Lease => "lease",
-            Self::Command => "command",
-            Self::Event => "event",
-            Self::Console => "console",
-            Self::Telemetry => "telemetry",
-            Self::Migration => "migration",
-            Self::Bulk => "bulk",
-        }
-    }
-}
-
-impl fmt::Display for TrafficClass {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }

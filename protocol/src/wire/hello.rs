@@ -4,12 +4,15 @@
 //! rejected.
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 use crate::version::{Version, VersionRange};
 use crate::{ClusterId, HostId, MemberId};
 
 /// The node identity in a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
 pub enum Peer {
     Member(MemberId),
     Host(HostId),

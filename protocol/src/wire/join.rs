@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 use crate::wire::join_token::{JoinRole, Secret};
 use crate::{ClusterId, HostId, MemberId, Name, TokenId};
@@ -21,7 +22,7 @@ pub struct JoinRequest {
 }
 
 /// The listen addresses of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct MemberAddresses {
     /// QUIC address, for members and agents.
     pub cluster: SocketAddr,
@@ -71,7 +72,7 @@ impl std::fmt::Debug for MemberWelcome {
 }
 
 /// A member's id and QUIC address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct MemberAddress {
     pub id: MemberId,
     pub cluster: SocketAddr,

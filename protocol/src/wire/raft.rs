@@ -5,6 +5,7 @@
 //! sent separately on a bulk stream.
 
 use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
 
 use crate::{LogIndex, MemberId, Term};
 
@@ -51,7 +52,7 @@ pub struct RaftEntry {
 }
 
 /// Voters and learners, with the outgoing half of a joint configuration.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,

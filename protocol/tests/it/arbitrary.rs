@@ -9,8 +9,8 @@ use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::{Version, VersionRange};
 use novacron_protocol::vm::{
     CloudInit, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions, LocalName,
-    MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, StopMode, TargetState,
-    VmSpec, VmState,
+    MacAddress, Nic, NicModel, ObservedVm, OneShotAction, OneShotKind, SignedDesiredSet, StopMode,
+    TargetState, VmSpec, VmState,
 };
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
@@ -168,13 +168,12 @@ fn inventory() -> impl Strategy<Value = HostInventory> {
     let volumes = vec(volume(), 0..3);
     (name(), text(), text(), capacity(), labels(), option::of(address()), volumes).prop_map(
         |(name, agent_version, hypervisor, capacity, labels, address, volumes)| HostInventory {
-            name,
             agent_version,
             hypervisor,
-            capacity,
             labels,
             address,
             volumes,
+            ..HostInventory::new(name, capacity)
         },
     )
 }
@@ -251,8 +250,9 @@ pub(crate) fn to_agent() -> impl Strategy<Value = ToAgent> {
         (number(Term), option::of(number(MemberId)))
             .prop_map(|(term, leader)| ToAgent::Leadership { term, leader }),
         members().prop_map(ToAgent::Members),
-        (desired_set(), vec(any::<u8>(), 0..80))
-            .prop_map(|(set, signature)| ToAgent::Desired { set, signature }),
+        (desired_set(), vec(any::<u8>(), 0..80)).prop_map(|(set, signature)| ToAgent::Desired(
+            SignedDesiredSet { signature, ..SignedDesiredSet::unsigned(&set) }
+        )),
         number(Millis).prop_map(|sent| ToAgent::Lease { sent }),
     ]
 }
@@ -305,7 +305,7 @@ fn cloud_init() -> impl Strategy<Value = CloudInit> {
 fn spec() -> impl Strategy<Value = VmSpec> {
     let some = || option::of(number(ByteCount));
     let sizes = (any::<u32>(), number(ByteCount), some(), some());
-    let images = (digest(), option::of(digest()));
+    let images = (option::of(digest()), option::of(digest()));
     let machine = (option::of(any::<u32>()), option::of(local_name()), option::of(local_name()));
     let platform = (one_of(samples::firmware()), one_of(samples::display()));
     let devices = (data_disk(), vec(data_disk(), 0..3), vec(nic(), 0..3), cloud_init());
@@ -323,9 +323,6 @@ fn spec() -> impl Strategy<Value = VmSpec> {
         )| {
             let (root, disks, networks, cloud_init) = devices;
             VmSpec {
-                cpus: VcpuCount(sizes.0),
-                memory: sizes.1,
-                image: ImageId(images.0),
                 disk: sizes.2,
                 labels,
                 host_labels,
@@ -345,6 +342,7 @@ fn spec() -> impl Strategy<Value = VmSpec> {
                 on_drift: policies.4,
                 ha: policies.2,
                 replicate: policies.3,
+                ..VmSpec::new(VcpuCount(sizes.0), sizes.1, images.0.map(ImageId))
             }
         },
     )
@@ -369,8 +367,9 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
     let numbers = (number(Generation), any::<u32>());
     let action = (any::<u32>(), one_of(samples::action()))
         .prop_map(|(number, kind): (_, OneShotKind)| OneShotAction { number, kind });
-    let boots = (boot(), option::of(boot()), one_of(samples::disk_origin()));
-    let events = (one_of(samples::migration_role()), option::of(action), one_of(samples::keeps()));
+    let boots = (option::of(boot()), option::of(boot()), one_of(samples::disk_origin()));
+    let events =
+        (one_of(samples::migration_role()), option::of(action), one_of(samples::disk_retention()));
     let vm = (id(VmId::from_uuid), name(), modes, numbers, spec(), (boots, events)).prop_map(
         |(
             id,
@@ -395,7 +394,7 @@ pub(crate) fn desired_set() -> impl Strategy<Value = DesiredSet> {
             retention,
         },
     );
-    let replica = (id(VmId::from_uuid), one_of(samples::replica_part()))
+    let replica = (id(VmId::from_uuid), one_of(samples::replication_side()))
         .prop_map(|(vm, side)| DesiredReplica { vm, side });
     (number(Generation), any::<bool>(), vec(vm, 0..3), vec(replica, 0..3)).prop_map(
         |(generation, disarmed, vms, replicas)| DesiredSet { generation, disarmed, vms, replicas },

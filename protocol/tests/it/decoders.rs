@@ -7,12 +7,16 @@ use bincode::{Decode, Encode};
 use bytes::BytesMut;
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::frame::{FrameDecoder, put_frame};
-use novacron_protocol::encoding::record;
-use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
+use novacron_protocol::encoding::{record, tagged};
+use novacron_protocol::limits::{
+    DESIRED_BYTES_MAX, DESIRED_VM_OVERHEAD_BYTES, FRAME_BYTES_MAX, HELLO_BYTES_MAX,
+    REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX,
+};
 use novacron_protocol::storage::image::{
     FileRole, ImageFile, ImageManifest, ManifestError, ManifestFile,
 };
-use novacron_protocol::vm::DesiredSet;
+use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
+use novacron_protocol::vm::{DesiredSet, SignedDesiredSet};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_protocol::wire::hello::{CertificateUpdate, Hello, HelloResponse};
@@ -21,7 +25,7 @@ use novacron_protocol::wire::join_token::JoinToken;
 use novacron_protocol::wire::member::FromMember;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::wire::telemetry::HostMetrics;
-use novacron_protocol::{ByteCount, Digest};
+use novacron_protocol::{ByteCount, Digest, HostId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -66,10 +70,10 @@ fn decoders() -> Vec<Decoder> {
     let (small, large) = (HELLO_BYTES_MAX, FRAME_BYTES_MAX);
     vec![
         Decoder::of::<Hello>("hello", small, samples::hello()),
-        Decoder::of::<HelloResponse>("hello answer", small, samples::hello_response()),
+        Decoder::of::<HelloResponse>("hello response", small, samples::hello_response()),
         Decoder::of::<CertificateUpdate>("update", small, samples::certificate_update()),
         Decoder::of::<JoinRequest>("join request", small, samples::join_request()),
-        Decoder::of::<JoinResponse>("join answer", small, samples::join_response()),
+        Decoder::of::<JoinResponse>("join response", small, samples::join_response()),
         Decoder::of::<FromAgent>("from agent", large, samples::from_agent()),
         Decoder::of::<ToAgent>("to agent", large, samples::to_agent()),
         Decoder::of::<DesiredSet>("desired set", large, samples::desired()),
@@ -186,17 +190,17 @@ macro_rules! round_trips {
 }
 
 round_trips! {
-    any_hello_comes_back: Hello = arbitrary::hello();
-    any_hello_response_comes_back: HelloResponse = arbitrary::hello_response();
-    any_join_request_comes_back: JoinRequest = arbitrary::join_request();
-    any_join_response_comes_back: JoinResponse = arbitrary::join_response();
-    any_word_of_an_agent_comes_back: FromAgent = arbitrary::from_agent();
-    any_word_to_an_agent_comes_back: ToAgent = arbitrary::to_agent();
-    any_desired_set_comes_back: DesiredSet = arbitrary::desired_set();
-    any_request_comes_back: CallRequest = arbitrary::request();
-    any_response_comes_back: CallResponse = arbitrary::response();
-    any_raft_message_comes_back: RaftMessage = arbitrary::message();
-    any_metrics_come_back: HostMetrics = arbitrary::metrics();
+    hello_round_trips: Hello = arbitrary::hello();
+    hello_response_round_trips: HelloResponse = arbitrary::hello_response();
+    join_request_round_trips: JoinRequest = arbitrary::join_request();
+    join_response_round_trips: JoinResponse = arbitrary::join_response();
+    message_from_agent_round_trips: FromAgent = arbitrary::from_agent();
+    message_to_agent_round_trips: ToAgent = arbitrary::to_agent();
+    desired_set_round_trips: DesiredSet = arbitrary::desired_set();
+    request_round_trips: CallRequest = arbitrary::request();
+    response_round_trips: CallResponse = arbitrary::response();
+    raft_message_round_trips: RaftMessage = arbitrary::message();
+    metrics_round_trips: HostMetrics = arbitrary::metrics();
 }
 
 proptest! {
@@ -269,9 +273,38 @@ proptest! {
     #[test]
     fn encoded_size_bounds_hold(set in arbitrary::desired_set()) {
         for vm in &set.vms {
-            let spec = codec::encode(&vm.spec).unwrap().len();
-            prop_assert!(spec <= vm.spec.encoded_len_max(), "{} < {spec}", vm.spec.encoded_len_max());
-            prop_assert!(codec::encode(&vm.boot).unwrap().len() <= vm.boot.encoded_len_max());
+            let images: usize = vm.images().map(|image| image.encoded_len_max()).sum();
+            let bound = DESIRED_VM_OVERHEAD_BYTES + vm.spec.encoded_len_max() + images;
+            prop_assert!(codec::encode(&(vm.id, vm)).unwrap().len() <= bound);
+            for image in vm.images() {
+                prop_assert!(tagged::encoded_len(image) <= image.encoded_len_max());
+            }
         }
     }
+
+    #[test]
+    fn signed_set_round_trips_and_its_signature_covers_every_vm(mut set in arbitrary::desired_set()) {
+        set.vms.sort_by_key(|vm| vm.id);
+        set.vms.dedup_by_key(|vm| vm.id);
+        let mut signed = SignedDesiredSet::unsigned(&set);
+        prop_assert_eq!(signed.decode(), Ok(set));
+        let [host, other] = [1, 2].map(|id| HostId::from_uuid(uuid::Uuid::from_u128(id)));
+        let input = signed.signing_input(host);
+        prop_assert_ne!(&input, &signed.signing_input(other));
+        signed.vms.values_mut().last().unwrap_or(&mut signed.header).push(0);
+        prop_assert_ne!(input, signed.signing_input(host));
+    }
+}
+
+#[test]
+fn largest_desired_set_fits_in_a_frame() {
+    let to = HostId::from_uuid(uuid::Uuid::max());
+    let address = (std::net::Ipv6Addr::from(u128::MAX), u16::MAX).into();
+    let replica = |side| DesiredReplica { vm: samples::vm(), side };
+    let sent = vec![replica(ReplicationSide::Sender { to, address }); VMS_PER_HOST_MAX];
+    let stored = vec![replica(ReplicationSide::Receiver { from: Some(to) }); REPLICAS_PER_HOST_MAX];
+    let set = DesiredSet { replicas: [sent, stored].concat(), ..DesiredSet::default() };
+    let signed = SignedDesiredSet { signature: vec![0; 512], ..SignedDesiredSet::unsigned(&set) };
+    let without_vms = codec::encode(&ToAgent::Desired(signed)).unwrap().len();
+    assert!(without_vms + DESIRED_BYTES_MAX.0 as usize <= FRAME_BYTES_MAX);
 }

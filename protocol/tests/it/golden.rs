@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use bincode::{Decode, Encode};
 use bytes::BytesMut;
-use novacron_protocol::encoding::{codec, frame, record};
+use novacron_protocol::encoding::{codec, frame, record, tagged};
 use novacron_protocol::limits::{FRAME_BYTES_MAX, HELLO_BYTES_MAX};
 
 use crate::samples::{self, Samples};
@@ -26,6 +26,20 @@ fn bytes_of<T: Encode + Decode<()> + PartialEq + std::fmt::Debug>(
     lines
 }
 
+/// Like [`bytes_of`], for the tagged encoding, in which variant names are part of the format.
+fn cbor_of<T>(family: &str, samples: Samples<T>) -> String
+where
+    T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
+{
+    let mut lines = String::new();
+    for (name, value) in samples {
+        let bytes = tagged::encode(&value).unwrap();
+        assert_eq!(tagged::decode(&bytes, FRAME_BYTES_MAX), Ok(value), "{name}");
+        writeln!(lines, "{family}/{name}: {}", hex(&bytes)).unwrap();
+    }
+    lines
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -36,10 +50,10 @@ fn hello_encoding_is_stable() {
         "hello",
         [
             bytes_of("hello", samples::hello()),
-            bytes_of("answer", samples::hello_response()),
-            bytes_of("refusal", samples::hello_rejection()),
+            bytes_of("hello-response", samples::hello_response()),
+            bytes_of("hello-rejection", samples::hello_rejection()),
             bytes_of("peer", samples::peer()),
-            bytes_of("update", samples::certificate_update()),
+            bytes_of("certificate-update", samples::certificate_update()),
         ]
         .concat()
     );
@@ -50,9 +64,9 @@ fn join_encoding_is_stable() {
     insta::assert_snapshot!(
         "join",
         [
-            bytes_of("request", samples::join_request()),
-            bytes_of("answer", samples::join_response()),
-            bytes_of("refusal", samples::join_rejection()),
+            bytes_of("join-request", samples::join_request()),
+            bytes_of("join-response", samples::join_response()),
+            bytes_of("join-rejection", samples::join_rejection()),
         ]
         .concat()
     );
@@ -65,27 +79,20 @@ fn agent_message_encoding_is_stable() {
         [
             bytes_of("from-agent", samples::from_agent()),
             bytes_of("to-agent", samples::to_agent()),
-            bytes_of("hypervisor", samples::hypervisor_health()),
+            bytes_of("hypervisor-health", samples::hypervisor_health()),
             bytes_of("vm-state", samples::vm_state()),
             bytes_of("target", samples::target()),
             bytes_of("stop-mode", samples::stop_mode()),
             bytes_of("file-role", samples::file_role()),
             bytes_of("desired", samples::desired()),
-            bytes_of("errand", samples::action()),
-            bytes_of("firmware", samples::firmware()),
-            bytes_of("display", samples::display()),
-            bytes_of("disk-bus", samples::disk_bus()),
-            bytes_of("disk-cache", samples::disk_cache()),
-            bytes_of("card-model", samples::nic_model()),
-            bytes_of("on-disconnect", samples::on_disconnect()),
-            bytes_of("ha", samples::ha()),
-            bytes_of("motion", samples::migration_role()),
-            bytes_of("keeps", samples::keeps()),
-            bytes_of("verdict", samples::outcome()),
+            bytes_of("action", samples::action()),
+            bytes_of("migration-role", samples::migration_role()),
+            bytes_of("disk-retention", samples::disk_retention()),
+            bytes_of("outcome", samples::outcome()),
             bytes_of("vm-spec", samples::vm_spec()),
             bytes_of("disk-origin", samples::disk_origin()),
-            bytes_of("replica-part", samples::replica_part()),
-            bytes_of("replica-news", samples::replica_news()),
+            bytes_of("replication-side", samples::replication_side()),
+            bytes_of("replica-status", samples::replica_status()),
         ]
         .concat()
     );
@@ -98,11 +105,11 @@ fn rpc_encoding_is_stable() {
         [
             bytes_of("request", samples::request()),
             bytes_of("response", samples::response()),
-            bytes_of("refusal", samples::call_rejection()),
+            bytes_of("call-rejection", samples::call_rejection()),
             bytes_of("migration-socket", samples::migration_socket()),
-            bytes_of("arrival", samples::arrival()),
-            bytes_of("volume-order", samples::volume_order()),
-            bytes_of("replica-role", samples::replica_role()),
+            bytes_of("destination-status", samples::destination_status()),
+            bytes_of("volume-request", samples::volume_request()),
+            bytes_of("replica-file-role", samples::replica_file_role()),
         ]
         .concat()
     );
@@ -126,7 +133,7 @@ fn member_message_encoding_is_stable() {
 fn telemetry_encoding_is_stable() {
     insta::assert_snapshot!(
         "telemetry",
-        [bytes_of("metrics", samples::telemetry()), bytes_of("class", samples::class())].concat()
+        [bytes_of("telemetry", samples::telemetry()), bytes_of("class", samples::class())].concat()
     );
 }
 
@@ -164,4 +171,30 @@ fn hello_with_unknown_fields_still_yields_its_versions() {
     let (versions, cluster): (novacron_protocol::version::VersionRange, _) =
         codec::decode_prefix(&bytes, HELLO_BYTES_MAX).unwrap();
     assert_eq!((versions, cluster), (hello.versions, hello.cluster));
+}
+
+#[test]
+fn tagged_encoding_is_stable() {
+    let families = [
+        cbor_of("vm-spec", samples::vm_spec()),
+        cbor_of("desired", samples::desired()),
+        cbor_of("inventory", vec![("full", samples::inventory())]),
+        cbor_of("firmware", samples::firmware()),
+        cbor_of("display", samples::display()),
+        cbor_of("disk-bus", samples::disk_bus()),
+        cbor_of("disk-cache", samples::disk_cache()),
+        cbor_of("nic-model", samples::nic_model()),
+        cbor_of("on-disconnect", samples::on_disconnect()),
+        cbor_of("ha", samples::ha()),
+        cbor_of("vm-state", samples::vm_state()),
+        cbor_of("target", samples::target()),
+        cbor_of("stop-mode", samples::stop_mode()),
+        cbor_of("file-role", samples::file_role()),
+        cbor_of("action", samples::action()),
+        cbor_of("migration-role", samples::migration_role()),
+        cbor_of("disk-retention", samples::disk_retention()),
+        cbor_of("disk-origin", samples::disk_origin()),
+        cbor_of("replication-side", samples::replication_side()),
+    ];
+    insta::assert_snapshot!("tagged", families.concat());
 }

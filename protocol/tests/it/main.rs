@@ -3,9 +3,11 @@
 //! [`samples`] has one value of every variant, [`golden`] checks their bytes, [`arbitrary`]
 //! generates random values, and [`decoders`] tests the decoders with hostile input.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod arbitrary;
 mod decoders;
 mod golden;
+#[cfg(feature = "openapi")]
+mod reference;
 mod samples;

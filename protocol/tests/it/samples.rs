@@ -5,7 +5,9 @@
 
 use std::net::SocketAddr;
 
-use novacron_protocol::host::{HostCapacity, HostInventory, HostSummary, HypervisorHealth};
+use novacron_protocol::host::{
+    HostCapacity, HostCpu, HostInventory, HostNetworks, HostSummary, HypervisorHealth, PoolCapacity,
+};
 use novacron_protocol::migration::{
     MigrationOutcome, MigrationProgress, MigrationRole, MigrationSocket, MigrationTarget,
 };
@@ -23,7 +25,7 @@ use novacron_protocol::vm::{
     CloudInit, ConsoleKind, DataDisk, DesiredSet, DesiredVm, DiskBus, DiskCache, DiskOptions,
     DiskOrigin, DiskRetention, DisplayKind, Firmware, GuestIdentity, HaPolicy, LocalName,
     LocalOverride, Nic, NicModel, ObservedVm, OnDisconnect, OnDrift, OneShotAction, OneShotKind,
-    StopMode, TargetState, VmSnapshot, VmSpec, VmState,
+    SignedDesiredSet, StopMode, TargetState, VmSnapshot, VmSpec, VmState,
 };
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, Heartbeat, HostReport, ToAgent};
@@ -95,7 +97,7 @@ samples!(hello_response: HelloResponse {
         version: Version(1),
         software: "novacron-controlplane 0.1.0".to_owned(),
     },
-    "refused": HelloResponse::Rejected(_) => HelloResponse::Rejected(HelloRejection::Revoked),
+    "rejected": HelloResponse::Rejected(_) => HelloResponse::Rejected(HelloRejection::Revoked),
 });
 
 samples!(hello_rejection: HelloRejection {
@@ -138,7 +140,7 @@ samples!(join_response: JoinResponse {
         ca_key: vec![5, 6],
         members: members(),
     }),
-    "refused": JoinResponse::Rejected(_) => JoinResponse::Rejected(JoinRejection::Expired),
+    "rejected": JoinResponse::Rejected(_) => JoinResponse::Rejected(JoinRejection::Expired),
 });
 
 samples!(join_rejection: JoinRejection {
@@ -175,10 +177,10 @@ samples!(from_agent: FromAgent {
         overrides: vec![(vm(), local_override())],
     }),
     "telemetry": FromAgent::Telemetry(_) => FromAgent::Telemetry(batch()),
-    "coded-telemetry": FromAgent::CompressedTelemetry(_) => FromAgent::CompressedTelemetry(vec![0, 1, 2, 3]),
+    "compressed-telemetry": FromAgent::CompressedTelemetry(_) => FromAgent::CompressedTelemetry(vec![0, 1, 2, 3]),
     "rate-max": FromAgent::RateMax(_) => FromAgent::RateMax(Some(Bitrate::mbit(20))),
     "replicas": FromAgent::Replicas(_) => FromAgent::Replicas(
-        replica_news().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
+        replica_status().into_iter().map(|(_, status)| ObservedReplica { vm: vm(), status }).collect()
     ),
 });
 
@@ -188,8 +190,10 @@ samples!(to_agent: ToAgent {
         leader: Some(MemberId(1)),
     },
     "members": ToAgent::Members(_) => ToAgent::Members(members()),
-    "desired": ToAgent::Desired { set: _, signature: _ } =>
-        ToAgent::Desired { set: desired_set(), signature: vec![0x30, 0x45] },
+    "desired": ToAgent::Desired(_) => ToAgent::Desired(SignedDesiredSet {
+        signature: vec![0x30, 0x45],
+        ..SignedDesiredSet::unsigned(&desired_set())
+    }),
     "lease": ToAgent::Lease { sent: _ } => ToAgent::Lease { sent: Millis(90_000) },
 });
 
@@ -222,7 +226,7 @@ samples!(action: OneShotKind {
     "revert": OneShotKind::Revert(_) => OneShotKind::Revert(name("before")),
     "delete-snapshot": OneShotKind::DeleteSnapshot(_) =>
         OneShotKind::DeleteSnapshot(name("before")),
-    "adjust": OneShotKind::LiveUpdate { complete: _ } => OneShotKind::LiveUpdate { complete: true },
+    "live-update": OneShotKind::LiveUpdate { complete: _ } => OneShotKind::LiveUpdate { complete: true },
 });
 
 samples!(stop_mode: StopMode {
@@ -279,20 +283,20 @@ samples!(file_role: FileRole {
 });
 
 samples!(migration_role: MigrationRole {
-    "here": MigrationRole::Resident => MigrationRole::Resident,
-    "leaving": MigrationRole::Source(MigrationTarget { attempt: _, to: _, address: _ }) =>
+    "resident": MigrationRole::Resident => MigrationRole::Resident,
+    "source": MigrationRole::Source(MigrationTarget { attempt: _, to: _, address: _ }) =>
         MigrationRole::Source(migration_target()),
-    "recalled": MigrationRole::Cancelling(_) => MigrationRole::Cancelling(migration_target()),
-    "arriving": MigrationRole::Destination { attempt: _, from: _ } =>
+    "cancelling": MigrationRole::Cancelling(_) => MigrationRole::Cancelling(migration_target()),
+    "destination": MigrationRole::Destination { attempt: _, from: _ } =>
         MigrationRole::Destination { attempt: 3, from: host() },
-    "landed": MigrationRole::Received => MigrationRole::Received,
-    "given": MigrationRole::HandedOver(_) => MigrationRole::HandedOver(migration_target()),
+    "received": MigrationRole::Received => MigrationRole::Received,
+    "handed-over": MigrationRole::HandedOver(_) => MigrationRole::HandedOver(migration_target()),
 });
 
 samples!(outcome: MigrationOutcome {
-    "stayed": MigrationOutcome::Aborted { attempt: _, reason: _ } =>
+    "aborted": MigrationOutcome::Aborted { attempt: _, reason: _ } =>
         MigrationOutcome::Aborted { attempt: 3, reason: "the link broke".to_owned() },
-    "left": MigrationOutcome::Completed { attempt: _ } => MigrationOutcome::Completed { attempt: 3 },
+    "completed": MigrationOutcome::Completed { attempt: _ } => MigrationOutcome::Completed { attempt: 3 },
 });
 
 samples!(desired: DesiredSet {
@@ -301,7 +305,7 @@ samples!(desired: DesiredSet {
         generation: Generation(7),
         disarmed: true,
         vms: Vec::new(),
-        replicas: replica_part()
+        replicas: replication_side()
             .into_iter()
             .map(|(_, side)| DesiredReplica { vm: vm(), side })
             .collect(),
@@ -314,38 +318,26 @@ samples!(disk_origin: DiskOrigin {
     "replica": DiskOrigin::Replica => DiskOrigin::Replica,
 });
 
-samples!(replica_part: ReplicationSide {
-    "sent": ReplicationSide::Sender { to: _, address: _ } =>
+samples!(replication_side: ReplicationSide {
+    "sender": ReplicationSide::Sender { to: _, address: _ } =>
         ReplicationSide::Sender { to: host(), address: address("192.0.2.7:7412") },
-    "kept": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
+    "receiver": ReplicationSide::Receiver { from: _ } => ReplicationSide::Receiver { from: Some(host()) },
 });
 
-samples!(replica_news: ReplicaStatus {
-    "kept": ReplicaStatus::Receiver(_) => ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
-    "sent": ReplicaStatus::Sender(_) => ReplicaStatus::Sender("no room".to_owned()),
+samples!(replica_status: ReplicaStatus {
+    "receiver": ReplicaStatus::Receiver(_) => ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
+    "sender": ReplicaStatus::Sender(_) => ReplicaStatus::Sender("no room".to_owned()),
 });
 
-samples!(replica_role: ReplicaFileRole {
+samples!(replica_file_role: ReplicaFileRole {
     "root": ReplicaFileRole::Root => ReplicaFileRole::Root,
     "data": ReplicaFileRole::Data(_) => ReplicaFileRole::Data(name("data")),
     "nvram": ReplicaFileRole::Nvram => ReplicaFileRole::Nvram,
 });
 
 samples!(vm_spec: VmSpec {
-    "first-release": VmSpec { memory_max: None, replicate: None, on_drift: OnDrift::Reconcile, .. } =>
-        spec(),
-    "memory-max": VmSpec { memory_max: Some(_), .. } => VmSpec {
-        memory_max: Some(ByteCount::gib(2)),
-        ..spec()
-    },
-    "replicate": VmSpec { replicate: Some(_), .. } => VmSpec {
-        replicate: Some(ReplicationInterval(Millis(900_000))),
-        ..spec()
-    },
-    "on-drift": VmSpec { on_drift: OnDrift::Adopt, .. } => VmSpec {
-        on_drift: OnDrift::Adopt,
-        ..spec()
-    },
+    "defaults": VmSpec { image: None, .. } => VmSpec::new(VcpuCount(1), ByteCount::gib(1), None),
+    "customized": VmSpec { image: Some(_), .. } => spec(),
 });
 
 samples!(request: CallRequest {
@@ -365,42 +357,42 @@ samples!(request: CallRequest {
             digest: digest(),
             from: 1 << 10,
         },
-    "coded-blob": CallRequest::DeltaBlob { digest: _, signature: _ } =>
+    "delta-blob": CallRequest::DeltaBlob { digest: _, signature: _ } =>
         CallRequest::DeltaBlob { digest: digest(), signature: vec![1, 0, 2] },
-    "transfer-lead": CallRequest::TransferLeadership { to: _ } =>
+    "transfer-leadership": CallRequest::TransferLeadership { to: _ } =>
         CallRequest::TransferLeadership { to: Some(MemberId(2)) },
-    "arrive": CallRequest::PrepareMigration { vm: _, attempt: _, socket_dir_id: _ } =>
+    "prepare-migration": CallRequest::PrepareMigration { vm: _, attempt: _, socket_dir_id: _ } =>
         CallRequest::PrepareMigration { vm: vm(), attempt: 3, socket_dir_id: 0xF0 },
     "migration-socket": CallRequest::MigrationSocket { vm: _, attempt: _, socket: _ } =>
         CallRequest::MigrationSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Memory },
-    "take-over": CallRequest::ConfirmMigration { vm: _, attempt: _ } =>
+    "confirm-migration": CallRequest::ConfirmMigration { vm: _, attempt: _ } =>
         CallRequest::ConfirmMigration { vm: vm(), attempt: 3 },
     "console-history": CallRequest::ConsoleHistory { vm: _, attempt: _ } =>
         CallRequest::ConsoleHistory { vm: vm(), attempt: 3 },
     "migration": CallRequest::Migration { vm: _ } => CallRequest::Migration { vm: vm() },
-    "held": CallRequest::HostState => CallRequest::HostState,
+    "host-state": CallRequest::HostState => CallRequest::HostState,
     "snapshots": CallRequest::Snapshots { vm: _ } => CallRequest::Snapshots { vm: vm() },
     "console": CallRequest::Console { vm: _, port: _ } =>
         CallRequest::Console { vm: vm(), port: ConsoleKind::Vnc },
     "volume": CallRequest::Volume(_) => CallRequest::Volume(VolumeRequest::Create(volume())),
-    "keepsake": CallRequest::MigrationCache { vm: _, attempt: _ } =>
+    "migration-cache": CallRequest::MigrationCache { vm: _, attempt: _ } =>
         CallRequest::MigrationCache { vm: vm(), attempt: 3 },
-    "abridged-socket": CallRequest::DeduplicatedSocket { vm: _, attempt: _, socket: _ } =>
+    "deduplicated-socket": CallRequest::DeduplicatedSocket { vm: _, attempt: _, socket: _ } =>
         CallRequest::DeduplicatedSocket { vm: vm(), attempt: 3, socket: MigrationSocket::Disks },
-    "existing": CallRequest::ExistingVms { vms: _ } => CallRequest::ExistingVms { vms: vec![vm()] },
+    "existing-vms": CallRequest::ExistingVms { vms: _ } => CallRequest::ExistingVms { vms: vec![vm()] },
     "screenshot": CallRequest::Screenshot { vm: _ } => CallRequest::Screenshot { vm: vm() },
     "domains": CallRequest::Domains { known: _ } => CallRequest::Domains { known: vec![vm()] },
     "adopt": CallRequest::Adopt { vm: _, name: _ } =>
         CallRequest::Adopt { vm: vm(), name: "old-one".parse().unwrap() },
     "guest": CallRequest::Guest { vm: _ } => CallRequest::Guest { vm: vm() },
     "nvram": CallRequest::Nvram { vm: _, attempt: _ } => CallRequest::Nvram { vm: vm(), attempt: 3 },
-    "may-slow": CallRequest::AutoConvergeAllowed { vm: _ } => CallRequest::AutoConvergeAllowed { vm: vm() },
-    "survey": CallRequest::ProbeMigration { vm: _, to: _ } =>
+    "auto-converge-allowed": CallRequest::AutoConvergeAllowed { vm: _ } => CallRequest::AutoConvergeAllowed { vm: vm() },
+    "probe-migration": CallRequest::ProbeMigration { vm: _, to: _ } =>
         CallRequest::ProbeMigration { vm: vm(), to: migration_target() },
-    "noise": CallRequest::BandwidthProbe => CallRequest::BandwidthProbe,
-    "arrived": CallRequest::AwaitTransfer { vm: _, attempt: _ } => CallRequest::AwaitTransfer { vm: vm(), attempt: 3 },
-    "snapshot-part": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
-    "taken": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
+    "bandwidth-probe": CallRequest::BandwidthProbe => CallRequest::BandwidthProbe,
+    "await-transfer": CallRequest::AwaitTransfer { vm: _, attempt: _ } => CallRequest::AwaitTransfer { vm: vm(), attempt: 3 },
+    "snapshot-offset": CallRequest::SnapshotOffset { digest: _ } => CallRequest::SnapshotOffset { digest: digest() },
+    "memory-consumed": CallRequest::MemoryConsumed { vm: _, attempt: _ } => CallRequest::MemoryConsumed { vm: vm(), attempt: 3 },
     "replica": CallRequest::Replica { vm: _ } => CallRequest::Replica { vm: vm() },
     "replica-base": CallRequest::ReplicaBase { vm: _, file: _, len: _ } =>
         CallRequest::ReplicaBase { vm: vm(), file: replica_file(), len: ByteCount::gib(1) },
@@ -411,26 +403,26 @@ samples!(request: CallRequest {
             len: ByteCount::gib(1),
             digest: digest(),
         },
-    "replica-whole": CallRequest::CommitReplica { vm: _, at: _, files: _ } => CallRequest::CommitReplica {
+    "commit-replica": CallRequest::CommitReplica { vm: _, at: _, files: _ } => CallRequest::CommitReplica {
         vm: vm(),
         at: Timestamp(1_700_000_000_000),
         files: vec![replica_file()],
     },
-    "multifd-taken": CallRequest::MultifdConsumed { vm: _, attempt: _, number: _ } =>
+    "multifd-consumed": CallRequest::MultifdConsumed { vm: _, attempt: _, number: _ } =>
         CallRequest::MultifdConsumed { vm: vm(), attempt: 3, number: 2 },
-    "supplement": CallRequest::CacheExtension { vm: _, attempt: _ } =>
+    "cache-extension": CallRequest::CacheExtension { vm: _, attempt: _ } =>
         CallRequest::CacheExtension { vm: vm(), attempt: 3 },
 });
 
-samples!(volume_order: VolumeRequest {
+samples!(volume_request: VolumeRequest {
     "create": VolumeRequest::Create(_) => VolumeRequest::Create(volume()),
     "grow": VolumeRequest::Grow { id: _, size: _ } =>
         VolumeRequest::Grow { id: volume().id, size: ByteCount::gib(2) },
     "delete": VolumeRequest::Delete { id: _ } => VolumeRequest::Delete { id: volume().id },
 });
 
-samples!(keeps: DiskRetention {
-    "nothing": DiskRetention::DetachedOnly => DiskRetention::DetachedOnly,
+samples!(disk_retention: DiskRetention {
+    "detached-only": DiskRetention::DetachedOnly => DiskRetention::DetachedOnly,
     "volumes": DiskRetention::Volumes => DiskRetention::Volumes,
     "all": DiskRetention::All => DiskRetention::All,
 });
@@ -442,10 +434,10 @@ samples!(migration_socket: MigrationSocket {
     "multifd": MigrationSocket::Multifd(_) => MigrationSocket::Multifd(2),
 });
 
-samples!(arrival: DestinationStatus {
+samples!(destination_status: DestinationStatus {
     "ready": DestinationStatus::Ready(_) =>
         DestinationStatus::Ready(vec![("vm".to_owned(), "/var/lib/novacron/agent/vms/a".to_owned())]),
-    "not-yet": DestinationStatus::Preparing => DestinationStatus::Preparing,
+    "preparing": DestinationStatus::Preparing => DestinationStatus::Preparing,
 });
 
 samples!(response: CallResponse {
@@ -460,10 +452,10 @@ samples!(response: CallResponse {
         CallResponse::Metrics(Some(HostMetrics { batches: vec![batch()] })),
     "console": CallResponse::Console(_) => CallResponse::Console(b"login: ".to_vec()),
     "done": CallResponse::Done => CallResponse::Done,
-    "refused": CallResponse::Rejected(_) =>
+    "rejected": CallResponse::Rejected(_) =>
         CallResponse::Rejected(CallRejection::NotFound("vm".to_owned())),
-    "coded-blob": CallResponse::DeltaBlob { delta_len: _ } => CallResponse::DeltaBlob { delta_len: 300 },
-    "arrival": CallResponse::DestinationStatus(_) => CallResponse::DestinationStatus(DestinationStatus::Preparing),
+    "delta-blob": CallResponse::DeltaBlob { delta_len: _ } => CallResponse::DeltaBlob { delta_len: 300 },
+    "destination-status": CallResponse::DestinationStatus(_) => CallResponse::DestinationStatus(DestinationStatus::Preparing),
     "migration": CallResponse::Migration(_) => CallResponse::Migration(Some(MigrationProgress {
         elapsed: Millis(2_000),
         disk_total: ByteCount::gib(1),
@@ -476,7 +468,7 @@ samples!(response: CallResponse {
         rounds: 3,
         downtime_expected: Millis(80),
     })),
-    "held": CallResponse::HostState(_) => CallResponse::HostState(Box::new(HostState {
+    "host-state": CallResponse::HostState(_) => CallResponse::HostState(Box::new(HostState {
         inventory: inventory(),
         desired: desired_set(),
         states: vec![VmState::Running],
@@ -486,9 +478,9 @@ samples!(response: CallResponse {
         taken_at: Timestamp(1_700_000_000_000),
         state: "running".to_owned(),
     }]),
-    "keepsake": CallResponse::DeltaSignature { signature_len: _ } => CallResponse::DeltaSignature { signature_len: 300 },
-    "existing": CallResponse::ExistingVms(_) => CallResponse::ExistingVms(vec![vm()]),
-    "picture": CallResponse::Screenshot => CallResponse::Screenshot,
+    "delta-signature": CallResponse::DeltaSignature { signature_len: _ } => CallResponse::DeltaSignature { signature_len: 300 },
+    "existing-vms": CallResponse::ExistingVms(_) => CallResponse::ExistingVms(vec![vm()]),
+    "screenshot": CallResponse::Screenshot => CallResponse::Screenshot,
     "domains": CallResponse::Domains(_) => CallResponse::Domains(vec![UnmanagedDomain {
         id: vm(),
         name: "Old One".to_owned(),
@@ -503,8 +495,8 @@ samples!(response: CallResponse {
         os: None,
         addresses: vec![[192, 0, 2, 1].into()],
     }),
-    "may-slow": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
-    "snapshot-part": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
+    "auto-converge-allowed": CallResponse::AutoConvergeAllowed(_) => CallResponse::AutoConvergeAllowed(true),
+    "snapshot-offset": CallResponse::SnapshotOffset { len: _ } => CallResponse::SnapshotOffset { len: 1 << 10 },
     "replica": CallResponse::Replica { age: _ } => CallResponse::Replica { age: Some(Millis(60_000)) },
 });
 
@@ -641,7 +633,7 @@ fn token_of(role: JoinRole) -> JoinToken {
     }
 }
 
-fn inventory() -> HostInventory {
+pub(crate) fn inventory() -> HostInventory {
     HostInventory {
         name: name("edge-1"),
         agent_version: "0.1.0".to_owned(),
@@ -654,6 +646,12 @@ fn inventory() -> HostInventory {
         labels: labels(),
         address: Some(address("192.0.2.7:7412")),
         volumes: vec![volume()],
+        cpu: HostCpu { architecture: "x86_64".to_owned(), threads: 4 },
+        pools: [(name("fast"), PoolCapacity { file_system: 1, disk: ByteCount::gib(100) })].into(),
+        networks: Some(HostNetworks {
+            bridges: [local_name("br0")].into(),
+            networks: [local_name("default")].into(),
+        }),
     }
 }
 
@@ -682,14 +680,11 @@ fn file_of(role: FileRole, virtual_size: u64, size: u32) -> ManifestFile {
 /// Returns a spec whose fields have distinct, non-default values.
 fn spec() -> VmSpec {
     VmSpec {
-        cpus: VcpuCount(2),
-        memory: ByteCount::mib(512),
-        image: ImageId(digest()),
         disk: Some(ByteCount::gib(10)),
         labels: labels(),
-        host_labels: Labels::default(),
+        host_labels: Labels::from_pairs(["gpu=yes"]).unwrap(),
         cpus_max: Some(VcpuCount(4)),
-        memory_max: None,
+        memory_max: Some(ByteCount::gib(2)),
         cpu_model: Some(local_name("EPYC")),
         machine: Some(local_name("q35")),
         firmware: Firmware::Uefi,
@@ -719,9 +714,10 @@ fn spec() -> VmSpec {
         iso: Some(ImageId(digest())),
         priority: 7,
         on_disconnect: OnDisconnect::StopAfter(Millis(600_000)),
-        on_drift: OnDrift::Reconcile,
+        on_drift: OnDrift::Adopt,
         ha: HaPolicy::Restart,
-        replicate: None,
+        replicate: Some(ReplicationInterval(Millis(900_000))),
+        ..VmSpec::new(VcpuCount(2), ByteCount::mib(512), ImageId(digest()))
     }
 }
 
@@ -744,7 +740,7 @@ fn desired_set() -> DesiredSet {
         restarts: 1,
         spec: spec(),
         iso: Some(boot.clone()),
-        boot,
+        boot: Some(boot),
         migration_role: MigrationRole::Resident,
         action: Some(OneShotAction { number: 3, kind: OneShotKind::Reset }),
         origin: DiskOrigin::Vm(vm()),

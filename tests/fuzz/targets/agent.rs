@@ -2,11 +2,11 @@
 
 #![no_main]
 
-use novacron_fuzz::reopen;
+use novacron_fuzz::round_trip;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    reopen::<FromAgent>(bytes, FRAME_BYTES_MAX);
-    reopen::<ToAgent>(bytes, FRAME_BYTES_MAX);
+    round_trip::<FromAgent>(bytes, FRAME_BYTES_MAX);
+    round_trip::<ToAgent>(bytes, FRAME_BYTES_MAX);
 });

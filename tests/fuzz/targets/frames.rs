@@ -14,7 +14,8 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     for piece in [head, tail] {
         decoder.push(piece);
         while let Ok(Some(frame)) = decoder.poll_frame() {
-            put_frame(&mut again, &frame, HELLO_BYTES_MAX).expect("a decoded frame is within the limit");
+            put_frame(&mut again, &frame, HELLO_BYTES_MAX)
+                .expect("a decoded frame is within the limit");
         }
     }
     assert!(stream.starts_with(&again));

@@ -4,10 +4,10 @@
 #![no_main]
 
 use bytes::Bytes;
-use novacron_hde::delta::{DeltaReceiver, PAGE_BYTES, DedupDecoder, BaseSignature};
+use novacron_hde::delta::{BaseSignature, DedupDecoder, DeltaReceiver, PAGE_BYTES};
 use novacron_hde::limits::DEDUP_FRAME_BYTES_MAX;
 use novacron_hde::telemetry::{BatchDecoder, BatchEncoder};
-use novacron_hde::{DecodedPiece, Receiver};
+use novacron_hde::{DecodedPiece, StreamDecoder};
 use novacron_protocol::Digest;
 
 /// Maximum decompressed size of a stream.
@@ -26,7 +26,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
 });
 
 fn stream(bytes: &[u8], part: usize) {
-    let mut receiver = Receiver::new(CONTENT_MAX);
+    let mut receiver = StreamDecoder::new(CONTENT_MAX);
     let mut len = 0_u64;
     for part in bytes.chunks(part) {
         receiver.push(Bytes::copy_from_slice(part));
@@ -56,10 +56,10 @@ fn delta(bytes: &[u8], part: usize) {
 }
 
 fn deduplicated(bytes: &[u8], part: usize) {
-    let mut restorer = DedupDecoder::new(Bytes::from_static(&[7; 3 * PAGE_BYTES]));
+    let mut decoder = DedupDecoder::new(Bytes::from_static(&[7; 3 * PAGE_BYTES]));
     for part in bytes.chunks(part) {
-        restorer.push(Bytes::copy_from_slice(part));
-        while let Ok(Some(content)) = restorer.poll() {
+        decoder.push(Bytes::copy_from_slice(part));
+        while let Ok(Some(content)) = decoder.poll() {
             assert!(content.len() <= DEDUP_FRAME_BYTES_MAX, "{} bytes", content.len());
         }
     }

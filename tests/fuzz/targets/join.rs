@@ -2,11 +2,11 @@
 
 #![no_main]
 
-use novacron_fuzz::reopen;
+use novacron_fuzz::round_trip;
 use novacron_protocol::limits::HELLO_BYTES_MAX;
-use novacron_protocol::wire::join::{JoinResponse, JoinRequest};
+use novacron_protocol::wire::join::{JoinRequest, JoinResponse};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    reopen::<JoinRequest>(bytes, HELLO_BYTES_MAX);
-    reopen::<JoinResponse>(bytes, HELLO_BYTES_MAX);
+    round_trip::<JoinRequest>(bytes, HELLO_BYTES_MAX);
+    round_trip::<JoinResponse>(bytes, HELLO_BYTES_MAX);
 });

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use novacron_protocol::wire::join_token::{JoinToken};
+use novacron_protocol::wire::join_token::JoinToken;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else { return };

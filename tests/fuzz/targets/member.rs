@@ -2,10 +2,10 @@
 
 #![no_main]
 
-use novacron_fuzz::reopen;
+use novacron_fuzz::round_trip;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
 use novacron_protocol::wire::member::FromMember;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    reopen::<FromMember>(bytes, FRAME_BYTES_MAX);
+    round_trip::<FromMember>(bytes, FRAME_BYTES_MAX);
 });

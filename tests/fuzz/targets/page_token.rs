@@ -3,15 +3,15 @@
 #![no_main]
 
 use novacron_protocol::VmId;
-use novacron_protocol::api::common::page_token::{open, seal};
+use novacron_protocol::api::common::page_token::{decode, encode};
 
 const LIST: &str = "vms?host=h1";
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    let _ = open::<VmId>(LIST, text);
+    let _ = decode::<VmId>(LIST, text);
     // Add a valid checksum, which the fuzzer could not guess.
-    if let Some(id) = open::<VmId>(LIST, &seal(LIST, text)) {
-        assert_eq!(open(LIST, &seal(LIST, &id.to_string())), Some(id));
+    if let Some(id) = decode::<VmId>(LIST, &encode(LIST, text)) {
+        assert_eq!(decode(LIST, &encode(LIST, &id.to_string())), Some(id));
     }
 });

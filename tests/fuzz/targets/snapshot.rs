@@ -3,13 +3,13 @@
 #![no_main]
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::state::snapshot::{SNAPSHOT_VERSION};
-use novacron_fuzz::sealed;
+use novacron_controlplane_core::state::snapshot::SNAPSHOT_VERSION;
+use novacron_fuzz::with_checksum;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let _ = State::from_snapshot(bytes);
     for version in 1..=SNAPSHOT_VERSION {
-        let Ok(state) = State::from_snapshot(&sealed(version, bytes)) else { continue };
+        let Ok(state) = State::from_snapshot(&with_checksum(version, bytes)) else { continue };
         check(&state);
     }
 });

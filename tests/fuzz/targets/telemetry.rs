@@ -2,11 +2,11 @@
 
 #![no_main]
 
-use novacron_fuzz::reopen;
+use novacron_fuzz::round_trip;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
-use novacron_protocol::wire::telemetry::{Batch, HostMetrics};
+use novacron_protocol::wire::telemetry::{HostMetrics, SampleBatch};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    reopen::<Batch>(bytes, FRAME_BYTES_MAX);
-    reopen::<HostMetrics>(bytes, FRAME_BYTES_MAX);
+    round_trip::<SampleBatch>(bytes, FRAME_BYTES_MAX);
+    round_trip::<HostMetrics>(bytes, FRAME_BYTES_MAX);
 });

@@ -255,7 +255,7 @@ fn a_vm_that_left_the_set_is_forgotten_untouched() {
 fn images_of_a_set_that_is_not_yet_acted_on_count_as_in_use() {
     let mut host = HostReconciler::new(Duration::ZERO, JournalState::default());
     host.handle_desired(MS, set(1, vec![desired_vm(1), desired_vm(2)])).unwrap();
-    assert_eq!(host.files_in_use(), [desired_vm(1).boot.files[0].digest]);
+    assert_eq!(host.files_in_use(), [desired_vm(1).boot.unwrap().files[0].digest]);
 }
 
 /// An event in a random test history.
