@@ -1,10 +1,14 @@
 //! Local time of a site: minute of the day, weekday, and day and month boundaries.
 
+use jiff::ToSpan as _;
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::Offset;
 use novacron_protocol::Timestamp;
 
 pub(super) const MINUTES_PER_DAY: u16 = 24 * 60;
 const MS_PER_MINUTE: i64 = 60_000;
-const MS_PER_DAY: i64 = MINUTES_PER_DAY as i64 * MS_PER_MINUTE;
+/// 9999-01-01T00:00:00Z. Later times are clamped, so that a broken clock cannot overflow the calendar.
+const MS_MAX: u64 = 253_370_764_800_000;
 
 /// Fixed offset of a site's local time from UTC. Daylight saving time needs a configuration change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,32 +37,30 @@ impl UtcOffset {
 /// An instant in the site's local time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LocalTime {
-    /// Days since 1970-01-01 of the site.
-    day: i64,
-    ms_of_day: i64,
-    offset: UtcOffset,
+    local: DateTime,
+    offset: Offset,
 }
 
 impl LocalTime {
     pub(super) fn new(at: Timestamp, offset: UtcOffset) -> Self {
-        // Clamp broken clocks to the year 10,000 to avoid a panic.
-        const MS_MAX: u64 = 253_402_300_799_999;
-        let ms = at.0.min(MS_MAX) as i64 + i64::from(offset.minutes) * MS_PER_MINUTE;
-        Self { day: ms.div_euclid(MS_PER_DAY), ms_of_day: ms.rem_euclid(MS_PER_DAY), offset }
+        let offset =
+            Offset::from_seconds(i32::from(offset.minutes) * 60).expect("at most 14 hours");
+        let at = jiff::Timestamp::from_millisecond(at.0.min(MS_MAX) as i64);
+        Self { local: offset.to_datetime(at.expect("the time is clamped")), offset }
     }
 
     /// Returns the weekday, with Monday as 0.
     pub(super) fn weekday(self) -> u8 {
-        (self.day + 3).rem_euclid(7) as u8
+        self.local.weekday().to_monday_zero_offset() as u8
     }
 
     pub(super) fn minute_of_day(self) -> u16 {
-        (self.ms_of_day / MS_PER_MINUTE) as u16
+        self.local.hour() as u16 * 60 + self.local.minute() as u16
     }
 
     /// Returns the timestamp of `minute` on this local day. Minute 1440 is the following midnight.
     pub(super) fn at_minute(self, minute: u16) -> Timestamp {
-        self.timestamp(self.day, i64::from(minute) * MS_PER_MINUTE)
+        self.timestamp(self.local.date(), minute)
     }
 
     pub(super) fn day_start(self) -> Timestamp {
@@ -71,33 +73,16 @@ impl LocalTime {
 
     /// Returns the start and end of the billing month that starts on `first_day` (1 to 28).
     pub(super) fn month(self, first_day: u8) -> (Timestamp, Timestamp) {
-        let mut start = self.day;
-        while day_of_month(start) != first_day {
-            start -= 1;
-        }
-        let mut end = self.day + 1;
-        while day_of_month(end) != first_day {
-            end += 1;
-        }
-        (self.timestamp(start, 0), self.timestamp(end, 0))
+        let shift = (i64::from(first_day) - 1).days();
+        let start = (self.local.date() - shift).first_of_month() + shift;
+        (self.timestamp(start, 0), self.timestamp(start + 1.month(), 0))
     }
 
-    fn timestamp(self, day: i64, ms_of_day: i64) -> Timestamp {
-        let ms = day * MS_PER_DAY + ms_of_day - i64::from(self.offset.minutes) * MS_PER_MINUTE;
-        Timestamp(u64::try_from(ms).unwrap_or(0))
+    fn timestamp(self, day: Date, minute: u16) -> Timestamp {
+        let midnight = self.offset.to_timestamp(day.to_datetime(Time::midnight()));
+        let midnight_ms = midnight.expect("the time is clamped").as_millisecond();
+        Timestamp(u64::try_from(midnight_ms + i64::from(minute) * MS_PER_MINUTE).unwrap_or(0))
     }
-}
-
-/// Day of the month, from 1, of the day that is `days` after 1970-01-01: counted in years that
-/// begin in March, so that a leap day comes last, in eras of 400 years (H. Hinnant,
-/// "chrono-Compatible Low-Level Date Algorithms").
-fn day_of_month(days: i64) -> u8 {
-    let day_of_era = (days + 719_468).rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    (day_of_year - (153 * shifted_month + 2) / 5 + 1) as u8
 }
 
 #[cfg(test)]
@@ -133,7 +118,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_moment_lies_in_its_day_and_month(
-            ms in 86_400_000 * 40..253_402_300_799_999_u64 - 86_400_000 * 40,
+            ms in 86_400_000 * 40..MS_MAX,
             offset in -840_i16..=840,
             first_day in 1_u8..=28,
         ) {
