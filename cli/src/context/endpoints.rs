@@ -1,10 +1,10 @@
 //! Adds endpoints to a context file, preserving its other content and comments.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use novacron_atomic_file::{AtomicFile, Fsync};
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -49,23 +49,16 @@ fn added_to(text: &str, endpoints: &[Endpoint]) -> Result<(String, Vec<Endpoint>
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     // Follow symlinks, so that the target is replaced rather than the link.
     let path = fs::canonicalize(path)?;
-    let mode = fs::metadata(&path)?.permissions().mode() & 0o777;
-    let new = PathBuf::from(format!("{}.new", path.display()));
-    let written = write_private(&new, text, mode).and_then(|()| fs::rename(&new, &path));
-    written.inspect_err(|_| {
-        let _ = fs::remove_file(&new);
-    })
-}
-
-fn write_private(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let (pending, mut file) = AtomicFile::create(&path)?;
     file.write_all(text.as_bytes())?;
-    file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.sync_all()
+    file.set_permissions(fs::metadata(&path)?.permissions())?;
+    pending.commit(&file, Fsync::Yes)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     const TEXT: &str = "# of the lab\nendpoints = [\"https://m1.example:7411\"] # mine\n\
