@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use novacron_daemon::config::ConfigError;
-use novacron_protocol::host::{HostCapacity, PoolCapacity, pool_label};
-use novacron_protocol::types::name::LabelError;
+use novacron_protocol::host::{HostCapacity, PoolCapacity};
+use novacron_protocol::limits::POOLS_PER_HOST_MAX;
 use novacron_protocol::vm::LocalName;
 use novacron_protocol::vm::lease::HEARTBEAT_INTERVAL_MAX;
 use novacron_protocol::{ByteCount, Labels, Name, VcpuCount};
@@ -16,7 +16,7 @@ use novacron_transport::pba::BandwidthCaps;
 use serde::{Deserialize, Deserializer, de};
 
 use crate::fencing::daemon::is_watchdog;
-use crate::hypervisor::{Acceleration, HostInfo, HostNetworks};
+use crate::hypervisor::{Acceleration, HostInfo};
 
 /// Contents of `agent.toml`. Only `data_dir` is required.
 #[derive(Debug, Clone, Deserialize)]
@@ -143,25 +143,6 @@ impl Config {
         Duration::from_millis(self.heartbeat_interval_ms)
     }
 
-    /// The configured labels, and one for each of `pools` and of `networks`.
-    pub fn all_labels(
-        &self,
-        pools: &BTreeMap<Name, PoolCapacity>,
-        networks: Option<&HostNetworks>,
-    ) -> Labels {
-        let own = self.with_pools(pools).unwrap_or_else(|_| self.labels.clone());
-        match networks {
-            Some(networks) => networks.add_to(own),
-            None => own,
-        }
-    }
-
-    fn with_pools(&self, pools: &BTreeMap<Name, PoolCapacity>) -> Result<Labels, LabelError> {
-        let mut labels: BTreeMap<String, String> = self.labels.clone().into();
-        labels.extend(pools.iter().map(|(pool, room)| (pool_label(pool), room.to_label())));
-        Labels::parse(labels)
-    }
-
     /// Returns the configured name, or the first label of the machine's hostname.
     ///
     /// # Errors
@@ -179,11 +160,11 @@ impl Config {
 
     /// Returns the allocatable capacity of each storage pool, after subtracting the reserve.
     pub fn pool_capacities(&self, host_info: &HostInfo) -> BTreeMap<Name, PoolCapacity> {
-        let left = |room: &PoolCapacity| room.disk.saturating_sub(self.reserve.disk);
-        let room = |(name, room): (&Name, &PoolCapacity)| {
-            (name.clone(), PoolCapacity { disk: left(room), ..*room })
+        let left = |pool: &PoolCapacity| pool.disk.saturating_sub(self.reserve.disk);
+        let pool = |(name, pool): (&Name, &PoolCapacity)| {
+            (name.clone(), PoolCapacity { disk: left(pool), ..*pool })
         };
-        host_info.pools.iter().map(room).collect()
+        host_info.pools.iter().map(pool).collect()
     }
 
     /// Returns the allocatable CPUs, memory and default-pool disk space, after subtracting the
@@ -220,10 +201,9 @@ impl Config {
         if let Some(path) = self.watchdog.as_deref().filter(|path| !is_watchdog(path)) {
             return Err(format!("watchdog must be a device such as /dev/watchdog0, not {path:?}"));
         }
-        // With the longest that can be said of them.
-        let room = PoolCapacity { file_system: 100, disk: ByteCount(u64::MAX) };
-        let pools = self.pools.keys().map(|pool| (pool.clone(), room)).collect();
-        self.with_pools(&pools).map_err(|error| format!("labels and pools: {error}"))?;
+        if self.pools.len() > POOLS_PER_HOST_MAX {
+            return Err(format!("pools must have at most {POOLS_PER_HOST_MAX} entries"));
+        }
         self.host_name().map(drop)
     }
 }
@@ -305,8 +285,8 @@ mod tests {
         let expected =
             HostCapacity { cpus: VcpuCount(6), memory: ByteCount::gib(7), disk: ByteCount(3072) };
         assert_eq!(capacity, expected);
-        let labels = config.all_labels(&config.pool_capacities(&host_info), None);
-        assert_eq!(labels.to_string(), "pool/fast=1024:1,zone=a");
+        let pools: Vec<_> = config.pool_capacities(&host_info).into_values().collect();
+        assert_eq!(pools, [PoolCapacity { disk: ByteCount(1024), ..fast }]);
     }
 
     #[test]

@@ -1,18 +1,14 @@
-//! Atomic file replacement and idempotent removal.
+//! File helpers: permissions, idempotent removal and atomic replacement.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
+use std::{fs, io};
 
+pub(crate) use novacron_atomic_file::{Fsync, rename_durably, replace};
 use rustix::fs::XattrFlags;
 
-/// Whether a write is fsynced so that it survives a power loss.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fsync {
-    Yes,
-    No,
-}
+/// Directory mode that lets QEMU's user open known paths but not list them.
+pub const DIR_MODE: u32 = 0o711;
 
 /// The ACL `u::rw-,u:0:rw-,g::---,m::rw-,o::---` in Linux's xattr encoding (`posix_acl_xattr.h`):
 /// version 2, then the tag, permissions and id of each entry.
@@ -21,32 +17,16 @@ const OWNER_AND_ROOT: [u8; 44] = [
     255, 16, 0, 6, 0, 255, 255, 255, 255, 32, 0, 0, 0, 255, 255, 255, 255,
 ];
 
-/// Atomically replaces `path` with a mode 0600 file holding `content`.
+/// Creates `dir` with [`DIR_MODE`] if it does not exist.
 ///
 /// # Errors
-/// If writing, syncing or renaming fails.
-pub fn replace(path: &Path, content: &[u8], sync: Fsync) -> io::Result<()> {
-    let temp_path = path.with_extension("draft");
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-    file.write_all(content)?;
-    if sync == Fsync::Yes {
-        file.sync_all()?;
+/// If the directory cannot be created.
+pub fn make_dir(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
     }
-    drop(file);
-    publish(&temp_path, path, sync)
-}
-
-/// Renames a finished temporary file to `path`.
-///
-/// # Errors
-/// If the rename or the directory fsync fails.
-pub fn publish(temp_path: &Path, path: &Path, sync: Fsync) -> io::Result<()> {
-    fs::rename(temp_path, path)?;
-    match (sync, path.parent()) {
-        (Fsync::Yes, Some(dir)) => File::open(dir)?.sync_all(),
-        _ => Ok(()),
-    }
+    fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))
 }
 
 /// Restricts a guest's file to its owner and root. This needs an ACL: libvirt chowns the file to
@@ -83,7 +63,6 @@ fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
     fn other_users_cannot_read_agent_or_guest_files() {

@@ -1,36 +1,25 @@
-//! The host daemon: keeps this host's VMs as the control plane wants them.
+//! The host daemon: reconciles this host's VMs with the desired set from the control plane.
 //!
-//! | module | noun |
+//! `novacron-agent-core` makes the decisions, and this crate performs the I/O. Each module depends
+//! only on modules below it:
+//!
+//! | module | subject |
 //! |---|---|
+//! | [`runtime`] | startup, the event loop, task execution and the admin socket |
+//! | [`control`] | joining, sessions to the control plane, RPCs and bandwidth caps |
 //! | [`config`] | `agent.toml` |
-//! | [`join`] | how a machine becomes a host |
-//! | [`runtime`] | the event loop, which owns the core and hands out its actions |
-//! | [`journal`] | desired set and restart counts, on disk |
-//! | [`hypervisor`] | what runs VMs: libvirt, or a simulation |
-//! | [`pool`] | the threads that wait for it |
-//! | [`ballast`] | room for the journal on a full disk |
-//! | [`guard`] | what ends protected guests when the agent cannot |
-//! | [`lease_file`] | what agent and guard know together |
-//! | [`images`] | files of images, by digest |
-//! | [`copier`] | copies of disks as they are at one moment |
-//! | [`disk_capacity`] | what VMs' disks can have of the host |
-//! | [`vm_files`] | what a VM has on disk |
-//! | [`volumes`] | disks that no VM has |
-//! | [`replicas`] | copies of disks on other hosts |
-//! | [`seals`] | the cluster's signature under what is in the journal |
-//! | [`seed`] | what a guest is told at its first boot |
-//! | [`uplink`] | links to the members |
-//! | [`inquiry`] | what members ask |
-//! | [`local`] | the door for whoever is on the host itself |
-//! | [`members`] | where the members are |
-//! | [`metrics`] | what the host does |
-//! | [`migration`] | VMs on their way between hosts |
-//! | [`mounts`] | whether the file systems are there that disks are on |
-//! | [`tunnel`] | a local socket that somebody else uses |
-//!
-//! What to do is decided in `novacron-agent-core`, which does no I/O; this crate does the I/O and
-//! decides nothing.
+//! | `migration` | live migration and its page cache |
+//! | `replication` | disk replicas on other hosts |
+//! | [`telemetry`] | host metrics |
+//! | [`fencing`] | the lease file, the fencer and the watchdog |
+//! | [`journal`] | durable desired state |
+//! | [`storage`] | pools, VM files, volumes and the image cache |
+//! | [`hypervisor`] | the libvirt and simulated drivers |
+//! | [`disk`], [`files`] | qcow2 and file helpers |
+//! | [`blocking`], [`allocator`] | threads for blocking work; malloc tuning |
 
+pub mod allocator;
+pub mod blocking;
 pub mod config;
 pub mod control;
 pub mod disk;

@@ -7,9 +7,10 @@ use anyhow::Context as _;
 use clap::{Args, Parser, Subcommand};
 use novacron_agent::config::Config;
 use novacron_agent::control::join::{self, JoinMode};
+use novacron_agent::control::members::MembersFile;
 use novacron_agent::fencing::daemon;
-use novacron_agent::hypervisor::libvirt;
 use novacron_agent::runtime;
+use novacron_agent::{allocator, blocking};
 use novacron_daemon::{log, systemd};
 use novacron_protocol::wire::join_token::JoinToken;
 
@@ -67,11 +68,8 @@ struct ConfigFile {
     path: PathBuf,
 }
 
-/// Maximum threads for hashing, decompressing and syncing files. An idle agent has none.
-const BLOCKING_THREADS: usize = 4;
-
 fn main() -> ExitCode {
-    libvirt::keep_footprint_small();
+    allocator::limit_arenas();
     log::start();
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -115,7 +113,15 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 impl ConfigFile {
     fn load(&self) -> anyhow::Result<Config> {
-        Ok(Config::load(&self.path, std::env::vars())?)
+        let config = Config::load(&self.path, std::env::vars())?;
+        anyhow::ensure!(
+            !MembersFile::is_pre_release(&config.data_dir),
+            "cannot use data directory {}: it is in a pre-release format that this version cannot \
+             read. No file was changed. Run the build that wrote it, or set `data_dir` to an empty \
+             directory and join again",
+            config.data_dir.display()
+        );
+        Ok(config)
     }
 }
 
@@ -123,7 +129,7 @@ impl ConfigFile {
 fn in_runtime<T>(future: impl Future<Output = T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(BLOCKING_THREADS)
+        .max_blocking_threads(blocking::SHARED_THREADS)
         .build()
         .context("cannot start the runtime")?;
     let result = runtime.block_on(Box::pin(future));

@@ -1,4 +1,4 @@
-//! Desired VMs, and the files of a host, for tests.
+//! Test fixtures: desired VMs and host storage.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,7 +32,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         stop_mode: StopMode::Graceful,
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
-        boot: ImageBoot { image, files: vec![file], cmdline: String::new() },
+        boot: Some(ImageBoot { image, files: vec![file], cmdline: String::new() }),
         iso: None,
         migration_role: MigrationRole::Resident,
         action: None,

@@ -11,7 +11,7 @@ use novacron_transport::{Identity, JoinError, KeyRequest};
 
 use crate::config::Config;
 use crate::control::members::{MembersError, MembersFile};
-use crate::storage::layout::make_dir;
+use crate::files::make_dir;
 
 /// The host's identity after a successful join.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct JoinedHost {
     pub name: Name,
 }
 
-/// Why a host did not join.
+/// Failure to join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum HostJoinError {
     #[error(
@@ -37,7 +37,9 @@ pub enum HostJoinError {
          --role host --host {ours}`"
     )]
     OtherHost { ours: Peer, theirs: Peer },
-    #[error("the token is for a member; make one with `novacron token create --role host`")]
+    #[error(
+        "the token is for a member; create a host token with `novacron token create --role host`"
+    )]
     WrongRole,
     #[error("{0}")]
     Config(String),

@@ -31,6 +31,11 @@ const FILE: &str = "members.bin";
 const FORMAT: u16 = 1;
 
 impl MembersFile {
+    /// Returns whether a pre-release build wrote `data_dir`. Every joined host has a member list.
+    pub fn is_pre_release(data_dir: &Path) -> bool {
+        fs::read(data_dir.join(FILE)).is_ok_and(|bytes| record::is_pre_release(&bytes))
+    }
+
     /// Reads the member list in `data_dir`.
     ///
     /// # Errors

@@ -17,18 +17,18 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::hypervisor::workers::{BlockingWorkers, CALL_TIMED_OUT, CALL_TIMEOUT, apart};
+use crate::blocking;
+use crate::disk::StorageError;
+use crate::hypervisor::workers::{CALL_TIMEOUT, HypervisorWorkers};
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::migration::MigrationSource;
-use crate::migration::tunnel;
-use crate::storage::images::{StorageError, blocking};
+use crate::migration::{MigrationSource, tunnel};
 use crate::storage::layout::VmFiles;
 
 /// Serves RPCs from this host's files, its hypervisor and the event loop.
 #[derive(Debug, Clone)]
 pub struct RpcHandler {
     vms: VmFiles,
-    pool: Arc<BlockingWorkers>,
+    workers: HypervisorWorkers,
     queries_tx: mpsc::Sender<LoopQuery>,
     /// Limits the number of open consoles.
     consoles: Arc<Semaphore>,
@@ -54,12 +54,12 @@ const NOT_SYNCED: &str = "the agent has not listed this host's domains yet";
 impl RpcHandler {
     pub fn new(
         vms: VmFiles,
-        pool: Arc<BlockingWorkers>,
+        workers: HypervisorWorkers,
         queries_tx: mpsc::Sender<LoopQuery>,
     ) -> Self {
         let consoles = Arc::new(Semaphore::new(CONSOLES_PER_HOST_MAX));
         let slow_calls = Arc::new(Semaphore::new(SLOW_CALLS_MAX));
-        Self { vms, pool, queries_tx, consoles, slow_calls }
+        Self { vms, workers, queries_tx, consoles, slow_calls }
     }
 
     pub(crate) async fn handle(&self, call: IncomingCall, outbound: &MigrationSource) {
@@ -154,7 +154,7 @@ impl RpcHandler {
         &self,
         operation: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
     ) -> Result<T, CallRejection> {
-        self.pool.ask(CALL_TIMEOUT, operation).await.map_err(rejection_of)
+        self.workers.call(operation).await.map_err(rejection_of)
     }
 
     /// Runs a hypervisor call that may hang on a guest or an unmanaged disk, without blocking VM
@@ -165,16 +165,12 @@ impl RpcHandler {
     ) -> Result<T, CallRejection> {
         let permit = timeout(PERMIT_TIMEOUT, Arc::clone(&self.slow_calls).acquire_owned()).await;
         let Ok(Ok(permit)) = permit else { return Err(CallRejection::Busy) };
-        let hypervisor = Arc::clone(self.pool.hypervisor());
-        let result = apart(move || {
+        let call = self.workers.call_unlimited(move |hypervisor| {
             let _permit = permit;
-            operation(&*hypervisor)
+            operation(hypervisor)
         });
-        let response = match timeout(CALL_TIMEOUT, result).await {
-            Ok(response) => response.and_then(|response| response),
-            Err(_) => Err(HypervisorError::Busy(CALL_TIMED_OUT.to_owned())),
-        };
-        response.map_err(rejection_of)
+        let result = timeout(CALL_TIMEOUT, call).await.unwrap_or(Err(HypervisorError::TimedOut));
+        result.map_err(rejection_of)
     }
 
     /// Links the disks of an unmanaged domain into a VM directory. The links are harmless if the
@@ -211,7 +207,7 @@ impl RpcHandler {
         let files = spec.disks.iter().zip(&domain.disks);
         let files: Vec<_> = files.map(|(disk, at)| (disk.name.clone(), at.file.clone())).collect();
         let vms = self.vms.clone();
-        let linked = blocking(move || {
+        let linked = blocking::run(move || {
             let saved = vms.save_definition(vm, &definition);
             saved.map_err(|error| {
                 StorageError::Refused(format!(
@@ -227,7 +223,7 @@ impl RpcHandler {
 
     async fn apply_request(&self, order: VolumeRequest) -> CallResponse {
         let vms = self.vms.clone();
-        let done = blocking(move || vms.volumes().apply_request(&order)).await;
+        let done = blocking::run(move || vms.volumes().apply_request(&order)).await;
         done.map_or_else(
             |error| CallResponse::Rejected(CallRejection::Rejected(error.to_string())),
             |()| CallResponse::Done,
@@ -266,14 +262,13 @@ impl RpcHandler {
 
     async fn console_tail(&self, vm: VmId, bytes_max: u32) -> CallResponse {
         let vms = self.vms.clone();
-        let read = tokio::task::spawn_blocking(move || vms.console_tail(vm, bytes_max)).await;
+        let read = blocking::run(move || vms.console_tail(vm, bytes_max)).await;
         match read {
-            Ok(Ok(tail)) => CallResponse::Console(tail),
-            Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
+            Ok(tail) => CallResponse::Console(tail),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 let text = "the VM has no console output on this host";
                 CallResponse::Rejected(CallRejection::NotFound(text.to_owned()))
             }
-            Ok(Err(error)) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
             Err(error) => CallResponse::Rejected(CallRejection::Unavailable(error.to_string())),
         }
     }
@@ -284,7 +279,7 @@ fn rejection_of(error: HypervisorError) -> CallRejection {
         HypervisorError::NotFound => {
             CallRejection::NotFound("the VM has no domain on this host".to_owned())
         }
-        HypervisorError::Unreachable(_) | HypervisorError::Busy(_) => {
+        HypervisorError::Unreachable(_) | HypervisorError::Busy(_) | HypervisorError::TimedOut => {
             CallRejection::Unavailable(error.to_string())
         }
         HypervisorError::Refused(text) => CallRejection::Rejected(text),

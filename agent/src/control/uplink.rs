@@ -24,14 +24,15 @@ use novacron_transport::{
     Session, SessionError, TcpListen,
 };
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::spawn_blocking;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
+use crate::blocking;
 use crate::control::rpc::RpcHandler;
+use crate::disk::StorageError;
 use crate::migration::{MigrationDestination, MigrationSource};
 use crate::replication::ReplicaStore;
-use crate::storage::images::{BlobSource, FetchedChunk, StorageError, stored_max};
+use crate::storage::images::{BlobSource, FetchedChunk, stored_max};
 
 /// The agent's network endpoint and its sessions to all members.
 #[derive(Debug)]
@@ -99,7 +100,7 @@ impl Uplink {
         self.links.session(member)
     }
 
-    /// Members that are connected.
+    /// Returns the ids of the connected members.
     pub fn connected(&self) -> impl Iterator<Item = MemberId> {
         self.links.sessions().into_iter().map(|(member, _)| member)
     }
@@ -134,12 +135,12 @@ impl Uplink {
         Arc::clone(&self.links)
     }
 
-    /// All sessions that are up.
+    /// Returns the open sessions to members.
     pub fn sessions(&self) -> Vec<Session> {
         self.links.sessions().into_iter().map(|(_, session)| session).collect()
     }
 
-    /// A handle to fetch blobs with.
+    /// Returns a source of image blobs backed by the connected members.
     pub fn blobs(&self) -> MemberBlobs {
         MemberBlobs { links: Arc::clone(&self.links), next_member: AtomicUsize::new(0) }
     }
@@ -250,7 +251,7 @@ async fn fetch_delta(
         other => return stored(other, body, max).await.map(FetchedChunk::Stored),
     };
     let rebuild = move || delta::decode_once(coded, base, chunk.digest, chunk.len as usize);
-    match spawn_blocking(rebuild).await.map_err(|error| error.to_string())? {
+    match blocking::run(rebuild).await {
         Ok(content) => Ok(FetchedChunk::Content(content)),
         Err(error) => {
             tracing::warn!(%error, "cannot apply blob delta; fetching the full blob");
@@ -264,7 +265,7 @@ async fn signature_of(base: Bytes) -> Vec<u8> {
     let key = Uuid::new_v4().as_u64_pair().0;
     let sign =
         move || BaseSignature::of(base.clone(), Chunking::disk(base.len() as u64), key).encode();
-    spawn_blocking(sign).await.unwrap_or_else(|_| BaseSignature::none().encode())
+    blocking::run(sign).await
 }
 
 async fn fetch(session: &Session, digest: Digest, max: usize) -> Result<Bytes, String> {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use novacron_protocol::ByteCount;
 use novacron_protocol::storage::image::{FileRole, ImageFile};
 
+use crate::disk::StorageError;
 use crate::files;
-use crate::storage::images::StorageError;
 
 /// Timeout for quick `qemu-img` commands. Creating an overlay writes only 200 KiB.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -128,7 +128,7 @@ fn create(path: &Path, options: &[&OsStr], size: Option<ByteCount>) -> Result<()
     run(&mut command, &default_deadline())?;
     files::restrict_access(&temp_path);
     File::open(&temp_path).and_then(|file| file.sync_all()).map_err(|error| disk(&error))?;
-    files::publish(&temp_path, path, files::Fsync::Yes).map_err(|error| disk(&error))
+    files::rename_durably(&temp_path, path).map_err(|error| disk(&error))
 }
 
 /// Grows the disk's virtual size to at least `size`.

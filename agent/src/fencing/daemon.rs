@@ -27,13 +27,12 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::fencing::lease_file::{LeaseFile, LeaseRecord};
+use crate::hypervisor::libvirt::PIDS_DIR;
 use watchdog::Watchdog;
 pub(crate) use watchdog::is_watchdog;
 
 /// Lock file that the fencer holds while it runs.
 const LOCK: &str = "fencer.lock";
-/// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
-pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 /// Polling interval for the lease file; shorter than the margin between the kill and lease expiry.
 const INTERVAL: Duration = Duration::from_millis(200);
 

@@ -49,6 +49,10 @@ const FORMAT: u16 = 1;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 impl LeaseFile {
+    /// Returns a handle to the lease file in `data_dir`.
+    ///
+    /// # Errors
+    /// If the kernel's boot id cannot be read.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT_ID)?.trim().to_owned();
         let ballast = Ballast::of(&data_dir.join(journal::DIR));

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use novacron_protocol::vm::unmanaged::UnmanagedDisk;
 use novacron_protocol::vm::{DataDisk, DiskBus, DiskCache, DisplayKind, Nic, NicModel, VmSpec};
-use novacron_protocol::{ByteCount, ImageId, Name, VcpuCount};
+use novacron_protocol::{ByteCount, Name, VcpuCount};
 use roxmltree::{Document, Node};
 
 use super::domain_xml::DomainType;
@@ -35,10 +35,7 @@ pub(super) fn read(
     measure: DiskSizer<'_>,
 ) -> Result<ImportedDomain, String> {
     let document = Document::parse(xml).map_err(|error| error.to_string())?;
-    let spec = VmSpec {
-        networks: Vec::new(),
-        ..VmSpec::new(VcpuCount(1), ByteCount::ZERO, ImageId::NONE)
-    };
+    let spec = VmSpec { networks: Vec::new(), ..VmSpec::new(VcpuCount(1), ByteCount::ZERO, None) };
     let mut imported = ImportedDomain { spec, disks: Vec::new(), blockers: Vec::new() };
     imported.read_domain(document.root_element(), kind, measure);
     if imported.spec.disks.is_empty() {
@@ -347,7 +344,7 @@ mod tests {
                 mac: Some("52:54:00:12:34:56".parse::<MacAddress>().unwrap()),
                 ..Nic::default()
             }],
-            ..VmSpec::new(VcpuCount(2), ByteCount::gib(1), ImageId::NONE)
+            ..VmSpec::new(VcpuCount(2), ByteCount::gib(1), None)
         };
         assert_eq!(spec, expected);
         let files: Vec<&str> = disks.iter().map(|disk| disk.file.as_str()).collect();

@@ -8,7 +8,6 @@ mod adjust;
 mod connection;
 mod console;
 mod copy;
-mod footprint;
 mod guest_agent;
 mod kvm;
 mod migration;
@@ -27,6 +26,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, DomainState};
+use novacron_protocol::host::HostNetworks;
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
@@ -37,15 +37,15 @@ use virt::error::{Error, ErrorDomain, ErrorNumber};
 use super::domain_xml::{self, DomainType};
 use super::migrations::MigrationDriver;
 use super::{
-    Acceleration, DomainSpec, EventSink, HostInfo, HostNetworks, Hypervisor, HypervisorError,
+    Acceleration, DomainSpec, EventSink, HostInfo, Hypervisor, HypervisorError, unsupported,
 };
-use crate::storage::layout::DiskCopy;
+use crate::disk::DiskCopy;
 use connection::Connection;
 use copy::CopyPauses;
-pub use footprint::keep_footprint_small;
-pub(crate) use footprint::release_freed_memory;
 use stats::StatsRecord;
 
+/// Directory in which libvirt writes a `*.pid` file for each running QEMU domain.
+pub(crate) const PIDS_DIR: &str = "/run/libvirt/qemu";
 /// libvirt's default directory for UEFI variable stores.
 const NVRAM_DIR: &str = "/var/lib/libvirt/qemu/nvram";
 
@@ -106,10 +106,7 @@ impl Libvirt {
         // Connect without holding the lock, so that a hung attempt does not block later calls.
         let opened = Arc::new(self.open(Arc::clone(&self.sink))?);
         let mut held = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
-        let connection = Arc::clone(held.get_or_insert_with(|| Arc::clone(&opened)));
-        drop(held);
-        footprint::release_untouched_pages();
-        Ok(connection)
+        Ok(Arc::clone(held.get_or_insert_with(|| Arc::clone(&opened))))
     }
 
     fn open(&self, sink: EventSink) -> Result<Connection, HypervisorError> {
@@ -371,8 +368,8 @@ impl Hypervisor for Libvirt {
         drop(hung);
     }
 
-    fn migrations(&self) -> Option<&dyn MigrationDriver> {
-        (!self.uri.starts_with("test:")).then_some(self)
+    fn migrations(&self) -> Result<&dyn MigrationDriver, HypervisorError> {
+        if self.uri.starts_with("test:") { Err(unsupported("migration")) } else { Ok(self) }
     }
 
     fn needs_images(&self) -> bool {

@@ -61,6 +61,10 @@ struct SimulatedOptions {
 const CPU_SHARE_PERCENT: u64 = 5;
 
 impl Simulated {
+    /// Opens the simulated host described by `uri`, with the domains saved in `data_dir`.
+    ///
+    /// # Errors
+    /// If the URI or the saved domains are invalid.
     pub fn open(uri: &str, data_dir: &Path, sink: EventSink) -> Result<Self, HypervisorError> {
         let options = SimulatedOptions::parse(uri).map_err(HypervisorError::Refused)?;
         let file = data_dir.join(FILE);

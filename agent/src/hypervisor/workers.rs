@@ -1,346 +1,156 @@
-//! The threads that wait for the hypervisor.
+//! Async access to the hypervisor, with a concurrency limit and a timeout per call.
 //!
-//! Its calls block, some for seconds, and libvirt's client can leave one hanging for ever when its
-//! daemon is killed at the wrong moment. A few threads of their own keep calls away from the event
-//! loop and from each other; calls beyond that wait in order. There is at most one per VM and one
-//! each for looking, counting and describing, which bounds the line. A call that has begun and does
-//! not end is given up, and its thread is replaced.
+//! Hypervisor calls block, and libvirt's client can hang forever if its daemon is killed during a
+//! call. A call that times out is abandoned and frees its slot, so that a hung VM does not block
+//! the others. Calls beyond the limit wait in FIFO order; that queue is bounded because each VM has
+//! one task at a time.
 
-use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
 
-use crate::hypervisor::{Hypervisor, HypervisorError};
+use super::migrations::MigrationDriver;
+use super::{Hypervisor, HypervisorError};
+use crate::blocking;
 
-/// Threads with one hypervisor. They end when it is dropped and idle.
-pub struct BlockingWorkers {
-    jobs_tx: Sender<Job>,
-    threads: Threads,
-    runtime: Handle,
-}
+/// Maximum concurrent calls. libvirt gains no throughput from more.
+const CALLS_MAX: usize = 4;
+/// Maximum abandoned calls, each of which keeps a thread. Further hung calls keep their slots.
+const HUNG_MAX: usize = 28;
+/// Default timeout; longer than the 30 s that libvirt itself waits for a busy domain.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Makes the threads of a pool.
-#[derive(Clone)]
-struct Threads {
-    jobs_rx: Arc<Mutex<Receiver<Job>>>,
+/// Runs hypervisor calls on worker threads. Clones share the same concurrency limit.
+#[derive(Debug, Clone)]
+pub struct HypervisorWorkers {
     hypervisor: Arc<dyn Hypervisor>,
-    /// Those that were replaced and have not come back.
-    hanging: Arc<AtomicUsize>,
+    slots: Arc<Semaphore>,
+    hung: Arc<Semaphore>,
+    timeout: Duration,
 }
 
-type Job = Box<dyn FnOnce(&dyn Hypervisor) -> Next + Send>;
-
-/// What a thread does after a job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Next {
-    Work,
-    /// Another works in its place.
-    End,
-}
-
-/// How far a call is.
-enum Call<T> {
-    /// With what is said when it is given up.
-    InFlight(T),
-    Ended,
-    /// With what its thread does, should it come back.
-    GivenUp(Next),
-}
-
-/// libvirt does not gain from more, and a VM that hangs one must not hang all.
-const THREADS: usize = 4;
-/// Threads that hang at the same time. At the bound calls wait until one of them comes back, and
-/// none is made in vain. A thread that hangs costs little more than its stack.
-const HANGING_MAX: usize = 28;
-/// libvirt's own calls need little; a deep XML parse fits many times over.
-const STACK_BYTES: usize = 512 << 10;
-/// A call that has begun and not ended after this long is given up. libvirt itself waits 30 s for a
-/// guest that is busy and then says so, which is no sign of a hypervisor that hangs.
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// What is said of a call that was given up.
-pub const CALL_TIMED_OUT: &str = "it did not answer in time; whether it was done is not known";
-
-impl BlockingWorkers {
-    /// To be called inside a tokio runtime, whose clock tells when a call hangs.
-    pub fn start(hypervisor: &Arc<dyn Hypervisor>) -> std::io::Result<Self> {
-        let (jobs_tx, jobs_rx) = channel();
-        let threads = Threads {
-            jobs_rx: Arc::new(Mutex::new(jobs_rx)),
+impl HypervisorWorkers {
+    /// Creates workers with their own concurrency limit and the default timeout.
+    pub fn new(hypervisor: &Arc<dyn Hypervisor>) -> Self {
+        Self {
             hypervisor: Arc::clone(hypervisor),
-            hanging: Arc::default(),
-        };
-        for _ in 0..THREADS {
-            threads.make(work)?;
+            slots: Arc::new(Semaphore::new(CALLS_MAX)),
+            hung: Arc::new(Semaphore::new(HUNG_MAX)),
+            timeout: CALL_TIMEOUT,
         }
-        Ok(Self { jobs_tx, threads, runtime: Handle::current() })
     }
 
-    /// For calls that the threads are not for.
+    /// Sets the timeout per call, which excludes the time spent waiting for a slot.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Returns the driver, for its methods that do not block.
     pub(crate) fn hypervisor(&self) -> &Arc<dyn Hypervisor> {
-        &self.threads.hypervisor
+        &self.hypervisor
     }
 
-    /// Has one of the threads make `call`. Exactly one end is sent to `ends_tx`: what the call came
-    /// to, or `given_up` when it has not ended within `patience`. What a call did that was given up is
-    /// not known.
-    pub fn submit<T: Send + 'static>(
+    /// Runs `call` once a slot is free. Fails with [`HypervisorError::TimedOut`] if it hangs.
+    pub(crate) async fn call<T: Send + 'static>(
         &self,
-        ends_tx: &mpsc::Sender<T>,
-        time_limit: Duration,
-        on_timeout: T,
-        call: impl FnOnce(&dyn Hypervisor) -> T + Send + 'static,
-    ) {
-        let (threads, runtime) = (self.threads.clone(), self.runtime.clone());
-        let ends_tx = ends_tx.clone();
-        let job = move |hypervisor: &dyn Hypervisor| {
-            let state = Arc::new(Mutex::new(Call::InFlight(on_timeout)));
-            // From here on: a call that waits for a thread is not late.
-            let timer = runtime.spawn({
-                let (state, ends_tx, threads) =
-                    (Arc::clone(&state), ends_tx.clone(), threads.clone());
-                async move {
-                    tokio::time::sleep(time_limit).await;
-                    if let Some(end) = give_up(&state, &threads) {
-                        let _ = ends_tx.send(end).await;
-                    }
-                }
-            });
-            let end = call(hypervisor);
-            timer.abort();
-            match std::mem::replace(&mut *locked(&state), Call::Ended) {
-                Call::GivenUp(next) => threads.handle_back(next),
-                Call::InFlight(_) | Call::Ended => {
-                    // Nobody waits for it any more when the agent stops.
-                    let _ = ends_tx.blocking_send(end);
-                    Next::Work
-                }
-            }
-        };
-        self.jobs_tx.send(Box::new(job)).expect("the threads live as long as the pool");
-    }
-
-    /// Has one of the threads answer `question`. One that hangs is given up after `patience`, and says
-    /// nothing about the hypervisor's other guests.
-    pub async fn ask<T: Send + 'static>(
-        &self,
-        time_limit: Duration,
-        question: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
     ) -> Result<T, HypervisorError> {
-        let (response_tx, mut response_rx) = mpsc::channel(1);
-        let on_timeout = Err(HypervisorError::Busy(CALL_TIMED_OUT.to_owned()));
-        self.submit(&response_tx, time_limit, on_timeout, question);
-        response_rx.recv().await.expect("a pool answers every call")
-    }
-}
-
-/// Does `work` that may last for hours in a thread of its own, which nobody waits for when the agent stops.
-pub(crate) async fn apart<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, HypervisorError> {
-    let (response_tx, response_rx) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("long-work".to_owned())
-        .stack_size(STACK_BYTES)
-        .spawn(move || drop(response_tx.send(work())))
-        .map_err(|error| HypervisorError::Busy(format!("no thread for it: {error}")))?;
-    response_rx.await.map_err(|_| HypervisorError::Busy("it was given up".to_owned()))
-}
-
-/// Gives up a call that is in flight; gives what is to be said then.
-fn give_up<T>(call: &Mutex<Call<T>>, threads: &Threads) -> Option<T> {
-    let mut call = locked(call);
-    if !matches!(*call, Call::InFlight(_)) {
-        return None;
-    }
-    match std::mem::replace(&mut *call, Call::GivenUp(threads.replace_one())) {
-        Call::InFlight(end) => Some(end),
-        Call::Ended | Call::GivenUp(_) => None,
-    }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Threads {
-    /// Makes a thread in the place of one that hangs; tells what that one does when it comes back.
-    fn replace_one(&self) -> Next {
-        if self.hanging.load(Ordering::Relaxed) >= HANGING_MAX {
-            tracing::error!("too many calls to the hypervisor hang: restart its daemon");
-            return Next::Work;
-        }
-        let first_unhang = |jobs_rx: &Mutex<Receiver<Job>>, hypervisor: &dyn Hypervisor| {
-            hypervisor.handle_hang();
-            work(jobs_rx, hypervisor);
-        };
-        match self.make(first_unhang) {
-            Ok(()) => {
-                self.hanging.fetch_add(1, Ordering::Relaxed);
-                Next::End
-            }
-            Err(error) => {
-                tracing::error!(%error, "cannot replace a thread that hangs");
-                Next::Work
-            }
-        }
+        let (result_tx, result_rx) = oneshot::channel();
+        // A separate task keeps the slot and the timeout in force if the caller is cancelled.
+        tokio::spawn(self.clone().supervise(call, result_tx));
+        result_rx.await.unwrap_or(Err(HypervisorError::TimedOut))
     }
 
-    /// A thread whose call was given up has come back.
-    fn handle_back(&self, next: Next) -> Next {
-        if next == Next::End {
-            self.hanging.fetch_sub(1, Ordering::Relaxed);
-        }
-        tracing::info!("a call to the hypervisor that was given up has ended");
-        next
-    }
-
-    fn make(
+    /// Runs a migration operation through [`Self::call`].
+    pub(crate) async fn call_migration<T: Send + 'static>(
         &self,
-        run: impl FnOnce(&Mutex<Receiver<Job>>, &dyn Hypervisor) + Send + 'static,
-    ) -> std::io::Result<()> {
-        let (jobs_rx, hypervisor) = (Arc::clone(&self.jobs_rx), Arc::clone(&self.hypervisor));
-        std::thread::Builder::new()
-            .name("hypervisor".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn(move || run(&jobs_rx, &*hypervisor))?;
-        Ok(())
+        call: impl FnOnce(&dyn MigrationDriver) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, HypervisorError> {
+        self.call(|hypervisor| call(hypervisor.migrations()?)).await
     }
-}
 
-fn work(jobs_rx: &Mutex<Receiver<Job>>, hypervisor: &dyn Hypervisor) {
-    loop {
-        // Taken out in a statement of its own: the lock is free again while the job runs.
-        let job = locked(jobs_rx).recv();
-        match job.map(|job| job(hypervisor)) {
-            Ok(Next::Work) => {}
-            Ok(Next::End) | Err(_) => return,
+    /// Runs `call` immediately and without a timeout, for work such as a migration that takes hours.
+    pub(crate) async fn call_unlimited<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+    ) -> Result<T, HypervisorError> {
+        let hypervisor = Arc::clone(&self.hypervisor);
+        blocking::run_long(move || call(&*hypervisor)).await?
+    }
+
+    async fn supervise<T: Send + 'static>(
+        self,
+        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+        result_tx: oneshot::Sender<Result<T, HypervisorError>>,
+    ) {
+        let slot = self.slots.acquire().await;
+        let mut running = pin!(self.call_unlimited(call));
+        if let Ok(result) = timeout(self.timeout, &mut running).await {
+            let _ = result_tx.send(result);
+            return;
         }
-    }
-}
-
-impl fmt::Debug for BlockingWorkers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pool").finish_non_exhaustive()
+        let hung = self.hung.try_acquire();
+        let _ = result_tx.send(Err(HypervisorError::TimedOut));
+        if hung.is_ok() {
+            // Reset the connection first, so that the next call in this slot does not hang on it too.
+            let hypervisor = Arc::clone(&self.hypervisor);
+            let _ = blocking::run_long(move || hypervisor.handle_hang()).await;
+            drop(slot);
+        } else {
+            tracing::error!("too many hypervisor calls hang; restart the libvirt daemon");
+        }
+        let _ = running.await;
+        tracing::info!("a hypervisor call returned after its timeout");
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::sync::mpsc::{Sender, channel};
 
     use super::*;
-    use crate::hypervisor::simulated::Simulated;
+    use crate::hypervisor::Simulated;
     use crate::hypervisor::testing::recorded;
 
-    /// A pool, calls that hang in it until they are released, and their ends.
-    struct Hung {
-        pool: BlockingWorkers,
-        /// Calls hang as long as it lives.
-        release_tx: Option<Sender<()>>,
-        release_rx: Arc<Mutex<Receiver<()>>>,
-        ends_tx: mpsc::Sender<&'static str>,
-        ends_rx: mpsc::Receiver<&'static str>,
-        _dir: tempfile::TempDir,
-    }
-
-    impl Hung {
-        fn new() -> Self {
-            let dir = tempfile::tempdir().unwrap();
-            let simulated = Simulated::open("sim://", dir.path(), recorded().0).unwrap();
-            let hypervisor: Arc<dyn Hypervisor> = Arc::new(simulated);
+    /// Returns workers with `count` timed-out calls, which hang until the senders are dropped.
+    async fn with_hung_calls(count: usize) -> (HypervisorWorkers, Vec<Sender<()>>) {
+        let dir = tempfile::tempdir().unwrap();
+        let simulated = Simulated::open("sim://", dir.path(), recorded().0).unwrap();
+        let workers = HypervisorWorkers::new(&(Arc::new(simulated) as Arc<dyn Hypervisor>));
+        let expiring = workers.clone().with_timeout(Duration::from_millis(1));
+        let mut releases = Vec::new();
+        for _ in 0..count {
             let (release_tx, release_rx) = channel();
-            let (ends_tx, ends_rx) = mpsc::channel(100);
-            let pool = BlockingWorkers::start(&hypervisor).unwrap();
-            let release_rx = Arc::new(Mutex::new(release_rx));
-            Self { pool, release_tx: Some(release_tx), release_rx, ends_tx, ends_rx, _dir: dir }
+            releases.push(release_tx);
+            let result = expiring.call(move |_| Ok(release_rx.recv())).await;
+            assert_eq!(result, Err(HypervisorError::TimedOut));
         }
-
-        fn submit_hanging(&self) {
-            let release_rx = Arc::clone(&self.release_rx);
-            self.pool.submit(&self.ends_tx, CALL_TIMEOUT, "given up", move |_| {
-                let _ = release_rx.lock().unwrap().recv();
-                "came back"
-            });
-        }
-
-        fn submit_quick(&self) {
-            self.pool.submit(&self.ends_tx, CALL_TIMEOUT, "given up", |_| "done");
-        }
-
-        fn release(&mut self) {
-            self.release_tx = None;
-        }
-
-        fn hanging(&self) -> usize {
-            self.pool.threads.hanging.load(Ordering::Relaxed)
-        }
-
-        async fn next_end(&mut self) -> &'static str {
-            self.ends_rx.recv().await.unwrap()
-        }
-
-        /// The next end, without a leap of the clock.
-        async fn next_end_in_time(self) -> (Self, &'static str) {
-            let waits = tokio::task::spawn_blocking(move || {
-                let mut hung = self;
-                let end = hung.ends_rx.blocking_recv().unwrap();
-                (hung, end)
-            });
-            waits.await.unwrap()
-        }
+        (workers, releases)
     }
 
-    // The clock stands still, and leaps to the end of a call's patience when nothing else is left to
-    // do: not while a blocking task of tokio's waits for a real thread.
-
-    #[tokio::test(start_paused = true)]
-    async fn calls_that_hang_on_all_threads_are_given_up_and_hold_nothing_up() {
-        let mut hung = Hung::new();
-        for _ in 0..THREADS {
-            hung.submit_hanging();
-        }
-        for _ in 0..THREADS {
-            assert_eq!(hung.next_end().await, "given up");
-        }
-        hung.submit_quick();
-        assert_eq!(hung.next_end_in_time().await.1, "done");
+    #[tokio::test]
+    async fn hung_calls_free_their_slots() {
+        let (workers, _releases) = with_hung_calls(CALLS_MAX).await;
+        assert_eq!(workers.call(|_| Ok(7)).await, Ok(7));
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_call_that_was_given_up_has_no_second_end_and_its_thread_makes_room() {
-        let mut hung = Hung::new();
-        hung.submit_hanging();
-        assert_eq!(hung.next_end().await, "given up");
-        assert_eq!(hung.hanging(), 1);
-        hung.release();
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while hung.hanging() > 0 {
-            assert!(Instant::now() < deadline, "the thread does not come back");
-            std::thread::yield_now();
-        }
-        hung.submit_quick();
-        assert_eq!(hung.next_end_in_time().await.1, "done");
+    #[tokio::test]
+    async fn hung_call_that_returns_no_longer_counts_as_hung() {
+        let (workers, releases) = with_hung_calls(1).await;
+        assert_eq!(workers.hung.available_permits(), HUNG_MAX - 1);
+        drop(releases);
+        let all = workers.hung.acquire_many(HUNG_MAX as u32);
+        assert!(timeout(CALL_TIMEOUT, all).await.is_ok());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn at_the_bound_calls_wait_for_those_that_hang() {
-        let mut hung = Hung::new();
-        for _ in 0..HANGING_MAX + THREADS {
-            hung.submit_hanging();
-        }
-        for _ in 0..HANGING_MAX + THREADS {
-            assert_eq!(hung.next_end().await, "given up");
-        }
-        assert_eq!(hung.hanging(), HANGING_MAX);
-        hung.submit_quick();
-        tokio::time::advance(2 * CALL_TIMEOUT).await;
-        assert!(hung.ends_rx.try_recv().is_err(), "no thread is left for it");
-        hung.release();
-        assert_eq!(hung.next_end_in_time().await.1, "done");
+    #[tokio::test]
+    async fn calls_wait_once_too_many_hang() {
+        let (workers, releases) = with_hung_calls(HUNG_MAX + CALLS_MAX).await;
+        assert_eq!(workers.slots.available_permits(), 0);
+        drop(releases);
+        assert_eq!(workers.call(|_| Ok(7)).await, Ok(7));
     }
 }

@@ -39,9 +39,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::files;
-use crate::hypervisor::libvirt::release_freed_memory;
-use crate::storage::capacity;
+use crate::allocator::release_freed_memory;
+use crate::disk::allocated_bytes;
+use crate::{blocking, files};
 use buffers::BufferPool;
 use disks::DiskPages;
 use extension::CacheExtension;
@@ -288,7 +288,7 @@ impl MigrationCache {
             }
             let migration_cache = self.clone();
             // Deleting large files can block for a long time.
-            let cleanup = tokio::task::spawn_blocking(move || {
+            let cleanup = blocking::run(move || {
                 gone.into_iter().for_each(|vm| migration_cache.remove(vm));
                 migration_cache.evict()
             });
@@ -527,7 +527,7 @@ impl EntryBuilder {
     fn run(mut self, disks: &[PathBuf], batches_rx: &Receiver<StreamBatch>, has_left: &AtomicBool) {
         let vm = self.vm;
         let bytes_max = self.migration_cache.pages_bytes_max();
-        let disks_bytes: u64 = disks.iter().map(|disk| capacity::allocated_bytes(disk)).sum();
+        let disks_bytes: u64 = disks.iter().map(|disk| allocated_bytes(disk)).sum();
         self.memory_bytes_max = bytes_max - disks_bytes.min(bytes_max / 2);
         let disks = DiskPages::open(disks, bytes_max);
         let written = self.write(batches_rx).and_then(|buffered| {

@@ -15,28 +15,26 @@ use novacron_transport::{IncomingCall, SessionError};
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::cache::{CacheEntry, MigrationCache};
+use super::cache::{CacheEntry, MigrationCache, extension};
 use super::socket_dir::SocketDir;
-use super::{extension, migrations_of, nic_mapping};
-use crate::hypervisor::workers;
-use crate::hypervisor::{DomainNic, Hypervisor, HypervisorError, NicLink};
+use crate::blocking;
+use crate::hypervisor::workers::HypervisorWorkers;
+use crate::hypervisor::{DomainNic, HypervisorError, NicLink, nic_mapping};
 use crate::migration::tunnel;
-use crate::runtime::LoopInput;
 use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 
 /// Serves the RPCs and tunnels of incoming migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationDestination {
-    hypervisor: Arc<dyn Hypervisor>,
+    workers: HypervisorWorkers,
     vms: VmFiles,
     images: Arc<ImageStore>,
     migration_cache: MigrationCache,
-    inputs_tx: mpsc::Sender<LoopInput>,
+    requests_tx: mpsc::Sender<MigrationRequest>,
     incoming: Arc<Mutex<BTreeMap<VmId, IncomingMigration>>>,
     /// Notified whenever an incoming migration has been prepared.
     opened: Arc<Notify>,
@@ -63,13 +61,22 @@ struct IncomingMigration {
     consumed: BTreeMap<MigrationSocket, watch::Sender<u64>>,
 }
 
-/// A request from a migration source that the event loop must decide.
+/// A request from the source host `from` that the event loop must decide.
+#[derive(Debug)]
+pub(crate) struct MigrationRequest {
+    pub(crate) vm: VmId,
+    pub(crate) from: HostId,
+    pub(crate) attempt: u32,
+    pub(crate) query: MigrationQuery,
+}
+
+/// The kind of a [`MigrationRequest`], with the channel for its response.
 #[derive(Debug)]
 pub(crate) enum MigrationQuery {
     /// Asks whether this host is ready to receive the VM. The response includes the VM's NICs.
-    Arrive { response_tx: oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)> },
+    Prepare { response_tx: oneshot::Sender<(DestinationReadiness, Vec<DomainNic>)> },
     /// Hands ownership of the VM to this host.
-    TakeOver { response_tx: oneshot::Sender<bool> },
+    HandOver { response_tx: oneshot::Sender<bool> },
 }
 
 /// How long a response may wait for this host to become ready. The source times out after 10 s and
@@ -90,19 +97,18 @@ const SOCKET_BYTES: usize = 1 << 20;
 
 impl MigrationDestination {
     pub(crate) fn new(
-        hypervisor: &Arc<dyn Hypervisor>,
+        workers: HypervisorWorkers,
         vms: VmFiles,
         images: Arc<ImageStore>,
         migration_cache: MigrationCache,
-        inputs_tx: mpsc::Sender<LoopInput>,
+        requests_tx: mpsc::Sender<MigrationRequest>,
     ) -> Self {
-        if hypervisor.migrations().is_some() {
+        if workers.hypervisor().migrations().is_ok() {
             // Migrations do not survive an agent restart, so their socket directories are stale.
             SocketDir::remove_all();
         }
-        let hypervisor = Arc::clone(hypervisor);
         let (incoming, opened) = Default::default();
-        Self { hypervisor, vms, images, migration_cache, inputs_tx, incoming, opened }
+        Self { workers, vms, images, migration_cache, requests_tx, incoming, opened }
     }
 
     /// Drops the incoming migrations of a session that has ended.
@@ -260,18 +266,17 @@ impl MigrationDestination {
         &self,
         nics: Vec<DomainNic>,
     ) -> Result<Option<NicLink>, HypervisorError> {
-        let hypervisor = Arc::clone(&self.hypervisor);
-        let plugged = workers::apart(move || {
+        let resolved = self.workers.call_unlimited(move |hypervisor| {
             let mut default = None;
             for nic in nics {
-                let link = migrations_of(&*hypervisor)?.resolve_link(&nic.link)?;
+                let link = hypervisor.migrations()?.resolve_link(&nic.link)?;
                 if nic.link == NicLink::HostDefault {
                     default = Some(link);
                 }
             }
             Ok(default)
         });
-        plugged.await?
+        resolved.await
     }
 
     /// Polls the event loop until this host is ready for the VM, or [`PREPARE_TIMEOUT`] expires.
@@ -284,16 +289,16 @@ impl MigrationDestination {
         loop {
             let (response_tx, response_rx) = oneshot::channel();
             match self
-                .query_loop(vm, from, MigrationQuery::Arrive { response_tx }, response_rx)
+                .query_loop(vm, from, MigrationQuery::Prepare { response_tx }, response_rx)
                 .await
             {
                 // The desired set that assigns the VM may still be in flight.
-                Some((opening, _))
-                    if opening != DestinationReadiness::Ready && Instant::now() < until =>
+                Some((readiness, _))
+                    if readiness != DestinationReadiness::Ready && Instant::now() < until =>
                 {
                     sleep(PREPARE_POLL).await;
                 }
-                opening => return opening,
+                readiness => return readiness,
             }
         }
     }
@@ -301,10 +306,9 @@ impl MigrationDestination {
     /// Waits until the guest has fully arrived, normally milliseconds after it paused on the
     /// source.
     async fn await_arrived(&self, vm: VmId) -> CallResponse {
-        let hypervisor = Arc::clone(&self.hypervisor);
-        let polled = workers::apart(move || {
+        let polled = self.workers.call_unlimited(move |hypervisor| {
             let until = std::time::Instant::now() + PREPARE_TIMEOUT;
-            while !migrations_of(&*hypervisor)?.has_arrived(vm)? {
+            while !hypervisor.migrations()?.has_arrived(vm)? {
                 if std::time::Instant::now() > until {
                     return Err(HypervisorError::Busy(
                         "the guest has not fully arrived".to_owned(),
@@ -314,7 +318,7 @@ impl MigrationDestination {
             }
             Ok(())
         });
-        match polled.await.and_then(|polled| polled) {
+        match polled.await {
             Ok(()) => CallResponse::Done,
             Err(error) => unavailable(error.to_string()),
         }
@@ -322,7 +326,7 @@ impl MigrationDestination {
 
     async fn take_over(&self, vm: VmId, from: SourceAttempt) -> CallResponse {
         let (response_tx, response_rx) = oneshot::channel();
-        match self.query_loop(vm, from, MigrationQuery::TakeOver { response_tx }, response_rx).await
+        match self.query_loop(vm, from, MigrationQuery::HandOver { response_tx }, response_rx).await
         {
             Some(true) => {
                 // The migration is complete, so the cached pages are obsolete.
@@ -412,12 +416,12 @@ impl MigrationDestination {
         // sent.
         let _ = timeout_at(started + CACHE_WRITE_TIMEOUT, self.migration_cache.finished(vm)).await;
         let migration_cache = self.migration_cache.clone();
-        let found = spawn_blocking(move || migration_cache.find(vm)).await.ok()?.ok()?;
+        let found = blocking::run(move || migration_cache.find(vm)).await.ok()?;
         // Keep the first entry on a repeated request, because the source may reference its
         // extension.
         let first =
             self.with_migration(vm, from, |it| it.cache_entry.get_or_insert(found).clone())?;
-        spawn_blocking(move || first.signature()).await.ok()?.ok()
+        blocking::run(move || first.signature()).await.ok()
     }
 
     async fn await_prepared(&self, vm: VmId, from: SourceAttempt) {
@@ -433,7 +437,7 @@ impl MigrationDestination {
     /// Deletes the VM's cache entry in the background.
     fn forget_cache_entry(&self, vm: VmId) {
         let migration_cache = self.migration_cache.clone();
-        drop(spawn_blocking(move || migration_cache.remove(vm)));
+        blocking::detach(move || migration_cache.remove(vm));
     }
 
     /// Runs `access` on the incoming migration of `vm`. Returns `None` unless it comes from `from`.
@@ -461,14 +465,12 @@ impl MigrationDestination {
             path.ok_or_else(|| std::io::Error::other("the destination does not expect this VM"))?;
         let path = match path {
             Some(path) => path,
-            None => match self.hypervisor.migrations() {
-                Some(migrations) => migrations.control_socket(),
-                None => {
-                    return Err(std::io::Error::other(
-                        "the destination's hypervisor does not support migration",
-                    ));
-                }
-            },
+            None => self
+                .workers
+                .hypervisor()
+                .migrations()
+                .map_err(std::io::Error::other)?
+                .control_socket(),
         };
         let local = UnixStream::connect(path).await?;
         set_socket_send_buffer_size(&local, SOCKET_BYTES)?;
@@ -484,7 +486,7 @@ impl MigrationDestination {
         response_rx: oneshot::Receiver<T>,
     ) -> Option<T> {
         let SourceAttempt { host: from, attempt } = from;
-        self.inputs_tx.send(LoopInput::Migration { vm, from, attempt, query }).await.ok()?;
+        self.requests_tx.send(MigrationRequest { vm, from, attempt, query }).await.ok()?;
         response_rx.await.ok()
     }
 
@@ -526,7 +528,7 @@ async fn write_behind(vms: VmFiles, vm: VmId, mut consumed: watch::Receiver<u64>
         synced = *consumed.borrow();
         let vms = vms.clone();
         // Errors are ignored here because QEMU's final fsync reports them too.
-        let _ = spawn_blocking(move || vms.write_out_disks(vm)).await;
+        let _ = blocking::run(move || vms.write_out_disks(vm)).await;
     }
 }
 
@@ -540,8 +542,8 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::hypervisor::simulated::Simulated;
     use crate::hypervisor::testing::recorded;
+    use crate::hypervisor::{Hypervisor, Simulated};
     use crate::testing::{vm_files, vm_id};
 
     #[tokio::test(start_paused = true)]
@@ -550,29 +552,29 @@ mod tests {
         let path = |name: &str| dir.path().join(name);
         let simulated = Simulated::open("sim://", dir.path(), recorded().0).unwrap();
         let hypervisor: Arc<dyn Hypervisor> = Arc::new(simulated);
-        let (inputs_tx, mut inputs_rx) = mpsc::channel(1);
+        let (requests_tx, mut requests_rx) = mpsc::channel(1);
         let inbound = MigrationDestination::new(
-            &hypervisor,
+            HypervisorWorkers::new(&hypervisor),
             vm_files(dir.path()),
             Arc::new(ImageStore::open(path("images")).unwrap()),
             MigrationCache::open(path("migration-cache"), ByteCount::ZERO),
-            inputs_tx,
+            requests_tx,
         );
         let from = SourceAttempt { host: HostId::from_uuid(Uuid::from_u128(1)), attempt: 1 };
-        let mut openings = [
+        let mut states = [
             DestinationReadiness::Unexpected,
             DestinationReadiness::Preparing,
             DestinationReadiness::Ready,
         ]
         .into_iter();
         let event_loop = async {
-            while let Some(LoopInput::Migration {
-                query: MigrationQuery::Arrive { response_tx },
+            while let Some(MigrationRequest {
+                query: MigrationQuery::Prepare { response_tx },
                 ..
-            }) = inputs_rx.recv().await
+            }) = requests_rx.recv().await
             {
                 response_tx
-                    .send((openings.next().unwrap_or(DestinationReadiness::Preparing), Vec::new()))
+                    .send((states.next().unwrap_or(DestinationReadiness::Preparing), Vec::new()))
                     .unwrap();
             }
         };

@@ -14,8 +14,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount, Millis, VmId};
 use novacron_transport::Session;
 
-use super::ask;
-use crate::hypervisor::workers::BlockingWorkers;
+use crate::hypervisor::workers::HypervisorWorkers;
 
 /// Dirty-rate and bandwidth estimates for one outgoing migration.
 #[derive(Debug, Clone)]
@@ -44,13 +43,15 @@ const DIRTY_RATE_MIN: Bitrate = Bitrate(4 * (2 << 20) * 8);
 impl ConvergenceEstimator {
     /// Starts measuring the guest's dirty rate.
     pub(super) async fn begin(
-        pool: &BlockingWorkers,
+        workers: &HypervisorWorkers,
         desired: &DesiredVm,
         session: Session,
     ) -> Self {
         let (vm, memory) = (desired.id, desired.spec.memory);
         let is_measuring = match MigrationMode::of(desired) {
-            MigrationMode::Live => ask(pool, move |it| it.measure_dirty_rate(vm)).await.is_ok(),
+            MigrationMode::Live => {
+                workers.call_migration(move |it| it.measure_dirty_rate(vm)).await.is_ok()
+            }
             MigrationMode::Cold => false,
         };
         let dirty_rate = if is_measuring { None } else { Some(Bitrate::ZERO) };
@@ -70,7 +71,7 @@ impl ConvergenceEstimator {
     /// Fills in the progress fields that QEMU does not report yet.
     pub(super) async fn complete(
         &mut self,
-        pool: &BlockingWorkers,
+        workers: &HypervisorWorkers,
         seen: MigrationProgress,
     ) -> MigrationProgress {
         let mut progress = seen;
@@ -82,7 +83,7 @@ impl ConvergenceEstimator {
             pace => pace,
         };
         if progress.dirty_rate == Bitrate::ZERO {
-            progress.dirty_rate = self.dirty_rate(pool).await.unwrap_or_default();
+            progress.dirty_rate = self.dirty_rate(workers).await.unwrap_or_default();
         }
         progress
     }
@@ -128,11 +129,11 @@ impl ConvergenceEstimator {
     /// Returns the disk mirror's lag if it calls for write-blocking mode.
     pub(super) async fn lag(
         &mut self,
-        pool: &BlockingWorkers,
+        workers: &HypervisorWorkers,
         progress: &MigrationProgress,
     ) -> Option<MirrorLag> {
         let vm = self.vm;
-        let written = ask(pool, move |it| it.written(vm)).await.ok();
+        let written = workers.call_migration(move |it| it.written(vm)).await.ok();
         let link = Bitrate((self.session.stats().path_bytes_per_s() * 8.0) as u64);
         let near_end =
             written.and_then(|it| self.write_blocking.handle_progress(progress, it, link));
@@ -140,10 +141,10 @@ impl ConvergenceEstimator {
     }
 
     /// Returns the memory dirty rate, or `None` while it is being measured.
-    pub(super) async fn dirty_rate(&mut self, pool: &BlockingWorkers) -> Option<Bitrate> {
+    pub(super) async fn dirty_rate(&mut self, workers: &HypervisorWorkers) -> Option<Bitrate> {
         let vm = self.vm;
         if self.dirty_rate.is_none() {
-            let measured = ask(pool, move |it| it.dirty_rate(vm)).await;
+            let measured = workers.call_migration(move |it| it.dirty_rate(vm)).await;
             self.dirty_rate = measured.unwrap_or(Some(Bitrate::ZERO));
         }
         self.dirty_rate

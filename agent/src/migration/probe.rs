@@ -15,10 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::estimate::ConvergenceEstimator;
 use super::source::MigrationSource;
+use crate::blocking;
+use crate::disk::{StorageError, allocated_bytes};
 use crate::hypervisor::DiskKind;
-use crate::hypervisor::workers::CALL_TIMEOUT;
-use crate::storage::capacity;
-use crate::storage::images::blocking;
 
 /// Duration of the bandwidth probe; enough for congestion control to ramp up on an intercontinental
 /// link.
@@ -41,13 +40,14 @@ impl MigrationSource {
         to: &MigrationTarget,
     ) -> Result<MigrationProgress, String> {
         let session = self.dial(to).await?;
-        let mut estimator = ConvergenceEstimator::begin(&self.pool, desired, session.clone()).await;
+        let mut estimator =
+            ConvergenceEstimator::begin(&self.workers, desired, session.clone()).await;
         let (bandwidth, dirty_rate, (memory, disk)) = tokio::join!(
             probe_bandwidth(&session),
             async {
                 let until = Instant::now() + DIRTY_RATE_TIMEOUT;
                 loop {
-                    match estimator.dirty_rate(&self.pool).await {
+                    match estimator.dirty_rate(&self.workers).await {
                         None if Instant::now() < until => sleep(MEASURE_PAUSE).await,
                         rate => return rate.unwrap_or_default(),
                     }
@@ -69,15 +69,15 @@ impl MigrationSource {
     /// Returns the guest's resident memory and the allocated size of its disks.
     async fn transfer_sizes(&self, desired: &DesiredVm) -> (ByteCount, ByteCount) {
         let vm = desired.id;
-        let counters = self.pool.ask(CALL_TIMEOUT, |hypervisor| hypervisor.counters()).await;
+        let counters = self.workers.call(|hypervisor| hypervisor.counters()).await;
         let touched =
             counters.ok().and_then(|all| all.get(&vm).map(|it| ByteCount(it.memory_bytes)));
         let memory = touched.unwrap_or_default().min(desired.spec.memory);
         let (vms, images, desired) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
-        let disk_bytes = blocking(move || {
+        let disk_bytes = blocking::run(move || {
             let disks = vms.domain_spec(&desired, &images)?.disks.into_iter();
             let own = disks.filter(|disk| disk.kind == DiskKind::Writable);
-            Ok(ByteCount(own.map(|disk| capacity::allocated_bytes(&disk.path)).sum()))
+            Ok::<_, StorageError>(ByteCount(own.map(|disk| allocated_bytes(&disk.path)).sum()))
         });
         (memory, disk_bytes.await.unwrap_or_default())
     }

@@ -4,6 +4,7 @@
 //! sockets, so the directory is world-writable; it is protected by a random name in a parent that
 //! cannot be listed.
 
+use crate::files::DIR_MODE;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -11,8 +12,6 @@ use std::path::{Path, PathBuf};
 
 use novacron_protocol::migration::MigrationSocket;
 use rustix::fs::XattrFlags;
-
-use crate::storage::layout::DIR_MODE;
 
 /// Parent of all socket directories; must be the same on every host.
 const PARENT: &str = "/run/novacron/migrations";

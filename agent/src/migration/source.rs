@@ -20,7 +20,6 @@ use novacron_protocol::VmId;
 use novacron_protocol::migration::{
     MigrationProgress, MigrationRole, MigrationTarget, downtime_max,
 };
-use novacron_protocol::version::MULTIFD;
 use novacron_protocol::vm::{DesiredVm, TargetState};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse, DestinationStatus};
@@ -36,22 +35,19 @@ use super::cache::MigrationCache;
 use super::estimate::ConvergenceEstimator;
 use super::socket_dir::SocketDir;
 use super::source_tunnel::{CacheOffer, MigrationTunnel, TunnelStage};
-use super::{ask, ask_for_hours, nic_mapping};
-use crate::control::uplink::Uplink;
+use crate::blocking;
 use crate::hypervisor::migrations::{
     GuestLocation, MIRROR_START_FAILED, MIRROR_START_TIMEOUT, MigrationRoute,
 };
-use crate::hypervisor::path_map;
-use crate::hypervisor::workers::BlockingWorkers;
-use crate::hypervisor::{DiskKind, Hypervisor, HypervisorError};
-use crate::storage::images::{ImageStore, blocking};
+use crate::hypervisor::workers::HypervisorWorkers;
+use crate::hypervisor::{DiskKind, HypervisorError, nic_mapping, path_map};
+use crate::storage::images::ImageStore;
 use crate::storage::layout::VmFiles;
 
 /// Runs this host's outgoing migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationSource {
-    hypervisor: Arc<dyn Hypervisor>,
-    pub(super) pool: Arc<BlockingWorkers>,
+    pub(super) workers: HypervisorWorkers,
     endpoint: Endpoint,
     links: Arc<Links>,
     pub(super) vms: VmFiles,
@@ -106,19 +102,16 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl MigrationSource {
     pub(crate) fn new(
-        hypervisor: &Arc<dyn Hypervisor>,
-        pool: &Arc<BlockingWorkers>,
-        uplink: &Uplink,
+        workers: HypervisorWorkers,
+        endpoint: Endpoint,
+        links: Arc<Links>,
         vms: VmFiles,
         images: Arc<ImageStore>,
         migration_cache: MigrationCache,
         multifd: Option<NonZeroU8>,
     ) -> Self {
-        let (hypervisor, pool) = (Arc::clone(hypervisor), Arc::clone(pool));
-        let (endpoint, links) = (uplink.endpoint().clone(), uplink.links());
         Self {
-            hypervisor,
-            pool,
+            workers,
             endpoint,
             links,
             vms,
@@ -144,10 +137,8 @@ impl MigrationSource {
             }
             _ => return TaskOutcome::Rejected("the VM is not migrating".to_owned()),
         };
-        if self.hypervisor.migrations().is_none() {
-            return TaskOutcome::Rejected(
-                "the source's hypervisor does not support migration".to_owned(),
-            );
+        if let Err(error) = self.workers.hypervisor().migrations() {
+            return error.into_outcome();
         }
         let ended = self.run_attempt(desired, MigrationMode::of(desired), to, &cancellation).await;
         if ended != Ok(MigrationEnd::Completed) {
@@ -191,7 +182,7 @@ impl MigrationSource {
             }
             match migration.step().clone() {
                 MigrationStep::Recover => {
-                    let here = ask(&self.pool, move |it| it.reclaim(vm, guest));
+                    let here = self.workers.call_migration(move |it| it.reclaim(vm, guest));
                     migration.handle_recovered(here.await?);
                 }
                 MigrationStep::Prepare => {
@@ -222,14 +213,14 @@ impl MigrationSource {
     ) -> Result<(MigrationTunnel, ConvergenceEstimator), String> {
         let vm = desired.id;
         let (vms, images, wanted) = (self.vms.clone(), Arc::clone(&self.images), desired.clone());
-        let spec = blocking(move || vms.domain_spec(&wanted, &images)).await;
+        let spec = blocking::run(move || vms.domain_spec(&wanted, &images)).await;
         let spec = spec.map_err(|error| error.to_string())?;
         let session = self.dial(to).await?;
         let id = Uuid::new_v4().as_u128();
         let io = |error: std::io::Error| format!("cannot listen for the hypervisor: {error}");
         let socket_dir = SocketDir::create(id).map_err(io)?;
         let (estimator, response) = tokio::join!(
-            ConvergenceEstimator::begin(&self.pool, desired, session.clone()),
+            ConvergenceEstimator::begin(&self.workers, desired, session.clone()),
             prepare_destination(&session, vm, to, id)
         );
         let (destination_paths, cache_offer) = response?;
@@ -243,7 +234,7 @@ impl MigrationSource {
                 .linked_disk_paths(desired, &destination_paths)
                 .map_err(|error| error.to_string())?,
         );
-        let multifd = self.multifd.filter(|_| session.version() >= MULTIFD);
+        let multifd = self.multifd;
         let (dir, nics) =
             (socket_dir.dir().to_owned(), nic_mapping::moves(&spec.nics, &destination_paths));
         let route = MigrationRoute { dir, path_map, nics, disks: spec.disks, multifd };
@@ -299,10 +290,10 @@ impl MigrationSource {
     ) -> Result<(), HypervisorError> {
         // Some hypervisors reject this before the migration starts and use their default limit at
         // first.
-        let _ = ask(&self.pool, move |it| it.allow_downtime(vm, downtime_max(0))).await;
-        let (hypervisor, route) = (Arc::clone(&self.hypervisor), tunnel.route.clone());
+        let _ = self.workers.call_migration(move |it| it.allow_downtime(vm, downtime_max(0))).await;
+        let (workers, route) = (self.workers.clone(), tunnel.route.clone());
         let mut sending = tokio::spawn(async move {
-            ask_for_hours(&hypervisor, move |it| it.send(vm, guest, &route)).await
+            workers.call_unlimited(move |it| it.migrations()?.send(vm, guest, &route)).await
         });
         let downtime = self.watch(vm, &mut sending, &tunnel, estimator, cancellation).await?;
         // From here on the outcome is final: libvirt reports the domain as migrated, even after an
@@ -351,13 +342,19 @@ impl MigrationSource {
         vm: VmId,
         tunnel: &MigrationTunnel,
     ) -> Result<(), HypervisorError> {
+        let started = Instant::now();
         tunnel.await_prepared().await;
+        let prepare_ms = started.elapsed().as_millis();
         let paused_at = Instant::now();
-        let mirrors = ask(&self.pool, move |it| it.hold_for_mirrors(vm)).await?;
+        let mirrors = self.workers.call_migration(move |it| it.hold_for_mirrors(vm)).await?;
         tunnel.enter(TunnelStage::Disks);
         if mirrors > 0 {
             let released = async {
-                while !ask(&self.pool, move |it| it.release_after_mirrors(vm, mirrors)).await? {
+                while !self
+                    .workers
+                    .call_migration(move |it| it.release_after_mirrors(vm, mirrors))
+                    .await?
+                {
                     sleep(MIRROR_POLL).await;
                 }
                 Ok::<(), HypervisorError>(())
@@ -366,7 +363,7 @@ impl MigrationSource {
                 .await
                 .map_err(|_| HypervisorError::Refused(MIRROR_START_FAILED.to_owned()))??;
             let held_ms = paused_at.elapsed().as_millis();
-            tracing::info!(%vm, held_ms, "paused guest while disk mirrors started (workaround for QEMU issue 3273)");
+            tracing::info!(%vm, prepare_ms, held_ms, "paused guest while disk mirrors started (workaround for QEMU issue 3273)");
         }
         tunnel.enter(TunnelStage::Memory);
         Ok(())
@@ -380,7 +377,7 @@ impl MigrationSource {
         loop {
             let poll = async {
                 changed.notified().await;
-                ask(&self.pool, move |it| it.guest_location(vm)).await
+                self.workers.call_migration(move |it| it.guest_location(vm)).await
             };
             tokio::select! {
                 has_left = async { end.as_mut().expect("guarded by the branch condition").await }, if end.is_some() => {
@@ -393,7 +390,7 @@ impl MigrationSource {
                     Ok(GuestLocation::Destination) => break,
                     Ok(GuestLocation::Switchover) if halted.is_none() => {
                         halted = Some(Instant::now());
-                        let process = ask(&self.pool, move |it| it.process(vm)).await;
+                        let process = self.workers.call_migration(move |it| it.process(vm)).await;
                         end = process.ok().map(|process| tunnel.await_end(vm, process).boxed());
                     }
                     Ok(GuestLocation::Switchover) => {}
@@ -419,29 +416,29 @@ impl MigrationSource {
             if cancellation.is_cancelled() || rejection.get().is_some() {
                 // An abort fails before the job starts and after the switchover, so repeat it on
                 // every poll.
-                let _ = ask(&self.pool, move |hypervisor| hypervisor.abort(vm)).await;
+                let _ = self.workers.call_migration(move |hypervisor| hypervisor.abort(vm)).await;
             }
-            let seen = ask(&self.pool, move |hypervisor| hypervisor.progress(vm)).await;
+            let seen = self.workers.call_migration(move |hypervisor| hypervisor.progress(vm)).await;
             let Ok(Some(progress)) = seen else {
                 idle_polls += u32::from(seen.is_ok());
                 continue;
             };
             idle_polls = 0;
-            let progress = estimator.complete(&self.pool, progress).await;
+            let progress = estimator.complete(&self.workers, progress).await;
             self.active().entry(vm).or_default().progress = Some(progress);
             if let Some(reason) = estimator.check_convergence(&progress)
                 && !self.may_auto_converge(vm).await
             {
                 let _ = rejection.set(reason);
             }
-            let lag = estimator.lag(&self.pool, &progress).await;
+            let lag = estimator.lag(&self.workers, &progress).await;
             if let Err(reason) = self.throttle_disk_writes(vm, lag).await {
                 let _ = rejection.set(reason);
             }
             let next = downtime_max(progress.rounds);
             if next > allowed {
                 allowed = next;
-                let _ = ask(&self.pool, move |it| it.allow_downtime(vm, allowed)).await;
+                let _ = self.workers.call_migration(move |it| it.allow_downtime(vm, allowed)).await;
             }
         }
         HypervisorError::Busy("the migration job disappeared without reporting a result".to_owned())
@@ -452,7 +449,7 @@ impl MigrationSource {
     async fn throttle_disk_writes(&self, vm: VmId, lag: Option<MirrorLag>) -> Result<(), String> {
         let Some(lag) = lag else { return Ok(()) };
         // Repeat on every poll, because another disk's mirror may have started.
-        match (ask(&self.pool, move |it| it.write_through(vm)).await, lag) {
+        match (self.workers.call_migration(move |it| it.write_through(vm)).await, lag) {
             (Ok(()), MirrorLag::Started) => {
                 tracing::info!(%vm, "disk mirror lags behind the guest; switched to write-blocking mode");
             }

@@ -13,7 +13,6 @@ use novacron_hde::delta::{BaseSignature, ChunkIndex};
 use novacron_hde::limits::SIGNATURE_BYTES_MAX;
 use novacron_protocol::VmId;
 use novacron_protocol::migration::MigrationSocket;
-use novacron_protocol::version::SUPPLEMENT;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRequest, CallResponse};
 use novacron_transport::{Body, ChannelReader, Session};
@@ -27,10 +26,10 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cache::{PendingEntry, extension};
-use super::replies::PrepareDetector;
+use super::prepare_reply::PrepareDetector;
 use super::socket_dir::SocketDir;
+use crate::blocking;
 use crate::hypervisor::migrations::MigrationRoute;
-use crate::hypervisor::workers;
 use crate::migration::tunnel::{self, StreamContext};
 
 /// The tunnel of one outgoing migration, closed on drop.
@@ -123,9 +122,7 @@ impl MigrationTunnel {
             is_memory_open: watch::Sender::default(),
             known,
         };
-        if session.version() >= SUPPLEMENT {
-            tunnels.spawn(forwarder.clone().receive_extension());
-        }
+        tunnels.spawn(forwarder.clone().receive_extension());
         for socket in MigrationSocket::ALL {
             let path = socket_dir.socket(socket);
             let listener = UnixListener::bind(&path)?;
@@ -160,7 +157,8 @@ impl MigrationTunnel {
     pub(super) async fn await_end(&self, vm: VmId, process: OwnedFd) -> bool {
         let request = CallRequest::AwaitTransfer { vm, attempt: self.attempt };
         let arrived = self.session.call(TrafficClass::Command, &request);
-        let (ended, arrived) = tokio::join!(workers::apart(move || has_ended(&process)), arrived);
+        let (ended, arrived) =
+            tokio::join!(blocking::run_long(move || has_ended(&process)), arrived);
         ended.unwrap_or(false)
             && matches!(arrived, Ok((CallResponse::Done, _)))
             && !self.is_control_lost.load(Ordering::Relaxed)
@@ -210,7 +208,7 @@ impl SocketForwarder {
         }
     }
 
-    /// Carries one connection until it ends.
+    /// Forwards one hypervisor connection until it closes.
     async fn carry(&self, socket: MigrationSocket, local: UnixStream) -> io::Result<()> {
         let Self { session, vm, attempt, .. } = self;
         let (vm, attempt) = (*vm, *attempt);
@@ -349,9 +347,10 @@ impl CacheOffer {
 
     async fn read(mut self, vm: VmId) -> Option<Arc<ChunkIndex>> {
         let signature = self.signature.read_exactly(self.signature_len).await.ok()?;
-        let index = workers::apart(move || BaseSignature::decode(&signature).map(ChunkIndex::new))
-            .await
-            .ok()?;
+        let index =
+            blocking::run_long(move || BaseSignature::decode(&signature).map(ChunkIndex::new))
+                .await
+                .ok()?;
         match index {
             Ok(index) => Some(Arc::new(index)),
             Err(error) => {

@@ -180,7 +180,7 @@ fn read_part(file: &mut File, max: usize) -> io::Result<Bytes> {
 mod tests {
     use super::*;
 
-    /// Noise, which does not compress.
+    /// Returns incompressible pseudorandom bytes.
     fn noise(seed: u8, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut out);

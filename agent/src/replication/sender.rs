@@ -25,14 +25,12 @@ use novacron_transport::{Endpoint, Session, SessionError};
 use tokio::io::AsyncWriteExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::delta;
-use crate::hypervisor::workers;
+use crate::blocking;
 use crate::storage::copy::{DiskCopier, FileStamp, PointInTimeCopy};
-use crate::storage::images::blocking;
 
 /// A VM to replicate and its replica host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,9 +150,10 @@ impl Replicator {
     async fn abort_stale_copies(&self) {
         loop {
             let copier = self.copier.clone();
-            match workers::apart(move || copier.abort_stale_copies()).await {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) | Err(error) => {
+            let aborted = blocking::run_long(move || copier.abort_stale_copies()).await;
+            match aborted.unwrap_or_else(|error| Err(error.into())) {
+                Ok(()) => return,
+                Err(error) => {
                     tracing::debug!(%error, "cannot abort stale disk copies yet");
                 }
             }
@@ -224,7 +223,7 @@ impl Replicator {
         // Create the guard first, so that the files are removed even if this future is cancelled.
         let _removal = CopyCleanup { copier: self.copier.clone(), vm };
         let taken =
-            workers::apart(move || copier.take_replication_copy(&desired, clock, &token)).await;
+            blocking::run_long(move || copier.take_replication_copy(&desired, clock, &token)).await;
         let taken = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
         let point_in_time = taken.map_err(|error| ReplicationError::Failed(error.to_string()))?;
         let point_in_time = point_in_time.ok_or(ReplicationError::Preempted)?;
@@ -242,7 +241,7 @@ impl Replicator {
 
     async fn file_stamps(&self, job: &ReplicationJob) -> Result<Vec<FileStamp>, ReplicationError> {
         let (copier, desired) = (self.copier.clone(), Arc::clone(&job.vm));
-        let file_stamps = blocking(move || copier.file_stamps(&desired)).await;
+        let file_stamps = blocking::run(move || copier.file_stamps(&desired)).await;
         file_stamps.map_err(|error| ReplicationError::Failed(error.to_string()))
     }
 
@@ -274,7 +273,7 @@ struct CopyCleanup {
 impl Drop for CopyCleanup {
     fn drop(&mut self) {
         let (copier, vm) = (self.copier.clone(), self.vm);
-        drop(spawn_blocking(move || copier.remove_replication_copy(vm)));
+        blocking::detach(move || copier.remove_replication_copy(vm));
     }
 }
 
@@ -304,13 +303,13 @@ async fn send(
 ) -> Result<u64, ReplicationError> {
     let io = |error: io::Error| ReplicationError::Failed(format!("cannot read the copy: {error}"));
     let measured = path.to_owned();
-    let measured = spawn_blocking(move || delta::measure(&measured)).await;
-    let (len, digest) = measured.map_err(io::Error::other).and_then(|it| it).map_err(io)?;
+    let measured = blocking::run(move || delta::measure(&measured)).await;
+    let (len, digest) = measured.map_err(io)?;
     let signature = request_signature(session, vm, file, len).await?;
     let (body, mut pipe) = tokio::io::duplex(PIPE_BYTES);
     let (path, runtime): (PathBuf, _) = (path.to_owned(), Handle::current());
     let link = session.clone();
-    let coded = spawn_blocking(move || {
+    let coded = blocking::run(move || {
         let measured_rate = || link.stats().path_bytes_per_s();
         delta::encode(&path, signature, measured_rate, |bytes| {
             runtime.block_on(pipe.write_all(&bytes))
@@ -320,7 +319,7 @@ async fn send(
     let response =
         session.call_with_body(TrafficClass::Bulk, &request, body, TRANSFER_TIMEOUT).await;
     // If the call failed, the encoder ends with a broken pipe.
-    let coded = coded.await.map_err(io::Error::other).and_then(|it| it);
+    let coded = coded.await;
     expect_done(response.map(|(response, _)| response))?;
     coded.map_err(io)
 }

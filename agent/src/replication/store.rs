@@ -33,15 +33,14 @@ use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::{ByteCount, Digest, Generation, HostId, Millis, Timestamp, VmId};
 use novacron_transport::{IncomingCall, SessionError};
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::delta;
-use crate::disk::qemu_img;
-use crate::files;
-use crate::storage::copy::free_in;
-use crate::storage::images::{ImageStore, StorageError, blocking};
-use crate::storage::layout::{VmFiles, file_name, make_dir};
+use crate::disk::{StorageError, free_in, qemu_img};
+use crate::files::make_dir;
+use crate::storage::images::ImageStore;
+use crate::storage::layout::{VmFiles, file_name};
+use crate::{blocking, files};
 
 /// All replicas stored on this host.
 #[derive(Debug, Clone)]
@@ -119,7 +118,7 @@ impl ReplicaStore {
             sleep(MOUNT_POLL).await;
             if !self.state().unloaded().is_empty() {
                 let store = self.clone();
-                let _ = spawn_blocking(move || store.load_pending()).await;
+                blocking::run(move || store.load_pending()).await;
             }
         }
     }
@@ -149,10 +148,10 @@ impl ReplicaStore {
         self.notify(&state);
         drop(state);
         let store = self.clone();
-        drop(spawn_blocking(move || {
+        blocking::detach(move || {
             store.load_pending();
             store.clear();
-        }));
+        });
     }
 
     fn load_pending(&self) {
@@ -248,7 +247,7 @@ impl ReplicaStore {
         let store = self.clone();
         let result = match request {
             CallRequest::ReplicaBase { file, len, .. } => {
-                let signed = blocking(move || store.sign((host, vm), &file, len)).await;
+                let signed = blocking::run(move || store.sign((host, vm), &file, len)).await;
                 match signed {
                     Ok(signature) => {
                         let response =
@@ -262,7 +261,7 @@ impl ReplicaStore {
             CallRequest::ReplicaFile { file, len, digest, .. } => {
                 let (bytes_tx, bytes_rx) = mpsc::channel(PIECES_MAX);
                 let written =
-                    blocking(move || store.write((host, vm), &file, (len, digest), bytes_rx));
+                    blocking::run(move || store.write((host, vm), &file, (len, digest), bytes_rx));
                 let fed = async {
                     // A broken stream lacks its final chunk and fails verification.
                     let fed = async {
@@ -281,14 +280,16 @@ impl ReplicaStore {
                 tokio::join!(written, fed).0.map(|()| CallResponse::Done)
             }
             CallRequest::CommitReplica { at, files, .. } => {
-                blocking(move || store.publish(vm, at, &files)).await.map(|()| CallResponse::Done)
+                blocking::run(move || store.publish(vm, at, &files))
+                    .await
+                    .map(|()| CallResponse::Done)
             }
-            _ => blocking(move || store.begin(vm)).await,
+            _ => blocking::run(move || store.begin(vm)).await,
         };
         drop(lock);
         if !self.state().needs(vm) {
             let store = self.clone();
-            drop(spawn_blocking(move || store.clear()));
+            blocking::detach(move || store.clear());
         }
         let response = result.unwrap_or_else(|error| {
             CallResponse::Rejected(match error {
@@ -403,7 +404,7 @@ impl ReplicaStore {
         })?;
         written.sync_all().map_err(|error| disk(&error))?;
         let new = dir.join(format!("{NEW}.{name}"));
-        files::publish(&temp_path, &new, files::Fsync::Yes).map_err(|error| disk(&error))
+        files::rename_durably(&temp_path, &new).map_err(|error| disk(&error))
     }
 
     /// Commits `files` as the VM's replica.
@@ -420,7 +421,7 @@ impl ReplicaStore {
             let new = dir.join(format!("{NEW}.{}", file_name(&file.role)));
             if new.exists() {
                 let path = dir.join(numbered(next, file));
-                files::publish(&new, &path, files::Fsync::Yes).map_err(|error| disk(&error))?;
+                files::rename_durably(&new, &path).map_err(|error| disk(&error))?;
                 numbers.push((file.clone(), next));
                 continue;
             }
@@ -479,7 +480,7 @@ impl ReplicaStore {
             // Skip disks that were removed from the VM's spec.
             let Some((_, target)) = targets.iter().find(|(its, _)| its == file) else { continue };
             let dir = self.files.replica_dir(vm.id, file.pool.as_ref())?;
-            let base = vm.boot.disk().filter(|_| file.role == ReplicaFileRole::Root);
+            let base = vm.boot_disk().filter(|_| file.role == ReplicaFileRole::Root);
             let base = base.map(|image| (image, images.path(image.digest)));
             move_into_place(&dir.join(numbered(*number, file)), target, base)?;
         }
@@ -565,7 +566,7 @@ fn move_into_place(
     if let Some(dir) = to.parent() {
         make_dir(dir).map_err(|error| disk(&error))?;
     }
-    files::publish(from, to, files::Fsync::Yes).map_err(|error| disk(&error))
+    files::rename_durably(from, to).map_err(|error| disk(&error))
 }
 
 /// Reads a VM's manifest. A corrupt one counts as missing, so that a new replica is sent.

@@ -7,6 +7,7 @@ use novacron_protocol::vm::{StopMode, TargetState, VmState};
 use tokio::sync::oneshot;
 
 use super::calls::HypervisorCalls;
+use crate::blocking;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::storage::layout::VmFiles;
 
@@ -115,7 +116,7 @@ fn refuse(vm: &LocalVm) -> LocalResponse {
 }
 
 fn tail(files: VmFiles, vm: VmId, bytes_max: u32, response_tx: oneshot::Sender<LocalResponse>) {
-    tokio::task::spawn_blocking(move || {
+    blocking::detach(move || {
         let response = match files.console_tail(vm, bytes_max) {
             Ok(bytes) => LocalResponse::Console(String::from_utf8_lossy(&bytes).into_owned()),
             Err(error) => LocalResponse::Rejected(format!("cannot read console log: {error}")),

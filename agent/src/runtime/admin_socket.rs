@@ -13,7 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::runtime::LoopInput;
+use super::input::LoopInput;
 
 /// File name of the admin socket in the agent's data directory.
 pub const SOCKET: &str = "local.sock";

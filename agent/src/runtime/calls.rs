@@ -3,16 +3,15 @@
 //! Every call produces exactly one input, even if it hangs. A host-level call that times out marks
 //! the hypervisor as unreachable; a VM task that times out affects only that VM.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use novacron_agent_core::TaskOutcome;
 use novacron_protocol::{Name, VmId};
 use tokio::sync::mpsc;
 
-use super::LoopInput;
 use super::drift_check::{self, LiveState};
-use crate::hypervisor::workers::{BlockingWorkers, CALL_TIMED_OUT, CALL_TIMEOUT, apart};
+use super::input::LoopInput;
+use crate::hypervisor::workers::HypervisorWorkers;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::copy::DiskCopier;
@@ -22,21 +21,18 @@ const LONG_TASK_TIMEOUT: Duration = Duration::from_secs(700);
 
 /// Dispatches hypervisor calls and tracks which are in flight.
 pub(super) struct HypervisorCalls {
-    pool: Arc<BlockingWorkers>,
+    workers: HypervisorWorkers,
     /// Separate workers for tasks that take minutes, so that they delay no other call.
-    slow: BlockingWorkers,
+    slow: HypervisorWorkers,
     inputs_tx: mpsc::Sender<LoopInput>,
     is_describing: bool,
     is_counting: bool,
 }
 
 impl HypervisorCalls {
-    pub(super) fn new(
-        pool: Arc<BlockingWorkers>,
-        slow: BlockingWorkers,
-        inputs_tx: mpsc::Sender<LoopInput>,
-    ) -> Self {
-        Self { pool, slow, inputs_tx, is_describing: false, is_counting: false }
+    pub(super) fn new(workers: HypervisorWorkers, inputs_tx: mpsc::Sender<LoopInput>) -> Self {
+        let slow = HypervisorWorkers::new(workers.hypervisor()).with_timeout(LONG_TASK_TIMEOUT);
+        Self { workers, slow, inputs_tx, is_describing: false, is_counting: false }
     }
 
     pub(super) fn inputs_tx(&self) -> mpsc::Sender<LoopInput> {
@@ -46,9 +42,7 @@ impl HypervisorCalls {
     /// Lists the domains and sends [`LoopInput::Observed`]. The reconciler requests one poll at a
     /// time.
     pub(super) fn poll_domains(&self) {
-        self.call(LoopInput::Observed(Err(timed_out("list its domains"))), |hypervisor| {
-            LoopInput::Observed(hypervisor.domains())
-        });
+        self.query(|hypervisor| hypervisor.domains(), LoopInput::Observed);
     }
 
     /// Lists networks, runs `measure_disks`, and sends [`LoopInput::InventoryRefresh`].
@@ -56,9 +50,12 @@ impl HypervisorCalls {
         &self,
         measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static,
     ) {
-        self.call(
-            LoopInput::InventoryRefresh(Err(timed_out("list its networks")), None),
-            |hypervisor| LoopInput::InventoryRefresh(hypervisor.networks(), Some(measure_disks())),
+        self.query(
+            |hypervisor| Ok((hypervisor.networks(), measure_disks())),
+            |result| match result {
+                Ok((networks, disks)) => LoopInput::InventoryRefresh(networks, Some(disks)),
+                Err(error) => LoopInput::InventoryRefresh(Err(error), None),
+            },
         );
     }
 
@@ -68,14 +65,7 @@ impl HypervisorCalls {
         measure_disks: impl FnOnce() -> DiskCapacity + Send + 'static,
     ) {
         if !std::mem::replace(&mut self.is_describing, true) {
-            self.call(
-                LoopInput::HostInfo(Err(timed_out("describe the host"))),
-                move |hypervisor| {
-                    LoopInput::HostInfo(
-                        hypervisor.host_info().map(|host_info| (host_info, measure_disks())),
-                    )
-                },
-            );
+            self.query(|it| Ok((it.host_info()?, measure_disks())), LoopInput::HostInfo);
         }
     }
 
@@ -92,9 +82,7 @@ impl HypervisorCalls {
         if std::mem::replace(&mut self.is_counting, true) {
             return CallStatus::AlreadyRunning;
         }
-        self.call(LoopInput::Counters(Err(timed_out("read VM counters"))), |hypervisor| {
-            LoopInput::Counters(hypervisor.counters())
-        });
+        self.query(|hypervisor| hypervisor.counters(), LoopInput::Counters);
         CallStatus::Started
     }
 
@@ -108,7 +96,7 @@ impl HypervisorCalls {
         vm: VmId,
         task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
     ) {
-        self.submit(&self.pool, CALL_TIMEOUT, vm, |hypervisor| outcome(task(hypervisor)));
+        self.submit(&self.workers, vm, |hypervisor| outcome(task(hypervisor)));
     }
 
     /// Runs a VM task that waits for the guest or saves its memory.
@@ -117,11 +105,11 @@ impl HypervisorCalls {
         vm: VmId,
         task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
     ) {
-        self.submit(&self.slow, LONG_TASK_TIMEOUT, vm, |hypervisor| outcome(task(hypervisor)));
+        self.submit(&self.slow, vm, |hypervisor| outcome(task(hypervisor)));
     }
 
     pub(super) fn revert(&self, vm: VmId, snapshot: Name, copier: DiskCopier) {
-        self.submit(&self.slow, LONG_TASK_TIMEOUT, vm, move |hypervisor| {
+        self.submit(&self.slow, vm, move |hypervisor| {
             let _hold = copier.hold(vm);
             let reverted = hypervisor.revert(vm, &snapshot);
             if reverted.is_ok() {
@@ -137,11 +125,7 @@ impl HypervisorCalls {
         vm: VmId,
         compare: impl FnOnce(&dyn Hypervisor) -> Result<Vec<String>, HypervisorError> + Send + 'static,
     ) {
-        let on_timeout = LoopInput::Compared { vm, changes: Err(timed_out("describe a domain")) };
-        self.call(on_timeout, move |hypervisor| LoopInput::Compared {
-            vm,
-            changes: compare(hypervisor),
-        });
+        self.query(compare, move |changes| LoopInput::Compared { vm, changes });
     }
 
     /// Runs `call` outside the reconciler and passes the result to `then`. The reconciler sees the
@@ -151,8 +135,8 @@ impl HypervisorCalls {
         call: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
         then: impl FnOnce(Result<(), HypervisorError>) + Send + 'static,
     ) {
-        let pool = Arc::clone(&self.pool);
-        tokio::spawn(async move { then(pool.ask(CALL_TIMEOUT, call).await) });
+        let workers = self.workers.clone();
+        tokio::spawn(async move { then(workers.call(call).await) });
     }
 
     /// Runs a VM task followed, on success, by slow file work in `rest`.
@@ -162,11 +146,11 @@ impl HypervisorCalls {
         task: impl FnOnce(&dyn Hypervisor) -> Result<(), HypervisorError> + Send + 'static,
         rest: impl FnOnce() -> Result<(), HypervisorError> + Send + 'static,
     ) {
-        let (pool, inputs_tx) = (Arc::clone(&self.pool), self.inputs_tx.clone());
+        let (workers, inputs_tx) = (self.workers.clone(), self.inputs_tx.clone());
         tokio::spawn(async move {
-            let done = match pool.ask(CALL_TIMEOUT, task).await {
+            let done = match workers.call(task).await {
                 // Use a dedicated thread, because large files can take minutes.
-                Ok(()) => apart(rest).await.and_then(|done| done),
+                Ok(()) => workers.call_unlimited(|_| rest()).await,
                 failed => failed,
             };
             let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome: outcome(done) }).await;
@@ -175,27 +159,33 @@ impl HypervisorCalls {
 
     fn submit(
         &self,
-        pool: &BlockingWorkers,
-        time_limit: Duration,
+        workers: &HypervisorWorkers,
         vm: VmId,
         task: impl FnOnce(&dyn Hypervisor) -> TaskOutcome + Send + 'static,
     ) {
-        // After a timeout, the next poll shows whether the task took effect.
-        let on_timeout = LoopInput::TaskDone {
-            vm,
-            outcome: TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()),
-        };
-        pool.submit(&self.inputs_tx, time_limit, on_timeout, move |hypervisor| {
-            LoopInput::TaskDone { vm, outcome: task(hypervisor) }
+        let (workers, inputs_tx) = (workers.clone(), self.inputs_tx());
+        tokio::spawn(async move {
+            let result = workers.call(|hypervisor| Ok(task(hypervisor))).await;
+            // After a timeout, the next poll shows whether the task took effect.
+            let outcome = result.unwrap_or_else(HypervisorError::into_outcome);
+            let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
         });
     }
 
-    fn call(
+    /// Runs a host-level call and sends `input(result)`. A timeout counts as an unreachable hypervisor.
+    fn query<T: Send + 'static>(
         &self,
-        on_timeout: LoopInput,
-        call: impl FnOnce(&dyn Hypervisor) -> LoopInput + Send + 'static,
+        call: impl FnOnce(&dyn Hypervisor) -> Result<T, HypervisorError> + Send + 'static,
+        input: impl FnOnce(Result<T, HypervisorError>) -> LoopInput + Send + 'static,
     ) {
-        self.pool.submit(&self.inputs_tx, CALL_TIMEOUT, on_timeout, call);
+        let (workers, inputs_tx) = (self.workers.clone(), self.inputs_tx());
+        tokio::spawn(async move {
+            let result = workers.call(call).await.map_err(|error| match error {
+                HypervisorError::TimedOut => HypervisorError::Unreachable("timed out".to_owned()),
+                other => other,
+            });
+            let _ = inputs_tx.send(input(result)).await;
+        });
     }
 }
 
@@ -211,15 +201,11 @@ fn outcome(done: Result<(), HypervisorError>) -> TaskOutcome {
     done.map_or_else(HypervisorError::into_outcome, |()| TaskOutcome::Done)
 }
 
-fn timed_out(action: &str) -> HypervisorError {
-    HypervisorError::Unreachable(format!("timed out waiting for it to {action}"))
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::sync::Mutex;
     use std::sync::mpsc::{Receiver, Sender, channel};
+    use std::sync::{Arc, Mutex};
 
     use novacron_agent_core::DomainInfo;
     use novacron_agent_core::telemetry::VmCounters;
@@ -298,8 +284,11 @@ mod tests {
         let (release_tx, release_rx) = channel();
         let hypervisor: Arc<dyn Hypervisor> = Arc::new(HungHypervisor(Mutex::new(release_rx)));
         let (inputs_tx, inputs_rx) = mpsc::channel(10);
-        let pool = || BlockingWorkers::start(&hypervisor).unwrap();
-        (HypervisorCalls::new(Arc::new(pool()), pool(), inputs_tx), inputs_rx, release_tx)
+        (
+            HypervisorCalls::new(HypervisorWorkers::new(&hypervisor), inputs_tx),
+            inputs_rx,
+            release_tx,
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -330,13 +319,13 @@ mod tests {
         calls.task_then(
             vm_id(2),
             |hypervisor| hypervisor.undefine(vm_id(2)),
-            || panic!("files are touched after the call was given up"),
+            || panic!("files are touched after the call timed out"),
         );
         for _ in 0..2 {
             let Some(LoopInput::TaskDone { outcome, .. }) = inputs_rx.recv().await else {
                 panic!()
             };
-            assert_eq!(outcome, TaskOutcome::Unavailable(CALL_TIMED_OUT.to_owned()));
+            assert_eq!(outcome, TaskOutcome::Unavailable(HypervisorError::TimedOut.to_string()));
         }
     }
 

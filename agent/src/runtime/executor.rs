@@ -7,20 +7,21 @@ use novacron_agent_core::{HostAction, TaskOutcome, VmTask};
 use novacron_protocol::vm::{DesiredVm, DiskOrigin, OneShotKind};
 use novacron_protocol::{Digest, VmId};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use super::LoopInput;
 use super::calls::HypervisorCalls;
 use super::drift_check::{self, LiveState};
+use super::input::LoopInput;
 use super::journal_writer::JournalWriter;
+use crate::blocking;
 use crate::control::uplink::{MemberBlobs, Uplink};
+use crate::disk::StorageError;
 use crate::hypervisor::{Hypervisor, HypervisorError};
 use crate::journal::signature::SignatureVerifier;
 use crate::migration::MigrationSource;
 use crate::replication::ReplicaStore;
 use crate::storage::copy::DiskCopier;
-use crate::storage::images::{BlobSource, ImageStore, StorageError, blocking};
+use crate::storage::images::{BlobSource, ImageStore};
 use crate::storage::layout::VmFiles;
 
 /// Dispatches actions to worker threads and async tasks.
@@ -68,8 +69,9 @@ impl Executor {
     pub(super) fn perform(&mut self, action: HostAction, signatures: &mut SignatureVerifier) {
         match action {
             HostAction::WriteJournal(change) => {
-                let signature = change.desired.as_ref().map(|set| signatures.take(set.generation));
-                self.journal.persist(change, signature.unwrap_or_default());
+                let signed =
+                    change.desired.as_ref().and_then(|set| signatures.take(set.generation));
+                self.journal.persist(change, signed);
             }
             HostAction::Observe => self.calls.poll_domains(),
             HostAction::Perform { vm, task } => self.begin(vm, task),
@@ -89,7 +91,7 @@ impl Executor {
     /// Removes image files that are neither in `in_use` nor the backing file of a local disk.
     pub(super) fn collect(&self, mut in_use: Vec<Digest>) {
         let (images, vms) = (Arc::clone(&self.images), self.vms.clone());
-        spawn_blocking(move || {
+        blocking::detach(move || {
             // If the backing files cannot be determined, remove no images.
             let collected = vms.bases().and_then(|bases| {
                 in_use.extend(bases);
@@ -237,7 +239,7 @@ impl Executor {
                 DiskOrigin::Vm(source) => copier.copy(&desired, source, &cancellation).await,
                 DiskOrigin::Replica => {
                     let (vm, images) = (Arc::clone(&desired), Arc::clone(&images));
-                    let promoted = blocking(move || replica_store.promote(&vm, &images)).await;
+                    let promoted = blocking::run(move || replica_store.promote(&vm, &images)).await;
                     promoted.map(|()| TaskOutcome::Done)
                 }
             };
@@ -261,7 +263,7 @@ impl Executor {
         let (outbound, inputs_tx) = (self.outbound.clone(), self.inputs_tx.clone());
         let copier = self.copier.clone();
         tokio::spawn(async move {
-            let _hold = spawn_blocking(move || copier.hold(vm)).await;
+            let _hold = blocking::run(move || copier.hold(vm)).await;
             let outcome = Box::pin(outbound.migrate(&desired, cancellation)).await;
             let _ = inputs_tx.send(LoopInput::TaskDone { vm, outcome }).await;
         });
@@ -313,7 +315,7 @@ mod tests {
         let images = ImageStore::open(dir.path().join("images")).unwrap();
         let mut vm = desired_vm(1);
         vm.spec.cloud_init.ssh_keys = vec!["ssh-ed25519 AAAA ann".to_owned()];
-        std::fs::write(images.path(vm.boot.files[0].digest), "kernel").unwrap();
+        std::fs::write(images.path(vm.boot.as_ref().unwrap().files[0].digest), "kernel").unwrap();
         let vm_dir = dir.path().join("vms").join(vm.id.to_string());
         let cancellation = CancellationToken::new();
         runtime.unwrap().block_on(async {
@@ -325,7 +327,7 @@ mod tests {
             // Occupy the only blocking thread, so that the disk work stays queued.
             let (busy_tx, busy_rx) = tokio::sync::oneshot::channel();
             let (release_tx, release_rx) = channel::<()>();
-            let busy = spawn_blocking(move || {
+            let busy = blocking::run(move || {
                 busy_tx.send(()).unwrap();
                 release_rx.recv()
             });

@@ -7,9 +7,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use novacron_agent_core::JournalUpdate;
+use novacron_protocol::vm::SignedDesiredSet;
 use tokio::sync::mpsc;
 
-use super::LoopInput;
+use super::input::LoopInput;
 use crate::journal::ballast::Ballast;
 use crate::journal::{JournalError, JournalStore};
 
@@ -17,7 +18,7 @@ use crate::journal::{JournalError, JournalStore};
 #[derive(Debug)]
 pub(super) struct JournalWriter {
     /// `None` only during drop.
-    changes_tx: Option<Sender<(JournalUpdate, Vec<u8>)>>,
+    changes_tx: Option<Sender<(JournalUpdate, Option<SignedDesiredSet>)>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -36,10 +37,10 @@ impl JournalWriter {
         Ok(Self { changes_tx: Some(changes_tx), thread: Some(thread) })
     }
 
-    /// Queues `change` for writing. `signature` signs its desired set, if it has one.
-    pub(super) fn persist(&self, change: JournalUpdate, signature: Vec<u8>) {
+    /// Queues `change` for writing. `signed` is the signed form of its desired set, if any.
+    pub(super) fn persist(&self, change: JournalUpdate, signed: Option<SignedDesiredSet>) {
         let changes_tx = self.changes_tx.as_ref().expect("the sender exists until drop");
-        changes_tx.send((change, signature)).expect("the writer thread outlives the event loop");
+        changes_tx.send((change, signed)).expect("the writer thread outlives the event loop");
     }
 }
 
@@ -52,11 +53,11 @@ impl Drop for JournalWriter {
 
 fn write_changes(
     mut journal: JournalStore,
-    changes_rx: &Receiver<(JournalUpdate, Vec<u8>)>,
+    changes_rx: &Receiver<(JournalUpdate, Option<SignedDesiredSet>)>,
     inputs_tx: &mpsc::Sender<LoopInput>,
 ) {
-    while let Ok((change, signature)) = changes_rx.recv() {
-        let mut written = journal.persist(&change, signature.clone());
+    while let Ok((change, signed)) = changes_rx.recv() {
+        let mut written = journal.persist(&change, signed.clone());
         while matches!(written, Err(JournalError::Full { .. })) {
             match reopen_with_space(journal, changes_rx) {
                 Some(Ok(opened)) => journal = opened,
@@ -66,7 +67,7 @@ fn write_changes(
                 }
                 None => return,
             }
-            written = journal.persist(&change, signature.clone());
+            written = journal.persist(&change, signed.clone());
         }
         // The send fails only while the agent is stopping.
         let _ = inputs_tx.blocking_send(LoopInput::Persisted(written));
@@ -77,7 +78,7 @@ fn write_changes(
 /// agent stops first.
 fn reopen_with_space(
     journal: JournalStore,
-    changes_rx: &Receiver<(JournalUpdate, Vec<u8>)>,
+    changes_rx: &Receiver<(JournalUpdate, Option<SignedDesiredSet>)>,
 ) -> Option<Result<JournalStore, JournalError>> {
     let dir = journal.dir().to_owned();
     drop(journal);
@@ -87,7 +88,7 @@ fn reopen_with_space(
         if !may_fit && changes_rx.recv_timeout(DISK_FULL_RETRY) != Err(RecvTimeoutError::Timeout) {
             return None;
         }
-        match JournalStore::open(&dir, |_, _| true) {
+        match JournalStore::open(&dir, |_| true) {
             Err(JournalError::Full { .. }) => may_fit = false,
             opened => return Some(opened.map(|(journal, _)| journal)),
         }
@@ -146,13 +147,13 @@ mod tests {
         };
         let dir = disk.0.path().join("journal");
         let ballast = |dir: &Path| fs::metadata(dir.join("ballast")).unwrap().len();
-        let (journal, _) = JournalStore::open(&dir, |_, _| true).unwrap();
+        let (journal, _) = JournalStore::open(&dir, |_| true).unwrap();
         let (inputs_tx, mut inputs_rx) = mpsc::channel(1);
         let writer = JournalWriter::start(journal, inputs_tx).unwrap();
         let whole = ballast(&dir);
         for restarts in 1..=10 {
             disk.fill();
-            writer.persist(restarted(restarts), Vec::new());
+            writer.persist(restarted(restarts), None);
             let written = inputs_rx.blocking_recv();
             assert!(
                 matches!(written, Some(LoopInput::Persisted(Ok(())))),
@@ -163,13 +164,13 @@ mod tests {
 
         while Ballast::of(&dir).release_chunk() {}
         disk.fill();
-        writer.persist(restarted(11), Vec::new());
+        writer.persist(restarted(11), None);
         // The pending write must complete once space is freed.
         fs::remove_file(disk.guest()).unwrap();
         assert!(matches!(inputs_rx.blocking_recv(), Some(LoopInput::Persisted(Ok(())))));
         assert_eq!(ballast(&dir), whole, "the ballast is restored");
         drop(writer);
-        let (_, found) = JournalStore::open(&dir, |_, _| true).unwrap();
+        let (_, found) = JournalStore::open(&dir, |_| true).unwrap();
         assert_eq!(found.counts[&desired_vm(1).id].restarts, 11);
     }
 
@@ -181,13 +182,13 @@ mod tests {
         runtime.unwrap().block_on(async {
             let busy = tokio::task::spawn_blocking(move || release_rx.recv());
             let dir = tempfile::tempdir().unwrap();
-            let (journal, _) = JournalStore::open(dir.path(), |_, _| true).unwrap();
+            let (journal, _) = JournalStore::open(dir.path(), |_| true).unwrap();
             let (inputs_tx, mut inputs_rx) = mpsc::channel(1);
             let writer = JournalWriter::start(journal, inputs_tx).unwrap();
-            writer.persist(restarted(1), Vec::new());
+            writer.persist(restarted(1), None);
             assert!(matches!(inputs_rx.recv().await, Some(LoopInput::Persisted(Ok(())))));
             drop(writer);
-            JournalStore::open(dir.path(), |_, _| true)
+            JournalStore::open(dir.path(), |_| true)
                 .expect("the journal's lock is released on drop");
             drop(release_tx);
             let _ = busy.await;

@@ -15,12 +15,9 @@ use std::{fs, io, thread};
 use novacron_protocol::host::PoolCapacity;
 use novacron_protocol::{ByteCount, Name};
 
-use crate::disk::qemu_img;
-use crate::storage::copy::free_in;
+use crate::disk::{allocated_bytes, free_in, qemu_img};
 use crate::storage::layout::VmFiles;
 
-/// Unit of `st_blocks`; see stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
 /// Smallest capacity change that is reported, because each report costs a Raft entry. Covered by
 /// the host's disk reserve.
 const CHANGE_MIN: ByteCount = ByteCount::gib(1);
@@ -159,11 +156,6 @@ pub fn with_hysteresis(reported: ByteCount, found: ByteCount) -> ByteCount {
 
 fn entries(dir: &Path) -> io::Result<Vec<std::path::PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
-}
-
-/// Returns the bytes allocated to `file`, excluding holes, or 0 if it does not exist.
-pub(crate) fn allocated_bytes(file: &Path) -> u64 {
-    fs::metadata(file).map_or(0, |found| found.blocks() * STAT_BLOCK_BYTES)
 }
 
 #[cfg(test)]

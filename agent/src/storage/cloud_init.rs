@@ -10,7 +10,7 @@ use novacron_protocol::vm::{CloudInit, DesiredVm};
 
 /// Whether `vm` needs a seed. A directly booted kernel without cloud-init settings does not.
 pub fn is_needed(vm: &DesiredVm) -> bool {
-    vm.boot.disk().is_some() || vm.spec.cloud_init != CloudInit::default()
+    vm.boot_disk().is_some() || vm.spec.cloud_init != CloudInit::default()
 }
 
 /// Returns the seed image of `vm`, if it needs one.

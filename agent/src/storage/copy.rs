@@ -9,7 +9,6 @@ mod claims;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -21,11 +20,11 @@ use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{ByteCount, Timestamp, VmId};
 use tokio_util::sync::CancellationToken;
 
-use crate::disk::qemu_img;
-use crate::hypervisor::workers;
+use crate::blocking;
+use crate::disk::{DiskCopy, StorageError, allocated_bytes, free_in, qemu_img};
 use crate::hypervisor::{Hypervisor, HypervisorError};
-use crate::storage::images::{ImageStore, StorageError};
-use crate::storage::layout::{DiskCopy, VmFiles, file_name};
+use crate::storage::images::ImageStore;
+use crate::storage::layout::{VmFiles, file_name};
 use claims::{DiskClaim, DiskClaims};
 
 /// Copies disks on this host.
@@ -54,8 +53,6 @@ pub(crate) struct FileStamp {
     len: ByteCount,
 }
 
-/// Unit of `st_blocks`; see stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
 /// Status message of a VM whose start is delayed by a clone.
 const CLONE_IN_PROGRESS: &str = "VM is being cloned and will start when the clone completes";
 
@@ -170,7 +167,8 @@ impl DiskCopier {
         cancellation: &CancellationToken,
     ) -> Result<TaskOutcome, StorageError> {
         let (copier, vm, cancellation) = (self.clone(), vm.clone(), cancellation.clone());
-        let copied = workers::apart(move || copier.clone_disks(&vm, source, &cancellation)).await;
+        let copied =
+            blocking::run_long(move || copier.clone_disks(&vm, source, &cancellation)).await;
         copied.unwrap_or_else(|error| Err(StorageError::Unavailable(error.to_string())))
     }
 
@@ -274,12 +272,6 @@ fn sync(copies: &[DiskCopy]) -> Result<(), StorageError> {
     copies.iter().try_for_each(sync).map_err(|error| disk(&error))
 }
 
-/// Returns the free bytes of the file system that holds `dir`.
-pub(crate) fn free_in(dir: &Path) -> io::Result<u64> {
-    let found = rustix::fs::statvfs(dir)?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
-}
-
 /// Rejects copies that do not fit, before they fill the file system and stall other guests.
 fn check_free_space(
     copies: &[DiskCopy],
@@ -287,9 +279,8 @@ fn check_free_space(
 ) -> Result<(), StorageError> {
     let mut wanted: BTreeMap<&Path, u64> = BTreeMap::new();
     for copy in copies {
-        let taken = fs::metadata(&copy.from).map_err(|error| disk(&error))?.blocks();
         let pool = copy.to.parent().and_then(Path::parent).unwrap_or(Path::new("/"));
-        *wanted.entry(pool).or_default() += taken * STAT_BLOCK_BYTES;
+        *wanted.entry(pool).or_default() += allocated_bytes(&copy.from);
     }
     for (pool, wanted) in wanted {
         let free = ByteCount(free_in(pool).map_err(|error| disk(&error))?);

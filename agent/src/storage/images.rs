@@ -23,9 +23,9 @@ use novacron_protocol::storage::image::{
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Digest, ImageId};
 use tokio::sync::OwnedMutexGuard;
-use tokio::task::spawn_blocking;
 
-use crate::files;
+use crate::disk::StorageError;
+use crate::{blocking, files};
 use delta_base::DeltaBase;
 
 /// A source of image blobs, normally the control-plane members.
@@ -68,18 +68,7 @@ pub fn stored_max(chunk: ImageChunk) -> usize {
     chunk.len as usize + STORED_SLACK_BYTES
 }
 
-/// Failure of an operation on an image or disk.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StorageError {
-    /// A temporary failure; retry later.
-    #[error("{0}")]
-    Unavailable(String),
-    /// The image or disk is invalid, or local I/O failed.
-    #[error("{0}")]
-    Refused(String),
-}
-
-/// The images of this host.
+/// This host's cache of image files.
 #[derive(Debug)]
 pub struct ImageStore {
     dir: PathBuf,
@@ -92,7 +81,7 @@ const CHUNKS_AHEAD: usize = 4;
 /// Generous allowance for zstd's overhead: a header, and 3 bytes per 128 KiB of incompressible
 /// data.
 const STORED_SLACK_BYTES: usize = 64 << 10;
-/// Largest window a blob's decoder may ask for, as a power of two: 16 MiB, twice what zstd's
+/// Log2 of the largest zstd window accepted in a blob: 16 MiB, twice the window that zstd's
 /// highest ordinary level uses.
 const WINDOW_LOG_MAX: u32 = 24;
 const PARTIAL: &str = "partial";
@@ -126,7 +115,7 @@ impl ImageStore {
         vm: &DesiredVm,
         source: &impl BlobSource,
     ) -> Result<(), StorageError> {
-        for boot in [Some(&vm.boot), vm.iso.as_ref()].into_iter().flatten() {
+        for boot in vm.images() {
             self.ensure(boot, source).await?;
         }
         Ok(())
@@ -208,10 +197,11 @@ impl ImageStore {
         let partial = self.dir.join(PARTIAL).join(wanted.file.digest.to_string());
         let chunks = wanted.chunks.clone();
         let mut in_progress =
-            blocking(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
+            blocking::run(move || PartialDownload::open(&partial, &chunks, download_guard)).await?;
         let (dir, like) = (self.dir.clone(), wanted.clone());
         let delta_base =
-            blocking(move || DeltaBase::closest(&dir, &like).map_err(|error| disk(&error))).await?;
+            blocking::run(move || DeltaBase::closest(&dir, &like).map_err(|error| disk(&error)))
+                .await?;
         let rest = wanted.chunks.iter().copied().enumerate().skip(in_progress.chunks_done);
         let fetches = rest.collect::<Vec<_>>().into_iter().map(|(index, chunk)| {
             let delta_base = delta_base.clone();
@@ -220,10 +210,10 @@ impl ImageStore {
         let mut fetched = futures_util::stream::iter(fetches).buffered(CHUNKS_AHEAD);
         while let Some((chunk, blob)) = fetched.next().await {
             let blob = blob?;
-            in_progress = blocking(move || in_progress.append(chunk, blob)).await?;
+            in_progress = blocking::run(move || in_progress.append(chunk, blob)).await?;
         }
         let (file, path) = (wanted.file.clone(), self.path(wanted.file.digest));
-        blocking(move || in_progress.finish(&file, &path)).await
+        blocking::run(move || in_progress.finish(&file, &path)).await
     }
 }
 
@@ -306,7 +296,7 @@ impl PartialDownload {
             crate::disk::qemu_img::check_base(&self.path)?;
         }
         self.file.sync_all().map_err(|error| disk(&error))?;
-        files::publish(&self.path, path, files::Fsync::Yes).map_err(|error| disk(&error))
+        files::rename_durably(&self.path, path).map_err(|error| disk(&error))
     }
 }
 
@@ -319,12 +309,12 @@ async fn fetch_chunk(
     source: &impl BlobSource,
 ) -> Result<FetchedChunk, StorageError> {
     let base = match delta_base {
-        Some(delta_base) => blocking(move || Ok(delta_base.chunk(index, chunk))).await?,
+        Some(delta_base) => blocking::run(move || delta_base.chunk(index, chunk)).await,
         None => Bytes::new(),
     };
     if base.len() == chunk.len as usize {
         let copy = base.clone();
-        if blocking(move || Ok(Digest::of(&copy))).await? == chunk.digest {
+        if blocking::run(move || Digest::of(&copy)).await == chunk.digest {
             return Ok(FetchedChunk::Content(base.into()));
         }
     }
@@ -336,7 +326,7 @@ async fn fetch_manifest(
     source: &impl BlobSource,
 ) -> Result<ImageManifest, StorageError> {
     let stored = source.fetch(image.0, BLOB_BYTES_MAX).await?;
-    blocking(move || {
+    blocking::run(move || {
         let content = decompress(image.0, &stored, BLOB_BYTES_MAX)?;
         ImageManifest::from_blob(&content)
             .map_err(|error| StorageError::Refused(format!("image {image}: {error}")))
@@ -355,13 +345,6 @@ fn decompress(digest: Digest, stored: &[u8], max: usize) -> Result<Vec<u8>, Stor
         return Err(damaged(digest));
     }
     Ok(content)
-}
-
-/// Does `work` on a thread that may wait for the disk. It is done though nobody waits for it.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, StorageError> {
-    spawn_blocking(work).await.expect("the work does not panic, and the runtime outlives it")
 }
 
 /// Returns a retryable error, because another member may have an intact copy.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::iter;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,13 +22,14 @@ use novacron_protocol::storage::image::{FileRole, ImageFile};
 use novacron_protocol::vm::{DataDisk, DesiredVm, DiskRetention, Firmware, MacAddress, Nic};
 use novacron_protocol::{Name, VmId};
 
-use crate::disk::qemu_img;
-use crate::files;
+use crate::disk::{DiskCopy, StorageError, qemu_img};
+use crate::files::make_dir;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 use crate::storage::cloud_init;
-use crate::storage::images::{ImageStore, StorageError, blocking};
+use crate::storage::images::ImageStore;
 use crate::storage::pools::StoragePools;
 use crate::storage::volumes::VolumeStore;
+use crate::{blocking, files};
 
 pub(crate) use replicas::file_name;
 
@@ -39,8 +40,6 @@ pub struct VmFiles {
     volumes: VolumeStore,
 }
 
-/// Directory mode that lets QEMU's user open known paths but not list them.
-pub const DIR_MODE: u32 = 0o711;
 /// A larger console log is rotated before the next start. This is for hosts without virtlogd, which
 /// rotates at 2 MiB.
 const CONSOLE_LOG_BYTES_MAX: u64 = 8 << 20;
@@ -55,15 +54,6 @@ const CONSOLE: &str = "console.log";
 const CONSOLE_BEFORE: &str = "console.before";
 const COPYING: &str = "copying";
 const ADOPTED: &str = "adopted";
-
-/// Source and destination of one disk copy.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskCopy {
-    pub from: PathBuf,
-    pub to: PathBuf,
-    /// The backing image of both disks.
-    pub base: Option<(ImageFile, PathBuf)>,
-}
 
 impl VmFiles {
     /// Opens VM storage in `dir` and `pools`, creating `dir` if needed. `data_dir` records which
@@ -108,11 +98,11 @@ impl VmFiles {
         images: &ImageStore,
     ) -> Result<DomainSpec, StorageError> {
         let spec = &vm.spec;
-        let path = |role| vm.boot.file(role).map(|file| images.path(file.digest));
+        let path = |role| vm.boot.as_ref()?.file(role).map(|file| images.path(file.digest));
         let kernel = path(FileRole::Kernel).map(|kernel| KernelBoot {
             kernel,
             initrd: path(FileRole::Initrd),
-            cmdline: vm.boot.cmdline.clone(),
+            cmdline: vm.boot.as_ref().map(|boot| boot.cmdline.clone()).unwrap_or_default(),
         });
         Ok(DomainSpec {
             name: vm.name.clone(),
@@ -144,7 +134,7 @@ impl VmFiles {
     ) -> Result<Vec<DomainDisk>, StorageError> {
         let mut disks = Vec::new();
         let root = &vm.spec.root;
-        if vm.boot.disk().is_some() {
+        if vm.boot_disk().is_some() {
             let own = DomainDisk::writable(self.dir_of(vm.id, root.pool.as_ref())?.join(DISK));
             disks.push(DomainDisk { bus: root.bus, cache: root.cache, size: vm.spec.disk, ..own });
         }
@@ -170,7 +160,7 @@ impl VmFiles {
     /// If a pool is unavailable or the record cannot be written.
     pub async fn record_bases(&self, vm: &DesiredVm) -> Result<(), StorageError> {
         let (files, vm) = (self.clone(), vm.clone());
-        blocking(move || {
+        blocking::run(move || {
             files.register_pools(&vm)?;
             files.add_bases(&vm).map_err(|error| disk(&error))
         })
@@ -182,9 +172,9 @@ impl VmFiles {
     /// # Errors
     /// If a pool or volume is unavailable, or a file cannot be created.
     pub async fn make(&self, vm: &DesiredVm, images: &ImageStore) -> Result<(), StorageError> {
-        let base = vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)));
+        let base = vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)));
         let (files, vm) = (self.clone(), vm.clone());
-        blocking(move || files.make_on(&vm, base)).await
+        blocking::run(move || files.make_on(&vm, base)).await
     }
 
     /// Creates the VM's files, with `base` as the root disk's backing image.
@@ -230,7 +220,7 @@ impl VmFiles {
             return Err(StorageError::Refused(text.to_owned()));
         }
         let mut copies = Vec::new();
-        if let Some(image) = vm.boot.disk() {
+        if let Some(image) = vm.boot_disk() {
             let pool = vm.spec.root.pool.as_ref();
             let place = |vm| self.dir_of(vm, pool).map(|dir| dir.join(DISK));
             let base = Some((image.clone(), images.path(image.digest)));
@@ -643,7 +633,7 @@ fn domain_nic(vm: VmId, at: usize, nic: &Nic) -> DomainNic {
     DomainNic { mac, link, vlan: nic.vlan, model: nic.model }
 }
 
-/// The newest `max` bytes of a file.
+/// Reads the last `max` bytes of a file.
 fn tail(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
@@ -660,18 +650,6 @@ fn rotate_console_log(console: &Path) -> io::Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// Creates `dir` with [`DIR_MODE`] if it does not exist.
-///
-/// # Errors
-/// If the directory cannot be created.
-pub fn make_dir(dir: &Path) -> io::Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir)?;
-    fs::set_permissions(dir, fs::Permissions::from_mode(DIR_MODE))
 }
 
 fn disk(error: &io::Error) -> StorageError {

@@ -16,11 +16,10 @@ use std::{fs, io, iter, thread};
 
 use novacron_protocol::Name;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::files;
-use crate::storage::images::StorageError;
+use crate::disk::StorageError;
+use crate::{blocking, files};
 
 /// The directories that hold VM disks.
 #[derive(Debug)]
@@ -162,7 +161,7 @@ impl StoragePools {
         loop {
             sleep(POLL_INTERVAL).await;
             let dirs = Arc::clone(&self);
-            let Ok(now) = spawn_blocking(move || dirs.mounted_dirs()).await else { return };
+            let now = blocking::run(move || dirs.mounted_dirs()).await;
             self.mounted.send_if_modified(|before| {
                 let has_changed = *before != now;
                 *before = now;

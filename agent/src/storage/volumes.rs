@@ -14,10 +14,9 @@ use novacron_protocol::{ByteCount, Name, VolumeId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::disk::qemu_img;
+use crate::disk::{StorageError, qemu_img};
 use crate::files;
-use crate::storage::images::StorageError;
-use crate::storage::layout::make_dir;
+use crate::files::make_dir;
 use crate::storage::pools::StoragePools;
 
 /// All volumes of this host.
@@ -61,8 +60,7 @@ impl VolumeStore {
         let _changing = self.change();
         let id = VolumeId::from_uuid(Uuid::now_v7());
         let volume_path = self.path(id, &name_of(vm, disk), pool)?;
-        files::publish(path, &volume_path, files::Fsync::Yes)
-            .map_err(|error| disk_error(&error))?;
+        files::rename_durably(path, &volume_path).map_err(|error| disk_error(&error))?;
         self.handle_change();
         Ok(())
     }
@@ -79,8 +77,7 @@ impl VolumeStore {
         if volume.pool.as_ref() != pool {
             return Err(StorageError::Refused(format!("volume {id} is in another pool")));
         }
-        files::publish(&volume_path, path, files::Fsync::Yes)
-            .map_err(|error| disk_error(&error))?;
+        files::rename_durably(&volume_path, path).map_err(|error| disk_error(&error))?;
         self.handle_change();
         Ok(())
     }
@@ -272,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_gone_does_not_grow_and_a_full_list_loses_none() {
+    fn missing_volume_is_not_recreated_and_limit_loses_none() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = open(dir.path(), BTreeMap::new());
         let detach = || {
@@ -295,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_made_grows_becomes_a_disk_and_a_volume_again() {
+    fn volume_can_be_created_grown_attached_and_detached() {
         if std::process::Command::new("qemu-img").arg("--version").output().is_err() {
             eprintln!("skipped: qemu-img is not installed");
             return;

@@ -68,7 +68,7 @@ impl HostSampler {
         self.sample
     }
 
-    /// The newest sample.
+    /// Returns the most recent host sample.
     pub fn latest(&self) -> HostSample {
         self.sample
     }

@@ -73,7 +73,7 @@ pub(crate) fn desired_vm(id: u64) -> DesiredVm {
         stop_mode: StopMode::Graceful,
         restarts: 0,
         spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
-        boot: ImageBoot { image, files: vec![file], cmdline: String::new() },
+        boot: Some(ImageBoot { image, files: vec![file], cmdline: String::new() }),
         iso: None,
         migration_role: MigrationRole::Resident,
         action: None,

@@ -1,13 +1,14 @@
-//! Images over real sessions.
+//! Tests of image downloads over real sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use novacron_agent::control::rpc::RpcHandler;
 use novacron_agent::control::uplink::Uplink;
-use novacron_agent::hypervisor::workers::BlockingWorkers;
+use novacron_agent::disk::StorageError;
+use novacron_agent::hypervisor::workers::HypervisorWorkers;
 use novacron_agent::hypervisor::{Hypervisor, Simulated};
-use novacron_agent::storage::images::{ImageStore, StorageError};
+use novacron_agent::storage::images::ImageStore;
 use novacron_agent::storage::layout::VmFiles;
 use novacron_protocol::storage::image::{
     FileRole, ImageBoot, ImageChunk, ImageFile, ImageManifest, ManifestFile,
@@ -33,8 +34,7 @@ async fn image_download_needs_a_member_and_sends_only_deltas() {
     let (queries_tx, _asks_rx) = tokio::sync::mpsc::channel(1);
     let hypervisor: Arc<dyn Hypervisor> =
         Arc::new(Simulated::open("sim://", dir.path(), Arc::new(|_| {})).unwrap());
-    let rpc_handler =
-        RpcHandler::new(vms, Arc::new(BlockingWorkers::start(&hypervisor).unwrap()), queries_tx);
+    let rpc_handler = RpcHandler::new(vms, HypervisorWorkers::new(&hypervisor), queries_tx);
     let (uplink, mut links_rx, _messages_rx) =
         Uplink::start(identity, 0, members.list(), rpc_handler).unwrap();
     let images = ImageStore::open(config.images_dir()).unwrap();

@@ -1,11 +1,12 @@
 //! Integration tests of the agent against a fake control-plane member, with real sockets,
 //! certificates and journal.
 
-#![allow(clippy::unwrap_used, reason = "a failed expectation is a failed test")]
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod agent;
 mod images;
-mod life;
+mod lifecycle;
+mod long;
 mod member;
 mod pools;
-mod thousand;
+mod pre_release;

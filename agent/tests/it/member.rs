@@ -10,6 +10,7 @@ use novacron_hde::delta::{BaseSignature, encode_once};
 use novacron_hde::telemetry::BatchDecoder;
 use novacron_protocol::encoding::codec;
 use novacron_protocol::limits::FRAME_BYTES_MAX;
+use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::vm::{DesiredSet, DesiredVm, ObservedVm};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{FromAgent, HostReport, ToAgent};
@@ -100,7 +101,7 @@ impl Member {
     }
 }
 
-/// An agent as its leader sees it.
+/// The leader's end of an agent session.
 pub(crate) struct Agent {
     pub(crate) session: Session,
     authority: Arc<ClusterAuthority>,
@@ -115,9 +116,10 @@ impl Agent {
     pub(crate) async fn desire(&self, generation: u64, vms: &[DesiredVm]) {
         let (generation, vms) = (Generation(generation), vms.to_vec());
         let set = DesiredSet { generation, vms, ..DesiredSet::default() };
-        let text = set.signing_input(HostId::from_uuid(Uuid::from_u128(HOST))).unwrap();
-        let signature = self.authority.sign_message(&text).unwrap();
-        self.send(ToAgent::Desired { set, signature }).await;
+        let mut signed = SignedDesiredSet::unsigned(&set);
+        let text = signed.signing_input(HostId::from_uuid(Uuid::from_u128(HOST)));
+        signed.signature = self.authority.sign_message(&text).unwrap();
+        self.send(ToAgent::Desired(signed)).await;
     }
 
     /// Receives messages until `wanted` returns `Some`.

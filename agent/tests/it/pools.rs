@@ -6,7 +6,8 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use novacron_agent::storage::images::{ImageStore, StorageError};
+use novacron_agent::disk::StorageError;
+use novacron_agent::storage::images::ImageStore;
 use novacron_agent::storage::layout::VmFiles;
 use novacron_protocol::Name;
 use novacron_protocol::vm::VmState;
@@ -59,7 +60,7 @@ async fn hung_pool_is_withheld_until_it_recovers() {
     let running = Running::start(config);
     let agent = member.accept(1).await;
     let has_pool = |message| match message {
-        FromAgent::Inventory(inventory) => Some(inventory.pools().contains_key(&pool())),
+        FromAgent::Inventory(inventory) => Some(inventory.pools.contains_key(&pool())),
         _ => None,
     };
     assert!(!agent.receive(has_pool).await, "no VM is to be placed there");

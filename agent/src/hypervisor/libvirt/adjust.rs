@@ -10,9 +10,8 @@ use virt::domain::Domain;
 use virt::error::Error;
 use virt::sys;
 
-use super::CallError;
 use super::connection::Connection;
-use super::replaced;
+use super::{CallError, replaced};
 use crate::hypervisor::domain_xml::{self, DeviceNames};
 use crate::hypervisor::xml::escape;
 use crate::hypervisor::{DiskKind, DomainDisk, DomainSpec};
@@ -192,7 +191,7 @@ pub(super) fn disks(xml: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// An attribute of the first element `tag`, still escaped.
+/// Returns an attribute of the first `tag` element, without unescaping it.
 pub(super) fn attribute<'a>(xml: &'a str, tag: &str, name: &str) -> Option<&'a str> {
     let (_, element) = xml.split_once(&format!("<{tag} "))?;
     let (element, _) = element.split_once('>')?;

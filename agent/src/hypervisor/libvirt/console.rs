@@ -79,7 +79,7 @@ struct SerialConsole {
     connect: Connect,
 }
 
-/// Where a guest's output goes. Owned by libvirt's event loop.
+/// Destination of a guest's console output. Owned by libvirt's event loop.
 struct ConsoleOutput {
     socket: UnixStream,
     dropped_bytes: usize,

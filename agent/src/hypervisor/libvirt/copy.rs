@@ -20,14 +20,13 @@ use virt::domain::{Domain, DomainState};
 use virt::error::{Error, ErrorNumber};
 use virt::sys;
 
-use super::CallError;
 use super::adjust::{attribute, disks};
 use super::connection::Connection;
-use super::guest_agent;
 use super::qemu::QemuMonitor;
+use super::{CallError, guest_agent};
+use crate::disk::DiskCopy;
 use crate::hypervisor::migrations::{MIRROR_START_FAILED, MIRROR_START_TIMEOUT};
 use crate::hypervisor::xml::{XmlWriter, escape};
-use crate::storage::layout::DiskCopy;
 
 /// Polling interval for mirror progress.
 const POLL: Duration = Duration::from_millis(100);

@@ -87,7 +87,7 @@ pub(super) fn with_frozen_file_systems<T>(domain: &Domain, work: impl FnOnce() -
     if !runs || !is_agent_connected(domain) {
         return work();
     }
-    // SAFETY: the domain is alive as long as `domain`; no list of file systems means all.
+    // SAFETY: `domain` keeps the pointer valid; a null list selects all file systems.
     let freeze = |domain: &Domain| {
         checked(unsafe { sys::virDomainFSFreeze(domain.as_ptr(), std::ptr::null_mut(), 0, 0) })
     };
@@ -197,7 +197,7 @@ fn with_agent_timeout<T>(
 }
 
 fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {
-    // SAFETY: the domain is alive as long as `domain`.
+    // SAFETY: `domain` keeps the pointer valid.
     match unsafe { sys::virDomainAgentSetResponseTimeout(domain.as_ptr(), seconds, 0) } {
         0.. => Ok(()),
         _ => Err(Error::last_error()),
@@ -206,7 +206,7 @@ fn set_agent_timeout(domain: &Domain, seconds: i32) -> Result<(), Error> {
 
 fn os_name(domain: &Domain) -> Option<String> {
     let (mut params, mut count) = (std::ptr::null_mut(), 0);
-    // SAFETY: the domain is alive as long as `domain`; libvirt writes the list that it made to `params`, and
+    // SAFETY: `domain` keeps the pointer valid; libvirt writes the list that it made to `params`, and
     // that is freed below.
     let result = unsafe {
         let wanted = sys::VIR_DOMAIN_GUEST_INFO_OS;

@@ -28,12 +28,9 @@ use virt::sys;
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
 use super::stats::number;
-use super::{CallError, Libvirt, adjust, network};
-use crate::fencing::daemon::PIDS_DIR;
+use super::{CallError, Libvirt, PIDS_DIR, adjust, network};
 use crate::hypervisor::migrations::{GuestLocation, MigrationDriver, MigrationRoute};
-use crate::hypervisor::path_map;
-use crate::hypervisor::{HypervisorError, NicLink};
-use crate::migration::nic_mapping;
+use crate::hypervisor::{HypervisorError, NicLink, nic_mapping, path_map};
 
 /// Time allowed for an aborted migration to end. It usually takes milliseconds, but libvirt waits
 /// up to 15 s for QEMU.
@@ -313,7 +310,7 @@ fn was_sent(reason: &DomainStateReasonEnum) -> bool {
 }
 
 fn abort(domain: &Domain) -> Result<(), CallError> {
-    // SAFETY: the domain is alive as long as `domain`.
+    // SAFETY: `domain` keeps the pointer valid.
     if unsafe { sys::virDomainAbortJob(domain.as_ptr()) } < 0 {
         return Err(Error::last_error().into());
     }
@@ -323,7 +320,7 @@ fn abort(domain: &Domain) -> Result<(), CallError> {
 /// Starts a dirty-rate measurement by page sampling, which does not slow the guest.
 fn measure_dirty_rate(domain: &Domain) -> Result<(), CallError> {
     let by_samples = sys::VIR_DOMAIN_DIRTYRATE_MODE_PAGE_SAMPLING;
-    // SAFETY: the domain is alive as long as `domain`.
+    // SAFETY: `domain` keeps the pointer valid.
     let status = unsafe {
         sys::virDomainStartDirtyRateCalc(domain.as_ptr(), DIRTY_RATE_SECONDS, by_samples)
     };
@@ -344,7 +341,7 @@ impl JobStats {
     fn of(domain: &Domain, flags: u32) -> Result<Self, CallError> {
         let (mut kind, mut count) = (0, 0);
         let mut params: sys::virTypedParameterPtr = std::ptr::null_mut();
-        // SAFETY: the domain is alive as long as `domain`; libvirt writes the list that it made to
+        // SAFETY: `domain` keeps the pointer valid; libvirt writes the list that it made to
         // `params`, and that is freed below.
         let result = unsafe {
             sys::virDomainGetJobStats(

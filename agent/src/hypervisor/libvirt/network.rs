@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use novacron_protocol::host::HostNetworks;
+use novacron_protocol::limits::NETWORKS_PER_HOST_MAX;
 use novacron_protocol::vm::LocalName;
 
 use super::CallError;
 use super::connection::Connection;
+use crate::hypervisor::NicLink;
 use crate::hypervisor::domain_xml::DomainType;
-use crate::hypervisor::{HostNetworks, NicLink};
 
 /// The NAT network that libvirt's packages install.
 const DEFAULT: &str = "default";
@@ -30,7 +32,15 @@ pub(super) fn all(
     let Ok(found) = Path::new(INTERFACES).read_dir() else { return Ok(None) };
     let bridges = found.flatten().filter(|interface| interface.path().join("bridge").exists());
     let names = bridges.filter_map(|bridge| bridge.file_name().to_str()?.parse().ok());
-    Ok(Some(HostNetworks { bridges: names.collect(), networks: networks(connection)? }))
+    let all = HostNetworks { bridges: names.collect(), networks: networks(connection)? };
+    if all.count() > NETWORKS_PER_HOST_MAX {
+        tracing::warn!(
+            count = all.count(),
+            "too many networks to report; placement cannot check them"
+        );
+        return Ok(None);
+    }
+    Ok(Some(all))
 }
 
 fn networks(connection: &Connection) -> Result<BTreeSet<LocalName>, CallError> {

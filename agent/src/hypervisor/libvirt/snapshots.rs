@@ -14,10 +14,10 @@ use super::CallError;
 use super::adjust::{attribute, configured_memory_kib, disks};
 use super::connection::Connection;
 use super::qemu::QemuMonitor;
+use crate::disk::free_in;
 use crate::disk::qemu_img::has_snapshot;
 use crate::hypervisor::domain_xml::{NAMESPACE, REVISION};
 use crate::hypervisor::xml::element;
-use crate::storage::copy::free_in;
 
 /// A file system with less free space than this counts as full.
 const FULL_BYTES: u64 = 1 << 20;
@@ -152,7 +152,7 @@ fn find(domain: &Domain, name: &str) -> Result<DomainSnapshot, CallError> {
     }
 }
 
-/// The text of the first element `tag`, as libvirt writes elements without attributes.
+/// Returns the text of the first `tag` element that has no attributes.
 fn leaf<'a>(xml: &'a str, tag: &str) -> &'a str {
     let text = xml.split_once(&format!("<{tag}>")).map_or("", |(_, rest)| rest);
     text.split_once('<').map_or("", |(text, _)| text)

@@ -157,7 +157,7 @@ pub(super) unsafe fn read(record: sys::virDomainStatsRecordPtr) -> Option<StatsR
 
 pub(super) fn number(param: &sys::virTypedParameter) -> Option<u64> {
     let type_ = u32::try_from(param.type_).ok()?;
-    // SAFETY: the type says which of the union's numbers was written.
+    // SAFETY: the type tag identifies the initialized union field.
     unsafe {
         match type_ {
             sys::VIR_TYPED_PARAM_INT => u64::try_from(param.value.i).ok(),

@@ -117,7 +117,7 @@ fn revert_returns_the_revision_of_the_snapshot() {
 }
 
 #[test]
-fn the_name_of_a_unmanaged_domain_is_refused_and_the_domain_left_alone() {
+fn name_of_unmanaged_domain_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let hypervisor = hypervisor(&dir, recorded().0);
     let spec = DomainSpec { name: "theirs".parse().unwrap(), ..domain_spec(1) };
@@ -188,7 +188,7 @@ fn silent_then_gone(socket: &Path) -> Receiver<UnixStream> {
 }
 
 #[test]
-fn a_connection_that_hangs_while_it_is_opened_hangs_no_other_call() {
+fn hung_connect_does_not_block_other_calls() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("libvirt-sock");
     let first_rx = silent_then_gone(&socket);
@@ -213,7 +213,7 @@ fn a_connection_that_hangs_while_it_is_opened_hangs_no_other_call() {
 }
 
 #[test]
-fn a_call_after_one_that_hangs_has_a_connection_of_its_own() {
+fn connection_is_replaced_after_a_hung_call() {
     let hypervisor = Libvirt::new("test:///default", Acceleration::Auto, recorded().0);
     let hung = hypervisor.connection().unwrap();
     assert!(Arc::ptr_eq(&hung, &hypervisor.connection().unwrap()), "calls share one connection");

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 
 const BUFFER_BYTES: usize = 256 * PAGE_BYTES;
 
-/// A new file of whole pages.
+/// An append-only file that is written in whole pages.
 #[derive(Debug)]
 pub(super) struct PageFile {
     file: File,

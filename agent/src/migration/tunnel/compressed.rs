@@ -19,12 +19,12 @@ use novacron_transport::{Channel, ChannelReader, ChannelWriter, Session};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::sink::SocketSink;
 use super::{PIECE_BYTES, forward_in, forward_out};
-use crate::migration::{CacheEntry, CacheWriter};
+use crate::blocking;
+use crate::migration::cache::{CacheEntry, CacheWriter};
 
 /// Compressor memory limit. It allows at most zstd level 9, leaving CPU time for other guests.
 const COMPRESSOR_BYTES: usize = 16 << 20;
@@ -107,7 +107,7 @@ async fn compress(
             let _ = timeout(PAUSE, remote.drained(link.queued_bytes / 2)).await;
             continue;
         };
-        let (coded, took) = run(job).await?;
+        let (coded, took) = run(job).await;
         for part in sender.handle_encoded(coded, took) {
             remote.write(part).await.map_err(io::Error::other)?;
         }
@@ -194,7 +194,7 @@ impl StreamReader {
                 }
                 Ok(_) => {
                     let content = self.buffer.split().freeze();
-                    let content = self.deduplicate(content).await?;
+                    let content = self.deduplicate(content).await;
                     sender.push(content).map_err(io::Error::other)?;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -220,20 +220,18 @@ impl StreamReader {
     }
 
     /// Records `content` in the migration cache and deduplicates it.
-    async fn deduplicate(&mut self, content: Bytes) -> io::Result<Bytes> {
+    async fn deduplicate(&mut self, content: Bytes) -> Bytes {
         self.content_bytes += content.len() as u64;
         if let Some(cache_writer) = &mut self.cache_writer {
             cache_writer.record(&content);
         }
-        let Some(mut deduplicator) = self.deduplicator.take() else { return Ok(content) };
+        let Some(mut deduplicator) = self.deduplicator.take() else { return content };
         let is_quick = content.len() <= QUICK_BYTES;
         let work = move || (deduplicator.push(&content), deduplicator);
-        let (deduplicated, deduplicator) = match is_quick {
-            true => work(),
-            false => spawn_blocking(work).await.map_err(io::Error::other)?,
-        };
+        let (deduplicated, deduplicator) =
+            if is_quick { work() } else { blocking::run(work).await };
         self.deduplicator = Some(deduplicator);
-        Ok(deduplicated)
+        deduplicated
     }
 
     /// Flushes the bytes that the deduplicator withheld.
@@ -251,17 +249,14 @@ enum WaitResult {
 }
 
 /// Compresses a block, on a blocking thread if it is large, and returns the time taken.
-async fn run(job: EncodeJob) -> io::Result<(EncodedBlock, Duration)> {
+async fn run(job: EncodeJob) -> (EncodedBlock, Duration) {
     let is_quick = job.content_len() <= QUICK_BYTES || !job.compresses();
     let work = move || {
         let began = Instant::now();
         let coded = job.run();
         (coded, began.elapsed())
     };
-    if is_quick {
-        return Ok(work());
-    }
-    spawn_blocking(work).await.map_err(io::Error::other)
+    if is_quick { work() } else { blocking::run(work).await }
 }
 
 /// Estimate of the link's speed.
@@ -321,7 +316,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::migration::{MigrationCache, extension};
+    use crate::migration::cache::{MigrationCache, extension};
     use crate::testing::vm_id;
 
     fn host_id(number: u128) -> HostId {

@@ -10,10 +10,10 @@ use novacron_transport::ChannelReader;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use super::PIECE_BYTES;
-use crate::migration::CacheEntry;
+use crate::blocking;
+use crate::migration::cache::CacheEntry;
 
 /// Coalesces small received chunks into larger socket writes. Flushes when the buffer is full or no
 /// more data is ready.
@@ -96,7 +96,7 @@ impl SocketSink {
         loop {
             let polled;
             let poll = move || (restorer.poll(), restorer);
-            (polled, restorer) = spawn_blocking(poll).await.map_err(io::Error::other)?;
+            (polled, restorer) = blocking::run(poll).await;
             match polled.map_err(invalid_data)? {
                 Some(content) => {
                     self.local.write_all(&content).await?;

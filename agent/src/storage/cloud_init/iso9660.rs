@@ -8,7 +8,7 @@ const SECTOR: usize = 2048;
 const PRIMARY: usize = 16;
 const JOLIET: usize = 17;
 const END: usize = 18;
-/// Each directory tree has its table of paths twice, little- and big-endian.
+/// Each directory tree has a little-endian and a big-endian path table.
 const PRIMARY_PATHS: usize = 19;
 const JOLIET_PATHS: usize = 21;
 const PRIMARY_ROOT: usize = 23;
@@ -26,7 +26,7 @@ enum NameEncoding {
     Joliet,
 }
 
-/// An image with the volume name `volume` and `files`, which come sorted by name. Names differ in
+/// Builds an ISO image labeled `volume`. `files` must be sorted by name, and names must differ in
 /// their first eight characters; all files fit a sector count of 32 bits.
 pub(super) fn image(volume: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut extents = Vec::new();
@@ -72,7 +72,7 @@ fn descriptor(volume: &str, names: NameEncoding, sectors: usize) -> Vec<u8> {
         escapes[..3].copy_from_slice(b"%/E");
     }
     bytes.extend(escapes);
-    // One volume, the first, in sectors of 2,048 bytes.
+    // Volume set size, volume sequence number and logical block size.
     bytes.extend([both_u16(1), both_u16(1), both_u16(SECTOR as u16)].concat());
     bytes.extend(both_u32(PATH_TABLE_LEN as usize));
     bytes.extend((paths as u32).to_le_bytes());
@@ -136,7 +136,7 @@ fn identifier(name: &str, names: NameEncoding) -> Vec<u8> {
     }
 }
 
-/// Text in a field of `len` bytes, filled with spaces.
+/// Encodes `text` as a space-padded field of `len` bytes.
 fn padded(text: &str, names: NameEncoding, len: usize) -> Vec<u8> {
     let mut bytes = match names {
         NameEncoding::Short => text.as_bytes().to_vec(),

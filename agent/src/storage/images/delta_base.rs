@@ -18,7 +18,7 @@ pub(super) struct DeltaBase {
 }
 
 impl DeltaBase {
-    /// The file in `dir` that is nearest in size to `wanted`, and the newest of those.
+    /// Selects the file in `dir` closest in size to `wanted`, preferring the newest.
     pub(super) fn closest(dir: &Path, wanted: &ManifestFile) -> io::Result<Option<Self>> {
         let mut best = None;
         for entry in fs::read_dir(dir)? {

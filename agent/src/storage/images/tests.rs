@@ -224,7 +224,7 @@ fn two_fetches_of_a_file_never_write_to_it_at_once() {
     let wanted = ManifestFile { file: file.clone(), chunks };
     runtime.unwrap().block_on(async {
         let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
-        let busy = spawn_blocking(move || release_rx.recv());
+        let busy = blocking::run(move || release_rx.recv());
         let making = store.download_lock(file.digest).lock_owned().await;
         let mut made = Box::pin(store.download(&wanted, &members, making));
         assert!((&mut made).now_or_never().is_none(), "the only thread is busy");

@@ -10,8 +10,9 @@ use novacron_protocol::encoding::record;
 use novacron_protocol::vm::DesiredVm;
 use novacron_protocol::{Digest, Name, VmId};
 
-use super::{COPYING, VmFiles, make_dir};
+use super::{COPYING, VmFiles};
 use crate::files;
+use crate::files::make_dir;
 use crate::hypervisor::DefinitionDigest;
 
 const BASES: &str = "bases";
@@ -110,7 +111,7 @@ impl VmFiles {
         let path = dir.join(BASES);
         let recorded = read_or_empty(&path)?;
         let mut text = recorded.clone();
-        for file in vm.boot.files.iter().chain(vm.iso.iter().flat_map(|iso| &iso.files)) {
+        for file in vm.images().flat_map(|image| &image.files) {
             let line = format!("{}\n", file.digest);
             if !text.contains(&line) {
                 text.push_str(&line);

@@ -12,9 +12,11 @@ use novacron_protocol::storage::replica::{ReplicaFile, ReplicaFileRole};
 use novacron_protocol::vm::{DesiredVm, Firmware};
 use novacron_protocol::{Name, VmId};
 
-use super::{DISK, DiskCopy, NVRAM, VmFiles, data_disk_file, disk, make_dir, resolve_symlink};
+use super::{DISK, NVRAM, VmFiles, data_disk_file, disk, resolve_symlink};
+use crate::disk::{DiskCopy, StorageError};
 use crate::files;
-use crate::storage::images::{ImageStore, StorageError};
+use crate::files::make_dir;
+use crate::storage::images::ImageStore;
 
 const OUTGOING: &str = "outgoing";
 const REPLICAS: &str = "replicas";
@@ -27,7 +29,7 @@ impl VmFiles {
     ) -> Result<Vec<(ReplicaFile, PathBuf)>, StorageError> {
         self.register_pools(vm)?;
         let mut files = Vec::new();
-        if vm.boot.disk().is_some() {
+        if vm.boot_disk().is_some() {
             let pool = vm.spec.root.pool.clone();
             let path = self.dir_of(vm.id, pool.as_ref())?.join(DISK);
             files.push((ReplicaFile { role: ReplicaFileRole::Root, pool }, path));
@@ -58,7 +60,7 @@ impl VmFiles {
         for (file, from) in self.copied_files(vm)? {
             let base = match file.role {
                 ReplicaFileRole::Root => {
-                    vm.boot.disk().map(|image| (image.clone(), images.path(image.digest)))
+                    vm.boot_disk().map(|image| (image.clone(), images.path(image.digest)))
                 }
                 ReplicaFileRole::Data(_) => None,
                 ReplicaFileRole::Nvram => continue,

@@ -27,7 +27,7 @@ fn a_console_tail_is_the_newest_part_and_bounded() {
 }
 
 #[test]
-fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
+fn flushed_disk_leaves_the_page_cache() {
     // The default temporary directory may be a tmpfs, whose pages cannot be evicted.
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let (vms, vm) = (vm_files(dir.path()), desired_vm(1));
@@ -38,7 +38,7 @@ fn a_disk_that_was_written_out_is_whole_and_has_left_the_page_cache() {
     let fincore = std::process::Command::new("fincore").args(["-nbo", "RES"]).arg(&disk).output();
     let output = String::from_utf8(fincore.expect("`make setup` installs it").stdout).unwrap();
     let cached_bytes: usize = output.trim().parse().unwrap();
-    // The kernel leaves pages that it is busy with.
+    // The kernel may skip pages that are in use, so allow some to remain.
     assert!(cached_bytes < content.len() / 2, "{cached_bytes} bytes are cached");
     assert!(fs::read(&disk).unwrap() == content);
 }
@@ -187,7 +187,7 @@ fn pools_are_searched_without_a_record_and_forgotten_when_empty() {
 }
 
 #[test]
-fn only_disks_that_the_spec_names_are_removed_with_an_old_copy() {
+fn disk_outside_the_spec_survives_vm_removal() {
     let dir = tempfile::tempdir().unwrap();
     let vms = vm_files(dir.path());
     let volumes = vms.volumes().watch();
@@ -216,13 +216,13 @@ fn only_disks_that_the_spec_names_are_removed_with_an_old_copy() {
 }
 
 #[test]
-fn the_bases_of_all_vms_on_disk_are_known_also_of_those_that_left_the_set() {
+fn backing_files_are_recorded_until_vm_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let vms = vm_files(dir.path());
     let mut vm = desired_vm(1);
     vms.add_bases(&vm).unwrap();
-    let old = vm.boot.files[0].digest;
-    vm.boot.files[0].digest = Digest::of(b"newer kernel");
+    let old = vm.boot.as_ref().unwrap().files[0].digest;
+    vm.boot.as_mut().unwrap().files[0].digest = Digest::of(b"newer kernel");
     vms.add_bases(&vm).unwrap();
     assert_eq!(vms.bases().unwrap(), [old, Digest::of(b"newer kernel")]);
     vms.remove(vm.id).unwrap();

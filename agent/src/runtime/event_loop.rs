@@ -1,130 +1,37 @@
-//! The running agent: one event loop that owns the reconciler and dispatches its actions.
-//!
-//! Control-plane messages, link events and timers feed the loop. Hypervisor calls, image downloads
-//! and journal writes run elsewhere and report back as inputs, so the loop never blocks. VMs keep
-//! running when the control plane is unreachable and when the agent restarts.
-
-mod admin_requests;
-pub mod admin_socket;
-mod calls;
-mod drift_check;
-mod executor;
-mod journal_writer;
-mod lease;
-mod replica_tracker;
-mod reporter;
-mod samples;
+//! The event loop: feeds inputs, messages and timers to the reconciler and dispatches its actions.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_agent_core::telemetry::{VmCounters, VmRates};
-use novacron_agent_core::{
-    Acceptance, DesiredRejection, DomainInfo, HostAction, HostReconciler, TaskOutcome, rendezvous,
-};
-use novacron_daemon::{Clock, clock, systemd};
-use novacron_protocol::api::local::{LocalRequest, LocalResponse};
-use novacron_protocol::host::{HostInventory, HostSummary, HypervisorHealth};
-use novacron_protocol::storage::volume::Volume;
-use novacron_protocol::vm::DesiredSet;
+use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::{Acceptance, DesiredRejection, HostAction, TaskOutcome, rendezvous};
+use novacron_daemon::clock;
+use novacron_protocol::host::{HostCpu, HostInventory, HostSummary, HypervisorHealth};
+use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::agent::{Heartbeat, ToAgent};
 use novacron_protocol::wire::call::HostState;
-use novacron_protocol::wire::hello::{HelloRejection, Peer};
+use novacron_protocol::wire::hello::HelloRejection;
 use novacron_protocol::wire::join::MemberAddress;
 use novacron_protocol::wire::telemetry::SampleBatch;
-use novacron_protocol::{ByteCount, HostId, MemberId, Millis, Name, VmId};
-use novacron_transport::pki::identity::IdentityError;
-use novacron_transport::renew::keep_renewed;
-use novacron_transport::{ConnectError, Identity, IdentityStore, LinkEvent};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::spawn_blocking;
+use novacron_protocol::{ByteCount, MemberId, Millis, VmId};
+use novacron_transport::{ConnectError, LinkEvent};
+use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::config::Config;
-use crate::control::bandwidth_caps::{self, CappedLink};
-use crate::control::members::{MembersError, MembersFile, own_address};
-use crate::control::rpc::{LoopQuery, RpcHandler};
+use super::calls::CallStatus;
+use super::input::LoopInput;
+use super::reporter::LeaderSession;
+use super::{Agent, RunError, admin_requests, lease_file_error};
+use crate::blocking;
+use crate::control::bandwidth_caps;
+use crate::control::members::own_address;
+use crate::control::rpc::LoopQuery;
 use crate::control::uplink::{ControlMessage, Uplink};
-use crate::hypervisor::workers::BlockingWorkers;
-use crate::hypervisor::{
-    self, EventSink, HostInfo, HostNetworks, HypervisorError, HypervisorEvent,
-};
-use crate::journal::signature::SignatureVerifier;
-use crate::journal::{self, JournalError, JournalStore};
-use crate::migration::{MigrationCache, MigrationDestination, MigrationQuery, MigrationSource};
-use crate::replication::{ReplicaStore, Replicator};
-use crate::storage::capacity::{self, DiskCapacity, DiskGauge};
-use crate::storage::copy::DiskCopier;
-use crate::storage::images::ImageStore;
-use crate::storage::layout::{self, VmFiles, make_dir};
-use crate::telemetry::host::HostSampler;
-use calls::{CallStatus, HypervisorCalls};
-use drift_check::DriftCheckQueue;
-use executor::Executor;
-use journal_writer::JournalWriter;
-use lease::LeaseHolder;
-use replica_tracker::ReplicationTracker;
-use reporter::{LeaderSession, Reporter};
-use samples::SampleSender;
+use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent};
+use crate::migration::{MigrationQuery, MigrationRequest};
+use crate::storage::capacity::{self, DiskCapacity};
+use crate::storage::layout;
 
-/// A fatal error at startup or in the event loop.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    #[error("the identity in {0} is a member's, not a host's")]
-    NotAHost(String),
-    #[error(transparent)]
-    Members(#[from] MembersError),
-    #[error(transparent)]
-    Journal(#[from] JournalError),
-    #[error(transparent)]
-    Hypervisor(#[from] HypervisorError),
-    #[error("{context}: {source}")]
-    Io { context: String, source: std::io::Error },
-    #[error("{0}")]
-    Config(String),
-}
-
-/// An event or task result delivered to the event loop.
-#[derive(Debug)]
-pub(crate) enum LoopInput {
-    Persisted(Result<(), JournalError>),
-    Observed(Result<Vec<DomainInfo>, HypervisorError>),
-    TaskDone {
-        vm: VmId,
-        outcome: TaskOutcome,
-    },
-    Hypervisor(HypervisorEvent),
-    HostInfo(Result<(HostInfo, DiskCapacity), HypervisorError>),
-    Counters(Result<BTreeMap<VmId, VmCounters>, HypervisorError>),
-    /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
-    Compared {
-        vm: VmId,
-        changes: Result<Vec<String>, HypervisorError>,
-    },
-    InventoryRefresh(Result<Option<HostNetworks>, HypervisorError>, Option<DiskCapacity>),
-    /// A query from host `from` about a VM that it is migrating here.
-    Migration {
-        vm: VmId,
-        from: HostId,
-        attempt: u32,
-        query: MigrationQuery,
-    },
-    /// A request on the admin socket.
-    Local {
-        request: LocalRequest,
-        response_tx: oneshot::Sender<LocalResponse>,
-    },
-    /// A liveness probe for the systemd watchdog.
-    Alive(oneshot::Sender<()>),
-}
-
-/// Capacity of the input queue. When it is full, workers wait and hypervisor events are dropped;
-/// the next poll catches up.
-const INPUTS_MAX: usize = 1024;
 /// Maximum inputs handled per iteration, so that a burst produces one report.
 const INPUTS_PER_TURN: usize = 64;
 /// Interval for collecting unused images and refreshing host information. An unused image stays
@@ -134,186 +41,9 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// quickly.
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs the agent until `stop` completes.
-///
-/// # Errors
-/// If the data directory, identity or journal is unusable, or a journal or lease write fails.
-pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
-    let io =
-        |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
-    let data_dir = config.data_dir.clone();
-    make_dir(&data_dir).map_err(|error| io(&data_dir, error))?;
-    let identity = Identity::load(&data_dir)?;
-    let Peer::Host(host_id) = identity.peer() else {
-        return Err(RunError::NotAHost(data_dir.display().to_string()));
-    };
-    let identity = IdentityStore::new(identity);
-    let members = MembersFile::open(&data_dir)?;
-    let signatures = SignatureVerifier::new(host_id, identity.current());
-    let (journal, found) = JournalStore::open(&data_dir.join(journal::DIR), |set, signature| {
-        signatures.is_valid(set, signature)
-    })?;
-    let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
-    make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
-    let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
-    let images = Arc::new(images);
-    let vms = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
-        .map_err(|error| io(&vms_dir, error))?;
-
-    let admin_socket = admin_socket::listen(&data_dir)
-        .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
-    let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
-    let (queries_tx, queries_rx) = mpsc::channel(1);
-    let sink = sink(inputs_tx.clone());
-    let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
-    let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
-    let pool =
-        BlockingWorkers::start(&hypervisor).map_err(|error| io(Path::new("threads"), error))?;
-    let pool = Arc::new(pool);
-    let rpc_handler = RpcHandler::new(vms.clone(), Arc::clone(&pool), queries_tx);
-    let (uplink, links_rx, messages_rx) =
-        Uplink::start(Arc::clone(&identity), config.port, members.list(), rpc_handler)
-            .map_err(|error| io(Path::new("UDP socket"), error))?;
-
-    let needs_images = hypervisor.needs_images();
-    let arriving = Arc::clone(&images);
-    let migration_cache =
-        MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
-    let (cache, migration_tx) = (migration_cache.clone(), inputs_tx.clone());
-    let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
-    let replica_store = ReplicaStore::open(vms.clone(), wall);
-    let inbound =
-        MigrationDestination::new(&hypervisor, vms.clone(), arriving, cache, migration_tx);
-    uplink.receive(inbound, replica_store.clone());
-    let copier = DiskCopier::new(&hypervisor, vms.clone(), Arc::clone(&images));
-    let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
-    let replication =
-        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
-    let unmounted = replica_store.clone();
-    let (files, ours, cache) = (vms, images, migration_cache.clone());
-    let outbound = MigrationSource::new(
-        &hypervisor,
-        &pool,
-        &uplink,
-        files.clone(),
-        ours,
-        cache,
-        config.multifd,
-    );
-    let threads = |error| io(Path::new("threads"), error);
-    let slow = BlockingWorkers::start(&hypervisor).map_err(threads)?;
-    let calls = HypervisorCalls::new(pool, slow, inputs_tx.clone());
-    let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
-    let executor = Executor::new(calls, copier, replica_store, &uplink, journal, outbound);
-    let name = config.host_name().map_err(RunError::Config)?;
-    let mut lease =
-        LeaseHolder::open(&config, needs_images).map_err(|error| io(&data_dir, error))?;
-    let mut core = HostReconciler::new(clock::since_boot(), found);
-    core.await_desired_set(clock::since_boot());
-    if let Some(renewed_at) = lease.renewed_at() {
-        core.handle_lease(clock::since_boot(), renewed_at);
-    }
-    // The previous agent process may have exited between writing the journal and the lease file.
-    lease.sync_protected(&core).map_err(lease_file_error)?;
-    tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
-    let storage_pools = Arc::clone(files.dirs());
-    let mut agent = Agent {
-        host_id,
-        core,
-        lease,
-        signatures,
-        volumes_rx: files.volumes().watch(),
-        mounts_rx: files.dirs().watch(),
-        gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
-        files,
-        sampler: HostSampler::new(vms_dir),
-        rates: VmRates::default(),
-        reporter: Reporter::default(),
-        samples: SampleSender::default(),
-        link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
-        host_info: None,
-        inventory: None,
-        described: false,
-        name,
-        failures: BTreeMap::new(),
-        clock: Clock::start(),
-        config,
-        executor,
-        drift_checks: DriftCheckQueue::default(),
-        migration_cache: migration_cache.clone(),
-        members,
-        handovers: BTreeMap::new(),
-        queries_rx,
-        replication,
-    };
-    systemd::ready("running");
-    let alive = || alive(inputs_tx.clone());
-    let ended = tokio::select! {
-        ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
-        () = stop => Ok(()),
-        () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
-        () = systemd::feed_watchdog(alive) => Ok(()),
-        () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
-        () = replicator.run() => Ok(()),
-        () = unmounted.monitor_mounts() => Ok(()),
-        () = storage_pools.monitor() => Ok(()),
-        () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
-    };
-    systemd::stopping();
-    tracing::info!("agent stopping; VMs keep running");
-    if let Some(link) = &agent.link {
-        link.save();
-    }
-    uplink.close().await;
-    ended
-}
-
-fn lease_file_error(source: std::io::Error) -> RunError {
-    RunError::Io { context: "cannot write lease file".to_owned(), source }
-}
-
-/// State owned by the event loop.
-struct Agent {
-    host_id: HostId,
-    core: HostReconciler,
-    lease: LeaseHolder,
-    signatures: SignatureVerifier,
-    files: VmFiles,
-    gauge: DiskGauge,
-    sampler: HostSampler,
-    rates: VmRates,
-    reporter: Reporter,
-    samples: SampleSender,
-    /// Bandwidth cap enforcement, if caps are configured.
-    link: Option<CappedLink>,
-    /// The inventory to report; `None` until host information is available.
-    inventory: Option<HostInventory>,
-    /// Whether host information has been requested and the request has not failed.
-    described: bool,
-    /// The latest host information from the hypervisor.
-    host_info: Option<HostInfo>,
-    name: Name,
-    /// The last connection error per member, to avoid logging it repeatedly.
-    failures: BTreeMap<MemberId, String>,
-    clock: Clock,
-    config: Config,
-    executor: Executor,
-    drift_checks: DriftCheckQueue,
-    migration_cache: MigrationCache,
-    members: MembersFile,
-    /// Handovers whose response is pending until the guest resumes.
-    handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
-    queries_rx: mpsc::Receiver<LoopQuery>,
-    /// This host's detached volumes.
-    volumes_rx: watch::Receiver<Vec<Volume>>,
-    /// The storage directories that are mounted.
-    mounts_rx: watch::Receiver<Vec<PathBuf>>,
-    replication: ReplicationTracker,
-}
-
 impl Agent {
     /// The event loop; ends only with an error.
-    async fn run_loop(
+    pub(super) async fn run_loop(
         &mut self,
         uplink: &Uplink,
         mut inputs_rx: mpsc::Receiver<LoopInput>,
@@ -352,6 +82,7 @@ impl Agent {
                         let _ = response_tx.send(is_certain.then(|| self.core.owns(vm)));
                     }
                 },
+                Some(request) = self.migrations_rx.recv() => self.handle_migration(request),
                 Ok(()) = self.volumes_rx.changed() => {
                     if let Some(inventory) = &mut self.inventory {
                         inventory.volumes = self.volumes_rx.borrow_and_update().clone();
@@ -442,23 +173,6 @@ impl Agent {
                     self.update_inventory(disk_space, uplink);
                 }
             }
-            LoopInput::Migration { vm, from, attempt, query } => match query {
-                MigrationQuery::Arrive { response_tx } => {
-                    let opening = self.core.handle_prepare_migration(now, vm, from, attempt);
-                    let nics = self.core.vm(vm).map(|(desired, _)| layout::nics(desired));
-                    // The requester may have disconnected.
-                    let _ = response_tx.send((opening, nics.unwrap_or_default()));
-                }
-                MigrationQuery::TakeOver { response_tx } => {
-                    let taken = self.core.handle_handover(now, vm, from, attempt);
-                    if taken && !self.core.is_settled(vm) {
-                        // Respond once the guest has been resumed or stopped.
-                        self.handovers.insert(vm, response_tx);
-                    } else {
-                        let _ = response_tx.send(taken);
-                    }
-                }
-            },
             LoopInput::Local { request, response_tx } => {
                 let calls = &self.executor.calls;
                 admin_requests::handle(
@@ -473,6 +187,28 @@ impl Agent {
             LoopInput::Alive(response) => drop(response.send(())),
         }
         Ok(())
+    }
+
+    fn handle_migration(&mut self, request: MigrationRequest) {
+        let MigrationRequest { vm, from, attempt, query } = request;
+        let now = clock::since_boot();
+        match query {
+            MigrationQuery::Prepare { response_tx } => {
+                let readiness = self.core.handle_prepare_migration(now, vm, from, attempt);
+                let nics = self.core.vm(vm).map(|(desired, _)| layout::nics(desired));
+                // The requester may have disconnected.
+                let _ = response_tx.send((readiness, nics.unwrap_or_default()));
+            }
+            MigrationQuery::HandOver { response_tx } => {
+                let taken = self.core.handle_handover(now, vm, from, attempt);
+                if taken && !self.core.is_settled(vm) {
+                    // Respond once the guest has been resumed or stopped.
+                    self.handovers.insert(vm, response_tx);
+                } else {
+                    let _ = response_tx.send(taken);
+                }
+            }
+        }
     }
 
     fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
@@ -589,7 +325,7 @@ impl Agent {
                 self.core.handle_removed(clock::since_boot());
                 // A removed host must not keep cached guest memory.
                 let migration_cache = self.migration_cache.clone();
-                drop(spawn_blocking(move || migration_cache.clear()));
+                blocking::detach(move || migration_cache.clear());
             }
             LinkEvent::Failed(member, error) => {
                 let text = error.to_string();
@@ -636,7 +372,7 @@ impl Agent {
                 }
                 self.set_members(&members, uplink);
             }
-            ToAgent::Desired { set, signature } => self.handle_desired(from, set, signature),
+            ToAgent::Desired(signed) => self.handle_desired(from, signed),
             ToAgent::Lease { sent } => {
                 let (now, sent) = (clock::since_boot(), Duration::from(sent));
                 // Ignore an acknowledgement of a heartbeat sent before a reboot.
@@ -651,14 +387,24 @@ impl Agent {
         }
     }
 
-    fn handle_desired(&mut self, from: MemberId, set: DesiredSet, signature: Vec<u8>) {
-        if !self.signatures.admit(&set, signature) {
+    fn handle_desired(&mut self, from: MemberId, signed: SignedDesiredSet) {
+        if !self.signatures.is_valid(&signed) {
             tracing::error!(member = %from, "rejected desired set: invalid signature");
             return;
         }
+        let set = match signed.decode() {
+            Ok(set) => set,
+            Err(error) => {
+                tracing::error!(member = %from, %error, "cannot decode desired set; upgrade this agent");
+                return;
+            }
+        };
         let (generation, vms) = (set.generation, set.vms.len());
         match self.core.handle_desired(clock::since_boot(), set) {
-            Ok(Acceptance::Accepted) => tracing::info!(%generation, vms, "accepted desired set"),
+            Ok(Acceptance::Accepted) => {
+                self.signatures.admit(generation, signed);
+                tracing::info!(%generation, vms, "accepted desired set");
+            }
             Ok(Acceptance::Unchanged) => {}
             Err(rejection @ DesiredRejection::Stale { .. }) => {
                 tracing::debug!(member = %from, "{rejection}");
@@ -698,9 +444,8 @@ impl Agent {
             (self.config.capacity(&host_info), self.config.pool_capacities(&host_info));
         if let Some(reported) = &self.inventory {
             capacity.disk = capacity::with_hysteresis(reported.capacity.disk, capacity.disk);
-            let reported = reported.pools();
             for (name, disk_space) in &mut pools {
-                if let Some(reported) = reported.get(name) {
+                if let Some(reported) = reported.pools.get(name) {
                     disk_space.disk = capacity::with_hysteresis(reported.disk, disk_space.disk);
                 }
             }
@@ -711,7 +456,10 @@ impl Agent {
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             capacity,
             hypervisor: host_info.description,
-            labels: self.config.all_labels(&pools, host_info.networks.as_ref()),
+            cpu: HostCpu { architecture: std::env::consts::ARCH.into(), threads: host_info.cpus.0 },
+            pools,
+            networks: host_info.networks,
+            labels: self.config.labels.clone(),
             address: self.config.advertise.or_else(seen),
             volumes: self.volumes_rx.borrow().clone(),
         }
@@ -726,33 +474,18 @@ impl Agent {
             self.core.vms().filter(|(vm, _)| vm.migration_role.is_resident()).map(|(vm, _)| vm.id);
         let (home, migration_cache, files) =
             (home.collect::<Vec<_>>(), self.migration_cache.clone(), self.files.clone());
-        drop(spawn_blocking(move || {
+        blocking::detach(move || {
             for vm in home {
                 migration_cache.remove(vm);
                 let _ = files.mark_arrived(vm);
             }
-        }));
+        });
     }
 
     fn log_hypervisor_lost(&self, error: &HypervisorError) {
         if self.core.hypervisor() == HypervisorHealth::Ready {
             tracing::warn!(%error, "hypervisor is unreachable; VMs keep running but cannot be changed");
         }
-    }
-}
-
-fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {
-    Arc::new(move |event| {
-        // Dropping an event on a full queue is safe, because the next poll sees the change.
-        let _ = inputs_tx.try_send(LoopInput::Hypervisor(event));
-    })
-}
-
-/// Completes once the event loop has handled a liveness probe.
-async fn alive(inputs_tx: mpsc::Sender<LoopInput>) {
-    let (response_tx, response_rx) = oneshot::channel();
-    if inputs_tx.send(LoopInput::Alive(response_tx)).await.is_ok() {
-        let _ = response_rx.await;
     }
 }
 

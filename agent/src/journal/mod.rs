@@ -24,9 +24,8 @@ use bincode::{Decode, Encode};
 use novacron_agent_core::{JournalState, JournalUpdate};
 use novacron_protocol::encoding::codec::{self, CodecError};
 use novacron_protocol::encoding::record::{self, RecordError};
-use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
-use novacron_protocol::vm::{DesiredSet, DesiredVm};
-use novacron_protocol::{Digest, Generation, VmId};
+use novacron_protocol::vm::SignedDesiredSet;
+use novacron_protocol::{Digest, VmId};
 use uuid::Uuid;
 
 use crate::files;
@@ -40,12 +39,12 @@ pub struct JournalStore {
     /// In-memory copy of the persisted content.
     persisted: JournalState,
     sequence: u64,
-    /// The cluster's signature of the desired set.
-    signature: Vec<u8>,
+    /// The desired set exactly as the cluster signed it.
+    signed: SignedDesiredSet,
     ballast: Ballast,
 }
 
-/// Why the journal cannot be used.
+/// Failure to open or write the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The journal is corrupt or incomplete.
@@ -78,8 +77,6 @@ pub enum JournalError {
 #[derive(Debug, Encode, Decode)]
 struct JournalHeader {
     sequence: u64,
-    generation: Generation,
-    disarmed: bool,
     /// Digest of the whole journal content.
     digest: Digest,
     signature: Vec<u8>,
@@ -89,11 +86,11 @@ struct JournalHeader {
 pub const DIR: &str = "journal";
 const FORMAT: u16 = 1;
 const HEADER: &[u8] = b"header";
+const SET_HEADER: &[u8] = b"set";
 const VM: u8 = b'v';
 const COUNTS: u8 = b'c';
 const MIGRATION_OUTCOME: u8 = b'm';
 const OVERRIDE: u8 = b'o';
-const REPLICA: u8 = b'r';
 const STORE: &str = "store";
 const MARK: &str = "mark";
 /// sled's page cache is small because the journal is read only at startup.
@@ -112,7 +109,7 @@ impl JournalStore {
     /// If the journal is damaged, wrongly signed, in another format, locked or unreadable.
     pub fn open(
         dir: &Path,
-        verify: impl Fn(&DesiredSet, &[u8]) -> bool,
+        verify: impl Fn(&SignedDesiredSet) -> bool,
     ) -> Result<(Self, JournalState), JournalError> {
         let is_full = |error: &JournalError| matches!(error, JournalError::Full { .. });
         Ballast::of(dir).retry_while_full(is_full, || Self::open_once(dir, &verify))
@@ -125,7 +122,7 @@ impl JournalStore {
 
     fn open_once(
         dir: &Path,
-        verify: &impl Fn(&DesiredSet, &[u8]) -> bool,
+        verify: &impl Fn(&SignedDesiredSet) -> bool,
     ) -> Result<(Self, JournalState), JournalError> {
         let io = |error| io_error(dir, &error);
         // Mode 0700, because the journal contains cloud-init user data.
@@ -138,42 +135,46 @@ impl JournalStore {
             .mode(sled::Mode::LowSpace)
             .flush_every_ms(None);
         let db = open_unlocked(&config).map_err(|error| store_error(dir, error))?;
-        let (persisted, sequence, signature) = load(&db, dir)?;
+        let (mut persisted, sequence, signed) = load(&db, dir)?;
         let ballast = Ballast::of(dir);
         ballast.fill();
-        if persisted.desired != DesiredSet::default() && !verify(&persisted.desired, &signature) {
-            return Err(JournalError::BadSignature { dir: dir.to_owned() });
+        if signed != SignedDesiredSet::default() {
+            if !verify(&signed) {
+                return Err(JournalError::BadSignature { dir: dir.to_owned() });
+            }
+            persisted.desired = signed.decode().map_err(|error| damaged(dir, error.to_string()))?;
         }
         if mark.is_some_and(|mark| sequence < mark) {
             let detail = format!("its newest change is missing: it ends at {sequence}");
             return Err(damaged(dir, detail));
         }
-        let mut store = Self { dir: dir.to_owned(), db, persisted, sequence, signature, ballast };
+        let mut store = Self { dir: dir.to_owned(), db, persisted, sequence, signed, ballast };
         if mark.is_none() {
-            store.persist(&JournalUpdate::default(), Vec::new())?;
+            store.persist(&JournalUpdate::default(), None)?;
         }
         let journal = store.persisted.clone();
         Ok((store, journal))
     }
 
-    /// Durably writes `change`, and `signature` if the change includes a desired set.
+    /// Durably writes `change`. `signed` is the signed form of its desired set, if it has one.
     ///
     /// # Errors
     /// [`JournalError::Full`] if the disk is full, or [`JournalError::Io`].
     pub fn persist(
         &mut self,
         change: &JournalUpdate,
-        signature: Vec<u8>,
+        signed: Option<SignedDesiredSet>,
     ) -> Result<(), JournalError> {
-        let signature = if change.desired.is_some() { signature } else { self.signature.clone() };
+        assert_eq!(change.desired.is_some(), signed.is_some(), "every desired set is signed");
+        let signed = signed.unwrap_or_else(|| self.signed.clone());
         let mut next = self.persisted.clone();
         next.apply(change);
-        let batch = self.batch(&next, &signature).map_err(|error| self.unwritable(&error))?;
+        let batch = self.batch(&next, &signed).map_err(|error| self.unwritable(&error))?;
         self.db.apply_batch(batch).map_err(|error| store_error(&self.dir, error))?;
         self.db.flush().map_err(|error| store_error(&self.dir, error))?;
         self.sync().map_err(|error| io_error(&self.dir, &error))?;
         self.persisted = next;
-        self.signature = signature;
+        self.signed = signed;
         self.sequence += 1;
         let mark =
             record::encode(FORMAT, &self.sequence).map_err(|error| self.unwritable(&error))?;
@@ -195,29 +196,24 @@ impl JournalStore {
     }
 
     /// Builds a batch with the changed records of `next` and a new header.
-    fn batch(&self, next: &JournalState, signature: &[u8]) -> Result<sled::Batch, CodecError> {
+    fn batch(
+        &self,
+        next: &JournalState,
+        signed: &SignedDesiredSet,
+    ) -> Result<sled::Batch, CodecError> {
         let mut batch = sled::Batch::default();
         let persisted = &self.persisted;
-        for vm in &next.desired.vms {
-            if find(&persisted.desired.vms, vm.id) != Some(vm) {
-                batch.insert(key(VM, vm.id), record::encode(FORMAT, vm)?);
-            }
+        if signed.header != self.signed.header {
+            batch.insert(SET_HEADER, record::encode(FORMAT, &signed.header)?);
         }
-        let gone = |vm: &&DesiredVm| find(&next.desired.vms, vm.id).is_none();
-        for vm in persisted.desired.vms.iter().filter(gone) {
-            batch.remove(key(VM, vm.id));
-        }
+        put_changes(&mut batch, VM, &self.signed.vms, &signed.vms)?;
         put_changes(&mut batch, COUNTS, &persisted.counts, &next.counts)?;
-        put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.verdicts, &next.verdicts)?;
+        put_changes(&mut batch, MIGRATION_OUTCOME, &persisted.outcomes, &next.outcomes)?;
         put_changes(&mut batch, OVERRIDE, &persisted.overrides, &next.overrides)?;
-        let (persisted, next_parts) = (parts(&persisted.desired), parts(&next.desired));
-        put_changes(&mut batch, REPLICA, &persisted, &next_parts)?;
         let header = JournalHeader {
             sequence: self.sequence + 1,
-            generation: next.desired.generation,
-            disarmed: next.desired.disarmed,
-            digest: digest(next)?,
-            signature: signature.to_vec(),
+            digest: digest(next, signed)?,
+            signature: signed.signature.clone(),
         };
         batch.insert(HEADER, record::encode(FORMAT, &header)?);
         Ok(batch)
@@ -226,11 +222,6 @@ impl JournalStore {
     fn unwritable(&self, error: &CodecError) -> JournalError {
         JournalError::Io { dir: self.dir.clone(), detail: error.to_string() }
     }
-}
-
-/// Returns the replication entries of `set`, keyed by VM.
-fn parts(set: &DesiredSet) -> BTreeMap<VmId, &ReplicationSide> {
-    set.replicas.iter().map(|replica| (replica.vm, &replica.side)).collect()
 }
 
 /// Adds the records of one `kind` that differ between `persisted` and `next` to `batch`.
@@ -266,50 +257,39 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<sled::Db> {
 }
 
 /// Reads all records and verifies them against the header. An empty store is a new journal.
-fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, Vec<u8>), JournalError> {
-    let mut journal = JournalState::default();
+///
+/// Returns the per-VM state, the sequence number and the still encoded desired set.
+fn load(db: &sled::Db, dir: &Path) -> Result<(JournalState, u64, SignedDesiredSet), JournalError> {
+    fn decode<T: Decode<()>>(dir: &Path, value: &[u8]) -> Result<T, JournalError> {
+        record::decode(FORMAT, value).map_err(|error| bad_record(dir, error))
+    }
+
+    let (mut journal, mut signed) = (JournalState::default(), SignedDesiredSet::default());
     let mut header: Option<JournalHeader> = None;
     for entry in db.iter() {
         let (key, value) = entry.map_err(|error| store_error(dir, error))?;
-        let bad = |error| bad_record(dir, error);
-        match (&*key, key.first()) {
-            (HEADER, _) => header = Some(record::decode(FORMAT, &value).map_err(bad)?),
-            // Keys are sorted, and so is a desired set.
-            (_, Some(&VM)) => {
-                journal.desired.vms.push(record::decode(FORMAT, &value).map_err(bad)?);
-            }
-            ([kind @ (COUNTS | MIGRATION_OUTCOME | OVERRIDE | REPLICA), id @ ..], _) => {
-                let id = Uuid::from_slice(id)
-                    .map_err(|_| damaged(dir, "a key is not a valid VM id".to_owned()))?;
-                let id = VmId::from_uuid(id);
-                if *kind == COUNTS {
-                    journal.counts.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
-                } else if *kind == REPLICA {
-                    let side = record::decode(FORMAT, &value).map_err(bad)?;
-                    journal.desired.replicas.push(DesiredReplica { vm: id, side });
-                } else if *kind == OVERRIDE {
-                    journal.overrides.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
-                } else {
-                    journal.verdicts.insert(id, record::decode(FORMAT, &value).map_err(bad)?);
-                }
+        let vm = key.get(1..).and_then(|id| Uuid::from_slice(id).ok()).map(VmId::from_uuid);
+        match (&*key, vm) {
+            (HEADER, _) => header = Some(decode(dir, &value)?),
+            (SET_HEADER, _) => signed.header = decode(dir, &value)?,
+            ([VM, ..], Some(vm)) => _ = signed.vms.insert(vm, decode(dir, &value)?),
+            ([COUNTS, ..], Some(vm)) => _ = journal.counts.insert(vm, decode(dir, &value)?),
+            ([OVERRIDE, ..], Some(vm)) => _ = journal.overrides.insert(vm, decode(dir, &value)?),
+            ([MIGRATION_OUTCOME, ..], Some(vm)) => {
+                journal.outcomes.insert(vm, decode(dir, &value)?);
             }
             _ => return Err(damaged(dir, "unknown record key".to_owned())),
         }
     }
-    let Some(header) = header else {
-        return if journal == JournalState::default() {
-            Ok((journal, 0, Vec::new()))
-        } else {
-            Err(damaged(dir, "its header is missing".to_owned()))
-        };
-    };
-    journal.desired.generation = header.generation;
-    journal.desired.disarmed = header.disarmed;
-    let found = digest(&journal).map_err(|error| damaged(dir, error.to_string()))?;
-    if found != header.digest {
-        return Err(damaged(dir, "records are missing".to_owned()));
+    match header {
+        None if db.is_empty() => Ok((journal, 0, signed)),
+        None => Err(damaged(dir, "its header is missing".to_owned())),
+        Some(header) if digest(&journal, &signed) == Ok(header.digest) => {
+            signed.signature = header.signature;
+            Ok((journal, header.sequence, signed))
+        }
+        Some(_) => Err(damaged(dir, "records are missing".to_owned())),
     }
-    Ok((journal, header.sequence, header.signature))
 }
 
 fn read_mark(dir: &Path) -> Result<Option<u64>, JournalError> {
@@ -322,20 +302,13 @@ fn read_mark(dir: &Path) -> Result<Option<u64>, JournalError> {
     }
 }
 
-fn digest(journal: &JournalState) -> Result<Digest, CodecError> {
-    let mut bytes = codec::encode(&journal.desired)?;
-    bytes.extend(codec::encode(&journal.counts)?);
-    bytes.extend(codec::encode(&journal.verdicts)?);
-    bytes.extend(codec::encode(&journal.overrides)?);
-    Ok(Digest::of(&bytes))
+fn digest(journal: &JournalState, signed: &SignedDesiredSet) -> Result<Digest, CodecError> {
+    let per_vm = (&journal.counts, &journal.outcomes, &journal.overrides);
+    Ok(Digest::of(&codec::encode(&(&signed.header, &signed.vms, per_vm))?))
 }
 
 fn key(kind: u8, vm: VmId) -> Vec<u8> {
     std::iter::once(kind).chain(*vm.as_bytes()).collect()
-}
-
-fn find(vms: &[DesiredVm], id: VmId) -> Option<&DesiredVm> {
-    vms.binary_search_by_key(&id, |vm| vm.id).ok().map(|at| &vms[at])
 }
 
 fn bad_record(dir: &Path, error: RecordError) -> JournalError {
@@ -371,22 +344,44 @@ mod tests {
     use super::*;
     use crate::testing::desired_vm;
     use novacron_agent_core::VmProgress;
-    use novacron_protocol::HostId;
     use novacron_protocol::migration::MigrationOutcome;
-    use novacron_protocol::vm::TargetState;
+    use novacron_protocol::storage::replica::{DesiredReplica, ReplicationSide};
+    use novacron_protocol::vm::{DesiredSet, TargetState};
+    use novacron_protocol::{Generation, HostId};
     use std::sync::Arc;
 
     const SIGNATURE: &[u8] = b"ours";
 
     fn open(dir: &Path) -> Result<(JournalStore, JournalState), JournalError> {
-        JournalStore::open(dir, |_, signature| signature == SIGNATURE)
+        JournalStore::open(dir, |signed| signed.signature == SIGNATURE)
+    }
+
+    fn persist(store: &mut JournalStore, change: &JournalUpdate, signature: &[u8]) {
+        let signed = change.desired.as_deref().map(SignedDesiredSet::unsigned);
+        let signed = signed.map(|set| SignedDesiredSet { signature: signature.to_vec(), ..set });
+        store.persist(change, signed).unwrap();
+    }
+
+    #[test]
+    fn signed_bytes_of_another_release_are_stored_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let change = set(1, &[1]);
+        let desired = change.desired.as_deref().unwrap();
+        let mut signed = SignedDesiredSet::unsigned(desired);
+        // Add one entry to the VM's CBOR map: a default value that this release omits.
+        let vm = signed.vms.values_mut().next().unwrap();
+        vm[0] += 1;
+        vm.extend(b"\x68restarts\0");
+        open(dir.path()).unwrap().0.persist(&change, Some(signed.clone())).unwrap();
+        let (_, found) = JournalStore::open(dir.path(), |stored| *stored == signed).unwrap();
+        assert_eq!(found.desired, *desired);
     }
 
     #[test]
     fn a_journal_that_the_cluster_has_not_signed_for_this_host_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path()).unwrap();
-        store.persist(&set(1, &[1]), b"theirs".to_vec()).unwrap();
+        persist(&mut store, &set(1, &[1]), b"theirs");
         drop(store);
         let error = open(dir.path()).unwrap_err();
         assert!(matches!(error, JournalError::BadSignature { .. }), "{error}");
@@ -416,7 +411,7 @@ mod tests {
     fn left(id: u64) -> JournalUpdate {
         let migration_outcome = MigrationOutcome::Completed { attempt: 4 };
         JournalUpdate {
-            verdicts: [(desired_vm(id).id, migration_outcome)].into(),
+            outcomes: [(desired_vm(id).id, migration_outcome)].into(),
             ..JournalUpdate::default()
         }
     }
@@ -431,21 +426,21 @@ mod tests {
         let changed =
             JournalUpdate { desired: Some(Arc::new(changed)), ..JournalUpdate::default() };
         for change in [set(1, &[1, 2]), restarted(2, 5), left(2), changed, restarted(3, 1)] {
-            store.persist(&change, SIGNATURE.to_vec()).unwrap();
+            persist(&mut store, &change, SIGNATURE);
             expected.apply(&change);
             drop(store);
             let (again, found) = open(dir.path()).unwrap();
             assert_eq!(found, expected);
             store = again;
         }
-        assert_eq!((expected.counts.len(), expected.verdicts.len()), (2, 1));
+        assert_eq!((expected.counts.len(), expected.outcomes.len()), (2, 1));
     }
 
     #[test]
     fn a_journal_that_lost_everything_is_not_taken_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path()).unwrap();
-        store.persist(&set(1, &[1]), SIGNATURE.to_vec()).unwrap();
+        persist(&mut store, &set(1, &[1]), SIGNATURE);
         drop(store);
         fs::remove_dir_all(dir.path().join("store")).unwrap();
         let error = open(dir.path()).unwrap_err();
@@ -456,7 +451,7 @@ mod tests {
     fn a_journal_that_lost_its_newest_change_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path()).unwrap();
-        store.persist(&set(1, &[1]), SIGNATURE.to_vec()).unwrap();
+        persist(&mut store, &set(1, &[1]), SIGNATURE);
         let mark = dir.path().join(MARK);
         fs::write(&mark, record::encode(FORMAT, &99_u64).unwrap()).unwrap();
         drop(store);
@@ -479,7 +474,7 @@ mod tests {
         for (at, damage) in damages.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let (mut store, _) = open(dir.path()).unwrap();
-            store.persist(&set(1, &[1, 2]), SIGNATURE.to_vec()).unwrap();
+            persist(&mut store, &set(1, &[1, 2]), SIGNATURE);
             damage(&store.db);
             drop(store);
             let error = open(dir.path()).unwrap_err();
@@ -503,7 +498,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, mut expected) = open(dir.path()).unwrap();
         for change in [set(1, &[1, 2]), restarted(2, 5), set(2, &[1, 2, 3])] {
-            store.persist(&change, SIGNATURE.to_vec()).unwrap();
+            persist(&mut store, &change, SIGNATURE);
             expected.apply(&change);
         }
         drop(store);

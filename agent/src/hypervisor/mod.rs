@@ -10,11 +10,11 @@ pub mod domain_xml;
 mod import;
 pub mod libvirt;
 pub mod migrations;
-mod networks;
+pub(crate) mod nic_mapping;
 pub(crate) mod path_map;
 pub mod simulated;
 pub mod workers;
-pub(crate) mod xml;
+mod xml;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,20 +24,19 @@ use std::sync::Arc;
 
 use novacron_agent_core::telemetry::VmCounters;
 use novacron_agent_core::{DomainInfo, TaskOutcome};
-use novacron_protocol::host::PoolCapacity;
+use novacron_protocol::host::{HostNetworks, PoolCapacity};
 use novacron_protocol::vm::unmanaged::UnmanagedDomain;
 use novacron_protocol::vm::{ConsoleKind, GuestIdentity, LocalName, VmSnapshot};
 use novacron_protocol::{ByteCount, Generation, Name, VcpuCount, VmId};
 use serde::Deserialize;
 
-use crate::storage::images::StorageError;
-use crate::storage::layout::DiskCopy;
+use crate::blocking::WorkerError;
+use crate::disk::{DiskCopy, StorageError};
 
 pub use definition::DefinitionDigest;
 pub use domain::{DiskKind, DomainDisk, DomainNic, DomainSpec, KernelBoot, NicLink};
 pub use libvirt::Libvirt;
 use migrations::MigrationDriver;
-pub use networks::HostNetworks;
 pub use simulated::Simulated;
 
 /// A hypervisor on this host.
@@ -104,18 +103,18 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
 
     /// Takes a snapshot of a domain's disks, and of its memory if it is active.
     fn take_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
-        Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
+        Err(unsupported("snapshots"))
     }
 
     /// Reverts disks, memory and hardware to a snapshot, discarding the current state. Returns the
     /// domain's revision at the time of the snapshot.
     fn revert(&self, _vm: VmId, _name: &Name) -> Result<Generation, HypervisorError> {
-        Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
+        Err(unsupported("snapshots"))
     }
 
     /// Deletes a snapshot of a domain.
     fn delete_snapshot(&self, _vm: VmId, _name: &Name) -> Result<(), HypervisorError> {
-        Err(HypervisorError::Refused(NO_SNAPSHOTS.to_owned()))
+        Err(unsupported("snapshots"))
     }
 
     /// Makes point-in-time copies of an active domain's disks. Each destination must be empty and
@@ -129,23 +128,23 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
         _disks: &[DiskCopy],
         _is_vain: &dyn Fn() -> bool,
     ) -> Result<Vec<DiskCopy>, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor does not support disk copies".to_owned()))
+        Err(unsupported("disk copies"))
     }
 
     /// Opens a guest's serial console or VNC display. Opening the console disconnects its previous
     /// user.
     fn open_port(&self, _vm: VmId, _port: ConsoleKind) -> Result<UnixStream, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor does not support consoles".to_owned()))
+        Err(unsupported("consoles"))
     }
 
     /// Takes a PNG screenshot of a guest's display.
     fn screenshot(&self, _vm: VmId) -> Result<Vec<u8>, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor does not support screenshots".to_owned()))
+        Err(unsupported("screenshots"))
     }
 
     /// Returns the hostname, OS and IP addresses reported by the guest agent.
     fn identity(&self, _vm: VmId) -> Result<GuestIdentity, HypervisorError> {
-        Err(HypervisorError::Refused("this hypervisor does not support guest agents".to_owned()))
+        Err(unsupported("guest agents"))
     }
 
     /// Describes the domains selected by `is_wanted`, with the VM spec that each would have if
@@ -170,16 +169,18 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// Notifies the driver that a call timed out, so that later calls avoid the hung connection.
     fn handle_hang(&self) {}
 
-    /// Returns the migration interface, or `None` if this hypervisor cannot migrate guests.
-    fn migrations(&self) -> Option<&dyn MigrationDriver> {
-        None
+    /// Returns the migration interface, if this hypervisor can migrate guests.
+    fn migrations(&self) -> Result<&dyn MigrationDriver, HypervisorError> {
+        Err(unsupported("migration"))
     }
 
     /// Whether images and disks must exist before a domain is defined.
     fn needs_images(&self) -> bool;
 }
 
-const NO_SNAPSHOTS: &str = "this hypervisor does not support snapshots";
+fn unsupported(feature: &str) -> HypervisorError {
+    HypervisorError::Refused(format!("this hypervisor does not support {feature}"))
+}
 
 /// The host's resources and the hypervisor's version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -208,6 +209,9 @@ pub enum HypervisorError {
     /// The domain is busy, or a resource that it needs is temporarily unavailable. Retry later.
     #[error("the hypervisor is busy: {0}")]
     Busy(String),
+    /// The call hung and was abandoned.
+    #[error("the hypervisor call timed out and may or may not have taken effect")]
+    TimedOut,
     /// The hypervisor rejected the request.
     #[error("{0}")]
     Refused(String),
@@ -263,9 +267,16 @@ impl HypervisorError {
         match self {
             Self::Unreachable(_) => TaskOutcome::Unreachable,
             Self::NotFound => TaskOutcome::NotFound,
+            Self::TimedOut => TaskOutcome::Unavailable(self.to_string()),
             Self::Busy(reason) => TaskOutcome::Unavailable(reason),
             Self::Refused(reason) => TaskOutcome::Rejected(reason),
         }
+    }
+}
+
+impl From<WorkerError> for HypervisorError {
+    fn from(error: WorkerError) -> Self {
+        Self::Busy(error.to_string())
     }
 }
 

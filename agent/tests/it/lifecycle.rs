@@ -193,7 +193,7 @@ async fn burst_of_changes_is_coalesced_into_few_reports() {
 }
 
 #[tokio::test]
-async fn a_host_without_replicas_says_so() {
+async fn host_without_replicas_reports_empty_list() {
     let (_site, running, agent) = connect().await;
     let reported = agent
         .receive(|message| match message {

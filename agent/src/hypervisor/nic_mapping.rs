@@ -16,7 +16,7 @@ const OF_LINK: [&str; 3] = ["source", "target", "virtualport"];
 
 /// Encodes the default `link` as an entry of the path list. Returns `None` for user-mode
 /// networking, which a NIC cannot be moved to.
-pub(super) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
+pub(crate) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
     let text = match link {
         NicLink::Bridge(name) => format!("bridge {name}"),
         NicLink::OpenVswitch(name) => format!("openvswitch {name}"),
@@ -27,7 +27,7 @@ pub(super) fn default_link_entry(link: &NicLink) -> Option<(String, String)> {
 }
 
 /// Pairs each NIC that uses the host default with the destination's default link.
-pub(super) fn moves(nics: &[DomainNic], places: &[(String, String)]) -> Vec<(MacAddress, NicLink)> {
+pub(crate) fn moves(nics: &[DomainNic], places: &[(String, String)]) -> Vec<(MacAddress, NicLink)> {
     let Some(link) = default_of(places) else { return Vec::new() };
     let on_default = nics.iter().filter(|nic| nic.link == NicLink::HostDefault);
     on_default.map(|nic| (nic.mac, link.clone())).collect()

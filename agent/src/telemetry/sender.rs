@@ -10,14 +10,14 @@ use novacron_transport::{Session, sample_due};
 
 /// Delta-encodes each batch against earlier ones on the same session.
 #[derive(Debug, Default)]
-pub(super) struct SampleSender {
+pub(crate) struct SampleSender {
     /// The encoder and the id of the session that it belongs to.
     encoder: Option<(u64, BatchEncoder)>,
 }
 
 impl SampleSender {
     /// Sends a batch, or drops it if the queue is full, since a newer one follows after `interval`.
-    pub(super) fn send(&mut self, session: &Session, interval: Duration, batch: SampleBatch) {
+    pub(crate) fn send(&mut self, session: &Session, interval: Duration, batch: SampleBatch) {
         let message = self.message(session, batch);
         let due = Instant::now() + sample_due(interval, session.stats().rtt);
         if let Err(error) = session.try_send_by(TrafficClass::Telemetry, &message, Some(due)) {

@@ -1,0 +1,49 @@
+//! Runs blocking work for the agent's async code, which shares one thread and must never block.
+//!
+//! Short disk and CPU work shares a few threads ([`run`], [`detach`]). Work that can hang or take
+//! hours gets a thread of its own ([`run_long`]), so that it cannot starve the rest. Once started,
+//! work always runs to completion, even if its future is dropped.
+
+use std::thread;
+
+use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+
+/// Number of threads shared by [`run`] and [`detach`]. An idle agent has none.
+pub const SHARED_THREADS: usize = 4;
+/// Stack size of a dedicated thread; ample for libvirt's client and XML parsing.
+const STACK_BYTES: usize = 512 << 10;
+
+/// Failure of the thread that was to run long work.
+#[derive(Debug, thiserror::Error)]
+pub enum WorkerError {
+    #[error("cannot start a worker thread: {0}")]
+    Spawn(#[from] std::io::Error),
+    #[error("a worker thread panicked")]
+    Panicked,
+}
+
+/// Starts `work` on a shared thread immediately, and returns a future for its result.
+pub(crate) fn run<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = T> {
+    let task = spawn_blocking(work);
+    async { task.await.expect("blocking work does not panic") }
+}
+
+/// Starts `work` on a shared thread without waiting for it.
+pub(crate) fn detach(work: impl FnOnce() + Send + 'static) {
+    drop(spawn_blocking(work));
+}
+
+/// Runs `work` on a dedicated thread, which the agent does not wait for at shutdown.
+pub(crate) async fn run_long<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, WorkerError> {
+    let (result_tx, result_rx) = oneshot::channel();
+    thread::Builder::new()
+        .name("worker".to_owned())
+        .stack_size(STACK_BYTES)
+        .spawn(move || drop(result_tx.send(work())))?;
+    result_rx.await.map_err(|_| WorkerError::Panicked)
+}

@@ -1,3 +1,0 @@
-//! Disk file primitives shared by the hypervisor drivers and storage.
-
-pub mod qemu_img;

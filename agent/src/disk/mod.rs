@@ -1,0 +1,43 @@
+//! Disk file primitives shared by the hypervisor drivers and storage.
+
+pub mod qemu_img;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use novacron_protocol::storage::image::ImageFile;
+
+/// Unit of `st_blocks`; see stat(2).
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// Failure of an operation on an image or disk.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StorageError {
+    /// A temporary failure; retry later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The image or disk is invalid, or local I/O failed.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Source and destination of one disk copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskCopy {
+    pub from: PathBuf,
+    pub to: PathBuf,
+    /// The backing image of both disks.
+    pub base: Option<(ImageFile, PathBuf)>,
+}
+
+/// Returns the free bytes of the file system that holds `dir`.
+pub(crate) fn free_in(dir: &Path) -> io::Result<u64> {
+    let found = rustix::fs::statvfs(dir)?;
+    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Returns the bytes allocated to `file`, excluding holes, or 0 if it does not exist.
+pub(crate) fn allocated_bytes(file: &Path) -> u64 {
+    fs::metadata(file).map_or(0, |found| found.blocks() * STAT_BLOCK_BYTES)
+}

@@ -1,0 +1,26 @@
+//! Live migration of VMs between hosts.
+//!
+//! ```text
+//!   source host                                          destination host
+//!   MigrationSource ──prepare, hand over───────────────> MigrationDestination ──> event loop
+//!   libvirtd ──control──┐                              ┌──> libvirtd
+//!   QEMU ─────memory────┼──> channels of one session ──┼──> QEMU
+//!   QEMU ─────disks─────┘                              └──> QEMU
+//! ```
+//! The two agents connect directly, with mutual TLS. A destination accepts a VM only from the source
+//! that its desired set names. The source keeps the VM's pages in its [`MigrationCache`], which
+//! speeds up a migration back.
+
+mod cache;
+mod destination;
+mod estimate;
+mod prepare_reply;
+mod probe;
+mod socket_dir;
+mod source;
+mod source_tunnel;
+pub(crate) mod tunnel;
+
+pub(crate) use cache::MigrationCache;
+pub(crate) use destination::{MigrationDestination, MigrationQuery, MigrationRequest};
+pub(crate) use source::MigrationSource;

@@ -1,0 +1,41 @@
+//! The inputs that workers and callbacks send to the event loop.
+
+use std::collections::BTreeMap;
+
+use novacron_agent_core::telemetry::VmCounters;
+use novacron_agent_core::{DomainInfo, TaskOutcome};
+use novacron_protocol::VmId;
+use novacron_protocol::api::local::{LocalRequest, LocalResponse};
+use novacron_protocol::host::HostNetworks;
+use tokio::sync::oneshot;
+
+use crate::hypervisor::{HostInfo, HypervisorError, HypervisorEvent};
+use crate::journal::JournalError;
+use crate::storage::capacity::DiskCapacity;
+
+/// An event or task result delivered to the event loop.
+#[derive(Debug)]
+pub(crate) enum LoopInput {
+    Persisted(Result<(), JournalError>),
+    Observed(Result<Vec<DomainInfo>, HypervisorError>),
+    TaskDone {
+        vm: VmId,
+        outcome: TaskOutcome,
+    },
+    Hypervisor(HypervisorEvent),
+    HostInfo(Result<(HostInfo, DiskCapacity), HypervisorError>),
+    Counters(Result<BTreeMap<VmId, VmCounters>, HypervisorError>),
+    /// Result of a drift check: the parts of the domain that were changed outside NovaCron.
+    Compared {
+        vm: VmId,
+        changes: Result<Vec<String>, HypervisorError>,
+    },
+    InventoryRefresh(Result<Option<HostNetworks>, HypervisorError>, Option<DiskCapacity>),
+    /// A request on the admin socket.
+    Local {
+        request: LocalRequest,
+        response_tx: oneshot::Sender<LocalResponse>,
+    },
+    /// A liveness probe for the systemd watchdog.
+    Alive(oneshot::Sender<()>),
+}

@@ -1,0 +1,275 @@
+//! The running agent: one event loop that owns the reconciler and dispatches its actions.
+//!
+//! Control-plane messages, link events and timers feed the loop. Hypervisor calls, image downloads
+//! and journal writes run elsewhere and report back as inputs, so the loop never blocks. VMs keep
+//! running when the control plane is unreachable and when the agent restarts.
+
+mod admin_requests;
+pub mod admin_socket;
+mod calls;
+mod drift_check;
+mod event_loop;
+mod executor;
+mod input;
+mod journal_writer;
+mod lease;
+mod replica_tracker;
+mod reporter;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use novacron_agent_core::HostReconciler;
+use novacron_agent_core::telemetry::VmRates;
+use novacron_daemon::{Clock, clock, systemd};
+use novacron_protocol::host::HostInventory;
+use novacron_protocol::storage::volume::Volume;
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{HostId, MemberId, Name, VmId};
+use novacron_transport::pki::identity::IdentityError;
+use novacron_transport::renew::keep_renewed;
+use novacron_transport::{Identity, IdentityStore};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::config::Config;
+use crate::control::bandwidth_caps::CappedLink;
+use crate::control::members::{MembersError, MembersFile};
+use crate::control::rpc::{LoopQuery, RpcHandler};
+use crate::control::uplink::Uplink;
+use crate::files::make_dir;
+use crate::hypervisor::workers::HypervisorWorkers;
+use crate::hypervisor::{self, EventSink, HostInfo, HypervisorError};
+use crate::journal::signature::SignatureVerifier;
+use crate::journal::{self, JournalError, JournalStore};
+use crate::migration::{MigrationCache, MigrationDestination, MigrationRequest, MigrationSource};
+use crate::replication::{ReplicaStore, Replicator};
+use crate::storage::capacity::DiskGauge;
+use crate::storage::copy::DiskCopier;
+use crate::storage::images::ImageStore;
+use crate::storage::layout::VmFiles;
+use crate::telemetry::host::HostSampler;
+use crate::telemetry::sender::SampleSender;
+use calls::HypervisorCalls;
+use drift_check::DriftCheckQueue;
+use executor::Executor;
+use input::LoopInput;
+use journal_writer::JournalWriter;
+use lease::LeaseHolder;
+use replica_tracker::ReplicationTracker;
+use reporter::Reporter;
+
+/// A fatal error at startup or in the event loop.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("the identity in {0} is a member's, not a host's")]
+    NotAHost(String),
+    #[error(transparent)]
+    Members(#[from] MembersError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Hypervisor(#[from] HypervisorError),
+    #[error("{context}: {source}")]
+    Io { context: String, source: std::io::Error },
+    #[error("{0}")]
+    Config(String),
+}
+
+/// Capacity of the input queue. When it is full, workers wait and hypervisor events are dropped;
+/// the next poll catches up.
+const INPUTS_MAX: usize = 1024;
+
+/// Runs the agent until `stop` completes.
+///
+/// # Errors
+/// If the data directory, identity or journal is unusable, or a journal or lease write fails.
+pub async fn run(config: Config, stop: impl Future<Output = ()>) -> Result<(), RunError> {
+    let io =
+        |context: &Path, source| RunError::Io { context: context.display().to_string(), source };
+    let data_dir = config.data_dir.clone();
+    make_dir(&data_dir).map_err(|error| io(&data_dir, error))?;
+    let identity = Identity::load(&data_dir)?;
+    let Peer::Host(host_id) = identity.peer() else {
+        return Err(RunError::NotAHost(data_dir.display().to_string()));
+    };
+    let identity = IdentityStore::new(identity);
+    let members = MembersFile::open(&data_dir)?;
+    let signatures = SignatureVerifier::new(host_id, identity.current());
+    let (journal, found) =
+        JournalStore::open(&data_dir.join(journal::DIR), |set| signatures.is_valid(set))?;
+    let (images_dir, vms_dir) = (config.images_dir(), config.vms_dir());
+    make_dir(&images_dir).map_err(|error| io(&images_dir, error))?;
+    let images = ImageStore::open(images_dir.clone()).map_err(|error| io(&images_dir, error))?;
+    let images = Arc::new(images);
+    let files = VmFiles::open(&data_dir, vms_dir.clone(), config.pools.clone())
+        .map_err(|error| io(&vms_dir, error))?;
+
+    let admin_socket = admin_socket::listen(&data_dir)
+        .map_err(|error| io(&data_dir.join(admin_socket::SOCKET), error))?;
+    let (inputs_tx, inputs_rx) = mpsc::channel(INPUTS_MAX);
+    let (queries_tx, queries_rx) = mpsc::channel(1);
+    let sink = sink(inputs_tx.clone());
+    let (uri, bridge) = (&config.hypervisor, config.bridge.clone());
+    let hypervisor = hypervisor::open(uri, config.acceleration, bridge, &data_dir, sink)?;
+    let workers = HypervisorWorkers::new(&hypervisor);
+    let rpc_handler = RpcHandler::new(files.clone(), workers.clone(), queries_tx);
+    let (uplink, links_rx, messages_rx) =
+        Uplink::start(Arc::clone(&identity), config.port, members.list(), rpc_handler)
+            .map_err(|error| io(Path::new("UDP socket"), error))?;
+
+    let needs_images = hypervisor.needs_images();
+    let migration_cache =
+        MigrationCache::open(config.migration_cache_dir(), config.migration_cache);
+    let (migrations_tx, migrations_rx) = mpsc::channel(1);
+    let (wall, (jobs_tx, jobs_rx)) = (Clock::start(), watch::channel(BTreeMap::new()));
+    let replica_store = ReplicaStore::open(files.clone(), wall);
+    let inbound = MigrationDestination::new(
+        workers.clone(),
+        files.clone(),
+        Arc::clone(&images),
+        migration_cache.clone(),
+        migrations_tx,
+    );
+    uplink.receive(inbound, replica_store.clone());
+    let copier = DiskCopier::new(&hypervisor, files.clone(), Arc::clone(&images));
+    let replicator = Replicator::new(copier.clone(), uplink.endpoint().clone(), wall, jobs_rx);
+    let replication =
+        ReplicationTracker::new(replica_store.clone(), jobs_tx, replicator.last_errors());
+    let outbound = MigrationSource::new(
+        workers.clone(),
+        uplink.endpoint().clone(),
+        uplink.links(),
+        files.clone(),
+        images,
+        migration_cache.clone(),
+        config.multifd,
+    );
+    let threads = |error| io(Path::new("threads"), error);
+    let calls = HypervisorCalls::new(workers, inputs_tx.clone());
+    let journal = JournalWriter::start(journal, inputs_tx.clone()).map_err(threads)?;
+    let executor = Executor::new(calls, copier, replica_store.clone(), &uplink, journal, outbound);
+    let name = config.host_name().map_err(RunError::Config)?;
+    let mut lease =
+        LeaseHolder::open(&config, needs_images).map_err(|error| io(&data_dir, error))?;
+    let mut core = HostReconciler::new(clock::since_boot(), found);
+    core.await_desired_set(clock::since_boot());
+    if let Some(renewed_at) = lease.renewed_at() {
+        core.handle_lease(clock::since_boot(), renewed_at);
+    }
+    // The previous agent process may have exited between writing the journal and the lease file.
+    lease.sync_protected(&core).map_err(lease_file_error)?;
+    tracing::info!(host = %host_id, %name, generation = %core.generation(), "agent starting");
+    let storage_pools = Arc::clone(files.dirs());
+    let mut agent = Agent {
+        host_id,
+        core,
+        lease,
+        signatures,
+        volumes_rx: files.volumes().watch(),
+        mounts_rx: files.dirs().watch(),
+        gauge: DiskGauge::new(files.clone(), config.migration_cache_dir()),
+        files,
+        sampler: HostSampler::new(vms_dir),
+        rates: VmRates::default(),
+        reporter: Reporter::default(),
+        samples: SampleSender::default(),
+        link: config.link_caps.clone().map(|caps| CappedLink::open(&data_dir, caps)),
+        host_info: None,
+        inventory: None,
+        described: false,
+        name,
+        failures: BTreeMap::new(),
+        clock: Clock::start(),
+        config,
+        executor,
+        drift_checks: DriftCheckQueue::default(),
+        migration_cache: migration_cache.clone(),
+        members,
+        handovers: BTreeMap::new(),
+        queries_rx,
+        migrations_rx,
+        replication,
+    };
+    systemd::ready("running");
+    let alive = || alive(inputs_tx.clone());
+    let ended = tokio::select! {
+        ended = agent.run_loop(&uplink, inputs_rx, links_rx, messages_rx) => ended,
+        () = stop => Ok(()),
+        () = admin_socket::serve(admin_socket, inputs_tx.clone()) => Ok(()),
+        () = systemd::feed_watchdog(alive) => Ok(()),
+        () = migration_cache.run_cleanup(async |vms| uplink.existing(vms).await) => Ok(()),
+        () = replicator.run() => Ok(()),
+        () = replica_store.monitor_mounts() => Ok(()),
+        () = storage_pools.monitor() => Ok(()),
+        () = keep_renewed(identity, &data_dir, async |csr| uplink.renew(csr).await) => Ok(()),
+    };
+    systemd::stopping();
+    tracing::info!("agent stopping; VMs keep running");
+    if let Some(link) = &agent.link {
+        link.save();
+    }
+    uplink.close().await;
+    ended
+}
+
+fn lease_file_error(source: std::io::Error) -> RunError {
+    RunError::Io { context: "cannot write lease file".to_owned(), source }
+}
+
+/// State owned by the event loop.
+struct Agent {
+    host_id: HostId,
+    core: HostReconciler,
+    lease: LeaseHolder,
+    signatures: SignatureVerifier,
+    files: VmFiles,
+    gauge: DiskGauge,
+    sampler: HostSampler,
+    rates: VmRates,
+    reporter: Reporter,
+    samples: SampleSender,
+    /// Bandwidth cap enforcement, if caps are configured.
+    link: Option<CappedLink>,
+    /// The inventory to report; `None` until host information is available.
+    inventory: Option<HostInventory>,
+    /// Whether host information has been requested and the request has not failed.
+    described: bool,
+    /// The latest host information from the hypervisor.
+    host_info: Option<HostInfo>,
+    name: Name,
+    /// The last connection error per member, to avoid logging it repeatedly.
+    failures: BTreeMap<MemberId, String>,
+    clock: Clock,
+    config: Config,
+    executor: Executor,
+    drift_checks: DriftCheckQueue,
+    migration_cache: MigrationCache,
+    members: MembersFile,
+    /// Handovers whose response is pending until the guest resumes.
+    handovers: BTreeMap<VmId, oneshot::Sender<bool>>,
+    queries_rx: mpsc::Receiver<LoopQuery>,
+    migrations_rx: mpsc::Receiver<MigrationRequest>,
+    /// This host's detached volumes.
+    volumes_rx: watch::Receiver<Vec<Volume>>,
+    /// The storage directories that are mounted.
+    mounts_rx: watch::Receiver<Vec<PathBuf>>,
+    replication: ReplicationTracker,
+}
+
+fn sink(inputs_tx: mpsc::Sender<LoopInput>) -> EventSink {
+    Arc::new(move |event| {
+        // Dropping an event on a full queue is safe, because the next poll sees the change.
+        let _ = inputs_tx.try_send(LoopInput::Hypervisor(event));
+    })
+}
+
+/// Completes once the event loop has handled a liveness probe.
+async fn alive(inputs_tx: mpsc::Sender<LoopInput>) {
+    let (response_tx, response_rx) = oneshot::channel();
+    if inputs_tx.send(LoopInput::Alive(response_tx)).await.is_ok() {
+        let _ = response_rx.await;
+    }
+}
