@@ -7,7 +7,8 @@ use super::device::{DataDisk, DiskOptions, DisplayKind, Firmware, LocalName, Nic
 use super::policy::{HaPolicy, OnDisconnect, OnDrift};
 use crate::encoding::tagged::{self, sparse_struct};
 use crate::limits::{
-    DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, VCPUS_MAX, VCPUS_MIN,
+    DISK_MAX, DISKS_MAX, MEMORY_MAX, MEMORY_MIN, NETWORKS_MAX, PRIORITY_MAX, TEXT_LEN_MAX,
+    VCPUS_MAX, VCPUS_MIN,
 };
 use crate::storage::replica::ReplicationInterval;
 use crate::{ByteCount, ImageId, Labels, VcpuCount};
@@ -93,6 +94,9 @@ sparse_struct! {
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, example = "15m"))]
         pub replicate: Option<ReplicationInterval>,
+        /// Free-form note about the VM: at most 1,024 bytes, without control characters.
+        #[serde(default)]
+        pub description: String,
     }
 }
 
@@ -149,6 +153,7 @@ impl VmSpec {
             on_drift: OnDrift::default(),
             ha: HaPolicy::default(),
             replicate: None,
+            description: String::new(),
         }
     }
 
@@ -181,6 +186,10 @@ impl VmSpec {
         if self.replicate.is_some() && self.image.is_none() {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
             errors.push("replicate", message.to_owned());
+        }
+        if self.description.len() > TEXT_LEN_MAX || self.description.contains(char::is_control) {
+            let message = format!("must be at most {TEXT_LEN_MAX} bytes of printable text");
+            errors.push("description", message);
         }
         errors.0
     }
@@ -248,7 +257,7 @@ impl VmSpec {
     pub fn effect_of(field: &str) -> ChangeEffect {
         match field.split('/').next().unwrap_or_default() {
             "labels" | "host_labels" | "priority" | "on_disconnect" | "on_drift" | "ha"
-            | "replicate" => ChangeEffect::Now,
+            | "replicate" | "description" => ChangeEffect::Now,
             "cpus" | "memory" | "disk" | "disks" => ChangeEffect::Live,
             _ => ChangeEffect::NextStart,
         }
@@ -301,6 +310,18 @@ mod tests {
         assert_eq!(bytes, b"\xa2\x64cpus\0\x66memory\0");
         assert_eq!(serde_json::to_value(&spec).unwrap()["ha"], "none");
         assert_eq!(tagged::decode(&bytes, 64), Ok(spec), "`new` and serde have the same defaults");
+    }
+
+    #[test]
+    fn description_is_stored_validated_and_needs_no_restart() {
+        let plain = VmSpec::new(VcpuCount(1), ByteCount::gib(1), None);
+        let described = |text: &str| VmSpec { description: text.to_owned(), ..plain.clone() };
+        let spec = described("Billing database");
+        assert_eq!((spec.errors(), spec.effect_since(&plain)), (vec![], Some(ChangeEffect::Now)));
+        assert_eq!(tagged::decode(&tagged::encode(&spec).unwrap(), 64), Ok(spec));
+        for invalid in ["\u{1b}[2J", &"x".repeat(TEXT_LEN_MAX + 1)] {
+            assert_eq!(described(invalid).errors()[0].field, "description");
+        }
     }
 
     #[test]

@@ -129,6 +129,9 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
         .push("created", Cell::new(vm.created_at));
+    if !vm.spec.description.is_empty() {
+        fields.push("description", Cell::new(&vm.spec.description));
+    }
     if let Some(migration) = &vm.migration {
         let (phase, from, to) =
             (migration.phase.as_str(), &migration.from.name, &migration.to.name);
