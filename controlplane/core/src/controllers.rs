@@ -6,4 +6,5 @@ pub mod fleet;
 pub mod lease;
 pub mod liveness;
 pub mod membership;
+mod replica;
 pub mod upgrade;

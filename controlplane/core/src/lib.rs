@@ -1,23 +1,26 @@
-//! The pure part of the control plane.
+//! The control plane's state machine, scheduler and controllers, without I/O.
 //!
-//! [`State`] is a plain value of persistent maps: a clone is O(1), so API reads, planning and
-//! snapshots work on a clone while [`State::apply`] goes on. `apply` is deterministic: time is
-//! stamped into the command by the member that proposed it, and nothing here reads a clock, draws
-//! a random number, depends on hash order or does I/O.
+//! [`State`] consists of persistent maps. Cloning it is O(1), so API reads, planning and snapshots
+//! use a clone while [`State::apply`] continues. `apply` is deterministic: the proposing member
+//! puts the time into the command, and this crate uses no clock, randomness or hash order.
 //!
 //! ```text
-//! Envelope --apply--> State --place/fleet (leader only)--> Commands --Raft--> Envelope ...
-//!                       |--desired_set(host)--> agent --Report--> fleet
+//! Envelope --apply--> State --controllers (leader only)--> Commands --Raft--> Envelope ...
+//!                       '--desired_set(host)--> agent --report--> controllers
 //! ```
+//!
+//! Each layer depends only on earlier ones: [`store`], [`resources`], [`command`], [`state`],
+//! [`scheduler`], and then [`apply`] and [`controllers`].
 
 pub mod apply;
 pub mod command;
 pub mod controllers;
 pub mod outcome;
+mod rejection;
 pub mod resources;
 pub mod scheduler;
 pub mod state;
-mod store;
+pub mod store;
 
 pub use command::{Actor, Command, Envelope};
 pub use outcome::{Outcome, Rejection, RejectionCode};

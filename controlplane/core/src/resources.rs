@@ -1,5 +1,6 @@
-//! The kinds of objects in the replicated state.
+//! The kinds of objects in the replicated state, and their registry.
 
+pub mod actor;
 pub mod cluster;
 pub mod event;
 pub mod host;
@@ -10,3 +11,94 @@ pub mod restore;
 pub mod token;
 pub mod user;
 pub mod vm;
+
+use std::fmt;
+
+use bincode::{Decode, Encode};
+use novacron_protocol::version::Version;
+use serde::{Deserialize, Serialize};
+
+use crate::store::{Manifest, Spec, Store};
+
+/// The list of all resource kinds, passed to the macro `$generate`.
+///
+/// Each line gives the kind's name, its field in snapshots and its spec type. Append new kinds at
+/// the end, because [`ResourceId`] is encoded by position between members.
+macro_rules! registry {
+    ($generate:ident) => {
+        $generate! {
+            Member(members: member::MemberSpec),
+            User(users: user::UserSpec),
+            Token(tokens: token::TokenSpec),
+            Host(hosts: host::HostSpec),
+            Image(images: image::ImageSpec),
+            Vm(vms: novacron_protocol::vm::VmSpec),
+            Operation(operations: operation::OperationSpec),
+        }
+    };
+}
+pub(crate) use registry;
+
+/// A [`Spec`] that is listed in the registry. The implementations are generated.
+pub trait Kind: Spec {
+    const KIND: ResourceKind;
+    fn resource_id(id: Self::Id) -> ResourceId;
+    fn any_manifest(manifest: Manifest<Self>) -> AnyManifest;
+    fn store(resources: &Resources) -> &Store<Self>;
+    fn store_mut(resources: &mut Resources) -> &mut Store<Self>;
+}
+
+macro_rules! define_kinds {
+    ($($kind:ident($field:ident: $spec:ty),)*) => {
+        /// A kind of resource. `Display` gives its name in the API, such as `vm`.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+        #[strum(serialize_all = "kebab-case")]
+        pub enum ResourceKind { $($kind,)* }
+
+        /// The id of a resource of any kind.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+        pub enum ResourceId { $($kind(<$spec as Spec>::Id),)* }
+
+        /// The manifest of a resource of any kind.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum AnyManifest { $($kind(Box<Manifest<$spec>>),)* }
+
+        /// One store for each kind.
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(default)]
+        pub struct Resources { $(pub(crate) $field: Store<$spec>,)* }
+
+        impl ResourceId {
+            pub fn kind(self) -> ResourceKind {
+                match self { $(Self::$kind(_) => ResourceKind::$kind,)* }
+            }
+
+            /// The cluster version that introduced this kind.
+            pub(crate) fn version(self) -> Version {
+                match self { $(Self::$kind(_) => <$spec>::SINCE,)* }
+            }
+        }
+
+        impl fmt::Display for ResourceId {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match self { $(Self::$kind(id) => id.fmt(f),)* }
+            }
+        }
+
+        impl AnyManifest {
+            /// The oldest cluster version that understands this manifest.
+            pub(crate) fn version(&self) -> Version {
+                match self { $(Self::$kind(manifest) => manifest.spec.version(),)* }
+            }
+        }
+
+        $(impl Kind for $spec {
+            const KIND: ResourceKind = ResourceKind::$kind;
+            fn resource_id(id: Self::Id) -> ResourceId { ResourceId::$kind(id) }
+            fn any_manifest(it: Manifest<Self>) -> AnyManifest { AnyManifest::$kind(Box::new(it)) }
+            fn store(resources: &Resources) -> &Store<Self> { &resources.$field }
+            fn store_mut(resources: &mut Resources) -> &mut Store<Self> { &mut resources.$field }
+        })*
+    };
+}
+registry!(define_kinds);

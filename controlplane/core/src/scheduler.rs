@@ -11,12 +11,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use novacron_protocol::host::{
-    Connectivity, NETWORKS_LABEL, PoolCapacity, bridge_label, network_label,
-};
+use novacron_protocol::host::{Connectivity, HostNetworks, PoolCapacity};
 use novacron_protocol::limits::{DESIRED_BYTES_MAX, REPLICAS_PER_HOST_MAX, VMS_PER_HOST_MAX};
 use novacron_protocol::vm::{DiskOrigin, LocalName, Nic};
-use novacron_protocol::{ByteCount, HostId, Labels, Name, VcpuCount, VolumeId};
+use novacron_protocol::{ByteCount, HostId, Name, VcpuCount, VolumeId};
 
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::vm::Vm;
@@ -85,7 +83,8 @@ pub struct ScorePart {
 }
 
 /// The property that a score term measures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ScoreAspect {
     /// Share of the host's memory that stays free.
     Memory,
@@ -132,29 +131,29 @@ const WEIGHT_SPREAD: u32 = 4;
 
 /// Every reason why `host` cannot take `vm` now.
 pub fn reasons_against(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    let mut reasons_found = reasons_against_start(vm, host, &host.allocated);
+    let mut reasons = reasons_against_start(vm, host, &host.status.allocated);
     if state.may_run_already(vm) {
-        reasons_found.push(FilterReason::MayRunAlready);
+        reasons.push(FilterReason::MayRunAlready);
     }
-    reasons_found
+    reasons
 }
 
 /// Every reason why `host` cannot keep `vm` after its usage changes from `before`. Connectivity and
 /// cordons are ignored.
 pub fn reasons_against_resize(vm: &Vm, host: &Host, before: &ResourceUsage) -> Vec<FilterReason> {
-    let mut reasons_found = common_reasons(vm, host, &host.allocated.minus(before));
+    let mut reasons = common_reasons(vm, host, &host.status.allocated.minus(before));
     let has_grown = |pool: &Option<Name>| {
         let capacity = host.disk_capacity(pool.as_ref());
         let on = |usage| capacity.map(|capacity| host.disk_on(capacity.file_system, usage));
         on(&vm.usage()) > on(before)
     };
-    reasons_found.retain(|reason| match reason {
+    reasons.retain(|reason| match reason {
         FilterReason::NotConnected(_) | FilterReason::Cordoned(_) => false,
         // A full file system matters only if the VM needs more of it.
         FilterReason::Disk { pool, .. } => has_grown(pool),
         _ => true,
     });
-    reasons_found
+    reasons
 }
 
 /// The best host for `vm`, or `None` when no host can take it. Ties go to the lowest id.
@@ -162,25 +161,25 @@ pub fn choose(state: &State, vm: &Vm) -> Option<HostId> {
     if state.may_run_already(vm) {
         return None;
     }
-    best(state, vm, |host| reasons_against_start(vm, host, &host.allocated))
+    best(state, vm, |host| reasons_against_start(vm, host, &host.status.allocated))
 }
 
 /// Whether some host can take `vm` now.
 pub fn is_possible(state: &State, vm: &Vm) -> bool {
-    let takes = |host: &Host| reasons_against_start(vm, host, &host.allocated).is_empty();
+    let takes = |host: &Host| reasons_against_start(vm, host, &host.status.allocated).is_empty();
     !state.may_run_already(vm) && state.hosts().any(takes)
 }
 
 /// Every reason why `vm`, which runs on another host, cannot go to `host` now.
 pub fn reasons_against_move(vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    if vm.host == Some(host.id) {
+    if vm.status.host == Some(host.meta.id) {
         return vec![FilterReason::CurrentHost];
     }
-    let mut reasons_found = common_reasons(vm, host, &host.allocated);
-    if host.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        reasons_found.push(FilterReason::NoAddress);
+    let mut reasons = common_reasons(vm, host, &host.status.allocated);
+    if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
+        reasons.push(FilterReason::NoAddress);
     }
-    reasons_found
+    reasons
 }
 
 /// The best migration destination for `vm`, or `None` if no host is feasible.
@@ -191,41 +190,45 @@ pub fn choose_move(state: &State, vm: &Vm) -> Option<HostId> {
 /// Every reason why `host` cannot store a replica of `vm`. The host must be able to run the VM in
 /// principle, but its current CPU and memory load is ignored.
 pub fn reasons_against_replica(state: &State, vm: &Vm, host: &Host) -> Vec<FilterReason> {
-    let known = vm.replicas.0.on(host.id);
-    let used = known.map(|known| host.allocated.minus(&known.usage()));
+    let known = vm.status.replicas.on(host.meta.id);
+    let used = known.map(|known| host.status.allocated.minus(&known.usage()));
     let is_busy = |reason: &FilterReason| {
         matches!(
             reason,
             FilterReason::Cpus { .. } | FilterReason::Memory { .. } | FilterReason::VmLimit
         )
     };
-    let mut reasons_found = common_reasons(vm, host, used.as_ref().unwrap_or(&host.allocated));
-    reasons_found.retain(|reason| !is_busy(reason));
-    if vm.hosts().any(|its| its == host.id) {
-        reasons_found.insert(0, FilterReason::CurrentHost);
+    let mut reasons = common_reasons(vm, host, used.as_ref().unwrap_or(&host.status.allocated));
+    reasons.retain(|reason| !is_busy(reason));
+    if vm.hosts().any(|its| its == host.meta.id) {
+        reasons.insert(0, FilterReason::CurrentHost);
     }
-    if host.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
-        reasons_found.push(FilterReason::NoAddress);
+    if host.status.inventory.as_ref().is_some_and(|inventory| inventory.address.is_none()) {
+        reasons.push(FilterReason::NoAddress);
     }
-    if known.is_none() && state.replicas_on(host.id).count() >= REPLICAS_PER_HOST_MAX {
-        reasons_found.push(FilterReason::ReplicaLimit);
+    if known.is_none() && state.replicas_on(host.meta.id).count() >= REPLICAS_PER_HOST_MAX {
+        reasons.push(FilterReason::ReplicaLimit);
     }
-    reasons_found
+    reasons
 }
 
 /// Chooses a replica host for `vm`. Prefers the current replica host, then hosts that could run the
 /// VM now.
 pub fn choose_replica(state: &State, vm: &Vm) -> Option<HostId> {
     let is_feasible = |host: &&Host| reasons_against_replica(state, vm, host).is_empty();
-    let current = vm.replicas.0.current().and_then(|replica| state.host(replica.host));
+    let current = vm.status.replicas.current().and_then(|replica| state.host(replica.host));
     if let Some(host) = current.filter(is_feasible) {
-        return Some(host.id);
+        return Some(host.meta.id);
     }
     let siblings = state.siblings(vm);
     let scored = state.hosts().filter(is_feasible).map(|host| {
-        let siblings = siblings.get(&host.id).copied().unwrap_or(0);
-        let could_run = common_reasons(vm, host, &host.allocated).is_empty();
-        (could_run, score(vm, host, &host.allocated, siblings).permille, Reverse(host.id))
+        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
+        let could_run = common_reasons(vm, host, &host.status.allocated).is_empty();
+        (
+            could_run,
+            score(vm, host, &host.status.allocated, siblings).permille,
+            Reverse(host.meta.id),
+        )
     });
     scored.max().map(|(.., Reverse(id))| id)
 }
@@ -236,16 +239,12 @@ pub fn why_no_replica(state: &State, vm: &Vm) -> String {
 }
 
 /// The highest-scoring host that passes the filter.
-fn best(
-    state: &State,
-    vm: &Vm,
-    reasons_found: impl Fn(&Host) -> Vec<FilterReason>,
-) -> Option<HostId> {
+fn best(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> Option<HostId> {
     let siblings = state.siblings(vm);
-    let feasible = state.hosts().filter(|host| reasons_found(host).is_empty());
+    let feasible = state.hosts().filter(|host| reasons(host).is_empty());
     let scored = feasible.map(|host| {
-        let siblings = siblings.get(&host.id).copied().unwrap_or(0);
-        (score(vm, host, &host.allocated, siblings).permille, Reverse(host.id))
+        let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
+        (score(vm, host, &host.status.allocated, siblings).permille, Reverse(host.meta.id))
     });
     scored.max().map(|(_, Reverse(id))| id)
 }
@@ -263,16 +262,12 @@ pub fn why_unplaced(state: &State, vm: &Vm) -> String {
     }
 }
 
-fn rejections(
-    state: &State,
-    vm: &Vm,
-    reasons_found: impl Fn(&Host) -> Vec<FilterReason>,
-) -> String {
+fn rejections(state: &State, vm: &Vm, reasons: impl Fn(&Host) -> Vec<FilterReason>) -> String {
     let rejection = |host: &Host| {
-        let reasons = reasons_found(host);
-        let is_other = !reasons.is_empty() && vm.host != Some(host.id);
+        let reasons = reasons(host);
+        let is_other = !reasons.is_empty() && vm.status.host != Some(host.meta.id);
         let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
-        is_other.then(|| format!("host {}: {}", host.name, reasons.join("; ")))
+        is_other.then(|| format!("host {}: {}", host.meta.name, reasons.join("; ")))
     };
     let rejections: Vec<String> =
         state.hosts().filter_map(rejection).take(HOSTS_NAMED_MAX).collect();
@@ -284,25 +279,25 @@ fn rejections(
 pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
     let (may_run_already, siblings) = (state.may_run_already(vm), state.siblings(vm));
     let evaluation = |host: &Host| {
-        let is_there = vm.host == Some(host.id);
-        let without = is_there.then(|| host.allocated.minus(&vm.usage()));
-        let used = without.as_ref().unwrap_or(&host.allocated);
-        let mut reasons_found = match is_there {
+        let is_there = vm.status.host == Some(host.meta.id);
+        let without = is_there.then(|| host.status.allocated.minus(&vm.usage()));
+        let used = without.as_ref().unwrap_or(&host.status.allocated);
+        let mut reasons = match is_there {
             true => common_reasons(vm, host, used),
             false => reasons_against_start(vm, host, used),
         };
         if may_run_already {
-            reasons_found.push(FilterReason::MayRunAlready);
+            reasons.push(FilterReason::MayRunAlready);
         }
-        match reasons_found.is_empty() {
+        match reasons.is_empty() {
             true => {
-                let siblings = siblings.get(&host.id).copied().unwrap_or(0);
+                let siblings = siblings.get(&host.meta.id).copied().unwrap_or(0);
                 HostEvaluation::Feasible(score(vm, host, used, siblings))
             }
-            false => HostEvaluation::Infeasible(reasons_found),
+            false => HostEvaluation::Infeasible(reasons),
         }
     };
-    let mut hosts: Vec<_> = state.hosts().map(|host| (host.id, evaluation(host))).collect();
+    let mut hosts: Vec<_> = state.hosts().map(|host| (host.meta.id, evaluation(host))).collect();
     hosts.sort_by_key(|(id, evaluation)| {
         let permille = match evaluation {
             HostEvaluation::Feasible(score) => Some(score.permille),
@@ -310,74 +305,73 @@ pub fn explain(state: &State, vm: &Vm) -> PlacementExplanation {
         };
         (Reverse(permille), *id)
     });
-    PlacementExplanation { placed_on: vm.host, hosts }
+    PlacementExplanation { placed_on: vm.status.host, hosts }
 }
 
 /// Filters a host for a VM that starts there without migrating, so its replica or its volumes must
 /// be present.
 fn reasons_against_start(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
-    let replicas = &vm.replicas.0;
+    let replicas = &vm.status.replicas;
     // The replica becomes the VM's disks, so its space is not counted twice.
-    let without = replicas.on(host.id).map(|replica| used.minus(&replica.usage()));
-    let mut reasons_found = common_reasons(vm, host, without.as_ref().unwrap_or(used));
+    let without = replicas.on(host.meta.id).map(|replica| used.minus(&replica.usage()));
+    let mut reasons = common_reasons(vm, host, without.as_ref().unwrap_or(used));
     if without.is_some() {
         // The replica already occupies the same pools.
-        reasons_found.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
+        reasons.retain(|reason| !matches!(reason, FilterReason::Disk { pool: Some(_), .. }));
     }
     match replicas.complete() {
-        Some(complete) if complete.host == host.id => {}
-        Some(_) => reasons_found.push(FilterReason::ReplicaElsewhere),
-        None if vm.origin == DiskOrigin::Replica => reasons_found.push(FilterReason::ReplicaLost),
+        Some(complete) if complete.host == host.meta.id => {}
+        Some(_) => reasons.push(FilterReason::ReplicaElsewhere),
+        None if vm.status.origin == DiskOrigin::Replica => reasons.push(FilterReason::ReplicaLost),
         None => {
             let missing = vm.volumes().filter(|id| host.volume(*id).is_none());
-            reasons_found.extend(missing.map(FilterReason::VolumeMissing));
+            reasons.extend(missing.map(FilterReason::VolumeMissing));
         }
     }
-    reasons_found
+    reasons
 }
 
 fn common_reasons(vm: &Vm, host: &Host, used: &ResourceUsage) -> Vec<FilterReason> {
-    let mut reasons_found = Vec::new();
-    if host.connectivity != Connectivity::Connected {
-        reasons_found.push(FilterReason::NotConnected(host.connectivity));
+    let mut reasons = Vec::new();
+    if host.status.connectivity != Connectivity::Connected {
+        reasons.push(FilterReason::NotConnected(host.status.connectivity));
     }
-    if let Some(reason) = &host.cordon {
-        reasons_found.push(FilterReason::Cordoned(reason.clone()));
+    if let Some(reason) = &host.spec.cordon {
+        reasons.push(FilterReason::Cordoned(reason.clone()));
     }
-    if host.needs_resync {
-        reasons_found.push(FilterReason::ResyncPending);
+    if host.status.needs_resync {
+        reasons.push(FilterReason::ResyncPending);
     }
-    let Some(inventory) = &host.inventory else {
-        reasons_found.push(FilterReason::NoInventory);
-        return reasons_found;
+    let Some(inventory) = &host.status.inventory else {
+        reasons.push(FilterReason::NoInventory);
+        return reasons;
     };
     if let Some((key, value)) = vm.spec.host_labels.first_missing_in(&inventory.labels) {
-        reasons_found
-            .push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
+        reasons.push(FilterReason::LabelMissing { key: key.to_owned(), value: value.to_owned() });
     }
     let nics = vm.spec.networks.iter();
-    reasons_found.extend(nics.filter_map(|nic| missing_for(nic, &inventory.labels)));
+    reasons.extend(nics.filter_map(|nic| missing_for(nic, inventory.networks.as_ref()?)));
     let (capacity, wanted) = (inventory.capacity, vm.usage());
     let free = VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0));
     if wanted.cpus > free {
-        reasons_found.push(FilterReason::Cpus { wanted: wanted.cpus, free });
+        reasons.push(FilterReason::Cpus { wanted: wanted.cpus, free });
     }
     let free = capacity.memory.saturating_sub(used.memory);
     if wanted.memory > free {
-        reasons_found.push(FilterReason::Memory { wanted: wanted.memory, free });
+        reasons.push(FilterReason::Memory { wanted: wanted.memory, free });
     }
-    reasons_found.extend(disk_reasons(vm, host, &wanted, used));
-    if used.vms as usize + host.leftovers.len() >= VMS_PER_HOST_MAX {
-        reasons_found.push(FilterReason::VmLimit);
+    reasons.extend(disk_reasons(vm, host, &wanted, used));
+    if used.vms as usize + host.status.leftovers.len() >= VMS_PER_HOST_MAX {
+        reasons.push(FilterReason::VmLimit);
     }
     let free = DESIRED_BYTES_MAX.saturating_sub(used.desired_set_bytes);
     if wanted.desired_set_bytes > free {
-        reasons_found.push(FilterReason::DesiredSetFull { wanted: wanted.desired_set_bytes, free });
+        reasons.push(FilterReason::DesiredSetFull { wanted: wanted.desired_set_bytes, free });
     }
-    if host.has_leftover(vm.id) {
-        reasons_found.push(FilterReason::Leftover);
+    if host.has_leftover(vm.meta.id) {
+        reasons.push(FilterReason::Leftover);
     }
-    reasons_found
+    reasons
 }
 
 /// Reports each missing pool, and each file system of `host` that lacks space for the disks of
@@ -389,36 +383,29 @@ fn disk_reasons(
     used: &ResourceUsage,
 ) -> Vec<FilterReason> {
     let mut full = BTreeMap::new();
-    let pools = wanted.pools.0.keys().map(Some).chain([None]);
-    let mut reasons_found = Vec::new();
+    let pools = wanted.pools.keys().map(Some).chain([None]);
+    let mut reasons = Vec::new();
     for pool in pools {
         let Some(PoolCapacity { file_system, .. }) = host.disk_capacity(pool) else {
-            reasons_found.extend(pool.cloned().map(FilterReason::PoolMissing));
+            reasons.extend(pool.cloned().map(FilterReason::PoolMissing));
             continue;
         };
         let (wanted, free) =
-            (host.disk_on(file_system, wanted), host.free_disk(pool, used, Some(vm)));
+            (host.disk_on(file_system, wanted), host.free_disk(pool, used, Some(&vm.spec)));
         if wanted > free {
             full.insert(file_system, FilterReason::Disk { pool: pool.cloned(), wanted, free });
         }
     }
-    reasons_found.extend(full.into_values());
-    reasons_found
+    reasons.extend(full.into_values());
+    reasons
 }
 
 /// Reports the bridge or libvirt network that a NIC needs and the host lacks.
-fn missing_for(nic: &Nic, labels: &Labels) -> Option<FilterReason> {
-    labels.value(NETWORKS_LABEL)?;
-    let lacks = |label: String| labels.value(&label).is_none();
-    match (&nic.bridge, &nic.network) {
-        (Some(bridge), _) if lacks(bridge_label(bridge)) => {
-            Some(FilterReason::BridgeMissing(bridge.clone()))
-        }
-        (_, Some(network)) if lacks(network_label(network)) => {
-            Some(FilterReason::NetworkMissing(network.clone()))
-        }
-        _ => None,
-    }
+fn missing_for(nic: &Nic, available: &HostNetworks) -> Option<FilterReason> {
+    let bridge = nic.bridge.as_ref().filter(|name| !available.bridges.contains(name));
+    let network = nic.network.as_ref().filter(|name| !available.networks.contains(name));
+    let reason = bridge.cloned().map(FilterReason::BridgeMissing);
+    reason.or_else(|| network.cloned().map(FilterReason::NetworkMissing))
 }
 
 fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore {
@@ -439,17 +426,6 @@ fn score(vm: &Vm, host: &Host, used: &ResourceUsage, siblings: u32) -> HostScore
     HostScore { permille: total / weight, parts }
 }
 
-impl ScoreAspect {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::Cpus => "cpus",
-            Self::Disk => "disk",
-            Self::Spread { .. } => "spread",
-        }
-    }
-}
-
 impl fmt::Display for ScorePart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.aspect {
@@ -458,7 +434,7 @@ impl fmt::Display for ScorePart {
             ScoreAspect::Spread { siblings } => write!(f, "{siblings} of its siblings are here"),
             aspect => {
                 let (percent, tenth) = (self.permille / 10, self.permille % 10);
-                write!(f, "{percent}.{tenth} % of its {} stays free", aspect.as_str())
+                write!(f, "{percent}.{tenth} % of its {aspect} stays free")
             }
         }
     }

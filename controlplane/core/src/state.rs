@@ -1,26 +1,27 @@
-//! The replicated state: all placement truth, as one value.
+//! The replicated state and its queries.
 //!
-//! Every map is persistent, so [`Clone`] is O(1) and a reader never waits for a writer. What is in
-//! [`Index`] is derived from the rest; `snapshot` rebuilds it, and a test compares.
+//! All collections are persistent, so [`Clone`] is O(1) and readers never block the writer.
 
-pub mod idempotency;
+mod idempotency;
 pub mod selection;
 pub mod snapshot;
 
 use std::collections::BTreeMap;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
+use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::DesiredReplica;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::version::Version;
-use novacron_protocol::vm::{DesiredSet, MacAddress, TargetState, VmState};
+use novacron_protocol::vm::{DesiredSet, TargetState};
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{
     ClusterId, HostId, ImageId, LogIndex, MemberId, Millis, Name, OperationId, Timestamp, TokenId,
     UserId, VmId, VolumeId,
 };
+use serde::{Deserialize, Serialize};
 
-use crate::apply::merged;
+use self::idempotency::RequestLog;
 use crate::command::RequestKey;
 use crate::outcome::ApplyResult;
 use crate::resources::cluster::Disarmed;
@@ -28,83 +29,46 @@ use crate::resources::event::EventLog;
 use crate::resources::host::{Host, ResourceUsage};
 use crate::resources::image::Image;
 use crate::resources::member::{Member, MemberRole};
-use crate::resources::operation::Operation;
+use crate::resources::operation::{Operation, OperationKey, OperationSubject};
 use crate::resources::restore::RestoreInfo;
 use crate::resources::token::Token;
 use crate::resources::user::User;
+use crate::resources::vm::migration::{Migration, Phase};
 use crate::resources::vm::replica::Replica;
-use crate::resources::vm::{ObservedState, Vm};
-use crate::state::idempotency::RequestLog;
-use crate::store::table::Table;
+use crate::resources::vm::{ObservedState, Vm, VmKey};
+use crate::resources::{Kind, Resources};
+use crate::store::{DEFAULT_PROJECT, Store};
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// All data that the members replicate with Raft.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct State {
-    /// The last entry applied, also the version of this value.
     pub(crate) applied: LogIndex,
-    /// The latest time stamped into a command; never goes back.
     pub(crate) clock: Timestamp,
     pub(crate) cluster: Option<ClusterIdentity>,
     pub(crate) version: Version,
-    pub(crate) members: OrdMap<MemberId, Member>,
-    /// Ids of members are never used again.
+    pub(crate) resources: Resources,
+    /// The highest member id assigned so far. Ids are never reused.
     pub(crate) last_member: MemberId,
-    /// Members silent for so long are taken out by the leader itself; `None` leaves that to people.
     pub(crate) remove_dead_after: Option<Millis>,
-    pub(crate) hosts: Table<HostId, Host>,
-    pub(crate) vms: Table<VmId, Vm>,
-    pub(crate) images: OrdMap<ImageId, Image>,
-    pub(crate) tokens: OrdMap<TokenId, Token>,
-    /// Tokens with which one known host comes back, and that host.
-    pub(crate) returns: OrdMap<TokenId, HostId>,
-    pub(crate) users: OrdMap<UserId, User>,
-    pub(crate) operations: Table<OperationId, Operation>,
-    /// Finished operations by age, to forget the oldest.
-    pub(crate) finished: OrdSet<(LogIndex, OperationId)>,
     pub(crate) events: EventLog,
     pub(crate) requests: RequestLog,
-    /// Hosts and members whose certificates are no longer good, since when.
+    /// Revoked hosts and members, with the time of revocation.
     pub(crate) revoked: OrdMap<Peer, Timestamp>,
-    /// Hosts that came back, since when: their certificates from before are no longer good.
     pub(crate) rejoined: OrdMap<HostId, Timestamp>,
-    /// Set when this state came from a backup.
     pub(crate) last_restore: Option<RestoreInfo>,
-    /// Set while silent hosts are left alone.
     pub(crate) disarmed: Option<Disarmed>,
-    pub(crate) index: Index,
 }
 
-/// What is derived from the rest, for speed.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Index {
-    pub(crate) vms_by_name: OrdMap<Name, VmId>,
-    pub(crate) hosts_by_name: OrdMap<Name, HostId>,
-    pub(crate) images_by_name: OrdMap<Name, ImageId>,
-    pub(crate) vms_by_host: OrdMap<HostId, OrdSet<VmId>>,
-    /// VMs by the stem of their name: siblings, to be kept apart.
-    pub(crate) vms_by_stem: OrdMap<String, OrdSet<VmId>>,
-    pub(crate) vms_by_label: OrdMap<(String, String), OrdSet<VmId>>,
-    pub(crate) vms_by_standing: OrdMap<Option<VmState>, OrdSet<VmId>>,
-    /// VMs by the addresses that somebody chose for their network cards. Domains that were adopted may share one.
-    pub(crate) vms_by_address: OrdMap<MacAddress, OrdSet<VmId>>,
-    /// VMs whose disks are copied to other hosts, and those that each host keeps or is to keep copies of.
-    pub(crate) replicated: OrdSet<VmId>,
-    pub(crate) vms_by_replica: OrdMap<HostId, OrdSet<VmId>>,
-    /// VMs that wait for a host.
-    pub(crate) unplaced: OrdSet<VmId>,
-    /// Open operations.
-    pub(crate) open: OrdSet<OperationId>,
-    /// The open operation of a VM; at most one.
-    pub(crate) open_by_vm: OrdMap<VmId, OperationId>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+/// The id and name given to the cluster at initialisation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
     pub id: ClusterId,
     pub name: Name,
     pub created_at: Timestamp,
 }
 
-/// Members that vote, as far as the leader hears them.
+/// The number of Raft voters, and how many of them the leader can reach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VoterCount {
     pub all: usize,
@@ -112,185 +76,206 @@ pub struct VoterCount {
 }
 
 impl VoterCount {
-    /// Whether they can decide anything.
+    /// Whether a majority of the voters is reachable.
     pub fn has_quorum(self) -> bool {
         self.reachable > self.all / 2
     }
 }
 
 impl State {
-    /// The last entry applied.
+    /// Index of the last applied log entry.
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// The latest time any command carried.
+    /// The latest timestamp of any applied command. It never decreases.
     pub fn clock(&self) -> Timestamp {
         self.clock
     }
 
-    /// The cluster's version, which all members speak ([`crate::controllers::upgrade`]).
+    /// The cluster version, which all members support ([`crate::controllers::upgrade`]).
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// `None` before the first command.
+    /// The cluster's identity, or `None` before initialisation.
     pub fn cluster(&self) -> Option<&ClusterIdentity> {
         self.cluster.as_ref()
     }
 
-    pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values()
+    /// All resources of one kind.
+    pub fn store<S: Kind>(&self) -> &Store<S> {
+        S::store(&self.resources)
+    }
+
+    pub fn vms(&self) -> impl DoubleEndedIterator<Item = &Vm> {
+        self.resources.vms.iter()
+    }
+
+    pub fn vm(&self, id: VmId) -> Option<&Vm> {
+        self.resources.vms.get(id)
+    }
+
+    /// Finds a VM in the default project.
+    pub fn vm_by_name(&self, name: &Name) -> Option<&Vm> {
+        self.resources.vms.by_name(DEFAULT_PROJECT, name)
+    }
+
+    pub fn hosts(&self) -> impl DoubleEndedIterator<Item = &Host> {
+        self.resources.hosts.iter()
+    }
+
+    pub fn host(&self, id: HostId) -> Option<&Host> {
+        self.resources.hosts.get(id)
+    }
+
+    /// Finds a host in the default project.
+    pub fn host_by_name(&self, name: &Name) -> Option<&Host> {
+        self.resources.hosts.by_name(DEFAULT_PROJECT, name)
+    }
+
+    pub fn images(&self) -> impl DoubleEndedIterator<Item = &Image> {
+        self.resources.images.iter()
+    }
+
+    pub fn image(&self, id: ImageId) -> Option<&Image> {
+        self.resources.images.get(id)
+    }
+
+    /// Finds an image in the default project.
+    pub fn image_by_name(&self, name: &Name) -> Option<&Image> {
+        self.resources.images.by_name(DEFAULT_PROJECT, name)
+    }
+
+    pub fn members(&self) -> impl DoubleEndedIterator<Item = &Member> {
+        self.resources.members.iter()
     }
 
     pub fn member(&self, id: MemberId) -> Option<&Member> {
-        self.members.get(&id)
+        self.resources.members.get(id)
     }
 
-    /// After which silence the leader takes a member out by itself, if it may.
+    pub fn tokens(&self) -> impl DoubleEndedIterator<Item = &Token> {
+        self.resources.tokens.iter()
+    }
+
+    pub fn token(&self, id: TokenId) -> Option<&Token> {
+        self.resources.tokens.get(id)
+    }
+
+    pub fn users(&self) -> impl DoubleEndedIterator<Item = &User> {
+        self.resources.users.iter()
+    }
+
+    pub fn user(&self, id: UserId) -> Option<&User> {
+        self.resources.users.get(id)
+    }
+
+    pub fn operations(&self) -> impl DoubleEndedIterator<Item = &Operation> {
+        self.resources.operations.iter()
+    }
+
+    pub fn operation(&self, id: OperationId) -> Option<&Operation> {
+        self.resources.operations.get(id)
+    }
+
+    /// The outage after which the autopilot removes a member. `None` disables removal.
     pub fn remove_dead_after(&self) -> Option<Millis> {
         self.remove_dead_after
     }
 
-    /// Who votes when `id` is gone.
+    /// Counts the voters that would remain without member `id`.
     pub fn voters_without(&self, id: MemberId) -> VoterCount {
-        let stays = |member: &&Member| member.role == MemberRole::Voter && member.id != id;
+        let stays =
+            |member: &&Member| member.status.role == MemberRole::Voter && member.meta.id != id;
         let mut voters = VoterCount::default();
-        for member in self.members.values().filter(stays) {
+        for member in self.members().filter(stays) {
             voters.all += 1;
-            voters.reachable += usize::from(member.unreachable_since.is_none());
+            voters.reachable += usize::from(member.status.unreachable_since.is_none());
         }
         voters
     }
 
-    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.values()
-    }
-
-    pub fn host(&self, id: HostId) -> Option<&Host> {
-        self.hosts.get(&id)
-    }
-
-    pub fn host_by_name(&self, name: &Name) -> Option<&Host> {
-        self.index.hosts_by_name.get(name).and_then(|id| self.hosts.get(id))
-    }
-
-    pub fn vms(&self) -> impl Iterator<Item = &Vm> {
-        self.vms.values()
-    }
-
-    /// VMs after `id` in id order, for pages.
-    pub fn vms_after(&self, id: Option<VmId>) -> impl Iterator<Item = &Vm> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        let from = id.map_or(Unbounded, Excluded);
-        self.vms.values_from(from)
-    }
-
-    pub fn vm(&self, id: VmId) -> Option<&Vm> {
-        self.vms.get(&id)
-    }
-
-    pub fn vm_by_name(&self, name: &Name) -> Option<&Vm> {
-        self.index.vms_by_name.get(name).and_then(|id| self.vms.get(id))
-    }
-
-    /// VMs that `host` has anything of, by id: those placed there, and those that come or have left.
+    /// The VMs assigned to `host` or migrating to or from it, in id order.
     pub fn vms_on(&self, host: HostId) -> impl Iterator<Item = &Vm> {
-        let ids = self.index.vms_by_host.get(&host).into_iter().flatten();
-        ids.filter_map(|id| self.vms.get(id))
+        self.resources.vms.with_key(&VmKey::Host(host))
     }
 
-    /// VMs whose disks should be copied to other hosts, by id.
+    /// The VMs with disk replication enabled, in id order.
     pub fn replicated(&self) -> impl Iterator<Item = &Vm> {
-        self.index.replicated.iter().filter_map(|id| self.vms.get(id))
+        self.resources.vms.with_key(&VmKey::Replicated)
     }
 
-    /// VMs that `host` keeps a copy of, or is to keep one, by id.
+    /// The VMs that have a replica on `host`, in id order.
     pub fn replicas_on(&self, host: HostId) -> impl Iterator<Item = &Vm> {
-        let ids = self.index.vms_by_replica.get(&host).into_iter().flatten();
-        ids.filter_map(|id| self.vms.get(id))
+        self.resources.vms.with_key(&VmKey::ReplicaHost(host))
     }
 
-    /// What VMs and copies of VMs take from `host` together. Its [`Host::allocated`] is the same, kept up to date.
+    /// Sums the usage of all VMs and replicas on `host`. Always equals the host's `allocated`.
     pub fn usage_of(&self, host: HostId) -> ResourceUsage {
         let vms = self.vms_on(host).map(Vm::usage);
-        let replicas = self.replicas_on(host).filter_map(|vm| vm.replicas.0.on(host));
+        let replicas = self.replicas_on(host).filter_map(|vm| vm.status.replicas.on(host));
         let all = vms.chain(replicas.map(Replica::usage));
         all.fold(ResourceUsage::default(), |sum, usage| sum.plus(&usage))
     }
 
-    /// VMs that wait for a host, oldest first (ids sort by age).
+    /// The VMs without a host, oldest first.
     pub fn unplaced(&self) -> impl Iterator<Item = &Vm> {
-        self.index.unplaced.iter().filter_map(|id| self.vms.get(id))
+        self.resources.vms.with_key(&VmKey::Unplaced)
     }
 
-    /// All disks that no VM has, each with the host that keeps it, by id.
+    /// All detached volumes, each with its host.
     pub fn volumes(&self) -> BTreeMap<VolumeId, (&Host, &Volume)> {
         let mut all = BTreeMap::new();
-        for host in self.hosts.values() {
-            let volumes = host.inventory.iter().flat_map(|inventory| &inventory.volumes);
+        for host in self.hosts() {
+            let volumes = host.status.inventory.iter().flat_map(|inventory| &inventory.volumes);
             all.extend(volumes.map(|volume| (volume.id, (host, volume))));
         }
         all
     }
 
-    /// A disk that no VM has, with the host that keeps it.
+    /// Finds a detached volume and its host.
     pub fn volume(&self, id: VolumeId) -> Option<(&Host, &Volume)> {
-        self.hosts.values().find_map(|host| Some((host, host.volume(id)?)))
+        self.hosts().find_map(|host| Some((host, host.volume(id)?)))
     }
 
-    /// What is known of a VM now.
+    /// The VM whose spec claims a volume.
+    pub fn volume_user(&self, id: VolumeId) -> Option<&Vm> {
+        let mut live = self.vms().filter(|vm| vm.status.target != TargetState::Absent);
+        live.find(|vm| vm.volumes().any(|volume| volume == id))
+    }
+
+    /// The known state of `vm`, given the connectivity of its host.
     pub fn observed(&self, vm: &Vm) -> ObservedState {
-        vm.observed(vm.host.and_then(|host| self.hosts.get(&host)))
+        vm.observed(vm.status.host.and_then(|host| self.host(host)))
     }
 
-    pub fn images(&self) -> impl Iterator<Item = &Image> {
-        self.images.values()
-    }
-
-    pub fn image(&self, id: ImageId) -> Option<&Image> {
-        self.images.get(&id)
-    }
-
-    pub fn image_by_name(&self, name: &Name) -> Option<&Image> {
-        self.index.images_by_name.get(name).and_then(|id| self.images.get(id))
-    }
-
-    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
-        self.tokens.values()
-    }
-
-    pub fn token(&self, id: TokenId) -> Option<&Token> {
-        self.tokens.get(&id)
-    }
-
-    pub fn users(&self) -> impl Iterator<Item = &User> {
-        self.users.values()
-    }
-
-    pub fn user(&self, id: UserId) -> Option<&User> {
-        self.users.get(&id)
-    }
-
-    pub fn operations(&self) -> impl DoubleEndedIterator<Item = &Operation> {
-        self.operations.values()
-    }
-
-    pub fn operation(&self, id: OperationId) -> Option<&Operation> {
-        self.operations.get(&id)
+    /// Whether a VM's migration may throttle the guest's CPUs to converge.
+    pub fn auto_converges(&self, id: VmId) -> bool {
+        self.vm(id).and_then(|vm| vm.status.migration.as_ref()).is_none_or(|it| it.auto_converge)
     }
 
     /// Operations that have not ended, oldest first.
     pub fn open_operations(&self) -> impl Iterator<Item = &Operation> {
-        self.index.open.iter().filter_map(|id| self.operations.get(id))
+        self.resources.operations.with_key(&OperationKey::Open)
     }
 
-    /// The open operation on a VM; at most one.
+    /// The open operation on a VM. There is at most one.
     pub fn open_operation_of(&self, vm: VmId) -> Option<&Operation> {
-        self.index.open_by_vm.get(&vm).and_then(|id| self.operations.get(id))
+        self.open_operation_on(OperationSubject::Vm(vm))
     }
 
-    /// Why silent hosts are left alone; `None` when they are not.
+    pub(crate) fn open_operation_on(&self, subject: OperationSubject) -> Option<&Operation> {
+        self.resources.operations.with_key(&OperationKey::OpenOn(subject)).next()
+    }
+
+    /// The retained finished operations, in the order in which they finished.
+    pub(crate) fn finished_operations(&self) -> impl DoubleEndedIterator<Item = &Operation> {
+        let [first, last] = [0, u64::MAX].map(|index| OperationKey::Finished(LogIndex(index)));
+        self.resources.operations.with_keys(first..=last)
+    }
+
+    /// The reason why automatic failover is suspended, if it is.
     pub fn disarmed(&self) -> Option<&Disarmed> {
         self.disarmed.as_ref()
     }
@@ -299,49 +284,50 @@ impl State {
         &self.events
     }
 
-    /// The first answer to a request, if it is still kept; a refusal when its key came with another.
+    /// The result of an earlier request with the same idempotency key, if it is still retained.
     pub fn cached_response(&self, request: &RequestKey) -> Option<ApplyResult> {
         self.requests.replay(request)
     }
 
-    /// Hosts and members whose certificates are no longer good.
+    /// Hosts and members whose certificates are revoked.
     pub fn revoked(&self) -> impl Iterator<Item = &Peer> {
         self.revoked.keys()
     }
 
-    /// The one host that comes back with this token; `None` for a token for newcomers.
+    /// The host that `token` allows to rejoin. `None` for an ordinary join token.
     pub fn rejoining_host(&self, token: TokenId) -> Option<HostId> {
-        self.returns.get(&token).copied()
+        self.token(token)?.spec.host
     }
 
-    /// Hosts that came back, since when: certificates from before are no longer good.
+    /// Hosts that rejoined, and when. Their earlier certificates are revoked.
     pub fn rejoined(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
         self.rejoined.iter().map(|(host, at)| (*host, *at))
     }
 
-    /// How this state came back from a backup, if it ever did.
+    /// The latest restore from a backup or recovery from quorum loss.
     pub fn last_restore(&self) -> Option<&RestoreInfo> {
         self.last_restore.as_ref()
     }
 
-    /// Whether a VM that waits for a host may be on one that was not asked since the restoration: it
-    /// was there before, and may have been placed after the backup.
+    /// Whether an unplaced VM may have been placed after the restored backup was taken, on a host
+    /// that has not resynced yet.
     pub fn may_run_already(&self, vm: &Vm) -> bool {
-        self.last_restore.is_some_and(|last_restore| vm.created_at < last_restore.at)
-            && vm.host.is_none()
-            && self.hosts.values().any(|host| host.needs_resync)
+        self.last_restore.is_some_and(|last_restore| vm.meta.created_at < last_restore.at)
+            && vm.status.host.is_none()
+            && self.hosts().any(|host| host.status.needs_resync)
     }
 
-    /// Everything `host` should have, or `None` when there is no such host, or when it is not known
-    /// what it has.
+    /// The VMs and replicas that `host` must have. `None` if it is unknown or must resync first.
     pub fn desired_set(&self, host: HostId) -> Option<DesiredSet> {
-        let host = self.hosts.get(&host).filter(|host| !host.needs_resync)?;
-        let vms = merged(self.vms_on(host.id).map(|vm| vm.desired_on(host.id)), &host.leftovers);
-        let (generation, disarmed) = (host.generation, self.disarmed.is_some());
-        let involved = self.vms_on(host.id).chain(self.replicas_on(host.id));
+        let host = self.host(host).filter(|host| !host.status.needs_resync)?;
+        let placed = self.vms_on(host.meta.id).map(|vm| vm.desired_on(host.meta.id));
+        let mut vms: Vec<_> = placed.chain(host.status.leftovers.iter().cloned()).collect();
+        vms.sort_unstable_by_key(|entry| entry.id);
+        let (generation, disarmed) = (host.status.generation, self.disarmed.is_some());
+        let involved = self.vms_on(host.meta.id).chain(self.replicas_on(host.meta.id));
         let mut replicas: Vec<DesiredReplica> =
-            involved.filter_map(|vm| vm.desired_replica(host.id)).collect();
-        // One that comes to where its copy is counts on both sides.
+            involved.filter_map(|vm| vm.desired_replica(host.meta.id)).collect();
+        // A VM that is migrating to its replica host appears in both lists.
         replicas.sort_unstable_by_key(|replica| replica.vm);
         replicas.dedup();
         Some(DesiredSet { generation, disarmed, vms, replicas })
@@ -349,20 +335,19 @@ impl State {
 
     /// Whether a majority of the voters hold every blob of `image`.
     pub fn is_image_safe(&self, image: &Image) -> bool {
-        let voters = self.members.values().filter(|member| member.role == MemberRole::Voter);
+        let voters = self.members().filter(|member| member.status.role == MemberRole::Voter);
         let (mut all, mut holding) = (0, 0);
         for voter in voters {
             all += 1;
-            holding += usize::from(image.holders.contains(&voter.id));
+            holding += usize::from(image.status.holders.contains(&voter.meta.id));
         }
         holding > all / 2
     }
 
-    /// How many siblings of `vm` are on each host, or on their way there: VMs whose names differ only
-    /// in their number.
+    /// Counts the siblings of `vm` on each host. A migrating sibling counts at its destination.
     pub(crate) fn siblings(&self, vm: &Vm) -> BTreeMap<HostId, u32> {
-        let siblings = self.index.vms_by_stem.get(stem(&vm.name)).into_iter().flatten();
-        let others = siblings.filter(|id| **id != vm.id).filter_map(|id| self.vms.get(id));
+        let siblings = self.resources.vms.with_key(&vm.sibling_key());
+        let others = siblings.filter(|other| other.meta.id != vm.meta.id);
         let mut counts = BTreeMap::new();
         for host in others.filter_map(Vm::destination) {
             *counts.entry(host).or_default() += 1;
@@ -370,90 +355,54 @@ impl State {
         counts
     }
 
-    /// Counts a VM as placed, in a plan that is thrown away.
-    pub(crate) fn assume_placed(&mut self, id: VmId, host_id: HostId) {
-        let Some(vm) = self.vms.get_mut(&id) else { return };
-        vm.host = Some(host_id);
-        let usage = vm.usage();
-        let freed = vm.replicas.0.on(host_id).map(Replica::usage).unwrap_or_default();
-        vm.replicas.0.remove(host_id);
-        if let Some(host) = self.hosts.get_mut(&host_id) {
-            host.allocated = host.allocated.minus(&freed).plus(&usage);
-        }
+    /// Whether `host` is the only host that can run `vm` or report on it soon.
+    ///
+    /// During a migration the peer may have the running copy. In the cleanup phase, a connected
+    /// peer reports within seconds.
+    pub(crate) fn is_sole_owner(&self, host: HostId, vm: &Vm) -> bool {
+        let is_over = |it: &Migration| it.phase == Phase::Cleanup && !self.is_connected(it.peer);
+        vm.status.host == Some(host) && vm.status.migration.as_ref().is_none_or(is_over)
     }
 
-    /// Counts a copy of `vm` on a host, in a plan that is thrown away.
+    pub(crate) fn is_connected(&self, host: HostId) -> bool {
+        self.host(host).is_some_and(|host| host.status.connectivity == Connectivity::Connected)
+    }
+
+    /// The name of a host for messages, or `?` if it is unknown.
+    pub(crate) fn host_name(&self, id: Option<HostId>) -> String {
+        id.and_then(|id| self.host(id)).map_or("?", |host| host.meta.name.as_str()).to_owned()
+    }
+
+    /// Adds `usage` to a host's allocation.
+    pub(crate) fn reserve(&mut self, host: HostId, usage: &ResourceUsage) {
+        let hosts = &mut self.resources.hosts;
+        hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.plus(usage));
+    }
+
+    /// Subtracts `usage` from a host's allocation.
+    pub(crate) fn release(&mut self, host: HostId, usage: &ResourceUsage) {
+        let hosts = &mut self.resources.hosts;
+        hosts.modify(host, self.applied, |_, it| it.allocated = it.allocated.minus(usage));
+    }
+
+    /// Records a tentative placement in a clone of the state that is used for planning.
+    pub(crate) fn assume_placed(&mut self, id: VmId, host_id: HostId) {
+        let Some(vm) = self.vm(id) else { return };
+        let usage = vm.usage();
+        let freed = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();
+        self.resources.vms.modify(id, self.applied, |_, status| {
+            status.host = Some(host_id);
+            status.replicas.remove(host_id);
+        });
+        self.release(host_id, &freed);
+        self.reserve(host_id, &usage);
+    }
+
+    /// Records a tentative replica in a clone of the state that is used for planning.
     pub(crate) fn assume_replica(&mut self, vm: &Vm, host_id: HostId) {
         let usage = ResourceUsage { disk: vm.usage().disk, ..ResourceUsage::default() };
-        let before = vm.replicas.0.on(host_id).map(Replica::usage).unwrap_or_default();
-        if let Some(host) = self.hosts.get_mut(&host_id) {
-            host.allocated = host.allocated.minus(&before).plus(&usage);
-        }
+        let before = vm.status.replicas.on(host_id).map(Replica::usage).unwrap_or_default();
+        self.release(host_id, &before);
+        self.reserve(host_id, &usage);
     }
-
-    /// Whether some VM is made from `image`.
-    pub(crate) fn image_user(&self, image: ImageId) -> Option<&Vm> {
-        let uses = |vm: &&Vm| vm.spec.image == image || vm.spec.iso == Some(image);
-        self.vms.values().filter(|vm| vm.target != TargetState::Absent).find(uses)
-    }
-}
-
-impl Index {
-    /// A VM stands elsewhere than `before`.
-    pub(crate) fn restand(&mut self, vm: &Vm, before: Option<VmState>) {
-        let now = vm.indexed_state();
-        if now != before {
-            leave(&mut self.vms_by_standing, &before, vm.id);
-            self.vms_by_standing.entry(now).or_default().insert(vm.id);
-        }
-    }
-
-    /// Enters a VM under its name, its labels, its addresses and its standing.
-    pub(crate) fn insert_vm(&mut self, vm: &Vm) {
-        for (key, value) in vm.spec.labels.iter() {
-            let label = (key.to_owned(), value.to_owned());
-            self.vms_by_label.entry(label).or_default().insert(vm.id);
-        }
-        for address in vm.mac_addresses() {
-            self.vms_by_address.entry(address).or_default().insert(vm.id);
-        }
-        if vm.spec.replicate.is_some() {
-            self.replicated.insert(vm.id);
-        }
-        self.vms_by_standing.entry(vm.indexed_state()).or_default().insert(vm.id);
-        self.vms_by_name.insert(vm.name.clone(), vm.id);
-        self.vms_by_stem.entry(stem(&vm.name).to_owned()).or_default().insert(vm.id);
-    }
-
-    pub(crate) fn remove_vm(&mut self, vm: &Vm) {
-        for (key, value) in vm.spec.labels.iter() {
-            leave(&mut self.vms_by_label, &(key.to_owned(), value.to_owned()), vm.id);
-        }
-        for address in vm.mac_addresses() {
-            leave(&mut self.vms_by_address, &address, vm.id);
-        }
-        self.replicated.remove(&vm.id);
-        leave(&mut self.vms_by_standing, &vm.indexed_state(), vm.id);
-        self.vms_by_name.remove(&vm.name);
-        leave(&mut self.vms_by_stem, stem(&vm.name), vm.id);
-    }
-}
-
-/// Takes a VM out of those under `key`; the last one takes the key along.
-pub(crate) fn leave<K, Q>(sets: &mut OrdMap<K, OrdSet<VmId>>, key: &Q, vm: VmId)
-where
-    K: Ord + Clone + std::borrow::Borrow<Q>,
-    Q: Ord + ?Sized,
-{
-    if let Some(ids) = sets.get_mut(key) {
-        ids.remove(&vm);
-        if ids.is_empty() {
-            sets.remove(key);
-        }
-    }
-}
-
-/// A name without its number: `web-12` and `web-13` are siblings.
-fn stem(name: &Name) -> &str {
-    name.as_str().trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('-')
 }

@@ -1,17 +1,22 @@
 //! The initial cluster state: one voter, the other members joining, registered hosts and one image.
 
 use novacron_controlplane::raft::{HardState, StoredSnapshot};
-use novacron_controlplane_core::command::{NewImage, NewMember, NewToken, NewUser, Redemption};
-use novacron_controlplane_core::resources::user::Role;
-use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_controlplane_core::command::{ClusterCommand, ImageCommand, NewImage, Redemption};
+use novacron_controlplane_core::resources::member::MemberSpec;
+use novacron_controlplane_core::resources::token::TokenSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::store::Manifest;
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::storage::image::{FileRole, ImageBoot, ImageFile};
 use novacron_protocol::wire::join::MemberAddresses;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, ClusterId, Digest, HostId, ImageId, MemberId, Name, OperationId, Term, Timestamp,
-    TokenId, UserId,
+    ByteCount, ClusterId, Digest, HostId, ImageId, Labels, MemberId, Name, OperationId, Term,
+    Timestamp, TokenId, UserId,
 };
 use uuid::Uuid;
+
+use crate::release;
 
 const SECRET: Digest = Digest([1; 32]);
 
@@ -20,16 +25,16 @@ pub fn first_snapshot(members: usize, hosts: usize) -> (StoredSnapshot, HardStat
     let mut state = State::default();
     let mut apply = |command| {
         let index = state.applied().next();
-        let applied = state.apply(index, &Envelope::system(Timestamp(1), command));
+        let applied = state.apply(index, &release::envelope(Timestamp(1), command));
         applied.expect("bootstrap commands are valid");
     };
     apply(initialise());
-    apply(Command::CreateImage(image()));
+    apply(Command::Image(ImageCommand::Import(image())));
     for role in [JoinRole::Member, JoinRole::Host] {
         let (secret, expires_at, uses) = (SECRET, Timestamp(u64::MAX), 100);
-        let (id, replaces) = (token(role), None);
-        let token = NewToken { id, role, secret, expires_at, uses, replaces };
-        apply(Command::CreateToken(token));
+        let spec = TokenSpec { role, secret, expires_at, uses, replaces: None, host: None };
+        let token = Manifest::unnamed(token(role), spec);
+        apply(Command::create(token));
     }
     for number in 2..=members {
         let number = u8::try_from(number).expect("there are a few members");
@@ -49,7 +54,7 @@ pub fn host_id(node: usize) -> HostId {
 }
 
 pub fn host_name(node: usize) -> Name {
-    format!("h{}", node + 1).parse().expect("it is a name")
+    format!("h{}", node + 1).parse().expect("the name is valid")
 }
 
 pub fn image_id() -> ImageId {
@@ -64,7 +69,8 @@ fn image() -> NewImage {
         virtual_size: ByteCount(0),
     };
     NewImage {
-        name: "tiny".parse().expect("it is a name"),
+        name: "tiny".parse().expect("the name is valid"),
+        labels: Labels::default(),
         boot: ImageBoot { image: image_id(), files: vec![file], cmdline: String::new() },
         size: ByteCount::mib(8),
         holder: MemberId(1),
@@ -84,30 +90,36 @@ fn redeem(
     member: Option<MemberAddresses>,
 ) -> Command {
     let (token, secret, key) = (token(role), SECRET, Digest([number; 32]));
-    Command::Redeem(Redemption { token, secret, role, key, name, host, member })
+    Command::Cluster(ClusterCommand::Redeem(Redemption {
+        token,
+        secret,
+        role,
+        key,
+        name,
+        host,
+        member,
+    }))
 }
 
 fn initialise() -> Command {
-    Command::Initialise {
+    Command::Cluster(ClusterCommand::Initialise {
         cluster: ClusterId::from_uuid(Uuid::from_u128(1)),
-        name: "simulated".parse().expect("it is a name"),
-        member: NewMember {
-            id: MemberId(1),
-            name: member_name(1),
-            addresses: addresses(1),
-            key: Digest([1; 32]),
-        },
-        admin: NewUser {
-            id: UserId::from_uuid(Uuid::from_u128(1)),
-            name: "admin".parse().expect("it is a name"),
-            role: Role::Admin,
-            secret: SECRET,
-        },
-    }
+        name: "simulated".parse().expect("the name is valid"),
+        member: Manifest::new(
+            MemberId(1),
+            member_name(1),
+            MemberSpec { addresses: addresses(1), key: Digest([1; 32]) },
+        ),
+        admin: Manifest::new(
+            UserId::from_uuid(Uuid::from_u128(1)),
+            "admin".parse().expect("the name is valid"),
+            UserSpec { role: Role::Admin, secret: SECRET },
+        ),
+    })
 }
 
 fn member_name(number: u8) -> Name {
-    format!("m{number}").parse().expect("it is a name")
+    format!("m{number}").parse().expect("the name is valid")
 }
 
 fn addresses(number: u8) -> MemberAddresses {

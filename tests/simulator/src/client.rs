@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane_core::command::RequestKey;
-use novacron_controlplane_core::{Actor, Command, Envelope, State};
+use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::{Digest, OperationId, RequestId, Timestamp, VmId};
 
 use self::fleet::FleetWorkload;
 use self::names::NameWorkload;
 use crate::case::TestCase;
 use crate::checks::{RegisterOp, RequestRecord};
+use crate::release;
 use crate::rng::SimRng;
 
 /// A request to a member.
@@ -219,6 +220,6 @@ fn is_name_request(pending: &mut PendingRequest) -> bool {
 
 /// Wraps a command in an envelope. The receiving member sets the timestamp.
 fn write_request(command: Command, key: RequestId) -> Send {
-    let envelope = Envelope::from_actor(Timestamp(0), Actor::System, command);
+    let envelope = release::envelope(Timestamp(0), command);
     Send::Write(Box::new(envelope.once(RequestKey { id: key, fingerprint: Digest([0; 32]) })))
 }

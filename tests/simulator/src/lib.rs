@@ -21,6 +21,7 @@ pub mod env;
 pub mod faults;
 pub mod machine;
 pub mod member;
+pub mod release;
 pub mod rng;
 pub mod runner;
 pub mod trace;

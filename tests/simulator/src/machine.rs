@@ -13,7 +13,7 @@ use novacron_agent_core::{
 };
 use novacron_protocol::host::{HostCapacity, HostInventory};
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
-use novacron_protocol::{ByteCount, Generation, HostId, Labels, MemberId, VcpuCount, VmId};
+use novacron_protocol::{ByteCount, Generation, HostId, MemberId, VcpuCount, VmId};
 
 use self::fencer::Fencer;
 use self::hypervisor::Hypervisor;
@@ -82,15 +82,7 @@ impl Machine {
             memory: ByteCount::gib(4 + rng.below(12)),
             disk: ByteCount::tib(1),
         };
-        let inventory = HostInventory {
-            name: bootstrap::host_name(node),
-            address: None,
-            volumes: Vec::new(),
-            agent_version: "simulated".to_owned(),
-            hypervisor: "simulated".to_owned(),
-            capacity,
-            labels: Labels::default(),
-        };
+        let inventory = HostInventory::new(bootstrap::host_name(node), capacity);
         Self {
             id: bootstrap::host_id(node),
             inventory,
@@ -181,7 +173,11 @@ impl Machine {
         match message {
             ToAgent::Leadership { term, leader } => agent.reporter.receive_leadership(term, leader),
             // The agent rejects a stale set.
-            ToAgent::Desired { set, .. } => drop(agent.core.handle_desired(now, set)),
+            ToAgent::Desired(set) => drop(
+                agent
+                    .core
+                    .handle_desired(now, set.decode().expect("the leader encoded a valid set")),
+            ),
             ToAgent::Lease { sent } => {
                 self.fencer.renew(sent.into());
                 agent.core.handle_lease(now, sent.into());
@@ -266,7 +262,7 @@ impl Machine {
             AgentWork::Task { vm, task } => {
                 let outcome = self.hypervisor.execute(vm, &task);
                 if matches!(task, VmTask::Shutdown) && outcome == TaskOutcome::Done {
-                    // Some guests never react.
+                    // Some guests ignore the ACPI shutdown request.
                     let reacts = self.rng.chance(850);
                     let after = self.rng.duration(Duration::from_millis(300)..POWER_OFF_MAX);
                     let boot = self.hypervisor.boot(vm);

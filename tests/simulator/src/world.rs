@@ -10,6 +10,7 @@ pub mod queue;
 use std::time::{Duration, Instant};
 
 use novacron_controlplane::raft::SnapshotDelivery;
+use novacron_protocol::version::SUPPORTED;
 use novacron_protocol::wire::raft::RaftMessage;
 
 use crate::case::TestCase;
@@ -263,6 +264,9 @@ impl World {
         }
         if let Some(client) = self.clients.iter().position(|client| !client.is_idle()) {
             return broken(format!("client {} still waits for an answer", client + 1));
+        }
+        if states[0].version() != SUPPORTED.newest {
+            return broken("the cluster version was never raised".to_owned());
         }
         self.checks.conclude(&states[0])?;
         Ok(RunSummary {

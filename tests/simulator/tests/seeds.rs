@@ -1,4 +1,4 @@
-//! Runs the simulator with random seeds, and checks its determinism and leader stability.
+//! Runs the simulator on a range of seeds, and checks its determinism and leader stability.
 
 use std::time::Duration;
 
@@ -8,8 +8,6 @@ use novacron_simulator::runner::batch::run_seeds;
 use novacron_simulator::runner::run::run;
 use novacron_simulator::trace::TraceLog;
 
-/// Default number of random seeds. `NOVACRON_SEEDS` overrides it.
-const SEEDS: u64 = 200;
 /// Simulated duration of each seed.
 const LENGTH: Duration = Duration::from_secs(120);
 
@@ -17,15 +15,30 @@ fn limits(length: Duration) -> CaseLimits {
     CaseLimits { length, clients: None, faults: None }
 }
 
-#[test]
-fn random_seeds_keep_all_invariants() {
-    let seeds = std::env::var("NOVACRON_SEEDS").ok().and_then(|text| text.parse().ok());
-    let first = u64::from(rand::random::<u32>());
+fn check_seeds(first: u64, seeds: u64) {
     let mut failed = Vec::new();
-    run_seeds(first, seeds.unwrap_or(SEEDS), &limits(LENGTH), |(case, result)| {
+    run_seeds(first, seeds, &limits(LENGTH), |(case, result)| {
         failed.extend(result.err().map(|failure| format!("{case}\n  {}", failure.violation)));
     });
     assert!(failed.is_empty(), "seeds from {first}:\n{}", failed.join("\n"));
+}
+
+#[test]
+fn fixed_seeds_keep_all_invariants() {
+    check_seeds(0, 12);
+}
+
+#[test]
+fn rolling_upgrade_keeps_all_invariants() {
+    let upgrade = |member: usize| Fault {
+        number: member,
+        at: Duration::ZERO,
+        until: Duration::from_secs(50 + 10 * member as u64),
+        kind: FaultKind::OlderRelease(FaultTarget::Member(member)),
+    };
+    let faults = (0..3).map(upgrade).collect();
+    let case = TestCase { members: 3, faults, ..TestCase::new(1, &limits(LENGTH)) };
+    assert_eq!(run(&case, TraceLog::default()).err(), None);
 }
 
 #[test]
@@ -38,11 +51,14 @@ fn runs_are_deterministic() {
 
 #[test]
 fn packet_loss_and_disk_stalls_cause_no_election() {
-    let length = Duration::from_secs(640);
-    for seed in 0..4 {
-        let calm = CaseLimits { length, clients: None, faults: Some(Vec::new()) };
-        let calm = TestCase { members: 3, ..TestCase::new(seed, &calm) };
-        let last = calm.quiet_at();
+    check_leader_stability(1, LENGTH);
+}
+
+fn check_leader_stability(seeds: u64, length: Duration) {
+    for seed in 0..seeds {
+        let healthy = CaseLimits { length, clients: None, faults: Some(Vec::new()) };
+        let healthy = TestCase { members: 3, ..TestCase::new(seed, &healthy) };
+        let last = healthy.quiet_at();
         let begins = (5..).step_by(7).map(Duration::from_secs).take_while(|at| *at < last);
         let stalls = begins.enumerate().map(|(number, at)| {
             let target = FaultTarget::Member(number % 3);
@@ -55,8 +71,23 @@ fn packet_loss_and_disk_stalls_cause_no_election() {
             until: last,
             kind: FaultKind::Lossy { permille: 10 },
         };
-        let rough = TestCase { faults: stalls.chain([loss]).collect(), ..calm.clone() };
-        let terms = [calm, rough].map(|case| run(&case, TraceLog::default()).unwrap().term);
+        let faulty = TestCase { faults: stalls.chain([loss]).collect(), ..healthy.clone() };
+        let terms = [healthy, faulty]
+            .map(|case| run(&case, TraceLog::default()).expect("no violation").term);
         assert_eq!(terms[0], terms[1], "seed {seed}: there was a needless election");
+    }
+}
+
+mod long {
+    /// Runs 200 random seeds, or as many as `NOVACRON_SEEDS` specifies.
+    #[test]
+    fn random_seeds_keep_all_invariants() {
+        let seeds = std::env::var("NOVACRON_SEEDS").ok().and_then(|text| text.parse().ok());
+        super::check_seeds(rand::random::<u32>().into(), seeds.unwrap_or(200));
+    }
+
+    #[test]
+    fn packet_loss_and_disk_stalls_cause_no_election() {
+        super::check_leader_stability(4, std::time::Duration::from_secs(640));
     }
 }

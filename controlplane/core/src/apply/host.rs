@@ -1,109 +1,119 @@
 //! Host commands: inventory, connectivity, cordoning and removal.
 
+mod drain;
+mod failover;
+mod ha;
+mod resync;
+
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{HostId, TokenId};
+use novacron_protocol::{Generation, HostId};
 
-use super::ApplyContext;
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::event::{EventKind, EventObject};
-use crate::resources::host::Host;
-use crate::state::State;
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::host::{Host, HostSpec};
+use crate::store::Manifest;
 
-impl State {
-    pub(super) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
-        let applied = self.applied;
-        let host = self.host_mut(id)?;
-        if host.inventory.as_ref() != Some(inventory) {
-            host.inventory = Some(inventory.clone());
-            host.deleted.retain(|id| inventory.volume(*id).is_some());
-            host.changed = applied;
+impl Lifecycle for HostSpec {
+    fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
+        Err(Rejection::unsupported("a host is added with a join token"))
+    }
+
+    /// Changes only the cordon, because a host's labels come from its agent.
+    fn update(tx: &mut Transaction<'_>, _: &Host, new: &Manifest<Self>) -> ApplyResult {
+        tx.set_cordon(new.id, new.spec.cordon.as_deref())?;
+        Ok(Outcome::Stored(ResourceId::Host(new.id)))
+    }
+
+    fn delete(tx: &mut Transaction<'_>, host: &Host) -> ApplyResult {
+        tx.remove_host(host.meta.id)
+    }
+}
+
+impl Transaction<'_> {
+    pub(crate) fn set_inventory(&mut self, id: HostId, inventory: &HostInventory) -> ApplyResult {
+        let host = self.require_host(id)?;
+        if host.status.inventory.as_ref() != Some(inventory) {
+            let mut host = host.clone();
+            host.meta.labels = inventory.labels.clone();
+            host.status.inventory = Some(inventory.clone());
+            host.status.deleted.retain(|id| inventory.volume(*id).is_some());
+            self.put(host);
         }
         Ok(Outcome::Host(id))
     }
 
     /// Records host connectivity. Unknown or unchanged hosts are skipped, because the report may be
     /// stale.
-    pub(super) fn set_connectivity(
-        &mut self,
-        context: &mut ApplyContext,
-        hosts: &[(HostId, Connectivity)],
-    ) -> ApplyResult {
+    pub(crate) fn set_connectivity(&mut self, hosts: &[(HostId, Connectivity)]) -> ApplyResult {
         #[cfg(feature = "planted")]
         let hosts = &in_hash_order(hosts);
-        let (applied, clock) = (self.applied, self.clock);
+        let now = self.clock;
         for (id, connectivity) in hosts {
-            let Some(host) = self.hosts.get_mut(id) else { continue };
-            if host.connectivity == *connectivity {
+            let Some(host) = self.host(*id) else { continue };
+            if host.status.connectivity == *connectivity {
                 continue;
             }
-            host.connectivity = *connectivity;
-            host.connectivity_since = clock;
-            host.given_up = false;
-            host.changed = applied;
             let kind = match connectivity {
                 Connectivity::Connected => EventKind::HostConnected,
                 _ => EventKind::HostDisconnected,
             };
-            let message = format!("host {} is {connectivity}", host.name);
-            self.emit(context, kind, EventObject::Host(*id), message);
+            let message = format!("host {} is {connectivity}", host.meta.name);
+            self.update_host(*id, |status| {
+                (status.connectivity, status.connectivity_since) = (*connectivity, now);
+                status.given_up = false;
+            });
+            self.emit(kind, ResourceId::Host(*id), message);
         }
         Ok(Outcome::Done)
     }
 
-    pub(super) fn cordon(
-        &mut self,
-        context: &mut ApplyContext,
-        id: HostId,
-        reason: &str,
-    ) -> ApplyResult {
-        let applied = self.applied;
-        let host = self.host_mut(id)?;
-        if host.cordon.as_deref() == Some(reason) {
+    /// Cordons a host for `reason`, or uncordons it, which also cancels its drain.
+    pub(crate) fn set_cordon(&mut self, id: HostId, reason: Option<&str>) -> ApplyResult {
+        let host = self.require_host(id)?;
+        if host.spec.cordon.as_deref() == reason {
             return Ok(Outcome::Host(id));
         }
-        host.cordon = Some(reason.to_owned());
-        host.changed = applied;
-        let message = format!("host {} cordoned: {reason}", host.name);
-        self.emit(context, EventKind::HostCordoned, EventObject::Host(id), message);
-        Ok(Outcome::Host(id))
-    }
-
-    pub(super) fn uncordon(&mut self, context: &mut ApplyContext, id: HostId) -> ApplyResult {
-        let applied = self.applied;
-        self.host_mut(id)?;
-        self.cancel_drain(context, id, "the host was uncordoned".to_owned());
-        let host = self.host_mut(id)?;
-        if host.cordon.take().is_some() {
-            host.changed = applied;
-            let message = format!("host {} uncordoned", host.name);
-            self.emit(context, EventKind::HostUncordoned, EventObject::Host(id), message);
+        let name = &host.meta.name;
+        let (kind, message) = match reason {
+            Some(reason) => (EventKind::HostCordoned, format!("host {name} cordoned: {reason}")),
+            None => (EventKind::HostUncordoned, format!("host {name} uncordoned")),
+        };
+        if reason.is_none() {
+            self.cancel_drain(id, "the host was uncordoned".to_owned());
         }
+        self.modify::<HostSpec, _>(id, |spec, _| spec.cordon = reason.map(str::to_owned));
+        self.emit(kind, ResourceId::Host(id), message);
         Ok(Outcome::Host(id))
     }
 
-    pub(super) fn remove_host(&mut self, context: &mut ApplyContext, id: HostId) -> ApplyResult {
+    pub(crate) fn remove_host(&mut self, id: HostId) -> ApplyResult {
         let placed = self.vms_on(id).count();
         let only_here = self.replicas_on(id).find(|vm| self.is_only_in_replica(vm, id));
-        let only_here = only_here.map(|vm| vm.name.clone());
-        let host = self.host_mut(id)?;
+        let only_here = only_here.map(|vm| vm.meta.name.clone());
+        let host = self.require_host(id)?;
         if placed > 0 {
-            let hint = match host.connectivity {
+            let hint = match host.status.connectivity {
                 Connectivity::Connected => String::new(),
                 other => format!(
                     "; its agent is {other} and must confirm the deletion. Use --lost if the \
                      host is permanently lost"
                 ),
             };
-            let message =
-                format!("{placed} VM(s) are placed on host {}; delete them first{hint}", host.name);
+            let message = format!(
+                "{placed} VM(s) are placed on host {}; delete them first{hint}",
+                host.meta.name
+            );
             return Err(Rejection::conflict(message));
         }
         if let Some(volumes) = host.describe_volumes() {
             let message = format!(
                 "cannot remove host {}: it has {volumes}; delete them first, or use --lost if \
                  the host is permanently lost",
-                host.name
+                host.meta.name
             );
             return Err(Rejection::conflict(message));
         }
@@ -111,41 +121,34 @@ impl State {
             let message = format!(
                 "cannot remove host {}: it holds the only replica of VM {vm}, whose host is \
                  unreachable. Use --lost if the host is permanently lost",
-                host.name
+                host.meta.name
             );
             return Err(Rejection::conflict(message));
         }
-        self.purge_host(context, id);
-        Ok(Outcome::Host(id))
+        self.purge_host(id);
+        Ok(Outcome::Done)
     }
 
     /// Deletes a host that has no VMs and revokes its certificates.
-    pub(super) fn purge_host(&mut self, context: &mut ApplyContext, id: HostId) {
-        self.cancel_drain(context, id, "the host was removed".to_owned());
+    pub(crate) fn purge_host(&mut self, id: HostId) {
+        self.cancel_drain(id, "the host was removed".to_owned());
         self.remove_replicas_on(id);
-        let Some(host) = self.hosts.remove(&id) else { return };
-        let name = host.name.clone();
-        self.index.hosts_by_name.remove(&name);
-        self.index.vms_by_host.remove(&id);
+        let Some(host) = self.resources.hosts.remove(id) else { return };
+        let name = &host.meta.name;
         self.revoke(Peer::Host(id));
         self.rejoined.remove(&id);
-        self.forget_returns(id);
+        self.resources.tokens.remove_where(|token| token.spec.host == Some(id));
         let message = format!("host {name} removed and its certificates revoked");
-        self.emit(context, EventKind::HostRemoved, EventObject::Host(id), message);
+        self.emit(EventKind::HostRemoved, ResourceId::Host(id), message);
     }
 
-    /// Deletes the rejoin tokens of a host.
-    fn forget_returns(&mut self, id: HostId) {
-        let its = self.returns.iter().filter(|(_, host)| **host == id);
-        let its: Vec<TokenId> = its.map(|(token, _)| *token).collect();
-        for token in its {
-            self.returns.remove(&token);
-            self.tokens.remove(&token);
-        }
-    }
-
-    pub(super) fn host_mut(&mut self, id: HostId) -> Result<&mut Host, Rejection> {
-        self.hosts.get_mut(&id).ok_or_else(|| Rejection::not_found(format!("host {id}")))
+    /// Increments and returns the generation of a host's desired set.
+    pub(crate) fn touch_host(&mut self, id: HostId) -> Generation {
+        let generation = self.update_host(id, |status| {
+            status.generation = status.generation.next();
+            status.generation
+        });
+        generation.unwrap_or_default()
     }
 }
 

@@ -1,111 +1,75 @@
 //! Image commands. The state has the metadata; the members' blob stores have the content.
 
-use novacron_protocol::limits::IMAGES_MAX;
+use novacron_protocol::vm::TargetState;
 use novacron_protocol::{ImageId, MemberId};
 
-use super::{ApplyContext, check_limit};
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
 use crate::command::NewImage;
-use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
-use crate::resources::event::{EventKind, EventObject};
-use crate::resources::image::Image;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::image::{Image, ImageSpec};
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
-use crate::state::State;
+use crate::resources::vm::Vm;
+use crate::store::Manifest;
 
-impl State {
-    pub(super) fn create_image(
-        &mut self,
-        context: &mut ApplyContext,
-        new: &NewImage,
-    ) -> ApplyResult {
-        let id = new.boot.image;
-        match self.index.images_by_name.get(&new.name) {
-            Some(known) if *known == id => return self.import_again(context, new),
-            Some(_) => {
-                let message = format!("there is another image {} already", new.name);
-                return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
-            }
-            None => {}
-        }
-        if let Some(known) = self.images.get(&id) {
-            let message = format!("the same content is imported as image {}", known.name);
+impl Lifecycle for ImageSpec {
+    fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
+        Err(Rejection::unsupported("an image is added by importing it"))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Image, new: &Manifest<Self>) -> ApplyResult {
+        tx.relabel(old, new)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, image: &Image) -> ApplyResult {
+        let id = image.meta.id;
+        let uses = |vm: &&Vm| [vm.spec.image, vm.spec.iso].contains(&Some(id));
+        if let Some(vm) = tx.vms().filter(|vm| vm.status.target != TargetState::Absent).find(uses) {
+            let message = format!("VM {} uses image {}", vm.meta.name, image.meta.name);
             return Err(Rejection::conflict(message));
         }
-        check_limit(self.images.len(), IMAGES_MAX, "images")?;
-        self.begin_operation(
-            context,
-            new.operation,
-            OperationKind::ImportImage,
-            OperationSubject::Image(id),
-        )?;
-        let image = Image {
-            id,
-            name: new.name.clone(),
-            boot: new.boot.clone(),
-            size: new.size,
-            holders: vec![new.holder],
-            created_at: self.clock,
-            changed: self.applied,
-        };
-        self.images.insert(id, image);
-        self.index.images_by_name.insert(new.name.clone(), id);
-        let message = format!("image {} imported, {}", new.name, new.size);
-        self.emit(context, EventKind::ImageCreated, EventObject::Image(id), message);
-        self.finish_import_if_safe(context, id);
-        Ok(Outcome::Image { image: id, operation: new.operation })
-    }
-
-    /// Adds the importing member as a holder of an existing image. This repairs an image whose only
-    /// holder was lost before replication.
-    fn import_again(&mut self, context: &mut ApplyContext, new: &NewImage) -> ApplyResult {
-        let (image, operation) = (new.boot.image, new.operation);
-        self.begin_operation(
-            context,
-            operation,
-            OperationKind::ImportImage,
-            OperationSubject::Image(image),
-        )?;
-        self.add_image_holder(context, image, new.holder)?;
-        Ok(Outcome::Image { image, operation })
-    }
-
-    pub(super) fn add_image_holder(
-        &mut self,
-        context: &mut ApplyContext,
-        id: ImageId,
-        member: MemberId,
-    ) -> ApplyResult {
-        let applied = self.applied;
-        let image =
-            self.images.get_mut(&id).ok_or_else(|| Rejection::not_found(format!("image {id}")))?;
-        if let Err(at) = image.holders.binary_search(&member) {
-            image.holders.insert(at, member);
-            image.changed = applied;
-        }
-        self.finish_import_if_safe(context, id);
-        Ok(Outcome::Done)
-    }
-
-    pub(super) fn delete_image(&mut self, context: &mut ApplyContext, id: ImageId) -> ApplyResult {
-        let image =
-            self.images.get(&id).ok_or_else(|| Rejection::not_found(format!("image {id}")))?;
-        if let Some(vm) = self.image_user(id) {
-            let message = format!("VM {} uses image {}", vm.name, image.name);
-            return Err(Rejection::conflict(message));
-        }
-        let name = image.name.clone();
-        self.images.remove(&id);
-        self.index.images_by_name.remove(&name);
         let cancelled = OperationStatus::Cancelled { reason: "the image was deleted".to_owned() };
-        self.end_operations_of(context, OperationSubject::Image(id), &cancelled);
-        let message = format!("image {name} deleted");
-        self.emit(context, EventKind::ImageDeleted, EventObject::Image(id), message);
+        tx.end_operations_of(OperationSubject::Image(id), &cancelled);
+        Ok(tx.delete(image))
+    }
+}
+
+impl Transaction<'_> {
+    /// Imports an image. Importing it again under the same name only adds a holder, which repairs
+    /// an image whose only holder was lost before replication.
+    pub(crate) fn import_image(&mut self, new: &NewImage) -> ApplyResult {
+        let (id, operation) = (new.boot.image, new.operation);
+        let spec = ImageSpec { boot: new.boot.clone(), size: new.size };
+        let manifest =
+            Manifest { labels: new.labels.clone(), ..Manifest::new(id, new.name.clone(), spec) };
+        match self.image(id) {
+            Some(image) if image.meta.name == new.name => {}
+            Some(image) if self.image_by_name(&new.name).is_none() => {
+                let message = format!("the same content is imported as image {}", image.meta.name);
+                return Err(Rejection::conflict(message));
+            }
+            _ => self.resources.images.check_new(&manifest)?,
+        }
+        self.begin_operation(operation, OperationKind::ImportImage, OperationSubject::Image(id))?;
+        if self.image(id).is_none() {
+            self.create(&manifest, format!("image {} imported, {}", new.name, new.size))?;
+        }
+        self.add_image_holder(id, new.holder)?;
+        Ok(Outcome::Image { image: id, operation })
+    }
+
+    pub(crate) fn add_image_holder(&mut self, id: ImageId, member: MemberId) -> ApplyResult {
+        if let Err(at) = self.resources.images.require(id)?.status.holders.binary_search(&member) {
+            self.modify::<ImageSpec, _>(id, |_, status| status.holders.insert(at, member));
+        }
+        self.finish_import_if_safe(id);
         Ok(Outcome::Done)
     }
 
     /// Ends the import once a majority of the voters hold the image.
-    pub(super) fn finish_import_if_safe(&mut self, context: &mut ApplyContext, id: ImageId) {
-        if self.images.get(&id).is_some_and(|image| self.is_image_safe(image)) {
-            self.end_operations_of(context, OperationSubject::Image(id), &OperationStatus::Done);
+    pub(crate) fn finish_import_if_safe(&mut self, id: ImageId) {
+        if self.image(id).is_some_and(|image| self.is_image_safe(image)) {
+            self.end_operations_of(OperationSubject::Image(id), &OperationStatus::Done);
         }
     }
 }

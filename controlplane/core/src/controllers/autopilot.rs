@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use novacron_protocol::{MemberId, Millis, Timestamp};
 
-use crate::command::Command;
+use crate::command::{ClusterCommand, Command};
 use crate::controllers::membership::MemberProgress;
-use crate::resources::member::{Member, MemberRole};
+use crate::resources::member::{Member, MemberRole, MemberSpec};
 use crate::state::State;
 
 /// Minimum number of voters after an automatic removal. Fewer voters tolerate no failure.
@@ -49,7 +49,7 @@ impl Autopilot {
             .collect();
         match members.is_empty() {
             true => self.removal(now, at, state),
-            false => Some(Command::SetReachability { members }),
+            false => Some(ClusterCommand::SetReachability { members }.into()),
         }
     }
 
@@ -60,18 +60,18 @@ impl Autopilot {
         at: Timestamp,
         member: &Member,
     ) -> Option<(MemberId, Option<Timestamp>)> {
-        if member.role == MemberRole::Joining {
+        if member.status.role == MemberRole::Joining {
             return None;
         }
-        let unseen_for = self.unseen_for(now, member.id);
-        let change = match member.unreachable_since {
+        let unseen_for = self.unseen_for(now, member.meta.id);
+        let change = match member.status.unreachable_since {
             None if unseen_for >= self.timeout => {
                 Some(Timestamp(at.0.saturating_sub(Millis::from(unseen_for).0)))
             }
-            Some(_) if self.has_seen(member.id) && unseen_for < self.timeout => None,
+            Some(_) if self.has_seen(member.meta.id) && unseen_for < self.timeout => None,
             _ => return None,
         };
-        Some((member.id, change))
+        Some((member.meta.id, change))
     }
 
     fn has_seen(&self, member: MemberId) -> bool {
@@ -86,22 +86,22 @@ impl Autopilot {
     /// Picks one member that has been unreachable for long enough and is safe to remove.
     fn removal(&self, now: Duration, at: Timestamp, state: &State) -> Option<Command> {
         let grace_period = state.remove_dead_after()?;
-        if state.members().any(|member| member.role == MemberRole::Leaving) {
+        if state.members().any(|member| member.status.role == MemberRole::Leaving) {
             return None;
         }
-        let is_missed = |member: &Member| match self.has_seen(member.id) {
-            true => self.unseen_for(now, member.id) >= grace_period.into(),
-            false => self.unseen_for(now, member.id) >= STARTUP_GRACE,
+        let is_missed = |member: &Member| match self.has_seen(member.meta.id) {
+            true => self.unseen_for(now, member.meta.id) >= grace_period.into(),
+            false => self.unseen_for(now, member.meta.id) >= STARTUP_GRACE,
         };
         let is_dead = |member: &&Member| {
             is_missed(member)
-                && member.unreachable_since.is_some_and(|since| at - since >= grace_period)
+                && member.status.unreachable_since.is_some_and(|since| at - since >= grace_period)
         };
         let is_safe = |member: &&Member| {
-            let remaining = state.voters_without(member.id);
+            let remaining = state.voters_without(member.meta.id);
             remaining.all >= VOTERS_MIN && remaining.has_quorum()
         };
         let dead = state.members().filter(is_dead).find(is_safe)?;
-        Some(Command::RemoveMember { member: dead.id })
+        Some(Command::delete::<MemberSpec>(dead.meta.id, None))
     }
 }

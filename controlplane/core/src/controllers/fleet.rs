@@ -10,20 +10,18 @@ use std::time::Duration;
 
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
-use novacron_protocol::vm::lease;
-use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, TargetState};
+use novacron_protocol::vm::{DiskOrigin, LocalName, ObservedVm, TargetState, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, HostId, OperationId, Timestamp, VmId};
 
-use crate::command::Command;
+use crate::command::{Command, HostCommand, OperationCommand, VmCommand};
 use crate::controllers::lease::LeaseIssuer;
 use crate::controllers::liveness::HostLiveness;
+use crate::controllers::replica::ReplicaPlacer;
 use crate::resources::host::Host;
-use crate::resources::vm::Vm;
-use crate::resources::vm::replica::ReplicaPlacer;
-use crate::scheduler;
+use crate::resources::vm::{Vm, VmReport};
 use crate::scheduler::drain::{self, DrainStep};
-use crate::scheduler::failover;
+use crate::scheduler::{self, failover};
 use crate::state::State;
 
 /// VMs per `Observe` command. With three strings of 1,024 bytes per VM this is 200 kB, below the
@@ -138,7 +136,7 @@ impl FleetController {
         let mut commands = self.new_inventories(state);
         let changes = self.liveness.poll_changes(now, state);
         if !changes.is_empty() {
-            commands.push(Command::SetConnectivity { hosts: changes });
+            commands.push(HostCommand::SetConnectivity { hosts: changes }.into());
         }
         commands.extend(self.new_observations(state));
         commands.extend(self.new_overrides(state));
@@ -155,9 +153,9 @@ impl FleetController {
     /// The time at which `reconcile` must run even without new messages or state changes.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
         let disconnected =
-            state.hosts().filter(|host| host.connectivity == Connectivity::Disconnected);
+            state.hosts().filter(|host| host.status.connectivity == Connectivity::Disconnected);
         let lost = disconnected
-            .map(|host| self.lost_at(host.id))
+            .map(|host| self.lost_at(host.meta.id))
             .filter(|at| *at > self.reconciled_at)
             .min();
         [self.liveness.poll_timeout(state), lost].into_iter().flatten().min()
@@ -175,11 +173,11 @@ impl FleetController {
     fn failovers(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
         self.leases.settle(plan);
         let is_armed = plan.disarmed().is_none();
-        let is_lost = |host: &Host| match host.connectivity {
+        let is_lost = |host: &Host| match host.status.connectivity {
             // After a restore, the host's VMs are unknown until it resyncs.
-            _ if host.needs_resync => false,
+            _ if host.status.needs_resync => false,
             Connectivity::Down => true,
-            Connectivity::Disconnected => is_armed && now >= self.lost_at(host.id),
+            Connectivity::Disconnected => is_armed && now >= self.lost_at(host.meta.id),
             Connectivity::Joining | Connectivity::Connected => false,
         };
         let known = plan.clone();
@@ -187,14 +185,15 @@ impl FleetController {
         let mut moves = failover::moves(plan, &lost);
         let mut commands = Vec::new();
         for host in known.hosts() {
-            let moves = moves.remove(&host.id).unwrap_or_default();
-            if !moves.is_empty() || self.leases.is_suspended(host.id) {
-                let generation = host.generation;
-                commands.push(Command::FailOver { host: host.id, generation, moves });
+            let moves = moves.remove(&host.meta.id).unwrap_or_default();
+            if !moves.is_empty() || self.leases.is_suspended(host.meta.id) {
+                let generation = host.status.generation;
+                commands
+                    .push(HostCommand::FailOver { host: host.meta.id, generation, moves }.into());
             }
         }
         for command in &commands {
-            if let Command::FailOver { host, generation, .. } = command {
+            if let Command::Host(HostCommand::FailOver { host, generation, .. }) = command {
                 self.leases.suspend(*host, *generation);
             }
         }
@@ -225,25 +224,24 @@ impl FleetController {
             };
             let reported = self.replicas.get(&host).into_iter().flatten();
             let updates: Vec<ObservedReplica> = reported.filter(is_update).cloned().collect();
-            commands.extend(
-                updates
-                    .chunks(REPLICAS_PER_COMMAND)
-                    .map(|replicas| Command::ObserveReplicas { host, replicas: replicas.to_vec() }),
-            );
+            commands.extend(updates.chunks(REPLICAS_PER_COMMAND).map(|replicas| {
+                HostCommand::ObserveReplicas { host, replicas: replicas.to_vec() }.into()
+            }));
         }
         commands
     }
 
     fn new_inventories(&self, state: &State) -> Vec<Command> {
         let differs = |host: &HostId, inventory: &HostInventory| {
-            state.host(*host).is_some_and(|known| known.inventory.as_ref() != Some(inventory))
+            state
+                .host(*host)
+                .is_some_and(|known| known.status.inventory.as_ref() != Some(inventory))
         };
         self.inventories
             .iter()
             .filter(|(host, inventory)| differs(host, inventory))
-            .map(|(host, inventory)| Command::SetInventory {
-                host: *host,
-                inventory: inventory.clone(),
+            .map(|(host, inventory)| {
+                HostCommand::SetInventory { host: *host, inventory: inventory.clone() }.into()
             })
             .collect()
     }
@@ -253,12 +251,19 @@ impl FleetController {
         let mut commands = Vec::new();
         for (host, report) in &self.reports {
             for (id, order) in &report.overrides {
-                let Some(vm) = state.vm(*id).filter(|vm| vm.host == Some(*host)) else { continue };
+                let Some(vm) = state.vm(*id).filter(|vm| vm.status.host == Some(*host)) else {
+                    continue;
+                };
                 // A current override is proposed until applied; a superseded one only once, for the
                 // audit log.
                 let is_new = self.adopted.insert((*id, order.revision));
-                if is_new || (order.revision == vm.revision && vm.target != TargetState::Absent) {
-                    commands.push(Command::AdoptOverride { host: *host, vm: *id, order: *order });
+                if is_new
+                    || (order.revision == vm.status.revision
+                        && vm.status.target != TargetState::Absent)
+                {
+                    commands.push(
+                        VmCommand::AdoptOverride { host: *host, vm: *id, request: *order }.into(),
+                    );
                 }
             }
         }
@@ -271,11 +276,13 @@ impl FleetController {
         let mut settled = Vec::new();
         for id in &self.unsettled {
             // Skip hosts that await resync: reports on unknown VMs would be proposed forever.
-            let host = state.host(*id).filter(|host| !host.needs_resync);
+            let host = state.host(*id).filter(|host| !host.status.needs_resync);
             let (Some(report), Some(host)) = (self.reports.get(id), host) else { continue };
             let updates: Vec<ObservedVm> =
                 report.vms.iter().filter(|seen| is_update(state, *id, seen)).cloned().collect();
-            if updates.is_empty() && report.generation.min(host.generation) <= host.accepted {
+            if updates.is_empty()
+                && report.generation.min(host.status.generation) <= host.status.accepted
+            {
                 settled.push(*id);
                 continue;
             }
@@ -285,7 +292,7 @@ impl FleetController {
                 chunks.push(Vec::new());
             }
             let generation = report.generation;
-            let observe = |vms| Command::Observe { host: *id, generation, vms };
+            let observe = |vms| HostCommand::Observe { host: *id, generation, vms }.into();
             commands.extend(chunks.into_iter().map(observe));
         }
         for id in settled {
@@ -305,23 +312,12 @@ fn is_update(state: &State, host: HostId, report: &ObservedVm) -> bool {
         return true;
     }
     // `apply` ignores such a report, so it would be proposed forever.
-    if vm.host != Some(host) || report.revision > vm.revision {
+    if vm.status.host != Some(host) || report.revision > vm.status.revision {
         return false;
     }
-    match &vm.seen {
-        None => true,
-        Some(seen) if report.revision < seen.revision => false,
-        Some(seen) => {
-            seen.state != report.state
-                || seen.revision != report.revision
-                || seen.restarts != report.restarts
-                || seen.reason != report.reason
-                || seen.actions != report.actions
-                || seen.action_failure != report.action_failure
-                || seen.defined != report.defined
-                || seen.has_snapshots != report.has_snapshots
-        }
-    }
+    vm.status.seen.as_ref().is_none_or(|seen| {
+        report.revision >= seen.revision && *seen != VmReport::new(report, seen.at)
+    })
 }
 
 /// Places unplaced VMs by priority, then by age, and reserves the chosen capacity in `plan`.
@@ -331,7 +327,7 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
     let mut unplaceable: Vec<&Vm> = Vec::new();
     let place = |vm: &'a Vm| {
         // A VM with a replica reuses the replica's disk space, so it may fit where others do not.
-        let has_no_replica = vm.replicas.0.complete().is_none();
+        let has_no_replica = vm.status.replicas.complete().is_none();
         if has_no_replica && unplaceable.iter().any(|known| needs_at_least(vm, known)) {
             return None;
         }
@@ -341,8 +337,8 @@ fn placements<'a>(state: &'a State, plan: &mut State) -> Vec<Command> {
             }
             return None;
         };
-        plan.assume_placed(vm.id, host);
-        Some(Command::Place { vm: vm.id, host })
+        plan.assume_placed(vm.meta.id, host);
+        Some(VmCommand::Place { vm: vm.meta.id, host }.into())
     };
     let mut waiting: Vec<&Vm> = state.unplaced().collect();
     waiting.sort_by_key(|vm| Reverse(vm.spec.priority));
@@ -365,24 +361,33 @@ fn needs_at_least(vm: &Vm, known: &Vm) -> bool {
 /// Whether `vm` has placement constraints that other VMs of the same size do not share.
 fn has_specific_constraints(state: &State, vm: &Vm) -> bool {
     state.may_run_already(vm)
-        || vm.origin == DiskOrigin::Replica
+        || vm.status.origin == DiskOrigin::Replica
         || vm.volumes().next().is_some()
-        || state.hosts().any(|host| host.has_leftover(vm.id))
+        || state.hosts().any(|host| host.has_leftover(vm.meta.id))
 }
 
 /// Proposes the next migrations of each drain, or its end.
 fn drains(state: &State, at: Timestamp) -> Vec<Command> {
     let mut commands = Vec::new();
     for host in state.hosts() {
-        let Some(drain) = &host.drain else { continue };
+        let Some(drain) = &host.status.drain else { continue };
         match drain::next(state, host, drain) {
             DrainStep::Wait => {}
             DrainStep::Done | DrainStep::Stuck(_) => {
-                commands.push(Command::EndDrain { host: host.id })
+                commands.push(HostCommand::EndDrain { host: host.meta.id }.into())
             }
             DrainStep::Migrate(vms) => commands.extend(vms.into_iter().filter_map(|(id, to)| {
-                let operation = drain::operation_id(host.id, state.vm(id)?, at);
-                Some(Command::MigrateVm { vm: id, to: Some(to), operation, expected: None })
+                let operation = drain::operation_id(host.meta.id, state.vm(id)?, at);
+                Some(
+                    VmCommand::Migrate {
+                        vm: id,
+                        to: Some(to),
+                        operation,
+                        expected: None,
+                        auto_converge: true,
+                    }
+                    .into(),
+                )
             })),
         }
     }
@@ -390,8 +395,8 @@ fn drains(state: &State, at: Timestamp) -> Vec<Command> {
 }
 
 fn expiries(state: &State, at: Timestamp) -> Option<Command> {
-    let late = state.open_operations().filter(|operation| operation.deadline <= at);
+    let late = state.open_operations().filter(|operation| operation.spec.deadline <= at);
     let operations: Vec<OperationId> =
-        late.map(|operation| operation.id).take(EXPIRIES_PER_COMMAND).collect();
-    (!operations.is_empty()).then_some(Command::ExpireOperations { operations })
+        late.map(|operation| operation.meta.id).take(EXPIRIES_PER_COMMAND).collect();
+    (!operations.is_empty()).then_some(OperationCommand::Expire { operations }.into())
 }

@@ -76,7 +76,8 @@ impl LeaseIssuer {
         let is_eligible = |(id, beat): &(HostId, PendingHeartbeat)| {
             // A host must be recorded as connected first, because until then its VMs may fail over.
             let is_known = |host: &Host| {
-                beat.generation >= host.fence && host.connectivity == Connectivity::Connected
+                beat.generation >= host.status.fence
+                    && host.status.connectivity == Connectivity::Connected
             };
             let known = state.host(*id).is_some_and(is_known);
             known && !self.suspended.contains_key(id)
@@ -108,7 +109,7 @@ impl LeaseIssuer {
     /// Lifts the suspension of hosts whose failover has been decided.
     pub(crate) fn settle(&mut self, state: &State) {
         self.suspended.retain(|id, generation| {
-            state.host(*id).is_some_and(|host| host.generation <= *generation)
+            state.host(*id).is_some_and(|host| host.status.generation <= *generation)
         });
     }
 }

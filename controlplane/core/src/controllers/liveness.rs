@@ -44,13 +44,14 @@ impl HostLiveness {
             }
             _ => None,
         };
-        state.hosts().filter_map(|host| change(host.id, host.connectivity)).collect()
+        state.hosts().filter_map(|host| change(host.meta.id, host.status.connectivity)).collect()
     }
 
     /// The earliest time at which a connected host can time out.
     pub fn poll_timeout(&self, state: &State) -> Option<Duration> {
-        let connected = state.hosts().filter(|host| host.connectivity == Connectivity::Connected);
-        connected.map(|host| self.last_seen(host.id) + self.timeout).min()
+        let connected =
+            state.hosts().filter(|host| host.status.connectivity == Connectivity::Connected);
+        connected.map(|host| self.last_seen(host.meta.id) + self.timeout).min()
     }
 
     /// Forgets hosts that are no longer in the state.

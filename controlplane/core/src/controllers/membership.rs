@@ -53,7 +53,7 @@ pub fn next_step(state: &State, own: MemberId, group: &[MemberProgress]) -> Opti
 /// The best target for a leadership transfer from `own`: the active, remaining voter with the
 /// longest log.
 pub fn successor(state: &State, own: MemberId, group: &[MemberProgress]) -> Option<MemberId> {
-    let stays = |id| state.member(id).is_some_and(|member| member.role == MemberRole::Voter);
+    let stays = |id| state.member(id).is_some_and(|member| member.status.role == MemberRole::Voter);
     let candidates = group.iter().filter(|progress| progress.votes && progress.is_active);
     let candidates = candidates.filter(|progress| progress.member != own && stays(progress.member));
     candidates.max_by_key(|progress| progress.matched).map(|progress| progress.member)
@@ -66,9 +66,9 @@ struct RaftGroup<'a> {
 
 impl RaftGroup<'_> {
     fn step(&self, state: &State, member: &Member) -> Option<MembershipStep> {
-        match (member.role, self.find(member.id)) {
+        match (member.status.role, self.find(member.meta.id)) {
             (MemberRole::Joining | MemberRole::Learner, None) => {
-                Some(MembershipStep::AddLearner(member.id))
+                Some(MembershipStep::AddLearner(member.meta.id))
             }
             (MemberRole::Learner, Some(progress)) if has_caught_up(state, progress) => {
                 self.promotion(state, member)
@@ -76,7 +76,7 @@ impl RaftGroup<'_> {
             // The replaced member was the leader and had no successor until this member became a
             // voter.
             (MemberRole::Voter, Some(_)) => self.retire(state, self.replaced_by(member)?),
-            (MemberRole::Leaving, Some(_)) => self.retire(state, member.id),
+            (MemberRole::Leaving, Some(_)) => self.retire(state, member.meta.id),
             _ => None,
         }
     }
@@ -87,11 +87,11 @@ impl RaftGroup<'_> {
 
     /// The group member that `member` replaces.
     fn replaced_by(&self, member: &Member) -> Option<MemberId> {
-        member.replaces.filter(|old| self.find(*old).is_some())
+        member.status.replaces.filter(|old| self.find(*old).is_some())
     }
 
     fn promotion(&self, state: &State, member: &Member) -> Option<MembershipStep> {
-        let new = member.id;
+        let new = member.meta.id;
         match self.replaced_by(member) {
             None => Some(MembershipStep::Promote(new)),
             Some(old) if old == self.own => {
@@ -124,10 +124,13 @@ impl RaftGroup<'_> {
     /// Whether member `id` is reachable and holds an image that no remaining member has.
     fn is_sole_image_holder(&self, state: &State, id: MemberId) -> bool {
         let stays = |other: &MemberId| {
-            *other != id && state.member(*other).is_some_and(|it| it.role != MemberRole::Leaving)
+            *other != id
+                && state.member(*other).is_some_and(|it| it.status.role != MemberRole::Leaving)
         };
         self.find(id).is_some_and(|one| one.is_active)
-            && state.images().any(|it| it.holders.contains(&id) && !it.holders.iter().any(stays))
+            && state
+                .images()
+                .any(|it| it.status.holders.contains(&id) && !it.status.holders.iter().any(stays))
     }
 
     fn removal(&self, id: MemberId) -> Option<MembershipStep> {

@@ -6,9 +6,9 @@
 //! index, also on replay. It never decreases.
 
 use novacron_protocol::MemberId;
-use novacron_protocol::version::{CLUSTER_VERSION, Version};
+use novacron_protocol::version::Version;
 
-use crate::command::Command;
+use crate::command::{ClusterCommand, Command};
 use crate::state::State;
 
 /// Returns the upgrade command once all members support a newer version. `negotiated` gives the
@@ -17,6 +17,6 @@ pub fn reconcile(
     state: &State,
     negotiated: impl Fn(MemberId) -> Option<Version>,
 ) -> Option<Command> {
-    let to = state.members().map(|member| negotiated(member.id)).min()??;
-    (to > state.version() && to >= CLUSTER_VERSION).then_some(Command::Upgrade { to })
+    let to = state.members().map(|member| negotiated(member.meta.id)).min()??;
+    (to > state.version()).then_some(ClusterCommand::Upgrade { to }.into())
 }

@@ -1,10 +1,10 @@
 //! Cluster-wide high availability settings.
 
-use bincode::{Decode, Encode};
 use novacron_protocol::Timestamp;
+use serde::{Deserialize, Serialize};
 
 /// Records that an operator has suspended failover and self-fencing.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disarmed {
     pub reason: String,
     pub since: Timestamp,

@@ -4,19 +4,17 @@
 //! evict them.
 
 use std::cmp::Reverse;
-use std::fmt;
 
-use bincode::{Decode, Encode};
 use novacron_protocol::limits::EVENTS_RETAINED;
-use novacron_protocol::{
-    HostId, ImageId, LogIndex, MemberId, OperationId, Timestamp, TokenId, UserId, VmId,
-};
+use novacron_protocol::{LogIndex, Timestamp};
+use serde::{Deserialize, Serialize};
 
-use crate::command::Actor;
+use crate::resources::actor::Actor;
+use crate::resources::{ResourceId, ResourceKind};
 use crate::store::queue::Queue;
 
 /// A change to the cluster, with its subject and its actor.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Index of the log entry that caused the event. Readers resume after the last index that they
     /// received completely.
@@ -25,133 +23,142 @@ pub struct Event {
     pub ordinal: u32,
     pub at: Timestamp,
     pub kind: EventKind,
-    pub object: EventObject,
+    /// The resource that the event concerns, or `None` for the cluster.
+    pub object: Option<ResourceId>,
     pub actor: Actor,
     /// Human-readable description.
     pub message: String,
 }
 
-/// The object that an event concerns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum EventObject {
-    Cluster,
-    Member(MemberId),
-    Host(HostId),
-    Vm(VmId),
-    Image(ImageId),
-    Token(TokenId),
-    User(UserId),
-    Operation(OperationId),
-}
-
-/// Event types. Their names have the form `object.change` and are part of the API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+/// Event types. `Display` gives the name in the API, which has the form `object.change`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 pub enum EventKind {
-    ClusterInitialised,
-    MemberJoined,
-    MemberRoleChanged,
-    MemberRemoved,
-    HostJoined,
-    HostConnected,
-    HostDisconnected,
-    HostCordoned,
-    HostUncordoned,
-    HostRemoved,
-    ImageCreated,
-    ImageDeleted,
-    VmCreated,
-    VmPlaced,
-    VmChanged,
-    VmObserved,
-    VmDeleted,
-    OperationEnded,
-    TokenCreated,
-    TokenRevoked,
-    UserCreated,
-    UserDeleted,
+    /// A resource was created, as in `vm.created` or `user.created`.
+    #[strum(to_string = "{0}.created")]
+    Created(ResourceKind),
+    /// A resource's labels or spec changed, as in `user.updated`.
+    #[strum(to_string = "{0}.updated")]
+    Updated(ResourceKind),
+    /// A resource was deleted, as in `vm.deleted` or `image.deleted`.
+    #[strum(to_string = "{0}.deleted")]
+    Deleted(ResourceKind),
+    /// A request or join failed authentication or authorisation.
+    #[strum(to_string = "access.refused")]
     AccessRefused,
-    HostRejoined,
-    MemberUnreachable,
-    MemberReachable,
-    LeadershipTransfer,
-    AutopilotChanged,
-    ClusterRecovered,
-    VmMigrating,
-    VmMigrated,
+    /// The cluster was created.
+    #[strum(to_string = "cluster.initialised")]
+    ClusterInitialised,
+    /// A control-plane backup was taken.
+    #[strum(to_string = "cluster.backed-up")]
     ClusterBackedUp,
+    /// The cluster was restored from a backup.
+    #[strum(to_string = "cluster.restored")]
     ClusterRestored,
-    HostResynced,
-    VmResynced,
-    VmFailedOver,
-    HostDown,
-    HaDisarmed,
-    HaArmed,
-    HostDrained,
-    HostDrainStopped,
-    VmConsoleOpened,
-    VmOverridden,
-    VolumeChanged,
-    VmReplicaPlaced,
+    /// A single member formed a new cluster after the loss of quorum.
+    #[strum(to_string = "cluster.recovered")]
+    ClusterRecovered,
+    /// The cluster version was raised, so members can no longer be downgraded.
+    #[strum(to_string = "cluster.upgraded")]
     ClusterUpgraded,
-}
-
-impl EventKind {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::ClusterInitialised => "cluster.initialised",
-            Self::MemberJoined => "member.joined",
-            Self::MemberRoleChanged => "member.role-changed",
-            Self::MemberRemoved => "member.removed",
-            Self::HostJoined => "host.joined",
-            Self::HostConnected => "host.connected",
-            Self::HostDisconnected => "host.disconnected",
-            Self::HostCordoned => "host.cordoned",
-            Self::HostUncordoned => "host.uncordoned",
-            Self::HostRemoved => "host.removed",
-            Self::ImageCreated => "image.created",
-            Self::ImageDeleted => "image.deleted",
-            Self::VmCreated => "vm.created",
-            Self::VmPlaced => "vm.placed",
-            Self::VmChanged => "vm.changed",
-            Self::VmObserved => "vm.observed",
-            Self::VmDeleted => "vm.deleted",
-            Self::OperationEnded => "operation.ended",
-            Self::TokenCreated => "token.created",
-            Self::TokenRevoked => "token.revoked",
-            Self::UserCreated => "user.created",
-            Self::UserDeleted => "user.deleted",
-            Self::AccessRefused => "access.refused",
-            Self::HostRejoined => "host.rejoined",
-            Self::MemberUnreachable => "member.unreachable",
-            Self::MemberReachable => "member.reachable",
-            Self::LeadershipTransfer => "cluster.leadership-transfer",
-            Self::AutopilotChanged => "cluster.autopilot-changed",
-            Self::ClusterRecovered => "cluster.recovered",
-            Self::VmMigrating => "vm.migrating",
-            Self::VmMigrated => "vm.migrated",
-            Self::ClusterBackedUp => "cluster.backed-up",
-            Self::ClusterRestored => "cluster.restored",
-            Self::HostResynced => "host.resynced",
-            Self::VmResynced => "vm.resynced",
-            Self::VmFailedOver => "vm.failed-over",
-            Self::HostDown => "host.down",
-            Self::HaDisarmed => "ha.disarmed",
-            Self::HaArmed => "ha.armed",
-            Self::HostDrained => "host.drained",
-            Self::HostDrainStopped => "host.drain-stopped",
-            Self::VmConsoleOpened => "vm.console-opened",
-            Self::VmOverridden => "vm.overridden",
-            Self::VolumeChanged => "host.volume-changed",
-            Self::VmReplicaPlaced => "vm.replica-placed",
-            Self::ClusterUpgraded => "cluster.upgraded",
-        }
-    }
-}
-
-impl fmt::Display for EventKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
+    /// A transfer of Raft leadership was requested.
+    #[strum(to_string = "cluster.leadership-transfer")]
+    LeadershipTransfer,
+    /// The policy for removing unreachable members changed.
+    #[strum(to_string = "cluster.autopilot-changed")]
+    AutopilotChanged,
+    /// Automatic failover was suspended.
+    #[strum(to_string = "ha.disarmed")]
+    HaDisarmed,
+    /// Automatic failover was resumed.
+    #[strum(to_string = "ha.armed")]
+    HaArmed,
+    /// A new host joined with a token.
+    #[strum(to_string = "host.joined")]
+    HostJoined,
+    /// An existing host joined again with a new key.
+    #[strum(to_string = "host.rejoined")]
+    HostRejoined,
+    /// A host's agent connected to the leader.
+    #[strum(to_string = "host.connected")]
+    HostConnected,
+    /// A host's agent stopped sending heartbeats. Its VMs may still run.
+    #[strum(to_string = "host.disconnected")]
+    HostDisconnected,
+    /// An operator confirmed that a host is off.
+    #[strum(to_string = "host.down")]
+    HostDown,
+    /// A host was excluded from placement.
+    #[strum(to_string = "host.cordoned")]
+    HostCordoned,
+    /// A host became available for placement again.
+    #[strum(to_string = "host.uncordoned")]
+    HostUncordoned,
+    /// A drain moved all VMs off a host.
+    #[strum(to_string = "host.drained")]
+    HostDrained,
+    /// A drain stopped because a migration failed or a VM cannot migrate.
+    #[strum(to_string = "host.drain-stopped")]
+    HostDrainStopped,
+    /// A host re-registered or reported its VMs after a restore.
+    #[strum(to_string = "host.resynced")]
+    HostResynced,
+    /// A host was removed and its certificates revoked.
+    #[strum(to_string = "host.removed")]
+    HostRemoved,
+    /// A change to a volume on a host was requested.
+    #[strum(to_string = "host.volume-changed")]
+    VolumeChanged,
+    /// A new member joined with a token.
+    #[strum(to_string = "member.joined")]
+    MemberJoined,
+    /// A member became a learner or a voter, or started to leave.
+    #[strum(to_string = "member.role-changed")]
+    MemberRoleChanged,
+    /// The leader lost contact with a member.
+    #[strum(to_string = "member.unreachable")]
+    MemberUnreachable,
+    /// The leader regained contact with a member.
+    #[strum(to_string = "member.reachable")]
+    MemberReachable,
+    /// A member was removed and its certificates revoked.
+    #[strum(to_string = "member.removed")]
+    MemberRemoved,
+    /// An operation succeeded, failed or was cancelled.
+    #[strum(to_string = "operation.ended")]
+    OperationEnded,
+    /// A join token was revoked.
+    #[strum(to_string = "token.revoked")]
+    TokenRevoked,
+    /// A VM was assigned to a host.
+    #[strum(to_string = "vm.placed")]
+    VmPlaced,
+    /// An edit or action on a VM was accepted, or the VM's host was removed as lost.
+    #[strum(to_string = "vm.changed")]
+    VmChanged,
+    /// An agent reported a new state of a VM.
+    #[strum(to_string = "vm.observed")]
+    VmObserved,
+    /// A VM was started or stopped locally on its host.
+    #[strum(to_string = "vm.overridden")]
+    VmOverridden,
+    /// A user opened a VM's serial console or display.
+    #[strum(to_string = "vm.console-opened")]
+    VmConsoleOpened,
+    /// A migration started.
+    #[strum(to_string = "vm.migrating")]
+    VmMigrating,
+    /// A migration switched over to the destination host.
+    #[strum(to_string = "vm.migrated")]
+    VmMigrated,
+    /// A VM was reassigned because its host is lost.
+    #[strum(to_string = "vm.failed-over")]
+    VmFailedOver,
+    /// A host was chosen for a VM's disk replica.
+    #[strum(to_string = "vm.replica-placed")]
+    VmReplicaPlaced,
+    /// A VM was imported or updated from its host after a restore.
+    #[strum(to_string = "vm.resynced")]
+    VmResynced,
 }
 
 /// Selects all events or only the audit log.
@@ -163,13 +170,13 @@ pub enum EventScope {
 }
 
 /// The latest [`EVENTS_RETAINED`] user actions, and as many other events.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventLog {
     /// System events first, user actions second.
     rings: [EventRing; 2],
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct EventRing {
     events: Queue<Event>,
     /// Events up to and including this index may have been evicted.
@@ -184,15 +191,6 @@ pub struct EventsEvicted {
 }
 
 impl EventLog {
-    /// From what [`Self::iter`] and [`Self::marks`] gave.
-    pub(crate) fn restore(events: Vec<Event>, evicted_up_to: [LogIndex; 2]) -> Self {
-        let mut log = Self {
-            rings: evicted_up_to.map(|evicted| EventRing { evicted, ..EventRing::default() }),
-        };
-        events.into_iter().for_each(|event| log.push(event));
-        log
-    }
-
     pub(crate) fn push(&mut self, event: Event) {
         let [rest, audit] = &mut self.rings;
         let ring = if event.is_user_action() { audit } else { rest };
@@ -232,15 +230,6 @@ impl EventLog {
     /// All kept events, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &Event> {
         merged(&self.rings, LogIndex(0))
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.rings.iter().map(|ring| ring.events.len()).sum()
-    }
-
-    /// Up to where events of each ring may be gone.
-    pub(crate) fn evicted_up_to(&self) -> [LogIndex; 2] {
-        self.rings.each_ref().map(|ring| ring.evicted)
     }
 
     fn evicted(&self, scope: EventScope) -> LogIndex {
@@ -304,10 +293,12 @@ fn merged(rings: &[EventRing], first: LogIndex) -> impl Iterator<Item = &Event> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use novacron_protocol::UserId;
+    use novacron_protocol::encoding::tagged;
     use uuid::Uuid;
 
     fn event(index: u64, kind: EventKind, actor: Actor) -> Event {
-        let (index, at, object) = (LogIndex(index), Timestamp(index), EventObject::Cluster);
+        let (index, at, object) = (LogIndex(index), Timestamp(index), None);
         Event { index, ordinal: 0, at, kind, object, actor, message: String::new() }
     }
 
@@ -315,7 +306,7 @@ mod tests {
     fn system_events_and_rejections_do_not_evict_audit_events() {
         let ann = Actor::User { id: UserId::from_uuid(Uuid::nil()), name: "ann".parse().unwrap() };
         let mut log = EventLog::default();
-        log.push(event(1, EventKind::VmDeleted, ann.clone()));
+        log.push(event(1, EventKind::Deleted(ResourceKind::Vm), ann.clone()));
         log.push(event(2, EventKind::VmOverridden, Actor::System));
         let last = 3 * EVENTS_RETAINED as u64;
         for index in (3..last).step_by(2) {
@@ -331,7 +322,6 @@ mod tests {
         let rest: Vec<_> = log.after(EventScope::Everything, evicted).unwrap().collect();
         assert_eq!(rest.len(), EVENTS_RETAINED);
         assert!(rest.is_sorted_by_key(|event| event.index), "both rings are merged in log order");
-        let kept = log.iter().cloned().collect();
-        assert_eq!(EventLog::restore(kept, log.evicted_up_to()), log);
+        assert_eq!(tagged::decode(&tagged::encode(&log).unwrap(), usize::MAX), Ok(log));
     }
 }

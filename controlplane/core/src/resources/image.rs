@@ -1,17 +1,36 @@
-//! Images as the replicated state knows them; their bytes are in the members' blob stores.
+//! VM images. Their content is in the members' blob stores.
 
-use bincode::{Decode, Encode};
+use novacron_protocol::limits::IMAGES_MAX;
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::{ByteCount, ImageId, LogIndex, MemberId, Name, Timestamp};
+use novacron_protocol::version::Version;
+use novacron_protocol::{ByteCount, ImageId, MemberId};
+use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Image {
-    pub id: ImageId,
-    pub name: Name,
+use crate::store::{Object, Spec};
+
+/// An imported image. Its id is the digest of its manifest.
+pub type Image = Object<ImageSpec>;
+
+/// The immutable content of an image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageSpec {
     pub boot: ImageBoot,
+    /// Uncompressed size of all blobs.
     pub size: ByteCount,
-    /// Members that have every blob of it, sorted.
+}
+
+/// The replication status of an image.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageStatus {
+    /// The members that have all blobs of the image, sorted.
     pub holders: Vec<MemberId>,
-    pub created_at: Timestamp,
-    pub changed: LogIndex,
+}
+
+impl Spec for ImageSpec {
+    type Id = ImageId;
+    type Status = ImageStatus;
+    type Key = ();
+    const NOUN: &str = "image";
+    const LIMIT: usize = IMAGES_MAX;
+    const SINCE: Version = Version::FIRST;
 }

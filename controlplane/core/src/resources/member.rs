@@ -1,68 +1,53 @@
-//! Members as the replicated state knows them.
+//! Control-plane members.
 
-use std::fmt;
-
-use bincode::{Decode, Encode};
+use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::version::Version;
 use novacron_protocol::wire::join::MemberAddresses;
-use novacron_protocol::{Digest, MemberId, Name, Timestamp};
+use novacron_protocol::{Digest, MemberId, Timestamp};
+use serde::{Deserialize, Serialize};
 
-use crate::command::NewMember;
+use crate::store::{Object, Spec};
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Member {
-    pub id: MemberId,
-    pub name: Name,
+/// A control-plane server.
+pub type Member = Object<MemberSpec>;
+
+/// The addresses and key with which a member joined.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberSpec {
     pub addresses: MemberAddresses,
-    pub role: MemberRole,
+    /// BLAKE3 hash of the member's public key.
     pub key: Digest,
-    pub joined_at: Timestamp,
-    /// Whose vote it takes over once it has caught up.
+}
+
+/// A member's position in the Raft group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub role: MemberRole,
+    /// The voter that this member replaces once it has caught up.
     pub replaces: Option<MemberId>,
-    /// Since when the leader does not hear it; `None` while it does.
+    /// The time at which the leader lost contact. `None` while the member is reachable.
     pub unreachable_since: Option<Timestamp>,
 }
 
-impl Member {
-    /// One that votes from the beginning, because it is the first.
-    pub(crate) fn first(new: &NewMember, joined_at: Timestamp) -> Self {
-        Self {
-            id: new.id,
-            name: new.name.clone(),
-            addresses: new.addresses,
-            role: MemberRole::Voter,
-            key: new.key,
-            joined_at,
-            replaces: None,
-            unreachable_since: None,
-        }
-    }
+impl Spec for MemberSpec {
+    type Id = MemberId;
+    type Status = MemberStatus;
+    type Key = ();
+    const NOUN: &str = "member";
+    const LIMIT: usize = MEMBERS_MAX;
+    const SINCE: Version = Version::FIRST;
 }
 
-/// A member's part in Raft, in lifecycle order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+/// A member's role in Raft, in lifecycle order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum MemberRole {
-    /// Let in; the leader has not added it to the Raft group yet.
+    /// Admitted, but not yet added to the Raft group.
+    #[default]
     Joining,
-    /// Receives the log, does not vote.
+    /// Receives the log but does not vote.
     Learner,
     Voter,
-    /// On its way out of the Raft group.
+    /// Being removed from the Raft group.
     Leaving,
-}
-
-impl MemberRole {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Joining => "joining",
-            Self::Learner => "learner",
-            Self::Voter => "voter",
-            Self::Leaving => "leaving",
-        }
-    }
-}
-
-impl fmt::Display for MemberRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
 }

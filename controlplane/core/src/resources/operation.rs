@@ -1,12 +1,13 @@
 //! Operations: long-running requests with a deadline.
 
-use std::fmt;
-
-use bincode::{Decode, Encode};
+use novacron_protocol::limits::{OPERATIONS_OPEN_MAX, OPERATIONS_RETAINED};
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::TargetState;
 use novacron_protocol::{HostId, ImageId, LogIndex, Millis, OperationId, Timestamp, VmId};
+use serde::{Deserialize, Serialize};
 
-use crate::command::Actor;
+use crate::resources::actor::Actor;
+use crate::store::{Object, Spec};
 
 /// Time after which an open operation fails. The desired state that it set remains. Long enough to
 /// fetch a 2 GiB image at 20 Mbit/s.
@@ -18,30 +19,64 @@ pub const MIGRATION_TIMEOUT: Millis = Millis(24 * 3600 * 1000);
 /// Time after which a drain, which is a series of migrations, fails.
 pub const DRAIN_TIMEOUT: Millis = Millis(7 * MIGRATION_TIMEOUT.0);
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Operation {
-    pub id: OperationId,
+/// A long-running request.
+pub type Operation = Object<OperationSpec>;
+
+/// The request that an operation tracks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationSpec {
     pub kind: OperationKind,
     pub subject: OperationSubject,
     /// The VM's target before this operation. `None` for a new VM or another kind of subject.
     pub previous_target: Option<TargetState>,
     pub actor: Actor,
-    pub status: OperationStatus,
-    pub created_at: Timestamp,
     pub deadline: Timestamp,
+}
+
+impl Spec for OperationSpec {
+    type Id = OperationId;
+    type Status = OperationProgress;
+    type Key = OperationKey;
+    const NOUN: &str = "operation";
+    const LIMIT: usize = OPERATIONS_OPEN_MAX + OPERATIONS_RETAINED;
+    const SINCE: Version = Version::FIRST;
+    const IS_NAMED: bool = false;
+
+    fn keys(operation: &Operation) -> Vec<OperationKey> {
+        match operation.is_open() {
+            true => vec![OperationKey::Open, OperationKey::OpenOn(operation.spec.subject)],
+            false => vec![OperationKey::Finished(operation.meta.generation)],
+        }
+    }
+}
+
+/// The secondary indexes of operations.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OperationKey {
+    /// The log entry that finished the operation.
+    Finished(LogIndex),
+    Open,
+    OpenOn(OperationSubject),
+}
+
+/// Whether, how and when an operation has ended.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationProgress {
+    pub state: OperationStatus,
     pub finished_at: Option<Timestamp>,
-    pub changed: LogIndex,
 }
 
 /// The object that an operation acts on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OperationSubject {
     Vm(VmId),
     Image(ImageId),
     Host(HostId),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+/// The action that an operation performs. `Display` gives its name in the API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OperationKind {
     CreateVm,
     StartVm,
@@ -60,21 +95,26 @@ pub enum OperationKind {
     DrainHost,
     CloneVm,
     AdoptVm,
-    MigrateSlowedVm,
 }
 
 /// Status of an operation, in lifecycle order.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OperationStatus {
+    #[default]
     Running,
     Done,
-    Failed { reason: String },
-    Cancelled { reason: String },
+    Failed {
+        reason: String,
+    },
+    Cancelled {
+        reason: String,
+    },
 }
 
 impl Operation {
     pub fn is_open(&self) -> bool {
-        self.status == OperationStatus::Running
+        self.status.state == OperationStatus::Running
     }
 }
 
@@ -82,56 +122,18 @@ impl OperationKind {
     /// How long an operation of this kind may stay open.
     pub const fn timeout(self) -> Millis {
         match self {
-            Self::MigrateVm | Self::MigrateSlowedVm | Self::CloneVm => MIGRATION_TIMEOUT,
+            Self::MigrateVm | Self::CloneVm => MIGRATION_TIMEOUT,
             Self::DrainHost => DRAIN_TIMEOUT,
             _ => OPERATION_TIMEOUT,
         }
     }
 
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::CreateVm => "create-vm",
-            Self::StartVm => "start-vm",
-            Self::StopVm => "stop-vm",
-            Self::RestartVm => "restart-vm",
-            Self::DeleteVm => "delete-vm",
-            Self::ImportImage => "import-image",
-            Self::EditVm => "edit-vm",
-            Self::MigrateVm => "migrate-vm",
-            Self::PauseVm => "pause-vm",
-            Self::ResumeVm => "resume-vm",
-            Self::ResetVm => "reset-vm",
-            Self::TakeSnapshot => "take-snapshot",
-            Self::RevertVm => "revert-vm",
-            Self::DeleteSnapshot => "delete-snapshot",
-            Self::DrainHost => "drain-host",
-            Self::CloneVm => "clone-vm",
-            Self::AdoptVm => "adopt-vm",
-            Self::MigrateSlowedVm => "migrate-slowed-vm",
-        }
-    }
-
     pub const fn is_migration(self) -> bool {
-        matches!(self, Self::MigrateVm | Self::MigrateSlowedVm)
-    }
-}
-
-impl fmt::Display for OperationKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+        matches!(self, Self::MigrateVm)
     }
 }
 
 impl OperationStatus {
-    pub const fn as_str(&self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed { .. } => "failed",
-            Self::Cancelled { .. } => "cancelled",
-        }
-    }
-
     /// The reason why the operation failed or was cancelled.
     pub fn reason(&self) -> Option<&str> {
         match self {

@@ -1,11 +1,11 @@
 //! Record of a restore from backup or a recovery from quorum loss.
 
-use bincode::{Decode, Encode};
 use novacron_protocol::{LogIndex, MemberId, Timestamp};
+use serde::{Deserialize, Serialize};
 
 /// The latest restore or recovery. Changes made after the restored state are re-imported from the
 /// agents.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreInfo {
     pub at: Timestamp,
     /// Index of the last log entry that was restored.

@@ -1,24 +1,54 @@
-//! Join tokens as the state keeps them: without their secret.
+//! Join tokens.
 
-use bincode::{Decode, Encode};
+use novacron_protocol::limits::TOKENS_MAX;
+use novacron_protocol::version::Version;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{Digest, MemberId, Name, Timestamp, TokenId};
+use novacron_protocol::{Digest, HostId, MemberId, Timestamp, TokenId};
+use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Token {
-    pub id: TokenId,
+use crate::store::{Object, Spec};
+
+/// A token that admits hosts or members to the cluster.
+pub type Token = Object<TokenSpec>;
+
+/// The conditions under which a token admits its bearer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSpec {
     pub role: JoinRole,
+    /// BLAKE3 hash of the token's secret.
     pub secret: Digest,
-    pub created_at: Timestamp,
-    pub created_by: Option<Name>,
     pub expires_at: Timestamp,
-    pub uses_left: u32,
-    /// Whose place the member takes that joins with it.
+    /// Maximum number of joins.
+    pub uses: u32,
+    /// The member that the joining member replaces.
     pub replaces: Option<MemberId>,
+    /// The existing host that rejoins with this token.
+    pub host: Option<HostId>,
+}
+
+/// The usage of a token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenStatus {
+    /// Number of joins so far.
+    pub used: u32,
+}
+
+impl Spec for TokenSpec {
+    type Id = TokenId;
+    type Status = TokenStatus;
+    type Key = ();
+    const NOUN: &str = "token";
+    const LIMIT: usize = TOKENS_MAX;
+    const SINCE: Version = Version::FIRST;
+    const IS_NAMED: bool = false;
 }
 
 impl Token {
     pub fn is_expired(&self, now: Timestamp) -> bool {
-        now >= self.expires_at
+        now >= self.spec.expires_at
+    }
+
+    pub fn uses_left(&self) -> u32 {
+        self.spec.uses.saturating_sub(self.status.used)
     }
 }

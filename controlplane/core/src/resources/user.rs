@@ -1,43 +1,42 @@
-//! Users of the admin API and what they may do.
+//! Users of the API and their roles.
 
-use std::fmt;
+use novacron_protocol::limits::USERS_MAX;
+use novacron_protocol::version::Version;
+use novacron_protocol::{Digest, UserId};
+use serde::{Deserialize, Serialize};
 
-use bincode::{Decode, Encode};
-use novacron_protocol::{Digest, Name, Timestamp, UserId};
+use crate::store::{Object, Spec};
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct User {
-    pub id: UserId,
-    pub name: Name,
+/// An API user.
+pub type User = Object<UserSpec>;
+
+/// A user's role and credential.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserSpec {
     pub role: Role,
-    /// BLAKE3 of the bearer token's secret, which has 256 random bits.
+    /// BLAKE3 hash of the bearer token's secret, which has 256 random bits.
     pub secret: Digest,
-    pub created_at: Timestamp,
 }
 
-/// Roles, each including the one before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+impl Spec for UserSpec {
+    type Id = UserId;
+    type Status = ();
+    type Key = ();
+    const NOUN: &str = "user";
+    const LIMIT: usize = USERS_MAX;
+    const SINCE: Version = Version::FIRST;
+}
+
+/// A user's permissions. Each role includes the previous one.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Role {
-    /// Reads everything but secrets.
+    /// Reads all data except secrets.
     Viewer,
-    /// Runs VMs and images, cordons hosts.
+    /// Manages VMs and images, and cordons hosts.
     Operator,
-    /// Users, tokens, members, removal of hosts.
+    /// Manages users, tokens and members, and removes hosts.
     Admin,
-}
-
-impl Role {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
 }

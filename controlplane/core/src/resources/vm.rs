@@ -4,34 +4,82 @@ pub mod action;
 pub mod migration;
 pub mod replica;
 
-use bincode::{Decode, Encode};
+use std::sync::Arc;
+
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
+use novacron_protocol::limits::{DESIRED_VM_OVERHEAD_BYTES, VMS_MAX};
 use novacron_protocol::migration::MigrationRole;
 use novacron_protocol::storage::image::ImageBoot;
+use novacron_protocol::version::Version;
 use novacron_protocol::vm::{
-    DesiredVm, DiskOrigin, DiskRetention, MacAddress, OneShotAction, OneShotKind, StopMode,
-    TargetState, VmSpec, VmState,
+    DesiredVm, DiskOrigin, DiskRetention, MacAddress, ObservedVm, OneShotAction, OneShotKind,
+    StopMode, TargetState, VmSpec, VmState,
 };
-use novacron_protocol::{
-    ByteCount, Generation, HostId, ImageId, LogIndex, Name, Timestamp, VmId, VolumeId,
-};
+use novacron_protocol::{ByteCount, Generation, HostId, Name, Timestamp, VmId, VolumeId};
+use serde::{Deserialize, Serialize};
 
+use self::migration::Migration;
+use self::replica::ReplicaSet;
 use crate::resources::host::{Host, ResourceUsage};
-use crate::resources::vm::migration::Migration;
-use crate::resources::vm::replica::ReplicaSet;
-use crate::state::snapshot::Beside;
+use crate::store::{Manifest, Object, Spec};
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Vm {
-    pub id: VmId,
-    pub name: Name,
-    pub spec: VmSpec,
-    pub boot: ImageBoot,
+/// A virtual machine.
+pub type Vm = Object<VmSpec>;
+
+impl Spec for VmSpec {
+    type Id = VmId;
+    type Status = StoredVmStatus;
+    type Key = VmKey;
+    const NOUN: &str = "VM";
+    const LIMIT: usize = VMS_MAX;
+    const SINCE: Version = Version::FIRST;
+
+    fn keys(vm: &Vm) -> Vec<VmKey> {
+        [VmKey::State(vm.indexed_state()), vm.sibling_key()]
+            .into_iter()
+            .chain(vm.hosts().map(VmKey::Host))
+            .chain(vm.status.host.is_none().then_some(VmKey::Unplaced))
+            .chain(vm.spec.replicate.map(|_| VmKey::Replicated))
+            .chain(vm.status.replicas.iter().map(|replica| VmKey::ReplicaHost(replica.host)))
+            .chain(vm.spec.networks.iter().filter_map(|nic| nic.mac).map(VmKey::MacAddress))
+            .collect()
+    }
+}
+
+/// The secondary indexes of VMs.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VmKey {
+    /// See [`Vm::indexed_state`].
+    State(Option<VmState>),
+    /// The assigned host or the migration peer.
+    Host(HostId),
+    Unplaced,
+    Replicated,
+    ReplicaHost(HostId),
+    /// An explicitly configured address. Adopted VMs may share one.
+    MacAddress(MacAddress),
+    /// The name without its trailing number: `web-12` and `web-13` are siblings.
+    NameStem(Arc<str>),
+}
+
+/// Builds the manifest of a VM, whose metadata repeats the labels of its spec.
+pub(crate) fn vm_manifest(id: VmId, name: &Name, spec: &VmSpec) -> Manifest<VmSpec> {
+    Manifest { labels: spec.labels.clone(), ..Manifest::new(id, name.clone(), spec.clone()) }
+}
+
+/// The control plane's record of a VM: its placement, pending requests and latest report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredVmStatus {
+    /// The files of the VM's image. `None` for an adopted VM.
+    pub boot: Option<ImageBoot>,
     /// The image in the CD-ROM drive.
     pub iso: Option<ImageBoot>,
+    /// The power state that the agent must reach.
     pub target: TargetState,
     pub stop_mode: StopMode,
+    /// Number of restarts requested so far.
     pub restarts: u32,
     /// Number of one-shot actions requested so far.
     pub actions: u32,
@@ -50,9 +98,7 @@ pub struct Vm {
     pub hardware_revision: Generation,
     /// Memory that stays reserved after the spec was reduced, until the guest releases it.
     /// Otherwise zero.
-    pub held_memory: Beside<ByteCount>,
-    pub created_at: Timestamp,
-    pub changed: LogIndex,
+    pub held_memory: ByteCount,
     /// Number of migrations started, including aborted ones.
     pub attempts: u32,
     /// The migration in progress, until its cleanup ends.
@@ -64,11 +110,37 @@ pub struct Vm {
     /// Detached disks that the host has not released yet, each with the revision that detached it.
     pub detached: Vec<(Name, Generation)>,
     /// Replicas of the VM's disks on other hosts.
-    pub replicas: Beside<ReplicaSet>,
+    pub replicas: ReplicaSet,
 }
 
-/// An agent's latest report on a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+impl Default for StoredVmStatus {
+    fn default() -> Self {
+        Self {
+            boot: None,
+            iso: None,
+            target: TargetState::Stopped,
+            stop_mode: StopMode::Graceful,
+            restarts: 0,
+            actions: 0,
+            action: None,
+            host: None,
+            revision: Generation(0),
+            lease_generation: Generation(0),
+            seen: None,
+            hardware_revision: Generation(0),
+            held_memory: ByteCount::ZERO,
+            attempts: 0,
+            migration: None,
+            origin: DiskOrigin::Image,
+            keeps_disks: false,
+            detached: Vec::new(),
+            replicas: ReplicaSet::default(),
+        }
+    }
+}
+
+/// An agent's latest report on a VM, received at `at`. [`ObservedVm`] documents the other fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmReport {
     pub state: VmState,
     pub revision: Generation,
@@ -79,6 +151,24 @@ pub struct VmReport {
     pub action_failure: String,
     pub defined: Generation,
     pub has_snapshots: bool,
+}
+
+impl VmReport {
+    pub(crate) fn new(report: &ObservedVm, at: Timestamp) -> Self {
+        let ObservedVm { state, revision, restarts, actions, defined, has_snapshots, .. } = *report;
+        let (reason, action_failure) = (report.reason.clone(), report.action_failure.clone());
+        Self {
+            state,
+            revision,
+            restarts,
+            reason,
+            at,
+            actions,
+            action_failure,
+            defined,
+            has_snapshots,
+        }
+    }
 }
 
 /// The known state of a VM. A VM on an unreachable host is unknown, not stopped.
@@ -101,14 +191,15 @@ pub enum ObservedState {
 impl Vm {
     /// The VM's known state, given its assigned `host`.
     pub fn observed(&self, host: Option<&Host>) -> ObservedState {
-        if let Some(host) = host.filter(|host| host.connectivity == Connectivity::Down) {
-            let (state, reason) = (VmState::Stopped, format!("host {} is down", host.name));
-            return ObservedState::Known { state, at: host.connectivity_since, reason };
+        if let Some(host) = host.filter(|host| host.status.connectivity == Connectivity::Down) {
+            let (state, reason) = (VmState::Stopped, format!("host {} is down", host.meta.name));
+            return ObservedState::Known { state, at: host.status.connectivity_since, reason };
         }
-        let disconnected = host.filter(|host| host.connectivity == Connectivity::Disconnected);
-        match (&self.seen, disconnected) {
+        let disconnected =
+            host.filter(|host| host.status.connectivity == Connectivity::Disconnected);
+        match (&self.status.seen, disconnected) {
             (seen, Some(host)) => ObservedState::Unknown {
-                since: host.connectivity_since,
+                since: host.status.connectivity_since,
                 last: seen.as_ref().map(|seen| seen.state),
             },
             (Some(seen), None) => {
@@ -119,8 +210,8 @@ impl Vm {
     }
 
     /// The status shown to users. `Unknown` takes precedence over all others.
-    pub fn status(&self, observed: &ObservedState) -> VmStatus {
-        match (observed, self.target, self.host) {
+    pub fn display_status(&self, observed: &ObservedState) -> VmStatus {
+        match (observed, self.status.target, self.status.host) {
             (ObservedState::Unknown { .. }, ..) => VmStatus::Unknown,
             (_, TargetState::Absent, _) => VmStatus::Deleting,
             (_, _, None) => VmStatus::Pending,
@@ -139,48 +230,60 @@ impl Vm {
 
     /// Whether the agent reported the VM as failed.
     pub(crate) fn has_failed(&self) -> bool {
-        self.seen.as_ref().is_some_and(|seen| seen.state == VmState::Failed)
+        self.status.seen.as_ref().is_some_and(|seen| seen.state == VmState::Failed)
     }
 
     /// Whether the running guest's hardware differs from the spec.
     pub fn needs_restart(&self) -> bool {
         let is_up = |seen: &&VmReport| matches!(seen.state, VmState::Running | VmState::Paused);
-        self.seen.as_ref().filter(is_up).is_some_and(|seen| seen.defined < self.hardware_revision)
+        self.status
+            .seen
+            .as_ref()
+            .filter(is_up)
+            .is_some_and(|seen| seen.defined < self.status.hardware_revision)
     }
 
     /// Whether the guest uses no more memory than its spec: it was defined from that spec, or it
     /// stays stopped.
     pub(crate) fn has_released_memory(&self) -> bool {
-        let Some(seen) = &self.seen else { return false };
+        let Some(seen) = &self.status.seen else { return false };
         let is_off = matches!(seen.state, VmState::Stopped | VmState::Absent);
         // A VM that is starting may still use its previous spec.
         let stays_off = is_off
-            && self.target != TargetState::Running
-            && seen.revision >= self.hardware_revision;
-        stays_off || seen.defined >= self.hardware_revision
+            && self.status.target != TargetState::Running
+            && seen.revision >= self.status.hardware_revision;
+        stays_off || seen.defined >= self.status.hardware_revision
     }
 
     /// The hypervisor's reason why a change could not be applied live. Empty if unknown.
     pub fn restart_reason(&self) -> &str {
-        let is_adjusted = matches!(self.action, Some(OneShotKind::LiveUpdate { .. }));
-        let seen = self.seen.as_ref().filter(|_| is_adjusted && self.needs_restart());
+        let seen =
+            self.status.seen.as_ref().filter(|_| self.is_updating_live() && self.needs_restart());
         seen.map_or("", |seen| &seen.action_failure)
+    }
+
+    /// Whether the latest one-shot action applies a spec edit to the existing domain.
+    pub(crate) fn is_updating_live(&self) -> bool {
+        matches!(self.status.action, Some(OneShotKind::LiveUpdate { .. }))
     }
 
     /// The state under which the VM is indexed: the last reported one, `Absent` during deletion, or
     /// `None` before the host has created it.
     pub fn indexed_state(&self) -> Option<VmState> {
-        match self.target {
+        match self.status.target {
             TargetState::Absent => Some(VmState::Absent),
-            _ => {
-                self.seen.as_ref().map(|seen| seen.state).filter(|state| *state != VmState::Absent)
-            }
+            _ => self
+                .status
+                .seen
+                .as_ref()
+                .map(|seen| seen.state)
+                .filter(|state| *state != VmState::Absent),
         }
     }
 
     /// The source VM of a clone in progress.
     pub fn source(&self) -> Option<VmId> {
-        match self.origin {
+        match self.status.origin {
             DiskOrigin::Vm(source) => Some(source),
             DiskOrigin::Image | DiskOrigin::Replica => None,
         }
@@ -188,22 +291,24 @@ impl Vm {
 
     /// The assigned host and the migration peer.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = HostId> + use<> {
-        self.host.into_iter().chain(self.migration.as_ref().map(|migration| migration.peer))
+        self.status
+            .host
+            .into_iter()
+            .chain(self.status.migration.as_ref().map(|migration| migration.peer))
     }
 
     /// The host resources reserved for the VM. Disks count at their full virtual size, and memory
     /// counts until the guest releases it.
     pub fn usage(&self) -> ResourceUsage {
-        /// Upper bound on the encoded id, name, counters and states of a desired set entry.
-        const ENTRY_BYTES: usize = 192;
         let spec = &self.spec;
-        let boots =
-            self.boot.encoded_len_max() + self.iso.as_ref().map_or(0, ImageBoot::encoded_len_max);
+        let images =
+            self.status.boot.iter().chain(&self.status.iso).map(ImageBoot::encoded_len_max);
+        let encoded = DESIRED_VM_OVERHEAD_BYTES + spec.encoded_len_max() + images.sum::<usize>();
         ResourceUsage {
             vms: 1,
             cpus: spec.cpus.max(spec.cpus_max.unwrap_or_default()),
-            memory: spec.memory_limit().max(self.held_memory.0),
-            desired_set_bytes: ByteCount((ENTRY_BYTES + spec.encoded_len_max() + boots) as u64),
+            memory: spec.memory_limit().max(self.status.held_memory),
+            desired_set_bytes: ByteCount(encoded as u64),
             ..self.disk_usage()
         }
     }
@@ -215,7 +320,7 @@ impl Vm {
         let all = data.chain([(&self.spec.root.pool, self.root_disk())]);
         for (pool, size) in all.filter(|(_, size)| *size > ByteCount::ZERO) {
             let sum = match pool {
-                Some(pool) => usage.pools.0.entry(pool.clone()).or_default(),
+                Some(pool) => usage.pools.entry(pool.clone()).or_default(),
                 None => &mut usage.disk,
             };
             *sum += size;
@@ -225,25 +330,21 @@ impl Vm {
 
     /// Size of the root disk. Zero for a VM that boots from a kernel alone.
     pub fn root_disk(&self) -> ByteCount {
-        let image = self.boot.disk().map(|disk| disk.virtual_size).unwrap_or_default();
+        let image = self.status.boot.as_ref().and_then(ImageBoot::disk);
+        let image = image.map(|disk| disk.virtual_size).unwrap_or_default();
         self.spec.disk.unwrap_or(image).max(image)
     }
 
     pub(crate) fn has_disks(&self) -> bool {
-        self.boot.disk().is_some()
+        // A VM without an image boots from its own disks.
+        self.status.boot.as_ref().is_none_or(|boot| boot.disk().is_some())
             || !self.spec.disks.is_empty()
-            || self.spec.image == ImageId::NONE
     }
 
-    /// Names of the storage pools that the VM's disks use.
-    pub fn pools(&self) -> impl Iterator<Item = &Name> {
-        let data = self.spec.disks.iter().filter_map(|disk| disk.pool.as_ref());
-        self.spec.root.pool.iter().chain(data)
-    }
-
-    /// The explicitly configured MAC addresses.
-    pub(crate) fn mac_addresses(&self) -> impl Iterator<Item = MacAddress> {
-        self.spec.networks.iter().filter_map(|nic| nic.mac)
+    /// The index key that this VM shares with its siblings.
+    pub(crate) fn sibling_key(&self) -> VmKey {
+        let stem = self.meta.name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
+        VmKey::NameStem(stem.trim_end_matches('-').into())
     }
 
     /// The volumes that the spec attaches.
@@ -254,20 +355,24 @@ impl Vm {
     /// The VM's entry in its host's desired set, ignoring any migration.
     pub(crate) fn desired(&self) -> DesiredVm {
         DesiredVm {
-            id: self.id,
-            name: self.name.clone(),
-            revision: self.revision,
-            target: self.target,
-            stop_mode: self.stop_mode,
-            restarts: self.restarts,
+            id: self.meta.id,
+            name: self.meta.name.clone(),
+            revision: self.status.revision,
+            target: self.status.target,
+            stop_mode: self.status.stop_mode,
+            restarts: self.status.restarts,
             spec: self.spec.clone(),
-            boot: self.boot.clone(),
-            iso: self.iso.clone(),
+            boot: self.status.boot.clone(),
+            iso: self.status.iso.clone(),
             migration_role: MigrationRole::Resident,
-            action: self.action.clone().map(|kind| OneShotAction { number: self.actions, kind }),
-            origin: self.origin,
-            retention: match self.target {
-                TargetState::Absent if self.keeps_disks => DiskRetention::All,
+            action: self
+                .status
+                .action
+                .clone()
+                .map(|kind| OneShotAction { number: self.status.actions, kind }),
+            origin: self.status.origin,
+            retention: match self.status.target {
+                TargetState::Absent if self.status.keeps_disks => DiskRetention::All,
                 TargetState::Absent => DiskRetention::Volumes,
                 _ => DiskRetention::DetachedOnly,
             },

@@ -10,27 +10,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bincode::{Decode, Encode};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::{Digest, HostId, OperationId, Timestamp, VmId};
 use uuid::Builder;
 
-use crate::resources::host::Host;
+use crate::resources::host::{Drain, Host};
 use crate::resources::operation::{Operation, OperationStatus};
 use crate::resources::vm::Vm;
 use crate::resources::vm::migration::{MigrationReadiness, Phase};
 use crate::scheduler;
 use crate::state::State;
-
-/// A drain in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Drain {
-    pub operation: OperationId,
-    /// Maximum number of concurrent migrations, or 0 to adapt it to their duration.
-    pub parallel: u32,
-    /// The first migration failure of this drain.
-    pub failure: Option<String>,
-}
 
 /// The action that a drain takes for one VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,16 +58,17 @@ const NAMED_MAX: usize = 5;
 /// capacity available to later VMs.
 pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a Vm, DrainAction)> {
     let mut planned = state.clone();
-    let cloned: BTreeSet<VmId> = state.vms_on(host.id).filter_map(Vm::source).collect();
-    let mut vms: Vec<&Vm> = state.vms_on(host.id).collect();
+    let cloned: BTreeSet<VmId> = state.vms_on(host.meta.id).filter_map(Vm::source).collect();
+    let mut vms: Vec<&Vm> = state.vms_on(host.meta.id).collect();
     // Running VMs go first, and large VMs before small ones fragment the free capacity.
     vms.sort_by_key(|vm| {
         let runs = vm.readiness(&state.observed(vm)) == MigrationReadiness::Running;
-        (Reverse(runs), Reverse(vm.spec.priority), Reverse(vm.spec.memory_limit()), vm.id)
+        (Reverse(runs), Reverse(vm.spec.priority), Reverse(vm.spec.memory_limit()), vm.meta.id)
     });
     vms.into_iter().map(move |vm| {
-        let waits =
-            || cloned.contains(&vm.id).then(|| DrainAction::Wait("it is being cloned".to_owned()));
+        let waits = || {
+            cloned.contains(&vm.meta.id).then(|| DrainAction::Wait("it is being cloned".to_owned()))
+        };
         let action = blocker(state, vm, host).or_else(waits).unwrap_or_else(|| {
             scheduler::choose_move(&planned, vm).map_or_else(
                 || {
@@ -91,7 +81,7 @@ pub fn plan<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = (&'a V
             )
         });
         if let DrainAction::Migrate(to) = action {
-            planned.assume_placed(vm.id, to);
+            planned.assume_placed(vm.meta.id, to);
         }
         (vm, action)
     })
@@ -115,9 +105,9 @@ pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
     let (mut ready, mut waits, mut stay) = (Vec::new(), false, Vec::new());
     for (vm, action) in plan(state, host) {
         match action {
-            DrainAction::Migrate(to) => ready.push((vm.id, to)),
+            DrainAction::Migrate(to) => ready.push((vm.meta.id, to)),
             DrainAction::Wait(_) => waits = true,
-            DrainAction::Blocked(reason) => stay.push(format!("{}: {reason}", vm.name)),
+            DrainAction::Blocked(reason) => stay.push(format!("{}: {reason}", vm.meta.name)),
         }
         if ready.len() == free_slots {
             break;
@@ -143,18 +133,18 @@ pub fn next(state: &State, host: &Host, drain: &Drain) -> DrainStep {
 fn adaptive_parallelism(state: &State, host: &Host, drain: &Drain) -> u32 {
     const QUICK: Duration = Duration::from_secs(15);
     const SLOW: Duration = Duration::from_secs(120);
-    let started_at = state.operation(drain.operation).map(|operation| operation.created_at);
-    let latest = state.finished.iter().rev().take(OPERATIONS_SCANNED);
-    let host_tag = host_tag(host.id);
-    let ended = latest.filter_map(|(_, id)| state.operation(*id)).filter(|operation| {
-        let is_of_drain = operation.id.as_bytes().ends_with(&host_tag)
-            && started_at.is_some_and(|started_at| operation.created_at >= started_at);
-        is_of_drain && operation.status == OperationStatus::Done
+    let started_at = state.operation(drain.operation).map(|operation| operation.meta.created_at);
+    let latest = state.finished_operations().rev().take(OPERATIONS_SCANNED);
+    let host_tag = host_tag(host.meta.id);
+    let ended = latest.filter(|operation| {
+        let is_of_drain = operation.meta.id.as_bytes().ends_with(&host_tag)
+            && started_at.is_some_and(|started_at| operation.meta.created_at >= started_at);
+        is_of_drain && operation.status.state == OperationStatus::Done
     });
-    let in_progress = leaving(state, host).filter_map(|vm| state.open_operation_of(vm.id));
+    let in_progress = leaving(state, host).filter_map(|vm| state.open_operation_of(vm.meta.id));
     let took = |operation: &Operation| {
-        let end = operation.finished_at.unwrap_or(state.clock);
-        Duration::from_millis(end.0.saturating_sub(operation.created_at.0))
+        let end = operation.status.finished_at.unwrap_or(state.clock);
+        Duration::from_millis(end.0.saturating_sub(operation.meta.created_at.0))
     };
     let slowest_now = in_progress.map(took).max().unwrap_or_default();
     match ended.take(DURATION_SAMPLES).map(took).max() {
@@ -167,12 +157,12 @@ fn adaptive_parallelism(state: &State, host: &Host, drain: &Drain) -> u32 {
 
 /// Describes the progress of a drain for users.
 pub fn progress(state: &State, host: &Host) -> String {
-    let (moving, left) = (leaving(state, host).count(), state.vms_on(host.id).count());
-    let failure = host.drain.as_ref().and_then(|drain| drain.failure.as_ref());
+    let (moving, left) = (leaving(state, host).count(), state.vms_on(host.meta.id).count());
+    let failure = host.status.drain.as_ref().and_then(|drain| drain.failure.as_ref());
     let first = || {
-        state.vms_on(host.id).find_map(|vm| match blocker(state, vm, host)? {
+        state.vms_on(host.meta.id).find_map(|vm| match blocker(state, vm, host)? {
             DrainAction::Wait(reason) | DrainAction::Blocked(reason) => {
-                Some(format!("; {}: {reason}", vm.name))
+                Some(format!("; {}: {reason}", vm.meta.name))
             }
             DrainAction::Migrate(_) => None,
         })
@@ -189,7 +179,8 @@ pub fn progress(state: &State, host: &Host) -> String {
 /// Derives the operation id for a drain's migration of `vm`. It is a time-ordered UUID that differs
 /// for each attempt.
 pub fn operation_id(host: HostId, vm: &Vm, at: Timestamp) -> OperationId {
-    let seed = Digest::of(&[&vm.id.as_bytes()[..], &vm.attempts.to_le_bytes()].concat());
+    let seed =
+        Digest::of(&[&vm.meta.id.as_bytes()[..], &vm.status.attempts.to_le_bytes()].concat());
     let mut random = *seed.0.first_chunk::<10>().expect("a digest has 32 bytes");
     random[10 - TAG_BYTES..].copy_from_slice(&host_tag(host));
     OperationId::from_uuid(Builder::from_unix_timestamp_millis(at.0, &random).into_uuid())
@@ -201,15 +192,15 @@ fn host_tag(host: HostId) -> [u8; TAG_BYTES] {
 }
 
 fn leaving<'a>(state: &'a State, host: &Host) -> impl Iterator<Item = &'a Vm> {
-    let id = host.id;
-    state.vms_on(id).filter(move |vm| vm.host == Some(id) && vm.receiver().is_some())
+    let id = host.meta.id;
+    state.vms_on(id).filter(move |vm| vm.status.host == Some(id) && vm.receiver().is_some())
 }
 
 /// The reason why `vm` cannot migrate now, regardless of the destination.
 fn blocker(state: &State, vm: &Vm, host: &Host) -> Option<DrainAction> {
     let waits = |reason: &str| Some(DrainAction::Wait(reason.to_owned()));
-    if let Some(migration) = &vm.migration {
-        let is_its_own = vm.host == Some(host.id);
+    if let Some(migration) = &vm.status.migration {
+        let is_its_own = vm.status.host == Some(host.meta.id);
         return waits(match (is_its_own, migration.phase) {
             (true, Phase::Transferring | Phase::Cancelling) => "it is migrating",
             (false, Phase::Transferring | Phase::Cancelling) => "it is migrating to this host",
@@ -217,11 +208,14 @@ fn blocker(state: &State, vm: &Vm, host: &Host) -> Option<DrainAction> {
             (false, _) => "it has migrated, and its old copy is being removed",
         });
     }
-    if host.connectivity != Connectivity::Connected {
-        return Some(DrainAction::Wait(format!("host {} is {}", host.name, host.connectivity)));
+    if host.status.connectivity != Connectivity::Connected {
+        return Some(DrainAction::Wait(format!(
+            "host {} is {}",
+            host.meta.name, host.status.connectivity
+        )));
     }
-    if let Some(open) = state.open_operation_of(vm.id) {
-        return Some(DrainAction::Wait(format!("{} is in progress", open.kind)));
+    if let Some(open) = state.open_operation_of(vm.meta.id) {
+        return Some(DrainAction::Wait(format!("{} is in progress", open.spec.kind)));
     }
     match vm.readiness(&state.observed(vm)) {
         MigrationReadiness::Running | MigrationReadiness::Off => None,

@@ -26,15 +26,19 @@ pub type FailoverMoves = Vec<(VmId, Option<HostId>)>;
 /// served by priority across all hosts, then by age.
 pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves> {
     let off_on = |host: &Host| -> Vec<Vm> {
-        let is_there = |vm: &&Vm| plan.is_sole_owner(host.id, vm);
-        plan.vms_on(host.id).filter(is_there).filter(|vm| is_fenced(vm, host)).cloned().collect()
+        let is_there = |vm: &&Vm| plan.is_sole_owner(host.meta.id, vm);
+        plan.vms_on(host.meta.id)
+            .filter(is_there)
+            .filter(|vm| is_fenced(vm, host))
+            .cloned()
+            .collect()
     };
     let off = lost.iter().flat_map(|host| off_on(host).into_iter().map(move |vm| (vm, *host)));
     let mut off: Vec<(Vm, &Host)> = off.collect();
-    off.sort_by_key(|(vm, _)| (Reverse(vm.spec.priority), vm.id));
+    off.sort_by_key(|(vm, _)| (Reverse(vm.spec.priority), vm.meta.id));
     let mut all: BTreeMap<HostId, FailoverMoves> = BTreeMap::new();
     for (vm, host) in off {
-        let moves = all.entry(host.id).or_default();
+        let moves = all.entry(host.meta.id).or_default();
         if moves.len() < MOVES_MAX {
             moves.extend(move_of(plan, &vm, host));
         }
@@ -44,13 +48,13 @@ pub fn moves(plan: &mut State, lost: &[&Host]) -> BTreeMap<HostId, FailoverMoves
 
 /// The move for one VM of a lost `host`, or `None` if the VM stays.
 fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostId>)> {
-    match vm.target {
-        TargetState::Absent => Some((vm.id, None)),
+    match vm.status.target {
+        TargetState::Absent => Some((vm.meta.id, None)),
         TargetState::Running if vm.is_only_on(host) => None,
-        TargetState::Running if vm.spec.ha == HaPolicy::Restart || host.given_up => {
+        TargetState::Running if vm.spec.ha == HaPolicy::Restart || host.status.given_up => {
             let to = scheduler::choose(plan, vm)?;
-            plan.assume_placed(vm.id, to);
-            Some((vm.id, Some(to)))
+            plan.assume_placed(vm.meta.id, to);
+            Some((vm.meta.id, Some(to)))
         }
         // A paused VM has lost its memory and is not restarted.
         TargetState::Running | TargetState::Paused | TargetState::Stopped => None,
@@ -60,6 +64,6 @@ fn move_of(plan: &mut State, vm: &Vm, host: &Host) -> Option<(VmId, Option<HostI
 /// Whether `vm` is certain not to run: its host is confirmed down, or acknowledged that the VM
 /// needs a lease.
 fn is_fenced(vm: &Vm, host: &Host) -> bool {
-    host.connectivity == Connectivity::Down
-        || (vm.spec.needs_lease() && host.accepted >= vm.lease_generation)
+    host.status.connectivity == Connectivity::Down
+        || (vm.spec.needs_lease() && host.status.accepted >= vm.status.lease_generation)
 }

@@ -1,78 +1,47 @@
-//! Answers to try-once requests, so that a repeat is answered and not done again.
+//! Cached results by idempotency key, so that a retried request is not executed twice.
 
-mod finder;
-
-use bincode::{Decode, Encode};
+use imbl::OrdMap;
 use novacron_protocol::limits::REQUESTS_RETAINED;
-use novacron_protocol::{Digest, LogIndex, RequestId};
+use novacron_protocol::{Digest, RequestId};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use self::finder::Finder;
 use crate::command::RequestKey;
 use crate::outcome::{ApplyResult, Rejection, RejectionCode};
 use crate::store::queue::Queue;
 
-/// The newest [`REQUESTS_RETAINED`] answers.
+/// The results of the latest [`REQUESTS_RETAINED`] requests that had an idempotency key.
 #[derive(Debug, Clone, Default)]
-pub struct RequestLog {
-    responses: Queue<(RequestId, CachedResponse)>,
-    /// How many came before these, since this was made or restored.
-    forgotten: usize,
-    finder: Finder,
-}
-
-/// The first answer to a request.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct CachedResponse {
-    pub index: LogIndex,
-    pub fingerprint: Digest,
-    pub applied: ApplyResult,
+pub(crate) struct RequestLog {
+    /// Request id, fingerprint and result, oldest first.
+    responses: Queue<(RequestId, Digest, ApplyResult)>,
+    /// Number of responses popped from the queue.
+    evicted: usize,
+    /// Each request's position in the queue, plus `evicted`. Ids compare faster as integers.
+    positions: OrdMap<u128, usize>,
 }
 
 impl RequestLog {
-    pub(crate) fn restore(responses: Vec<(RequestId, CachedResponse)>) -> Self {
-        let mut log = Self::default();
-        responses.into_iter().for_each(|(id, response)| log.push(id, response));
-        log
-    }
-
-    /// The first answer to `key`, or a refusal when the id came with another request.
-    pub fn replay(&self, key: &RequestKey) -> Option<ApplyResult> {
-        let mut found = self.finder.candidates(key.id).filter_map(|number| {
-            // It may be forgotten.
-            self.responses.get(number.checked_sub(self.forgotten)?)
-        });
-        let (_, response) = found.find(|(id, _)| *id == key.id)?;
-        if response.fingerprint == key.fingerprint {
-            return Some(response.applied.clone());
+    /// The cached result for `key`, or a rejection if its id was used for a different request.
+    pub(crate) fn replay(&self, key: &RequestKey) -> Option<ApplyResult> {
+        let position = self.positions.get(&key.id.as_uuid().as_u128())?;
+        let (_, fingerprint, result) = self.responses.get(position - self.evicted)?;
+        if *fingerprint == key.fingerprint {
+            return Some(result.clone());
         }
         let message = "this idempotency key was used for another request";
         Some(Err(Rejection::new(RejectionCode::KeyReused, message)))
     }
 
-    pub(crate) fn record(&mut self, index: LogIndex, key: &RequestKey, applied: &ApplyResult) {
-        self.push(
-            key.id,
-            CachedResponse { index, fingerprint: key.fingerprint, applied: applied.clone() },
-        );
-    }
-
-    fn push(&mut self, id: RequestId, response: CachedResponse) {
-        self.responses.push((id, response));
-        self.finder.push(id);
-        if self.responses.len() > REQUESTS_RETAINED {
+    pub(crate) fn record(&mut self, key: &RequestKey, result: ApplyResult) {
+        self.positions.insert(key.id.as_uuid().as_u128(), self.evicted + self.responses.len());
+        self.responses.push((key.id, key.fingerprint, result));
+        if self.responses.len() > REQUESTS_RETAINED
+            && let Some((oldest, ..)) = self.responses.first()
+        {
+            self.positions.remove(&oldest.as_uuid().as_u128());
             self.responses.pop();
-            self.forgotten += 1;
-            self.finder.forget_before(self.forgotten);
+            self.evicted += 1;
         }
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.responses.len()
-    }
-
-    /// Oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = &(RequestId, CachedResponse)> {
-        self.responses.iter()
     }
 }
 
@@ -84,8 +53,27 @@ impl PartialEq for RequestLog {
 
 impl Eq for RequestLog {}
 
+impl Serialize for RequestLog {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.responses.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for RequestLog {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut log = Self::default();
+        for (id, fingerprint, result) in Vec::deserialize(deserializer)? {
+            log.record(&RequestKey { id, fingerprint }, result);
+        }
+        Ok(log)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
+    use novacron_protocol::encoding::tagged;
     use uuid::Uuid;
 
     use super::*;
@@ -93,35 +81,36 @@ mod tests {
 
     fn key(number: usize) -> RequestKey {
         let id = RequestId::from_uuid(Uuid::from_u128(number as u128));
-        RequestKey { id, fingerprint: Digest([0; 32]) }
+        RequestKey { id, fingerprint: Digest([number as u8; 32]) }
     }
 
-    fn record(log: &mut RequestLog, numbers: std::ops::Range<usize>) {
-        numbers.for_each(|number| log.record(LogIndex(1), &key(number), &Ok(Outcome::Done)));
+    fn record(log: &mut RequestLog, numbers: Range<usize>) {
+        numbers.for_each(|number| log.record(&key(number), Ok(Outcome::Done)));
     }
 
-    fn known(log: &RequestLog) -> Vec<usize> {
-        (0..4 * REQUESTS_RETAINED).filter(|number| log.replay(&key(*number)).is_some()).collect()
+    fn cached(log: &RequestLog, numbers: Range<usize>) -> Vec<usize> {
+        numbers.filter(|number| log.replay(&key(*number)) == Some(Ok(Outcome::Done))).collect()
     }
 
     #[test]
-    fn only_the_latest_requests_are_kept() {
-        let mut log = RequestLog::default();
-        record(&mut log, 0..3 * REQUESTS_RETAINED + 7);
-        let newest = Vec::from_iter(2 * REQUESTS_RETAINED + 7..3 * REQUESTS_RETAINED + 7);
-        assert!(known(&log) == newest);
-        assert!(known(&RequestLog::restore(log.iter().cloned().collect())) == newest);
+    fn only_the_latest_requests_are_retained_also_after_decoding() {
+        let (mut log, end) = (RequestLog::default(), REQUESTS_RETAINED + 300);
+        record(&mut log, 0..end);
+        let decoded = tagged::decode(&tagged::encode(&log).unwrap(), usize::MAX).unwrap();
+        for log in [log, decoded] {
+            assert!(cached(&log, 0..end + 10).into_iter().eq(300..end));
+        }
     }
 
     #[test]
     fn clones_are_independent() {
         let mut log = RequestLog::default();
         record(&mut log, 0..10);
-        let (mut other, still) = (log.clone(), log.clone());
-        record(&mut log, 10..2 * REQUESTS_RETAINED);
-        record(&mut other, 15..20);
-        assert_eq!(known(&still), Vec::from_iter(0..10));
-        assert_eq!(known(&other), Vec::from_iter((0..10).chain(15..20)));
-        assert!(known(&log) == Vec::from_iter(REQUESTS_RETAINED..2 * REQUESTS_RETAINED));
+        let (mut diverged, unchanged) = (log.clone(), log.clone());
+        record(&mut log, 10..300);
+        record(&mut diverged, 15..20);
+        assert_eq!(cached(&unchanged, 0..400), Vec::from_iter(0..10));
+        assert_eq!(cached(&diverged, 0..400), Vec::from_iter((0..10).chain(15..20)));
+        assert_eq!(cached(&log, 0..400), Vec::from_iter(0..300));
     }
 }

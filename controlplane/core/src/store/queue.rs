@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use serde::{Deserialize, Serialize};
+
 /// Number of items allocated and freed together.
 const CHUNK: usize = 128;
 
@@ -95,11 +97,17 @@ impl<T> Default for Queue<T> {
     }
 }
 
-impl<T: Clone> FromIterator<T> for Queue<T> {
-    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+impl<T: Clone + Serialize> Serialize for Queue<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        super::serialize_sequence(serializer, self.len, self.iter())
+    }
+}
+
+impl<'de, T: Clone + Deserialize<'de>> Deserialize<'de> for Queue<T> {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut queue = Self::default();
-        items.into_iter().for_each(|item| queue.push(item));
-        queue
+        Vec::deserialize(deserializer)?.into_iter().for_each(|item| queue.push(item));
+        Ok(queue)
     }
 }
 

@@ -1,15 +1,13 @@
 //! Scenario tests of the state machine's commands.
 
-use crate::fixture::{
-    self, Fixture, SECRET, addresses, code, event_lines, field, host, name, new_vm, operation,
-    redemption, vm,
-};
 use novacron_controlplane_core::apply::RaftConfiguration;
 use novacron_controlplane_core::command::{
-    DecodeCommandError, NewImage, Redemption, RequestKey, VmAction,
+    ClusterCommand, DecodeCommandError, HostCommand, ImageCommand, NewImage, OperationCommand,
+    Redemption, RequestKey, VmAction, VmCommand,
 };
 use novacron_controlplane_core::outcome::{Outcome, RejectionCode};
-use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::resources::operation::{OPERATION_TIMEOUT, OperationStatus};
 use novacron_controlplane_core::resources::vm::ObservedState;
 use novacron_controlplane_core::{Actor, Command, Envelope};
@@ -24,6 +22,11 @@ use novacron_protocol::{
     ByteCount, Digest, Generation, ImageId, LogIndex, MemberId, RequestId, Timestamp, VcpuCount,
 };
 
+use crate::fixture::{
+    self, Fixture, SECRET, addresses, code, event_lines, field, host, name, new_vm, operation,
+    redemption, vm,
+};
+
 fn data_disk() -> DataDisk {
     let (size, bus, cache) = (ByteCount::gib(2), DiskBus::Virtio, DiskCache::None);
     DataDisk { name: name("data"), size, bus, cache, pool: None, volume: None }
@@ -34,7 +37,7 @@ fn a_vm_lives_from_create_to_delete() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web-1").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Preparing, "fetching image").unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.act(1, VmAction::Restart(StopMode::Graceful), 2).unwrap();
@@ -42,10 +45,10 @@ fn a_vm_lives_from_create_to_delete() {
     lab.act(1, VmAction::Stop(StopMode::Graceful), 3).unwrap();
     lab.report(1, VmState::Stopping, "").unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
-    lab.act(1, VmAction::Delete, 4).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 4).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert!(lab.state.vm(vm(1)).is_none());
-    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 0);
+    assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 0);
     assert_eq!(lab.state.open_operations().count(), 0, "every operation ended");
     insta::assert_snapshot!(event_lines(&lab.state));
 }
@@ -56,15 +59,15 @@ fn placement_is_validated_again_in_apply() {
     lab.add_host(1, 3, 8);
     lab.create_vm(1, "a").unwrap();
     lab.create_vm(2, "b").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
-    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    let rejection = lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert_eq!(rejection.code, RejectionCode::Infeasible);
     assert_eq!(rejection.message, "host h1 cannot take the VM: 2 CPUs wanted, 1 free");
     assert_eq!(
-        code(lab.apply(Command::Place { vm: vm(1), host: host(1) })),
+        code(lab.apply(VmCommand::Place { vm: vm(1), host: host(1) })),
         RejectionCode::Conflict
     );
-    assert_eq!(lab.state.host(host(1)).unwrap().allocated.cpus.0, 2);
+    assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.cpus.0, 2);
 }
 
 #[test]
@@ -74,32 +77,32 @@ fn resize_is_limited_by_host_capacity_and_disks_cannot_shrink() {
     let mut new = new_vm(1, "web");
     new.spec.disks = vec![data_disk()];
     let spec = (*new.spec).clone();
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let edit = |change: &dyn Fn(&mut VmSpec)| {
         let mut spec = spec.clone();
         change(&mut spec);
         spec
     };
-    let before = lab.state.vm(vm(1)).unwrap().revision;
+    let before = lab.state.vm(vm(1)).unwrap().status.revision;
     let too_many = lab.edit(1, edit(&|spec| spec.cpus = VcpuCount(5)), 2).unwrap_err();
     assert_eq!(too_many.code, RejectionCode::Infeasible);
     assert_eq!(too_many.message, "host h1 cannot take the VM: 5 CPUs wanted, 4 free");
     let shrunk = lab.edit(1, edit(&|spec| spec.disks[0].size = ByteCount::gib(1)), 2);
     assert_eq!(field(shrunk).0, "disks/0/size");
-    let moved = lab.edit(1, edit(&|spec| spec.image.0 = Digest([9; 32])), 2);
+    let moved = lab.edit(1, edit(&|spec| spec.image = Some(ImageId(Digest([9; 32])))), 2);
     assert_eq!(field(moved).0, "image");
     assert_eq!(
-        lab.state.vm(vm(1)).unwrap().revision,
+        lab.state.vm(vm(1)).unwrap().status.revision,
         before,
         "rejected edits leave the VM unchanged"
     );
 
-    lab.apply(Command::Cordon { host: host(1), reason: "full".into() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(1), reason: "full".into() }).unwrap();
     lab.edit(1, edit(&|spec| spec.cpus = VcpuCount(4)), 2).unwrap();
     let (known, on) = (lab.state.vm(vm(1)).unwrap(), lab.state.host(host(1)).unwrap());
-    assert_eq!((known.spec.cpus, on.allocated.cpus), (VcpuCount(4), VcpuCount(4)));
-    assert!(known.revision > before, "the edit creates a new revision");
+    assert_eq!((known.spec.cpus, on.status.allocated.cpus), (VcpuCount(4), VcpuCount(4)));
+    assert!(known.status.revision > before, "the edit creates a new revision");
     lab.report(1, VmState::Running, "").unwrap();
     assert!(!lab.state.operation(operation(2)).unwrap().is_open());
 }
@@ -111,7 +114,7 @@ fn spec_references_must_exist() {
     let mut create = |change: &dyn Fn(&mut VmSpec)| {
         let mut new = new_vm(1, "web");
         change(&mut new.spec);
-        field(lab.apply(Command::CreateVm(new)))
+        field(lab.apply(VmCommand::Create(new)))
     };
     let pool = create(&|spec| spec.root.pool = Some(name("fast")));
     assert_eq!(pool, ("root/pool".to_owned(), "no host has a pool fast".to_owned()));
@@ -130,11 +133,11 @@ fn mac_addresses_are_unique() {
         new
     };
     let (first, second) = ("52:54:00:00:00:01", "52:54:00:00:00:02");
-    lab.apply(Command::CreateVm(with(1, first))).unwrap();
+    lab.apply(VmCommand::Create(with(1, first))).unwrap();
     let taken =
         ("networks/0/mac".to_owned(), format!("VM vm-1 already has a NIC with address {first}"));
-    assert_eq!(field(lab.apply(Command::CreateVm(with(2, first)))), taken);
-    lab.apply(Command::CreateVm(with(2, second))).unwrap();
+    assert_eq!(field(lab.apply(VmCommand::Create(with(2, first)))), taken);
+    lab.apply(VmCommand::Create(with(2, second))).unwrap();
     assert_eq!(field(lab.edit(2, *with(2, first).spec, 900)), taken);
 
     lab.edit(1, VmSpec { priority: 9, ..*with(1, first).spec }, 901).unwrap();
@@ -147,8 +150,12 @@ fn repeated_request_returns_the_cached_response() {
     let mut lab = Fixture::new();
     let key = RequestKey { id: RequestId::from_uuid(fixture::id(7)), fingerprint: Digest([1; 32]) };
     let create = |n| {
-        Envelope::from_actor(Timestamp(0), Actor::System, Command::CreateVm(new_vm(n, "web")))
-            .once(key)
+        Envelope::from_actor(
+            Timestamp(0),
+            Actor::System,
+            Command::Vm(VmCommand::Create(new_vm(n, "web"))),
+        )
+        .once(key)
     };
     let first = lab.apply_envelope(create(1));
     let again = lab.apply_envelope(create(2));
@@ -164,15 +171,15 @@ fn stale_agent_reports_are_ignored() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
-    let old = lab.state.vm(vm(1)).unwrap().revision;
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    let old = lab.state.vm(vm(1)).unwrap().status.revision;
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
     lab.report(1, VmState::Stopped, "").unwrap();
     let mut report = |revision| {
         let seen = ObservedVm::new(vm(1), revision, VmState::Running);
-        lab.apply(Command::Observe { host: host(1), generation: revision, vms: vec![seen] })
+        lab.apply(HostCommand::Observe { host: host(1), generation: revision, vms: vec![seen] })
             .unwrap();
-        lab.state.vm(vm(1)).unwrap().seen.as_ref().unwrap().state
+        lab.state.vm(vm(1)).unwrap().status.seen.as_ref().unwrap().state
     };
     assert_eq!(report(old), VmState::Stopped);
     assert_eq!(
@@ -187,15 +194,15 @@ fn an_old_failure_does_not_fail_a_new_operation() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
-    let old = lab.state.vm(vm(1)).unwrap().revision;
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    let old = lab.state.vm(vm(1)).unwrap().status.revision;
     lab.report(1, VmState::Failed, "no such bus").unwrap();
     let created = lab.state.operation(operation(101)).unwrap();
-    assert_eq!(created.status.reason(), Some("no such bus"));
+    assert_eq!(created.status.state.reason(), Some("no such bus"));
     lab.act(1, VmAction::Start, 2).unwrap();
     let reason = "no such bus".into();
     let failed = ObservedVm { reason, ..ObservedVm::new(vm(1), old, VmState::Failed) };
-    lab.apply(Command::Observe { host: host(1), generation: old, vms: vec![failed] }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation: old, vms: vec![failed] }).unwrap();
     assert!(lab.state.operation(operation(2)).unwrap().is_open());
     lab.report(1, VmState::Running, "").unwrap();
     assert!(!lab.state.operation(operation(2)).unwrap().is_open());
@@ -206,32 +213,32 @@ fn one_shot_operation_ends_with_the_result_of_its_action() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(2, "bare").unwrap();
-    lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap();
     lab.report(2, VmState::Running, "").unwrap();
     let bare = lab.act(2, VmAction::TakeSnapshot(name("now")), 90).unwrap_err();
     assert_eq!(bare.message, "cannot snapshot VM bare: it has no disk");
     let mut new = new_vm(1, "web");
     new.spec.disks = vec![data_disk()];
-    lab.apply(Command::CreateVm(new)).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
     assert_eq!(code(lab.act(1, VmAction::Reset, 2)), RejectionCode::Conflict, "it has never run");
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let mut run_action = |action, op, action_failure: &str| {
         lab.act(1, action, op).unwrap();
         let known = lab.state.vm(vm(1)).unwrap().clone();
         let mut report = |actions| {
-            let running = ObservedVm::new(vm(1), known.revision, VmState::Running);
+            let running = ObservedVm::new(vm(1), known.status.revision, VmState::Running);
             let seen = ObservedVm { actions, action_failure: action_failure.into(), ..running };
-            let generation = known.revision;
-            lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
-            lab.state.operation(operation(op)).unwrap().status.clone()
+            let generation = known.status.revision;
+            lab.apply(HostCommand::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
+            lab.state.operation(operation(op)).unwrap().status.state.clone()
         };
         assert_eq!(
-            report(known.actions - 1),
+            report(known.status.actions - 1),
             OperationStatus::Running,
             "the action has not run yet"
         );
-        report(known.actions)
+        report(known.status.actions)
     };
     assert_eq!(run_action(VmAction::Reset, 2, ""), OperationStatus::Done);
     let failed = run_action(VmAction::TakeSnapshot(name("a")), 3, "no disk can hold it");
@@ -243,17 +250,17 @@ fn timed_out_one_shot_action_is_withdrawn() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.act(1, VmAction::Revert(name("monday")), 2).unwrap();
     let before = lab.state.desired_set(host(1)).unwrap();
     assert!(before.vms[0].action.is_some());
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     lab.now += OPERATION_TIMEOUT.0 / 1000;
-    lab.apply(Command::ExpireOperations { operations: vec![operation(2)] }).unwrap();
+    lab.apply(OperationCommand::Expire { operations: vec![operation(2)] }).unwrap();
     let expired = lab.state.operation(operation(2)).unwrap();
-    assert_eq!(expired.status.reason(), Some("timed out: host h1 is disconnected"));
+    assert_eq!(expired.status.state.reason(), Some("timed out: host h1 is disconnected"));
     let now = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(now.vms[0].action, None, "a late revert would lose the guest's writes");
     assert!(now.generation > before.generation, "the host gets a new desired set");
@@ -264,13 +271,13 @@ fn cancelled_start_restores_the_previous_target() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let start_and_cancel = |lab: &mut Fixture, op| {
         lab.act(1, VmAction::Start, op).unwrap();
-        lab.apply(Command::CancelOperation { operation: operation(op) }).unwrap();
+        lab.apply(OperationCommand::Cancel { operation: operation(op) }).unwrap();
         let known = lab.state.vm(vm(1)).unwrap();
-        (known.target, known.stop_mode)
+        (known.status.target, known.status.stop_mode)
     };
     let needless = start_and_cancel(&mut lab, 2);
     assert_eq!(needless.0, TargetState::Running, "the VM was already running");
@@ -284,23 +291,27 @@ fn a_running_guest_that_lacks_a_change_needs_a_restart() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let first = lab.state.vm(vm(1)).unwrap().clone();
     // Reports the revision from which the guest was defined.
     let seen = |lab: &mut Fixture, defined| {
-        let revision = lab.state.vm(vm(1)).unwrap().revision;
+        let revision = lab.state.vm(vm(1)).unwrap().status.revision;
         let seen = ObservedVm { defined, ..ObservedVm::new(vm(1), revision, VmState::Running) };
-        let observe = Command::Observe { host: host(1), generation: revision, vms: vec![seen] };
+        let observe = Command::Host(HostCommand::Observe {
+            host: host(1),
+            generation: revision,
+            vms: vec![seen],
+        });
         lab.apply(observe).unwrap();
         lab.state.vm(vm(1)).unwrap().needs_restart()
     };
     let rank = VmSpec { priority: 9, ..first.spec };
     lab.edit(1, rank.clone(), 2).unwrap();
-    assert!(!seen(&mut lab, first.revision), "priority does not affect the guest");
+    assert!(!seen(&mut lab, first.status.revision), "priority does not affect the guest");
     lab.edit(1, VmSpec { memory: ByteCount::gib(2), ..rank }, 3).unwrap();
-    assert!(seen(&mut lab, first.revision));
-    let newest = lab.state.vm(vm(1)).unwrap().revision;
+    assert!(seen(&mut lab, first.status.revision));
+    let newest = lab.state.vm(vm(1)).unwrap().status.revision;
     assert!(!seen(&mut lab, newest));
 }
 
@@ -311,33 +322,33 @@ fn memory_stays_reserved_until_the_guest_releases_it() {
     let mut new = new_vm(1, "web");
     new.spec.memory = ByteCount::gib(3);
     let small = VmSpec { memory: ByteCount::gib(1), ..(*new.spec).clone() };
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
-    let first = lab.state.vm(vm(1)).unwrap().revision;
-    let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().allocated.memory;
+    let first = lab.state.vm(vm(1)).unwrap().status.revision;
+    let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().status.allocated.memory;
     // Reports the revision from which the guest was defined.
     let observe = |lab: &mut Fixture, state, defined| {
-        let generation = lab.state.vm(vm(1)).unwrap().revision;
+        let generation = lab.state.vm(vm(1)).unwrap().status.revision;
         let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), generation, state) }];
-        lab.apply(Command::Observe { host: host(1), generation, vms }).unwrap();
+        lab.apply(HostCommand::Observe { host: host(1), generation, vms }).unwrap();
         used(lab)
     };
     lab.edit(1, small.clone(), 2).unwrap();
     assert_eq!(observe(&mut lab, VmState::Running, first), ByteCount::gib(3));
     let mut other = new_vm(2, "db");
     other.spec.memory = ByteCount::gib(2);
-    lab.apply(Command::CreateVm(other)).unwrap();
-    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    lab.apply(VmCommand::Create(other)).unwrap();
+    let rejection = lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert_eq!(rejection.message, "host h1 cannot take the VM: 2 GiB memory wanted, 1 GiB free");
     assert_eq!(
         observe(&mut lab, VmState::Stopped, first),
         ByteCount::gib(3),
         "it is being restarted"
     );
-    let newest = lab.state.vm(vm(1)).unwrap().revision;
+    let newest = lab.state.vm(vm(1)).unwrap().status.revision;
     assert_eq!(observe(&mut lab, VmState::Running, newest), ByteCount::gib(1));
-    lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap();
 
     lab.act(1, VmAction::Stop(StopMode::Force), 3).unwrap();
     observe(&mut lab, VmState::Stopped, newest);
@@ -357,16 +368,16 @@ fn host_reserves_memory_max() {
     let mut new = new_vm(1, "web");
     new.spec.memory_max = Some(ByteCount::gib(3));
     let spec = (*new.spec).clone();
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
-    let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().allocated.memory;
+    let used = |lab: &Fixture| lab.state.host(host(1)).unwrap().status.allocated.memory;
     assert_eq!(used(&lab), ByteCount::gib(3));
 
     let mut other = new_vm(2, "db");
     other.spec.memory = ByteCount::gib(2);
-    lab.apply(Command::CreateVm(other)).unwrap();
-    let rejection = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    lab.apply(VmCommand::Create(other)).unwrap();
+    let rejection = lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert_eq!(rejection.message, "host h1 cannot take the VM: 2 GiB memory wanted, 1 GiB free");
 
     lab.edit(1, VmSpec { memory: ByteCount::gib(3), ..spec.clone() }, 2).unwrap();
@@ -384,31 +395,32 @@ fn vms_on_a_disconnected_host_are_unknown() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.now += 60;
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     let known = lab.state.vm(vm(1)).unwrap();
     assert_eq!(
         lab.state.observed(known),
         ObservedState::Unknown { since: lab.clock(), last: Some(VmState::Running) }
     );
-    assert_eq!(known.target, TargetState::Running, "the target is unchanged");
+    assert_eq!(known.status.target, TargetState::Running, "the target is unchanged");
 }
 
 #[test]
 fn expired_operation_reports_why_it_was_waiting() {
     let mut lab = Fixture::new();
     lab.create_vm(1, "web").unwrap();
-    let expire = || Command::ExpireOperations { operations: vec![operation(101)] };
+    let expire =
+        || Command::Operation(OperationCommand::Expire { operations: vec![operation(101)] });
     lab.apply(expire()).unwrap();
     assert!(lab.state.operation(operation(101)).unwrap().is_open(), "not before its deadline");
     lab.now += OPERATION_TIMEOUT.0 / 1000;
     lab.apply(expire()).unwrap();
     let ended = lab.state.operation(operation(101)).unwrap();
     assert_eq!(
-        ended.status.reason(),
+        ended.status.state.reason(),
         Some("timed out: no host can take the VM yet: the cluster has no hosts")
     );
     assert!(lab.state.vm(vm(1)).is_some(), "the desired state stays");
@@ -421,12 +433,12 @@ fn pending_placement_is_distinguished_from_infeasible_placement() {
     lab.create_vm(1, "web").unwrap();
     let open = lab.state.operation(operation(101)).unwrap();
     assert_eq!(lab.state.waits_for(open), "a host is being chosen");
-    lab.apply(Command::Cordon { host: host(1), reason: "full".into() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(1), reason: "full".into() }).unwrap();
     let open = lab.state.operation(operation(101)).unwrap();
     let why = "no host can take the VM yet: host h1: it is cordoned: full";
     assert_eq!(lab.state.waits_for(open), why);
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
-    let stopped = &lab.state.operation(operation(2)).unwrap().status;
+    let stopped = &lab.state.operation(operation(2)).unwrap().status.state;
     assert_eq!(stopped, &OperationStatus::Done, "an unplaced VM is already stopped");
 }
 
@@ -435,14 +447,14 @@ fn a_newer_request_supersedes_and_a_cancelled_create_is_withdrawn() {
     let mut lab = Fixture::new();
     lab.create_vm(1, "web").unwrap();
     lab.act(1, VmAction::Stop(StopMode::Force), 2).unwrap();
-    let status = lab.state.operation(operation(101)).unwrap().status.clone();
+    let status = lab.state.operation(operation(101)).unwrap().status.state.clone();
     assert!(status.reason().unwrap().starts_with("superseded by stop-vm"));
     assert_eq!(
-        code(lab.apply(Command::CancelOperation { operation: operation(2) })),
+        code(lab.apply(OperationCommand::Cancel { operation: operation(2) })),
         RejectionCode::Conflict
     );
     lab.create_vm(3, "db").unwrap();
-    lab.apply(Command::CancelOperation { operation: operation(103) }).unwrap();
+    lab.apply(OperationCommand::Cancel { operation: operation(103) }).unwrap();
     assert!(lab.state.vm(vm(3)).is_none());
 }
 
@@ -452,19 +464,25 @@ fn tokens_enforce_their_use_count_and_are_audited() {
     let token = lab.token(77, JoinRole::Host, 1);
     let mut wrong = redemption(token, 1);
     wrong.secret = Digest([0; 32]);
-    assert_eq!(code(lab.apply(Command::Redeem(wrong))), RejectionCode::TokenUnknown);
+    assert_eq!(code(lab.apply(ClusterCommand::Redeem(wrong))), RejectionCode::TokenUnknown);
     let member =
         Redemption { role: JoinRole::Member, member: Some(addresses(2)), ..redemption(token, 1) };
-    assert_eq!(code(lab.apply(Command::Redeem(member))), RejectionCode::TokenWrongRole);
-    let first = lab.apply(Command::Redeem(redemption(token, 1)));
+    assert_eq!(code(lab.apply(ClusterCommand::Redeem(member))), RejectionCode::TokenWrongRole);
+    let first = lab.apply(ClusterCommand::Redeem(redemption(token, 1)));
     assert_eq!(first, Ok(Outcome::Host(host(1))));
     let retry = Redemption { host: host(99), ..redemption(token, 1) };
-    assert_eq!(lab.apply(Command::Redeem(retry)), first, "the same key gets the same id");
-    assert_eq!(code(lab.apply(Command::Redeem(redemption(token, 2)))), RejectionCode::TokenUsedUp);
+    assert_eq!(lab.apply(ClusterCommand::Redeem(retry)), first, "the same key gets the same id");
+    assert_eq!(
+        code(lab.apply(ClusterCommand::Redeem(redemption(token, 2)))),
+        RejectionCode::TokenUsedUp
+    );
     lab.now += 7200;
     let late = lab.token(78, JoinRole::Host, 1);
     lab.now += 7200;
-    assert_eq!(code(lab.apply(Command::Redeem(redemption(late, 3)))), RejectionCode::TokenExpired);
+    assert_eq!(
+        code(lab.apply(ClusterCommand::Redeem(redemption(late, 3)))),
+        RejectionCode::TokenExpired
+    );
     insta::assert_snapshot!(event_lines(&lab.state));
 }
 
@@ -474,24 +492,24 @@ fn rejoin_keeps_the_host_id_and_revokes_old_certificates() {
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
     lab.create_vm(1, "web-1").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
-    let generation = lab.state.host(host(1)).unwrap().generation;
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
     lab.now += 800_000;
     let token = lab.token_for(77, host(1));
     // The token determines the host, even if the key is that of another host.
     let back = Redemption { key: Digest([2; 32]), host: host(99), ..redemption(token, 9) };
-    assert_eq!(lab.apply(Command::Redeem(back.clone())), Ok(Outcome::Host(host(1))));
+    assert_eq!(lab.apply(ClusterCommand::Redeem(back.clone())), Ok(Outcome::Host(host(1))));
     assert_eq!(
-        lab.apply(Command::Redeem(back)),
+        lab.apply(ClusterCommand::Redeem(back)),
         Ok(Outcome::Host(host(1))),
         "a retry is idempotent"
     );
     let other = redemption(token, 8);
-    assert_eq!(code(lab.apply(Command::Redeem(other))), RejectionCode::TokenUsedUp);
+    assert_eq!(code(lab.apply(ClusterCommand::Redeem(other))), RejectionCode::TokenUsedUp);
 
     let known = lab.state.host(host(1)).unwrap();
-    assert_eq!((known.name.as_str(), known.generation), ("h1", generation));
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(1)), "the host keeps its VMs");
+    assert_eq!((known.meta.name.as_str(), known.status.generation), ("h1", generation));
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(1)), "the host keeps its VMs");
     assert_eq!(lab.state.hosts().count(), 2);
     let returned: Vec<_> = lab.state.rejoined().collect();
     assert_eq!(returned, [(host(1), lab.clock())]);
@@ -505,12 +523,13 @@ fn removing_a_host_deletes_its_rejoin_tokens() {
     lab.add_host(1, 8, 8);
     let token = lab.token_for(77, host(1));
     assert_eq!(lab.state.rejoining_host(token), Some(host(1)));
-    lab.apply(Command::RemoveHost { host: host(1) }).unwrap();
+    lab.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
     assert_eq!(lab.state.rejoining_host(token), None);
-    let back = lab.apply(Command::Redeem(redemption(token, 9)));
+    let back = lab.apply(ClusterCommand::Redeem(redemption(token, 9)));
     assert_eq!(code(back), RejectionCode::TokenUnknown, "the token admits no other host");
-    let gone = Command::AllowReturn { token: fixture::new_token(78, lab.now), host: host(1) };
-    assert_eq!(code(lab.apply(gone)), RejectionCode::NotFound);
+    let mut token = fixture::new_token(78, lab.now);
+    token.spec.host = Some(host(1));
+    assert_eq!(code(lab.apply(Command::create(token))), RejectionCode::NotFound);
 }
 
 #[test]
@@ -526,19 +545,19 @@ fn members_join_as_learners_and_are_revoked_on_removal() {
         host: host(1),
         member: Some(addresses(2)),
     };
-    assert_eq!(lab.apply(Command::Redeem(join)), Ok(Outcome::Member(MemberId(2))));
+    assert_eq!(lab.apply(ClusterCommand::Redeem(join)), Ok(Outcome::Member(MemberId(2))));
     let mut configure = |voters: &[u64], learners: &[u64]| {
         lab.index += 1;
         let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let configuration = RaftConfiguration { voters: ids(voters), learners: ids(learners) };
         lab.state.apply_configuration(LogIndex(lab.index), &configuration);
-        lab.state.member(MemberId(2)).map(|member| member.role)
+        lab.state.member(MemberId(2)).map(|member| member.status.role)
     };
     assert_eq!(configure(&[1], &[2]), Some(MemberRole::Learner));
     assert_eq!(configure(&[1, 2], &[]), Some(MemberRole::Voter));
-    lab.apply(Command::RemoveMember { member: MemberId(2) }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(MemberId(2), None)).unwrap();
     assert_eq!(
-        code(lab.apply(Command::RemoveMember { member: MemberId(1) })),
+        code(lab.apply(Command::delete::<MemberSpec>(MemberId(1), None))),
         RejectionCode::Conflict,
         "the last voter stays"
     );
@@ -551,7 +570,8 @@ fn members_join_as_learners_and_are_revoked_on_removal() {
 
 #[test]
 fn newer_command_is_distinguished_from_a_corrupt_one() {
-    let mut envelope = Envelope::system(Timestamp(0), Command::CreateVm(new_vm(1, "web")));
+    let mut envelope =
+        Envelope::system(Timestamp(0), Command::Vm(VmCommand::Create(new_vm(1, "web"))));
     envelope.version = Version(999);
     let bytes = envelope.encode().unwrap();
     assert_eq!(Envelope::decode(&bytes), Err(DecodeCommandError::TooNew { version: Version(999) }));
@@ -562,7 +582,7 @@ fn newer_command_is_distinguished_from_a_corrupt_one() {
 fn importing_an_image_again_adds_a_holder_and_ends_at_once_when_it_is_safe() {
     let mut lab = Fixture::new();
     let again = NewImage { operation: operation(501), ..fixture::new_image() };
-    assert!(lab.apply(Command::CreateImage(again)).is_ok());
+    assert!(lab.apply(ImageCommand::Import(again)).is_ok());
     assert!(!lab.state.operation(operation(501)).unwrap().is_open());
     assert_eq!(lab.state.images().count(), 1);
 }

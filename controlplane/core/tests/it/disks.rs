@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, code, event_lines, field, host, name, new_vm, operation, vm};
-use novacron_controlplane_core::command::{NewClone, StartPolicy, VmAction};
+use novacron_controlplane_core::command::{
+    HostCommand, NewClone, OperationCommand, StartPolicy, VmAction, VmCommand,
+};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::outcome::RejectionCode;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::operation::{MIGRATION_TIMEOUT, OperationStatus};
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
@@ -14,13 +16,15 @@ use novacron_protocol::vm::{
     DataDisk, DiskBus, DiskCache, DiskOrigin, DiskRetention, ObservedVm, TargetState, VmSpec,
     VmState,
 };
-use novacron_protocol::{ByteCount, Generation, ImageId, Labels, VcpuCount, VolumeId};
+use novacron_protocol::{ByteCount, Generation, Labels, VcpuCount, VolumeId};
+
+use crate::fixture::{self, Fixture, code, event_lines, field, host, name, new_vm, operation, vm};
 
 /// Makes host `n` report these volumes.
 fn report_volumes(lab: &mut Fixture, n: u128, volumes: &[&Volume]) {
-    let mut inventory = lab.state.host(host(n)).unwrap().inventory.clone().unwrap();
+    let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
     inventory.volumes = volumes.iter().copied().cloned().collect();
-    lab.apply(Command::SetInventory { host: host(n), inventory }).unwrap();
+    lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
 }
 
 fn volume() -> Volume {
@@ -43,7 +47,7 @@ fn volume_attaches_to_one_vm_on_the_same_host() {
     }
     for (n, on) in [(1, 1), (2, 1), (3, 2)] {
         lab.create_vm(n, &format!("web-{n}")).unwrap();
-        lab.apply(Command::Place { vm: vm(n), host: host(on) }).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(on) }).unwrap();
         lab.report(n, VmState::Stopped, "").unwrap();
     }
     let attach = |lab: &mut Fixture, n: u128, change: &dyn Fn(&mut DataDisk)| {
@@ -83,8 +87,8 @@ fn placement_follows_volumes_and_counts_their_size() {
     report_volumes(&mut lab, 1, &[&volume()]);
     let mut new = new_vm(1, "web");
     new.spec.disks = vec![disk_of_volume()];
-    lab.apply(Command::CreateVm(new)).unwrap();
-    let rejection = lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap_err();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    let rejection = lab.apply(VmCommand::Place { vm: vm(1), host: host(2) }).unwrap_err();
     let why = format!("host h2 cannot take the VM: it does not have volume {}", volume().id);
     assert_eq!(rejection.message, why);
     assert_eq!(scheduler::choose(&lab.state, lab.state.vm(vm(1)).unwrap()), Some(host(1)));
@@ -92,7 +96,7 @@ fn placement_follows_volumes_and_counts_their_size() {
     let large =
         Volume { id: VolumeId::from_uuid(fixture::id(61)), size: ByteCount::tib(1), ..volume() };
     report_volumes(&mut lab, 1, &[&volume(), &large]);
-    let rejection = lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap_err();
+    let rejection = lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap_err();
     assert!(rejection.message.contains("2 GiB disk wanted, 0 B free"), "{}", rejection.message);
 }
 
@@ -104,8 +108,8 @@ fn placement_respects_pool_capacity() {
         let mut new = new_vm(n, &format!("web-{n}"));
         let disk = DataDisk { pool: Some(name(pool)), volume: None, ..disk_of_volume() };
         new.spec.disks = vec![DataDisk { size: ByteCount::gib(gib), ..disk }];
-        lab.apply(Command::CreateVm(new))?;
-        lab.apply(Command::Place { vm: vm(n), host: host(1) })
+        lab.apply(VmCommand::Create(new))?;
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(1) })
     };
     let none = create(&mut lab, 1, "fast", 1).unwrap_err();
     assert!(none.message.contains("fast"), "{}", none.message);
@@ -119,7 +123,7 @@ fn placement_respects_pool_capacity() {
     assert!(full.message.contains("disk wanted"), "{}", full.message);
     let free = |pool| {
         let known = lab.state.host(host(1)).unwrap();
-        known.free_disk(Some(&name(pool)), &known.allocated, None)
+        known.free_disk(Some(&name(pool)), &known.status.allocated, None)
     };
     assert_eq!(free("fast"), ByteCount::gib(4));
     lab.offer_pools(1, &[("fast", 5, 1), ("near", 5, 1), ("old", 1024, 0)]);
@@ -140,22 +144,23 @@ fn delete_keeps_disks_only_on_the_assigned_host() {
     lab.add_host(2, 8, 8);
     for n in 1..=2 {
         lab.create_vm(n, &format!("web-{n}")).unwrap();
-        lab.apply(Command::Place { vm: vm(n), host: host(1) }).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(1) }).unwrap();
         lab.report(n, VmState::Running, "").unwrap();
     }
-    lab.act(1, VmAction::DeleteAndKeepDisks, 700).unwrap();
-    lab.act(2, VmAction::Delete, 701).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: true }, 700).unwrap();
+    lab.act(2, VmAction::Delete { keep_disks: false }, 701).unwrap();
     let desired = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(
         desired.vms.iter().map(|vm| vm.retention).collect::<Vec<_>>(),
         [DiskRetention::All, DiskRetention::Volumes]
     );
     lab.create_vm(3, "db").unwrap();
-    lab.apply(Command::Place { vm: vm(3), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(3), host: host(1) }).unwrap();
     lab.report(3, VmState::Running, "").unwrap();
     let (vm, to, operation) = (vm(3), Some(host(2)), operation(702));
-    lab.apply(Command::MigrateVm { vm, to, operation, expected: None }).unwrap();
-    lab.act(3, VmAction::DeleteAndKeepDisks, 703).unwrap();
+    lab.apply(VmCommand::Migrate { vm, to, operation, expected: None, auto_converge: false })
+        .unwrap();
+    lab.act(3, VmAction::Delete { keep_disks: true }, 703).unwrap();
     let desired = lab.state.desired_set(host(2)).unwrap();
     assert_eq!(desired.vms[0].retention, DiskRetention::DetachedOnly);
 }
@@ -167,8 +172,8 @@ fn with_disks(lab: &mut Fixture) -> VmSpec {
         .map(|disk| DataDisk { name: name(disk), volume: None, ..disk_of_volume() })
         .to_vec();
     let spec = (*new.spec).clone();
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     spec
 }
@@ -176,11 +181,11 @@ fn with_disks(lab: &mut Fixture) -> VmSpec {
 /// Reports the result of the `LiveUpdate` action of VM 1, which is in `state`.
 fn adjusted(lab: &mut Fixture, state: VmState, action_failure: &str) {
     let known = lab.state.vm(vm(1)).unwrap();
-    let (generation, actions) = (known.revision, known.actions);
+    let (generation, actions) = (known.status.revision, known.status.actions);
     let seen = ObservedVm::new(vm(1), generation, state);
     let (action_failure, defined) = (action_failure.to_owned(), Generation(0));
     let vms = vec![ObservedVm { actions, action_failure, defined, ..seen }];
-    lab.apply(Command::Observe { host: host(1), generation, vms }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation, vms }).unwrap();
 }
 
 #[test]
@@ -190,14 +195,14 @@ fn a_disk_that_was_detached_on_a_lost_host_is_not_removed_there() {
     lab.add_host(2, 8, 8);
     let mut spec = with_disks(&mut lab);
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     spec.disks.remove(1);
     lab.edit(1, spec, 700).unwrap();
-    let generation = lab.state.host(host(1)).unwrap().generation;
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
     let moves = vec![(vm(1), Some(host(2)))];
-    lab.apply(Command::FailOver { host: host(1), generation, moves }).unwrap();
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
-    let left = &lab.state.host(host(1)).unwrap().leftovers[0];
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
+    let left = &lab.state.host(host(1)).unwrap().status.leftovers[0];
     let removed: Vec<_> = left.spec.disks.iter().map(|disk| disk.name.as_str()).collect();
     assert_eq!((left.retention, removed), (DiskRetention::Volumes, vec!["data"]));
 }
@@ -218,14 +223,14 @@ fn detached_disk_name_is_reserved_until_released() {
     adjusted(&mut lab, VmState::Running, "disks: the guest did not release the disk");
     assert_eq!(code(lab.edit(1, spec.clone(), 702)), RejectionCode::Conflict);
     lab.edit(1, without.clone(), 703).unwrap();
-    assert!(lab.state.vm(vm(1)).unwrap().action.is_some(), "any edit tries again");
+    assert!(lab.state.vm(vm(1)).unwrap().status.action.is_some(), "any edit tries again");
     adjusted(&mut lab, VmState::Running, "");
     lab.edit(1, spec.clone(), 704).unwrap();
 
     lab.edit(1, without, 705).unwrap();
-    let defined = lab.state.vm(vm(1)).unwrap().revision;
+    let defined = lab.state.vm(vm(1)).unwrap().status.revision;
     let vms = vec![ObservedVm { defined, ..ObservedVm::new(vm(1), defined, VmState::Running) }];
-    lab.apply(Command::Observe { host: host(1), generation: defined, vms }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation: defined, vms }).unwrap();
     lab.edit(1, spec, 706).expect("it was started without the disk");
 }
 
@@ -239,7 +244,7 @@ fn failed_disk_change_fails_the_edit_only_for_a_stopped_vm() {
         spec.disks[0].size = ByteCount::gib(3);
         lab.edit(1, spec, 700).unwrap();
         adjusted(&mut lab, state, "no room");
-        let status = &lab.state.operation(operation(700)).unwrap().status;
+        let status = &lab.state.operation(operation(700)).unwrap().status.state;
         assert_eq!(*status == OperationStatus::Done, is_done, "{state}: {status:?}");
     }
 }
@@ -253,13 +258,13 @@ fn a_clone_gets_all_disks_before_its_source_loses_any() {
     spec.disks.remove(1);
     let why = "VM db is being cloned; wait for clone copy-2 to finish, or delete the clone";
     assert_eq!(lab.edit(1, spec.clone(), 700).unwrap_err().message, why);
-    assert_eq!(lab.act(1, VmAction::Delete, 701).unwrap_err().message, why);
-    assert_eq!(lab.act(1, VmAction::DeleteAndKeepDisks, 702).unwrap_err().message, why);
+    assert_eq!(lab.act(1, VmAction::Delete { keep_disks: false }, 701).unwrap_err().message, why);
+    assert_eq!(lab.act(1, VmAction::Delete { keep_disks: true }, 702).unwrap_err().message, why);
     let copied = lab.edit(2, spec.clone(), 703).unwrap_err();
     assert_eq!(copied.message, "the disks of VM copy-2 are still being copied");
     lab.report(2, VmState::Running, "").unwrap();
     lab.edit(1, spec, 704).unwrap();
-    lab.act(1, VmAction::Delete, 705).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 705).unwrap();
 }
 
 #[test]
@@ -270,23 +275,27 @@ fn deleting_and_claiming_a_volume_exclude_each_other() {
     let delete = |lab: &mut Fixture| {
         let (description, deleted) =
             ("volume old-data is to be deleted".to_owned(), Some(volume().id));
-        lab.apply(Command::RecordVolume { host: host(1), description, deleted })
+        lab.apply(HostCommand::RecordVolume { host: host(1), description, deleted })
     };
     let create = |lab: &mut Fixture, n: u128| {
         let mut new = new_vm(n, &format!("web-{n}"));
         new.spec.disks = vec![disk_of_volume()];
-        lab.apply(Command::CreateVm(new))
+        lab.apply(VmCommand::Create(new))
     };
     create(&mut lab, 1).unwrap();
     let wanted = delete(&mut lab).unwrap_err();
     assert_eq!(wanted.message, "VM web-1 has claimed volume old-data; detach it first");
-    lab.act(1, VmAction::Delete, 700).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 700).unwrap();
     delete(&mut lab).unwrap();
     let other = Volume { id: VolumeId::from_uuid(fixture::id(61)), ..volume() };
     report_volumes(&mut lab, 1, &[&volume(), &other]);
     assert_eq!(field(create(&mut lab, 2)).1, "volume old-data is being deleted");
     report_volumes(&mut lab, 1, &[&other]);
-    assert_eq!(lab.state.host(host(1)).unwrap().deleted, [], "the host has deleted the volume");
+    assert_eq!(
+        lab.state.host(host(1)).unwrap().status.deleted,
+        [],
+        "the host has deleted the volume"
+    );
 }
 
 #[test]
@@ -295,20 +304,20 @@ fn a_host_is_not_removed_with_volumes_unless_it_is_lost() {
     lab.add_host(1, 8, 8);
     report_volumes(&mut lab, 1, &[&volume()]);
     let (reason, operation) = ("new disks".to_owned(), operation(700));
-    lab.apply(Command::DrainHost { host: host(1), reason, parallel: 2, operation }).unwrap();
-    lab.apply(Command::EndDrain { host: host(1) }).unwrap();
+    lab.apply(HostCommand::Drain { host: host(1), reason, parallel: 2, operation }).unwrap();
+    lab.apply(HostCommand::EndDrain { host: host(1) }).unwrap();
     let events = event_lines(&lab.state);
     let drained = "host h1 is drained: no VMs remain, but it still has 1 volume(s): old-data";
     assert!(events.contains(drained), "{events}");
-    let rejection = lab.apply(Command::RemoveHost { host: host(1) }).unwrap_err();
+    let rejection = lab.apply(Command::delete::<HostSpec>(host(1), None)).unwrap_err();
     assert!(
         rejection.message.starts_with("cannot remove host h1: it has 1 volume(s): old-data;"),
         "{rejection:?}"
     );
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     lab.now += 3_600;
-    lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
 }
 
 #[test]
@@ -316,7 +325,7 @@ fn adoption_preserves_the_domain_and_its_disks() {
     let mut lab = Fixture::new();
     lab.add_host(1, 4, 8);
     let mut new = new_vm(1, "mail");
-    new.spec.image = ImageId::NONE;
+    new.spec.image = None;
     new.spec.disks = vec![DataDisk {
         name: name("vda"),
         size: ByteCount::gib(2),
@@ -328,26 +337,23 @@ fn adoption_preserves_the_domain_and_its_disks() {
     let adopt = |cpus| {
         let mut vm = new.clone();
         vm.spec.cpus = VcpuCount(cpus);
-        Command::AdoptVm { host: host(1), vm }
+        Command::Vm(VmCommand::Adopt { host: host(1), vm })
     };
     let full = lab.apply(adopt(5)).unwrap_err();
     assert_eq!(full.message, "host h1 cannot take the VM: 5 CPUs wanted, 4 free");
     assert_eq!(lab.state.vms().count(), 0, "a rejected adoption creates no VM");
-    lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(1), reason: "old".into() }).unwrap();
     lab.apply(adopt(2)).unwrap();
     assert_eq!(code(lab.apply(adopt(2))), RejectionCode::NameTaken);
     let desired = lab.state.desired_set(host(1)).unwrap().vms[0].clone();
-    assert_eq!(
-        (desired.id, desired.target, desired.boot.files),
-        (vm(1), TargetState::Running, Vec::new())
-    );
+    assert_eq!((desired.id, desired.target, desired.boot), (vm(1), TargetState::Running, None));
 
     let seen = ObservedVm {
         defined: Generation(0),
         ..ObservedVm::new(vm(1), desired.revision, VmState::Running)
     };
     let generation = desired.revision;
-    lab.apply(Command::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation, vms: vec![seen] }).unwrap();
     assert!(!lab.state.operation(operation(101)).unwrap().is_open());
     assert!(
         lab.state.vm(vm(1)).unwrap().needs_restart(),
@@ -355,7 +361,7 @@ fn adoption_preserves_the_domain_and_its_disks() {
     );
     let larger = VmSpec { cpus: VcpuCount(3), ..desired.spec };
     lab.edit(1, larger, 2).unwrap();
-    lab.act(1, VmAction::Delete, 3).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 3).unwrap();
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms[0].retention, DiskRetention::Volumes);
 }
 
@@ -366,7 +372,7 @@ fn clone_of_web(n: u128) -> Command {
         start: StartPolicy::Start,
         operation: operation(n + 100),
     };
-    Command::CloneVm { source: vm(1), new, expected: None }
+    Command::Vm(VmCommand::Clone { source: vm(1), new, expected: None })
 }
 
 #[test]
@@ -375,7 +381,7 @@ fn clone_is_created_on_the_host_of_its_source() {
     lab.add_host(1, 5, 8);
     lab.add_host(2, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let early = lab.apply(clone_of_web(2)).unwrap_err();
     assert_eq!(early.message, "VM web has not been created yet");
     lab.report(1, VmState::Running, "").unwrap();
@@ -387,8 +393,13 @@ fn clone_is_created_on_the_host_of_its_source() {
     let why = "host h1 cannot take the VM: 2 CPUs wanted, 1 free; a clone is created on the host of its \
      source";
     assert_eq!((full.code, full.message.as_str()), (RejectionCode::Infeasible, why));
-    let migrate =
-        Command::MigrateVm { vm: vm(1), to: None, operation: operation(9), expected: None };
+    let migrate = Command::Vm(VmCommand::Migrate {
+        vm: vm(1),
+        to: None,
+        operation: operation(9),
+        expected: None,
+        auto_converge: false,
+    });
     let rejection = lab.apply(migrate.clone()).unwrap_err();
     assert_eq!(rejection.message, "VM web cannot migrate: it is being cloned");
 
@@ -396,7 +407,7 @@ fn clone_is_created_on_the_host_of_its_source() {
     let open = lab.state.operation(operation(102)).unwrap();
     assert_eq!(lab.state.waits_for(open), "its disks are being copied on host h1");
     lab.report(2, VmState::Running, "").unwrap();
-    assert_eq!(lab.state.operation(operation(102)).unwrap().status, OperationStatus::Done);
+    assert_eq!(lab.state.operation(operation(102)).unwrap().status.state, OperationStatus::Done);
     let now = lab.state.desired_set(host(1)).unwrap();
     assert_eq!(now.vms[1].origin, DiskOrigin::Image);
     assert!(now.generation > desired.generation, "the host gets a new desired set");
@@ -408,22 +419,22 @@ fn failed_cancelled_or_expired_clone_is_deleted() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.apply(clone_of_web(2)).unwrap();
     lab.report(2, VmState::Failed, "no room").unwrap();
-    assert_eq!(lab.state.operation(operation(102)).unwrap().status.reason(), Some("no room"));
+    assert_eq!(lab.state.operation(operation(102)).unwrap().status.state.reason(), Some("no room"));
     lab.apply(clone_of_web(3)).unwrap();
-    lab.apply(Command::CancelOperation { operation: operation(103) }).unwrap();
+    lab.apply(OperationCommand::Cancel { operation: operation(103) }).unwrap();
     lab.apply(clone_of_web(4)).unwrap();
     lab.now += MIGRATION_TIMEOUT.0 / 1000;
-    lab.apply(Command::ExpireOperations { operations: vec![operation(104)] }).unwrap();
+    lab.apply(OperationCommand::Expire { operations: vec![operation(104)] }).unwrap();
     for n in 2..=4 {
-        assert_eq!(lab.state.vm(vm(n)).unwrap().target, TargetState::Absent, "{n}");
+        assert_eq!(lab.state.vm(vm(n)).unwrap().status.target, TargetState::Absent, "{n}");
         lab.report(n, VmState::Absent, "").unwrap();
         assert!(lab.state.vm(vm(n)).is_none(), "{n}");
     }
-    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
+    assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 1);
 }
 
 #[test]
@@ -432,13 +443,13 @@ fn vm_waiting_for_its_volume_does_not_block_placement() {
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
     report_volumes(&mut lab, 1, &[&volume()]);
-    lab.apply(Command::Cordon { host: host(1), reason: "old".into() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(1), reason: "old".into() }).unwrap();
     for (n, volume) in [(1, Some(volume().id)), (2, None)] {
         let mut new = new_vm(n, &format!("web-{n}"));
         new.spec.disks = vec![DataDisk { volume, ..disk_of_volume() }];
-        lab.apply(Command::CreateVm(new)).unwrap();
+        lab.apply(VmCommand::Create(new)).unwrap();
     }
     let mut fleet = FleetController::new(Duration::ZERO, Duration::from_secs(10));
     let next = fleet.reconcile(Duration::ZERO, lab.clock(), &lab.state);
-    assert_eq!(next, [Command::Place { vm: vm(2), host: host(2) }]);
+    assert_eq!(next, [Command::Vm(VmCommand::Place { vm: vm(2), host: host(2) })]);
 }

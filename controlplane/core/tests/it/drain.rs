@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::fixture::{Fixture, host, operation, vm};
-use novacron_controlplane_core::command::VmAction;
+use novacron_controlplane_core::command::{HostCommand, OperationCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::outcome::ApplyResult;
 use novacron_controlplane_core::resources::operation::OperationStatus;
@@ -13,6 +12,8 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::MigrationOutcome;
 use novacron_protocol::vm::{ObservedVm, StopMode, VmState};
 use novacron_protocol::{Generation, HostId, Labels, VmId};
+
+use crate::fixture::{Fixture, host, operation, vm};
 
 const DRAIN: u128 = 900;
 
@@ -32,7 +33,7 @@ fn put(lab: &mut Fixture, n: u128, state: VmState) {
     if lab.state.vm(vm(n)).is_none() {
         lab.create_vm(n, &format!("vm-{n}")).unwrap();
     }
-    lab.apply(Command::Place { vm: vm(n), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(n), host: host(1) }).unwrap();
     lab.report(n, state, "").unwrap();
 }
 
@@ -42,7 +43,7 @@ fn drain(lab: &mut Fixture, op: u128) -> ApplyResult {
 
 fn drain_by(lab: &mut Fixture, op: u128, parallel: u32) -> ApplyResult {
     let (reason, operation) = ("new disks".to_owned(), operation(op));
-    lab.apply(Command::DrainHost { host: host(1), reason, parallel, operation })
+    lab.apply(HostCommand::Drain { host: host(1), reason, parallel, operation })
 }
 
 /// Applies the controller's commands until it is idle. Returns the started migrations.
@@ -55,7 +56,7 @@ fn send(lab: &mut Fixture) -> Vec<(VmId, HostId)> {
             return sent;
         }
         for command in commands {
-            if let Command::MigrateVm { vm, to: Some(to), .. } = command {
+            if let Command::Vm(VmCommand::Migrate { vm, to: Some(to), .. }) = command {
                 sent.push((vm, to));
             }
             lab.apply(command).unwrap();
@@ -65,19 +66,19 @@ fn send(lab: &mut Fixture) -> Vec<(VmId, HostId)> {
 }
 
 fn observe(lab: &mut Fixture, host: HostId, revision: Generation, seen: ObservedVm) {
-    lab.apply(Command::Observe { host, generation: revision, vms: vec![seen] }).unwrap();
+    lab.apply(HostCommand::Observe { host, generation: revision, vms: vec![seen] }).unwrap();
 }
 
 fn report_outcome(lab: &mut Fixture, n: u128, outcome: MigrationOutcome) {
     let known = lab.state.vm(vm(n)).unwrap();
-    let (host, revision) = (known.host.unwrap(), known.revision);
+    let (host, revision) = (known.status.host.unwrap(), known.status.revision);
     let seen = ObservedVm::new(vm(n), revision, VmState::Running);
     observe(lab, host, revision, ObservedVm { migration_outcome: Some(outcome), ..seen });
 }
 
 /// Reports a successful migration from both agents, with the VM ending in `state`.
 fn complete_migration(lab: &mut Fixture, n: u128, state: VmState) {
-    let attempt = lab.state.vm(vm(n)).unwrap().migration.as_ref().unwrap().attempt;
+    let attempt = lab.state.vm(vm(n)).unwrap().status.migration.as_ref().unwrap().attempt;
     report_outcome(lab, n, MigrationOutcome::Completed { attempt });
     lab.report(n, state, "").unwrap();
     complete_cleanup(lab, n);
@@ -85,13 +86,13 @@ fn complete_migration(lab: &mut Fixture, n: u128, state: VmState) {
 
 /// Reports that the peer has removed its copy of a VM.
 fn complete_cleanup(lab: &mut Fixture, n: u128) {
-    let migration = lab.state.vm(vm(n)).unwrap().migration.clone().unwrap();
+    let migration = lab.state.vm(vm(n)).unwrap().status.migration.clone().unwrap();
     let seen = ObservedVm::new(vm(n), migration.revision, VmState::Absent);
     observe(lab, migration.peer, migration.revision, seen);
 }
 
 fn status(state: &State, op: u128) -> &OperationStatus {
-    &state.operation(operation(op)).unwrap().status
+    &state.operation(operation(op)).unwrap().status.state
 }
 
 #[test]
@@ -118,13 +119,14 @@ fn drain_follows_its_plan_with_running_vms_first() {
     let first = lab.state.host(host(1)).unwrap();
     let planned: Vec<(VmId, HostId)> = drain::plan(&lab.state, first)
         .map(|(vm, action)| match action {
-            DrainAction::Migrate(to) => (vm.id, to),
-            other => panic!("{}: {other:?}", vm.name),
+            DrainAction::Migrate(to) => (vm.meta.id, to),
+            other => panic!("{}: {other:?}", vm.meta.name),
         })
         .collect();
     assert_eq!(planned.iter().map(|(id, _)| *id).collect::<Vec<_>>(), [2, 3, 4, 1].map(vm));
     drain(&mut lab, DRAIN).unwrap();
     assert_eq!(send(&mut lab), planned[..2]);
+    assert!(lab.state.auto_converges(vm(2)), "a drain always allows CPU throttling");
     assert_eq!(send(&mut lab), [], "the concurrency limit is reached");
     let open = lab.state.operation(operation(DRAIN)).unwrap();
     assert_eq!(lab.state.waits_for(open), "4 VM(s) left, 2 of them migrating");
@@ -138,7 +140,10 @@ fn drain_follows_its_plan_with_running_vms_first() {
     assert_eq!(send(&mut lab), []);
     assert_eq!(status(&lab.state, DRAIN), &OperationStatus::Done);
     let drained = lab.state.host(host(1)).unwrap();
-    assert_eq!((drained.allocated.vms, drained.cordon.as_deref()), (0, Some("new disks")));
+    assert_eq!(
+        (drained.status.allocated.vms, drained.spec.cordon.as_deref()),
+        (0, Some("new disks"))
+    );
 }
 
 #[test]
@@ -170,10 +175,10 @@ fn blocked_vms_are_listed_after_all_others_have_migrated() {
     put(&mut lab, 3, VmState::Paused);
     let mut picky = crate::fixture::new_vm(4, "picky");
     picky.spec.host_labels = Labels::from_pairs(["rack=a"]).unwrap();
-    let mut first = lab.state.host(host(1)).unwrap().inventory.clone().unwrap();
+    let mut first = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
     first.labels = picky.spec.host_labels.clone();
-    lab.apply(Command::SetInventory { host: host(1), inventory: first }).unwrap();
-    lab.apply(Command::CreateVm(picky)).unwrap();
+    lab.apply(HostCommand::SetInventory { host: host(1), inventory: first }).unwrap();
+    lab.apply(VmCommand::Create(picky)).unwrap();
     put(&mut lab, 4, VmState::Running);
     // Let the paused VM's create operation expire, or the drain would wait for it.
     lab.now += 3600;
@@ -195,7 +200,8 @@ fn blocked_vms_are_listed_after_all_others_have_migrated() {
 #[test]
 fn drain_waits_for_a_disconnected_host_and_can_be_cancelled() {
     let mut lab = lab(3);
-    let set_connectivity = |to| Command::SetConnectivity { hosts: vec![(host(1), to)] };
+    let set_connectivity =
+        |to| Command::Host(HostCommand::SetConnectivity { hosts: vec![(host(1), to)] });
     lab.apply(set_connectivity(Connectivity::Disconnected)).unwrap();
     let rejection = drain(&mut lab, DRAIN).unwrap_err();
     assert_eq!(rejection.message, "cannot drain host h1: it is disconnected");
@@ -206,13 +212,13 @@ fn drain_waits_for_a_disconnected_host_and_can_be_cancelled() {
     assert_eq!(drain_commands(&lab), []);
     lab.apply(set_connectivity(Connectivity::Connected)).unwrap();
     assert_eq!(drain_commands(&lab).len(), 2);
-    lab.apply(Command::CancelOperation { operation: operation(DRAIN) }).unwrap();
-    assert_eq!(status(&lab.state, DRAIN).as_str(), "cancelled");
+    lab.apply(OperationCommand::Cancel { operation: operation(DRAIN) }).unwrap();
+    assert_eq!(status(&lab.state, DRAIN).to_string(), "cancelled");
     assert_eq!(drain_commands(&lab), []);
-    assert!(lab.state.host(host(1)).unwrap().cordon.is_some(), "the host stays cordoned");
+    assert!(lab.state.host(host(1)).unwrap().spec.cordon.is_some(), "the host stays cordoned");
 
     drain(&mut lab, DRAIN + 2).unwrap();
-    lab.apply(Command::Uncordon { host: host(1) }).unwrap();
+    lab.apply(HostCommand::Uncordon { host: host(1) }).unwrap();
     assert_eq!(status(&lab.state, DRAIN + 2).reason(), Some("the host was uncordoned"));
 }
 
@@ -228,17 +234,17 @@ fn cancelling_a_migration_stops_the_drain_but_stopping_a_vm_does_not() {
     drain(&mut lab, DRAIN).unwrap();
     send(&mut lab);
     lab.act(1, VmAction::Stop(StopMode::Force), 800).unwrap();
-    assert_eq!(lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().failure, None);
-    let second = lab.state.open_operation_of(vm(2)).unwrap().id;
-    lab.apply(Command::CancelOperation { operation: second }).unwrap();
-    let failure = lab.state.host(host(1)).unwrap().drain.as_ref().unwrap().failure.clone();
+    assert_eq!(lab.state.host(host(1)).unwrap().status.drain.as_ref().unwrap().failure, None);
+    let second = lab.state.open_operation_of(vm(2)).unwrap().meta.id;
+    lab.apply(OperationCommand::Cancel { operation: second }).unwrap();
+    let failure = lab.state.host(host(1)).unwrap().status.drain.as_ref().unwrap().failure.clone();
     assert_eq!(failure.as_deref(), Some("VM vm-2 had its migration cancelled by system"));
 }
 
 #[test]
 fn plan_reports_snapshots_as_a_blocker() {
     let mut lab = lab(1);
-    let revision = lab.state.vm(vm(1)).unwrap().revision;
+    let revision = lab.state.vm(vm(1)).unwrap().status.revision;
     let seen = ObservedVm::new(vm(1), revision, VmState::Running);
     observe(&mut lab, host(1), revision, ObservedVm { has_snapshots: true, ..seen });
     let planned = drain::plan(&lab.state, lab.state.host(host(1)).unwrap()).next().unwrap().1;

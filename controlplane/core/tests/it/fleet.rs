@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, host, vm};
-use novacron_controlplane_core::command::FailoverScope;
+use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::resources::vm::Vm;
-use novacron_controlplane_core::scheduler;
-use novacron_controlplane_core::{Command, Envelope};
-use novacron_protocol::host::{Connectivity, HostSummary, HypervisorHealth};
+use novacron_controlplane_core::{Command, Envelope, scheduler};
+use novacron_protocol::host::{Connectivity, HostNetworks, HostSummary, HypervisorHealth};
 use novacron_protocol::limits::TEXT_LEN_MAX;
 use novacron_protocol::migration::MigrationOutcome;
-use novacron_protocol::vm::lease;
-use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState};
+use novacron_protocol::vm::{HaPolicy, Nic, ObservedVm, VmState, lease};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, VcpuCount};
+
+use crate::fixture::{self, Fixture, host, vm};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,14 +53,17 @@ fn host_disconnects_after_the_timeout_and_reconnects_on_a_heartbeat() {
     let mut fleet = FleetController::new(at(100), TIMEOUT);
     assert_eq!(settle(&mut lab, &mut fleet, at(109)), [], "a new leader waits one timeout");
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(110)));
-    let disconnected =
-        Command::SetConnectivity { hosts: vec![(host(1), Connectivity::Disconnected)] };
+    let disconnected = Command::Host(HostCommand::SetConnectivity {
+        hosts: vec![(host(1), Connectivity::Disconnected)],
+    });
     assert_eq!(settle(&mut lab, &mut fleet, at(110)), [disconnected]);
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(100) + lease::EXPIRED_AFTER));
     assert_eq!(settle(&mut lab, &mut fleet, at(130)), []);
     assert_eq!(fleet.poll_timeout(&lab.state), None);
     fleet.handle_heartbeat(at(150), host(1), 1, &heartbeat(0, 0));
-    let connected = Command::SetConnectivity { hosts: vec![(host(1), Connectivity::Connected)] };
+    let connected = Command::Host(HostCommand::SetConnectivity {
+        hosts: vec![(host(1), Connectivity::Connected)],
+    });
     assert_eq!(settle(&mut lab, &mut fleet, at(151)), [connected]);
     assert_eq!(fleet.poll_timeout(&lab.state), Some(at(160)));
 }
@@ -95,14 +97,14 @@ fn vms_that_fit_nowhere_do_not_hold_up_the_others() {
         let mut giant = fixture::new_vm(n, &format!("giant-{n}"));
         giant.spec.cpus = VcpuCount(64);
         giant.operation = fixture::operation(10_000 + n);
-        lab.apply(Command::CreateVm(giant)).unwrap();
+        lab.apply(VmCommand::Create(giant)).unwrap();
     }
     let mut small = fixture::new_vm(900, "small");
     small.operation = fixture::operation(20_000);
-    lab.apply(Command::CreateVm(small)).unwrap();
+    lab.apply(VmCommand::Create(small)).unwrap();
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     let placed = settle(&mut lab, &mut fleet, at(1));
-    assert_eq!(placed, [Command::Place { vm: vm(900), host: host(1) }]);
+    assert_eq!(placed, [Command::Vm(VmCommand::Place { vm: vm(900), host: host(1) })]);
 }
 
 #[test]
@@ -113,8 +115,9 @@ fn a_report_is_proposed_until_the_state_knows_it_and_then_no_more() {
     lab.create_vm(1, "web").unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let known = lab.state.vm(vm(1)).unwrap();
-    let seen = ObservedVm::new(vm(1), known.revision, VmState::Running);
-    let report = HostReport { generation: known.revision, vms: vec![seen], overrides: Vec::new() };
+    let seen = ObservedVm::new(vm(1), known.status.revision, VmState::Running);
+    let report =
+        HostReport { generation: known.status.revision, vms: vec![seen], overrides: Vec::new() };
     fleet.handle_report(at(2), host(1), report.clone());
     let lost = fleet.reconcile(at(2), lab.clock(), &lab.state);
     assert_eq!(lost.len(), 1, "the report is proposed");
@@ -131,13 +134,13 @@ fn change_of_has_snapshots_is_proposed() {
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     lab.create_vm(1, "web").unwrap();
     settle(&mut lab, &mut fleet, at(1));
-    let generation = lab.state.vm(vm(1)).unwrap().revision;
+    let generation = lab.state.vm(vm(1)).unwrap().status.revision;
     for has_snapshots in [true, false] {
         let seen = ObservedVm::new(vm(1), generation, VmState::Running);
         let vms = vec![ObservedVm { has_snapshots, ..seen }];
         fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
         settle(&mut lab, &mut fleet, at(2));
-        let known = lab.state.vm(vm(1)).unwrap().seen.clone().unwrap();
+        let known = lab.state.vm(vm(1)).unwrap().status.seen.clone().unwrap();
         assert_eq!(known.has_snapshots, has_snapshots);
     }
 }
@@ -157,7 +160,7 @@ fn report_of_an_unknown_revision_is_not_proposed_forever() {
         HostReport { generation: never, vms, overrides: Vec::new() },
     );
     settle(&mut lab, &mut fleet, at(2));
-    assert_eq!(lab.state.vm(vm(1)).unwrap().seen, None);
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.seen, None);
 }
 
 #[test]
@@ -174,11 +177,11 @@ fn largest_reports_fit_into_commands() {
         reason: text.clone(),
         action_failure: text.clone(),
         migration_outcome: Some(MigrationOutcome::Aborted { attempt: 1, reason: text.clone() }),
-        ..ObservedVm::new(vm.id, vm.revision, VmState::Failed)
+        ..ObservedVm::new(vm.meta.id, vm.status.revision, VmState::Failed)
     });
     let vms: Vec<_> = seen.collect();
     assert_eq!(vms.len(), 200);
-    let generation = lab.state.host(host(1)).unwrap().generation;
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
     fleet.handle_report(at(2), host(1), HostReport { generation, vms, overrides: Vec::new() });
     for command in fleet.reconcile(at(2), lab.clock(), &lab.state) {
         Envelope::system(lab.clock(), command).encode().unwrap();
@@ -193,7 +196,7 @@ fn unplaceable_vm_does_not_exclude_smaller_ones() {
         let mut new = fixture::new_vm(n, &format!("vm-{n}"));
         (new.spec.cpus, new.spec.memory) = (VcpuCount(cpus), ByteCount::gib(memory));
         new.spec.host_labels = Labels::from_pairs(labels.iter().copied()).unwrap();
-        lab.apply(Command::CreateVm(new)).unwrap();
+        lab.apply(VmCommand::Create(new)).unwrap();
     };
     create(1, 1, 1, &["gpu=yes"]);
     create(2, 9, 1, &[]);
@@ -203,19 +206,23 @@ fn unplaceable_vm_does_not_exclude_smaller_ones() {
     create(6, 5, 1, &[]);
     create(7, 4, 4, &[]);
     let placed = settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(1));
-    assert_eq!(placed, [5, 7].map(|n| Command::Place { vm: vm(n), host: host(1) }));
+    assert_eq!(placed, [5, 7].map(|n| Command::Vm(VmCommand::Place { vm: vm(n), host: host(1) })));
 }
 
 #[test]
 fn placement_requires_the_bridges_and_networks_of_all_nics() {
     let mut lab = Fixture::new();
-    let labels: [&[&str]; 3] =
-        [&[], &["networks/known=", "bridge/br0="], &["networks/known=", "network/lan="]];
-    for (n, labels) in (1..).zip(labels) {
+    let names = |name: &str| [name.parse().unwrap()].into();
+    let reported = [
+        None,
+        Some(HostNetworks { bridges: names("br0"), networks: names("other") }),
+        Some(HostNetworks { bridges: names("other"), networks: names("lan") }),
+    ];
+    for (n, networks) in (1..).zip(reported) {
         lab.add_host(n, 8, 8);
-        let mut inventory = lab.state.host(host(n)).unwrap().inventory.clone().unwrap();
-        inventory.labels = Labels::from_pairs(labels.iter().copied()).unwrap();
-        lab.apply(Command::SetInventory { host: host(n), inventory }).unwrap();
+        let mut inventory = lab.state.host(host(n)).unwrap().status.inventory.clone().unwrap();
+        inventory.networks = networks;
+        lab.apply(HostCommand::SetInventory { host: host(n), inventory }).unwrap();
     }
     let on = |bridge: Option<&str>, network: Option<&str>| Nic {
         bridge: bridge.map(|name| name.parse().unwrap()),
@@ -224,7 +231,7 @@ fn placement_requires_the_bridges_and_networks_of_all_nics() {
     };
     let mut new = fixture::new_vm(1, "web");
     new.spec.networks = vec![on(Some("br0"), None), on(None, Some("lan")), on(None, None)];
-    lab.apply(Command::CreateVm(new)).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
     let reasons = [1, 2, 3].map(|n| {
         let (vm, host) = (lab.state.vm(vm(1)).unwrap(), lab.state.host(host(n)).unwrap());
         let against = scheduler::reasons_against(&lab.state, vm, host);
@@ -242,19 +249,19 @@ fn first_host_to_reconnect_after_a_full_outage_does_not_get_all_vms() {
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     let mut new = fixture::new_vm(1, "db");
     new.spec.ha = HaPolicy::Restart;
-    lab.apply(Command::CreateVm(new)).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
     settle(&mut lab, &mut fleet, at(1));
     let placed = lab.state.vm(vm(1)).unwrap();
-    let (home, vms) = (placed.host.unwrap(), vec![running(placed)]);
+    let (home, vms) = (placed.status.host.unwrap(), vec![running(placed)]);
     let other = if home == host(1) { host(2) } else { host(1) };
-    let generation = lab.state.host(home).unwrap().generation;
+    let generation = lab.state.host(home).unwrap().status.generation;
     fleet.handle_report(at(2), home, HostReport { generation, vms, overrides: Vec::new() });
     settle(&mut lab, &mut fleet, at(2));
     settle(&mut lab, &mut fleet, at(60));
     let mut host_at = |second| {
         fleet.handle_heartbeat(at(second), other, 1, &heartbeat(second, 0));
         settle(&mut lab, &mut fleet, at(second));
-        lab.state.vm(vm(1)).unwrap().host
+        lab.state.vm(vm(1)).unwrap().status.host
     };
     for second in 60..=80 {
         assert_eq!(host_at(second), Some(home), "the VM's host may still reconnect");
@@ -271,22 +278,22 @@ fn failover_assigns_remaining_capacity_by_priority() {
     for (n, home, priority) in [(1, 1, 0), (2, 1, 7), (3, 2, 5), (4, 2, 9)] {
         let mut new = fixture::new_vm(n, &format!("vm-{n}"));
         (new.spec.ha, new.spec.priority) = (HaPolicy::Restart, priority);
-        lab.apply(Command::CreateVm(new)).unwrap();
-        lab.apply(Command::Place { vm: vm(n), host: host(home) }).unwrap();
+        lab.apply(VmCommand::Create(new)).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(home) }).unwrap();
         lab.report(n, VmState::Running, "").unwrap();
     }
     lab.add_host(3, 4, 8);
     for n in 1..=2 {
         let hosts = vec![(host(n), Connectivity::Disconnected)];
-        lab.apply(Command::SetConnectivity { hosts }).unwrap();
+        lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
         let vms = FailoverScope::Protected;
-        lab.apply(Command::ConfirmDown { host: host(n), vms }).unwrap();
+        lab.apply(HostCommand::ConfirmDown { host: host(n), vms }).unwrap();
     }
     settle(&mut lab, &mut FleetController::new(at(0), TIMEOUT), at(1));
-    let homes = [1, 2, 3, 4].map(|n| lab.state.vm(vm(n)).unwrap().host.unwrap());
+    let homes = [1, 2, 3, 4].map(|n| lab.state.vm(vm(n)).unwrap().status.host.unwrap());
     assert_eq!(homes, [1, 3, 2, 3].map(host), "two fit, from whichever host they come");
 }
 
 fn running(vm: &Vm) -> ObservedVm {
-    ObservedVm::new(vm.id, vm.revision, VmState::Running)
+    ObservedVm::new(vm.meta.id, vm.status.revision, VmState::Running)
 }

@@ -1,29 +1,29 @@
-//! The bytes of what the members keep: commands in the log, answers to them, and snapshots, in
-//! `snapshots/`.
+//! Golden bytes of log entries, command results and snapshots.
 //!
-//! A difference here is one that a member of another release stumbles over, or that a member finds
-//! on its own disk after an upgrade. Append variants; give a changed record a new version and read
-//! the old one. CONTRIBUTING.md says how new bytes are accepted.
+//! After a release, a difference here can break rolling upgrades or the loading of existing data.
+//! CONTRIBUTING.md explains which changes are compatible.
 
 use std::fmt::Write as _;
 
-use crate::fixture::{
-    Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
-};
-use bincode::{Decode, Encode};
 use novacron_controlplane_core::command::{
-    FailoverScope, NewClone, NewMember, NewToken, NewUser, Redemption, RequestKey, StartPolicy,
-    VmAction,
+    ClusterCommand, FailoverScope, HostCommand, ImageCommand, NewClone, NewToken, NewUser,
+    OperationCommand, Redemption, RequestKey, StartPolicy, VmAction, VmCommand,
 };
-use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
-use novacron_controlplane_core::resources::event::{EventKind, EventObject};
-use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::outcome::{
+    Outcome, Rejection, RejectionCode, decode_applied, encode_applied,
+};
+use novacron_controlplane_core::resources::event::EventKind;
+use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::resources::operation::{
     OperationKind, OperationStatus, OperationSubject,
 };
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::resources::token::TokenSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::resources::{ResourceId, ResourceKind};
+use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Actor, Command, Envelope, State};
-use novacron_protocol::encoding::codec;
+use novacron_protocol::encoding::tagged;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::limits::RECORD_BYTES_MAX;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
@@ -34,15 +34,18 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{
-    ByteCount, ClusterId, Digest, Generation, Labels, LogIndex, MemberId, Millis, RequestId,
-    Timestamp, TokenId, UserId, VcpuCount, VolumeId,
+    ByteCount, ClusterId, Digest, Generation, LogIndex, MemberId, Millis, RequestId, Timestamp,
+    TokenId, UserId, VcpuCount, VolumeId,
 };
 
-/// Values under their names.
+use crate::fixture::{
+    Fixture, SECRET, addresses, host, id, image, name, new_image, new_vm, operation, vm,
+};
+
+/// Named sample values.
 type Samples<T> = Vec<(&'static str, T)>;
 
-/// One value of every variant: the `match` has no wildcard, so that a new variant does not compile
-/// until it has a line here, and with it golden bytes.
+/// Defines one sample per variant. The `match` has no wildcard, so a new variant needs a sample.
 macro_rules! samples {
     ($function:ident: $type:ty { $($name:literal: $pattern:pat => $value:expr,)+ }) => {
         fn $function() -> Samples<$type> {
@@ -51,7 +54,7 @@ macro_rules! samples {
             };
             let all: Samples<$type> = vec![$(($name, $value),)+];
             for (name, value) in &all {
-                assert_eq!(name_of(value), *name, "a sample stands under another's name");
+                assert_eq!(name_of(value), *name, "the sample has the wrong variant");
             }
             all
         }
@@ -59,144 +62,133 @@ macro_rules! samples {
 }
 
 samples!(commands: Command {
-    "initialise": Command::Initialise { .. } => Command::Initialise {
+    "initialise": Command::Cluster(ClusterCommand::Initialise { .. }) => Command::Cluster(ClusterCommand::Initialise {
         cluster: ClusterId::from_uuid(id(9)),
         name: name("lab"),
-        member: NewMember {
-            id: MemberId(1),
-            name: name("m1"),
+        member: Manifest::new(MemberId(1), name("m1"), MemberSpec {
             addresses: addresses(1),
             key: Digest([11; 32]),
-        },
+        }),
         admin: new_user(),
-    },
-    "create-user": Command::CreateUser(_) => Command::CreateUser(new_user()),
-    "delete-user": Command::DeleteUser { .. } => Command::DeleteUser { user: user() },
-    "create-token": Command::CreateToken(_) => Command::CreateToken(new_token()),
-    "revoke-token": Command::RevokeToken { .. } => Command::RevokeToken { token: token() },
-    "redeem": Command::Redeem(_) => Command::Redeem(redemption()),
-    "record-refusal": Command::RecordRejection { .. } => Command::RecordRejection {
+    }),
+    "create": Command::Create(_) => Command::create(new_token()),
+    "update": Command::Update { .. } => Command::update(new_user(), Some(LogIndex(7))),
+    "delete": Command::Delete { .. } => Command::delete::<UserSpec>(user(), None),
+    "redeem": Command::Cluster(ClusterCommand::Redeem(_)) => Command::Cluster(ClusterCommand::Redeem(redemption())),
+    "record-rejection": Command::Cluster(ClusterCommand::RecordRejection { .. }) => Command::Cluster(ClusterCommand::RecordRejection {
         request: "join of h1".to_owned(),
         reason: "no such token".to_owned(),
-    },
-    "remove-member": Command::RemoveMember { .. } => Command::RemoveMember { member: MemberId(3) },
-    "set-inventory": Command::SetInventory { .. } => Command::SetInventory {
+    }),
+    "set-inventory": Command::Host(HostCommand::SetInventory { .. }) => Command::Host(HostCommand::SetInventory {
         host: host(1),
         inventory: inventory(),
-    },
-    "set-connectivity": Command::SetConnectivity { .. } => Command::SetConnectivity {
+    }),
+    "set-connectivity": Command::Host(HostCommand::SetConnectivity { .. }) => Command::Host(HostCommand::SetConnectivity {
         hosts: vec![(host(1), Connectivity::Connected), (host(2), Connectivity::Disconnected)],
-    },
-    "cordon": Command::Cordon { .. } => Command::Cordon {
+    }),
+    "cordon": Command::Host(HostCommand::Cordon { .. }) => Command::Host(HostCommand::Cordon {
         host: host(1),
         reason: "new disks".to_owned(),
-    },
-    "uncordon": Command::Uncordon { .. } => Command::Uncordon { host: host(1) },
-    "remove-host": Command::RemoveHost { .. } => Command::RemoveHost { host: host(1) },
-    "create-image": Command::CreateImage(_) => Command::CreateImage(new_image()),
-    "hold-image": Command::HoldImage { .. } => Command::HoldImage {
+    }),
+    "uncordon": Command::Host(HostCommand::Uncordon { .. }) => Command::Host(HostCommand::Uncordon { host: host(1) }),
+    "create-image": Command::Image(ImageCommand::Import(_)) => Command::Image(ImageCommand::Import(new_image())),
+    "hold-image": Command::Image(ImageCommand::AddHolder { .. }) => Command::Image(ImageCommand::AddHolder {
         image: image(),
         member: MemberId(2),
-    },
-    "delete-image": Command::DeleteImage { .. } => Command::DeleteImage { image: image() },
-    "create-vm": Command::CreateVm(_) => Command::CreateVm(new_vm(1, "web-1")),
-    "set-target": Command::SetTarget { .. } => Command::SetTarget {
+    }),
+    "create-vm": Command::Vm(VmCommand::Create(_)) => Command::Vm(VmCommand::Create(new_vm(1, "web-1"))),
+    "set-target": Command::Vm(VmCommand::SetTarget { .. }) => Command::Vm(VmCommand::SetTarget {
         vm: vm(1),
         action: VmAction::Restart(StopMode::Graceful),
         operation: operation(2),
         expected: Some(LogIndex(7)),
-    },
-    "place": Command::Place { .. } => Command::Place { vm: vm(1), host: host(1) },
-    "observe": Command::Observe { .. } => Command::Observe {
+    }),
+    "place": Command::Vm(VmCommand::Place { .. }) => Command::Vm(VmCommand::Place { vm: vm(1), host: host(1) }),
+    "observe": Command::Host(HostCommand::Observe { .. }) => Command::Host(HostCommand::Observe {
         host: host(1),
         generation: Generation(300),
         vms: vec![ObservedVm {
             restarts: 1,
             ..ObservedVm::new(vm(1), Generation(2), VmState::Running)
         }],
-    },
-    "cancel-operation": Command::CancelOperation { .. } => Command::CancelOperation {
+    }),
+    "cancel-operation": Command::Operation(OperationCommand::Cancel { .. }) => Command::Operation(OperationCommand::Cancel {
         operation: operation(2),
-    },
-    "expire-operations": Command::ExpireOperations { .. } => Command::ExpireOperations {
+    }),
+    "expire-operations": Command::Operation(OperationCommand::Expire { .. }) => Command::Operation(OperationCommand::Expire {
         operations: vec![operation(2), operation(3)],
-    },
-    "allow-return": Command::AllowReturn { .. } => Command::AllowReturn {
-        token: new_token(),
-        host: host(1),
-    },
-    "set-spec": Command::SetSpec { .. } => Command::SetSpec {
+    }),
+    "set-spec": Command::Vm(VmCommand::SetSpec { .. }) => Command::Vm(VmCommand::SetSpec {
         vm: vm(1),
         spec: new_vm(1, "web-1").spec,
         operation: operation(2),
         expected: None,
-    },
-    "note-silence": Command::SetReachability { .. } => Command::SetReachability {
+    }),
+    "set-reachability": Command::Cluster(ClusterCommand::SetReachability { .. }) => Command::Cluster(ClusterCommand::SetReachability {
         members: vec![(MemberId(2), Some(Timestamp(1_000))), (MemberId(3), None)],
-    },
-    "set-autopilot": Command::SetAutopilot { .. } => Command::SetAutopilot {
+    }),
+    "set-autopilot": Command::Cluster(ClusterCommand::SetAutopilot { .. }) => Command::Cluster(ClusterCommand::SetAutopilot {
         remove_dead_after: Some(Millis(86_400_000)),
-    },
-    "transfer-lead": Command::TransferLeadership { .. } => Command::TransferLeadership {
+    }),
+    "transfer-leadership": Command::Cluster(ClusterCommand::TransferLeadership { .. }) => Command::Cluster(ClusterCommand::TransferLeadership {
         to: Some(MemberId(2)),
-    },
-    "recover": Command::Recover { .. } => Command::Recover {
+    }),
+    "recover": Command::Cluster(ClusterCommand::Recover { .. }) => Command::Cluster(ClusterCommand::Recover {
         survivor: MemberId(1),
         last: LogIndex(300),
-    },
-    "migrate-vm": Command::MigrateVm { .. } => Command::MigrateVm {
+    }),
+    "migrate-vm": Command::Vm(VmCommand::Migrate { .. }) => Command::Vm(VmCommand::Migrate {
         vm: vm(1),
         to: Some(host(2)),
         operation: operation(2),
-        expected: None,
-    },
-    "record-backup": Command::RecordBackup => Command::RecordBackup,
-    "adopt-host": Command::AdoptHost { .. } => Command::AdoptHost {
+        expected: None, auto_converge: false }),
+    "record-backup": Command::Cluster(ClusterCommand::RecordBackup) => Command::Cluster(ClusterCommand::RecordBackup),
+    "adopt-host": Command::Host(HostCommand::Adopt { .. }) => Command::Host(HostCommand::Adopt {
         host: host(1),
         inventory: inventory(),
-    },
-    "recall": Command::ResyncVms { .. } => Command::ResyncVms {
+    }),
+    "resync-vms": Command::Host(HostCommand::ResyncVms { .. }) => Command::Host(HostCommand::ResyncVms {
         host: host(1),
         held: vec![(held_vm(), VmState::Running)],
-    },
-    "end-recall": Command::FinishResync { .. } => Command::FinishResync {
+    }),
+    "finish-resync": Command::Host(HostCommand::FinishResync { .. }) => Command::Host(HostCommand::FinishResync {
         host: host(1),
         generation: Generation(300),
         vms: vec![vm(1)],
-    },
-    "fail-over": Command::FailOver { .. } => Command::FailOver {
+    }),
+    "fail-over": Command::Host(HostCommand::FailOver { .. }) => Command::Host(HostCommand::FailOver {
         host: host(1),
         generation: Generation(7),
         moves: vec![(vm(1), Some(host(2))), (vm(2), None)],
-    },
-    "confirm-down": Command::ConfirmDown { .. } => Command::ConfirmDown {
+    }),
+    "confirm-down": Command::Host(HostCommand::ConfirmDown { .. }) => Command::Host(HostCommand::ConfirmDown {
         host: host(1),
         vms: FailoverScope::All,
-    },
-    "remove-lost-host": Command::RemoveLostHost { .. } => Command::RemoveLostHost { host: host(1) },
-    "disarm": Command::Disarm { .. } => Command::Disarm { reason: "new switch".to_owned() },
-    "arm": Command::Arm => Command::Arm,
-    "adopt-order": Command::AdoptOverride { .. } => Command::AdoptOverride {
+    }),
+    "remove-lost-host": Command::Host(HostCommand::RemoveLost { .. }) => Command::Host(HostCommand::RemoveLost { host: host(1) }),
+    "disarm": Command::Cluster(ClusterCommand::Disarm { .. }) => Command::Cluster(ClusterCommand::Disarm { reason: "new switch".to_owned() }),
+    "arm": Command::Cluster(ClusterCommand::Arm) => Command::Cluster(ClusterCommand::Arm),
+    "adopt-override": Command::Vm(VmCommand::AdoptOverride { .. }) => Command::Vm(VmCommand::AdoptOverride {
         host: host(1),
         vm: vm(1),
-        order: LocalOverride {
+        request: LocalOverride {
             target: TargetState::Stopped,
             stop_mode: StopMode::Graceful,
             revision: Generation(5),
         },
-    },
-    "drain-host": Command::DrainHost { .. } => Command::DrainHost {
+    }),
+    "drain-host": Command::Host(HostCommand::Drain { .. }) => Command::Host(HostCommand::Drain {
         host: host(1),
         reason: "new disks".to_owned(),
         parallel: 2,
         operation: operation(2),
-    },
-    "end-drain": Command::EndDrain { .. } => Command::EndDrain { host: host(1) },
-    "record-console": Command::RecordConsole { .. } => Command::RecordConsole {
+    }),
+    "end-drain": Command::Host(HostCommand::EndDrain { .. }) => Command::Host(HostCommand::EndDrain { host: host(1) }),
+    "record-console": Command::Vm(VmCommand::RecordConsole { .. }) => Command::Vm(VmCommand::RecordConsole {
         vm: vm(1),
         port: ConsoleKind::Serial,
-    },
-    "clone-vm": Command::CloneVm { .. } => Command::CloneVm {
+    }),
+    "clone-vm": Command::Vm(VmCommand::Clone { .. }) => Command::Vm(VmCommand::Clone {
         source: vm(1),
         new: NewClone {
             id: vm(2),
@@ -205,38 +197,32 @@ samples!(commands: Command {
             operation: operation(2),
         },
         expected: Some(LogIndex(7)),
-    },
-    "record-volume": Command::RecordVolume { .. } => Command::RecordVolume {
+    }),
+    "record-volume": Command::Host(HostCommand::RecordVolume { .. }) => Command::Host(HostCommand::RecordVolume {
         host: host(1),
         description: "volume web-data is to be deleted".to_owned(),
         deleted: Some(VolumeId::from_uuid(id(60))),
-    },
-    "adopt-vm": Command::AdoptVm { .. } => Command::AdoptVm {
+    }),
+    "adopt-vm": Command::Vm(VmCommand::Adopt { .. }) => Command::Vm(VmCommand::Adopt {
         host: host(1),
         vm: new_vm(1, "mail"),
-    },
-    "migrate-slowed-vm": Command::MigrateSlowedVm { .. } => Command::MigrateSlowedVm {
-        vm: vm(1),
-        to: None,
-        operation: operation(2),
-        expected: None,
-    },
-    "place-replica": Command::PlaceReplica { .. } => Command::PlaceReplica {
+    }),
+    "place-replica": Command::Vm(VmCommand::PlaceReplica { .. }) => Command::Vm(VmCommand::PlaceReplica {
         vm: vm(1),
         host: host(2),
-    },
-    "recall-replicas": Command::ResyncReplicas { .. } => Command::ResyncReplicas {
+    }),
+    "resync-replicas": Command::Host(HostCommand::ResyncReplicas { .. }) => Command::Host(HostCommand::ResyncReplicas {
         host: host(2),
         vms: vec![vm(1)],
-    },
-    "observe-replicas": Command::ObserveReplicas { .. } => Command::ObserveReplicas {
+    }),
+    "observe-replicas": Command::Host(HostCommand::ObserveReplicas { .. }) => Command::Host(HostCommand::ObserveReplicas {
         host: host(2),
         replicas: vec![ObservedReplica {
             vm: vm(1),
             status: ReplicaStatus::Receiver(Some(Timestamp(1_700_000_000_000))),
         }],
-    },
-    "upgrade": Command::Upgrade { .. } => Command::Upgrade { to: Version(7) },
+    }),
+    "upgrade": Command::Cluster(ClusterCommand::Upgrade { .. }) => Command::Cluster(ClusterCommand::Upgrade { to: Version(7) }),
 });
 
 samples!(actors: Actor {
@@ -252,14 +238,13 @@ samples!(actions: VmAction {
     "start": VmAction::Start => VmAction::Start,
     "stop": VmAction::Stop(_) => VmAction::Stop(StopMode::Graceful),
     "restart": VmAction::Restart(_) => VmAction::Restart(StopMode::Force),
-    "delete": VmAction::Delete => VmAction::Delete,
+    "delete": VmAction::Delete { .. } => VmAction::Delete { keep_disks: false },
     "pause": VmAction::Pause => VmAction::Pause,
     "resume": VmAction::Resume => VmAction::Resume,
     "reset": VmAction::Reset => VmAction::Reset,
     "take-snapshot": VmAction::TakeSnapshot(_) => VmAction::TakeSnapshot(name("before")),
     "revert": VmAction::Revert(_) => VmAction::Revert(name("before")),
     "delete-snapshot": VmAction::DeleteSnapshot(_) => VmAction::DeleteSnapshot(name("before")),
-    "delete-and-keep-disks": VmAction::DeleteAndKeepDisks => VmAction::DeleteAndKeepDisks,
 });
 
 samples!(start_policies: StartPolicy {
@@ -282,8 +267,7 @@ samples!(member_roles: MemberRole {
 
 samples!(outcomes: Outcome {
     "done": Outcome::Done => Outcome::Done,
-    "user": Outcome::User(_) => Outcome::User(user()),
-    "token": Outcome::Token(_) => Outcome::Token(token()),
+    "stored": Outcome::Stored(_) => Outcome::Stored(ResourceId::User(user())),
     "host": Outcome::Host(_) => Outcome::Host(host(1)),
     "member": Outcome::Member(_) => Outcome::Member(MemberId(2)),
     "vm": Outcome::Vm { .. } => Outcome::Vm { vm: vm(1), operation: operation(2) },
@@ -325,7 +309,6 @@ samples!(operation_kinds: OperationKind {
     "drain-host": OperationKind::DrainHost => OperationKind::DrainHost,
     "clone-vm": OperationKind::CloneVm => OperationKind::CloneVm,
     "adopt-vm": OperationKind::AdoptVm => OperationKind::AdoptVm,
-    "migrate-slowed-vm": OperationKind::MigrateSlowedVm => OperationKind::MigrateSlowedVm,
 });
 
 samples!(operation_statuses: OperationStatus {
@@ -342,18 +325,10 @@ samples!(subjects: OperationSubject {
     "host": OperationSubject::Host(_) => OperationSubject::Host(host(1)),
 });
 
-samples!(objects: EventObject {
-    "cluster": EventObject::Cluster => EventObject::Cluster,
-    "member": EventObject::Member(_) => EventObject::Member(MemberId(2)),
-    "host": EventObject::Host(_) => EventObject::Host(host(1)),
-    "vm": EventObject::Vm(_) => EventObject::Vm(vm(1)),
-    "image": EventObject::Image(_) => EventObject::Image(image()),
-    "token": EventObject::Token(_) => EventObject::Token(token()),
-    "user": EventObject::User(_) => EventObject::User(user()),
-    "operation": EventObject::Operation(_) => EventObject::Operation(operation(2)),
-});
-
 samples!(event_kinds: EventKind {
+    "vm.created": EventKind::Created(_) => EventKind::Created(ResourceKind::Vm),
+    "user.updated": EventKind::Updated(_) => EventKind::Updated(ResourceKind::User),
+    "image.deleted": EventKind::Deleted(_) => EventKind::Deleted(ResourceKind::Image),
     "cluster.initialised": EventKind::ClusterInitialised => EventKind::ClusterInitialised,
     "member.joined": EventKind::MemberJoined => EventKind::MemberJoined,
     "member.role-changed": EventKind::MemberRoleChanged => EventKind::MemberRoleChanged,
@@ -364,31 +339,24 @@ samples!(event_kinds: EventKind {
     "host.cordoned": EventKind::HostCordoned => EventKind::HostCordoned,
     "host.uncordoned": EventKind::HostUncordoned => EventKind::HostUncordoned,
     "host.removed": EventKind::HostRemoved => EventKind::HostRemoved,
-    "image.created": EventKind::ImageCreated => EventKind::ImageCreated,
-    "image.deleted": EventKind::ImageDeleted => EventKind::ImageDeleted,
-    "vm.created": EventKind::VmCreated => EventKind::VmCreated,
     "vm.placed": EventKind::VmPlaced => EventKind::VmPlaced,
     "vm.changed": EventKind::VmChanged => EventKind::VmChanged,
     "vm.observed": EventKind::VmObserved => EventKind::VmObserved,
-    "vm.deleted": EventKind::VmDeleted => EventKind::VmDeleted,
     "operation.ended": EventKind::OperationEnded => EventKind::OperationEnded,
-    "token.created": EventKind::TokenCreated => EventKind::TokenCreated,
     "token.revoked": EventKind::TokenRevoked => EventKind::TokenRevoked,
-    "user.created": EventKind::UserCreated => EventKind::UserCreated,
-    "user.deleted": EventKind::UserDeleted => EventKind::UserDeleted,
     "access.refused": EventKind::AccessRefused => EventKind::AccessRefused,
-    "host.returned": EventKind::HostRejoined => EventKind::HostRejoined,
-    "member.silent": EventKind::MemberUnreachable => EventKind::MemberUnreachable,
-    "member.heard": EventKind::MemberReachable => EventKind::MemberReachable,
-    "cluster.lead-transfer": EventKind::LeadershipTransfer => EventKind::LeadershipTransfer,
+    "host.rejoined": EventKind::HostRejoined => EventKind::HostRejoined,
+    "member.unreachable": EventKind::MemberUnreachable => EventKind::MemberUnreachable,
+    "member.reachable": EventKind::MemberReachable => EventKind::MemberReachable,
+    "cluster.leadership-transfer": EventKind::LeadershipTransfer => EventKind::LeadershipTransfer,
     "cluster.autopilot-changed": EventKind::AutopilotChanged => EventKind::AutopilotChanged,
     "cluster.recovered": EventKind::ClusterRecovered => EventKind::ClusterRecovered,
     "vm.migrating": EventKind::VmMigrating => EventKind::VmMigrating,
     "vm.migrated": EventKind::VmMigrated => EventKind::VmMigrated,
     "cluster.backed-up": EventKind::ClusterBackedUp => EventKind::ClusterBackedUp,
     "cluster.restored": EventKind::ClusterRestored => EventKind::ClusterRestored,
-    "host.recalled": EventKind::HostResynced => EventKind::HostResynced,
-    "vm.recalled": EventKind::VmResynced => EventKind::VmResynced,
+    "host.resynced": EventKind::HostResynced => EventKind::HostResynced,
+    "vm.resynced": EventKind::VmResynced => EventKind::VmResynced,
     "vm.failed-over": EventKind::VmFailedOver => EventKind::VmFailedOver,
     "host.down": EventKind::HostDown => EventKind::HostDown,
     "ha.disarmed": EventKind::HaDisarmed => EventKind::HaDisarmed,
@@ -396,7 +364,7 @@ samples!(event_kinds: EventKind {
     "host.drained": EventKind::HostDrained => EventKind::HostDrained,
     "host.drain-stopped": EventKind::HostDrainStopped => EventKind::HostDrainStopped,
     "vm.console-opened": EventKind::VmConsoleOpened => EventKind::VmConsoleOpened,
-    "vm.ordered": EventKind::VmOverridden => EventKind::VmOverridden,
+    "vm.overridden": EventKind::VmOverridden => EventKind::VmOverridden,
     "host.volume-changed": EventKind::VolumeChanged => EventKind::VolumeChanged,
     "vm.replica-placed": EventKind::VmReplicaPlaced => EventKind::VmReplicaPlaced,
     "cluster.upgraded": EventKind::ClusterUpgraded => EventKind::ClusterUpgraded,
@@ -417,11 +385,16 @@ fn commands_have_not_changed() {
 }
 
 #[test]
-fn an_entry_of_the_log_has_not_changed() {
+fn log_entry_has_not_changed() {
     let key = RequestKey { id: RequestId::from_uuid(id(7)), fingerprint: Digest([1; 32]) };
-    let plain = Envelope::system(Timestamp(1_000), Command::Uncordon { host: host(1) });
+    let plain =
+        Envelope::system(Timestamp(1_000), Command::Host(HostCommand::Uncordon { host: host(1) }));
     let (_, actor) = actors().remove(1);
-    let keyed = Envelope::from_actor(Timestamp(1_000), actor, Command::CreateVm(new_vm(1, "web")));
+    let keyed = Envelope::from_actor(
+        Timestamp(1_000),
+        actor,
+        Command::Vm(VmCommand::Create(new_vm(1, "web"))),
+    );
     let lines = [("plain", plain), ("once", keyed.once(key))].map(|(name, envelope)| {
         let bytes = envelope.encode().unwrap();
         assert_eq!(Envelope::decode(&bytes).unwrap(), envelope, "{name}");
@@ -431,13 +404,13 @@ fn an_entry_of_the_log_has_not_changed() {
 }
 
 #[test]
-fn answers_to_commands_have_not_changed() {
+fn cached_results_have_not_changed() {
     let rejection = Rejection::new(RejectionCode::NameTaken, "taken").on("name");
     insta::assert_snapshot!(
         [
             bytes_of("outcome", outcomes()),
             bytes_of("code", rejection_codes()),
-            bytes_of("refusal", vec![("on-a-field", rejection)]),
+            bytes_of("rejection", vec![("on-a-field", rejection)]),
         ]
         .concat()
     );
@@ -451,14 +424,13 @@ fn the_parts_of_a_snapshot_have_not_changed() {
             bytes_of("operation", operation_kinds()),
             bytes_of("status", operation_statuses()),
             bytes_of("subject", subjects()),
-            bytes_of("object", objects()),
             bytes_of("event", event_kinds()),
         ]
         .concat()
     );
 }
 
-/// A state that has something of everything.
+/// A cluster with at least one object of every kind.
 fn whole_lab() -> Fixture {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
@@ -470,40 +442,44 @@ fn whole_lab() -> Fixture {
         name: name("m2"),
         ..crate::fixture::redemption(open, 42)
     };
-    lab.apply(Command::Redeem(member)).unwrap();
+    lab.apply(ClusterCommand::Redeem(member)).unwrap();
     let key = RequestKey { id: RequestId::from_uuid(id(7)), fingerprint: Digest([1; 32]) };
-    let create = Command::CreateVm(new_vm(1, "web-1"));
+    let create = Command::Vm(VmCommand::Create(new_vm(1, "web-1")));
     lab.apply_envelope(Envelope::from_actor(lab.clock(), Actor::System, create).once(key)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     lab.create_vm(2, "web-2").unwrap();
-    lab.apply(Command::Cordon { host: host(1), reason: "new disks".to_owned() }).unwrap();
-    lab.apply(Command::RemoveHost { host: host(2) }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(1), reason: "new disks".to_owned() }).unwrap();
+    lab.apply(Command::delete::<HostSpec>(host(2), None)).unwrap();
     let used = lab.token_for(71, host(1));
-    lab.apply(Command::Redeem(crate::fixture::redemption(used, 9))).unwrap();
+    lab.apply(ClusterCommand::Redeem(crate::fixture::redemption(used, 9))).unwrap();
     lab.token_for(72, host(1));
     lab
 }
 
 #[test]
-fn a_whole_snapshot_has_not_changed_and_gives_its_state_back() {
-    insta::assert_snapshot!(snapshot_of(&whole_lab().state));
-}
-
-/// What it has more is written only while there is any.
-#[test]
-fn a_snapshot_of_the_second_version_has_not_changed_and_gives_its_state_back() {
-    let mut lab = whole_lab();
-    let mut less = lab.state.vm(vm(1)).unwrap().spec.clone();
-    less.memory = ByteCount::mib(512);
-    lab.edit(1, less, 90).unwrap();
-    insta::assert_snapshot!(snapshot_of(&lab.state));
+fn event_names_have_not_changed() {
+    event_kinds().into_iter().for_each(|(name, kind)| assert_eq!(kind.to_string(), name));
 }
 
 #[test]
-fn a_snapshot_of_the_fourth_version_has_not_changed_and_gives_its_state_back() {
+fn forwarded_results_have_not_changed() {
+    let accepted = outcomes().into_iter().map(|(name, outcome)| (name, Ok(outcome)));
+    let rejected =
+        rejection_codes().into_iter().map(|(name, code)| (name, Err(Rejection::new(code, "no"))));
+    let lines = accepted.chain(rejected).map(|(name, result)| {
+        let bytes = encode_applied(&result).unwrap();
+        assert_eq!(decode_applied(&bytes), Ok(result));
+        format!("{name}: {}\n", hex(&bytes))
+    });
+    insta::assert_snapshot!(lines.collect::<String>());
+}
+
+#[test]
+fn snapshot_has_not_changed_and_round_trips() {
     let mut lab = whole_lab();
     let mut copied = lab.state.vm(vm(1)).unwrap().spec.clone();
+    copied.memory = ByteCount::mib(512);
     copied.disks = vec![DataDisk {
         name: name("data"),
         size: ByteCount::gib(1),
@@ -515,35 +491,27 @@ fn a_snapshot_of_the_fourth_version_has_not_changed_and_gives_its_state_back() {
     copied.replicate = Some(ReplicationInterval(Millis(900_000)));
     lab.edit(1, copied, 90).unwrap();
     lab.add_host(3, 8, 8);
-    lab.apply(Command::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
+
+    lab.apply(ClusterCommand::Upgrade { to: Version(7) }).unwrap();
     insta::assert_snapshot!(snapshot_of(&lab.state));
 }
 
-#[test]
-fn a_snapshot_of_the_fifth_version_has_not_changed_and_gives_its_state_back() {
-    let mut lab = Fixture::new();
-    lab.apply(Command::Upgrade { to: Version(7) }).unwrap();
-    insta::assert_snapshot!(snapshot_of(&lab.state));
-}
-
-/// In lines, so that a difference shows where it is.
+/// Checks a snapshot round trip, and returns the uncompressed bytes as lines of hex.
 fn snapshot_of(state: &State) -> String {
-    let bytes = state.to_plain_record().unwrap();
-    for record in [&bytes, &state.to_snapshot().unwrap()] {
-        assert_eq!(State::from_snapshot(record).as_ref(), Ok(state));
-    }
-    bytes.chunks(32).map(hex).collect::<Vec<_>>().join("\n")
+    assert_eq!(State::from_snapshot(&state.to_snapshot().unwrap()).as_ref(), Ok(state));
+    tagged::encode(state).unwrap().chunks(32).map(hex).collect::<Vec<_>>().join("\n")
 }
 
-/// One line for each sample, after proving that its bytes give it back.
-fn bytes_of<T: Encode + Decode<()> + PartialEq + std::fmt::Debug>(
+/// Checks a CBOR round trip of each sample, and returns one line of hex per sample.
+fn bytes_of<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(
     family: &str,
     samples: Samples<T>,
 ) -> String {
     let mut lines = String::new();
     for (name, value) in samples {
-        let bytes = codec::encode(&value).unwrap();
-        assert_eq!(codec::decode::<T>(&bytes, RECORD_BYTES_MAX).as_ref(), Ok(&value), "{name}");
+        let bytes = tagged::encode(&value).unwrap();
+        assert_eq!(tagged::decode::<T>(&bytes, RECORD_BYTES_MAX).as_ref(), Ok(&value), "{name}");
         writeln!(lines, "{family}/{name}: {}", hex(&bytes)).unwrap();
     }
     lines
@@ -562,45 +530,37 @@ fn user() -> UserId {
 }
 
 fn new_user() -> NewUser {
-    NewUser { id: user(), name: name("admin"), role: Role::Admin, secret: Digest([12; 32]) }
+    Manifest::new(user(), name("admin"), UserSpec { role: Role::Admin, secret: Digest([12; 32]) })
 }
 
 fn new_token() -> NewToken {
-    NewToken {
-        id: token(),
-        role: JoinRole::Host,
-        secret: SECRET,
-        expires_at: Timestamp(3_600_000),
-        uses: 3,
-        replaces: Some(MemberId(2)),
-    }
+    Manifest::unnamed(
+        token(),
+        TokenSpec {
+            role: JoinRole::Host,
+            secret: SECRET,
+            expires_at: Timestamp(3_600_000),
+            uses: 3,
+            replaces: Some(MemberId(2)),
+            host: None,
+        },
+    )
 }
 
 fn redemption() -> Redemption {
     Redemption { member: Some(addresses(2)), ..crate::fixture::redemption(token(), 1) }
 }
 
-/// A VM as its host was told of it.
+/// A VM's entry in a desired set.
 fn held_vm() -> DesiredVm {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web-1").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.state.desired_set(host(1)).unwrap().vms.remove(0)
 }
 
 fn inventory() -> HostInventory {
-    HostInventory {
-        name: name("h1"),
-        agent_version: "0.1.0".to_owned(),
-        hypervisor: "QEMU".to_owned(),
-        capacity: HostCapacity {
-            cpus: VcpuCount(8),
-            memory: ByteCount::gib(8),
-            disk: ByteCount::tib(1),
-        },
-        labels: Labels::default(),
-        address: None,
-        volumes: Vec::new(),
-    }
+    let (memory, disk) = (ByteCount::gib(8), ByteCount::tib(1));
+    HostInventory::new(name("h1"), HostCapacity { cpus: VcpuCount(8), memory, disk })
 }

@@ -1,19 +1,22 @@
 //! Property tests: invariants that hold after every command of a random history.
 
-use crate::fixture::{self, Fixture, host, operation, vm};
-use novacron_controlplane_core::command::VmAction;
+use std::collections::BTreeMap;
+
+use novacron_controlplane_core::command::{HostCommand, OperationCommand, VmAction, VmCommand};
 use novacron_controlplane_core::resources::vm::ObservedState;
 use novacron_controlplane_core::state::selection::VmFilter;
-use novacron_controlplane_core::{Command, State, scheduler};
+use novacron_controlplane_core::{State, scheduler};
 use novacron_protocol::encoding::codec;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus, ReplicationInterval};
 use novacron_protocol::vm::{
-    DataDisk, DesiredSet, DiskOrigin, ObservedVm, StopMode, TargetState, VmSpec, VmState,
+    DataDisk, DesiredSet, DiskOrigin, ObservedVm, SignedDesiredSet, StopMode, TargetState, VmSpec,
+    VmState,
 };
 use novacron_protocol::{ByteCount, Generation, Labels, Millis, Timestamp, VcpuCount};
 use proptest::prelude::*;
-use std::collections::BTreeMap;
+
+use crate::fixture::{self, Fixture, host, operation, vm};
 
 const HOSTS: u128 = 3;
 const VMS: u128 = 8;
@@ -83,7 +86,7 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             let app = format!("app=a{}", n % 3);
             new.spec.labels = Labels::from_pairs([app.as_str(), "tier=web"]).unwrap();
             add_disk(n, 1, &mut new.spec);
-            lab.apply(Command::CreateVm(new))
+            lab.apply(VmCommand::Create(new))
         }
         TestStep::Act(n, action) => {
             let action = match action {
@@ -91,7 +94,7 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
                 1 => VmAction::Stop(StopMode::Graceful),
                 2 => VmAction::Stop(StopMode::Force),
                 3 => VmAction::Restart(StopMode::Graceful),
-                _ => VmAction::Delete,
+                _ => VmAction::Delete { keep_disks: false },
             };
             lab.act(n, action, op)
         }
@@ -101,60 +104,63 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             add_disk(n, cpus.into(), &mut spec);
             lab.edit(n, spec, op)
         }
-        TestStep::Place(n, on) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
-        TestStep::Report(n, state) => match lab.state.vm(vm(n)).is_some_and(|vm| vm.host.is_some())
-        {
-            true => lab.report(n, VmState::ALL[state], "because"),
-            false => return,
-        },
+        TestStep::Place(n, on) => lab.apply(VmCommand::Place { vm: vm(n), host: host(on) }),
+        TestStep::Report(n, state) => {
+            match lab.state.vm(vm(n)).is_some_and(|vm| vm.status.host.is_some()) {
+                true => lab.report(n, VmState::ALL[state], "because"),
+                false => return,
+            }
+        }
         TestStep::Lag(n) => {
-            let known = lab.state.vm(vm(n)).and_then(|vm| Some((vm.host?, vm.revision)));
+            let known =
+                lab.state.vm(vm(n)).and_then(|vm| Some((vm.status.host?, vm.status.revision)));
             let Some((host, generation)) = known else { return };
             let seen = ObservedVm::new(vm(n), generation, VmState::Running);
             let vms = vec![ObservedVm { defined: Generation(0), ..seen }];
-            lab.apply(Command::Observe { host, generation, vms })
+            lab.apply(HostCommand::Observe { host, generation, vms })
         }
         TestStep::Connectivity(n, up) => {
             let to = if up { Connectivity::Connected } else { Connectivity::Disconnected };
-            lab.apply(Command::SetConnectivity { hosts: vec![(host(n), to)] })
+            lab.apply(HostCommand::SetConnectivity { hosts: vec![(host(n), to)] })
         }
         TestStep::Cordon(n, true) => {
-            lab.apply(Command::Cordon { host: host(n), reason: "work".into() })
+            lab.apply(HostCommand::Cordon { host: host(n), reason: "work".into() })
         }
-        TestStep::Cordon(n, false) => lab.apply(Command::Uncordon { host: host(n) }),
+        TestStep::Cordon(n, false) => lab.apply(HostCommand::Uncordon { host: host(n) }),
         TestStep::PlaceReplica(n, on) => {
-            lab.apply(Command::PlaceReplica { vm: vm(n), host: host(on) })
+            lab.apply(VmCommand::PlaceReplica { vm: vm(n), host: host(on) })
         }
         TestStep::ReportReplica(n, on, complete) => {
             let report = ReplicaStatus::Receiver(complete.then_some(Timestamp(step as u64)));
             let replicas = vec![ObservedReplica { vm: vm(n), status: report }];
-            lab.apply(Command::ObserveReplicas { host: host(on), replicas })
+            lab.apply(HostCommand::ObserveReplicas { host: host(on), replicas })
         }
         TestStep::FailOver(n, to) => {
-            let Some(from) = lab.state.vm(vm(n)).and_then(|vm| vm.host) else { return };
-            let generation = lab.state.host(from).unwrap().generation;
+            let Some(from) = lab.state.vm(vm(n)).and_then(|vm| vm.status.host) else { return };
+            let generation = lab.state.host(from).unwrap().status.generation;
             let before = lab.state.vm(vm(n)).unwrap().clone();
             let steps = vec![(vm(n), Some(host(to)))];
-            let moved = lab.apply(Command::FailOver { host: from, generation, moves: steps });
+            let moved = lab.apply(HostCommand::FailOver { host: from, generation, moves: steps });
             let after = lab.state.vm(vm(n));
-            if let Some(after) = after.filter(|after| after.host != before.host) {
-                let complete = before.replicas.0.complete().map(|replica| replica.host);
+            if let Some(after) = after.filter(|after| after.status.host != before.status.host) {
+                let complete = before.status.replicas.complete().map(|replica| replica.host);
                 assert!(
-                    before.spec.replicate.is_none() || complete == after.host,
+                    before.spec.replicate.is_none() || complete == after.status.host,
                     "it lost its disks"
                 );
-                assert_eq!(after.origin == DiskOrigin::Replica, complete.is_some());
+                assert_eq!(after.status.origin == DiskOrigin::Replica, complete.is_some());
             }
             moved
         }
         TestStep::Cancel(back) => {
             let operation = operation(op.saturating_sub(back));
-            lab.apply(Command::CancelOperation { operation })
+            lab.apply(OperationCommand::Cancel { operation })
         }
         TestStep::Expire(later) => {
             lab.now += later;
-            let operations = lab.state.open_operations().map(|operation| operation.id).collect();
-            lab.apply(Command::ExpireOperations { operations })
+            let operations =
+                lab.state.open_operations().map(|operation| operation.meta.id).collect();
+            lab.apply(OperationCommand::Expire { operations })
         }
     };
 }
@@ -162,34 +168,37 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
 fn check(state: &State, previous_sets: &mut BTreeMap<u128, DesiredSet>) {
     for n in 1..=HOSTS {
         let host = state.host(host(n)).unwrap();
-        let used = state.usage_of(host.id);
-        assert_eq!(host.allocated, used, "allocation equals the usage of the host's VMs");
+        let used = state.usage_of(host.meta.id);
+        assert_eq!(host.status.allocated, used, "allocation equals the usage of the host's VMs");
         let capacity = host.capacity();
         assert!(used.cpus <= capacity.cpus && used.memory <= capacity.memory);
         assert!(used.disk <= capacity.disk);
-        let set = state.desired_set(host.id).unwrap();
+        let set = state.desired_set(host.meta.id).unwrap();
         let before = previous_sets.insert(n, set.clone()).unwrap_or_default();
-        assert!(host.generation >= before.generation, "a generation went back");
-        assert!(host.generation > before.generation || set == before, "two sets of one generation");
+        assert!(host.status.generation >= before.generation, "a generation went back");
+        assert!(
+            host.status.generation > before.generation || set == before,
+            "two sets of one generation"
+        );
         assert!(set.vms.iter().all(|vm| vm.revision <= set.generation));
         assert!(set.vms.is_sorted_by_key(|vm| vm.id));
         assert!(set.replicas.is_sorted_by(|a, b| a.vm < b.vm));
-        let set = codec::encode(&set).unwrap().len() as u64;
+        let set = codec::encode(&SignedDesiredSet::unsigned(&set)).unwrap().len() as u64;
         // Leftovers have their own allowance in the frame.
         assert!(
-            !host.leftovers.is_empty() || set <= used.desired_set_bytes.0 + 16,
+            !host.status.leftovers.is_empty() || set <= used.desired_set_bytes.0 + 64,
             "{set} bytes were counted as {}",
             used.desired_set_bytes
         );
     }
     for vm in state.vms() {
-        let waits = state.unplaced().any(|other| other.id == vm.id);
-        assert_eq!(waits, vm.host.is_none(), "{} waits or is placed", vm.name);
+        let waits = state.unplaced().any(|other| other.meta.id == vm.meta.id);
+        assert_eq!(waits, vm.status.host.is_none(), "{} waits or is placed", vm.meta.name);
         assert!(
-            vm.host.is_some() || vm.target != TargetState::Absent,
+            vm.status.host.is_some() || vm.status.target != TargetState::Absent,
             "a deleted VM is never unplaced"
         );
-        assert_eq!(state.vm_by_name(&vm.name).map(|vm| vm.id), Some(vm.id));
+        assert_eq!(state.vm_by_name(&vm.meta.name).map(|vm| vm.meta.id), Some(vm.meta.id));
     }
 }
 
@@ -198,22 +207,25 @@ fn check_lists(state: &State) {
     for vm in state.vms() {
         let labels = vm.spec.labels.iter().map(|(key, value)| VmFilter::Label(key, value));
         let mut filters: Vec<VmFilter<'_>> = labels.collect();
-        filters.extend([VmFilter::NamePrefix("vm-"), VmFilter::NamePrefix(vm.name.as_str())]);
+        filters.extend([VmFilter::NamePrefix("vm-"), VmFilter::NamePrefix(vm.meta.name.as_str())]);
         filters.extend([
             VmFilter::State(vm.indexed_state()),
-            vm.host.map_or(VmFilter::Unplaced, VmFilter::Host),
+            vm.status.host.map_or(VmFilter::Unplaced, VmFilter::Host),
         ]);
         if matches!(state.observed(vm), ObservedState::Unknown { .. }) {
             filters.push(VmFilter::Unreachable);
         }
-        let has =
-            |filters: &[VmFilter<'_>]| state.vms_like(filters, None).any(|found| found.id == vm.id);
+        let has = |filters: &[VmFilter<'_>]| {
+            state.vms_like(filters, None).any(|found| found.meta.id == vm.meta.id)
+        };
         for one in &filters {
-            assert!(has(&[*one]), "{one:?} does not find {}", vm.name);
-            assert!(state.vms_like(&[*one], Some(vm.id)).all(|found| found.id > vm.id));
+            assert!(has(&[*one]), "{one:?} does not find {}", vm.meta.name);
+            assert!(
+                state.vms_like(&[*one], Some(vm.meta.id)).all(|found| found.meta.id > vm.meta.id)
+            );
         }
         assert!(has(&filters), "{filters:?}");
-        let by_name = state.vms_like(&[VmFilter::NamePrefix(vm.name.as_str())], None);
+        let by_name = state.vms_like(&[VmFilter::NamePrefix(vm.meta.name.as_str())], None);
         assert_eq!(by_name.count(), 1, "the name index yields no other candidates");
     }
 }
@@ -251,15 +263,15 @@ proptest! {
         for (n, on) in placed.iter().enumerate() {
             let n = n as u128 + 10;
             lab.create_vm(n, &format!("vm-{n}")).unwrap();
-            let _ = lab.apply(Command::Place { vm: vm(n), host: host(*on) });
+            let _ = lab.apply(VmCommand::Place { vm: vm(n), host: host(*on) });
         }
         lab.create_vm(1, "new-1").unwrap();
         let new = lab.state.vm(vm(1)).unwrap().clone();
         let chosen = scheduler::choose(&lab.state, &new);
         let fits = |n: u128| {
             let host = lab.state.host(host(n)).unwrap();
-            host.allocated.cpus.0 + 2 <= host.capacity().cpus.0
-                && host.allocated.memory.0 + (1 << 30) <= host.capacity().memory.0
+            host.status.allocated.cpus.0 + 2 <= host.capacity().cpus.0
+                && host.status.allocated.memory.0 + (1 << 30) <= host.capacity().memory.0
         };
         prop_assert_eq!(chosen.is_some(), (1..=3).any(fits));
         let explained = scheduler::explain(&lab.state, &new);
@@ -269,7 +281,7 @@ proptest! {
         };
         prop_assert_eq!(chosen, best);
         if let Some(id) = chosen {
-            lab.apply(Command::Place { vm: vm(1), host: id }).unwrap();
+            lab.apply(VmCommand::Place { vm: vm(1), host: id }).unwrap();
         }
     }
 }

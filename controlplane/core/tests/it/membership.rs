@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, host, vm};
 use novacron_controlplane_core::apply::RaftConfiguration;
-use novacron_controlplane_core::command::{NewToken, Redemption};
+use novacron_controlplane_core::command::{
+    ClusterCommand, ImageCommand, NewToken, Redemption, VmCommand,
+};
 use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::membership::{self, MemberProgress, MembershipStep};
-use novacron_controlplane_core::resources::member::MemberRole;
+use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::member::{MemberRole, MemberSpec};
 use novacron_controlplane_core::{Command, Outcome, RejectionCode};
 use novacron_protocol::vm::VmState;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{Digest, LogIndex, MemberId, Millis, Timestamp};
+
+use crate::fixture::{self, Fixture, host, vm};
 
 /// A cluster of `voters` members led by the first, and the id of one more that is joining.
 fn group(voters: u8) -> (Fixture, MemberId) {
@@ -24,16 +28,21 @@ fn group(voters: u8) -> (Fixture, MemberId) {
     (lab, MemberId(u64::from(voters) + 1))
 }
 
+fn member_token(lab: &Fixture, n: u128, replaces: Option<MemberId>) -> NewToken {
+    let mut token = fixture::new_token(n, lab.now);
+    (token.spec.role, token.spec.replaces) = (JoinRole::Member, replaces);
+    token
+}
+
 fn admit(lab: &mut Fixture, id: u8, replaces: Option<MemberId>) {
-    let token = fixture::new_token(u128::from(id) + 70, lab.now);
-    let token = NewToken { role: JoinRole::Member, replaces, ..token };
+    let token = member_token(lab, u128::from(id) + 70, replaces);
     let join = Redemption {
         role: JoinRole::Member,
         member: Some(fixture::addresses(id)),
         ..fixture::redemption(token.id, id.into())
     };
-    lab.apply(Command::CreateToken(token)).unwrap();
-    lab.apply(Command::Redeem(join)).unwrap();
+    lab.apply(Command::create(token)).unwrap();
+    lab.apply(ClusterCommand::Redeem(join)).unwrap();
 }
 
 /// Applies a Raft configuration with the first members as voters and the next ones as learners.
@@ -74,7 +83,7 @@ fn learner_is_promoted_and_leaving_leader_transfers_leadership() {
     configure(&mut lab, 2, 0);
     let both = [up(&lab, 1), up(&lab, 2)];
     assert_eq!(next(&lab, &both), None);
-    lab.apply(Command::RemoveMember { member: one }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(one, None)).unwrap();
     assert_eq!(next(&lab, &both), Some(MembershipStep::TransferLeadership(two)));
     assert_eq!(
         membership::next_step(&lab.state, two, &both),
@@ -86,7 +95,7 @@ fn learner_is_promoted_and_leaving_leader_transfers_leadership() {
         membership::next_step(&lab.state, two, &unreachable),
         Some(MembershipStep::Remove(one))
     );
-    lab.apply(Command::HoldImage { image: fixture::image(), member: two }).unwrap();
+    lab.apply(ImageCommand::AddHolder { image: fixture::image(), member: two }).unwrap();
     assert_eq!(membership::next_step(&lab.state, two, &both), Some(MembershipStep::Remove(one)));
 }
 
@@ -102,7 +111,7 @@ fn member_is_removed_only_if_a_quorum_remains() {
     let (mut lab, _) = group(2);
     configure(&mut lab, 3, 0);
     let three = MemberId(3);
-    lab.apply(Command::RemoveMember { member: three }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(three, None)).unwrap();
     let remove = Some(MembershipStep::Remove(three));
     assert_eq!(next(&lab, &[up(&lab, 1), up(&lab, 2), down(&lab, 3)]), remove);
     assert_eq!(next(&lab, &[up(&lab, 1), up(&lab, 2), up(&lab, 3)]), remove);
@@ -115,7 +124,7 @@ fn leaving_leader_picks_a_reachable_remaining_voter() {
     let (mut lab, _) = group(3);
     configure(&mut lab, 4, 0);
     for id in [1, 4] {
-        lab.apply(Command::RemoveMember { member: MemberId(id) }).unwrap();
+        lab.apply(Command::delete::<MemberSpec>(MemberId(id), None)).unwrap();
     }
     let behind = MemberProgress { matched: LogIndex(1), ..up(&lab, 2) };
     let members = [up(&lab, 1), behind, down(&lab, 3), down(&lab, 4)];
@@ -127,7 +136,7 @@ fn leaving_leader_picks_a_reachable_remaining_voter() {
 #[test]
 fn group_member_missing_from_the_state_is_removed() {
     let (mut lab, two) = group(1);
-    lab.apply(Command::RemoveMember { member: two }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(two, None)).unwrap();
     assert!(lab.state.member(two).is_none(), "a joining member is deleted immediately");
     let members = [up(&lab, 1), learner(&lab, 2)];
     assert_eq!(
@@ -164,7 +173,7 @@ fn replacement_is_one_joint_configuration_change() {
     lab.state.apply_configuration(LogIndex(lab.index), &replaced);
     assert!(lab.state.member(old).is_none());
     assert_eq!(lab.state.revoked().collect::<Vec<_>>(), [&Peer::Member(old)]);
-    assert_eq!(lab.state.member(new).unwrap().replaces, None);
+    assert_eq!(lab.state.member(new).unwrap().status.replaces, None);
 }
 
 #[test]
@@ -173,12 +182,12 @@ fn replaced_leader_transfers_leadership_first() {
     let one = MemberId(1);
     admit(&mut lab, 4, Some(one));
     configure(&mut lab, 2, 2);
-    lab.apply(Command::RemoveMember { member: MemberId(3) }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(MemberId(3), None)).unwrap();
     let three = [up(&lab, 1), up(&lab, 2), learner(&lab, 4)];
     assert_eq!(next(&lab, &three), Some(MembershipStep::TransferLeadership(MemberId(2))));
 
     let (mut lab, _) = group(1);
-    lab.apply(Command::RemoveMember { member: MemberId(2) }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(MemberId(2), None)).unwrap();
     admit(&mut lab, 3, Some(one));
     let new = MemberId(3);
     let alone = [up(&lab, 1), learner(&lab, 3)];
@@ -194,7 +203,7 @@ fn replaced_leader_transfers_leadership_first() {
     lab.index += 1;
     let both = RaftConfiguration { voters: vec![one, new], learners: vec![] };
     lab.state.apply_configuration(LogIndex(lab.index), &both);
-    lab.apply(Command::HoldImage { image: fixture::image(), member: new }).unwrap();
+    lab.apply(ImageCommand::AddHolder { image: fixture::image(), member: new }).unwrap();
     let both = [up(&lab, 1), up(&lab, 3)];
     assert_eq!(next(&lab, &both), Some(MembershipStep::TransferLeadership(new)));
     assert_eq!(membership::next_step(&lab.state, new, &both), Some(MembershipStep::Remove(one)));
@@ -204,21 +213,17 @@ fn replaced_leader_transfers_leadership_first() {
 fn replacement_may_reuse_name_and_address() {
     let (mut lab, _) = group(2);
     configure(&mut lab, 3, 0);
-    let token = NewToken {
-        role: JoinRole::Member,
-        replaces: Some(MemberId(3)),
-        ..fixture::new_token(99, lab.now)
-    };
+    let token = member_token(&lab, 99, Some(MemberId(3)));
     let join = |key| Redemption {
         role: JoinRole::Member,
         member: Some(fixture::addresses(3)),
         name: fixture::name("h3"),
         ..fixture::redemption(token.id, key)
     };
-    lab.apply(Command::CreateToken(token.clone())).unwrap();
-    assert_eq!(lab.apply(Command::Redeem(join(50))), Ok(Outcome::Member(MemberId(4))));
-    let gone = NewToken { replaces: Some(MemberId(9)), ..fixture::new_token(98, lab.now) };
-    let refused = lab.apply(Command::CreateToken(gone)).unwrap_err();
+    lab.apply(Command::create(token.clone())).unwrap();
+    assert_eq!(lab.apply(ClusterCommand::Redeem(join(50))), Ok(Outcome::Member(MemberId(4))));
+    let gone = member_token(&lab, 98, Some(MemberId(9)));
+    let refused = lab.apply(Command::create(gone)).unwrap_err();
     assert_eq!(refused.code, RejectionCode::NotFound);
 }
 
@@ -233,7 +238,7 @@ fn watch(
     for second in seconds {
         let now = Duration::from_secs(second);
         lab.now = 1_000 + second;
-        let ids: Vec<u64> = lab.state.members().map(|member| member.id.0).collect();
+        let ids: Vec<u64> = lab.state.members().map(|member| member.meta.id.0).collect();
         let seen = |id: &u64| if unreachable.contains(id) { down(lab, *id) } else { up(lab, *id) };
         let group: Vec<MemberProgress> = ids.iter().map(seen).collect();
         autopilot.handle_group(now, &group);
@@ -255,7 +260,8 @@ fn reachability_changes_are_recorded_once() {
     let mut autopilot = Autopilot::new(Duration::ZERO, TIMEOUT);
     assert_eq!(watch(&mut lab, &mut autopilot, 0..5, &[]), []);
     let three = MemberId(3);
-    let noted = |since| Command::SetReachability { members: vec![(three, since)] };
+    let noted =
+        |since| Command::Cluster(ClusterCommand::SetReachability { members: vec![(three, since)] });
     let since = Some(Timestamp(1_004_000));
     assert_eq!(watch(&mut lab, &mut autopilot, 5..400, &[3]), [noted(since)]);
     let mut next = Autopilot::new(Duration::from_secs(400), TIMEOUT);
@@ -275,14 +281,14 @@ fn autopilot_removes_dead_members_down_to_three_voters() {
     const NONE: [u64; 0] = [];
     let removals = |done: Vec<Command>| -> Vec<u64> {
         let removed = |command| match command {
-            Command::RemoveMember { member } => Some(member.0),
+            Command::Delete { id: ResourceId::Member(member), .. } => Some(member.0),
             _ => None,
         };
         done.into_iter().filter_map(removed).collect()
     };
     let done = watch(&mut lab, &mut autopilot, 0..2_000, &[4, 5]);
     assert_eq!(removals(done), NONE, "off by default");
-    lab.apply(Command::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
+    lab.apply(ClusterCommand::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
     assert_eq!(removals(watch(&mut lab, &mut autopilot, 2_000..2_900, &[4, 5])), NONE, "too early");
     assert_eq!(removals(watch(&mut lab, &mut autopilot, 2_900..3_100, &[4, 5])), [4], "one by one");
     let settle = |lab: &mut Fixture, voters: &[u64]| {
@@ -302,15 +308,16 @@ fn autopilot_removes_dead_members_down_to_three_voters() {
 fn new_leader_grants_unseen_members_a_grace_period() {
     let (mut lab, _) = group(4);
     configure(&mut lab, 5, 0);
-    lab.apply(Command::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
+    lab.apply(ClusterCommand::SetAutopilot { remove_dead_after: Some(Millis(3_000_000)) }).unwrap();
     let mut autopilot = Autopilot::new(Duration::ZERO, TIMEOUT);
     watch(&mut lab, &mut autopilot, 0..20, &[4, 5]);
-    // Then all are down for a day, and three come back first.
+    // After a day-long outage of all members, three of them boot first.
     let mut next = Autopilot::new(Duration::from_secs(90_000), TIMEOUT);
     assert_eq!(watch(&mut lab, &mut next, 90_000..90_599, &[4, 5]), []);
-    let reachable = Command::SetReachability { members: vec![(MemberId(5), None)] };
+    let reachable =
+        Command::Cluster(ClusterCommand::SetReachability { members: vec![(MemberId(5), None)] });
     assert_eq!(watch(&mut lab, &mut next, 90_599..90_600, &[4]), [reachable]);
-    let removed = Command::RemoveMember { member: MemberId(4) };
+    let removed = Command::delete::<MemberSpec>(MemberId(4), None);
     assert_eq!(watch(&mut lab, &mut next, 90_600..90_700, &[4]), [removed]);
 }
 
@@ -321,7 +328,7 @@ fn image_import_ends_when_voters_without_the_image_leave() {
     let (mut new, operation) = (fixture::new_image(), fixture::operation(900));
     (new.name, new.boot.image.0, new.operation) =
         (fixture::name("more"), Digest([9; 32]), operation);
-    lab.apply(Command::CreateImage(new)).unwrap();
+    lab.apply(ImageCommand::Import(new)).unwrap();
     let is_open = |lab: &Fixture| lab.state.operation(operation).unwrap().is_open();
     assert!(is_open(&lab), "one of three voters has it");
     lab.index += 1;
@@ -334,20 +341,20 @@ fn image_import_ends_when_voters_without_the_image_leave() {
 fn unsafe_removal_and_leadership_transfer_are_rejected() {
     let (mut lab, learning) = group(3);
     let unreachable = vec![(MemberId(3), Some(lab.clock()))];
-    lab.apply(Command::SetReachability { members: unreachable }).unwrap();
-    let remove = |id| Command::RemoveMember { member: MemberId(id) };
+    lab.apply(ClusterCommand::SetReachability { members: unreachable }).unwrap();
+    let remove = |id| Command::delete::<MemberSpec>(MemberId(id), None);
     let rejection = lab.apply(remove(2)).unwrap_err();
     assert_eq!(
         rejection.message,
         "cannot remove member h2: only 1 of 2 remaining voters are reachable, which is no quorum"
     );
-    let lead = |to| Command::TransferLeadership { to: Some(to) };
+    let lead = |to| Command::Cluster(ClusterCommand::TransferLeadership { to: Some(to) });
     for id in [learning, MemberId(3)] {
         assert_eq!(lab.apply(lead(id)).unwrap_err().code, RejectionCode::Conflict);
     }
     lab.apply(lead(MemberId(2))).unwrap();
     lab.apply(remove(3)).unwrap();
-    assert_eq!(lab.state.member(MemberId(3)).unwrap().role, MemberRole::Leaving);
+    assert_eq!(lab.state.member(MemberId(3)).unwrap().status.role, MemberRole::Leaving);
 }
 
 #[test]
@@ -355,14 +362,15 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
     let (mut lab, _) = group(3);
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web-1").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let open = lab.token(55, JoinRole::Member, 5);
     let before = lab.state.clone();
 
     let two = MemberId(2);
-    lab.apply(Command::Recover { survivor: two, last: LogIndex(lab.index) }).unwrap();
-    let members: Vec<_> = lab.state.members().map(|member| (member.id, member.role)).collect();
+    lab.apply(ClusterCommand::Recover { survivor: two, last: LogIndex(lab.index) }).unwrap();
+    let members: Vec<_> =
+        lab.state.members().map(|member| (member.meta.id, member.status.role)).collect();
     assert_eq!(members, [(two, MemberRole::Voter)]);
     assert!(lab.state.token(open).is_none(), "a lost entry may have used the token up");
     // A lost entry may have admitted member 5.
@@ -375,13 +383,14 @@ fn recovery_revokes_other_members_and_resyncs_hosts() {
     );
     assert!(!revoked.contains(&Peer::Member(two)));
     assert_eq!(lab.state.desired_set(host(1)), None, "the host must resync first");
-    let [old, new] = [&before, &lab.state].map(|state| state.host(host(1)).unwrap().generation);
+    let [old, new] =
+        [&before, &lab.state].map(|state| state.host(host(1)).unwrap().status.generation);
     assert!(new > old);
 
     lab.now += 400 * 24 * 3600;
     admit(&mut lab, 6, None);
     assert!(lab.state.member(MemberId(101)).is_some(), "ids are never used again");
-    lab.apply(Command::RemoveMember { member: MemberId(101) }).unwrap();
+    lab.apply(Command::delete::<MemberSpec>(MemberId(101), None)).unwrap();
     assert!(
         lab.state.revoked().any(|peer| *peer == Peer::Member(MemberId(1))),
         "member revocations never expire"

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, host, operation, vm};
 use novacron_agent_core::migration::source::{
     MigrationEnd, MigrationMode, MigrationStep, SourceMigration, SourceStatus,
 };
@@ -13,16 +12,17 @@ use novacron_agent_core::{
     DestinationReadiness, DomainInfo, DomainState, HostAction, HostReconciler, JournalState,
     JournalUpdate, TaskOutcome, VmTask,
 };
-use novacron_controlplane_core::command::VmAction;
+use novacron_controlplane_core::command::{HostCommand, OperationCommand, VmAction, VmCommand};
 use novacron_controlplane_core::outcome::RejectionCode;
 use novacron_controlplane_core::resources::operation::OperationStatus;
 use novacron_controlplane_core::resources::vm::migration::Phase;
-use novacron_controlplane_core::{Actor, Command, Envelope, State};
-use novacron_protocol::UserId;
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::lease::{FENCE_MARGIN, TTL};
 use novacron_protocol::vm::{DesiredVm, HaPolicy, ObservedVm, StopMode, TargetState, VmState};
 use proptest::prelude::*;
+
+use crate::fixture::{self, Fixture, host, operation, vm};
 
 /// One host's copy of the guest.
 #[derive(Debug, Clone, Copy, Default)]
@@ -116,8 +116,8 @@ impl World {
         lab.add_host(2, 8, 8);
         let mut web = fixture::new_vm(VM, "web");
         web.spec.ha = ha;
-        lab.apply(Command::CreateVm(web)).unwrap();
-        lab.apply(Command::Place { vm: vm(VM), host: host(1) }).unwrap();
+        lab.apply(VmCommand::Create(web)).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(VM), host: host(1) }).unwrap();
         let mut world = Self {
             lab,
             machines: [machine(), machine()],
@@ -141,12 +141,18 @@ impl World {
         match event {
             Event::Migrate => {
                 let (id, to, expected) = (vm(VM), None, None);
-                let _ = self.lab.apply(Command::MigrateVm { vm: id, to, operation: op, expected });
+                let _ = self.lab.apply(VmCommand::Migrate {
+                    vm: id,
+                    to,
+                    operation: op,
+                    expected,
+                    auto_converge: false,
+                });
             }
             Event::Cancel => {
-                let open = self.lab.state.open_operation_of(vm(VM)).map(|open| open.id);
+                let open = self.lab.state.open_operation_of(vm(VM)).map(|open| open.meta.id);
                 if let Some(operation) = open {
-                    let _ = self.lab.apply(Command::CancelOperation { operation });
+                    let _ = self.lab.apply(OperationCommand::Cancel { operation });
                 }
             }
             Event::Act(action) => {
@@ -214,7 +220,7 @@ impl World {
     fn report(&mut self, at: usize) {
         let Some(report) = self.machines[at].agent.report() else { return };
         let (host, generation) = (host(at as u128 + 1), report.generation);
-        self.lab.apply(Command::Observe { host, generation, vms: report.vms }).unwrap();
+        self.lab.apply(HostCommand::Observe { host, generation, vms: report.vms }).unwrap();
     }
 
     /// Restarts an agent from its journal, and drops its work in progress.
@@ -474,14 +480,14 @@ proptest! {
         prop_assert_eq!(&restored, state, "the indexes match a rebuild");
         world.settle();
         let known = world.lab.state.vm(vm(VM)).unwrap();
-        prop_assert!(known.migration.is_none(), "{:?}", known.migration);
-        let target = known.target;
-        let at = usize::from(known.host == Some(host(2)));
+        prop_assert!(known.status.migration.is_none(), "{:?}", known.status.migration);
+        let target = known.status.target;
+        let at = usize::from(known.status.host == Some(host(2)));
         prop_assert_eq!(world.running()[at], target == TargetState::Running);
         prop_assert!(!world.running()[1 - at]);
         prop_assert!(world.machines[1 - at].copy.disk.is_none(), "a copy was left behind");
         prop_assert_eq!(world.lab.state.open_operations().count(), 0);
-        let allocated = [1, 2].map(|n| world.lab.state.host(host(n)).unwrap().allocated.vms);
+        let allocated = [1, 2].map(|n| world.lab.state.host(host(n)).unwrap().status.allocated.vms);
         prop_assert_eq!(allocated.iter().sum::<u32>(), 1);
     }
 }
@@ -515,11 +521,11 @@ fn a_vm_migrates_to_the_best_host_and_back() {
     let mut world = World::new();
     for running in [[false, true], [true, false]] {
         world.play(Event::Migrate);
-        let open = world.lab.state.open_operation_of(vm(VM)).unwrap().id;
+        let open = world.lab.state.open_operation_of(vm(VM)).unwrap().meta.id;
         world.settle();
         assert_eq!(world.running(), running);
         let ended = world.lab.state.operation(open).unwrap();
-        assert_eq!(ended.status, OperationStatus::Done);
+        assert_eq!(ended.status.state, OperationStatus::Done);
     }
 }
 
@@ -561,9 +567,9 @@ fn stopped_vm_migrates_without_running() {
     world.settle();
     assert_eq!(world.running(), [false, false]);
     world.play(Migrate);
-    let open = world.lab.state.open_operation_of(vm(VM)).unwrap().id;
+    let open = world.lab.state.open_operation_of(vm(VM)).unwrap().meta.id;
     world.settle();
-    assert_eq!(world.lab.state.operation(open).unwrap().status, OperationStatus::Done);
+    assert_eq!(world.lab.state.operation(open).unwrap().status.state, OperationStatus::Done);
     let copies = [0, 1].map(|at| world.machines[at].copy);
     assert_eq!((copies[0].domain, copies[1].domain), (None, Some(DomainState::Off)));
     assert_eq!(copies[1].disk, Some(world.written));
@@ -574,18 +580,25 @@ fn stopped_vm_migrates_without_running() {
 
 /// Reports a migration outcome from host 1.
 fn report_outcome(lab: &mut Fixture, outcome: MigrationOutcome) {
-    let revision = lab.state.vm(vm(VM)).unwrap().revision;
+    let revision = lab.state.vm(vm(VM)).unwrap().status.revision;
     let outcome = Some(outcome);
     let seen = ObservedVm {
         migration_outcome: outcome,
         ..ObservedVm::new(vm(VM), revision, VmState::Running)
     };
-    lab.apply(Command::Observe { host: host(1), generation: revision, vms: vec![seen] }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation: revision, vms: vec![seen] })
+        .unwrap();
 }
 
 fn migrate(lab: &mut Fixture, op: u128) -> novacron_controlplane_core::outcome::ApplyResult {
     let (vm, operation) = (vm(VM), operation(op));
-    lab.apply(Command::MigrateVm { vm, to: Some(host(2)), operation, expected: None })
+    lab.apply(VmCommand::Migrate {
+        vm,
+        to: Some(host(2)),
+        operation,
+        expected: None,
+        auto_converge: false,
+    })
 }
 
 #[test]
@@ -593,7 +606,7 @@ fn both_hosts_reserve_a_migrating_vm_and_failures_have_a_reason() {
     let mut lab = World::new().lab;
     migrate(&mut lab, 50).unwrap();
     for n in [1, 2] {
-        assert_eq!(lab.state.host(host(n)).unwrap().allocated.vms, 1, "host {n}");
+        assert_eq!(lab.state.host(host(n)).unwrap().status.allocated.vms, 1, "host {n}");
     }
     assert_eq!(migrate(&mut lab, 51).unwrap_err().code, RejectionCode::Conflict);
     report_outcome(
@@ -606,10 +619,10 @@ fn both_hosts_reserve_a_migrating_vm_and_failures_have_a_reason() {
         MigrationOutcome::Aborted { attempt: 1, reason: "no route".to_owned() },
     );
     let ended = lab.state.operation(operation(50)).unwrap();
-    assert_eq!(ended.status.reason(), Some("migration aborted: no route"));
+    assert_eq!(ended.status.state.reason(), Some("migration aborted: no route"));
     let known = lab.state.vm(vm(VM)).unwrap();
-    assert_eq!(known.host, Some(host(1)));
-    assert_eq!(known.migration.as_ref().map(|it| it.phase), Some(Phase::Cleanup));
+    assert_eq!(known.status.host, Some(host(1)));
+    assert_eq!(known.status.migration.as_ref().map(|it| it.phase), Some(Phase::Cleanup));
     let rejection = migrate(&mut lab, 52).unwrap_err();
     assert_eq!(
         rejection.message,
@@ -622,7 +635,8 @@ fn switchover_pause_is_not_reported_as_paused() {
     let mut lab = World::new().lab;
     migrate(&mut lab, 55).unwrap();
     report_outcome(&mut lab, MigrationOutcome::Completed { attempt: 1 });
-    let state = |lab: &Fixture| lab.state.vm(vm(VM)).unwrap().seen.as_ref().map(|seen| seen.state);
+    let state =
+        |lab: &Fixture| lab.state.vm(vm(VM)).unwrap().status.seen.as_ref().map(|seen| seen.state);
     lab.report(VM, VmState::Paused, "").unwrap();
     assert_eq!(state(&lab), Some(VmState::Running));
     lab.report(VM, VmState::Paused, "its disk is full").unwrap();
@@ -632,9 +646,15 @@ fn switchover_pause_is_not_reported_as_paused() {
 #[test]
 fn a_vm_that_does_not_run_or_has_nowhere_to_go_is_refused_with_reasons() {
     let mut lab = World::new().lab;
-    lab.apply(Command::Cordon { host: host(2), reason: "new disks".to_owned() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: host(2), reason: "new disks".to_owned() }).unwrap();
     let (id, op, expected) = (vm(VM), operation(60), None);
-    let anywhere = Command::MigrateVm { vm: id, to: None, operation: op, expected };
+    let anywhere = Command::Vm(VmCommand::Migrate {
+        vm: id,
+        to: None,
+        operation: op,
+        expected,
+        auto_converge: false,
+    });
     let rejection = lab.apply(anywhere).unwrap_err();
     assert_eq!(rejection.message, "no host can take VM web: host h2: it is cordoned: new disks");
     assert_eq!(migrate(&mut lab, 61).unwrap_err().code, RejectionCode::Infeasible);
@@ -649,10 +669,10 @@ fn a_vm_that_does_not_run_or_has_nowhere_to_go_is_refused_with_reasons() {
 #[test]
 fn a_vm_with_snapshots_is_refused_before_anything_is_sent() {
     let mut lab = World::new().lab;
-    let revision = lab.state.vm(vm(VM)).unwrap().revision;
+    let revision = lab.state.vm(vm(VM)).unwrap().status.revision;
     let seen = ObservedVm::new(vm(VM), revision, VmState::Running);
     let vms = vec![ObservedVm { has_snapshots: true, ..seen }];
-    lab.apply(Command::Observe { host: host(1), generation: revision, vms }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation: revision, vms }).unwrap();
     let rejection = migrate(&mut lab, 70).unwrap_err();
     let why =
         "VM web cannot migrate: it has snapshots, which cannot be migrated; delete them first";
@@ -660,20 +680,12 @@ fn a_vm_with_snapshots_is_refused_before_anything_is_sent() {
 }
 
 #[test]
-fn auto_converge_is_opt_in_for_users_and_always_on_for_drains() {
-    let (id, to, operation, expected) = (vm(VM), Some(host(2)), operation(75), None);
-    let person = Actor::User { id: UserId::from_uuid(id.as_uuid()), name: "ann".parse().unwrap() };
-    let plain = Command::MigrateVm { vm: id, to, operation, expected };
-    let slowed = Command::MigrateSlowedVm { vm: id, to, operation, expected };
-    for (actor, command, auto_converges) in [
-        (person.clone(), plain.clone(), false),
-        (person, slowed, true),
-        (Actor::System, plain, true),
-    ] {
+fn auto_converge_follows_the_request() {
+    let (vm, to, operation, expected) = (vm(VM), Some(host(2)), operation(75), None);
+    for auto_converge in [false, true] {
         let mut lab = World::new().lab;
-        let asked = Envelope::from_actor(lab.clock(), actor, command);
-        lab.apply_envelope(asked).unwrap();
-        assert_eq!(lab.state.auto_converges(id), auto_converges);
-        lab.apply(Command::CancelOperation { operation }).unwrap();
+        lab.apply(VmCommand::Migrate { vm, to, auto_converge, operation, expected }).unwrap();
+        assert_eq!(lab.state.auto_converges(vm), auto_converge);
+        lab.apply(OperationCommand::Cancel { operation }).unwrap();
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
-use novacron_controlplane_core::command::{FailoverScope, VmAction};
+use novacron_controlplane_core::command::{FailoverScope, HostCommand, VmAction, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
+use novacron_controlplane_core::resources::host::HostSpec;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::{Command, State};
 use novacron_protocol::host::Connectivity;
@@ -14,6 +14,8 @@ use novacron_protocol::storage::replica::{
 };
 use novacron_protocol::vm::{DataDisk, DiskOrigin, HaPolicy, TargetState, VmSpec, VmState};
 use novacron_protocol::{ByteCount, HostId, Millis, Timestamp};
+
+use crate::fixture::{self, Fixture, event_lines, field, host, operation, vm};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// 2026-12-22T12:05:00Z
@@ -47,8 +49,8 @@ fn lab(hosts: u128) -> (Fixture, FleetController) {
     }
     let mut new = fixture::new_vm(1, "db");
     *new.spec = spec(EVERY);
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
     let mut fleet = FleetController::new(at(0), TIMEOUT);
     settle(&mut lab, &mut fleet, at(0));
@@ -79,18 +81,18 @@ fn db(state: &State) -> &Vm {
 }
 
 fn replica_host(lab: &Fixture) -> Option<HostId> {
-    db(&lab.state).replicas.0.current().map(|replica| replica.host)
+    db(&lab.state).status.replicas.current().map(|replica| replica.host)
 }
 
 fn report_replica(lab: &mut Fixture, host: HostId, at: Option<Timestamp>) {
     let replicas = vec![ObservedReplica { vm: vm(1), status: ReplicaStatus::Receiver(at) }];
-    lab.apply(Command::ObserveReplicas { host, replicas }).unwrap();
+    lab.apply(HostCommand::ObserveReplicas { host, replicas }).unwrap();
 }
 
 fn lose(lab: &mut Fixture, host: HostId, vms: FailoverScope) {
     let hosts = vec![(host, Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
-    lab.apply(Command::ConfirmDown { host, vms }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::ConfirmDown { host, vms }).unwrap();
 }
 
 fn parts(lab: &Fixture, on: u128) -> Vec<ReplicationSide> {
@@ -105,7 +107,7 @@ fn replica_appears_in_both_desired_sets_and_reserves_space() {
     let address = ([10, 0, 1, 2], 7412).into();
     assert_eq!(parts(&lab, 1), [ReplicationSide::Sender { to: host(2), address }]);
     assert_eq!(parts(&lab, 2), [ReplicationSide::Receiver { from: Some(host(1)) }]);
-    let used = &lab.state.host(host(2)).unwrap().allocated;
+    let used = &lab.state.host(host(2)).unwrap().status.allocated;
     assert_eq!((used.vms, used.disk), (0, ByteCount::gib(100)));
 }
 
@@ -115,28 +117,28 @@ fn replicated_vm_fails_over_only_to_its_replica() {
     let to = replica_host(&lab).unwrap();
     report_replica(&mut lab, to, Some(NOON));
     lose(&mut lab, host(1), FailoverScope::Protected);
-    lab.apply(Command::Cordon { host: to, reason: "work".into() }).unwrap();
+    lab.apply(HostCommand::Cordon { host: to, reason: "work".into() }).unwrap();
     settle(&mut lab, &mut fleet, at(1));
-    assert_eq!(db(&lab.state).host, Some(host(1)), "the remaining host has no replica");
-    lab.apply(Command::Uncordon { host: to }).unwrap();
+    assert_eq!(db(&lab.state).status.host, Some(host(1)), "the remaining host has no replica");
+    lab.apply(HostCommand::Uncordon { host: to }).unwrap();
     settle(&mut lab, &mut fleet, at(2));
     let known = db(&lab.state);
-    assert_eq!((known.host, known.origin), (Some(to), DiskOrigin::Replica));
+    assert_eq!((known.status.host, known.status.origin), (Some(to), DiskOrigin::Replica));
     let moved =
         "VM db failed over to host h2 from its replica of 2026-12-22 12:05 UTC: host h1 is lost";
     assert!(event_lines(&lab.state).contains(moved), "{}", event_lines(&lab.state));
     assert_eq!(lab.state.desired_set(to).unwrap().vms[0].origin, DiskOrigin::Replica);
     lab.report(1, VmState::Failed, "no room").unwrap();
     assert_eq!(
-        db(&lab.state).target,
+        db(&lab.state).status.target,
         TargetState::Running,
         "a failed promotion does not delete the VM"
     );
     lab.report(1, VmState::Running, "").unwrap();
-    assert_eq!(db(&lab.state).origin, DiskOrigin::Image, "its disks are there");
+    assert_eq!(db(&lab.state).status.origin, DiskOrigin::Image, "its disks are there");
     settle(&mut lab, &mut fleet, at(10));
     assert_eq!(replica_host(&lab), Some(host(3)), "h1 is lost");
-    assert_eq!(lab.state.host(to).unwrap().allocated, lab.state.usage_of(to));
+    assert_eq!(lab.state.host(to).unwrap().status.allocated, lab.state.usage_of(to));
 }
 
 #[test]
@@ -161,10 +163,13 @@ fn failover_without_a_replica_needs_confirmation() {
     let (mut lab, mut fleet) = lab(2);
     lose(&mut lab, host(1), FailoverScope::Protected);
     settle(&mut lab, &mut fleet, at(1));
-    assert_eq!(db(&lab.state).host, Some(host(1)));
+    assert_eq!(db(&lab.state).status.host, Some(host(1)));
     lose(&mut lab, host(1), FailoverScope::All);
     settle(&mut lab, &mut fleet, at(2));
-    assert_eq!((db(&lab.state).host, db(&lab.state).origin), (Some(host(2)), DiskOrigin::Image));
+    assert_eq!(
+        (db(&lab.state).status.host, db(&lab.state).status.origin),
+        (Some(host(2)), DiskOrigin::Image)
+    );
     assert!(
         event_lines(&lab.state)
             .contains("VM db failed over to host h2 with fresh disks: host h1 is lost")
@@ -176,11 +181,11 @@ fn failover_is_skipped_if_the_replica_was_lost_meanwhile() {
     let (mut lab, _) = lab(2);
     report_replica(&mut lab, host(2), Some(NOON));
     lose(&mut lab, host(1), FailoverScope::Protected);
-    let generation = lab.state.host(host(1)).unwrap().generation;
+    let generation = lab.state.host(host(1)).unwrap().status.generation;
     report_replica(&mut lab, host(2), None);
     let moves = vec![(vm(1), Some(host(2)))];
-    lab.apply(Command::FailOver { host: host(1), generation, moves }).unwrap();
-    assert_eq!(db(&lab.state).host, Some(host(1)));
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    assert_eq!(db(&lab.state).status.host, Some(host(1)));
 }
 
 #[test]
@@ -190,12 +195,12 @@ fn replica_survives_removal_of_the_lost_host() {
         let to = replica_host(&lab).unwrap();
         report_replica(&mut lab, to, copied_at);
         lose(&mut lab, host(1), FailoverScope::Protected);
-        lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
-        assert_eq!(db(&lab.state).target, target);
+        lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
+        assert_eq!(db(&lab.state).status.target, target);
         settle(&mut lab, &mut fleet, at(1));
         let known = db(&lab.state);
-        assert_eq!(known.origin == DiskOrigin::Replica, copied_at.is_some());
-        assert!(copied_at.is_none() || known.host == Some(to));
+        assert_eq!(known.status.origin == DiskOrigin::Replica, copied_at.is_some());
+        assert!(copied_at.is_none() || known.status.host == Some(to));
     }
 }
 
@@ -205,14 +210,17 @@ fn vm_stays_unplaced_if_its_replica_is_lost_before_promotion() {
     let to = replica_host(&lab).unwrap();
     report_replica(&mut lab, to, Some(NOON));
     lose(&mut lab, host(1), FailoverScope::Protected);
-    lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
     lose(&mut lab, to, FailoverScope::Protected);
-    lab.apply(Command::RemoveLostHost { host: to }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: to }).unwrap();
     settle(&mut lab, &mut fleet, at(1));
-    assert_eq!(db(&lab.state).host, None, "it would have empty disks");
+    assert_eq!(db(&lab.state).status.host, None, "it would have empty disks");
     lab.edit(1, spec(None), 80).unwrap();
     settle(&mut lab, &mut fleet, at(2));
-    assert_eq!((db(&lab.state).host, db(&lab.state).origin), (Some(host(3)), DiskOrigin::Image));
+    assert_eq!(
+        (db(&lab.state).status.host, db(&lab.state).status.origin),
+        (Some(host(3)), DiskOrigin::Image)
+    );
 }
 
 #[test]
@@ -220,12 +228,12 @@ fn host_with_the_only_replica_cannot_be_removed() {
     let (mut lab, _) = lab(2);
     report_replica(&mut lab, host(2), Some(NOON));
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
-    let refused = lab.apply(Command::RemoveHost { host: host(2) }).unwrap_err().message;
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    let refused = lab.apply(Command::delete::<HostSpec>(host(2), None)).unwrap_err().message;
     assert!(refused.contains("the only replica of VM db"), "{refused}");
     let hosts = vec![(host(1), Connectivity::Connected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
-    lab.apply(Command::RemoveHost { host: host(2) }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
+    lab.apply(Command::delete::<HostSpec>(host(2), None)).unwrap();
     assert_eq!((replica_host(&lab), parts(&lab, 1)), (None, vec![]));
 }
 
@@ -235,7 +243,7 @@ fn old_replica_is_kept_until_the_new_one_is_complete() {
     let first = replica_host(&lab).unwrap();
     report_replica(&mut lab, first, Some(NOON));
     let hosts = vec![(first, Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     for second in 0..600 {
         contact_from_all_but(first, &mut fleet, at(second));
         settle(&mut lab, &mut fleet, at(second));
@@ -245,31 +253,32 @@ fn old_replica_is_kept_until_the_new_one_is_complete() {
     settle(&mut lab, &mut fleet, at(620));
     let second = replica_host(&lab).unwrap();
     assert_ne!(second, first);
-    assert_eq!(db(&lab.state).replicas.0.complete().unwrap().host, first);
+    assert_eq!(db(&lab.state).status.replicas.complete().unwrap().host, first);
     assert_eq!(parts(&lab, 2), [ReplicationSide::Receiver { from: None }]);
     report_replica(&mut lab, second, Some(NOON));
-    assert_eq!(db(&lab.state).replicas.0.iter().count(), 1);
+    assert_eq!(db(&lab.state).status.replicas.iter().count(), 1);
     assert_eq!(parts(&lab, 2), []);
-    assert_eq!(lab.state.host(first).unwrap().allocated.disk, ByteCount::ZERO);
+    assert_eq!(lab.state.host(first).unwrap().status.allocated.disk, ByteCount::ZERO);
 }
 
 #[test]
 fn migrating_to_the_replica_host_drops_the_replica() {
     let (mut lab, mut fleet) = lab(2);
     report_replica(&mut lab, host(2), Some(NOON));
-    let migrate = Command::MigrateVm {
+    let migrate = Command::Vm(VmCommand::Migrate {
         vm: vm(1),
         to: Some(host(2)),
         operation: operation(70),
         expected: None,
-    };
+        auto_converge: false,
+    });
     lab.apply(migrate).unwrap();
     assert_eq!(parts(&lab, 2), [ReplicationSide::Receiver { from: Some(host(1)) }]);
     let entry = lab.state.desired_set(host(2)).unwrap().vms[0].clone();
     let seen = novacron_protocol::vm::ObservedVm::new(vm(1), entry.revision, VmState::Running);
-    lab.apply(Command::Observe { host: host(2), generation: entry.revision, vms: vec![seen] })
+    lab.apply(HostCommand::Observe { host: host(2), generation: entry.revision, vms: vec![seen] })
         .unwrap();
-    assert_eq!((db(&lab.state).host, replica_host(&lab)), (Some(host(2)), None));
+    assert_eq!((db(&lab.state).status.host, replica_host(&lab)), (Some(host(2)), None));
     settle(&mut lab, &mut fleet, at(5));
     assert_eq!(replica_host(&lab), None, "the migration is not cleaned up yet");
 }
@@ -288,13 +297,13 @@ fn invalid_replication_settings_are_rejected() {
     without.disks.clear();
     let mut new = fixture::new_vm(2, "bare");
     *new.spec = without;
-    let (named, message) = field(lab.apply(Command::CreateVm(new)));
+    let (named, message) = field(lab.apply(VmCommand::Create(new)));
     assert_eq!((named.as_str(), message.contains("at least one disk")), ("replicate", true));
     lab.edit(1, spec(None), 81).unwrap();
     assert_eq!((replica_host(&lab), parts(&lab, 1), parts(&lab, 2)), (None, vec![], vec![]));
     lab.edit(1, spec(EVERY), 82).unwrap();
-    lab.apply(Command::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
-    lab.act(1, VmAction::Delete, 83).unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 83).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert_eq!((lab.state.vm(vm(1)), parts(&lab, 2)), (None, vec![]));
 }
@@ -310,9 +319,10 @@ fn replicas_per_host_are_limited() {
         let mut new = fixture::new_vm(n, &format!("vm-{n}"));
         *new.spec = spec(EVERY);
         new.spec.disks[0].size = ByteCount::mib(1);
-        lab.apply(Command::CreateVm(new)).unwrap();
-        lab.apply(Command::Place { vm: vm(n), host: host(1 + n % 3) }).unwrap();
-        kept += usize::from(lab.apply(Command::PlaceReplica { vm: vm(n), host: host(4) }).is_ok());
+        lab.apply(VmCommand::Create(new)).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(1 + n % 3) }).unwrap();
+        kept +=
+            usize::from(lab.apply(VmCommand::PlaceReplica { vm: vm(n), host: host(4) }).is_ok());
     }
     assert_eq!(kept, REPLICAS_PER_HOST_MAX);
 }
@@ -326,7 +336,7 @@ fn replica_reports_are_recorded_once() {
     fleet.handle_replicas(at(1), host(1), vec![failure("no room")]);
     fleet.handle_replicas(at(1), host(2), vec![whole]);
     settle(&mut lab, &mut fleet, at(1));
-    let replicas = &db(&lab.state).replicas.0;
+    let replicas = &db(&lab.state).status.replicas;
     assert_eq!(
         (replicas.last_error.as_str(), replicas.complete().unwrap().at),
         ("no room", Some(NOON))

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::resources::event::{EventKind, EventObject, EventScope};
+use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::event::{EventKind, EventScope};
 use novacron_controlplane_core::resources::host::Host;
 use novacron_controlplane_core::resources::member::{Member, MemberRole};
 use novacron_controlplane_core::resources::vm::Vm;
@@ -36,12 +37,12 @@ impl FleetChecks {
     /// Members that became voters between the newest known state and `state`.
     pub(super) fn new_voters(&self, state: &State) -> Vec<MemberId> {
         let is_newer = state.applied() > self.latest.applied();
-        let votes = |member: &Member| member.role == MemberRole::Voter;
+        let votes = |member: &Member| member.status.role == MemberRole::Voter;
         let is_new = |member: &&Member| {
-            votes(member) && self.latest.member(member.id).is_some_and(|before| !votes(before))
+            votes(member) && self.latest.member(member.meta.id).is_some_and(|before| !votes(before))
         };
         let new = state.members().filter(|_| is_newer).filter(is_new);
-        new.map(|member| member.id).collect()
+        new.map(|member| member.meta.id).collect()
     }
 
     pub(super) fn observe_state(&mut self, state: &State) -> Result<(), Violation> {
@@ -57,7 +58,7 @@ impl FleetChecks {
             state.events().after(EventScope::Everything, before.applied()).into_iter().flatten();
         let places = |kind| matches!(kind, EventKind::VmPlaced | EventKind::VmFailedOver);
         for event in events.filter(|event| places(event.kind)) {
-            let EventObject::Vm(id) = event.object else { continue };
+            let Some(ResourceId::Vm(id)) = event.object else { continue };
             self.failovers += u64::from(event.kind == EventKind::VmFailedOver);
             if let Some(vm) = state.vm(id) {
                 check_placement(&before, state.applied(), vm)?;
@@ -74,21 +75,24 @@ impl FleetChecks {
         }
         let could_go = |vm: &Vm| state.hosts().any(|host| can_take(host, vm));
         let lost = |vm: &Vm| {
-            let host = vm.host.and_then(|id| state.host(id));
-            host.filter(|host| host.connectivity != Connectivity::Connected)
+            let host = vm.status.host.and_then(|id| state.host(id));
+            host.filter(|host| host.status.connectivity != Connectivity::Connected)
         };
         let is_left = |vm: &&Vm| lost(vm).is_some_and(|host| may_fail_over(state, host, vm));
         if let Some(vm) = state.vms().filter(is_left).find(|vm| could_go(vm)) {
-            let detail = format!("{} is still on a host that is gone", vm.name);
+            let detail = format!("{} is still on a host that is gone", vm.meta.name);
             return Err(Invariant::LostHostsAreReplaced.violated(detail));
         }
         for operation in state.open_operations() {
             let vm = state.vms().find(|vm| {
-                state.open_operation_of(vm.id).is_some_and(|open| open.id == operation.id)
+                state
+                    .open_operation_of(vm.meta.id)
+                    .is_some_and(|open| open.meta.id == operation.meta.id)
             });
-            let waits = |vm: &Vm| lost(vm).is_some() || (vm.host.is_none() && !could_go(vm));
+            let waits = |vm: &Vm| lost(vm).is_some() || (vm.status.host.is_none() && !could_go(vm));
             if !vm.is_some_and(waits) {
-                let (id, kind, waits) = (operation.id, operation.kind, state.waits_for(operation));
+                let (id, kind, waits) =
+                    (operation.meta.id, operation.spec.kind, state.waits_for(operation));
                 let detail = format!("{kind} {id} is still open: {waits}");
                 return Err(Invariant::OperationsEnd.violated(detail));
             }
@@ -98,44 +102,51 @@ impl FleetChecks {
 }
 
 fn check_host(before: &State, state: &State, host: &Host) -> Result<(), Violation> {
-    let used = state.usage_of(host.id);
-    if used != host.allocated {
-        let detail = format!("{} has {:?} allocated and uses {used:?}", host.name, host.allocated);
+    let used = state.usage_of(host.meta.id);
+    if used != host.status.allocated {
+        let detail = format!(
+            "{} has {:?} allocated and uses {used:?}",
+            host.meta.name, host.status.allocated
+        );
         return Err(Invariant::HostsAreNotOverbooked.violated(detail));
     }
-    let known = before.host(host.id).map(|before| before.generation);
-    if known.is_some_and(|known| known > host.generation) {
-        let detail =
-            format!("the generation of host {} decreased to {}", host.name, host.generation);
+    let known = before.host(host.meta.id).map(|before| before.status.generation);
+    if known.is_some_and(|known| known > host.status.generation) {
+        let detail = format!(
+            "the generation of host {} decreased to {}",
+            host.meta.name, host.status.generation
+        );
         return Err(Invariant::GenerationsGrow.violated(detail));
     }
     Ok(())
 }
 
 fn check_placement(before: &State, index: LogIndex, vm: &Vm) -> Result<(), Violation> {
-    let was_on = before.vm(vm.id).and_then(|vm| before.host(vm.host?));
+    let was_on = before.vm(vm.meta.id).and_then(|vm| before.host(vm.status.host?));
     let was_free = was_on.is_none_or(|host| may_fail_over(before, host, vm));
-    let host = vm.host.and_then(|host| before.host(host));
+    let host = vm.status.host.and_then(|host| before.host(host));
     if was_free && host.is_some_and(|host| can_take(host, vm)) {
         return Ok(());
     }
-    let host = host.map_or("nowhere".to_owned(), |host| host.name.to_string());
-    let detail = format!("entry {index} places {} on {host}, which cannot take it", vm.name);
+    let host = host.map_or("nowhere".to_owned(), |host| host.meta.name.to_string());
+    let detail = format!("entry {index} places {} on {host}, which cannot take it", vm.meta.name);
     Err(Invariant::HostsAreNotOverbooked.violated(detail))
 }
 
 /// Whether `vm` is eligible for failover from `host`.
 fn may_fail_over(state: &State, host: &Host, vm: &Vm) -> bool {
-    let is_protected = vm.spec.ha == HaPolicy::Restart && host.accepted >= vm.lease_generation;
-    let is_gone = host.connectivity == Connectivity::Disconnected && state.disarmed().is_none();
-    is_protected && is_gone && vm.target == TargetState::Running
+    let is_protected =
+        vm.spec.ha == HaPolicy::Restart && host.status.accepted >= vm.status.lease_generation;
+    let is_gone =
+        host.status.connectivity == Connectivity::Disconnected && state.disarmed().is_none();
+    is_protected && is_gone && vm.status.target == TargetState::Running
 }
 
 /// Whether `host` is available and has capacity for `vm`.
 fn can_take(host: &Host, vm: &Vm) -> bool {
-    let (capacity, after) = (host.capacity(), host.allocated.plus(&vm.usage()));
+    let (capacity, after) = (host.capacity(), host.status.allocated.plus(&vm.usage()));
     let fits = after.cpus <= capacity.cpus
         && after.memory <= capacity.memory
         && after.disk <= capacity.disk;
-    fits && host.connectivity == Connectivity::Connected && host.cordon.is_none()
+    fits && host.status.connectivity == Connectivity::Connected && host.spec.cordon.is_none()
 }

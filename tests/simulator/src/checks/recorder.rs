@@ -1,5 +1,6 @@
 //! A log store wrapper that records all writes for the checks.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use novacron_controlplane::raft::{
@@ -44,13 +45,7 @@ impl EntryFingerprint {
 
 /// A fast, non-cryptographic hash for comparing entries.
 pub fn hash(bytes: &[u8]) -> u64 {
-    let mix =
-        |hash: u64, message: u64| (hash ^ message).wrapping_mul(0x0100_0000_01b3).rotate_left(23);
-    let (messages, rest) = bytes.as_chunks::<8>();
-    let hash = messages
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325, |hash, message| mix(hash, u64::from_le_bytes(*message)));
-    rest.iter().fold(mix(hash, bytes.len() as u64), |hash, byte| mix(hash, u64::from(*byte)))
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes)
 }
 
 /// Recorded writes that have not been checked yet. Clones share them.

@@ -1,7 +1,9 @@
 //! A workload that creates, starts, stops and deletes VMs, cancels operations, cordons hosts and
 //! disarms failover.
 
-use novacron_controlplane_core::command::{NewVm, StartPolicy, VmAction};
+use novacron_controlplane_core::command::{
+    ClusterCommand, HostCommand, NewVm, OperationCommand, StartPolicy, VmAction, VmCommand,
+};
 use novacron_controlplane_core::{Command, Outcome};
 use novacron_protocol::vm::{HaPolicy, OnDrift, StopMode, VmSpec};
 use novacron_protocol::{ByteCount, OperationId, VcpuCount, VmId};
@@ -43,16 +45,16 @@ impl FleetWorkload {
                 let host = bootstrap::host_id(rng.index(self.hosts));
                 let reason = "work".to_owned();
                 let command = match rng.below(20) {
-                    0 => Command::Disarm { reason },
-                    1..=5 => Command::Arm,
-                    6..=8 => Command::Cordon { host, reason },
-                    _ => Command::Uncordon { host },
+                    0 => Command::Cluster(ClusterCommand::Disarm { reason }),
+                    1..=5 => Command::Cluster(ClusterCommand::Arm),
+                    6..=8 => Command::Host(HostCommand::Cordon { host, reason }),
+                    _ => Command::Host(HostCommand::Uncordon { host }),
                 };
                 (ClientIntent::Fleet { operation: None, halts: None }, Some(command))
             }
             (3, _, Some((vm, operation))) => {
                 let intent = ClientIntent::Fleet { operation: None, halts: Some(vm) };
-                (intent, Some(Command::CancelOperation { operation }))
+                (intent, Some(Command::Operation(OperationCommand::Cancel { operation })))
             }
             (4..=12, Some(vm), _) => {
                 let mode = if rng.chance(500) { StopMode::Graceful } else { StopMode::Force };
@@ -60,12 +62,13 @@ impl FleetWorkload {
                     0 | 1 => VmAction::Start,
                     2 | 3 => VmAction::Stop(mode),
                     4 | 5 => VmAction::Restart(mode),
-                    _ => VmAction::Delete,
+                    _ => VmAction::Delete { keep_disks: false },
                 };
-                self.deleting = (action == VmAction::Delete).then_some(vm);
+                self.deleting = (action == VmAction::Delete { keep_disks: false }).then_some(vm);
                 self.last = Some((vm, operation));
                 let halts = (action != VmAction::Start).then_some(vm);
-                let command = Command::SetTarget { vm, action, operation, expected: None };
+                let command =
+                    Command::Vm(VmCommand::SetTarget { vm, action, operation, expected: None });
                 (ClientIntent::Fleet { operation: Some(operation), halts }, Some(command))
             }
             _ if self.vms.len() < VMS_MAX => {
@@ -73,7 +76,7 @@ impl FleetWorkload {
                 self.creating = Some(new.id);
                 self.last = Some((new.id, operation));
                 let intent = ClientIntent::Fleet { operation: Some(operation), halts: None };
-                (intent, Some(Command::CreateVm(new)))
+                (intent, Some(Command::Vm(VmCommand::Create(new))))
             }
             _ => (ClientIntent::Fleet { operation: None, halts: None }, None),
         }
@@ -102,7 +105,7 @@ impl FleetWorkload {
             spec.on_drift = OnDrift::Adopt;
         }
         let start = if rng.chance(800) { StartPolicy::Start } else { StartPolicy::LeaveStopped };
-        let name = format!("vm-{}-{}", self.node, self.created).parse().expect("it is a name");
+        let name = format!("vm-{}-{}", self.node, self.created).parse().expect("the name is valid");
         NewVm { id: VmId::from_uuid(rng.uuid()), name, spec, start, operation }
     }
 }

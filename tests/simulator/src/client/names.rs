@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use novacron_controlplane::cluster::WriteResult;
 use novacron_controlplane_core::command::NewUser;
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, Outcome, RejectionCode, State};
 use novacron_protocol::{Digest, Name, UserId};
 
@@ -38,8 +39,8 @@ impl NameWorkload {
         };
         let command = match op {
             RegisterOp::Read => None,
-            RegisterOp::Free(user) => Some(Command::DeleteUser { user }),
-            RegisterOp::Take(id) => Some(Command::CreateUser(new_user(id, &name))),
+            RegisterOp::Free(user) => Some(Command::delete::<UserSpec>(user, None)),
+            RegisterOp::Take(id) => Some(Command::create(new_user(id, &name))),
         };
         (ClientIntent::Name { name, op }, command)
     }
@@ -68,17 +69,17 @@ impl NameWorkload {
 }
 
 fn new_user(id: UserId, name: &str) -> NewUser {
-    let name: Name = name.parse().expect("it is a name");
-    NewUser { id, name, role: Role::Viewer, secret: Digest([0; 32]) }
+    let name: Name = name.parse().expect("the name is valid");
+    Manifest::new(id, name, UserSpec { role: Role::Viewer, secret: Digest([0; 32]) })
 }
 
 fn owner(state: &State, name: &str) -> Option<UserId> {
-    state.users().find(|user| user.name.as_str() == name).map(|user| user.id)
+    state.users().find(|user| user.meta.name.as_str() == name).map(|user| user.meta.id)
 }
 
 fn result_of(written: &WriteResult) -> RegisterResult {
     match &written.applied {
-        Ok(Outcome::User(_) | Outcome::Done) => RegisterResult::Done,
+        Ok(Outcome::Stored(_) | Outcome::Done) => RegisterResult::Done,
         Err(rejection)
             if matches!(rejection.code, RejectionCode::NameTaken | RejectionCode::NotFound) =>
         {

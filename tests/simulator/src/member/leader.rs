@@ -9,12 +9,14 @@ use novacron_controlplane_core::controllers::autopilot::Autopilot;
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::controllers::upgrade;
-use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_controlplane_core::{Command, State};
 use novacron_protocol::version::Version;
+use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::agent::{FromAgent, ToAgent};
 use novacron_protocol::{Generation, HostId, LogIndex, Term, Timestamp};
 
 use super::calls::DriverResponse;
+use crate::release;
 
 /// These timeouts match the production defaults.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
@@ -178,7 +180,7 @@ impl LeaderTerm {
 
     fn propose(&mut self, at: Timestamp, handle: &RaftHandle, commands: Vec<Command>) {
         let proposals = commands.into_iter().map(|command| {
-            let command = Envelope::system(at, command)
+            let command = release::envelope(at, command)
                 .encode()
                 .expect("controllers bound their command size");
             let handle = handle.clone();
@@ -198,7 +200,9 @@ impl LeaderTerm {
             let Some(set) = state.desired_set(*host) else { continue };
             let latest = (*session, set.generation);
             if self.sent_sets.insert(*host, latest) != Some(latest) {
-                output.messages.push((*machine, ToAgent::Desired { set, signature: Vec::new() }));
+                output
+                    .messages
+                    .push((*machine, ToAgent::Desired(SignedDesiredSet::unsigned(&set))));
             }
         }
     }

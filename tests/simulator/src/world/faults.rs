@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use novacron_protocol::version::{CLUSTER_VERSION, SUPPORTED, Version};
+use novacron_protocol::version::SUPPORTED;
 
 use super::{Event, World};
 use crate::checks::Violation;
 use crate::env::disk::SurvivingWrites;
 use crate::env::network::NetworkConditions;
 use crate::faults::{FaultKind, FaultTarget};
+use crate::release;
 
 impl World {
     pub(super) fn begin_fault(&mut self, number: usize) -> Result<(), Violation> {
@@ -31,7 +32,7 @@ impl World {
             FaultKind::FullDisk(_) => member.disk.set_full(true),
             FaultKind::ClockRate { permille, .. } => member.clock.set_rate(now, permille),
             FaultKind::WallClock { ahead_s, .. } => member.clock.set_wall(ahead_s * 1000),
-            FaultKind::OlderRelease(_) => member.version = Version(CLUSTER_VERSION.0 - 1),
+            FaultKind::OlderRelease(_) => member.version = release::PREVIOUS,
             FaultKind::AgentStops { host } => self.stop_agent(host),
             FaultKind::HostPowerCut { host } => {
                 self.machines[host].cut_power();

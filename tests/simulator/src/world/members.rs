@@ -124,7 +124,7 @@ impl World {
         let Some(process) = &member.process else { return Ok(()) };
         self.checks.observe_status(node, &process.handle.status().borrow())?;
         for (state, entry) in process.take_states() {
-            if state.version() > member.version {
+            if state.cluster().is_some() && state.version() > member.version {
                 let detail = format!("member {} at {}", node + 1, state.applied());
                 return Err(Invariant::MembersCanRead.violated(detail));
             }

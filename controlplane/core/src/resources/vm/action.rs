@@ -3,15 +3,31 @@
 //! A change of target is accepted at any time, and the VM converges when it can. A one-shot action
 //! needs a VM that can perform it now, so that a reset never arrives an hour late.
 
+use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::vm::{OneShotKind, StopMode, TargetState};
+use serde::{Deserialize, Serialize};
 
-use crate::command::VmAction;
+use super::Vm;
 use crate::resources::operation::OperationKind;
-use crate::resources::vm::Vm;
 
 const DELETING: &str = "is being deleted";
 const UNREACHABLE: &str = "is on an unreachable host, so its state is unknown";
+
+/// An action that a user requests on an existing VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmAction {
+    Start,
+    Stop(StopMode),
+    Restart(StopMode),
+    Delete { keep_disks: bool },
+    Pause,
+    Resume,
+    Reset,
+    TakeSnapshot(Name),
+    Revert(Name),
+    DeleteSnapshot(Name),
+}
 
 /// The operation and desired state that result from a [`VmAction`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,28 +48,30 @@ impl ActionIntent {
             VmAction::Restart(mode) => {
                 (OperationKind::RestartVm, TargetState::Running, Some(*mode), None)
             }
-            VmAction::Delete | VmAction::DeleteAndKeepDisks => {
+            VmAction::Delete { .. } => {
                 (OperationKind::DeleteVm, TargetState::Absent, Some(StopMode::Force), None)
             }
             VmAction::Pause => (OperationKind::PauseVm, TargetState::Paused, None, None),
             VmAction::Resume => {
                 (OperationKind::ResumeVm, TargetState::Running, None, Some(OneShotKind::Resume))
             }
-            VmAction::Reset => (OperationKind::ResetVm, vm.target, None, Some(OneShotKind::Reset)),
+            VmAction::Reset => {
+                (OperationKind::ResetVm, vm.status.target, None, Some(OneShotKind::Reset))
+            }
             VmAction::TakeSnapshot(name) => {
                 let task = OneShotKind::TakeSnapshot(name.clone());
-                (OperationKind::TakeSnapshot, vm.target, None, Some(task))
+                (OperationKind::TakeSnapshot, vm.status.target, None, Some(task))
             }
             VmAction::Revert(name) => {
                 let task = OneShotKind::Revert(name.clone());
-                (OperationKind::RevertVm, vm.target, None, Some(task))
+                (OperationKind::RevertVm, vm.status.target, None, Some(task))
             }
             VmAction::DeleteSnapshot(name) => {
                 let task = OneShotKind::DeleteSnapshot(name.clone());
-                (OperationKind::DeleteSnapshot, vm.target, None, Some(task))
+                (OperationKind::DeleteSnapshot, vm.status.target, None, Some(task))
             }
         };
-        Self { kind, target, stop_mode: stop_mode.unwrap_or(vm.stop_mode), one_shot }
+        Self { kind, target, stop_mode: stop_mode.unwrap_or(vm.status.stop_mode), one_shot }
     }
 }
 
@@ -62,7 +80,7 @@ impl ActionIntent {
 pub fn rejection(action: &VmAction, target: TargetState, status: VmStatus) -> Option<&'static str> {
     use VmStatus::{Deleting, Failed, Paused, Stopped, Stopping};
     match (action, status) {
-        (VmAction::Delete | VmAction::DeleteAndKeepDisks, _) => None,
+        (VmAction::Delete { .. }, _) => None,
         _ if target == TargetState::Absent || status == Deleting => Some(DELETING),
         (VmAction::Stop(_), _) => None,
         (VmAction::Start, Paused) => Some("is paused; resume it instead"),
@@ -144,7 +162,7 @@ mod tests {
             ("snapshot", VmAction::TakeSnapshot(name())),
             ("revert", VmAction::Revert(name())),
             ("delete-snapshot", VmAction::DeleteSnapshot(name())),
-            ("delete", VmAction::Delete),
+            ("delete", VmAction::Delete { keep_disks: false }),
         ];
         let mut table = String::new();
         let mut line = |verb: &str, status: VmStatus, rejection: Option<String>| {

@@ -20,16 +20,16 @@
 
 use std::net::SocketAddr;
 
-use bincode::{Decode, Encode};
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole, MigrationTarget};
 use novacron_protocol::vm::{DesiredVm, DiskRetention, ObservedVm, StopMode, TargetState, VmState};
 use novacron_protocol::{Generation, HostId};
+use serde::{Deserialize, Serialize};
 
-use crate::resources::vm::{ObservedState, Vm};
+use super::{ObservedState, Vm};
 
 /// A migration in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Migration {
     /// Sequence number among the VM's migrations.
     pub attempt: u32,
@@ -40,10 +40,12 @@ pub struct Migration {
     /// Address of the destination's agent.
     pub address: SocketAddr,
     pub phase: Phase,
+    /// Whether the guest's CPUs may be throttled so that the migration converges.
+    pub auto_converge: bool,
 }
 
 /// Migration phases, in order. An aborted migration skips `Switchover`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
     /// Memory and disks are being sent.
     Transferring,
@@ -108,8 +110,8 @@ impl Vm {
     /// The VM's entry in the desired set of `host`, which is its assigned host or its migration
     /// peer.
     pub fn desired_on(&self, host: HostId) -> DesiredVm {
-        let (own, desired) = (self.host, self.desired());
-        let Some(migration) = &self.migration else { return desired };
+        let (own, desired) = (self.status.host, self.desired());
+        let Some(migration) = &self.status.migration else { return desired };
         let (attempt, address) = (migration.attempt, migration.address);
         let route = |to| MigrationTarget { attempt, to, address };
         if own == Some(host) {
@@ -145,8 +147,8 @@ impl Vm {
             ObservedState::Known { reason, .. } => reason,
             ObservedState::Absent | ObservedState::Unknown { .. } => "",
         };
-        let has_snapshots = self.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
-        match MigrationReadiness::of(self.target, self.status(observed), reason) {
+        let has_snapshots = self.status.seen.as_ref().is_some_and(|seen| seen.has_snapshots);
+        match MigrationReadiness::of(self.status.target, self.display_status(observed), reason) {
             MigrationReadiness::Running | MigrationReadiness::Off if has_snapshots => {
                 MigrationReadiness::Blocked(
                     "it has snapshots, which cannot be migrated; delete them first".to_owned(),
@@ -162,11 +164,11 @@ impl Vm {
         host: HostId,
         report: &ObservedVm,
     ) -> Option<MigrationEvent> {
-        let migration = self.migration.as_ref()?;
+        let migration = self.status.migration.as_ref()?;
         let attempt = migration.attempt;
         let is_newest = report.revision == migration.revision;
         match migration.phase {
-            Phase::Transferring | Phase::Cancelling if self.host == Some(host) => {
+            Phase::Transferring | Phase::Cancelling if self.status.host == Some(host) => {
                 match &report.migration_outcome {
                     Some(MigrationOutcome::Completed { attempt: of }) if *of == attempt => {
                         Some(MigrationEvent::Completed)
@@ -189,22 +191,22 @@ impl Vm {
 
     /// The VM's host, assuming that any migration in progress succeeds.
     pub(crate) fn destination(&self) -> Option<HostId> {
-        let moving = self.migration.as_ref().filter(|_| self.is_transferring());
-        moving.map(|migration| migration.peer).or(self.host)
+        let moving = self.status.migration.as_ref().filter(|_| self.is_transferring());
+        moving.map(|migration| migration.peer).or(self.status.host)
     }
 
     /// The migration destination before the switchover. It may already have a complete copy.
     pub(crate) fn receiver(&self) -> Option<HostId> {
         let is_sent = |it: &&Migration| matches!(it.phase, Phase::Transferring | Phase::Cancelling);
-        self.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
+        self.status.migration.as_ref().filter(is_sent).map(|migration| migration.peer)
     }
 
     /// Whether `report` shows the brief pause on the destination before a migrated guest resumes.
     pub(crate) fn is_about_to_resume(&self, report: &ObservedVm) -> bool {
         let is_switching_over =
-            self.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
+            self.status.migration.as_ref().is_some_and(|it| it.phase == Phase::Switchover);
         is_switching_over
-            && self.target == TargetState::Running
+            && self.status.target == TargetState::Running
             && matches!(report.state, VmState::Preparing | VmState::Paused)
             && report.reason.is_empty()
     }
@@ -212,6 +214,9 @@ impl Vm {
     /// Whether a migration is transferring. A running VM then does not mean that the operation
     /// succeeded.
     pub(crate) fn is_transferring(&self) -> bool {
-        self.migration.as_ref().is_some_and(|migration| migration.phase == Phase::Transferring)
+        self.status
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.phase == Phase::Transferring)
     }
 }

@@ -3,20 +3,18 @@
 //! Hosts own their volumes and list them in their inventory. A VM attaches a volume by naming it in
 //! its spec.
 
-use novacron_protocol::vm::{DataDisk, TargetState, VmSpec};
+use novacron_protocol::vm::{DataDisk, VmSpec};
 use novacron_protocol::{HostId, VmId, VolumeId};
 
-use super::ApplyContext;
-use super::vm::invalid;
+use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::event::{EventKind, EventObject};
-use crate::resources::vm::Vm;
-use crate::state::State;
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
 
-impl State {
+impl Transaction<'_> {
     /// Checks that each volume that `spec` newly attaches exists, is on the VM's `host` and is not
     /// claimed by another VM.
-    pub(super) fn check_volumes(
+    pub(crate) fn check_volumes(
         &self,
         id: VmId,
         spec: &VmSpec,
@@ -26,19 +24,23 @@ impl State {
         for (at, disk) in spec.disks.iter().enumerate() {
             let is_new = !before.iter().any(|known| known.name == disk.name);
             let Some(wanted) = disk.volume.filter(|_| is_new) else { continue };
-            let reject = |field, message| Err(invalid(&format!("disks/{at}/{field}"), message));
+            let reject =
+                |field, message| Err(Rejection::invalid(&format!("disks/{at}/{field}"), message));
             let Some((volume_host, volume)) = self.volume(wanted) else {
                 return reject("volume", format!("there is no volume {wanted}"));
             };
             let name = &volume.name;
-            if volume_host.deleted.contains(&wanted) {
+            if volume_host.status.deleted.contains(&wanted) {
                 return reject("volume", format!("volume {name} is being deleted"));
             }
-            if let Some(user) = self.volume_user(wanted).filter(|user| user.id != id) {
-                return reject("volume", format!("VM {} has claimed volume {name}", user.name));
+            if let Some(user) = self.volume_user(wanted).filter(|user| user.meta.id != id) {
+                return reject(
+                    "volume",
+                    format!("VM {} has claimed volume {name}", user.meta.name),
+                );
             }
-            if host.is_some_and(|host| host != volume_host.id) {
-                let (there, here) = (&volume_host.name, self.host_name(host));
+            if host.is_some_and(|host| host != volume_host.meta.id) {
+                let (there, here) = (&volume_host.meta.name, self.host_name(host));
                 let message =
                     format!("volume {name} is on host {there}, but the VM is on host {here}");
                 return reject("volume", message);
@@ -58,15 +60,8 @@ impl State {
         Ok(())
     }
 
-    /// The VM whose spec claims a volume.
-    pub fn volume_user(&self, id: VolumeId) -> Option<&Vm> {
-        let mut live = self.vms.values().filter(|vm| vm.target != TargetState::Absent);
-        live.find(|vm| vm.volumes().any(|its| its == id))
-    }
-
-    pub(super) fn record_volume(
+    pub(crate) fn record_volume(
         &mut self,
-        context: &mut ApplyContext,
         id: HostId,
         description: &str,
         deleted: Option<VolumeId>,
@@ -74,16 +69,16 @@ impl State {
         if let Some(volume) = deleted {
             if let Some(user) = self.volume_user(volume) {
                 let name = self.volume(volume).map_or("", |(_, volume)| volume.name.as_str());
-                let message = format!("VM {} has claimed volume {name}", user.name);
+                let message = format!("VM {} has claimed volume {name}", user.meta.name);
                 return Err(Rejection::conflict(format!("{message}; detach it first")));
             }
-            let host = self.host_mut(id)?;
-            if host.volume(volume).is_some() && !host.deleted.contains(&volume) {
-                host.deleted.push(volume);
+            let host = self.require_host(id)?;
+            if host.volume(volume).is_some() && !host.status.deleted.contains(&volume) {
+                self.update_host(id, |status| status.deleted.push(volume));
             }
         }
-        self.host_mut(id)?;
-        self.emit(context, EventKind::VolumeChanged, EventObject::Host(id), description);
+        self.require_host(id)?;
+        self.emit(EventKind::VolumeChanged, ResourceId::Host(id), description);
         Ok(Outcome::Done)
     }
 }

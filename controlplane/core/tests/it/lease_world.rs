@@ -6,6 +6,8 @@ mod machine;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use machine::Machine;
+use novacron_controlplane_core::command::{ClusterCommand, VmCommand};
 use novacron_controlplane_core::controllers::fleet::FleetController;
 use novacron_controlplane_core::controllers::lease::LeaseGrant;
 use novacron_controlplane_core::{Command, Envelope, State};
@@ -13,9 +15,10 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{DesiredSet, HaPolicy};
 use novacron_protocol::wire::agent::{Heartbeat, HostReport};
 use novacron_protocol::{Generation, Timestamp, VmId};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 
 use crate::fixture::{self, Fixture, host, operation, vm};
-use machine::Machine;
 
 /// Length of one simulation step in milliseconds.
 pub(crate) const STEP: u64 = 50;
@@ -26,22 +29,19 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// A seeded random number generator.
 #[derive(Debug)]
 pub(crate) struct SimRng {
-    state: u64,
+    source: SplitMix64,
     /// Whether long delays and lost proposals are injected.
     pub(crate) faulty: bool,
 }
 
 impl SimRng {
     fn new(seed: u64) -> Self {
-        Self { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, faulty: false }
+        Self { source: SplitMix64::seed_from_u64(seed), faulty: false }
     }
 
     /// A random number in `0..end`.
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.state ^= self.state << 13;
-        self.state ^= self.state >> 7;
-        self.state ^= self.state << 17;
-        (self.state >> 11) % end
+        self.source.next_u64() % end
     }
 
     pub(crate) fn one_in(&mut self, count: u64) -> bool {
@@ -119,7 +119,7 @@ impl World {
             if n > 1 {
                 new.spec.ha = HaPolicy::Restart;
             }
-            lab.apply(Command::CreateVm(new)).unwrap();
+            lab.apply(VmCommand::Create(new)).unwrap();
         }
         let (leaders, log, packets) = (Vec::new(), Vec::new(), Vec::new());
         let mut world = Self { seed, rng, now: 0, lab, leaders, log, packets, machines };
@@ -130,7 +130,7 @@ impl World {
     /// Simulates `ms` milliseconds without faults.
     pub(crate) fn run_without_faults(&mut self, ms: u64) {
         self.rng.faulty = false;
-        self.apply(Command::Arm);
+        self.apply(ClusterCommand::Arm.into());
         for machine in &mut self.machines {
             machine.heal();
         }
@@ -155,8 +155,12 @@ impl World {
                     4 => self.machines[at].kill_agent(until),
                     5 => {
                         let reason = "work".to_owned();
-                        let disarm = Command::Disarm { reason };
-                        let command = if self.rng.one_in(2) { disarm } else { Command::Arm };
+                        let disarm = Command::Cluster(ClusterCommand::Disarm { reason });
+                        let command = if self.rng.one_in(2) {
+                            disarm
+                        } else {
+                            Command::Cluster(ClusterCommand::Arm)
+                        };
                         self.log.push((self.now + STEP, command));
                     }
                     _ => self.machines[at].lose_power(until),
@@ -194,8 +198,13 @@ impl World {
             assert_eq!(self.copies(vm(n)), 1, "seed {}: VM {n} does not run", self.seed);
         }
         for host in self.lab.state.hosts() {
-            assert_eq!(host.connectivity, Connectivity::Connected, "seed {}", self.seed);
-            assert!(host.leftovers.is_empty(), "seed {}: {} has leftovers", self.seed, host.name);
+            assert_eq!(host.status.connectivity, Connectivity::Connected, "seed {}", self.seed);
+            assert!(
+                host.status.leftovers.is_empty(),
+                "seed {}: {} has leftovers",
+                self.seed,
+                host.meta.name
+            );
         }
     }
 

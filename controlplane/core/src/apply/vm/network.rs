@@ -3,14 +3,14 @@
 use novacron_protocol::VmId;
 use novacron_protocol::vm::{MacAddress, Nic, VmSpec};
 
-use super::vm::invalid;
+use crate::apply::transaction::Transaction;
 use crate::outcome::Rejection;
-use crate::state::State;
+use crate::resources::vm::VmKey;
 
-impl State {
+impl Transaction<'_> {
     /// Checks that no other VM uses a MAC address that `spec` adds to VM `id`. Generated addresses
     /// derive from the VM id and need no check.
-    pub(super) fn check_mac_addresses(
+    pub(crate) fn check_mac_addresses(
         &self,
         id: VmId,
         spec: &VmSpec,
@@ -19,11 +19,11 @@ impl State {
         for (at, nic) in spec.networks.iter().enumerate() {
             let is_new = |address: &MacAddress| !before.iter().any(|it| it.mac == Some(*address));
             let Some(address) = nic.mac.filter(is_new) else { continue };
-            let users = self.index.vms_by_address.get(&address).into_iter().flatten();
-            let other = users.filter(|user| **user != id).find_map(|user| self.vms.get(user));
-            if let Some(other) = other {
-                let message = format!("VM {} already has a NIC with address {address}", other.name);
-                return Err(invalid(&format!("networks/{at}/mac"), message));
+            let mut users = self.resources.vms.with_key(&VmKey::MacAddress(address));
+            if let Some(other) = users.find(|vm| vm.meta.id != id) {
+                let message =
+                    format!("VM {} already has a NIC with address {address}", other.meta.name);
+                return Err(Rejection::invalid(&format!("networks/{at}/mac"), message));
             }
         }
         Ok(())

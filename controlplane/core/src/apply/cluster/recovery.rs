@@ -9,57 +9,46 @@ use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::{LogIndex, MemberId};
 
-use super::ApplyContext;
-use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::event::{EventKind, EventObject};
-use crate::resources::member::MemberRole;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::member::{MemberRole, MemberStatus};
 use crate::resources::restore::RestoreInfo;
-use crate::state::State;
 
 /// Member ids resume at the next multiple of this value, which skips ids assigned by lost entries.
 const MEMBER_IDS: u64 = 100;
 
-impl State {
-    pub(super) fn recover(
-        &mut self,
-        context: &mut ApplyContext,
-        survivor: MemberId,
-        last: LogIndex,
-    ) -> ApplyResult {
-        let member = self.members.get(&survivor);
-        let name = member.ok_or_else(|| Rejection::not_found(format!("member {survivor}")))?;
-        let name = name.name.clone();
+impl Transaction<'_> {
+    pub(crate) fn recover(&mut self, survivor: MemberId, last: LogIndex) -> ApplyResult {
+        let name = self.resources.members.require(survivor)?.meta.name.clone();
         let lost = self.revoke_other_members(survivor).join(", ");
         // Drop member tokens, because a lost entry may have used them up.
-        let good = self.tokens.values().filter(|token| token.role == JoinRole::Host);
-        self.tokens = good.map(|token| (token.id, token.clone())).collect();
+        self.resources.tokens.remove_where(|token| token.spec.role == JoinRole::Member);
         let first_member = self.last_restore.map(|before| before.first_member).unwrap_or_default();
         self.start_resync(RestoreInfo { at: self.clock, from: last, first_member });
         let message = format!(
             "cluster recovered from member {name} at entry {last}; later entries are lost. \
              Revoked members: {lost}"
         );
-        self.emit(context, EventKind::ClusterRecovered, EventObject::Member(survivor), message);
+        self.emit(EventKind::ClusterRecovered, ResourceId::Member(survivor), message);
         Ok(Outcome::Member(survivor))
     }
 
     /// Makes `survivor` the only voter, and returns the names of the removed members.
     fn revoke_other_members(&mut self, survivor: MemberId) -> Vec<String> {
-        let others = self.members.values().filter(|member| member.id != survivor);
-        let names = others.map(|member| member.name.to_string()).collect();
+        let others = self.members().filter(|member| member.meta.id != survivor);
+        let names = others.map(|member| member.meta.name.to_string()).collect();
         let next = MemberId((self.last_member.0 / MEMBER_IDS + 1) * MEMBER_IDS);
         // Member ids from before a restore are already rejected.
         let first = self.last_restore.map_or(1, |restore| restore.first_member.0.max(1));
         for id in (first..=next.0).map(MemberId).filter(|id| *id != survivor) {
-            self.members.remove(&id);
+            self.resources.members.remove(id);
             self.revoke(Peer::Member(id));
         }
         self.last_member = next;
-        if let Some(member) = self.members.get_mut(&survivor) {
-            member.role = MemberRole::Voter;
-            member.replaces = None;
-            member.unreachable_since = None;
-        }
+        let voter = MemberStatus { role: MemberRole::Voter, ..MemberStatus::default() };
+        self.update_member(survivor, |status| *status = voter);
         names
     }
 }

@@ -1,16 +1,18 @@
 //! Tests of hosts that are lost or unreachable during a migration or clone.
 
-use crate::fixture::{self, Fixture, host, operation, vm};
-use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{FailoverScope, NewClone, StartPolicy, VmAction};
+use novacron_controlplane_core::command::{
+    FailoverScope, HostCommand, NewClone, OperationCommand, StartPolicy, VmAction, VmCommand,
+};
 use novacron_controlplane_core::scheduler::{self, failover};
 use novacron_protocol::HostId;
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::migration::{MigrationOutcome, MigrationRole};
 use novacron_protocol::vm::{DiskRetention, ObservedVm, TargetState, VmState};
 
+use crate::fixture::{self, Fixture, host, operation, vm};
+
 fn set(lab: &mut Fixture, host: HostId, connectivity: Connectivity) {
-    lab.apply(Command::SetConnectivity { hosts: vec![(host, connectivity)] }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts: vec![(host, connectivity)] }).unwrap();
 }
 
 /// A cluster with one running VM that is migrating from host 1 to host 2.
@@ -20,8 +22,14 @@ fn moving() -> Fixture {
     lab.add_host(2, 8, 8);
     lab.run_vm(1, "web", 1);
     let to = Some(host(2));
-    lab.apply(Command::MigrateVm { vm: vm(1), to, operation: operation(50), expected: None })
-        .unwrap();
+    lab.apply(VmCommand::Migrate {
+        vm: vm(1),
+        to,
+        operation: operation(50),
+        expected: None,
+        auto_converge: false,
+    })
+    .unwrap();
     lab
 }
 
@@ -31,7 +39,7 @@ fn report_absent(lab: &mut Fixture, host: HostId) {
     let entry = desired.vms.iter().find(|it| it.id == vm(1)).unwrap();
     assert_eq!(entry.target, TargetState::Absent);
     let vms = vec![ObservedVm::new(vm(1), entry.revision, VmState::Absent)];
-    lab.apply(Command::Observe { host, generation: desired.generation, vms }).unwrap();
+    lab.apply(HostCommand::Observe { host, generation: desired.generation, vms }).unwrap();
 }
 
 #[test]
@@ -40,17 +48,17 @@ fn lost_migration_source_can_be_removed() {
     set(&mut lab, host(1), Connectivity::Disconnected);
     lab.now += 60;
     set(&mut lab, host(2), Connectivity::Disconnected);
-    let rejection = lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap_err();
+    let rejection = lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap_err();
     assert!(rejection.message.contains("reconnect one of the two hosts first"), "{rejection:?}");
     set(&mut lab, host(2), Connectivity::Connected);
-    lab.apply(Command::RemoveLostHost { host: host(1) }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: host(1) }).unwrap();
 
     let known = lab.state.vm(vm(1)).unwrap();
     assert_eq!(
-        (known.host, known.target, known.migration.clone()),
+        (known.status.host, known.status.target, known.status.migration.clone()),
         (None, TargetState::Stopped, None)
     );
-    assert_eq!(lab.state.host(host(2)).unwrap().allocated.vms, 0);
+    assert_eq!(lab.state.host(host(2)).unwrap().status.allocated.vms, 0);
     let reasons = scheduler::reasons_against(&lab.state, known, lab.state.host(host(2)).unwrap());
     assert_eq!(reasons, [scheduler::FilterReason::Leftover]);
     assert_eq!(
@@ -59,7 +67,7 @@ fn lost_migration_source_can_be_removed() {
         "the transferred disks may be complete"
     );
     report_absent(&mut lab, host(2));
-    lab.apply(Command::Place { vm: vm(1), host: host(2) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(2) }).unwrap();
 }
 
 #[test]
@@ -72,17 +80,17 @@ fn vm_returns_to_the_source_when_the_destination_is_lost_during_switchover() {
         migration_outcome: Some(MigrationOutcome::Completed { attempt: 1 }),
         ..ran
     }];
-    lab.apply(Command::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
+    lab.apply(HostCommand::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
     lab.now += 60;
-    lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: host(2) }).unwrap();
 
     let entry = lab.state.desired_set(host(1)).unwrap().vms.remove(0);
     assert_eq!(
         (entry.migration_role, entry.target),
         (MigrationRole::Resident, TargetState::Stopped)
     );
-    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 1);
+    assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 1);
     assert!(!lab.state.operation(operation(50)).unwrap().is_open());
     lab.act(1, VmAction::Start, 51).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
@@ -98,15 +106,16 @@ fn vm_fails_over_after_losing_both_destination_and_source() {
     let outcome = Some(MigrationOutcome::Aborted { attempt: 1, reason: "no answer".to_owned() });
     let runs = ObservedVm::new(vm(1), desired.vms[0].revision, VmState::Running);
     let vms = vec![ObservedVm { migration_outcome: outcome, ..runs }];
-    lab.apply(Command::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
+    lab.apply(HostCommand::Observe { host: host(1), generation: desired.generation, vms }).unwrap();
     set(&mut lab, host(1), Connectivity::Disconnected);
-    lab.apply(Command::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
+    lab.apply(HostCommand::ConfirmDown { host: host(1), vms: FailoverScope::All }).unwrap();
 
     let lost = lab.state.host(host(1)).unwrap();
     let moves = failover::moves(&mut lab.state.clone(), &[lost]).remove(&host(1)).unwrap();
-    lab.apply(Command::FailOver { host: host(1), generation: lost.generation, moves }).unwrap();
+    lab.apply(HostCommand::FailOver { host: host(1), generation: lost.status.generation, moves })
+        .unwrap();
     let known = lab.state.vm(vm(1)).unwrap();
-    assert_eq!((known.host, &known.migration), (Some(host(3)), &None));
+    assert_eq!((known.status.host, &known.status.migration), (Some(host(3)), &None));
     report_absent(&mut lab, host(2));
 }
 
@@ -114,13 +123,13 @@ fn vm_fails_over_after_losing_both_destination_and_source() {
 fn deleted_vm_is_purged_when_its_destination_is_lost() {
     let mut lab = moving();
     set(&mut lab, host(2), Connectivity::Disconnected);
-    lab.act(1, VmAction::Delete, 51).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 51).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     assert!(lab.state.vm(vm(1)).is_some(), "the destination may still have a copy");
     lab.now += 60;
-    lab.apply(Command::RemoveLostHost { host: host(2) }).unwrap();
+    lab.apply(HostCommand::RemoveLost { host: host(2) }).unwrap();
     assert_eq!(lab.state.vm(vm(1)), None);
-    assert_eq!(lab.state.host(host(1)).unwrap().allocated.vms, 0);
+    assert_eq!(lab.state.host(host(1)).unwrap().status.allocated.vms, 0);
 }
 
 #[test]
@@ -134,11 +143,15 @@ fn expired_clone_on_an_unreachable_host_is_kept() {
         lab.run_vm(1, "web", 1);
         let name = fixture::name("copy");
         let new = NewClone { id: vm(2), name, start: StartPolicy::Start, operation: operation(60) };
-        lab.apply(Command::CloneVm { source: vm(1), new, expected: None }).unwrap();
+        lab.apply(VmCommand::Clone { source: vm(1), new, expected: None }).unwrap();
         set(&mut lab, host(1), connectivity);
         lab.now += 40 * 24 * 3_600;
-        lab.apply(Command::ExpireOperations { operations: vec![operation(60)] }).unwrap();
+        lab.apply(OperationCommand::Expire { operations: vec![operation(60)] }).unwrap();
         assert!(!lab.state.operation(operation(60)).unwrap().is_open());
-        assert_eq!(lab.state.vm(vm(2)).unwrap().target, target, "its host is {connectivity}");
+        assert_eq!(
+            lab.state.vm(vm(2)).unwrap().status.target,
+            target,
+            "its host is {connectivity}"
+        );
     }
 }

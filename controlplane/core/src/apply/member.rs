@@ -7,19 +7,37 @@ use novacron_protocol::version::Version;
 use novacron_protocol::wire::hello::Peer;
 use novacron_protocol::{LogIndex, MemberId, Millis, Timestamp};
 
-use super::ApplyContext;
-use crate::command::Actor;
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::command::NewMember;
 use crate::outcome::{ApplyResult, Outcome, Rejection};
-use crate::resources::event::{EventKind, EventObject};
-use crate::resources::member::{Member, MemberRole};
+use crate::resources::ResourceId;
+use crate::resources::actor::Actor;
+use crate::resources::event::EventKind;
+use crate::resources::member::{Member, MemberRole, MemberSpec, MemberStatus};
 use crate::resources::operation::OperationSubject;
 use crate::state::State;
+use crate::store::Manifest;
 
 /// Sorted voters and learners after a Raft configuration entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftConfiguration {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
+}
+
+impl Lifecycle for MemberSpec {
+    fn create(_: &mut Transaction<'_>, _: &Manifest<Self>) -> ApplyResult {
+        Err(Rejection::unsupported("a member is added with a join token"))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Member, new: &Manifest<Self>) -> ApplyResult {
+        tx.relabel(old, new)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, member: &Member) -> ApplyResult {
+        tx.remove_member(member)
+    }
 }
 
 impl State {
@@ -30,9 +48,8 @@ impl State {
     /// If entries arrive out of order.
     pub fn apply_configuration(&mut self, index: LogIndex, configuration: &RaftConfiguration) {
         self.advance(index);
-        let mut context = ApplyContext { actor: Actor::System, ordinal: 0 };
-        let ids: Vec<MemberId> = self.members.keys().copied().collect();
-        for id in ids {
+        let mut tx = Transaction::new(self, &Actor::System);
+        for id in tx.resources.members.ids() {
             let role = if configuration.voters.contains(&id) {
                 Some(MemberRole::Voter)
             } else if configuration.learners.contains(&id) {
@@ -40,28 +57,26 @@ impl State {
             } else {
                 None
             };
-            self.set_role(&mut context, id, role);
+            tx.set_role(id, role);
         }
         // With fewer voters, a pending image import may now have a majority of holders.
-        let imports = self.open_operations().filter_map(|operation| match operation.subject {
+        let imports = tx.open_operations().filter_map(|operation| match operation.spec.subject {
             OperationSubject::Image(image) => Some(image),
             _ => None,
         });
         for image in imports.collect::<Vec<_>>() {
-            self.finish_import_if_safe(&mut context, image);
+            tx.finish_import_if_safe(image);
         }
     }
+}
 
-    pub(super) fn remove_member(
-        &mut self,
-        context: &mut ApplyContext,
-        id: MemberId,
-    ) -> ApplyResult {
+impl Transaction<'_> {
+    /// Marks a member as leaving. The membership controller then removes it from the Raft group.
+    fn remove_member(&mut self, member: &Member) -> ApplyResult {
+        let (id, name) = (member.meta.id, &member.meta.name);
         let remaining = self.voters_without(id);
-        let member = self.member_mut(id)?;
-        let name = member.name.clone();
-        match member.role {
-            MemberRole::Leaving => return Ok(Outcome::Member(id)),
+        match member.status.role {
+            MemberRole::Leaving => return Ok(Outcome::Done),
             MemberRole::Voter if remaining.all == 0 => {
                 return Err(Rejection::conflict("the last voter cannot be removed"));
             }
@@ -77,49 +92,46 @@ impl State {
             MemberRole::Joining => {
                 self.purge_member(id);
                 let message = format!("member {name} removed before it joined the Raft group");
-                self.emit(context, EventKind::MemberRemoved, EventObject::Member(id), message);
-                return Ok(Outcome::Member(id));
+                self.emit(EventKind::MemberRemoved, ResourceId::Member(id), message);
+                return Ok(Outcome::Done);
             }
-            MemberRole::Voter | MemberRole::Learner => member.role = MemberRole::Leaving,
+            MemberRole::Voter | MemberRole::Learner => {
+                self.update_member(id, |status| status.role = MemberRole::Leaving)
+            }
         }
-        let message = match context.actor {
+        let message = match self.actor {
             Actor::System => {
                 format!("autopilot is removing member {name}: unreachable for too long")
             }
             _ => format!("member {name} is being removed"),
         };
-        self.emit(context, EventKind::MemberRoleChanged, EventObject::Member(id), message);
-        Ok(Outcome::Member(id))
+        self.emit(EventKind::MemberRoleChanged, ResourceId::Member(id), message);
+        Ok(Outcome::Done)
     }
 
     /// Records member reachability. Unknown or unchanged members are skipped, because the report
     /// may be stale.
-    pub(super) fn set_reachability(
+    pub(crate) fn set_reachability(
         &mut self,
-        context: &mut ApplyContext,
         members: &[(MemberId, Option<Timestamp>)],
     ) -> ApplyResult {
         for (id, since) in members {
-            let Some(member) = self.members.get_mut(id) else { continue };
-            if member.unreachable_since.is_some() == since.is_some() {
+            let Some(member) = self.member(*id) else { continue };
+            if member.status.unreachable_since.is_some() == since.is_some() {
                 continue;
             }
-            member.unreachable_since = *since;
             let (kind, change) = match since {
                 Some(_) => (EventKind::MemberUnreachable, "is unreachable"),
                 None => (EventKind::MemberReachable, "is reachable again"),
             };
-            let message = format!("member {} {change}", member.name);
-            self.emit(context, kind, EventObject::Member(*id), message);
+            let message = format!("member {} {change}", member.meta.name);
+            self.update_member(*id, |status| status.unreachable_since = *since);
+            self.emit(kind, ResourceId::Member(*id), message);
         }
         Ok(Outcome::Done)
     }
 
-    pub(super) fn set_autopilot(
-        &mut self,
-        context: &mut ApplyContext,
-        remove_dead_after: Option<Millis>,
-    ) -> ApplyResult {
+    pub(crate) fn set_autopilot(&mut self, remove_dead_after: Option<Millis>) -> ApplyResult {
         if self.remove_dead_after == remove_dead_after {
             return Ok(Outcome::Done);
         }
@@ -130,76 +142,79 @@ impl State {
             }
             None => "autopilot does not remove unreachable members".to_owned(),
         };
-        self.emit(context, EventKind::AutopilotChanged, EventObject::Cluster, message);
+        self.emit(EventKind::AutopilotChanged, None, message);
         Ok(Outcome::Done)
     }
 
-    pub(super) fn upgrade(&mut self, context: &mut ApplyContext, to: Version) -> Outcome {
+    pub(crate) fn upgrade(&mut self, to: Version) -> Outcome {
         if to > self.version {
             self.version = to;
             let message = format!("cluster upgraded to {to}; members can no longer be downgraded");
-            self.emit(context, EventKind::ClusterUpgraded, EventObject::Cluster, message);
+            self.emit(EventKind::ClusterUpgraded, None, message);
         }
         Outcome::Done
     }
 
-    pub(super) fn transfer_leadership(
-        &mut self,
-        context: &mut ApplyContext,
-        to: Option<MemberId>,
-    ) -> ApplyResult {
+    pub(crate) fn transfer_leadership(&mut self, to: Option<MemberId>) -> ApplyResult {
         let Some(id) = to else {
             let message = "leadership transfer requested";
-            self.emit(context, EventKind::LeadershipTransfer, EventObject::Cluster, message);
+            self.emit(EventKind::LeadershipTransfer, None, message);
             return Ok(Outcome::Done);
         };
-        let Member { name, role, unreachable_since, .. } = self.member_mut(id)?.clone();
+        let member = self.resources.members.require(id)?;
+        let (name, role) = (&member.meta.name, member.status.role);
         if role != MemberRole::Voter {
             return Err(Rejection::conflict(format!(
                 "cannot transfer leadership to member {name}: its role is {role}"
             )));
         }
-        if unreachable_since.is_some() {
+        if member.status.unreachable_since.is_some() {
             let message = format!("cannot transfer leadership to member {name}: it is unreachable");
             return Err(Rejection::conflict(message));
         }
         let message = format!("leadership transfer to member {name} requested");
-        self.emit(context, EventKind::LeadershipTransfer, EventObject::Member(id), message);
+        self.emit(EventKind::LeadershipTransfer, ResourceId::Member(id), message);
         Ok(Outcome::Member(id))
     }
 
-    fn set_role(&mut self, context: &mut ApplyContext, id: MemberId, role: Option<MemberRole>) {
-        let Some(member) = self.members.get_mut(&id) else { return };
-        match (member.role, role) {
+    fn set_role(&mut self, id: MemberId, role: Option<MemberRole>) {
+        let Some(member) = self.member(id) else { return };
+        match (member.status.role, role) {
             // The configuration change that adds or removes this member is still pending.
             (MemberRole::Joining, None) | (MemberRole::Leaving, Some(_)) => {}
             (_, None) => {
-                let message = format!("member {} left", member.name);
+                let message = format!("member {} left", member.meta.name);
                 self.purge_member(id);
-                self.emit(context, EventKind::MemberRemoved, EventObject::Member(id), message);
+                self.emit(EventKind::MemberRemoved, ResourceId::Member(id), message);
             }
             (old, Some(new)) if old != new => {
-                member.role = new;
-                let message = format!("member {} is a {new} now", member.name);
-                self.emit(context, EventKind::MemberRoleChanged, EventObject::Member(id), message);
+                let message = format!("member {} is a {new} now", member.meta.name);
+                self.update_member(id, |status| status.role = new);
+                self.emit(EventKind::MemberRoleChanged, ResourceId::Member(id), message);
             }
             (_, Some(_)) => {}
         }
     }
 
     /// Deletes a member and revokes its certificates.
-    pub(super) fn purge_member(&mut self, id: MemberId) {
-        self.members.remove(&id);
+    pub(crate) fn purge_member(&mut self, id: MemberId) {
+        self.resources.members.remove(id);
         self.revoke(Peer::Member(id));
-        let others: Vec<MemberId> = self.members.values().map(|member| member.id).collect();
-        for other in others {
-            if let Some(member) = self.members.get_mut(&other).filter(|m| m.replaces == Some(id)) {
-                member.replaces = None;
-            }
+        for other in self.resources.members.ids_where(|member| member.status.replaces == Some(id)) {
+            self.update_member(other, |status| status.replaces = None);
         }
     }
 
-    fn member_mut(&mut self, id: MemberId) -> Result<&mut Member, Rejection> {
-        self.members.get_mut(&id).ok_or_else(|| Rejection::not_found(format!("member {id}")))
+    /// Makes `manifest` the only member, and a voter.
+    pub(crate) fn set_only_member(&mut self, manifest: &NewMember) {
+        self.resources.members.remove_where(|_| true);
+        let mut member = self.new_object(manifest.clone());
+        member.status.role = MemberRole::Voter;
+        self.put(member);
+        self.last_member = manifest.id;
+    }
+
+    pub(crate) fn update_member(&mut self, id: MemberId, change: impl FnOnce(&mut MemberStatus)) {
+        self.modify::<MemberSpec, _>(id, |_, status| change(status));
     }
 }

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
 use novacron_controlplane_core::apply::RestoreParams;
-use novacron_controlplane_core::command::{NewMember, NewUser, VmAction};
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::command::{ClusterCommand, HostCommand, VmAction, VmCommand};
+use novacron_controlplane_core::resources::host::HostSpec;
+use novacron_controlplane_core::resources::member::MemberSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::store::Manifest;
 use novacron_controlplane_core::{Command, State, scheduler};
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::storage::replica::ReplicationInterval;
 use novacron_protocol::vm::{DataDisk, DesiredSet, DesiredVm, StopMode, TargetState, VmState};
 use novacron_protocol::{ByteCount, Digest, MemberId, Millis, Timestamp, UserId};
 use proptest::prelude::*;
+
+use crate::fixture::{self, Fixture, SECRET, host, id, image, name, new_vm, operation, vm};
 
 const HOSTS: u128 = 3;
 /// A time in seconds, later than any that the fixture uses.
@@ -25,18 +29,16 @@ fn restored(backup: &State) -> Fixture {
 
 fn restore_params(backup: &State, at_s: u64) -> RestoreParams {
     let at = Timestamp(at_s * 1000);
-    let member = NewMember {
-        id: backup.first_member_after(at),
-        name: name("m1"),
-        addresses: fixture::addresses(1),
-        key: Digest([21; 32]),
-    };
-    let admin = NewUser {
-        id: UserId::from_uuid(id(77)),
-        name: name("restorer"),
-        role: Role::Admin,
-        secret: SECRET,
-    };
+    let member = Manifest::new(
+        backup.first_member_after(at),
+        name("m1"),
+        MemberSpec { addresses: fixture::addresses(1), key: Digest([21; 32]) },
+    );
+    let admin = Manifest::new(
+        UserId::from_uuid(id(77)),
+        name("restorer"),
+        UserSpec { role: Role::Admin, secret: SECRET },
+    );
     RestoreParams { at, member, admin, images: BTreeSet::from([image()]) }
 }
 
@@ -52,9 +54,10 @@ fn states_of(set: &DesiredSet) -> Vec<(DesiredVm, VmState)> {
 
 /// Resyncs host `n`, whose persisted desired set is `held`.
 fn resync(lab: &mut Fixture, n: u128, held: &DesiredSet) {
-    lab.apply(Command::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
+    lab.apply(HostCommand::ResyncVms { host: host(n), held: states_of(held) }).unwrap();
     let vms = held.vms.iter().map(|vm| vm.id).collect();
-    lab.apply(Command::FinishResync { host: host(n), generation: held.generation, vms }).unwrap();
+    lab.apply(HostCommand::FinishResync { host: host(n), generation: held.generation, vms })
+        .unwrap();
 }
 
 #[test]
@@ -63,11 +66,12 @@ fn counters_resume_above_any_value_of_the_lost_cluster() {
     lab.add_host(1, 8, 8);
     let backup = lab.state.clone();
     let after_restore = restored(&backup).state;
-    let members: Vec<MemberId> = after_restore.members().map(|member| member.id).collect();
+    let members: Vec<MemberId> = after_restore.members().map(|member| member.meta.id).collect();
     assert_eq!(members, [MemberId(LATER_S)], "the old members are removed");
     let restore = after_restore.last_restore().unwrap();
     assert_eq!((restore.from, restore.first_member), (backup.applied(), members[0]));
-    let counts = [after_restore.applied().0, after_restore.host(host(1)).unwrap().generation.0];
+    let counts =
+        [after_restore.applied().0, after_restore.host(host(1)).unwrap().status.generation.0];
     assert_eq!(counts, [LATER_S * 1_000_000; 2]);
     assert!(counts[0] < 1 << 53, "the index is not exact as a JSON number");
     let again =
@@ -92,20 +96,23 @@ fn replica_placed_after_the_backup_is_kept() {
         volume: None,
     }];
     new.spec.replicate = Some(ReplicationInterval(Millis(900_000)));
-    lab.apply(Command::CreateVm(new)).unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Create(new)).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.report(1, VmState::Running, "").unwrap();
-    lab.apply(Command::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(3) }).unwrap();
     let backup = lab.state.clone();
-    lab.apply(Command::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
+    lab.apply(VmCommand::PlaceReplica { vm: vm(1), host: host(2) }).unwrap();
     let held = lab.state.desired_set(host(2)).unwrap();
     assert_eq!(held.replicas.len(), 1);
 
     let mut after = restored(&backup);
-    after.apply(Command::ResyncReplicas { host: host(2), vms: vec![vm(1)] }).unwrap();
+    after
+        .apply(Command::Host(HostCommand::ResyncReplicas { host: host(2), vms: vec![vm(1)] }))
+        .unwrap();
     resync(&mut after, 2, &held);
     assert_eq!(after.state.desired_set(host(2)).unwrap().replicas, held.replicas);
-    let late = after.apply(Command::ResyncReplicas { host: host(2), vms: vec![vm(1)] });
+    let late =
+        after.apply(Command::Host(HostCommand::ResyncReplicas { host: host(2), vms: vec![vm(1)] }));
     assert!(late.is_err(), "the host has already resynced");
 }
 
@@ -117,7 +124,14 @@ fn owner_of_a_migrating_vm_does_not_depend_on_resync_order() {
     lab.run_vm(1, "web", 1);
     let backup = lab.state.clone();
     let (to, operation) = (Some(host(2)), operation(50));
-    lab.apply(Command::MigrateVm { vm: vm(1), to, operation, expected: None }).unwrap();
+    lab.apply(VmCommand::Migrate {
+        vm: vm(1),
+        to,
+        operation,
+        expected: None,
+        auto_converge: false,
+    })
+    .unwrap();
     let held = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
     // The two cases are before and after the switchover.
     for (states, owner) in
@@ -128,13 +142,16 @@ fn owner_of_a_migrating_vm_does_not_depend_on_resync_order() {
             for at in order {
                 let (set, host) = (&held[at], host(at as u128 + 1));
                 let held = set.vms.iter().map(|vm| (vm.clone(), states[at])).collect();
-                lab.apply(Command::ResyncVms { host, held }).unwrap();
+                lab.apply(HostCommand::ResyncVms { host, held }).unwrap();
                 let (generation, vms) = (set.generation, vec![vm(1)]);
-                lab.apply(Command::FinishResync { host, generation, vms }).unwrap();
+                lab.apply(HostCommand::FinishResync { host, generation, vms }).unwrap();
             }
             let known = lab.state.vm(vm(1)).unwrap();
-            assert_eq!(known.host, Some(host(owner)), "{states:?} in order {order:?}");
-            assert!(u64::from(known.attempts) >= LATER_S, "migration numbers are not reused");
+            assert_eq!(known.status.host, Some(host(owner)), "{states:?} in order {order:?}");
+            assert!(
+                u64::from(known.status.attempts) >= LATER_S,
+                "migration numbers are not reused"
+            );
             let desired = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap().vms);
             match owner {
                 1 => {
@@ -153,17 +170,17 @@ fn recovery_reimports_lost_changes_from_the_hosts() {
     lab.add_host(1, 8, 8);
     lab.add_host(2, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let left = lab.state.clone();
-    lab.act(1, VmAction::Delete, 900).unwrap();
+    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
     lab.create_vm(2, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(2), host: host(2) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(2), host: host(2) }).unwrap();
     let held = [1, 2].map(|n| lab.state.desired_set(host(n)).unwrap());
 
     let last = left.applied();
     let mut lab = Fixture { index: last.0 + 1_000_000_000, state: left, now: lab.now };
-    lab.apply(Command::Recover { survivor: MemberId(1), last }).unwrap();
+    lab.apply(ClusterCommand::Recover { survivor: MemberId(1), last }).unwrap();
     for n in [1, 2] {
         assert_eq!(lab.state.desired_set(host(n)), None, "host {n} must resync first");
         resync(&mut lab, n, &held[n as usize - 1]);
@@ -186,17 +203,17 @@ fn host_gets_no_desired_set_or_vm_before_resync() {
     let mut lab = Fixture::new();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "placed").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     lab.create_vm(2, "waits").unwrap();
     let held = lab.state.desired_set(host(1)).unwrap();
     let mut lab = restored(&lab.state);
     let hosts = vec![(host(1), Connectivity::Connected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     assert_eq!(lab.state.desired_set(host(1)), None);
     lab.create_vm(3, "new").unwrap();
     let chosen = |lab: &Fixture, n| scheduler::choose(&lab.state, lab.state.vm(vm(n)).unwrap());
     assert_eq!([chosen(&lab, 2), chosen(&lab, 3)], [None, None]);
-    let place = lab.apply(Command::Place { vm: vm(2), host: host(1) }).unwrap_err();
+    let place = lab.apply(VmCommand::Place { vm: vm(2), host: host(1) }).unwrap_err();
     assert!(place.message.contains("may already run"), "{place}");
     resync(&mut lab, 1, &held);
     let desired = lab.state.desired_set(host(1)).unwrap();
@@ -213,11 +230,11 @@ fn resync_keeps_changes_that_the_host_has_not_received() {
     lab.add_host(1, 8, 8);
     for n in [1, 2] {
         lab.create_vm(n, &format!("vm-{n}")).unwrap();
-        lab.apply(Command::Place { vm: vm(n), host: host(1) }).unwrap();
+        lab.apply(VmCommand::Place { vm: vm(n), host: host(1) }).unwrap();
     }
     let held = lab.state.desired_set(host(1)).unwrap();
     lab.create_vm(3, "unsent").unwrap();
-    lab.apply(Command::Place { vm: vm(3), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(3), host: host(1) }).unwrap();
     let mut lab = restored(&lab.state);
     lab.act(2, VmAction::Stop(StopMode::Graceful), 900).unwrap();
     resync(&mut lab, 1, &held);
@@ -247,7 +264,7 @@ fn one_shot_action_numbers_are_not_reused_after_a_restore() {
         resync(&mut after, 1, &lab.state.desired_set(host(1)).unwrap());
         assert_eq!(action(&after), (!is_covered).then(|| last.clone()), "it is not done again");
         let hosts = vec![(host(1), Connectivity::Connected)];
-        after.apply(Command::SetConnectivity { hosts }).unwrap();
+        after.apply(Command::Host(HostCommand::SetConnectivity { hosts })).unwrap();
         after.report(1, VmState::Running, "").unwrap();
         after.act(1, VmAction::Reset, 950).unwrap();
         assert!(action(&after).unwrap().number > last.number);
@@ -260,21 +277,25 @@ fn host_that_joined_after_the_backup_reregisters_unless_removed() {
     let backup = lab.state.clone();
     lab.add_host(1, 8, 8);
     lab.create_vm(1, "web").unwrap();
-    lab.apply(Command::Place { vm: vm(1), host: host(1) }).unwrap();
+    lab.apply(VmCommand::Place { vm: vm(1), host: host(1) }).unwrap();
     let held = lab.state.desired_set(host(1)).unwrap();
-    let inventory = lab.state.host(host(1)).unwrap().inventory.clone().unwrap();
-    let adopt = Command::AdoptHost { host: host(1), inventory };
+    let inventory = lab.state.host(host(1)).unwrap().status.inventory.clone().unwrap();
+    let adopt = Command::Host(HostCommand::Adopt { host: host(1), inventory });
     assert!(lab.apply(adopt.clone()).is_err(), "only after a restore");
     let mut lab = restored(&backup);
     lab.apply(adopt.clone()).unwrap();
     resync(&mut lab, 1, &held);
     assert_eq!(lab.state.desired_set(host(1)).unwrap().vms, held.vms);
-    assert_eq!(lab.state.vm_by_name(&name("web")).unwrap().host, Some(host(1)));
-    lab.apply(Command::FinishResync { host: host(1), generation: held.generation, vms: vec![] })
-        .expect_err("a host resyncs once");
-    lab.act(1, VmAction::Delete, 900).unwrap();
+    assert_eq!(lab.state.vm_by_name(&name("web")).unwrap().status.host, Some(host(1)));
+    lab.apply(HostCommand::FinishResync {
+        host: host(1),
+        generation: held.generation,
+        vms: vec![],
+    })
+    .expect_err("a host resyncs once");
+    lab.act(1, VmAction::Delete { keep_disks: false }, 900).unwrap();
     lab.report(1, VmState::Absent, "").unwrap();
-    lab.apply(Command::RemoveHost { host: host(1) }).unwrap();
+    lab.apply(Command::delete::<HostSpec>(host(1), None)).unwrap();
     assert!(lab.apply(adopt).is_err(), "it was removed since");
 }
 
@@ -301,17 +322,17 @@ fn test_step() -> impl Strategy<Value = TestStep> {
 fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
     let op = 1_000 + step as u128;
     let pick = |lab: &Fixture, nth: usize| {
-        let vms: Vec<u128> = lab.state.vms().map(|vm| vm.id.as_uuid().as_u128()).collect();
+        let vms: Vec<u128> = lab.state.vms().map(|vm| vm.meta.id.as_uuid().as_u128()).collect();
         vms.get(nth % vms.len().max(1)).copied()
     };
     let _ = match *test_step {
         TestStep::Create => {
             let mut new = new_vm(100 + step as u128, &format!("vm-{}", step % 4));
             new.operation = operation(op);
-            lab.apply(Command::CreateVm(new))
+            lab.apply(VmCommand::Create(new))
         }
         TestStep::Place(nth, on) => match pick(lab, nth) {
-            Some(n) => lab.apply(Command::Place { vm: vm(n), host: host(on) }),
+            Some(n) => lab.apply(VmCommand::Place { vm: vm(n), host: host(on) }),
             None => return,
         },
         TestStep::Stop(nth) | TestStep::Start(nth) | TestStep::Delete(nth) => {
@@ -319,9 +340,9 @@ fn play(lab: &mut Fixture, step: usize, test_step: &TestStep) {
             let action = match test_step {
                 TestStep::Stop(_) => VmAction::Stop(StopMode::Graceful),
                 TestStep::Start(_) => VmAction::Start,
-                _ => VmAction::Delete,
+                _ => VmAction::Delete { keep_disks: false },
             };
-            let is_deleted = action == VmAction::Delete;
+            let is_deleted = action == VmAction::Delete { keep_disks: false };
             let done = lab.act(n, action, op);
             if is_deleted && lab.state.vm(vm(n)).is_some() {
                 lab.report(n, VmState::Absent, "").unwrap();
@@ -368,10 +389,10 @@ proptest! {
             prop_assert_eq!(&desired.vms, &expected.vms);
             prop_assert!(desired.generation > expected.generation);
             let known = after.state.host(host(n)).unwrap();
-            let used = after.state.usage_of(known.id);
-            prop_assert_eq!(&known.allocated, &used);
+            let used = after.state.usage_of(known.meta.id);
+            prop_assert_eq!(&known.status.allocated, &used);
         }
-        let names: BTreeSet<_> = after.state.vms().map(|vm| vm.name.clone()).collect();
+        let names: BTreeSet<_> = after.state.vms().map(|vm| vm.meta.name.clone()).collect();
         prop_assert_eq!(names.len(), after.state.vms().count(), "no name is there twice");
         let again = State::from_snapshot(&after.state.to_snapshot().unwrap()).unwrap();
         prop_assert_eq!(&again, &after.state, "derived maps included");
@@ -386,14 +407,14 @@ fn a_host_that_lost_a_vm_before_the_backup_does_not_get_it_back() {
     lab.run_vm(1, "web", 1);
     let old = lab.state.desired_set(host(1)).unwrap();
     let hosts = vec![(host(1), Connectivity::Disconnected)];
-    lab.apply(Command::SetConnectivity { hosts }).unwrap();
+    lab.apply(HostCommand::SetConnectivity { hosts }).unwrap();
     let (generation, moves) = (old.generation, vec![(vm(1), Some(host(2)))]);
-    lab.apply(Command::FailOver { host: host(1), generation, moves }).unwrap();
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
+    lab.apply(HostCommand::FailOver { host: host(1), generation, moves }).unwrap();
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
 
     let mut lab = restored(&lab.state);
     resync(&mut lab, 1, &old);
-    assert_eq!(lab.state.vm(vm(1)).unwrap().host, Some(host(2)));
+    assert_eq!(lab.state.vm(vm(1)).unwrap().status.host, Some(host(2)));
     let desired = lab.state.desired_set(host(1)).unwrap().vms;
     assert_eq!(
         desired.iter().map(|it| (it.id, it.target)).collect::<Vec<_>>(),

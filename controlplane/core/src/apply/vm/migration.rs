@@ -2,60 +2,56 @@
 
 use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::{StopMode, TargetState, VmState};
-use novacron_protocol::{HostId, LogIndex, OperationId, VmId};
+use novacron_protocol::{Generation, HostId, LogIndex, OperationId, VmId};
 
-use super::ApplyContext;
-use crate::command::Actor;
+use crate::apply::transaction::Transaction;
 use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
-use crate::resources::event::{EventKind, EventObject};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
 use crate::resources::operation::{OperationKind, OperationStatus, OperationSubject};
 use crate::resources::vm::migration::{Migration, MigrationEvent, MigrationReadiness, Phase};
 use crate::resources::vm::{Vm, VmReport};
 use crate::scheduler;
-use crate::state::State;
 
-impl State {
-    pub(super) fn migrate_vm(
+impl Transaction<'_> {
+    pub(crate) fn migrate_vm(
         &mut self,
-        context: &mut ApplyContext,
         id: VmId,
         to: Option<HostId>,
-        (operation, kind): (OperationId, OperationKind),
+        auto_converge: bool,
+        operation: OperationId,
         expected: Option<LogIndex>,
     ) -> ApplyResult {
-        let vm = self.vm_to_change(id, expected)?;
+        let vm = self.resources.vms.require_unchanged(id, expected)?;
         self.check_migratable(vm)?;
         let to = self.choose_destination(vm, to)?;
-        let (usage, name, attempt) = (vm.usage(), vm.name.clone(), vm.attempts + 1);
-        let from = self.host_name(vm.host);
-        let host = self.host_mut(to)?;
-        let address = host.inventory.as_ref().and_then(|inventory| inventory.address);
+        let (usage, name, attempt) = (vm.usage(), vm.meta.name.clone(), vm.status.attempts + 1);
+        let from = self.host_name(vm.status.host);
+        let host = self.require_host(to)?;
+        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
         let address = address.ok_or_else(|| Rejection::conflict("the host has no address"))?;
-        let message = format!("VM {name} is migrating from host {from} to host {}", host.name);
-        self.begin_operation(context, operation, kind, OperationSubject::Vm(id))?;
-        let host = self.host_mut(to)?;
-        host.allocated = host.allocated.plus(&usage);
-        self.index.vms_by_host.entry(to).or_default().insert(id);
-        let revision = host_generation(self, to);
-        let migration =
-            Migration { attempt, peer: to, revision, address, phase: Phase::Transferring };
+        let message = format!("VM {name} is migrating from host {from} to host {}", host.meta.name);
+        let (revision, phase) = (host.status.generation, Phase::Transferring);
+        let migration = Migration { attempt, peer: to, revision, address, phase, auto_converge };
+        self.begin_operation(operation, OperationKind::MigrateVm, OperationSubject::Vm(id))?;
+        self.reserve(to, &usage);
         self.change_migration(id, Some(migration));
-        if let Some(vm) = self.vms.get_mut(&id) {
-            vm.attempts = attempt;
-            if vm.target == TargetState::Stopped {
+        self.update_vm(id, |status| {
+            status.attempts = attempt;
+            if status.target == TargetState::Stopped {
                 // A stopped VM migrates as a paused guest that never ran and so ignores ACPI
                 // shutdown.
-                vm.stop_mode = StopMode::Force;
+                status.stop_mode = StopMode::Force;
             }
-        }
-        self.emit(context, EventKind::VmMigrating, EventObject::Vm(id), message);
+        });
+        self.emit(EventKind::VmMigrating, ResourceId::Vm(id), message);
         Ok(Outcome::Vm { vm: id, operation })
     }
 
     /// Rejects a command while `vm` is in any phase of a migration.
-    pub(super) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
-        let name = &vm.name;
-        if let Some(migration) = &vm.migration {
+    pub(crate) fn check_not_migrating(&self, vm: &Vm) -> Result<(), Rejection> {
+        let name = &vm.meta.name;
+        if let Some(migration) = &vm.status.migration {
             let other = self.host_name(Some(migration.peer));
             let message = match migration.phase {
                 Phase::Cleanup if !self.is_connected(migration.peer) => format!(
@@ -78,7 +74,7 @@ impl State {
     /// Checks that `vm` is known to be running or stopped and has no other operation in progress.
     fn check_migratable(&self, vm: &Vm) -> Result<(), Rejection> {
         self.check_not_migrating(vm)?;
-        let name = &vm.name;
+        let name = &vm.meta.name;
         // Check the VM's state before its open operation, because it gives the more useful message.
         if let MigrationReadiness::NotYet(reason) | MigrationReadiness::Blocked(reason) =
             vm.readiness(&self.observed(vm))
@@ -86,8 +82,9 @@ impl State {
             let message = format!("VM {name} cannot migrate: {reason}");
             return Err(Rejection::conflict(message));
         }
-        if let Some(open) = self.open_operation_of(vm.id) {
-            let message = format!("{} of VM {name} is in progress; cancel it or wait", open.kind);
+        if let Some(open) = self.open_operation_of(vm.meta.id) {
+            let message =
+                format!("{} of VM {name} is in progress; cancel it or wait", open.spec.kind);
             return Err(Rejection::conflict(message));
         }
         if self.is_being_cloned(vm) {
@@ -95,8 +92,8 @@ impl State {
                 "VM {name} cannot migrate: it is being cloned"
             )));
         }
-        let host = vm.host.and_then(|host| self.hosts.get(&host));
-        if host.is_some_and(|host| host.connectivity == Connectivity::Down) {
+        let host = vm.status.host.and_then(|host| self.host(host));
+        if host.is_some_and(|host| host.status.connectivity == Connectivity::Down) {
             let message = format!("VM {name} cannot migrate: its host is down");
             return Err(Rejection::conflict(message));
         }
@@ -107,154 +104,128 @@ impl State {
     fn choose_destination(&self, vm: &Vm, to: Option<HostId>) -> Result<HostId, Rejection> {
         let infeasible = |message| Rejection::new(RejectionCode::Infeasible, message);
         if let Some(id) = to {
-            let host =
-                self.hosts.get(&id).ok_or_else(|| Rejection::not_found(format!("host {id}")))?;
+            let host = self.resources.hosts.require(id)?;
             let reasons = scheduler::reasons_against_move(vm, host);
             if reasons.is_empty() {
                 return Ok(id);
             }
             let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
             let reasons = reasons.join("; ");
-            let message = format!("host {} cannot take VM {}: {reasons}", host.name, vm.name);
+            let message =
+                format!("host {} cannot take VM {}: {reasons}", host.meta.name, vm.meta.name);
             return Err(infeasible(message));
         }
         scheduler::choose_move(self, vm).ok_or_else(|| {
             let reasons = scheduler::why_no_destination(self, vm);
-            infeasible(format!("no host can take VM {}: {reasons}", vm.name))
+            infeasible(format!("no host can take VM {}: {reasons}", vm.meta.name))
         })
     }
 
-    /// Whether a migration may throttle the guest's CPUs to converge. Users opt in; a drain always
-    /// allows it.
-    pub fn auto_converges(&self, id: VmId) -> bool {
-        let asked = self.open_operation_of(id);
-        asked.is_none_or(|it| it.actor == Actor::System || it.kind != OperationKind::MigrateVm)
-    }
-
     /// Requests that a migration be aborted, unless the switchover has already happened.
-    pub(super) fn cancel_migration(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get(&id).filter(|vm| vm.is_transferring()) else { return };
+    pub(crate) fn cancel_migration(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id).filter(|vm| vm.is_transferring()) else { return };
         let cancelling =
-            vm.migration.clone().map(|it| Migration { phase: Phase::Cancelling, ..it });
+            vm.status.migration.clone().map(|it| Migration { phase: Phase::Cancelling, ..it });
         self.change_migration(id, cancelling);
     }
 
     /// Advances a migration in response to an agent's report.
-    pub(super) fn handle_migration_event(
-        &mut self,
-        context: &mut ApplyContext,
-        id: VmId,
-        event: MigrationEvent,
-    ) {
+    pub(crate) fn handle_migration_event(&mut self, id: VmId, event: MigrationEvent) {
         match event {
-            MigrationEvent::Completed => self.switch_over(context, id),
+            MigrationEvent::Completed => self.switch_over(id),
             MigrationEvent::Aborted { reason } => {
                 self.stop_drain_for(id, &format!("failed to migrate: {reason}"));
                 let reason = format!("migration aborted: {reason}");
-                if self.open_operation_of(id).is_some_and(|it| it.kind.is_migration()) {
+                if self.open_operation_of(id).is_some_and(|it| it.spec.kind.is_migration()) {
                     let failed = OperationStatus::Failed { reason };
-                    self.end_operations_of(context, OperationSubject::Vm(id), &failed);
+                    self.end_operations_of(OperationSubject::Vm(id), &failed);
                 }
                 self.start_cleanup(id);
             }
             MigrationEvent::CleanedUp => {
                 self.finish_migration(id);
-                self.purge_if_deleted(context, id);
+                self.purge_if_deleted(id);
             }
         }
     }
 
     /// Purges a deleted VM that was waiting only for the cleanup of a migration.
-    pub(super) fn purge_if_deleted(&mut self, context: &mut ApplyContext, id: VmId) {
+    pub(crate) fn purge_if_deleted(&mut self, id: VmId) {
         let is_gone = |vm: &Vm| {
-            let seen = vm.seen.as_ref().map(|seen| seen.state);
-            vm.target == TargetState::Absent && seen == Some(VmState::Absent)
+            let seen = vm.status.seen.as_ref().map(|seen| seen.state);
+            vm.status.target == TargetState::Absent && seen == Some(VmState::Absent)
         };
-        if self.vms.get(&id).is_some_and(is_gone) {
-            self.purge_vm(context, id);
+        if self.vm(id).is_some_and(is_gone) {
+            self.purge_vm(id);
         }
     }
 
     /// Makes the migration destination the VM's host.
-    fn switch_over(&mut self, context: &mut ApplyContext, id: VmId) {
+    fn switch_over(&mut self, id: VmId) {
         let clock = self.clock;
-        let Some(vm) = self.vms.get_mut(&id) else { return };
-        let (Some(from), Some(mut migration)) = (vm.host, vm.migration.take()) else { return };
-        vm.host = Some(migration.peer);
+        let Some(mut vm) = self.vm(id).cloned() else { return };
+        let (Some(from), Some(mut migration)) = (vm.status.host, vm.status.migration.take()) else {
+            return;
+        };
+        vm.status.host = Some(migration.peer);
         // Detached disks stay on the source host.
-        vm.detached.clear();
-        std::mem::swap(&mut vm.revision, &mut migration.revision);
-        let stood = vm.indexed_state();
+        vm.status.detached.clear();
+        std::mem::swap(&mut vm.status.revision, &mut migration.revision);
         // The destination has not reported yet, so assume the state. It shuts a stopped VM down
         // before the guest executes.
-        let state = match vm.target {
+        let state = match vm.status.target {
             TargetState::Stopped => VmState::Stopping,
             _ => VmState::Running,
         };
-        let none = novacron_protocol::Generation(0);
+        let none = Generation(0);
         // Revisions are per host. A pending hardware change must stay newer than the definition on
         // the destination.
-        vm.hardware_revision = if vm.needs_restart() { none.next() } else { none };
-        vm.seen = Some(VmReport {
+        vm.status.hardware_revision = if vm.needs_restart() { none.next() } else { none };
+        vm.status.seen = Some(VmReport {
             state,
             revision: none,
-            restarts: vm.restarts,
+            restarts: vm.status.restarts,
             reason: String::new(),
             at: clock,
-            actions: vm.actions,
+            actions: vm.status.actions,
             action_failure: String::new(),
             defined: none,
             has_snapshots: false,
         });
-        self.index.restand(vm, stood);
-        let (name, own) = (vm.name.clone(), migration.peer);
+        let (name, own) = (vm.meta.name.clone(), migration.peer);
+        self.put(vm);
         migration.peer = from;
         migration.phase = Phase::Switchover;
         self.change_migration(id, Some(migration));
         // A replica on the VM's own host gives no protection.
         self.change_replicas(id, |replicas| replicas.remove(own));
         self.touch_replica_hosts(id);
-        if let Some(vm) = self.vms.get_mut(&id) {
-            // Rely on the destination's lease only after it has acknowledged the VM.
-            vm.lease_generation = vm.revision;
-        }
+        // Rely on the destination's lease only after it has acknowledged the VM.
+        self.update_vm(id, |status| status.lease_generation = status.revision);
         let (from, to) = (self.host_name(Some(from)), self.host_name(Some(own)));
         let message = format!("VM {name} migrated from host {from} to host {to}");
-        self.emit(context, EventKind::VmMigrated, EventObject::Vm(id), message);
+        self.emit(EventKind::VmMigrated, ResourceId::Vm(id), message);
     }
 
     /// Enters the cleanup phase, in which the peer removes its copy of the VM.
-    pub(super) fn start_cleanup(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get(&id) else { return };
-        let cleared = vm.migration.clone().map(|it| Migration { phase: Phase::Cleanup, ..it });
+    pub(crate) fn start_cleanup(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let cleared =
+            vm.status.migration.clone().map(|it| Migration { phase: Phase::Cleanup, ..it });
         self.change_migration(id, cleared);
     }
 
     /// Ends a migration and releases the VM's resources on the peer.
-    pub(super) fn finish_migration(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get_mut(&id) else { return };
-        let Some(migration) = vm.migration.take() else { return };
-        let usage = vm.usage();
-        vm.changed = self.applied;
-        self.leave_host(id, migration.peer, usage);
+    pub(crate) fn finish_migration(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let Some(migration) = &vm.status.migration else { return };
+        self.leave_host(migration.peer, vm.usage());
+        self.update_vm(id, |status| status.migration = None);
     }
 
     /// Updates a migration and the desired sets of both hosts.
     fn change_migration(&mut self, id: VmId, migration: Option<Migration>) {
-        let Some(vm) = self.vms.get_mut(&id) else { return };
-        vm.migration = migration;
-        vm.changed = self.applied;
-        if let Some(host) = vm.host {
-            self.touch(id, host);
-        }
+        self.update_vm(id, |status| status.migration = migration);
+        self.touch(id);
     }
-
-    pub(super) fn host_name(&self, id: Option<HostId>) -> String {
-        let host = id.and_then(|id| self.hosts.get(&id));
-        host.map_or_else(|| "?".to_owned(), |host| host.name.to_string())
-    }
-}
-
-fn host_generation(state: &State, id: HostId) -> novacron_protocol::Generation {
-    state.hosts.get(&id).map(|host| host.generation).unwrap_or_default()
 }

@@ -1,0 +1,183 @@
+//! Admission of hosts and members with join tokens.
+
+use novacron_protocol::limits::MEMBERS_MAX;
+use novacron_protocol::wire::join_token::JoinRole;
+use novacron_protocol::{HostId, MemberId, Timestamp};
+
+use crate::apply::CERTIFICATE_TTL_MAX;
+use crate::apply::transaction::Transaction;
+use crate::command::Redemption;
+use crate::outcome::{ApplyResult, Outcome, Rejection, RejectionCode};
+use crate::rejection::check_limit;
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::host::{Host, HostSpec};
+use crate::resources::member::{Member, MemberRole, MemberSpec};
+use crate::resources::token::TokenSpec;
+use crate::state::State;
+use crate::store::Manifest;
+
+impl State {
+    /// Validates a join token at time `now`. Called before proposing and again in `apply`.
+    ///
+    /// # Errors
+    /// If the token is unknown, expired, used up or for another role, or if the secret is wrong.
+    pub fn check_redemption(&self, join: &Redemption, now: Timestamp) -> Result<(), Rejection> {
+        let unknown =
+            || Rejection::new(RejectionCode::TokenUnknown, "no such token, or its secret is wrong");
+        let token = self.token(join.token).ok_or_else(unknown)?;
+        if !token.spec.secret.matches(&join.secret) {
+            return Err(unknown());
+        }
+        if token.spec.role != join.role {
+            let message = "the token is for another role";
+            return Err(Rejection::new(RejectionCode::TokenWrongRole, message));
+        }
+        if token.is_expired(now) {
+            return Err(Rejection::new(RejectionCode::TokenExpired, "the token expired"));
+        }
+        if token.uses_left() == 0 && self.admitted_before(join).is_none() {
+            return Err(Rejection::new(RejectionCode::TokenUsedUp, "the token has no uses left"));
+        }
+        Ok(())
+    }
+
+    /// The result of an earlier join with the same public key, if any.
+    fn admitted_before(&self, join: &Redemption) -> Option<Outcome> {
+        match join.role {
+            JoinRole::Host => {
+                let expected = self.rejoining_host(join.token);
+                let is_it = |host: &&Host| {
+                    host.status.key == Some(join.key)
+                        && expected.is_none_or(|expected| host.meta.id == expected)
+                };
+                self.hosts().find(is_it).map(|host| Outcome::Host(host.meta.id))
+            }
+            JoinRole::Member => {
+                let known = self.members().find(|member| member.spec.key == join.key);
+                known.map(|member| Outcome::Member(member.meta.id))
+            }
+        }
+    }
+}
+
+impl Transaction<'_> {
+    /// Admits the bearer of a join token. Idempotent per public key, so a joiner can retry after a
+    /// lost response.
+    pub(crate) fn redeem(&mut self, join: &Redemption) -> ApplyResult {
+        self.try_redeem(join).inspect_err(|rejection| {
+            let message = format!("join of {} refused: {rejection}", join.name);
+            self.emit(EventKind::AccessRefused, ResourceId::Token(join.token), message);
+        })
+    }
+
+    fn try_redeem(&mut self, join: &Redemption) -> ApplyResult {
+        self.check_redemption(join, self.clock)?;
+        if let Some(outcome) = self.admitted_before(join) {
+            self.update_joiner_addresses(&outcome, join)?;
+            return Ok(outcome);
+        }
+        let outcome = self.admit(join)?;
+        self.modify::<TokenSpec, _>(join.token, |_, status| status.used += 1);
+        Ok(outcome)
+    }
+
+    /// Updates the addresses of a member that repeats its join before it becomes a voter.
+    fn update_joiner_addresses(
+        &mut self,
+        outcome: &Outcome,
+        join: &Redemption,
+    ) -> Result<(), Rejection> {
+        let (Outcome::Member(id), Some(addresses)) = (outcome, join.member) else { return Ok(()) };
+        let Some(member) = self.member(*id) else { return Ok(()) };
+        match member.status.role {
+            MemberRole::Joining | MemberRole::Learner => {
+                self.modify::<MemberSpec, _>(*id, |spec, _| spec.addresses = addresses);
+            }
+            _ if member.spec.addresses == addresses => {}
+            _ => {
+                let message =
+                    format!("member {id} is already a voter at {}", member.spec.addresses.cluster);
+                return Err(Rejection::conflict(message));
+            }
+        }
+        Ok(())
+    }
+
+    fn admit(&mut self, join: &Redemption) -> ApplyResult {
+        match join.role {
+            JoinRole::Host => match self.rejoining_host(join.token) {
+                Some(host) => self.rejoin_host(join, host),
+                None => self.admit_host(join),
+            },
+            JoinRole::Member => self.admit_member(join),
+        }
+    }
+
+    fn admit_host(&mut self, join: &Redemption) -> ApplyResult {
+        if self.host_by_name(&join.name).is_some() {
+            let message = format!(
+                "host {0} already exists; to rejoin it, use `novacron token create --role \
+                 host --host {0}`",
+                join.name
+            );
+            return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
+        }
+        let manifest = Manifest::new(join.host, join.name.clone(), HostSpec::default());
+        self.resources.hosts.check_new(&manifest)?;
+        let mut host = self.new_object(manifest);
+        (host.status.key, host.status.connectivity_since) = (Some(join.key), self.clock);
+        self.put(host);
+        let message = format!("host {} joined", join.name);
+        self.emit(EventKind::HostJoined, ResourceId::Host(join.host), message);
+        Ok(Outcome::Host(join.host))
+    }
+
+    /// Gives a known host a new key. Its VMs stay assigned to it.
+    fn rejoin_host(&mut self, join: &Redemption, id: HostId) -> ApplyResult {
+        let clock = self.clock;
+        let host = self.require_host(id)?;
+        let message =
+            format!("host {} rejoined; its earlier certificates are revoked", host.meta.name);
+        self.update_host(id, |status| status.key = Some(join.key));
+        let returned = self.rejoined.iter().filter(|(_, at)| clock - **at < CERTIFICATE_TTL_MAX);
+        self.rejoined = returned.map(|(host, at)| (*host, *at)).collect();
+        self.rejoined.insert(id, clock);
+        self.emit(EventKind::HostRejoined, ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+
+    fn admit_member(&mut self, join: &Redemption) -> ApplyResult {
+        check_limit(self.resources.members.len(), MEMBERS_MAX, "members")?;
+        let Some(addresses) = join.member else {
+            let message = "a joining member must provide its listen addresses";
+            return Err(Rejection::new(RejectionCode::Invalid, message));
+        };
+        let replaces = self.token(join.token).and_then(|token| token.spec.replaces);
+        let replaces = replaces.filter(|old| self.member(*old).is_some());
+        // A replacement may reuse the name and address of the member that it replaces, for example
+        // after a disk failure.
+        let same_place = |member: &Member| {
+            let is_same =
+                member.spec.addresses.cluster == addresses.cluster || member.meta.name == join.name;
+            is_same && replaces != Some(member.meta.id)
+        };
+        if let Some(other) = self.members().find(|member| same_place(member)) {
+            let message = format!(
+                "member {} already has this name or address; to replace it, use `novacron \
+                 member add --replace {}`",
+                other.meta.id, other.meta.name
+            );
+            return Err(Rejection::new(RejectionCode::NameTaken, message).on("name"));
+        }
+        let id = MemberId(self.last_member.0 + 1);
+        self.last_member = id;
+        let spec = MemberSpec { addresses, key: join.key };
+        let mut member = self.new_object(Manifest::new(id, join.name.clone(), spec));
+        member.status.replaces = replaces;
+        self.put(member);
+        let message = format!("member {id} ({}) joined at {}", join.name, addresses.cluster);
+        self.emit(EventKind::MemberJoined, ResourceId::Member(id), message);
+        Ok(Outcome::Member(id))
+    }
+}

@@ -1,0 +1,192 @@
+//! Failover of VMs from a host whose lease has expired or that an operator confirmed down.
+//!
+//! The old copy of a VM stays in the lost host's desired set as a leftover, until the agent
+//! confirms its removal. This prevents the old copy from starting, and its disks from being reused.
+//! If the VM restarts from a replica, its old disks are kept until that succeeds.
+
+use novacron_protocol::migration::MigrationRole;
+use novacron_protocol::vm::{
+    DesiredVm, DiskOrigin, DiskRetention, ObservedVm, OnDrift, OneShotKind, StopMode, TargetState,
+    VmSpec,
+};
+use novacron_protocol::{ByteCount, Generation, HostId, VmId};
+
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::scheduler;
+
+impl Transaction<'_> {
+    /// Applies failover decisions that the leader made at the host's `generation`, and rejects
+    /// stale ones. The generation is incremented even without moves, so a decision applies only
+    /// once.
+    pub(crate) fn fail_over(
+        &mut self,
+        from: HostId,
+        generation: Generation,
+        moves: &[(VmId, Option<HostId>)],
+    ) -> ApplyResult {
+        let host = self.require_host(from)?;
+        if host.status.generation != generation {
+            let message = format!("the desired set of host {} has changed", host.meta.name);
+            return Err(Rejection::conflict(message));
+        }
+        self.touch_host(from);
+        if !self.is_connected(from) {
+            for (vm, to) in moves {
+                self.fail_over_vm(*vm, from, *to);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Fails one VM over, unless its target has changed or the destination no longer has capacity.
+    fn fail_over_vm(&mut self, id: VmId, from: HostId, to: Option<HostId>) {
+        let Some(vm) = self.vm(id).filter(|vm| self.is_sole_owner(from, vm)) else { return };
+        let to = to.filter(|to| *to != from).and_then(|to| self.host(to));
+        // The replica status may have changed since the leader decided.
+        let is_only_there = self.host(from).is_some_and(|host| vm.is_only_on(host));
+        match (vm.status.target, to) {
+            (TargetState::Absent, _) => {
+                self.evict(id, from);
+                self.purge_vm(id);
+            }
+            (_, Some(to))
+                if !is_only_there && scheduler::reasons_against(self, vm, to).is_empty() =>
+            {
+                let (name, to) = (vm.meta.name.clone(), to.meta.id);
+                self.evict(id, from);
+                let disks = match self.assign_host(id, to) {
+                    Some(at) => format!("from its replica of {at}"),
+                    None => "with fresh disks".to_owned(),
+                };
+                let (from, to) = (self.host_name(Some(from)), self.host_name(Some(to)));
+                let message =
+                    format!("VM {name} failed over to host {to} {disks}: host {from} is lost");
+                self.emit(EventKind::VmFailedOver, ResourceId::Vm(id), message);
+            }
+            _ => {}
+        }
+    }
+
+    /// Unassigns a VM from an unreachable host, and records the old copy there as a leftover.
+    pub(crate) fn evict(&mut self, id: VmId, from: HostId) {
+        self.evict_from_peer(id);
+        let Some(mut vm) = self.vm(id).cloned() else { return };
+        let usage = vm.usage();
+        let mut leftover = vm.desired();
+        let action = vm.status.action.take();
+        vm.status.host = None;
+        vm.status.seen = None;
+        vm.status.detached.clear();
+        vm.status.held_memory = ByteCount::ZERO;
+        if vm.status.replicas.complete().is_some() {
+            // If the replica is lost before placement, the VM must not start with empty disks.
+            vm.status.origin = DiskOrigin::Replica;
+        } else if vm.status.origin == DiskOrigin::Replica {
+            // The replica was lost together with this host.
+            vm.status.origin = DiskOrigin::Image;
+        }
+        let target = match vm.status.origin {
+            DiskOrigin::Replica => TargetState::Stopped,
+            _ => TargetState::Absent,
+        };
+        self.put(vm);
+        self.leave_host(from, usage);
+        // A recreated VM runs with its current spec, which satisfies `LiveUpdate` and `Resume`. The
+        // result of any other one-shot action is unknown.
+        if !matches!(action, None | Some(OneShotKind::LiveUpdate { .. } | OneShotKind::Resume)) {
+            let reason = "the host was lost together with the VM's disks".to_owned();
+            let failed = OperationStatus::Failed { reason };
+            self.end_operations_of(OperationSubject::Vm(id), &failed);
+        }
+        if leftover.retention == DiskRetention::DetachedOnly {
+            // Attached volumes and detached disks exist only on this host.
+            leftover.retention = DiskRetention::Volumes;
+        }
+        self.add_leftover(from, leftover, target);
+        self.touch_replica_hosts(id);
+    }
+
+    /// Ends a migration and records the peer's copy as a leftover. Disks in transfer are kept as
+    /// volumes, because they may be the only surviving copy.
+    fn evict_from_peer(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let Some(other) = vm.status.migration.as_ref().map(|migration| migration.peer) else {
+            return;
+        };
+        let mut leftover = DesiredVm {
+            migration_role: MigrationRole::Resident,
+            action: None,
+            ..vm.desired_on(other)
+        };
+        if vm.receiver().is_some()
+            && (vm.status.target != TargetState::Absent || vm.status.keeps_disks)
+        {
+            leftover.retention = DiskRetention::All;
+        }
+        self.finish_migration(id);
+        self.add_leftover(other, leftover, TargetState::Absent);
+    }
+
+    /// Instructs a host to remove (`Absent`) or to stop and keep (`Stopped`) its old copy of a VM.
+    fn add_leftover(&mut self, host: HostId, mut leftover: DesiredVm, target: TargetState) {
+        (leftover.target, leftover.stop_mode) = (target, StopMode::Force);
+        (leftover.origin, leftover.action) = (DiskOrigin::Image, None);
+        // A manual start on that host must be reverted, or two copies would run.
+        leftover.spec.on_drift = OnDrift::Reconcile;
+        if target == TargetState::Absent {
+            strip_for_removal(&mut leftover);
+        }
+        self.update_host(host, |status| {
+            status.fence = status.generation;
+            status.leftovers.push(DesiredVm { revision: status.generation, ..leftover });
+        });
+    }
+
+    /// Marks all retained old copies of a VM for removal, once it has recovered or been deleted.
+    pub(crate) fn release_leftovers(&mut self, id: VmId) {
+        let is_kept =
+            |leftover: &DesiredVm| leftover.id == id && leftover.target != TargetState::Absent;
+        for host in self.resources.hosts.ids_where(|host| host.status.leftovers.iter().any(is_kept))
+        {
+            let revision = self.touch_host(host);
+            self.update_host(host, |status| {
+                for leftover in status.leftovers.iter_mut().filter(|leftover| is_kept(leftover)) {
+                    (leftover.target, leftover.revision) = (TargetState::Absent, revision);
+                    strip_for_removal(leftover);
+                }
+            });
+        }
+    }
+
+    /// Returns whether `report` concerns a leftover, and drops the leftover if it has been removed.
+    pub(crate) fn observe_leftover(&mut self, id: HostId, report: &ObservedVm) -> bool {
+        let Some(host) = self.host(id).filter(|host| host.has_leftover(report.id)) else {
+            return false;
+        };
+        if host.confirms_leftover_removed(report) {
+            self.update_host(id, |status| status.leftovers.retain(|it| it.id != report.id));
+            self.touch_host(id);
+        }
+        true
+    }
+}
+
+/// Drops the fields that removal does not need, because a desired set must fit in one frame.
+fn strip_for_removal(leftover: &mut DesiredVm) {
+    let disks = std::mem::take(&mut leftover.spec.disks);
+    leftover.spec = VmSpec {
+        disks,
+        root: leftover.spec.root.clone(),
+        on_disconnect: leftover.spec.on_disconnect,
+        ha: leftover.spec.ha,
+        ..VmSpec::new(leftover.spec.cpus, leftover.spec.memory, leftover.spec.image)
+    };
+    leftover.iso = None;
+    if let Some(boot) = &mut leftover.boot {
+        (boot.files, boot.cmdline) = (Vec::new(), String::new());
+    }
+}

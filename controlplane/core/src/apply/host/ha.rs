@@ -1,0 +1,208 @@
+//! Operator commands for high availability: confirm a host down, remove a lost host, disarm and arm
+//! failover.
+
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::{HaPolicy, TargetState, lease};
+use novacron_protocol::{Generation, HostId, Millis, Name, VmId};
+
+use crate::apply::transaction::Transaction;
+use crate::command::FailoverScope;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::cluster::Disarmed;
+use crate::resources::event::EventKind;
+use crate::resources::host::Host;
+use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::Vm;
+use crate::resources::vm::migration::Phase;
+use crate::resources::vm::replica::format_minute;
+
+impl Transaction<'_> {
+    pub(crate) fn confirm_down(&mut self, id: HostId, vms: FailoverScope) -> ApplyResult {
+        let mut host = self.unreachable_host(id)?.clone();
+        if host.status.connectivity != Connectivity::Down {
+            host.status.connectivity = Connectivity::Down;
+            host.status.connectivity_since = self.clock;
+        }
+        host.status.given_up = vms == FailoverScope::All;
+        let which = match vms {
+            FailoverScope::Protected => "its protected VMs",
+            FailoverScope::All => "all its VMs",
+        };
+        let message = format!(
+            "host {} confirmed down by {}: {which} may fail over",
+            host.meta.name, self.actor
+        );
+        self.put(host);
+        self.emit(EventKind::HostDown, ResourceId::Host(id), message);
+        Ok(Outcome::Host(id))
+    }
+
+    /// Removes a permanently lost host.
+    ///
+    /// VMs with `ha = restart` restart elsewhere. The others stay stopped until an operator starts
+    /// or deletes them. Any VM that has a complete replica starts from it.
+    pub(crate) fn remove_lost_host(&mut self, id: HostId) -> ApplyResult {
+        let clock = self.clock;
+        let host = self.unreachable_host(id)?;
+        let name = host.meta.name.clone();
+        let is_disconnected = host.status.connectivity == Connectivity::Disconnected;
+        if is_disconnected
+            && clock - host.status.connectivity_since < Millis::from(lease::EXPIRED_AFTER)
+        {
+            let message = format!("host {name} may still run VMs; try again in half a minute");
+            return Err(Rejection::conflict(message));
+        }
+        if let Some(vm) =
+            self.vms_on(id).find(|vm| vm.status.host == Some(id) && self.may_be_elsewhere(vm))
+        {
+            let message = format!(
+                "VM {} was migrating from host {name} to an unreachable host that may be \
+                 running it; reconnect one of the two hosts first",
+                vm.meta.name
+            );
+            return Err(Rejection::conflict(message));
+        }
+        let vms: Vec<(VmId, bool)> =
+            self.vms_on(id).map(|vm| (vm.meta.id, vm.status.host == Some(id))).collect();
+        for (vm_id, lived_here) in vms {
+            if !lived_here {
+                self.finish_migration(vm_id);
+                self.purge_if_deleted(vm_id);
+                continue;
+            }
+            let migration = self.vm(vm_id).and_then(|vm| vm.status.migration.as_ref());
+            match migration.map(|it| it.phase) {
+                Some(Phase::Switchover) => self.return_to_source(vm_id, &name),
+                _ => self.lose_disks(vm_id, (id, &name)),
+            }
+        }
+        self.purge_host(id);
+        Ok(Outcome::Host(id))
+    }
+
+    /// Reassigns a VM to its migration source after the destination was lost during switchover. The
+    /// source still has the disks.
+    fn return_to_source(&mut self, id: VmId, lost: &Name) {
+        let Some(mut vm) = self.vm(id).cloned() else { return };
+        let (Some(own), Some(migration)) = (&mut vm.status.host, &mut vm.status.migration) else {
+            return;
+        };
+        std::mem::swap(own, &mut migration.peer);
+        let home = *own;
+        // Writes made on the destination are lost, so an operator must decide to start the VM.
+        if vm.status.target != TargetState::Absent {
+            vm.status.target = TargetState::Stopped;
+        }
+        vm.status.seen = None;
+        vm.status.action = None;
+        vm.status.hardware_revision = Generation(0);
+        let name = vm.meta.name.clone();
+        self.put(vm);
+        self.finish_migration(id);
+        self.touch(id);
+        self.change_replicas(id, |replicas| replicas.remove(home));
+        self.touch_replica_hosts(id);
+        self.update_vm(id, |status| status.lease_generation = status.revision);
+        let home = self.host_name(Some(home));
+        let reason = format!(
+            "VM {name} returned to host {home} with its disks as of the migration: host \
+             {lost} is lost"
+        );
+        self.emit(EventKind::VmChanged, ResourceId::Vm(id), reason.clone());
+        if self.vm(id).is_some_and(|vm| vm.status.target != TargetState::Absent) {
+            self.end_operations_of(OperationSubject::Vm(id), &OperationStatus::Failed { reason });
+        }
+    }
+
+    fn lose_disks(&mut self, id: VmId, (host, name): (HostId, &Name)) {
+        let receiver = self.vm(id).and_then(Vm::receiver).map(|it| self.host_name(Some(it)));
+        self.evict(id, host);
+        let Some(vm) = self.vm(id) else { return };
+        if vm.status.target == TargetState::Absent {
+            return self.purge_vm(id);
+        }
+        let copied_at = vm.status.replicas.complete().and_then(|replica| replica.at);
+        // A replicated VM without a complete replica must not restart automatically with empty
+        // disks.
+        let has_lost_all = vm.spec.replicate.is_some() && copied_at.is_none();
+        let mut message = format!("VM {} lost its disk with host {name}", vm.meta.name);
+        if vm.spec.ha != HaPolicy::Restart || has_lost_all {
+            self.update_vm(id, |status| status.target = TargetState::Stopped);
+        }
+        if let Some(at) = copied_at {
+            message = format!("{message}; a replica from {} exists", format_minute(at));
+        }
+        if let Some(receiver) = receiver {
+            message = format!(
+                "{message}; the possibly incomplete disks on host {receiver} are kept as volumes"
+            );
+        }
+        self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
+    }
+
+    /// Whether an unreachable migration destination may have the only current copy of `vm`. A
+    /// connected destination would have reported the VM as running.
+    fn may_be_elsewhere(&self, vm: &Vm) -> bool {
+        vm.receiver().is_some_and(|receiver| !self.is_connected(receiver))
+    }
+
+    pub(crate) fn disarm(&mut self, reason: &str) -> ApplyResult {
+        let since = self.disarmed.as_ref().map_or(self.clock, |disarmed| disarmed.since);
+        let was_armed = self.disarmed.is_none();
+        self.disarmed = Some(Disarmed { reason: reason.to_owned(), since });
+        if was_armed {
+            self.bump_all_generations();
+        }
+        let message = format!("automatic failover disarmed: {reason}");
+        self.emit(EventKind::HaDisarmed, None, message);
+        Ok(Outcome::Done)
+    }
+
+    /// Re-enables failover. A host that has not received the change still runs its VMs without a
+    /// lease, so they do not fail over.
+    pub(crate) fn arm(&mut self) -> ApplyResult {
+        if self.disarmed.take().is_none() {
+            return Ok(Outcome::Done);
+        }
+        self.bump_all_generations();
+        self.reset_lease_generations(None);
+        let message = "automatic failover armed";
+        self.emit(EventKind::HaArmed, None, message);
+        Ok(Outcome::Done)
+    }
+
+    /// Stops relying on lease enforcement by all hosts, or by `only`, until they acknowledge their
+    /// current desired set.
+    pub(crate) fn reset_lease_generations(&mut self, only: Option<HostId>) {
+        for host in self.resources.hosts.ids_where(|host| only.is_none_or(|id| id == host.meta.id))
+        {
+            let Some(generation) = self.host(host).map(|host| host.status.generation) else {
+                continue;
+            };
+            let is_leased = |vm: &&Vm| vm.status.host == Some(host) && vm.spec.needs_lease();
+            let vms: Vec<VmId> = self.vms_on(host).filter(is_leased).map(|vm| vm.meta.id).collect();
+            for id in vms {
+                self.update_vm(id, |status| status.lease_generation = generation);
+            }
+        }
+    }
+
+    /// Returns a host, and rejects the command if the host is connected.
+    fn unreachable_host(&self, id: HostId) -> Result<&Host, Rejection> {
+        let host = self.require_host(id)?;
+        match host.status.connectivity {
+            Connectivity::Connected => {
+                let message = format!("host {} is connected, so it is not down", host.meta.name);
+                Err(Rejection::conflict(message))
+            }
+            _ => Ok(host),
+        }
+    }
+
+    fn bump_all_generations(&mut self) {
+        for id in self.resources.hosts.ids() {
+            self.touch_host(id);
+        }
+    }
+}

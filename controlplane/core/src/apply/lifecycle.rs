@@ -1,0 +1,132 @@
+//! The generic commands: create, update and delete for any kind of resource.
+
+use novacron_protocol::LogIndex;
+
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::event::EventKind;
+use crate::resources::{AnyManifest, Kind, ResourceId, registry};
+use crate::store::{Manifest, Metadata, Object};
+
+/// A kind's rules for the generic commands. The defaults suit a kind that is plain data.
+///
+/// `update` and `delete` run only if the object exists and has the expected generation.
+pub(crate) trait Lifecycle: Kind {
+    /// If set, all generic commands are rejected with this message.
+    const UNSUPPORTED: Option<&str> = None;
+
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        tx.create(new, format!("{} {} created", Self::NOUN, new.name))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Object<Self>, new: &Manifest<Self>) -> ApplyResult {
+        Ok(tx.replace(old, new, format!("{} {} updated", Self::NOUN, new.name)))
+    }
+
+    fn delete(tx: &mut Transaction<'_>, object: &Object<Self>) -> ApplyResult {
+        Ok(tx.delete(object))
+    }
+}
+
+impl Transaction<'_> {
+    /// Stores a new object if its name and id are free, and emits `<kind>.created`.
+    pub(crate) fn create<S: Kind>(&mut self, new: &Manifest<S>, message: String) -> ApplyResult {
+        self.store().check_new(new)?;
+        self.put(self.new_object(new.clone()));
+        self.emit(EventKind::Created(S::KIND), S::resource_id(new.id), message);
+        Ok(Outcome::Stored(S::resource_id(new.id)))
+    }
+
+    /// Replaces an object's labels and spec, and emits `<kind>.updated`, unless they are equal.
+    pub(crate) fn replace<S: Kind>(
+        &mut self,
+        old: &Object<S>,
+        new: &Manifest<S>,
+        message: String,
+    ) -> Outcome {
+        if old.meta.labels != new.labels || old.spec != new.spec {
+            let meta = Metadata { labels: new.labels.clone(), ..old.meta.clone() };
+            self.put(Object { meta, spec: new.spec.clone(), status: old.status.clone() });
+            self.emit(EventKind::Updated(S::KIND), S::resource_id(new.id), message);
+        }
+        Outcome::Stored(S::resource_id(new.id))
+    }
+
+    /// Replaces the labels of an object whose spec is immutable.
+    pub(crate) fn relabel<S: Kind>(&mut self, old: &Object<S>, new: &Manifest<S>) -> ApplyResult {
+        let subject = format!("{} {}", S::NOUN, new.name);
+        if old.spec != new.spec {
+            let message = format!("cannot update {subject}: only its labels can change");
+            return Err(Rejection::invalid("spec", message));
+        }
+        Ok(self.replace(old, new, format!("labels of {subject} updated")))
+    }
+
+    /// Removes an object and emits `<kind>.deleted`.
+    pub(crate) fn delete<S: Kind>(&mut self, object: &Object<S>) -> Outcome {
+        S::store_mut(&mut self.resources).remove(object.meta.id);
+        let message = format!("{} {} deleted", S::NOUN, object.meta.name);
+        self.emit(EventKind::Deleted(S::KIND), S::resource_id(object.meta.id), message);
+        Outcome::Done
+    }
+
+    fn run_create<S: Lifecycle>(&mut self, new: &Manifest<S>) -> ApplyResult {
+        check_supported::<S>()?;
+        S::create(self, new)
+    }
+
+    fn run_update<S: Lifecycle>(
+        &mut self,
+        new: &Manifest<S>,
+        expected: Option<LogIndex>,
+    ) -> ApplyResult {
+        check_supported::<S>()?;
+        let old = self.store::<S>().require_unchanged(new.id, expected)?.clone();
+        if old.meta.name != new.name || old.meta.project != new.project {
+            let message = format!("cannot rename or move {} {}", S::NOUN, old.meta.name);
+            return Err(Rejection::invalid("name", message));
+        }
+        S::update(self, &old, new)
+    }
+
+    fn run_delete<S: Lifecycle>(&mut self, object: &Object<S>) -> ApplyResult {
+        check_supported::<S>()?;
+        S::delete(self, object)
+    }
+}
+
+fn check_supported<S: Lifecycle>() -> Result<(), Rejection> {
+    S::UNSUPPORTED.map(Rejection::unsupported).map_or(Ok(()), Err)
+}
+
+macro_rules! dispatch {
+    ($($kind:ident($field:ident: $spec:ty),)*) => {
+        impl Transaction<'_> {
+            pub(crate) fn create_any(&mut self, new: &AnyManifest) -> ApplyResult {
+                match new { $(AnyManifest::$kind(new) => self.run_create(new),)* }
+            }
+
+            pub(crate) fn update_any(
+                &mut self,
+                new: &AnyManifest,
+                expected: Option<LogIndex>,
+            ) -> ApplyResult {
+                match new { $(AnyManifest::$kind(new) => self.run_update(new, expected),)* }
+            }
+
+            pub(crate) fn delete_any(
+                &mut self,
+                id: ResourceId,
+                expected: Option<LogIndex>,
+            ) -> ApplyResult {
+                match id {
+                    $(ResourceId::$kind(id) => {
+                        let object = self.resources.$field.require_unchanged(id, expected)?.clone();
+                        self.run_delete(&object)
+                    })*
+                }
+            }
+        }
+    };
+}
+registry!(dispatch);

@@ -1,0 +1,52 @@
+//! Rules for creating and revoking join tokens.
+
+use novacron_protocol::limits::TOKENS_MAX;
+use novacron_protocol::wire::join_token::JoinRole;
+
+use crate::apply::lifecycle::Lifecycle;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::token::{Token, TokenSpec};
+use crate::store::Manifest;
+
+impl Lifecycle for TokenSpec {
+    fn create(tx: &mut Transaction<'_>, new: &Manifest<Self>) -> ApplyResult {
+        let spec = &new.spec;
+        let purpose = match (spec.host, spec.replaces) {
+            (Some(_), _) if spec.role != JoinRole::Host => {
+                return Err(Rejection::invalid("role", "only hosts can rejoin"));
+            }
+            (Some(id), _) => {
+                let host = tx.require_host(id).map_err(|rejection| rejection.on("host"))?;
+                format!("host {} to rejoin", host.meta.name)
+            }
+            (None, Some(id)) => {
+                let member = tx.member(id).filter(|_| spec.role == JoinRole::Member);
+                let missing = Rejection::not_found(format!("member {id} to replace"));
+                format!(
+                    "a replacement of member {}",
+                    member.ok_or(missing.on("replaces"))?.meta.name
+                )
+            }
+            (None, None) => format!("{} use(s)", spec.uses),
+        };
+        // Spent tokens stay until their slots are needed, so that joins get a precise error.
+        if tx.resources.tokens.len() >= TOKENS_MAX {
+            let now = tx.clock;
+            tx.resources.tokens.remove_where(|it| it.is_expired(now) || it.uses_left() == 0);
+        }
+        tx.create(new, format!("join token created for {purpose}"))
+    }
+
+    fn update(tx: &mut Transaction<'_>, old: &Token, new: &Manifest<Self>) -> ApplyResult {
+        tx.relabel(old, new)
+    }
+
+    fn delete(tx: &mut Transaction<'_>, token: &Token) -> ApplyResult {
+        tx.resources.tokens.remove(token.meta.id);
+        tx.emit(EventKind::TokenRevoked, ResourceId::Token(token.meta.id), "join token revoked");
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,103 @@
+//! Write access to the state while one log entry is applied.
+
+use std::ops::{Deref, DerefMut};
+
+use novacron_protocol::vm::VmSpec;
+use novacron_protocol::{HostId, VmId};
+
+use crate::outcome::Rejection;
+use crate::resources::actor::Actor;
+use crate::resources::event::{Event, EventKind};
+use crate::resources::host::{Host, HostSpec, HostStatus};
+use crate::resources::vm::StoredVmStatus;
+use crate::resources::{Kind, ResourceId};
+use crate::state::State;
+use crate::store::{Manifest, Metadata, Object};
+
+/// The state together with the actor of the log entry that is being applied.
+///
+/// There is no rollback: a command must finish its checks before its first change.
+pub(crate) struct Transaction<'a> {
+    state: &'a mut State,
+    pub(crate) actor: &'a Actor,
+    /// Number of events that this entry has emitted so far.
+    ordinal: u32,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(state: &'a mut State, actor: &'a Actor) -> Self {
+        Self { state, actor, ordinal: 0 }
+    }
+
+    /// Appends an event about `object`, or about the cluster if that is `None`.
+    pub(crate) fn emit(
+        &mut self,
+        kind: EventKind,
+        object: impl Into<Option<ResourceId>>,
+        message: impl Into<String>,
+    ) {
+        let mut message: String = message.into();
+        // Events are long-lived, and `format!` may allocate twice the needed capacity.
+        message.shrink_to_fit();
+        let (index, ordinal, at) = (self.applied, self.ordinal, self.clock);
+        let (object, actor) = (object.into(), self.actor.clone());
+        self.events.push(Event { index, ordinal, at, kind, object, actor, message });
+        self.ordinal += 1;
+    }
+
+    /// Builds an object with the default status, without storing it.
+    pub(crate) fn new_object<S: Kind>(&self, manifest: Manifest<S>) -> Object<S> {
+        let Manifest { id, project, name, labels, spec } = manifest;
+        let owner = match self.actor {
+            Actor::User { name, .. } => Some(name.clone()),
+            _ => None,
+        };
+        let (generation, created_at) = (self.applied, self.clock);
+        let meta = Metadata { id, project, name, labels, generation, created_at, owner };
+        Object { meta, spec, status: S::Status::default() }
+    }
+
+    /// Inserts or replaces an object.
+    pub(crate) fn put<S: Kind>(&mut self, object: Object<S>) {
+        S::store_mut(&mut self.state.resources).put(self.state.applied, object);
+    }
+
+    /// Changes an object's spec or status. Returns `None` if the object does not exist.
+    pub(crate) fn modify<S: Kind, T>(
+        &mut self,
+        id: S::Id,
+        change: impl FnOnce(&mut S, &mut S::Status) -> T,
+    ) -> Option<T> {
+        S::store_mut(&mut self.state.resources).modify(id, self.state.applied, change)
+    }
+
+    pub(crate) fn update_vm(&mut self, id: VmId, change: impl FnOnce(&mut StoredVmStatus)) {
+        self.modify::<VmSpec, _>(id, |_, status| change(status));
+    }
+
+    pub(crate) fn update_host<T>(
+        &mut self,
+        id: HostId,
+        change: impl FnOnce(&mut HostStatus) -> T,
+    ) -> Option<T> {
+        self.modify::<HostSpec, _>(id, |_, status| change(status))
+    }
+
+    pub(crate) fn require_host(&self, id: HostId) -> Result<&Host, Rejection> {
+        self.resources.hosts.require(id)
+    }
+}
+
+impl Deref for Transaction<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        self.state
+    }
+}
+
+impl DerefMut for Transaction<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.state
+    }
+}

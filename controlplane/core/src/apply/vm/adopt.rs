@@ -1,0 +1,36 @@
+//! Adoption of unmanaged libvirt domains as VMs.
+//!
+//! Adoption does not touch the domain: its current host and state become the desired ones. The VM
+//! has no image, and its disks are volumes, which survive its deletion.
+
+use novacron_protocol::HostId;
+
+use super::check_feasible;
+use crate::apply::transaction::Transaction;
+use crate::command::NewVm;
+use crate::outcome::{ApplyResult, Outcome};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::host::ResourceUsage;
+use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::scheduler;
+
+impl Transaction<'_> {
+    pub(crate) fn adopt_vm(&mut self, host: HostId, new: &NewVm) -> ApplyResult {
+        let boot_media = self.check_spec(&new.spec)?;
+        let vm = self.new_vm(new, boot_media)?;
+        let host = self.require_host(host)?;
+        // The domain already runs here, so the host may be cordoned but must have the capacity.
+        let reasons = scheduler::reasons_against_resize(&vm, host, &ResourceUsage::default());
+        check_feasible(host, &reasons)?;
+        let message = format!("VM {} adopted on host {}", vm.meta.name, host.meta.name);
+        let (id, host, operation) = (new.id, host.meta.id, new.operation);
+        self.begin_operation(operation, OperationKind::AdoptVm, OperationSubject::Vm(id))?;
+        self.insert_vm(vm);
+        self.assign_host(id, host);
+        // The guest keeps its original hardware definition until its next start.
+        self.update_vm(id, |status| status.hardware_revision = status.revision);
+        self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
+        Ok(Outcome::Vm { vm: id, operation })
+    }
+}

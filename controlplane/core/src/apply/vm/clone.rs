@@ -1,0 +1,104 @@
+//! VM cloning.
+//!
+//! A clone is created on the host that has the source VM's disks. A failed clone is deleted.
+
+use novacron_protocol::vm::{DiskOrigin, StopMode, TargetState, VmState};
+use novacron_protocol::{LogIndex, VmId};
+
+use super::check_feasible;
+use crate::apply::transaction::Transaction;
+use crate::command::{NewClone, NewVm};
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::resources::vm::{Vm, action};
+use crate::scheduler;
+
+impl Transaction<'_> {
+    pub(crate) fn clone_vm(
+        &mut self,
+        source: VmId,
+        new: &NewClone,
+        expected: Option<LogIndex>,
+    ) -> ApplyResult {
+        let source = self.resources.vms.require_unchanged(source, expected)?;
+        let status = source.display_status(&self.observed(source));
+        if let Some(why) = action::copy_rejection(source.status.target, status) {
+            return Err(Rejection::conflict(format!("VM {} {why}", source.meta.name)));
+        }
+        self.check_not_migrating(source)?;
+        let Some(host) = source.status.host.and_then(|host| self.host(host)) else {
+            let message = format!("cannot clone VM {}: it has no host", source.meta.name);
+            return Err(Rejection::conflict(message));
+        };
+        let boot_media = (source.status.boot.clone(), source.status.iso.clone());
+        let (id, operation) = (new.id, new.operation);
+        let like_source = NewVm {
+            id,
+            name: new.name.clone(),
+            spec: Box::new(source.spec.for_clone()),
+            start: new.start,
+            operation,
+        };
+        let mut vm = self.new_vm(&like_source, boot_media)?;
+        vm.status.origin = DiskOrigin::Vm(source.meta.id);
+        if let Err(mut rejection) =
+            check_feasible(host, &scheduler::reasons_against(self, &vm, host))
+        {
+            rejection.message.push_str("; a clone is created on the host of its source");
+            return Err(rejection);
+        }
+        let message = format!(
+            "VM {} placed on host {} as a clone of {}",
+            vm.meta.name, host.meta.name, source.meta.name
+        );
+        let host = host.meta.id;
+        self.begin_operation(operation, OperationKind::CloneVm, OperationSubject::Vm(id))?;
+        self.insert_vm(vm);
+        self.assign_host(id, host);
+        self.emit(EventKind::VmPlaced, ResourceId::Vm(id), message);
+        Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// Whether the disks of `source` are being copied.
+    pub(crate) fn is_being_cloned(&self, source: &Vm) -> bool {
+        source
+            .status
+            .host
+            .is_some_and(|host| self.vms_on(host).any(|vm| vm.source() == Some(source.meta.id)))
+    }
+
+    /// Rejects removing disks of `source` while a clone is still copying them.
+    pub(crate) fn check_not_cloned(&self, source: &Vm) -> Result<(), Rejection> {
+        let needs = |vm: &&Vm| {
+            vm.source() == Some(source.meta.id) && vm.status.target != TargetState::Absent
+        };
+        match source.status.host.and_then(|host| self.vms_on(host).find(needs)) {
+            None => Ok(()),
+            Some(clone) => Err(Rejection::conflict(format!(
+                "VM {} is being cloned; wait for clone {} to finish, or delete the clone",
+                source.meta.name, clone.meta.name
+            ))),
+        }
+    }
+
+    /// Completes or aborts the creation of a VM's disks from a clone source or a replica, given the
+    /// reported `state`.
+    pub(crate) fn observe_disk_origin(&mut self, id: VmId, state: VmState) {
+        let is_open = |vm: &&Vm| {
+            vm.status.origin != DiskOrigin::Image && vm.status.target != TargetState::Absent
+        };
+        let Some(vm) = self.vm(id).filter(is_open) else { return };
+        if state == VmState::Failed && vm.source().is_some() {
+            self.retarget(id, TargetState::Absent, StopMode::Force);
+        } else if vm.status.target.is_met_by(state) {
+            let was_replica = vm.status.origin == DiskOrigin::Replica;
+            self.update_vm(id, |status| status.origin = DiskOrigin::Image);
+            self.touch(id);
+            if was_replica {
+                self.release_leftovers(id);
+            }
+        }
+    }
+}

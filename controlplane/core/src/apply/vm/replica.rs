@@ -1,0 +1,123 @@
+//! Placement, status and promotion of disk replicas.
+
+use std::collections::BTreeSet;
+
+use novacron_protocol::storage::replica::{ObservedReplica, ReplicaStatus};
+use novacron_protocol::vm::DiskOrigin;
+use novacron_protocol::{HostId, VmId};
+
+use super::check_feasible;
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::vm::Vm;
+use crate::resources::vm::replica::{Replica, ReplicaSet, format_minute};
+use crate::scheduler;
+
+impl Transaction<'_> {
+    /// Directs a VM's disk replication to a host, after validating the leader's choice.
+    pub(crate) fn place_replica(&mut self, id: VmId, host_id: HostId) -> ApplyResult {
+        let vm = self.resources.vms.require(id)?;
+        if vm.spec.replicate.is_none() || vm.status.host.is_none() || vm.status.migration.is_some()
+        {
+            return Err(Rejection::conflict(format!(
+                "cannot place a replica of VM {}: it is unreplicated, unplaced or migrating",
+                vm.meta.name
+            )));
+        }
+        let host = self.require_host(host_id)?;
+        check_feasible(host, &scheduler::reasons_against_replica(self, vm, host))?;
+        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
+        let address = address.ok_or_else(|| Rejection::conflict("the host has no address"))?;
+        let is_new = vm.status.replicas.on(host_id).is_none();
+        let message = format!("replica of VM {} placed on host {}", vm.meta.name, host.meta.name);
+        let disk = vm.usage().disk;
+        self.change_replicas(id, |replicas| {
+            replicas.direct_to(Replica { host: host_id, address, at: None, disk });
+        });
+        if is_new {
+            self.emit(EventKind::VmReplicaPlaced, ResourceId::Vm(id), message);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Records an agent's report on the replicas that it sends or stores. Other replicas are
+    /// ignored.
+    pub(crate) fn observe_replicas(
+        &mut self,
+        host: HostId,
+        all: &[ObservedReplica],
+    ) -> ApplyResult {
+        for ObservedReplica { vm: id, status } in all {
+            if self.vm(*id).is_some_and(|vm| vm.is_replica_update(host, status)) {
+                self.change_replicas(*id, |replicas| match status {
+                    ReplicaStatus::Sender(error) => replicas.last_error.clone_from(error),
+                    ReplicaStatus::Receiver(at) => replicas.handle_stored(host, *at),
+                });
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Modifies a VM's replicas, and updates the allocations and desired sets of the hosts
+    /// involved.
+    pub(crate) fn change_replicas(&mut self, id: VmId, change: impl FnOnce(&mut ReplicaSet)) {
+        let Some(vm) = self.vm(id) else { return };
+        let (before, own) = (vm.status.replicas.clone(), vm.status.host);
+        let mut after = before.clone();
+        change(&mut after);
+        if after != before {
+            self.update_vm(id, |status| status.replicas = after.clone());
+        }
+        let place = |it: &Replica| (it.host, it.address, it.disk);
+        if before.iter().map(place).eq(after.iter().map(place)) {
+            // Only timestamps changed, and desired sets do not contain them.
+            return;
+        }
+        before.iter().for_each(|replica| self.release(replica.host, &replica.usage()));
+        after.iter().for_each(|replica| self.reserve(replica.host, &replica.usage()));
+        let involved: BTreeSet<HostId> =
+            before.iter().chain(after.iter()).map(|it| it.host).chain(own).collect();
+        for host in involved {
+            self.touch_host(host);
+        }
+    }
+
+    /// Updates the desired sets of a VM's replica hosts after the VM changed host.
+    pub(crate) fn touch_replica_hosts(&mut self, id: VmId) {
+        let Some(vm) = self.vm(id) else { return };
+        let replica_hosts: Vec<HostId> =
+            vm.status.replicas.iter().map(|replica| replica.host).collect();
+        for host in replica_hosts {
+            self.touch_host(host);
+        }
+    }
+
+    /// Makes the replica on `host`, if complete, the origin of the VM's disks. Returns its
+    /// formatted timestamp.
+    pub(crate) fn promote_replica(&mut self, id: VmId, host: HostId) -> Option<String> {
+        let vm = self.vm(id)?;
+        let at = vm.status.replicas.on(host).and_then(|replica| replica.at);
+        if at.is_some() {
+            self.update_vm(id, |status| status.origin = DiskOrigin::Replica);
+        }
+        self.change_replicas(id, |replicas| replicas.remove(host));
+        at.map(format_minute)
+    }
+
+    /// Whether `replica_host` may have the only surviving copy of the disks of `vm`.
+    pub(crate) fn is_only_in_replica(&self, vm: &Vm, replica_host: HostId) -> bool {
+        let is_reachable = vm.status.host.is_some_and(|host| self.is_connected(host));
+        !is_reachable
+            && vm.status.replicas.complete().is_some_and(|whole| whole.host == replica_host)
+    }
+
+    /// Drops all replicas on a host that is being removed.
+    pub(crate) fn remove_replicas_on(&mut self, host: HostId) {
+        let ids: Vec<VmId> = self.replicas_on(host).map(|vm| vm.meta.id).collect();
+        for id in ids {
+            self.change_replicas(id, |replicas| replicas.remove(host));
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Applies agents' reports on their VMs, and ends the operations that they complete.
+
+use novacron_protocol::vm::{ObservedVm, TargetState, VmState};
+use novacron_protocol::{ByteCount, Generation, HostId, VmId};
+
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationStatus, OperationSubject};
+use crate::resources::vm::migration::Phase;
+use crate::resources::vm::{Vm, VmReport};
+
+impl Transaction<'_> {
+    /// Records an agent's report. Stale entries and VMs placed on other hosts are ignored.
+    pub(crate) fn observe(
+        &mut self,
+        host_id: HostId,
+        generation: Generation,
+        reports: &[ObservedVm],
+    ) -> ApplyResult {
+        let host = self.require_host(host_id)?;
+        let accepted = generation.min(host.status.generation);
+        if accepted > host.status.accepted {
+            self.update_host(host_id, |status| status.accepted = accepted);
+        }
+        for report in reports {
+            if !self.observe_leftover(host_id, report) {
+                self.observe_vm(host_id, report);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn observe_vm(&mut self, host: HostId, report: &ObservedVm) {
+        let event = self.vm(report.id).and_then(|vm| vm.migration_event(host, report));
+        if let Some(event) = event {
+            self.handle_migration_event(report.id, event);
+        }
+        let Some(vm) = self.vm(report.id).filter(|vm| vm.status.host == Some(host)) else {
+            return;
+        };
+        let stale = vm.status.seen.as_ref().is_some_and(|seen| report.revision < seen.revision);
+        if stale || report.revision > vm.status.revision || vm.is_about_to_resume(report) {
+            return;
+        }
+        let is_current = report.revision == vm.status.revision;
+        self.store_report(report);
+        self.release_memory(report.id);
+        if is_current {
+            self.finish_reported_work(report);
+        }
+    }
+
+    fn store_report(&mut self, report: &ObservedVm) {
+        let Some(vm) = self.vm(report.id) else { return };
+        let has_released_disks = vm.is_updating_live()
+            && report.actions >= vm.status.actions
+            && report.action_failure.is_empty();
+        let differs = |seen: &VmReport| seen.state != report.state || seen.reason != report.reason;
+        if vm.status.seen.as_ref().is_none_or(differs) {
+            let mut message = format!("VM {} is {}", vm.meta.name, report.state);
+            if !report.reason.is_empty() {
+                message = format!("{message}: {}", report.reason);
+            }
+            self.emit(EventKind::VmObserved, ResourceId::Vm(report.id), message);
+        }
+        let seen = VmReport::new(report, self.clock);
+        self.update_vm(report.id, |status| {
+            status.seen = Some(seen);
+            status.detached.retain(|(_, at)| !has_released_disks && report.defined < *at);
+        });
+    }
+
+    /// Advances the migration, operation, clone or deletion that waited for the latest revision.
+    fn finish_reported_work(&mut self, report: &ObservedVm) {
+        let Some(vm) = self.vm(report.id).filter(|vm| !vm.is_transferring()) else { return };
+        let (target, result) = (vm.status.target, operation_result(vm, report));
+        let phase = vm.status.migration.as_ref().map(|migration| migration.phase);
+        let has_arrived = report.state == VmState::Running || target.is_met_by(report.state);
+        if phase == Some(Phase::Switchover) && has_arrived {
+            self.start_cleanup(report.id);
+        }
+        if let Some(result) = result {
+            self.end_operations_of(OperationSubject::Vm(report.id), &result);
+        }
+        self.observe_disk_origin(report.id, report.state);
+        if target == TargetState::Absent && report.state == VmState::Absent && phase.is_none() {
+            self.purge_vm(report.id);
+        }
+    }
+
+    /// Releases memory reserved beyond a VM's spec, once the guest no longer uses it.
+    fn release_memory(&mut self, id: VmId) {
+        let can_release =
+            |vm: &&Vm| vm.status.held_memory != ByteCount::ZERO && vm.has_released_memory();
+        let Some(mut vm) = self.vm(id).filter(can_release).cloned() else { return };
+        let before = vm.usage();
+        vm.status.held_memory = ByteCount::ZERO;
+        for host in vm.hosts() {
+            self.release(host, &before);
+            self.reserve(host, &vm.usage());
+        }
+        self.put(vm);
+    }
+}
+
+/// The result of the VM's open operation according to `report`, or `None` if it is still running.
+fn operation_result(vm: &Vm, report: &ObservedVm) -> Option<OperationStatus> {
+    let failed = |reason: &String| OperationStatus::Failed { reason: reason.clone() };
+    if vm.status.action.is_some() && report.actions >= vm.status.actions {
+        // A change that cannot be hot-plugged takes effect at the next start and is not a failure.
+        let is_deferred =
+            vm.is_updating_live() && matches!(report.state, VmState::Running | VmState::Paused);
+        let is_done = report.action_failure.is_empty() || is_deferred;
+        return Some(if is_done { OperationStatus::Done } else { failed(&report.action_failure) });
+    }
+    let is_converged =
+        vm.status.target.is_met_by(report.state) && report.restarts == vm.status.restarts;
+    if vm.status.action.is_none() && is_converged {
+        return Some(OperationStatus::Done);
+    }
+    (report.state == VmState::Failed).then(|| failed(&report.reason))
+}

@@ -1,0 +1,223 @@
+//! Validation and editing of VM specs.
+
+use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::storage::image::{FileRole, ImageBoot};
+use novacron_protocol::vm::{ChangeEffect, DataDisk, DiskOrigin, OneShotKind, VmSpec};
+use novacron_protocol::{ByteCount, ImageId, LogIndex, Name, OperationId, VmId};
+
+use super::{BootMedia, check_feasible};
+use crate::apply::transaction::Transaction;
+use crate::outcome::{ApplyResult, Outcome, Rejection};
+use crate::resources::ResourceId;
+use crate::resources::event::EventKind;
+use crate::resources::operation::{OperationKind, OperationSubject};
+use crate::resources::vm::replica::ReplicaSet;
+use crate::resources::vm::{Vm, action};
+use crate::scheduler;
+
+impl Transaction<'_> {
+    /// Validates a spec against the state and resolves its images.
+    pub(crate) fn check_spec(&self, spec: &VmSpec) -> Result<BootMedia, Rejection> {
+        if let Some(error) = spec.errors().first() {
+            return Err(Rejection::invalid(
+                &error.field,
+                format!("{} {}", error.field, error.message),
+            ));
+        }
+        let image = |id: ImageId, field| {
+            let missing = || Rejection::not_found(format!("image {id}")).on(field);
+            self.image(id).ok_or_else(missing)
+        };
+        let boot = spec.image.map(|id| image(id, "image")).transpose()?.map(|it| &it.spec.boot);
+        let boot_disk = boot.and_then(ImageBoot::disk);
+        let image_disk = boot_disk.map_or(ByteCount::ZERO, |disk| disk.virtual_size);
+        if let Some(disk) = spec.disk.filter(|disk| *disk < image_disk) {
+            let message = format!("a disk of {disk} cannot hold the image's {image_disk}");
+            return Err(Rejection::invalid("disk", message));
+        }
+        if spec.disk.is_some() && boot.is_some() && boot_disk.is_none() {
+            let message = "the image has no disk to enlarge; use `disks` to add data disks";
+            return Err(Rejection::invalid("disk", message));
+        }
+        if spec.replicate.is_some() && boot_disk.is_none() && spec.disks.is_empty() {
+            let message = "replicate requires a VM with at least one disk".to_owned();
+            return Err(Rejection::invalid("replicate", message));
+        }
+        let iso = spec.iso.map(|id| image(id, "iso")).transpose()?;
+        if let Some(iso) = iso.filter(|iso| iso.spec.boot.file(FileRole::RawDisk).is_none()) {
+            let message =
+                format!("image {} cannot be used as a CD-ROM: it has no raw disk", iso.meta.name);
+            return Err(Rejection::invalid("iso", message));
+        }
+        let pools = spec
+            .disks
+            .iter()
+            .enumerate()
+            .map(|(at, disk)| (format!("disks/{at}/pool"), disk.pool.as_ref()));
+        for (field, pool) in pools.chain([("root/pool".to_owned(), spec.root.pool.as_ref())]) {
+            let Some(pool) = pool else { continue };
+            if !self.hosts().any(|host| host.disk_capacity(Some(pool)).is_some()) {
+                return Err(Rejection::invalid(&field, format!("no host has a pool {pool}")));
+            }
+        }
+        Ok((boot.cloned(), iso.map(|iso| iso.spec.boot.clone())))
+    }
+
+    pub(crate) fn set_spec(
+        &mut self,
+        id: VmId,
+        spec: &VmSpec,
+        operation: OperationId,
+        expected: Option<LogIndex>,
+    ) -> ApplyResult {
+        let vm = self.resources.vms.require_unchanged(id, expected)?;
+        if let Some(reason) = action::edit_rejection(vm.status.target) {
+            return Err(Rejection::conflict(format!("VM {} {reason}", vm.meta.name)));
+        }
+        self.check_not_migrating(vm)?;
+        let (boot, iso) = self.check_spec(spec)?;
+        if spec.image != vm.spec.image {
+            let message = "the image of a VM cannot be changed; create a new VM instead";
+            return Err(Rejection::invalid("image", message.to_owned()));
+        }
+        self.check_volumes(id, spec, &vm.spec.disks, vm.status.host)?;
+        self.check_mac_addresses(id, spec, &vm.spec.networks)?;
+        let detached = disk_names_not_in(&vm.spec.disks, &spec.disks);
+        self.check_disk_changes(vm, &disk_names_not_in(&spec.disks, &vm.spec.disks), &detached)?;
+        let effect = spec.effect_since(&vm.spec);
+        let mut changed = Vm { spec: spec.clone(), ..vm.clone() };
+        changed.meta.labels = spec.labels.clone();
+        (changed.status.boot, changed.status.iso) = (boot, iso);
+        changed.status.held_memory = ByteCount::ZERO;
+        changed.status.action = self.live_update(vm, spec, effect);
+        changed.status.actions += u32::from(changed.status.action.is_some());
+        check_no_data_loss(vm, &changed)?;
+        let before = vm.usage();
+        let starts_needing_lease = changed.spec.needs_lease() && !vm.spec.needs_lease();
+        if let Some(host) = vm.status.host.and_then(|host| self.host(host)) {
+            check_feasible(host, &scheduler::reasons_against_resize(&changed, host, &before))?;
+            if changed.spec.memory_limit() < before.memory {
+                changed.status.held_memory = before.memory;
+            }
+        }
+        self.begin_operation(operation, OperationKind::EditVm, OperationSubject::Vm(id))?;
+        let message = format!("VM {}: {} accepted", changed.meta.name, OperationKind::EditVm);
+        self.emit(EventKind::VmChanged, ResourceId::Vm(id), message);
+        if let Some(host) = changed.status.host {
+            self.release(host, &before);
+            self.reserve(host, &changed.usage());
+        }
+        self.put(changed);
+        self.touch(id);
+        self.update_vm(id, |status| {
+            if effect >= Some(ChangeEffect::Live) {
+                status.hardware_revision = status.revision;
+            }
+            if status.host.is_some() {
+                status.detached.extend(detached.into_iter().map(|name| (name, status.revision)));
+                if starts_needing_lease {
+                    status.lease_generation = status.revision;
+                }
+            }
+        });
+        if spec.replicate.is_none() {
+            self.stop_replicating(id);
+        }
+        Ok(Outcome::Vm { vm: id, operation })
+    }
+
+    /// The action that applies `spec` to an existing domain, if one is needed.
+    fn live_update(
+        &self,
+        vm: &Vm,
+        spec: &VmSpec,
+        effect: Option<ChangeEffect>,
+    ) -> Option<OneShotKind> {
+        // Each edit retries the release of detached disks.
+        let is_releasing = !vm.status.detached.is_empty();
+        let is_adjusted = match vm.display_status(&self.observed(vm)) {
+            VmStatus::Running | VmStatus::Paused => {
+                effect >= Some(ChangeEffect::Live) || is_releasing
+            }
+            // Disks of a stopped VM are attached and detached without starting it.
+            VmStatus::Stopped => spec.disks != vm.spec.disks || is_releasing,
+            _ => false,
+        };
+        let complete = effect == Some(ChangeEffect::Live) && !vm.needs_restart();
+        is_adjusted.then_some(OneShotKind::LiveUpdate { complete })
+    }
+
+    /// Drops a VM's replicas. A VM that was waiting to start from one gets fresh disks instead.
+    fn stop_replicating(&mut self, id: VmId) {
+        self.change_replicas(id, ReplicaSet::remove_all);
+        let waits = |vm: &Vm| vm.status.host.is_none() && vm.status.origin == DiskOrigin::Replica;
+        if self.vm(id).is_some_and(waits) {
+            self.update_vm(id, |status| status.origin = DiskOrigin::Image);
+            self.release_leftovers(id);
+        }
+    }
+
+    /// Checks that attached disks do not reuse the name of an unreleased disk, and that no copy in
+    /// progress needs the detached ones.
+    fn check_disk_changes(
+        &self,
+        vm: &Vm,
+        attached: &[Name],
+        detached: &[Name],
+    ) -> Result<(), Rejection> {
+        if !detached.is_empty() {
+            self.check_not_cloned(vm)?;
+        }
+        // A disk missing from the replica may be the reason why the VM failed, so allow detaching
+        // it.
+        let may_detach = vm.status.origin == DiskOrigin::Replica && vm.has_failed();
+        let changes = !attached.is_empty() || !(detached.is_empty() || may_detach);
+        if vm.status.origin != DiskOrigin::Image && changes {
+            let message = format!("the disks of VM {} are still being copied", vm.meta.name);
+            return Err(Rejection::conflict(message).on("disks"));
+        }
+        let is_held = |name: &&Name| vm.status.detached.iter().any(|(held, _)| held == *name);
+        if let Some(name) = attached.iter().find(is_held) {
+            let message = format!(
+                "VM {} has not released its previous disk {name} yet; use another name or \
+                 restart the VM",
+                vm.meta.name
+            );
+            return Err(Rejection::conflict(message).on("disks"));
+        }
+        Ok(())
+    }
+}
+
+/// Names of the `disks` that are not in `others`.
+fn disk_names_not_in(disks: &[DataDisk], others: &[DataDisk]) -> Vec<Name> {
+    let is_missing = |disk: &&DataDisk| !others.iter().any(|other| other.name == disk.name);
+    disks.iter().filter(is_missing).map(|disk| disk.name.clone()).collect()
+}
+
+/// Rejects edits that would lose data: shrinking a disk, or changing its pool or volume.
+fn check_no_data_loss(before: &Vm, after: &Vm) -> Result<(), Rejection> {
+    let (was, is) = (&before.spec, &after.spec);
+    let root = ("disk".to_owned(), before.root_disk(), after.root_disk());
+    let mut sizes = vec![root];
+    let mut pools = vec![("root/pool".to_owned(), &was.root.pool, &is.root.pool)];
+    for (at, disk) in is.disks.iter().enumerate() {
+        if let Some(known) = was.disks.iter().find(|known| known.name == disk.name) {
+            sizes.push((format!("disks/{at}/size"), known.size, disk.size));
+            pools.push((format!("disks/{at}/pool"), &known.pool, &disk.pool));
+            if known.volume != disk.volume {
+                let message = format!("disk {} is already attached; detach it first", disk.name);
+                return Err(Rejection::invalid(&format!("disks/{at}/volume"), message));
+            }
+        }
+    }
+    if let Some((field, was, _)) = sizes.iter().find(|(_, was, is)| is < was) {
+        return Err(Rejection::invalid(field, format!("a disk cannot shrink; its size is {was}")));
+    }
+    match pools.iter().find(|(_, was, is)| is != was) {
+        Some((field, ..)) => {
+            Err(Rejection::invalid(field, "a disk cannot move to another pool".to_owned()))
+        }
+        None => Ok(()),
+    }
+}

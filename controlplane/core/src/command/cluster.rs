@@ -1,0 +1,80 @@
+//! Commands on the cluster and its membership.
+
+use novacron_protocol::version::Version;
+use novacron_protocol::wire::join::MemberAddresses;
+use novacron_protocol::wire::join_token::JoinRole;
+use novacron_protocol::{
+    ClusterId, Digest, HostId, LogIndex, MemberId, Millis, Name, Timestamp, TokenId,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::resources::member::MemberSpec;
+use crate::resources::token::TokenSpec;
+use crate::resources::user::UserSpec;
+use crate::store::Manifest;
+
+pub type NewMember = Manifest<MemberSpec>;
+pub type NewToken = Manifest<TokenSpec>;
+pub type NewUser = Manifest<UserSpec>;
+
+/// A command on the cluster as a whole.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClusterCommand {
+    /// Creates the cluster with its first member and administrator.
+    Initialise { cluster: ClusterId, name: Name, member: NewMember, admin: NewUser },
+    /// Admits a host or member with a join token. Idempotent per public key.
+    Redeem(Redemption),
+    /// Emits an event for a request that failed authentication or authorisation.
+    RecordRejection { request: String, reason: String },
+    /// Emits an event for a backup. This entry is the last one in that backup.
+    RecordBackup,
+    /// Records since when each member has been unreachable, or `None` if it is reachable again.
+    SetReachability { members: Vec<(MemberId, Option<Timestamp>)> },
+    /// Sets the outage after which the autopilot removes a member. `None` disables removal.
+    SetAutopilot { remove_dead_after: Option<Millis> },
+    /// Validates and audits a leadership transfer, which the Raft driver then performs.
+    TransferLeadership { to: Option<MemberId> },
+    /// Makes `survivor`, whose log ends at `last`, the only member after a permanent loss of
+    /// quorum. It is applied offline and never proposed.
+    Recover { survivor: MemberId, last: LogIndex },
+    /// Suspends automatic failover and self-fencing.
+    Disarm { reason: String },
+    /// Resumes automatic failover and self-fencing.
+    Arm,
+    /// Raises the cluster version to one that all members support.
+    Upgrade { to: Version },
+}
+
+impl ClusterCommand {
+    pub(super) fn version(&self) -> Version {
+        match self {
+            Self::Initialise { .. }
+            | Self::Redeem(_)
+            | Self::RecordRejection { .. }
+            | Self::RecordBackup
+            | Self::SetReachability { .. }
+            | Self::SetAutopilot { .. }
+            | Self::TransferLeadership { .. }
+            | Self::Recover { .. }
+            | Self::Disarm { .. }
+            | Self::Arm
+            | Self::Upgrade { .. } => Version::FIRST,
+        }
+    }
+}
+
+/// A request to join the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redemption {
+    pub token: TokenId,
+    /// BLAKE3 hash of the secret that the joiner presented.
+    pub secret: Digest,
+    pub role: JoinRole,
+    /// BLAKE3 hash of the joiner's public key.
+    pub key: Digest,
+    pub name: Name,
+    /// The id for a new host. Ignored if the host is already known.
+    pub host: HostId,
+    /// The listen addresses of a new member.
+    pub member: Option<MemberAddresses>,
+}

@@ -1,0 +1,91 @@
+//! The content of a Raft log entry: a bincode header followed by the command in CBOR.
+
+use bincode::{Decode, Encode};
+use novacron_protocol::encoding::codec::{self, CodecError};
+use novacron_protocol::limits::COMMAND_BYTES_MAX;
+use novacron_protocol::version::{SUPPORTED, Version};
+use novacron_protocol::{Digest, RequestId, Timestamp};
+
+use super::Command;
+use crate::resources::actor::Actor;
+
+/// A command with its actor, timestamp and idempotency key.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Envelope {
+    /// The value of [`Command::version`]. The leader of an older cluster rejects the command.
+    pub version: Version,
+    /// Wall-clock time of the proposing member.
+    pub at: Timestamp,
+    pub actor: Actor,
+    /// The idempotency key. `None` for commands that are safe to repeat.
+    pub request: Option<RequestKey>,
+    pub command: Command,
+}
+
+/// An idempotency key. A retry with the same key gets the result of the first attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct RequestKey {
+    pub id: RequestId,
+    /// Hash of the request, which detects the reuse of an id for a different request.
+    pub fingerprint: Digest,
+}
+
+/// A log entry that this release cannot decode.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeCommandError {
+    #[error("the command has version {version}; this release supports up to {}", SUPPORTED.newest)]
+    TooNew { version: Version },
+    #[error(transparent)]
+    Codec(#[from] CodecError),
+}
+
+impl Envelope {
+    /// Wraps a command that the control plane issues itself.
+    pub fn system(at: Timestamp, command: Command) -> Self {
+        Self::from_actor(at, Actor::System, command)
+    }
+
+    /// Wraps a command issued by `actor`.
+    pub fn from_actor(at: Timestamp, actor: Actor, command: Command) -> Self {
+        Self { version: command.version(), at, actor, request: None, command }
+    }
+
+    /// Adds an idempotency key, so that the command is executed at most once.
+    #[must_use]
+    pub fn once(self, key: RequestKey) -> Self {
+        Self { request: Some(key), ..self }
+    }
+
+    /// Encodes the envelope for the log.
+    ///
+    /// # Errors
+    /// [`CodecError::TooLong`] if the result exceeds [`COMMAND_BYTES_MAX`].
+    pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        let bytes = codec::encode(self)?;
+        if bytes.len() > COMMAND_BYTES_MAX {
+            return Err(CodecError::TooLong { len: bytes.len(), max: COMMAND_BYTES_MAX });
+        }
+        Ok(bytes)
+    }
+
+    /// Reads only the version of an encoded envelope. It is the first field in every release.
+    ///
+    /// # Errors
+    /// If `bytes` is too long or does not start with a version.
+    pub fn version_of(bytes: &[u8]) -> Result<Version, CodecError> {
+        codec::decode_prefix(bytes, COMMAND_BYTES_MAX)
+    }
+
+    /// Decodes a log entry.
+    ///
+    /// # Errors
+    /// [`DecodeCommandError::TooNew`] if it needs a newer release, or
+    /// [`DecodeCommandError::Codec`] if it is corrupt.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeCommandError> {
+        let version = Self::version_of(bytes)?;
+        if version > SUPPORTED.newest {
+            return Err(DecodeCommandError::TooNew { version });
+        }
+        Ok(codec::decode(bytes, COMMAND_BYTES_MAX)?)
+    }
+}

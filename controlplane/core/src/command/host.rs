@@ -1,0 +1,82 @@
+//! Commands on hosts.
+
+use novacron_protocol::host::{Connectivity, HostInventory};
+use novacron_protocol::storage::replica::ObservedReplica;
+use novacron_protocol::version::Version;
+use novacron_protocol::vm::{DesiredVm, ObservedVm, VmState};
+use novacron_protocol::{Generation, HostId, OperationId, VmId, VolumeId};
+use serde::{Deserialize, Serialize};
+
+use crate::store::Spec as _;
+
+/// A command on a host, or a report from its agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HostCommand {
+    /// Records the inventory that an agent reported.
+    SetInventory { host: HostId, inventory: HostInventory },
+    /// Records changes in the agents' connectivity to the leader.
+    SetConnectivity { hosts: Vec<(HostId, Connectivity)> },
+    /// Excludes a host from placement.
+    Cordon { host: HostId, reason: String },
+    /// Makes a host available for placement again, and cancels its drain.
+    Uncordon { host: HostId },
+    /// Cordons a host and migrates its VMs away, at most `parallel` at a time.
+    Drain { host: HostId, reason: String, parallel: u32, operation: OperationId },
+    /// Ends a drain if it is complete or blocked.
+    EndDrain { host: HostId },
+    /// Records the changed VMs of an agent's report, and the `generation` that it has persisted.
+    Observe { host: HostId, generation: Generation, vms: Vec<ObservedVm> },
+    /// Records the changed replicas of an agent's report.
+    ObserveReplicas { host: HostId, replicas: Vec<ObservedReplica> },
+    /// Moves VMs off a lost host, unless its desired set has changed since `generation`. A VM
+    /// without a destination is being deleted.
+    FailOver { host: HostId, generation: Generation, moves: Vec<(VmId, Option<HostId>)> },
+    /// Records an operator's confirmation that a host is off, which allows immediate failover.
+    ConfirmDown { host: HostId, vms: FailoverScope },
+    /// Removes a permanently lost host, even if it has VMs or volumes.
+    RemoveLost { host: HostId },
+    /// Re-registers a host that joined after the restored backup was taken.
+    Adopt { host: HostId, inventory: HostInventory },
+    /// Imports VMs from a host's persisted desired set after a restore.
+    ResyncVms { host: HostId, held: Vec<(DesiredVm, VmState)> },
+    /// Imports the replicas that a host stores after a restore.
+    ResyncReplicas { host: HostId, vms: Vec<VmId> },
+    /// Ends a resync, given the generation and all VMs of the host's persisted desired set.
+    FinishResync { host: HostId, generation: Generation, vms: Vec<VmId> },
+    /// Audits a change to a volume. A `deleted` volume can no longer be attached.
+    RecordVolume { host: HostId, description: String, deleted: Option<VolumeId> },
+}
+
+impl HostCommand {
+    pub(super) fn version(&self) -> Version {
+        match self {
+            Self::ResyncVms { held, .. } => {
+                held.iter().map(|(vm, _)| vm.spec.version()).fold(Version::FIRST, Version::max)
+            }
+            Self::SetInventory { .. }
+            | Self::SetConnectivity { .. }
+            | Self::Cordon { .. }
+            | Self::Uncordon { .. }
+            | Self::Drain { .. }
+            | Self::EndDrain { .. }
+            | Self::Observe { .. }
+            | Self::ObserveReplicas { .. }
+            | Self::FailOver { .. }
+            | Self::ConfirmDown { .. }
+            | Self::RemoveLost { .. }
+            | Self::Adopt { .. }
+            | Self::ResyncReplicas { .. }
+            | Self::FinishResync { .. }
+            | Self::RecordVolume { .. } => Version::FIRST,
+        }
+    }
+}
+
+/// The VMs that fail over from a host that is confirmed down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailoverScope {
+    /// Only VMs with `ha = restart`.
+    Protected,
+    /// All VMs, even those that lose their disks.
+    All,
+}

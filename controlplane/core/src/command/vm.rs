@@ -1,0 +1,93 @@
+//! Commands on VMs.
+
+use novacron_protocol::version::Version;
+use novacron_protocol::vm::{ConsoleKind, LocalOverride, VmSpec};
+use novacron_protocol::{HostId, LogIndex, Name, OperationId, VmId};
+use serde::{Deserialize, Serialize};
+
+use crate::resources::vm::action::VmAction;
+use crate::store::Spec as _;
+
+/// A command on a VM. `operation` is the id of the operation that the command starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmCommand {
+    /// Creates an unplaced VM.
+    Create(NewVm),
+    /// Creates a copy of `source` on the same host.
+    Clone { source: VmId, new: NewClone, expected: Option<LogIndex> },
+    /// Turns an unmanaged libvirt domain into a VM without touching the domain.
+    Adopt { host: HostId, vm: NewVm },
+    /// Replaces a VM's spec, if its host has the capacity.
+    SetSpec { vm: VmId, spec: Box<VmSpec>, operation: OperationId, expected: Option<LogIndex> },
+    /// Changes a VM's power state, runs a one-shot action on it or deletes it.
+    SetTarget { vm: VmId, action: VmAction, operation: OperationId, expected: Option<LogIndex> },
+    /// Migrates a VM to host `to`, or to the best host. `auto_converge` allows CPU throttling.
+    Migrate {
+        vm: VmId,
+        to: Option<HostId>,
+        auto_converge: bool,
+        operation: OperationId,
+        expected: Option<LogIndex>,
+    },
+    /// Assigns a VM to the host that the scheduler chose, if that is still feasible.
+    Place { vm: VmId, host: HostId },
+    /// Assigns a VM's replica to the host that the scheduler chose, if that is still feasible.
+    PlaceReplica { vm: VmId, host: HostId },
+    /// Adopts a start or stop that an operator requested locally on the host.
+    AdoptOverride { host: HostId, vm: VmId, request: LocalOverride },
+    /// Audits the opening of a VM's console.
+    RecordConsole { vm: VmId, port: ConsoleKind },
+}
+
+impl VmCommand {
+    pub(super) fn version(&self) -> Version {
+        match self {
+            Self::Create(vm) | Self::Adopt { vm, .. } => vm.spec.version(),
+            Self::SetSpec { spec, .. } => spec.version(),
+            Self::SetTarget { action, .. } => match action {
+                VmAction::Start
+                | VmAction::Stop(_)
+                | VmAction::Restart(_)
+                | VmAction::Delete { .. }
+                | VmAction::Pause
+                | VmAction::Resume
+                | VmAction::Reset
+                | VmAction::TakeSnapshot(_)
+                | VmAction::Revert(_)
+                | VmAction::DeleteSnapshot(_) => Version::FIRST,
+            },
+            Self::Clone { .. }
+            | Self::Migrate { .. }
+            | Self::Place { .. }
+            | Self::PlaceReplica { .. }
+            | Self::AdoptOverride { .. }
+            | Self::RecordConsole { .. } => Version::FIRST,
+        }
+    }
+}
+
+/// A VM to create or adopt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVm {
+    pub id: VmId,
+    pub name: Name,
+    pub spec: Box<VmSpec>,
+    pub start: StartPolicy,
+    pub operation: OperationId,
+}
+
+/// A clone to create. Its spec comes from the source VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewClone {
+    pub id: VmId,
+    pub name: Name,
+    pub start: StartPolicy,
+    pub operation: OperationId,
+}
+
+/// Whether a new VM is started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StartPolicy {
+    Start,
+    LeaveStopped,
+}

@@ -1,0 +1,121 @@
+//! Chooses the hosts that store disk replicas.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use novacron_protocol::host::Connectivity;
+use novacron_protocol::vm::TargetState;
+use novacron_protocol::{HostId, VmId};
+
+use crate::command::{Command, VmCommand};
+use crate::resources::host::Host;
+use crate::resources::vm::Vm;
+use crate::scheduler;
+use crate::state::State;
+
+/// Places replicas, and moves them off hosts that stay unavailable. The grace period avoids a full
+/// transfer after a host reboot.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaPlacer {
+    since: BTreeMap<HostId, Duration>,
+    next_scan: Duration,
+    /// The last VM considered. The next round continues after it.
+    tried: Option<VmId>,
+}
+
+/// How long a host may be unreachable or cordoned before its replicas are placed elsewhere.
+const GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// Interval between scans of all replicated VMs, of which there may be 50,000.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum replica placements attempted per round.
+const PER_ROUND: usize = 64;
+
+impl ReplicaPlacer {
+    /// Chooses hosts for missing replicas and for replicas on long-unavailable hosts. Reserves the
+    /// chosen space in `plan`.
+    pub(crate) fn placements(&mut self, now: Duration, plan: &mut State) -> Vec<Command> {
+        if !self.is_scan_due(now) {
+            return Vec::new();
+        }
+        self.next_scan = now + SCAN_INTERVAL;
+        let unfit = |host: &&Host| {
+            host.status.connectivity != Connectivity::Connected || host.spec.cordon.is_some()
+        };
+        let since = plan.hosts().filter(unfit);
+        self.since = since
+            .map(|host| (host.meta.id, self.since.get(&host.meta.id).copied().unwrap_or(now)))
+            .collect();
+        let (before, after): (Vec<&Vm>, Vec<&Vm>) = plan
+            .replicated()
+            .filter(|vm| self.is_due(now, plan, vm))
+            .partition(|vm| Some(vm.meta.id) <= self.tried);
+        // Bound the attempts, because a failed search costs as much as a successful one.
+        let due: Vec<Vm> = after.into_iter().chain(before).take(PER_ROUND).cloned().collect();
+        self.tried = due.last().map(|vm| vm.meta.id);
+        let place = |vm: Vm| {
+            let host = scheduler::choose_replica(plan, &vm)?;
+            plan.assume_replica(&vm, host);
+            Some(VmCommand::PlaceReplica { vm: vm.meta.id, host }.into())
+        };
+        due.into_iter().filter_map(place).collect()
+    }
+
+    /// Whether the next scan of all replicated VMs is due.
+    pub(crate) fn is_scan_due(&self, now: Duration) -> bool {
+        now >= self.next_scan
+    }
+
+    fn is_due(&self, now: Duration, state: &State, vm: &Vm) -> bool {
+        let is_known = vm
+            .status
+            .host
+            .and_then(|host| state.host(host))
+            .is_some_and(|it| !it.status.needs_resync);
+        if !is_known || vm.status.migration.is_some() || vm.status.target == TargetState::Absent {
+            return false;
+        }
+        let Some(replica) = vm.status.replicas.current() else { return true };
+        let Some(host) = state.host(replica.host) else { return true };
+        let is_off = host.status.connectivity == Connectivity::Down;
+        let is_late =
+            self.since.get(&host.meta.id).is_some_and(|since| now >= *since + GRACE_PERIOD);
+        let address = host.status.inventory.as_ref().and_then(|inventory| inventory.address);
+        let has_moved = address.is_some_and(|address| address != replica.address);
+        is_off || is_late || has_moved || replica.disk < vm.usage().disk
+    }
+}
+
+impl State {
+    /// Explains why the replica of `vm` is missing or stale. `None` if replication is healthy.
+    pub fn why_no_newer_replica(&self, vm: &Vm) -> Option<String> {
+        let replicas = &vm.status.replicas;
+        let name = |id: HostId| self.host(id).map_or("?", |host| host.meta.name.as_str());
+        let own = vm.status.host.and_then(|host| self.host(host));
+        let is_lost = |host: &&Host| host.status.connectivity != Connectivity::Connected;
+        let Some(current) = replicas.current() else {
+            return Some(match own {
+                None => "the VM has no host yet".to_owned(),
+                Some(_) if scheduler::choose_replica(self, vm).is_some() => {
+                    "a replica host is being chosen".to_owned()
+                }
+                Some(_) => {
+                    format!("no host can store a replica: {}", scheduler::why_no_replica(self, vm))
+                }
+            });
+        };
+        match (own.filter(is_lost), replicas.complete()) {
+            (Some(host), None) => Some(format!(
+                "host {} is {} and has the only copy of the VM's disks; `novacron host \
+                 confirm-down {} --all` restarts the VM with fresh disks",
+                host.meta.name, host.status.connectivity, host.meta.name
+            )),
+            _ if !replicas.last_error.is_empty() => Some(replicas.last_error.clone()),
+            (_, None) => Some("the initial transfer is in progress".to_owned()),
+            (_, Some(complete)) if complete.host != current.host => Some(format!(
+                "the initial transfer to the new replica host {} is in progress",
+                name(current.host)
+            )),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! The error of a command that the state machine rejects.
+
+use std::fmt;
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+/// A rejected command. The state is unchanged, except possibly for an event.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, thiserror::Error)]
+#[error("{message}")]
+pub struct Rejection {
+    pub code: RejectionCode,
+    pub message: String,
+    /// The request field that caused the rejection, if any.
+    pub field: Option<String>,
+}
+
+/// Stable rejection codes, which the API exposes as problem codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub enum RejectionCode {
+    NotFound,
+    /// The name is taken.
+    NameTaken,
+    /// The object's current state or use does not allow the command.
+    Conflict,
+    /// The object has changed since the caller read it.
+    PreconditionFailed,
+    /// The idempotency key was already used for a different request.
+    KeyReused,
+    /// A cluster-wide limit has been reached.
+    LimitReached,
+    /// The VM does not fit on the host.
+    Infeasible,
+    TokenUnknown,
+    TokenExpired,
+    TokenUsedUp,
+    TokenWrongRole,
+    /// The cluster is initialised already, or not yet.
+    WrongPhase,
+    Invalid,
+}
+
+impl Rejection {
+    pub fn new(code: RejectionCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), field: None }
+    }
+
+    /// Names the request field that caused the rejection.
+    #[must_use]
+    pub fn on(mut self, field: &str) -> Self {
+        self.field = Some(field.to_owned());
+        self
+    }
+
+    pub(crate) fn not_found(object: impl std::fmt::Display) -> Self {
+        Self::new(RejectionCode::NotFound, format!("there is no {object}"))
+    }
+
+    pub(crate) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(RejectionCode::Conflict, message)
+    }
+
+    pub(crate) fn invalid(field: &str, message: impl Into<String>) -> Self {
+        Self::new(RejectionCode::Invalid, message).on(field)
+    }
+
+    /// Rejects a generic command for a kind that has dedicated commands.
+    pub(crate) fn unsupported(message: &str) -> Self {
+        Self::new(RejectionCode::Invalid, message)
+    }
+}
+
+/// Rejects an insertion into a collection that already has `max` entries.
+pub(crate) fn check_limit(
+    len: usize,
+    max: usize,
+    plural: impl fmt::Display,
+) -> Result<(), Rejection> {
+    if len < max {
+        return Ok(());
+    }
+    let message = format!("this cluster holds at most {max} {plural}");
+    Err(Rejection::new(RejectionCode::LimitReached, message))
+}

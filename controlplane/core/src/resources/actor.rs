@@ -1,0 +1,39 @@
+//! The originator of a command, as recorded in events and operations.
+
+use std::fmt;
+
+use bincode::{Decode, Encode};
+use novacron_protocol::{HostId, MemberId, Name, TokenId, UserId};
+use serde::{Deserialize, Serialize};
+
+/// The user or node that issued a command.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+pub enum Actor {
+    /// A controller on the leader.
+    System,
+    User {
+        id: UserId,
+        name: Name,
+    },
+    Host(HostId),
+    Member(MemberId),
+    /// The bearer of a join token.
+    Token(TokenId),
+    /// An unauthenticated client.
+    Unknown {
+        address: String,
+    },
+}
+
+impl fmt::Display for Actor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::System => f.write_str("system"),
+            Self::User { name, .. } => write!(f, "user {name}"),
+            Self::Host(id) => write!(f, "host {id}"),
+            Self::Member(id) => write!(f, "member {id}"),
+            Self::Token(id) => write!(f, "token {id}"),
+            Self::Unknown { address } => write!(f, "unauthenticated client at {address}"),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! A persistent secondary index.
+
+use std::ops::RangeInclusive;
+
+use imbl::{OrdMap, OrdSet};
+
+/// Maps each key to the non-empty set of ids that have it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Index<K: Ord, Id: Ord>(OrdMap<K, OrdSet<Id>>);
+
+impl<K: Ord + Clone, Id: Ord + Copy> Index<K, Id> {
+    pub(super) fn new() -> Self {
+        Self(OrdMap::new())
+    }
+
+    pub(super) fn get(&self, key: &K) -> Option<&OrdSet<Id>> {
+        self.0.get(key)
+    }
+
+    pub(super) fn range(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &Id> {
+        self.0.range(keys).flat_map(|(_, ids)| ids)
+    }
+
+    /// Moves `id` from the `old` keys to the `new` ones. Keys in both lists are not touched.
+    pub(super) fn update(&mut self, id: Id, old: &[K], new: &[K]) {
+        for key in old.iter().filter(|key| !new.contains(key)) {
+            let Some(ids) = self.0.get_mut(key) else { continue };
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.0.remove(key);
+            }
+        }
+        for key in new.iter().filter(|key| !old.contains(key)) {
+            self.0.entry(key.clone()).or_default().insert(id);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The shape that all resources share: metadata, spec and status.
+
+use std::fmt;
+use std::str::FromStr;
+
+use novacron_protocol::version::Version;
+use novacron_protocol::{Labels, LogIndex, Name, Timestamp};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The project of every resource. No other project can be created.
+pub const DEFAULT_PROJECT: &str = "default";
+
+/// [`DEFAULT_PROJECT`] as a [`Name`].
+pub fn default_project() -> Name {
+    DEFAULT_PROJECT.parse().expect("the default project has a valid name")
+}
+
+/// The traits that all stored data implements.
+pub trait StoredData:
+    fmt::Debug + Clone + Eq + Serialize + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<T: fmt::Debug + Clone + Eq + Serialize + DeserializeOwned + Send + Sync + 'static> StoredData
+    for T
+{
+}
+
+/// Defines a kind of resource. It is implemented by the type that holds the user's settings.
+pub trait Spec: StoredData {
+    type Id: StoredData + Copy + Ord + fmt::Display + FromStr;
+    /// Data that the control plane maintains, or `()`. A new object starts with the default.
+    type Status: StoredData + Default;
+    /// The key of the kind's secondary indexes, or `()`.
+    type Key: fmt::Debug + Clone + Ord + Send + Sync;
+    /// The kind's name in messages, such as `VM`.
+    const NOUN: &str;
+    /// Maximum number of objects in a cluster.
+    const LIMIT: usize;
+    /// The cluster version that introduced the kind. Older clusters reject its commands.
+    const SINCE: Version;
+    /// Whether users choose the names. Otherwise the name is the id and is not indexed.
+    const IS_NAMED: bool = true;
+
+    /// The keys under which the store indexes an object.
+    fn keys(_object: &Object<Self>) -> Vec<Self::Key> {
+        Vec::new()
+    }
+
+    /// The oldest cluster version that understands this spec. A field added after a release must
+    /// raise it when set, because older members cannot store that field.
+    fn version(&self) -> Version {
+        Self::SINCE
+    }
+}
+
+/// A stored resource.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct Object<S: Spec> {
+    pub meta: Metadata<S::Id>,
+    pub spec: S,
+    pub status: S::Status,
+}
+
+/// The fields that resources of all kinds have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Metadata<Id> {
+    pub id: Id,
+    pub project: Name,
+    /// Identifies the object among those of its kind and project.
+    pub name: Name,
+    pub labels: Labels,
+    /// Index of the log entry that last changed the object. The API uses it as the ETag.
+    pub generation: LogIndex,
+    pub created_at: Timestamp,
+    /// The user that created the object. `None` if the system or a join created it.
+    pub owner: Option<Name>,
+}
+
+/// The part of an object that a client provides to create or update it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct Manifest<S: Spec> {
+    pub id: S::Id,
+    pub project: Name,
+    pub name: Name,
+    pub labels: Labels,
+    pub spec: S,
+}
+
+impl<S: Spec> Manifest<S> {
+    /// A manifest in the default project, without labels.
+    pub fn new(id: S::Id, name: Name, spec: S) -> Self {
+        Self { id, project: default_project(), name, labels: Labels::default(), spec }
+    }
+
+    /// A manifest that uses its id as its name.
+    ///
+    /// # Panics
+    /// If the id is not a valid name. Every UUID is one.
+    pub fn unnamed(id: S::Id, spec: S) -> Self {
+        Self::new(id, id.to_string().try_into().expect("a UUID is a valid name"), spec)
+    }
+}
+
+impl<S: Spec> From<&Object<S>> for Manifest<S> {
+    fn from(object: &Object<S>) -> Self {
+        let Metadata { id, project, name, labels, .. } = object.meta.clone();
+        Self { id, project, name, labels, spec: object.spec.clone() }
+    }
+}
