@@ -14,13 +14,15 @@
 //!
 //! The second part measures leader failure and leadership transfer; see [`failover`].
 
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
 use anyhow::Result;
 use clap::ValueEnum;
 use novacron_tests::lab::binaries::Binaries;
 
-use crate::ConsensusArguments;
 use crate::fleet::{ClusterBench, failover};
-use crate::harness::machine;
+use crate::harness::{machine, parse_variable};
 
 mod client;
 mod grpc;
@@ -36,6 +38,28 @@ pub(crate) enum ConsensusPart {
     Throughput,
     /// Measure recovery after the leader is killed, stopped or partitioned, or transfers leadership
     Failover,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConsensusArguments {
+    /// Run a shorter version in about three minutes
+    #[arg(long)]
+    quick: bool,
+    /// Run only this part
+    #[arg(long, value_enum)]
+    only: Option<ConsensusPart>,
+    /// Numbers of concurrent clients
+    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
+    clients: Vec<NonZeroUsize>,
+    /// Repetitions of each leader fault
+    #[arg(long, default_value_t = 20)]
+    rounds: usize,
+    /// Set an environment variable for the programs under test (repeatable)
+    #[arg(long = "env", value_name = "KEY=VALUE", value_parser = parse_variable)]
+    variables: Vec<(String, String)>,
+    /// Results file [default: bench/consensus.jsonl in the target directory]
+    #[arg(long)]
+    out: Option<PathBuf>,
 }
 
 pub(crate) fn run(arguments: ConsensusArguments) -> Result<()> {

@@ -5,16 +5,16 @@
 //! little CPU and are measured concurrently.
 
 use std::fs;
-use std::path::{Path as FilePath, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde_json::json;
 
 use crate::harness::report::Report;
 use crate::harness::workspace::{self, Workspace};
-use crate::harness::{machine, usage};
+use crate::harness::{machine, progress, usage};
 
 mod bulk;
 mod commands;
@@ -26,8 +26,8 @@ mod loopback;
 mod node;
 pub(crate) mod novacron;
 pub(crate) mod ping;
-mod plot;
 mod programs;
+mod record;
 mod results;
 mod runs;
 mod system;
@@ -105,9 +105,9 @@ pub(crate) struct DwcpArguments {
     /// Keep existing results for cases that are not measured again
     #[arg(long)]
     merge: bool,
-    /// Measure nothing: write the figures that are there into docs/dwcp.md
+    /// Regenerate the report from the results file without measuring
     #[arg(long)]
-    write_docs: bool,
+    report_only: bool,
 }
 
 /// Settings and report shared by all transport experiments.
@@ -137,8 +137,9 @@ struct PathFilter {
 pub(crate) fn run(arguments: DwcpArguments) -> Result<()> {
     let target = novacron_tests::lab::binaries::target_dir()?;
     let out = arguments.out.clone().unwrap_or_else(|| target.join("bench/dwcp.jsonl"));
-    if arguments.write_docs {
-        return write_docs(&out);
+    let report_dir = target.join("bench/dwcp");
+    if arguments.report_only {
+        return write_report(&out, &report_dir);
     }
     node::require_root()?;
     let mut bench = TransportBench::new(&arguments, &target, out.clone())?;
@@ -160,28 +161,17 @@ pub(crate) fn run(arguments: DwcpArguments) -> Result<()> {
         }
     }
     bench.report.write(&out)?;
-    let measurements = SavedResults::read(&out)?;
-    let plots = measurements.plot(&target.join("bench/dwcp"))?;
-    println!("\n{}\n", measurements.targets());
     println!("results (JSON Lines): {}", out.display());
-    println!("{} plots: {}", plots.len(), target.join("bench/dwcp").display());
-    Ok(())
+    write_report(&out, &report_dir)
 }
 
-/// Tables and plots of what was measured last.
-fn write_docs(out: &FilePath) -> Result<()> {
-    let measurements = SavedResults::read(out)?;
-    let docs = novacron_tests::lab::binaries::workspace().join("docs");
-    let plots = measurements.plot(&docs.join("dwcp"))?;
-    let page = docs.join("dwcp.md");
-    let text = match fs::read_to_string(&page) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => "# DWCP\n".to_owned(),
-        Err(error) => bail!("read {}: {error}", page.display()),
-    };
-    let text = results::insert(&text, &measurements.page(&plots, "dwcp"));
-    fs::write(&page, text).with_context(|| format!("write {}", page.display()))?;
-    println!("{} plots and {}", plots.len(), page.display());
+/// Renders the results file as `report.md` and SVG plots in `dir`.
+fn write_report(results: &Path, dir: &Path) -> Result<()> {
+    let results = SavedResults::read(results)?;
+    let plots = results.plot(dir)?;
+    let page = dir.join("report.md");
+    fs::write(&page, results.page(&plots)).with_context(|| format!("write {}", page.display()))?;
+    println!("\n{}\n\nreport: {}", results.targets(), page.display());
     Ok(())
 }
 
@@ -220,7 +210,7 @@ impl PathFilter {
 }
 
 impl TransportBench {
-    fn new(arguments: &DwcpArguments, target: &FilePath, out: PathBuf) -> Result<Self> {
+    fn new(arguments: &DwcpArguments, target: &Path, out: PathBuf) -> Result<Self> {
         let runs = arguments.runs.unwrap_or(if arguments.quick { 1 } else { 5 });
         Ok(Self {
             programs: Programs::obtain()?,
@@ -251,8 +241,8 @@ impl TransportBench {
         let machine = machine::description();
         println!("{machine}");
         let case = json!({ "name": "machine", "machine": machine });
-        let processors = std::thread::available_parallelism().map_or(0, usize::from);
-        self.report.section("machine", case).add("processors", processors as f64, "processors");
+        let cpus = std::thread::available_parallelism().map_or(0, usize::from);
+        self.report.section("machine", case).add("cpus", cpus as f64, "cpus");
     }
 
     fn systems(&self) -> Vec<System> {
@@ -268,16 +258,16 @@ impl TransportBench {
     /// specifies.
     fn select(&self, paths: Vec<NetworkPath>) -> Vec<NetworkPath> {
         let buffer = paths.first().map_or(1.0, |path| path.buffer_bdp);
-        let select: Vec<NetworkPath> =
+        let matching: Vec<NetworkPath> =
             paths.into_iter().filter(|path| self.filter.matches(path)).collect();
-        if select.is_empty() { self.filter.named(buffer) } else { select }
+        if matching.is_empty() { self.filter.named(buffer) } else { matching }
     }
 
     /// Creates a unique scratch directory.
     fn new_dir(&self, name: &str) -> Result<PathBuf> {
         let number = self.dirs.fetch_add(1, Ordering::Relaxed);
         let dir = self.workspace.dir().join(format!("{number:04}-{name}"));
-        fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+        fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(dir)
     }
 
@@ -311,11 +301,6 @@ impl TransportBench {
         // Save after each case, so that a later failure loses no results.
         self.report.write(&self.out)
     }
-}
-
-/// Prints a progress message to stderr.
-fn progress(text: &str) {
-    eprintln!("bench: {text}");
 }
 
 #[cfg(test)]

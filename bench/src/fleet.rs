@@ -8,17 +8,17 @@ use clap::ValueEnum;
 use novacron_tests::lab::binaries::Binaries;
 use serde_json::{Value, json};
 
-use crate::FleetArguments;
-use crate::harness::machine;
 use crate::harness::report::{Report, Section};
 use crate::harness::samples::ms;
 use crate::harness::workspace::Workspace;
+use crate::harness::{machine, parse_variable};
 
 pub(crate) mod cluster;
 mod creation;
 pub(crate) mod failover;
 mod footprint;
 pub(crate) mod peer;
+pub(crate) mod quorum;
 mod switch;
 
 /// Fleet benchmark that can be run separately.
@@ -65,6 +65,22 @@ const QUICK: Scale = Scale {
     idle_for: Duration::from_secs(30),
     telemetry_for: Duration::from_secs(60),
 };
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct FleetArguments {
+    /// Run a shorter version in under ten minutes
+    #[arg(long)]
+    quick: bool,
+    /// Run only these cases
+    #[arg(long, value_enum, value_delimiter = ',')]
+    only: Vec<FleetCase>,
+    /// Set an environment variable for the programs under test (repeatable)
+    #[arg(long = "env", value_name = "KEY=VALUE", value_parser = parse_variable)]
+    variables: Vec<(String, String)>,
+    /// Results file [default: bench/fleet.jsonl in the target directory]
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
 
 pub(crate) fn run(arguments: FleetArguments) -> Result<()> {
     let binaries = Binaries::obtain()?;
@@ -144,14 +160,9 @@ impl ClusterBench {
     /// Creates the scratch subdirectory `name`.
     fn dir(&self, name: &str) -> Result<PathBuf> {
         let dir = self.workspace.dir().join(name);
-        std::fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+        std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(dir)
     }
-}
-
-/// Prints a progress message to stderr.
-pub(crate) fn progress(text: &str) {
-    eprintln!("bench: {text}");
 }
 
 fn text(path: impl AsRef<Path>) -> String {

@@ -12,8 +12,8 @@ use novacron_hde::{Codec, EncoderOptions};
 use novacron_tests::lab::binaries::workspace as tree;
 use serde_json::json;
 
-use crate::fleet::progress;
 use crate::harness::machine;
+use crate::harness::progress;
 use crate::harness::report::Report;
 use crate::harness::workspace::Workspace;
 
@@ -197,7 +197,7 @@ fn rounds_of(seconds: f64, rounds: usize) -> usize {
     rounds.max(((REPEATED_SECONDS_MIN / seconds) as usize).min(ROUNDS_MAX))
 }
 
-/// The quickest of a few rounds.
+/// Repeats `run` and returns its fastest result.
 fn least(rounds: usize, run: impl Fn() -> Result<TransferCost>) -> Result<TransferCost> {
     let mut best = run()?;
     for _ in 1..rounds_of(best.cpu_seconds, rounds) {

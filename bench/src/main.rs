@@ -1,10 +1,8 @@
 //! `novacron-bench`: compares NovaCron with baseline systems on the local machine.
 //!
 //! Each subcommand prints a table and writes one JSON line per measurement. Child processes and
-//! scratch files are cleaned up on exit; see [`workspace`].
+//! scratch files are cleaned up on exit; see [`harness::workspace`].
 
-use std::num::NonZeroUsize;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -30,11 +28,11 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Benchmark {
     /// Measure VM creation latency, failover (against etcd) and memory (against node_exporter)
-    Fleet(FleetArguments),
+    Fleet(fleet::FleetArguments),
     /// Compare writes and linearizable reads with etcd, and measure leader failover
-    Consensus(ConsensusArguments),
+    Consensus(consensus::ConsensusArguments),
     /// Measure member memory, latency, listing and restart time with thousands of hosts
-    Scale(ScaleArguments),
+    Scale(scale::ScaleArguments),
     /// Compare the transport with TCP, gRPC, quinn and s2n-quic on emulated links
     Dwcp(dwcp::DwcpArguments),
     /// Compare adaptive compression with fixed codecs by time, bytes and CPU
@@ -59,57 +57,6 @@ enum Benchmark {
     },
 }
 
-#[derive(Debug, clap::Args)]
-struct ConsensusArguments {
-    /// Run a shorter version in about three minutes
-    #[arg(long)]
-    quick: bool,
-    /// Run only this part
-    #[arg(long, value_enum)]
-    only: Option<consensus::ConsensusPart>,
-    /// Numbers of concurrent clients
-    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256")]
-    clients: Vec<NonZeroUsize>,
-    /// Repetitions of each leader fault
-    #[arg(long, default_value_t = 20)]
-    rounds: usize,
-    /// Set an environment variable for the programs under test (repeatable)
-    #[arg(long = "env", value_name = "KEY=VALUE", value_parser = variable)]
-    variables: Vec<(String, String)>,
-    /// Results file [default: bench/consensus.jsonl in the target directory]
-    #[arg(long)]
-    out: Option<PathBuf>,
-}
-
-#[derive(Debug, clap::Args)]
-struct FleetArguments {
-    /// Run a shorter version in under ten minutes
-    #[arg(long)]
-    quick: bool,
-    /// Run only these cases
-    #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<fleet::FleetCase>,
-    /// Set an environment variable for the programs under test (repeatable)
-    #[arg(long = "env", value_name = "KEY=VALUE", value_parser = variable)]
-    variables: Vec<(String, String)>,
-    /// Results file [default: bench/fleet.jsonl in the target directory]
-    #[arg(long)]
-    out: Option<PathBuf>,
-}
-
-#[derive(Debug, clap::Args)]
-struct ScaleArguments {
-    /// Number of hosts to register, each with ten VMs
-    #[arg(long, default_value_t = 5_000)]
-    hosts: u32,
-    /// Duration of the write and read phases, in seconds
-    #[arg(long, default_value_t = 30)]
-    seconds: u64,
-    /// Results file [default: bench/scale.jsonl in the target directory]
-    #[arg(long)]
-    out: Option<PathBuf>,
-}
-
 fn main() -> ExitCode {
     let done = match Arguments::parse().bench {
         Benchmark::Fleet(arguments) => fleet::run(arguments),
@@ -130,9 +77,4 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
-}
-
-fn variable(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("not KEY=VALUE")?;
-    Ok((key.to_owned(), value.to_owned()))
 }

@@ -12,8 +12,8 @@ use anyhow::{Context, Result};
 use novacron_tests::lab::binaries::Binaries;
 use serde_json::json;
 
-use crate::fleet::progress;
 use crate::harness::machine;
+use crate::harness::progress;
 use crate::harness::report::Report;
 use crate::harness::samples::median;
 
@@ -93,7 +93,7 @@ pub(crate) fn run(arguments: MigrationArguments) -> Result<()> {
             let there = site.send().context("migrate by NovaCron")?;
             note(NOVACRON, there);
             note(NOVACRON_BACK, site.send_back().context("migrate back by NovaCron")?);
-            // Each run begins with another peer, so that no single one always follows NovaCron.
+            // Rotate the baselines, so that no single one always runs right after NovaCron.
             for &peer in peers.iter().cycle().skip(run - 1).take(peers.len()) {
                 let theirs = site.send_by_libvirt(peer, there.took * TIMEOUT_FACTOR);
                 note(peer.name(), theirs.with_context(|| format!("migrate by {}", peer.name()))?);

@@ -12,6 +12,7 @@ use novacron_tests::lab::binaries::{target_dir, workspace};
 use novacron_transport_core::pba::{EXPERTS, HORIZONS, Pba};
 use serde_json::{Value, json};
 
+use crate::harness::chart::BarGroup;
 use crate::harness::report::Report;
 
 mod baseline;
@@ -20,7 +21,6 @@ mod score;
 mod trace;
 
 use baseline::Family;
-use plot::Plot;
 use score::Score;
 use trace::Trace;
 
@@ -36,9 +36,6 @@ pub(crate) struct PredictArguments {
     /// Print each expert's loss on the training runs, which PBA uses as its prior, and exit
     #[arg(long)]
     priors: bool,
-    /// Also put the plot into the project's documentation
-    #[arg(long)]
-    write_docs: bool,
 }
 
 pub(crate) fn run(arguments: PredictArguments) -> Result<()> {
@@ -57,12 +54,11 @@ pub(crate) fn run(arguments: PredictArguments) -> Result<()> {
         None => target_dir()?.join("bench/predict.jsonl"),
     };
     let mut report = Report::default();
-    let mut plot = Plot::default();
+    let mut errors = Vec::new();
     for trace in &traces {
         for ahead in HORIZONS {
-            evaluate(&mut report, &mut plot, trace, ahead as usize);
+            errors.push(evaluate(&mut report, trace, ahead as usize));
         }
-        plot.add_stretch(trace);
     }
     report.section("novacron", json!({ "name": "path" })).add(
         "memory",
@@ -71,12 +67,13 @@ pub(crate) fn run(arguments: PredictArguments) -> Result<()> {
     );
     print!("{}", report.table());
     report.write(&out)?;
-    let svg = out.with_extension("svg");
-    write(&svg, &plot.draw())?;
-    if arguments.write_docs {
-        write(&workspace().join("docs/dwcp/prediction.svg"), &plot.draw())?;
+    write(&out.with_extension("svg"), &plot::errors(errors)?)?;
+    for trace in &traces {
+        if let Some(svg) = plot::forecast(trace)? {
+            write(&out.with_extension(format!("{}.svg", trace.name)), &svg)?;
+        }
     }
-    println!("results (JSON Lines): {}\nplot: {}", out.display(), svg.display());
+    println!("results (JSON Lines), with SVG plots in the same directory: {}", out.display());
     Ok(())
 }
 
@@ -84,8 +81,8 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("write {}", path.display()))
 }
 
-/// Scores all predictors on one trace at a horizon of `ahead` seconds.
-fn evaluate(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
+/// Scores all predictors on one trace `ahead` seconds ahead, and returns their median errors.
+fn evaluate(report: &mut Report, trace: &Trace, ahead: usize) -> BarGroup {
     let ours = Score::of_novacron(trace.test_runs(), ahead);
     let peers = Family::ALL.map(|family| {
         let tuned = family.tune(trace.training_runs(), ahead);
@@ -114,7 +111,7 @@ fn evaluate(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
     section.add_with_goal("band_coverage_off_80", off, "points", 5.0);
     section.add("band_width_mean", ours.band_width(), "Mbit/s");
     section.add("sample_and_predict", ours.cost_us(), "us");
-    plot.add_error(trace, ahead, "novacron", ours.median_error());
+    let mut bars = vec![("novacron".to_owned(), ours.median_error())];
     for (family, tuned, score, hindsight) in &peers {
         let mut section =
             report.section(family.as_str(), case(json!({ "parameters": tuned.to_string() })));
@@ -122,8 +119,9 @@ fn evaluate(report: &mut Report, plot: &mut Plot, trace: &Trace, ahead: usize) {
         section.add("median_absolute_error_hindsight", *hindsight, "Mbit/s");
         section.add("mean_absolute_error", score.mean_error(), "Mbit/s");
         section.add("runs_where_novacron_is_better", ours.wins_percent(score), "%");
-        plot.add_error(trace, ahead, family.as_str(), score.median_error());
+        bars.push((family.as_str().to_owned(), score.median_error()));
     }
+    BarGroup { label: format!("{}, {ahead} s", trace.name), bars }
 }
 
 /// Prints each expert's mean loss on the training runs, weighting all traces equally.

@@ -5,12 +5,16 @@
 //! writes per second, followed by a member restart.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::{NewToken, NewVm, Redemption, StartPolicy};
+use novacron_controlplane_core::command::{
+    ClusterCommand, HostCommand, NewToken, NewVm, Redemption, StartPolicy, VmCommand,
+};
+use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::vm::{ObservedVm, VmSpec, VmState};
 use novacron_protocol::wire::join_token::JoinRole;
@@ -24,12 +28,12 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-use crate::ScaleArguments;
 use crate::consensus::https::{AdminContext, Https};
 use crate::consensus::quic::{Dialer, Quic};
+use crate::fleet::ClusterBench;
 use crate::fleet::cluster::Cluster;
-use crate::fleet::{ClusterBench, progress};
 use crate::harness::machine;
+use crate::harness::progress;
 use crate::harness::samples::Samples;
 
 const VMS_PER_HOST: u32 = 10;
@@ -47,6 +51,19 @@ const LISTS: [(&str, &str); 5] = [
 ];
 /// Keeps hosts in the connected state although no agent sends heartbeats.
 const LONG_DISCONNECT_TIMEOUT: (&str, &str) = ("NOVACRON_AGENTS__DISCONNECT_AFTER_MS", "3600000");
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ScaleArguments {
+    /// Number of hosts to register, each with ten VMs
+    #[arg(long, default_value_t = 5_000)]
+    hosts: u32,
+    /// Duration of the write and read phases, in seconds
+    #[arg(long, default_value_t = 30)]
+    seconds: u64,
+    /// Results file [default: bench/scale.jsonl in the target directory]
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
 
 pub(crate) fn run(arguments: ScaleArguments) -> Result<()> {
     let binaries = Binaries::obtain()?;
@@ -114,15 +131,18 @@ async fn fill(dialer: &Dialer, leader: SocketAddr, image: ImageId, hosts: u32) -
     for number in 0..FILLERS {
         clients.push(dialer.client(leader, number).await?);
     }
-    let token = NewToken {
-        id: TokenId::from_uuid(Uuid::from_u128(1)),
-        role: JoinRole::Host,
-        secret: SECRET,
-        expires_at: Timestamp(u64::MAX),
-        uses: hosts,
-        replaces: None,
-    };
-    apply(&clients[0], Command::CreateToken(token.clone())).await?;
+    let token = NewToken::unnamed(
+        TokenId::from_uuid(Uuid::from_u128(1)),
+        TokenSpec {
+            role: JoinRole::Host,
+            secret: SECRET,
+            expires_at: Timestamp(u64::MAX),
+            uses: hosts,
+            replaces: None,
+            host: None,
+        },
+    );
+    apply(&clients[0], Command::create(token.clone())).await?;
     let mut fillers = JoinSet::new();
     for (first, client) in (1..).zip(clients) {
         let token = token.id;
@@ -150,7 +170,7 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         host,
         member: None,
     };
-    apply(client, Command::Redeem(join)).await?;
+    apply(client, Command::Cluster(ClusterCommand::Redeem(join))).await?;
     let inventory = HostInventory {
         name: name.parse()?,
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -163,10 +183,13 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
         labels: Labels::from_pairs([format!("host={name}").as_str()])?,
         address: None,
         volumes: Vec::new(),
+        pools: Default::default(),
+        networks: None,
+        cpu: Default::default(),
     };
-    apply(client, Command::SetInventory { host, inventory }).await?;
+    apply(client, Command::Host(HostCommand::SetInventory { host, inventory })).await?;
     let hosts = vec![(host, Connectivity::Connected)];
-    apply(client, Command::SetConnectivity { hosts }).await?;
+    apply(client, Command::Host(HostCommand::SetConnectivity { hosts })).await?;
     for nth in 1..=VMS_PER_HOST {
         let vm = VmId::from_uuid(Uuid::now_v7());
         let app = (number * VMS_PER_HOST + nth) % 500;
@@ -183,12 +206,16 @@ async fn fill_host(client: &Quic, token: TokenId, image: ImageId, number: u32) -
             start: StartPolicy::Start,
             operation: OperationId::from_uuid(Uuid::now_v7()),
         };
-        apply(client, Command::CreateVm(new)).await?;
+        apply(client, Command::Vm(VmCommand::Create(new))).await?;
         // Rejected if the leader has already placed the VM.
-        let _ = client.propose(Command::Place { vm, host }).await?;
+        let _ = client.propose(Command::Vm(VmCommand::Place { vm, host })).await?;
         let revision = Generation(nth.into());
         let seen = ObservedVm::new(vm, revision, VmState::Running);
-        apply(client, Command::Observe { host, generation: revision, vms: vec![seen] }).await?;
+        apply(
+            client,
+            Command::Host(HostCommand::Observe { host, generation: revision, vms: vec![seen] }),
+        )
+        .await?;
     }
     Ok(())
 }

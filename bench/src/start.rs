@@ -13,9 +13,9 @@ use novacron_tests::lab::hypervisor::{Driver, virsh};
 use novacron_tests::lab::{Lab, Plan};
 use serde_json::json;
 
-use crate::fleet::progress;
 use crate::harness::machine;
 use crate::harness::plain;
+use crate::harness::progress;
 use crate::harness::report::Report;
 use crate::harness::samples::Samples;
 use crate::harness::workspace::Workspace;

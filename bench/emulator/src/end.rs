@@ -38,7 +38,7 @@ impl LinkEnd {
                     fs::write(name, value).with_context(|| format!("set {name}"))?;
                 }
             }
-            Tun::create(DEVICE).context("make a TUN device")
+            Tun::create(DEVICE).context("create a TUN device")
         })??;
         self.add_address(self.address)?;
         let (mtu, queue) = (device_mtu_bytes.to_string(), DEVICE_QUEUE_PACKETS.to_string());

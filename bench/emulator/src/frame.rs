@@ -229,7 +229,7 @@ impl PacketRun {
         write(&[IoSlice::new(&offload), IoSlice::new(header), IoSlice::new(payload)])
     }
 
-    /// Turns the frame's headers into those of this run.
+    /// Adjusts lengths, sequence number, flags and checksums for this subset of the frame.
     fn rewrite(&self, header: &mut [u8], payload_bytes: usize) {
         let set = |header: &mut [u8], at: usize, word: u16| {
             header[at..at + 2].copy_from_slice(&word.to_be_bytes());

@@ -64,7 +64,7 @@ impl Pump {
         from: Arc<Tun>,
         to: Arc<Tun>,
     ) -> Result<Self> {
-        let wakeup = eventfd(0, EventfdFlags::NONBLOCK).context("make an eventfd")?;
+        let wakeup = eventfd(0, EventfdFlags::NONBLOCK).context("create an eventfd")?;
         let is_stopping = AtomicBool::new(false);
         let shared = Arc::new(Shared { path: Mutex::new(path), wakeup, is_stopping, start });
         let forwarder = Forwarder::new(Arc::clone(&shared), from, to);

@@ -62,7 +62,7 @@ impl AsFd for Tun {
 struct Request {
     name: [u8; 16],
     flags: u16,
-    /// The rest of the union.
+    /// Padding to the size of the `ifreq` union.
     rest: [u8; 22],
 }
 

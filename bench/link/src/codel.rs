@@ -51,7 +51,7 @@ impl CoDel {
         }
         self.is_dropping = true;
         self.has_just_started = true;
-        // If dropping ended not long ago, the rate of drops that worked then is a good start.
+        // If the last dropping state ended recently, resume at its drop rate.
         let delta = self.count.saturating_sub(self.last_count);
         let is_recent = now.saturating_sub(self.drop_next) < 16 * interval;
         self.count = if delta > 1 && is_recent { delta } else { 1 };

@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn trace_capacity_is_its_integral() {
-        let second = trace().bytes_between(MS(0), MS(300)).expect("it is limited");
+        let second = trace().bytes_between(MS(0), MS(300)).expect("rate is limited");
         assert_eq!(second, 100_000 + 1_000_000);
         assert_eq!(trace().bytes_between(MS(50), MS(201)), Some(50_000 + 10_000));
         assert_eq!(Rate::Unlimited.bytes_between(MS(0), MS(1)), None);

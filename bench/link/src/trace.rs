@@ -24,7 +24,7 @@ pub struct TraceError {
 }
 
 impl Run {
-    /// The run as the rate of a link, looped.
+    /// Returns a link rate that replays this run in a loop.
     pub fn rate(&self) -> Rate {
         Rate::Trace { mbps: self.mbps.clone(), step: Duration::from_secs(1) }
     }

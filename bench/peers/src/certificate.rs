@@ -29,7 +29,7 @@ impl Secret {
 
 /// Generates a certificate and writes it, without its key, to `dir`.
 pub(crate) fn make(dir: &Path) -> Result<Secret> {
-    let made = rcgen::generate_simple_self_signed([NAME.to_owned()]).context("make a key")?;
+    let made = rcgen::generate_simple_self_signed([NAME.to_owned()]).context("create a key")?;
     let path = dir.join(FILE);
     fs::write(&path, made.cert.pem()).with_context(|| format!("write {}", path.display()))?;
     Ok(Secret {

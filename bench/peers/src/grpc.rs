@@ -15,7 +15,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity, HttpServer, ServerTlsConfig};
+use tonic::transport::{
+    Certificate, Channel, ClientTlsConfig, HttpServer, Identity, ServerTlsConfig,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::AcpController;
@@ -39,7 +41,7 @@ pub(crate) async fn serve(
     if let Some(window) = arguments.tuning.window_bytes {
         server = server.initial_stream_window_size(window).initial_connection_window_size(window);
     }
-    Event::Listening { address: listener.local_addr()? }.tell();
+    Event::Listening { address: listener.local_addr()? }.emit();
     let incoming = TcpListenerStream::new(listener);
     server.add_service(Workload { meter }).serve_with_incoming(incoming).await?;
     Ok(())
@@ -94,18 +96,20 @@ struct Exchange {
     meter: Meter,
 }
 
-type Answers = Pin<Box<dyn futures_util::Stream<Item = Result<Bytes, Status>> + Send>>;
+type Responses = Pin<Box<dyn futures_util::Stream<Item = Result<Bytes, Status>> + Send>>;
 
 impl tonic::server::StreamingService<Bytes> for Exchange {
     type Response = Bytes;
-    type ResponseStream = Answers;
-    type Future = std::future::Ready<Result<Response<Answers>, Status>>;
+    type ResponseStream = Responses;
+    type Future = std::future::Ready<Result<Response<Responses>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let (answers_tx, answers_rx) = mpsc::channel(WAITING_MAX);
+        let (responses_tx, responses_rx) = mpsc::channel(WAITING_MAX);
         let reader = GrpcReader::Open(request.into_inner());
-        tokio::spawn(streams::serve(GrpcAnswers(answers_tx), reader, self.meter.clone()));
-        std::future::ready(Ok(Response::new(Box::pin(ReceiverStream::new(answers_rx)) as Answers)))
+        tokio::spawn(streams::serve(GrpcResponses(responses_tx), reader, self.meter.clone()));
+        std::future::ready(Ok(Response::new(
+            Box::pin(ReceiverStream::new(responses_rx)) as Responses
+        )))
     }
 }
 
@@ -114,7 +118,7 @@ struct GrpcStreams(Channel);
 
 struct GrpcWriter(mpsc::Sender<Bytes>);
 
-struct GrpcAnswers(mpsc::Sender<Result<Bytes, Status>>);
+struct GrpcResponses(mpsc::Sender<Result<Bytes, Status>>);
 
 /// Response stream, opened lazily because the response headers arrive with the first message.
 enum GrpcReader {
@@ -145,7 +149,7 @@ impl Writer for GrpcWriter {
     }
 }
 
-impl Writer for GrpcAnswers {
+impl Writer for GrpcResponses {
     async fn write(&mut self, bytes: Bytes) -> Result<()> {
         self.0.send(Ok(bytes)).await.context("the call has ended")
     }

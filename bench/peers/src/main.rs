@@ -1,10 +1,7 @@
-//! `novacron-peers`: other transports, driven by the same workload as ours.
+//! `novacron-peers`: runs the benchmark workload over baseline transports.
 //!
-//! ```text
-//!   novacron-peers SYSTEM serve|send ──> novacron-workload ──> one JSON line per event
-//! ```
-//! All are encrypted with TLS 1.3 and told which congestion control to use, because defaults differ
-//! between machines. Windows are as large as the harness asks; the rest is each system's default.
+//! All transports use TLS 1.3. Congestion control is set explicitly, because defaults differ
+//! between machines. The harness sets the window sizes; other settings keep their defaults.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -73,7 +70,7 @@ impl AcpController {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    // Two providers are linked (s2n-quic brings its own), so none is the default by itself.
+    // s2n-quic links a second crypto provider, so rustls needs an explicit default.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let arguments = Arguments::parse();
     let done = match &arguments.end {

@@ -41,7 +41,7 @@ pub(crate) async fn serve(
     config.transport_config(transport(congestion, arguments.tuning.window_bytes));
     let endpoint = endpoint(Some(config), arguments.listen)?;
     let meter = Meter::start();
-    Event::Listening { address: endpoint.local_addr()? }.tell();
+    Event::Listening { address: endpoint.local_addr()? }.emit();
     while let Some(incoming) = endpoint.accept().await {
         let meter = meter.clone();
         tokio::spawn(async move {

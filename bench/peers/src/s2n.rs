@@ -38,7 +38,7 @@ pub(crate) async fn serve(
     }
     .map_err(refused)?;
     let meter = Meter::start();
-    Event::Listening { address: server.local_addr()? }.tell();
+    Event::Listening { address: server.local_addr()? }.emit();
     while let Some(connection) = server.accept().await {
         tokio::spawn(serve_one(connection, meter.clone()));
     }

@@ -56,7 +56,7 @@ pub(crate) async fn serve(
     let listener = listen(congestion, arguments.listen)?;
     let acceptor = TlsAcceptor::from(Arc::new(certificate::server_config(secret)?));
     let meter = Meter::start();
-    Event::Listening { address: listener.local_addr()? }.tell();
+    Event::Listening { address: listener.local_addr()? }.emit();
     loop {
         let (stream, from) = listener.accept().await?;
         let (acceptor, meter) = (acceptor.clone(), meter.clone());
@@ -110,7 +110,9 @@ impl Streams for Connections {
         let stream = stream.with_context(|| format!("connect to {}", self.to))?;
         let name = ServerName::try_from(NAME)?;
         let tls = self.tls.connect(name, stream).await;
-        let tls = tls.with_context(|| format!("TLS handshake with the certificate in {}", self.dir.display()))?;
+        let tls = tls.with_context(|| {
+            format!("TLS handshake with the certificate in {}", self.dir.display())
+        })?;
         let (reader, writer) = tokio::io::split(tls);
         Ok((TcpWriter(writer), TcpReader::new(reader)))
     }

@@ -11,8 +11,8 @@ use super::http2::Http2;
 use super::https::{AdminContext, Https};
 use super::quic::{CLIENTS_PER_SESSION, Dialer, Quic};
 use crate::fleet::cluster::{Cluster, MemberSite};
-use crate::fleet::failover::Quorum as _;
 use crate::fleet::peer::etcd::Etcd;
+use crate::fleet::quorum::Quorum as _;
 
 /// Size of each written value.
 pub(super) const VALUE_BYTES: usize = 256;

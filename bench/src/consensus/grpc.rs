@@ -34,7 +34,7 @@ impl Grpc {
         })
     }
 
-    /// Another client of the same connection.
+    /// Creates a client with its own key on the same connection.
     pub(super) fn share(&self, number: usize) -> Self {
         Self { key: key(number), ..self.clone() }
     }

@@ -53,7 +53,7 @@ impl AdminContext {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { token, tls, host: host.id })
+        Ok(Self { token, tls, host: host.meta.id })
     }
 
     /// Opens a TLS connection to a member with the given ALPN `protocol`.
@@ -68,7 +68,7 @@ impl AdminContext {
     }
 }
 
-/// A client with a connection of its own.
+/// Admin API client with a dedicated HTTP/1.1 connection.
 pub(crate) struct Https {
     stream: Connection,
     head: String,

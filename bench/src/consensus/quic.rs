@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use novacron_controlplane::cluster::forward::Forwarder;
 use novacron_controlplane::cluster::fresh_key;
+use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::outcome::{self, ApplyResult};
 use novacron_controlplane_core::{Actor, Command, Envelope};
 use novacron_protocol::wire::call::ProposalResult;
@@ -60,7 +61,7 @@ impl Dialer {
     }
 }
 
-/// One client of a session.
+/// Benchmark client on a shared QUIC session.
 #[derive(Clone)]
 pub(crate) struct Quic {
     leader: Forwarder,
@@ -71,7 +72,12 @@ pub(crate) struct Quic {
 
 impl Quic {
     pub(crate) async fn write(&self, value: &str) -> Result<()> {
-        self.propose(Command::Cordon { host: self.host, reason: value.to_owned() }).await.map(drop)
+        self.propose(Command::Host(HostCommand::Cordon {
+            host: self.host,
+            reason: value.to_owned(),
+        }))
+        .await
+        .map(drop)
     }
 
     /// Proposes `command` and returns the state machine's result.

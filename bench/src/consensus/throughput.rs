@@ -11,12 +11,13 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
+use super::ConsensusArguments;
 use super::client::{Client, ClientProtocol, LoadTarget, RequestKind};
-use crate::ConsensusArguments;
+use crate::fleet::ClusterBench;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::peer::etcd::Etcd;
-use crate::fleet::{ClusterBench, progress};
 use crate::harness::program::Program;
+use crate::harness::progress;
 use crate::harness::report::Goal;
 use crate::harness::samples::{Samples, ms};
 use crate::harness::usage::written_bytes;

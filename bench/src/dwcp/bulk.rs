@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::TransportBench;
-use super::exchange::{SenderPlan, WorkloadRun};
+use super::exchange::WorkloadRun;
 use super::link::{Network, NetworkPath};
 use super::ping::Ping;
-use super::system::System;
+use super::system::{SenderPlan, System};
 use crate::harness::samples::Samples;
 
 /// Goodput and RTT of a transfer, excluding the warm-up.
@@ -38,7 +38,7 @@ pub(super) fn transfer(
     let reported = exchange.finish(length + SLACK)?;
     let from_us = began_us + micros(path.warm_up());
     let to_us = from_us + micros(window);
-    // The last datagrams of the window are on their way back.
+    // Wait for the responses to the last pings of the window.
     thread::sleep(path.rtt());
     let mbps = reported.mbps(0, from_us, to_us).min(path.goodput_max_mbps());
     Ok(Transfer { mbps, rtt: ping.round_trips(from_us, to_us)? })

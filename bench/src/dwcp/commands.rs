@@ -11,10 +11,10 @@ use novacron_workload::arguments::Bulk;
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{CommandLatencies, SenderPlan, WorkloadRun};
+use super::exchange::{CommandLatencies, WorkloadRun};
 use super::link::{Network, NetworkPath};
 use super::runs::{ComparisonCase, Measurement};
-use super::system::System;
+use super::system::{SenderPlan, System};
 use crate::harness::samples::{Samples, ms};
 
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {

@@ -7,33 +7,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use novacron_protocol::wire::TrafficClass;
-use novacron_workload::arguments::Bulk;
-use novacron_workload::{Event, Span};
+use novacron_workload::Event;
 
 use super::TransportBench;
 use super::node::{Node, NodePair};
-use super::system::System;
+use super::system::{SenderPlan, System};
 use crate::harness::program::Program;
 use crate::harness::samples::Samples;
 use crate::harness::usage::Cpu;
-
-/// Workload for one sender.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct SenderPlan {
-    /// Flow ID that distinguishes the senders of one server.
-    pub(super) flow: u8,
-    pub(super) bulk: Option<Bulk>,
-    pub(super) commands: Vec<Span>,
-    /// Traffic class for bulk data. Only NovaCron supports classes.
-    pub(super) class: Option<TrafficClass>,
-}
-
-impl SenderPlan {
-    pub(super) fn bulk(streams: u8, from: Duration, to: Duration) -> Self {
-        Self { bulk: Some(Bulk { streams, span: Span::new(from, to) }), ..Self::default() }
-    }
-}
 
 /// The server and sender processes of one system under test.
 #[derive(Debug)]
@@ -119,7 +100,7 @@ impl WorkloadRun {
 }
 
 impl WorkloadProcess {
-    /// Starts `argv` at `place`.
+    /// Starts `argv` in the namespace of `node`.
     pub(super) fn start(
         node: &Node,
         argv: Vec<String>,

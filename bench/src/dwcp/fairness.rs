@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{EventLog, SenderPlan, WorkloadRun};
+use super::exchange::{EventLog, WorkloadRun};
 use super::link::{Network, NetworkPath};
 use super::runs::{ComparisonCase, Measurement};
-use super::system::System;
+use super::system::{SenderPlan, System};
 
 const PATH: NetworkPath =
     NetworkPath { rate_mbps: 100.0, rtt_ms: 40, loss_percent: 0.0, buffer_bdp: 1.0 };

@@ -90,7 +90,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Every system of a run gets the same `seed`.
+    /// Creates the link. All systems of a run use the same `seed`, so that their losses are comparable.
     pub(super) fn create(config: LinkConfig, seed: u64) -> Result<Self> {
         node::require_tun()?;
         let emulator = Setup::symmetric(config, seed).create()?;

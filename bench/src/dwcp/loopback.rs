@@ -12,10 +12,10 @@ use novacron_workload::clock::now_us;
 use serde_json::{Value, json};
 
 use super::TransportBench;
-use super::exchange::{SenderPlan, WorkloadRun};
+use super::exchange::WorkloadRun;
 use super::node::Loopback;
 use super::runs::{ComparisonCase, Measurement};
-use super::system::System;
+use super::system::{SenderPlan, System};
 
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
     let loopback = Loopback::create(&bench.new_dir("loopback")?)?;

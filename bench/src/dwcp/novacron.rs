@@ -21,7 +21,7 @@ use novacron_workload::{
     Carrier, Event, Feed, Meter, SendArguments, ServeArguments, command, sender,
 };
 
-/// One end of a measured session.
+/// Role of a NovaCron workload process.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PeerRole {
     /// Receive bulk data and respond to commands
@@ -55,7 +55,7 @@ async fn serve(arguments: &ServeArguments) -> Result<()> {
     let cluster = BenchAuthority::create()?;
     for flow in 0..HOSTS {
         let dir = arguments.dir.join(host_dir(flow));
-        std::fs::create_dir_all(&dir).with_context(|| format!("make {}", dir.display()))?;
+        std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         cluster.host(flow)?.save(&dir)?;
     }
     let store = IdentityStore::new(cluster.member()?);

@@ -17,7 +17,7 @@ use super::node::NodePair;
 use super::programs::Programs;
 use crate::harness::samples::Samples;
 
-/// One end of a ping.
+/// Role of a UDP ping process.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PingRole {
     /// Echo received datagrams

@@ -8,29 +8,14 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::commands::PERCENTILES;
-use super::plot::{self, Curve, Group};
+use super::record::{ResultRecord, format_value, label};
 use super::system::System;
 use super::targets;
+use crate::harness::chart::{self, BarGroup, Curve};
 use crate::harness::report::number;
-
-/// One line of the results file.
-#[derive(Debug, Clone, Deserialize)]
-pub(super) struct ResultRecord {
-    pub(super) case: Map<String, Value>,
-    pub(super) system: String,
-    pub(super) metric: String,
-    pub(super) value: f64,
-}
-
-impl ResultRecord {
-    pub(super) fn is(&self, case: &str, metric: &str) -> bool {
-        self.metric == metric && self.case.get("name").and_then(Value::as_str) == Some(case)
-    }
-}
 
 /// Definition of a table that shows one metric of one experiment.
 struct Topic {
@@ -109,9 +94,9 @@ impl SavedResults {
 
     /// Writes all plots that have data to `dir` and returns their file names.
     pub(super) fn plot(&self, dir: &Path) -> Result<Vec<String>> {
-        fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         let mut names = Vec::new();
-        for (name, svg) in self.plots() {
+        for (name, svg) in self.plots()? {
             let path = dir.join(&name);
             fs::write(&path, svg).with_context(|| format!("write {}", path.display()))?;
             names.push(name);
@@ -125,14 +110,14 @@ impl SavedResults {
     }
 
     /// Renders the Markdown report: plots, then tables.
-    pub(super) fn page(&self, plots: &[String], plot_dir: &str) -> String {
+    pub(super) fn page(&self, plots: &[String]) -> String {
         let mut page = String::new();
         if let Some(machine) = self.records.iter().find_map(|record| record.case.get("machine")) {
-            let _ = writeln!(page, "Machine: {}.", shown(machine));
+            let _ = writeln!(page, "Machine: {}.", format_value(machine));
         }
         for plot in plots {
             let title = plot.trim_end_matches(".svg").replace('-', " ");
-            let _ = writeln!(page, "\n![{title}]({plot_dir}/{plot})");
+            let _ = writeln!(page, "\n![{title}]({plot})");
         }
         let _ = writeln!(page, "\n### Targets\n\n{}", self.targets());
         for topic in &TOPICS {
@@ -150,7 +135,8 @@ impl SavedResults {
         if cases.is_empty() {
             return None;
         }
-        let mut table = format!("| path | {} | ours to best peer |\n|---|", systems.join(" | "));
+        let mut table =
+            format!("| path | {} | ratio to best baseline |\n|---|", systems.join(" | "));
         table.push_str(&"--:|".repeat(systems.len() + 1));
         for case in cases {
             let value = |system: &str| {
@@ -179,35 +165,33 @@ impl SavedResults {
         Some(table)
     }
 
-    fn plots(&self) -> Vec<(String, String)> {
+    fn plots(&self) -> Result<Vec<(String, String)>> {
         let mut plots = Vec::new();
         for rate in self.rates("goodput") {
             let groups =
                 self.groups("goodput", "share", |case| case.get("rate_mbps") == Some(&rate));
-            let title = format!("Goodput at {} Mbit/s, % of link capacity", shown(&rate));
+            let title = format!("Goodput at {} Mbit/s, % of link capacity", format_value(&rate));
             plots.push((
-                format!("goodput-{}.svg", shown(&rate)),
-                plot::bars(&title, "%", 100.0, &groups),
+                format!("goodput-{}.svg", format_value(&rate)),
+                chart::bars(&title, "%", &groups)?,
             ));
         }
         let queueing = self.groups("queueing", "rtt_p95", |_| true);
         if !queueing.is_empty() {
             let title = "RTT during a bulk transfer, p95";
-            plots.push(("queueing.svg".to_owned(), plot::bars(title, "ms", 500.0, &queueing)));
+            plots.push(("queueing.svg".to_owned(), chart::bars(title, "ms", &queueing)?));
         }
         for (number, case) in cases(&self.of("command", "one_way_p50")).iter().enumerate() {
-            let title = format!("Commands beside bulk, one way: {case}");
-            let svg = plot::distribution(&title, &self.curves(case));
+            let title = format!("One-way command latency during bulk transfer: {case}");
+            let svg = chart::latency_cdf(&title, &self.curves(case))?;
             plots.push((format!("command-{}.svg", number + 1), svg));
         }
         let loopback = self.groups("loopback", "goodput", |case| case.get("class").is_none());
         if !loopback.is_empty() {
-            let max = loopback.iter().flat_map(|group| group.bars.iter().map(|(_, value)| *value));
-            let max = (max.fold(1.0, f64::max) / 4_000.0).ceil() * 4_000.0;
             let title = "Loopback at MTU 1500, encrypted";
-            plots.push(("loopback.svg".to_owned(), plot::bars(title, "Mbit/s", max, &loopback)));
+            plots.push(("loopback.svg".to_owned(), chart::bars(title, "Mbit/s", &loopback)?));
         }
-        plots
+        Ok(plots)
     }
 
     fn rates(&self, case: &str) -> Vec<Value> {
@@ -227,7 +211,7 @@ impl SavedResults {
         case: &str,
         metric: &str,
         wanted: impl Fn(&Map<String, Value>) -> bool,
-    ) -> Vec<Group> {
+    ) -> Vec<BarGroup> {
         let mut records = self.of(case, metric);
         records.retain(|record| wanted(&record.case));
         let order = systems(&records);
@@ -236,9 +220,9 @@ impl SavedResults {
             let mut bars: Vec<(String, f64)> =
                 here.map(|record| (record.system.clone(), record.value)).collect();
             bars.sort_by_key(|(name, _)| order.iter().position(|system| system == name));
-            Group { label: label.clone(), bars }
+            BarGroup { label: label.clone(), bars }
         };
-        let mut groups: Vec<Group> = cases(&records).iter().map(group).collect();
+        let mut groups: Vec<BarGroup> = cases(&records).iter().map(group).collect();
         let labels: Vec<String> = groups.iter().map(|group| group.label.clone()).collect();
         groups.iter_mut().for_each(|group| group.label = distinct_parts(&group.label, &labels));
         groups
@@ -282,61 +266,14 @@ fn cases(records: &[&ResultRecord]) -> Vec<String> {
     cases
 }
 
-/// Formats a case as, for example, `100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP`.
-pub(super) fn label(case: &Map<String, Value>) -> String {
-    let mut parts = Vec::new();
-    let known = [
-        ("rate_mbps", "", " Mbit/s"),
-        ("rtt_ms", "", " ms"),
-        ("loss_percent", "loss ", " %"),
-        ("buffer_bdp", "buffer ", " BDP"),
-        ("streams", "", " streams"),
-        ("class", "", ""),
-        ("against", "beside ", ""),
-        ("flows", "", " flows"),
-        ("trace", "", ""),
-        ("trace_run", "run ", ""),
-    ];
-    for (key, before, after) in known {
-        if let Some(value) = case.get(key) {
-            parts.push(format!("{before}{}{after}", shown(value)));
-        }
-    }
-    parts.join(", ")
-}
-
-fn shown(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Number(number) if number.as_f64().is_some_and(|number| number.fract() == 0.0) => {
-            format!("{:.0}", number.as_f64().unwrap_or_default())
-        }
-        other => other.to_string(),
-    }
-}
-
 const OURS: &str = "novacron";
 
-/// Puts `figures` between the marks of a page; a page that has none gets them at its end.
-pub(super) fn insert(page: &str, measurements: &str) -> String {
-    let part = format!("{BEGIN}\n\n{}\n\n{END}", measurements.trim());
-    match (page.find(BEGIN), page.find(END)) {
-        (Some(begin), Some(end)) if begin < end => {
-            format!("{}{part}{}", &page[..begin], &page[end + END.len()..])
-        }
-        _ => format!("{}\n\n{part}\n", page.trim_end()),
-    }
-}
-
-const BEGIN: &str = "<!-- figures: written by `novacron-bench dwcp --write-docs` -->";
-const END: &str = "<!-- end of figures -->";
-
-/// Returns the parts of `label` that are not common to all labels, one per line.
+/// Returns the parts of `label` that are not common to all labels.
 fn distinct_parts(label: &str, all: &[String]) -> String {
     let is_shared = |part: &&str| {
         all.len() > 1 && all.iter().all(|other| other.split(", ").any(|theirs| theirs == *part))
     };
-    label.split(", ").filter(|part| !is_shared(part)).collect::<Vec<_>>().join("\n")
+    label.split(", ").filter(|part| !is_shared(part)).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -350,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_table_has_a_row_for_each_path_and_the_ratio() {
-        let page = SavedResults::parse(LINES).unwrap().page(&[], "dwcp");
+        let page = SavedResults::parse(LINES).unwrap().page(&[]);
         let row = "| 100 Mbit/s, 150 ms, loss 1 %, buffer 1 BDP | 95 | **90** | 1.06 x |";
         assert!(page.contains(row), "{page}");
         assert!(!page.contains("Loopback"), "{page}");
@@ -358,19 +295,10 @@ mod tests {
 
     #[test]
     fn there_is_a_plot_for_each_rate() {
-        let plots = SavedResults::parse(LINES).unwrap().plots();
+        let plots = SavedResults::parse(LINES).unwrap().plots().unwrap();
         assert_eq!(
             plots.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(),
             ["goodput-100.svg"]
         );
-    }
-
-    #[test]
-    fn measurements_replace_the_old_ones_and_nothing_else() {
-        let first = insert("# Page\n\nText.\n", "one");
-        assert!(first.starts_with("# Page\n\nText.\n\n<!--") && first.contains("\none\n"));
-        let second = insert(&format!("{first}\nAfter."), "two");
-        assert!(second.contains("\ntwo\n") && !second.contains("one\n"), "{second}");
-        assert!(second.ends_with("After.") && second.starts_with("# Page\n\nText."));
     }
 }

@@ -12,7 +12,7 @@ use crate::harness::samples::median;
 /// One measured value: (metric name, value, unit).
 pub(super) type Measurement = (&'static str, f64, &'static str);
 
-/// One case that systems are compared in.
+/// A benchmark case and the systems to compare in it.
 #[derive(Debug)]
 pub(super) struct ComparisonCase<'a> {
     pub(super) case: Value,
@@ -23,7 +23,7 @@ pub(super) struct ComparisonCase<'a> {
     pub(super) failed: &'a [Measurement],
 }
 
-/// How often systems run, and how many at once.
+/// Repetitions and concurrency of benchmark runs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Schedule {
     pub(super) runs: usize,
@@ -34,7 +34,7 @@ pub(super) struct Schedule {
     pub(super) attempts: usize,
 }
 
-/// One attempt at a run.
+/// Result of one attempt at a benchmark run.
 #[derive(Debug)]
 pub(super) struct Attempt {
     /// `None` if the attempt failed.
@@ -118,7 +118,7 @@ struct Metric {
     unit: &'static str,
 }
 
-/// The median of some runs.
+/// Median of one system's metric over all runs.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Median {
     pub(crate) system: System,

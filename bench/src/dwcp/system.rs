@@ -2,11 +2,31 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use clap::ValueEnum;
+use novacron_protocol::wire::TrafficClass;
+use novacron_workload::Span;
+use novacron_workload::arguments::Bulk;
 
-use super::exchange::SenderPlan;
 use super::programs::Programs;
+
+/// Workload for one sender.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SenderPlan {
+    /// Flow ID that distinguishes the senders of one server.
+    pub(super) flow: u8,
+    pub(super) bulk: Option<Bulk>,
+    pub(super) commands: Vec<Span>,
+    /// Traffic class for bulk data. Only NovaCron supports classes.
+    pub(super) class: Option<TrafficClass>,
+}
+
+impl SenderPlan {
+    pub(super) fn bulk(streams: u8, from: Duration, to: Duration) -> Self {
+        Self { bulk: Some(Bulk { streams, span: Span::new(from, to) }), ..Self::default() }
+    }
+}
 
 /// A transport with its congestion control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

@@ -12,7 +12,7 @@ use crate::harness::report::number;
 /// Units for which lower values are better.
 const LESS_IS_BETTER: [&str; 3] = ["ms", "CPU s/GB", "s"];
 
-/// The case as a heading, then a row for each system.
+/// Formats a case as a heading and one row per system.
 pub(super) fn case(case: &Value, medians: &[Median]) -> String {
     let mut metrics: Vec<(&str, &str)> = Vec::new();
     let mut systems: Vec<System> = Vec::new();

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Map, Value};
 
-use super::results::{ResultRecord, label};
+use super::record::{ResultRecord, label};
 use super::system::System;
 use crate::harness::report::number;
 
@@ -38,8 +38,8 @@ impl Bound {
 /// Renders a Markdown table of all targets that have NovaCron results.
 pub(super) fn table(records: &[ResultRecord]) -> String {
     let mut table =
-        "| line | what | worst cell | measured | asked | |\n|---|---|---|--:|--:|---|".to_owned();
-    for (line, check) in all(&Cells { records }) {
+        "| metric | worst case | measured | target | |\n|---|---|--:|--:|---|".to_owned();
+    for check in all(&Cells { records }) {
         let (sign, bound) = match check.bound {
             Bound::AtLeast(bound) => (">=", bound),
             Bound::AtMost(bound) => ("<=", bound),
@@ -49,13 +49,13 @@ pub(super) fn table(records: &[ResultRecord]) -> String {
         let (measured, bound) = (number(*measured), number(bound));
         let _ = write!(
             table,
-            "\n| {line} | {description} | {cell} | {measured} {unit} | {sign} {bound} {unit} | {met} |"
+            "\n| {description} | {cell} | {measured} {unit} | {sign} {bound} {unit} | {met} |"
         );
     }
     table
 }
 
-fn all(cells: &Cells<'_>) -> Vec<(u8, TargetCheck)> {
+fn all(cells: &Cells<'_>) -> Vec<TargetCheck> {
     use Bound::{AtLeast, AtMost};
     let rtt = |case: &Map<String, Value>| get(case, "rtt_ms");
     let lossless = |case: &Map<String, Value>| get(case, "loss_percent") == 0.0;
@@ -63,117 +63,58 @@ fn all(cells: &Cells<'_>) -> Vec<(u8, TargetCheck)> {
         AtMost(1.25 * rtt(case) + if rtt(case) < 20.0 { 5.0 } else { 0.0 })
     };
     let checks = [
-        (
-            1,
-            cells.worst("share of the link, loss up to 1 %", "%", "goodput", "share", |case| {
-                (get(case, "loss_percent") <= 1.0).then_some(AtLeast(95.0))
-            }),
+        cells.worst("share of the link, loss up to 1 %", "%", "goodput", "share", |case| {
+            (get(case, "loss_percent") <= 1.0).then_some(AtLeast(95.0))
+        }),
+        cells.worst("share of the link, loss 5 %", "%", "goodput", "share", |case| {
+            (get(case, "loss_percent") > 1.0).then_some(AtLeast(90.0))
+        }),
+        cells.worst_ratio("goodput to the best peer", "goodput", "goodput", &PEERS, |_| {
+            Some(AtLeast(0.97))
+        }),
+        cells.worst_ratio("goodput to TCP CUBIC", "goodput", "goodput", &["tcp-cubic"], |case| {
+            let is_it = rtt(case) == 150.0 && get(case, "loss_percent") == 1.0;
+            (is_it && get(case, "rate_mbps") == 100.0).then_some(AtLeast(20.0))
+        }),
+        cells.worst(
+            "command latency added by bulk traffic, p99",
+            "ms",
+            "command",
+            "added_one_way_p99",
+            |case| lossless(case).then_some(AtMost(10.0)),
         ),
-        (
-            1,
-            cells.worst("share of the link, loss 5 %", "%", "goodput", "share", |case| {
-                (get(case, "loss_percent") > 1.0).then_some(AtLeast(90.0))
-            }),
+        cells.worst("command round trip, p99", "ms", "command", "round_trip_p99", |case| {
+            (get(case, "loss_percent") == 1.0).then(|| AtMost(2.5 * rtt(case) + 10.0))
+        }),
+        cells.worst_of_itself("bulk beside commands", "command", "bulk_beside", "bulk_alone", 0.95),
+        cells.worst("round trip under bulk, p95", "ms", "queueing", "rtt_p95", |case| {
+            Some(queue_bound(case))
+        }),
+        cells.worst("share of the link with long buffers", "%", "queueing", "share", |_| {
+            Some(AtLeast(95.0))
+        }),
+        cells.worst("Jain's index beside TCP CUBIC", "", "fairness", "jain", |case| {
+            case.contains_key("against").then_some(AtLeast(0.85))
+        }),
+        cells.worst("Jain's index among NovaCron flows", "", "fairness", "jain", |case| {
+            case.contains_key("flows").then_some(AtLeast(0.95))
+        }),
+        cells.worst(
+            "time for a new flow to reach its fair share",
+            "s",
+            "late joiner",
+            "time_to_share",
+            |case| Some(AtMost(rtt(case) / 100.0)),
         ),
-        (
-            1,
-            cells.worst_ratio("goodput to the best peer", "goodput", "goodput", &PEERS, |_| {
-                Some(AtLeast(0.97))
-            }),
-        ),
-        (
-            1,
-            cells.worst_ratio(
-                "goodput to TCP CUBIC",
-                "goodput",
-                "goodput",
-                &["tcp-cubic"],
-                |case| {
-                    let is_it = rtt(case) == 150.0 && get(case, "loss_percent") == 1.0;
-                    (is_it && get(case, "rate_mbps") == 100.0).then_some(AtLeast(20.0))
-                },
-            ),
-        ),
-        (
-            2,
-            cells.worst(
-                "command latency added by bulk traffic, p99",
-                "ms",
-                "command",
-                "added_one_way_p99",
-                |case| lossless(case).then_some(AtMost(10.0)),
-            ),
-        ),
-        (
-            2,
-            cells.worst("command round trip, p99", "ms", "command", "round_trip_p99", |case| {
-                (get(case, "loss_percent") == 1.0).then(|| AtMost(2.5 * rtt(case) + 10.0))
-            }),
-        ),
-        (
-            2,
-            cells.worst_of_itself(
-                "bulk beside commands",
-                "command",
-                "bulk_beside",
-                "bulk_alone",
-                0.95,
-            ),
-        ),
-        (
-            3,
-            cells.worst("round trip under bulk, p95", "ms", "queueing", "rtt_p95", |case| {
-                Some(queue_bound(case))
-            }),
-        ),
-        (
-            3,
-            cells.worst("share of the link with long buffers", "%", "queueing", "share", |_| {
-                Some(AtLeast(95.0))
-            }),
-        ),
-        (
-            4,
-            cells.worst("Jain's index beside TCP CUBIC", "", "fairness", "jain", |case| {
-                case.contains_key("against").then_some(AtLeast(0.85))
-            }),
-        ),
-        (
-            4,
-            cells.worst("Jain's index among NovaCron flows", "", "fairness", "jain", |case| {
-                case.contains_key("flows").then_some(AtLeast(0.95))
-            }),
-        ),
-        (
-            4,
-            cells.worst(
-                "time for a new flow to reach its fair share",
-                "s",
-                "late joiner",
-                "time_to_share",
-                |case| Some(AtMost(rtt(case) / 100.0)),
-            ),
-        ),
-        (
-            5,
-            cells.worst("share of a trace's capacity", "%", "trace", "share", |_| {
-                Some(AtLeast(90.0))
-            }),
-        ),
-        (
-            7,
-            cells.worst_ratio("loopback goodput to quinn", "loopback", "goodput", &QUINN, |case| {
-                (!case.contains_key("class")).then_some(AtLeast(1.5))
-            }),
-        ),
-        (
-            7,
-            cells.worst_ratio("loopback CPU per GB to quinn", "loopback", "cpu", &QUINN, |case| {
-                (!case.contains_key("class")).then_some(AtMost(1.0))
-            }),
-        ),
+        cells.worst("share of a trace's capacity", "%", "trace", "share", |_| Some(AtLeast(90.0))),
+        cells.worst_ratio("loopback goodput to quinn", "loopback", "goodput", &QUINN, |case| {
+            (!case.contains_key("class")).then_some(AtLeast(1.5))
+        }),
+        cells.worst_ratio("loopback CPU per GB to quinn", "loopback", "cpu", &QUINN, |case| {
+            (!case.contains_key("class")).then_some(AtMost(1.0))
+        }),
     ];
-    checks.into_iter().filter_map(|(line, check)| Some((line, check?))).collect()
+    checks.into_iter().flatten().collect()
 }
 
 struct Cells<'a> {
@@ -315,7 +256,7 @@ mod tests {
             record("tcp-bbr", 150, "share", 10.0),
         ];
         let table = table(&records);
-        let row = "| 1 | share of the link, loss up to 1 % | 100 Mbit/s, 150 ms, loss 1 % | 94 % | >= 95 % | **missed** |";
+        let row = "| share of the link, loss up to 1 % | 100 Mbit/s, 150 ms, loss 1 % | 94 % | >= 95 % | **missed** |";
         assert!(table.contains(row), "{table}");
         assert_eq!(table.lines().count(), 3, "{table}");
     }
@@ -329,7 +270,7 @@ mod tests {
             record("quinn-bbr", 50, "goodput", 1000.0),
         ];
         let found = all(&Cells { records: &records });
-        let ratios: Vec<f64> = found.iter().map(|(_, check)| check.measured).collect();
+        let ratios: Vec<f64> = found.iter().map(|check| check.measured).collect();
         assert_eq!(ratios, [2.0, 30.0]);
     }
 }

@@ -13,10 +13,10 @@ use serde_json::json;
 
 use super::TransportBench;
 use super::bulk::{SLACK, micros};
-use super::exchange::{SenderPlan, WorkloadRun};
+use super::exchange::WorkloadRun;
 use super::link::{Network, payload_mbps, window_bytes};
 use super::runs::{ComparisonCase, Measurement};
-use super::system::System;
+use super::system::{SenderPlan, System};
 
 /// Replays evenly spaced runs from each file, because adjacent runs were recorded on the same trip.
 pub(super) fn run(bench: &mut TransportBench) -> Result<()> {
@@ -52,7 +52,7 @@ fn files(dir: &Path) -> Result<Vec<std::path::PathBuf>> {
     Ok(files)
 }
 
-/// `count` of `runs`, evenly spread.
+/// Selects up to `count` evenly spaced runs.
 fn spread(runs: &[Run], count: usize) -> Vec<&Run> {
     let step = runs.len().div_ceil(count.max(1)).max(1);
     runs.iter().skip(step / 2).step_by(step).take(count).collect()

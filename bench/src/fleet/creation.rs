@@ -12,10 +12,11 @@ use anyhow::{Context, Result, ensure};
 use novacron_protocol::OperationId;
 use serde_json::json;
 
+use super::ClusterBench;
 use super::cluster::Cluster;
-use super::{ClusterBench, progress};
 use crate::harness::api::{OperationEnd, OperationResult};
 use crate::harness::load::{OpenLoop, TimedRequest};
+use crate::harness::progress;
 use crate::harness::samples::{Samples, ms};
 use crate::harness::usage::BackgroundLoad;
 
@@ -98,7 +99,7 @@ struct CreateLatencies {
     done: usize,
 }
 
-/// Waits for the end of every create that was accepted.
+/// Waits for all accepted create operations to finish.
 fn collect(
     ended: &Receiver<OperationEnd>,
     creates: &[TimedRequest<OperationId>],

@@ -17,28 +17,15 @@ use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use serde_json::json;
 
+use super::ClusterBench;
 use super::cluster::{Cluster, ClusterOptions, MEMBERS, host_name};
 use super::peer::etcd::Etcd;
+use super::quorum::Quorum;
 use super::switch::Switch;
-use super::{ClusterBench, progress};
 use crate::harness::program::Program;
+use crate::harness::progress;
 use crate::harness::samples::{Samples, ms};
 use crate::harness::usage::BackgroundLoad;
-
-/// A three-member Raft cluster under test: NovaCron or etcd.
-pub(crate) trait Quorum {
-    fn leader(&self) -> Result<usize>;
-    fn program(&mut self, at: usize) -> &mut Program;
-    /// Waits until all members have caught up with the leader.
-    fn wait_caught_up(&self) -> Result<()>;
-    /// Returns a function that writes through member `at` and waits for the acknowledgement.
-    fn writer(&self, at: usize) -> Box<dyn Fn(u64) -> Result<()> + Send>;
-    fn pids(&self) -> Vec<u32>;
-    /// Partitions member `at` from the others. `None` heals the partition.
-    fn cut_off(&self, _at: Option<usize>) -> Result<()> {
-        bail!("cannot partition a cluster that has no switch")
-    }
-}
 
 impl Quorum for Cluster {
     fn leader(&self) -> Result<usize> {
@@ -70,7 +57,7 @@ impl Quorum for Cluster {
     }
 }
 
-/// How a leader is lost.
+/// Fault injected into the Raft leader.
 #[derive(Debug, Clone, Copy)]
 enum LeaderFault {
     Killed,

@@ -8,11 +8,12 @@ use anyhow::{Context, Result};
 use novacron_tests::wait;
 use serde_json::{Value, json};
 
+use super::ClusterBench;
 use super::cluster::{Cluster, ClusterOptions, Hypervisor};
 use super::peer::node_exporter::NodeExporter;
-use super::{ClusterBench, progress};
 use crate::harness::load::OpenLoop;
 use crate::harness::program::Program;
+use crate::harness::progress;
 use crate::harness::report::Section;
 use crate::harness::usage::{BackgroundLoad, Cpu, Memory};
 
@@ -83,7 +84,7 @@ fn measure_agent(
     Ok(())
 }
 
-/// Three members with 100 hosts and 1,000 VMs.
+/// Measures three members with 100 hosts and 1,000 VMs.
 pub(super) fn members(bench: &mut ClusterBench) -> Result<()> {
     progress(&format!("members: starting 3 members and {HOSTS} hosts"));
     let cluster = Cluster::start(bench, "members", HOSTS)?;

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use novacron_tests::lab::process;
 
-use super::progress;
+use crate::harness::progress;
 
 pub(crate) mod etcd;
 pub(super) mod node_exporter;

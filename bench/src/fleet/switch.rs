@@ -165,6 +165,9 @@ mod tests {
         let switch = Switch::default();
         let port = switch.connect(second).unwrap();
         let mut buffer = [0; 16];
+        let deadline = Some(Duration::from_secs(30));
+        one.set_read_timeout(deadline).unwrap();
+        two.set_read_timeout(deadline).unwrap();
         switch.set_delay(Duration::from_millis(30));
         let sent = Instant::now();
         one.send_to(b"ping", port).unwrap();
@@ -174,11 +177,13 @@ mod tests {
         let (len, sender) = one.recv_from(&mut buffer).unwrap();
         assert_eq!((&buffer[..len], sender), (&b"pong"[..], port));
         assert!(sent.elapsed() >= Duration::from_millis(60));
+        two.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         for member in [first, second] {
             switch.isolate(Some(member));
             one.send_to(b"ping", port).unwrap();
             assert!(two.recv_from(&mut buffer).is_err(), "{member} is partitioned");
         }
+        two.set_read_timeout(deadline).unwrap();
         switch.isolate(None);
         one.send_to(b"ping", port).unwrap();
         assert!(two.recv_from(&mut buffer).is_ok());

@@ -20,7 +20,7 @@ use novacron_protocol::api::token::{CreateToken, TokenCreated};
 use novacron_protocol::api::vm::{CreateVm, StartChoice, VmAccepted};
 use novacron_protocol::vm::VmSpec;
 use novacron_protocol::wire::join_token::JoinRole;
-use novacron_protocol::{ByteCount, ImageId, Millis, OperationId, VcpuCount};
+use novacron_protocol::{ByteCount, ImageId, Labels, Millis, OperationId, VcpuCount};
 use serde::Deserialize;
 
 use crate::harness::http::Http;
@@ -77,8 +77,8 @@ impl Api {
 
     pub(crate) fn image(&self, name: &str) -> Result<ImageId> {
         let page: Page<ImageView> = self.http.get(&format!("{}/images", self.members[0]))?;
-        let found = page.items.iter().find(|image| image.name.as_str() == name);
-        Ok(found.with_context(|| format!("no image {name}"))?.id)
+        let found = page.items.iter().find(|image| image.meta.name.as_str() == name);
+        Ok(found.with_context(|| format!("no image {name}"))?.meta.id)
     }
 
     pub(crate) fn token(&self, role: JoinRole, uses: u32) -> Result<String> {
@@ -94,9 +94,10 @@ impl Api {
             name: name.parse().context("name a VM")?,
             spec: VmSpec::new(VcpuCount(1), ByteCount::mib(64), image),
             start: StartChoice::Start,
+            labels: Labels::default(),
         };
         let url = format!("{}/vms", self.members[at]);
-        Ok(self.http.post::<VmAccepted>(&url, &request)?.operation.id)
+        Ok(self.http.post::<VmAccepted>(&url, &request)?.operation.meta.id)
     }
 
     /// Performs a minimal write by cordoning or uncordoning `host`, and waits for the
@@ -129,7 +130,7 @@ impl Api {
 
     /// Transfers leadership to another member.
     pub(crate) fn transfer_leadership(&self, at: usize) -> Result<LeadershipTransferred> {
-        let url = format!("{}/cluster/lead", self.members[at]);
+        let url = format!("{}/cluster/leadership", self.members[at]);
         self.http.post(&url, &TransferLeadership::default())
     }
 

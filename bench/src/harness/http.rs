@@ -1,4 +1,4 @@
-//! JSON over HTTP, the same client for NovaCron and its peers.
+//! JSON over HTTP client, used for both NovaCron and the baseline systems.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl Http {
         read(url, self.authorized(request).send_empty())
     }
 
-    /// A server-sent event stream, to be read for as long as it lasts.
+    /// Opens a server-sent event stream, without a timeout.
     pub(crate) fn open_events(&self, url: &str) -> Result<impl Read + Send + use<>> {
         let request = self.agent.get(url).config().timeout_global(None).build();
         let request = self.authorized(request).header("accept", "text/event-stream");

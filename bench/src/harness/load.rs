@@ -82,7 +82,7 @@ mod tests {
         let latency = |exchange: &TimedRequest<()>| exchange.answered - exchange.due;
         let slowest = exchanges.iter().map(latency).max().unwrap();
         assert_eq!(exchanges.len(), 4 * WORKERS);
-        // The last ones were sent by workers that had stalled three times before.
+        // The last requests were sent by workers that had stalled three times before.
         assert!(slowest >= 3 * stall, "{slowest:?}");
     }
 

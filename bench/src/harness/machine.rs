@@ -30,7 +30,7 @@ pub(crate) fn description() -> String {
 /// Measures `fdatasync` latency for small writes in `dir`, a lower bound on commit latency.
 pub(crate) fn sync_latency(dir: &Path) -> Result<Samples> {
     let path = dir.join("sync-probe");
-    let mut file = File::create(&path).with_context(|| format!("make {}", path.display()))?;
+    let mut file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     let once = |_| {
         file.write_all(&[0x5a; 512])?;
         let began = Instant::now();

@@ -10,7 +10,7 @@ const ID: &str = "0c0ffee0-2222-4222-8333-444455556667";
 
 /// Returns the domain XML of `vm` with a new name and UUID and without NovaCron's metadata.
 pub(crate) fn domain(fleet: &Fleet, space: &HostNamespace, vm: &str) -> Result<String> {
-    let xml = virsh(space, &["dumpxml", "--inactive", &fleet.vm(vm)?.id.to_string()])?;
+    let xml = virsh(space, &["dumpxml", "--inactive", &fleet.vm(vm)?.meta.id.to_string()])?;
     rename(&xml).context("read the VM's domain")
 }
 

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use novacron_atomic_file::Fsync;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -74,11 +75,10 @@ impl Report {
             text.push('\n');
         }
         if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
+            fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         }
-        let fresh = path.with_extension("jsonl.new");
-        fs::write(&fresh, text).with_context(|| format!("write {}", fresh.display()))?;
-        fs::rename(&fresh, path).with_context(|| format!("write {}", path.display()))
+        novacron_atomic_file::replace(path, text.as_bytes(), Fsync::No)
+            .with_context(|| format!("write {}", path.display()))
     }
 
     pub(crate) fn table(&self) -> String {

@@ -59,12 +59,12 @@ impl Cpu {
         Ok(Self { own_ticks: user + system, ended_children_ticks: children_user + children_system })
     }
 
-    /// Seconds used by the process itself since it began.
+    /// CPU seconds used by the process, excluding its children.
     pub(crate) fn seconds(self) -> f64 {
         self.own_ticks as f64 / TICKS_PER_SECOND
     }
 
-    /// Seconds used by the process itself since `earlier`.
+    /// CPU seconds used by the process since `earlier`.
     pub(crate) fn seconds_since(self, earlier: Self) -> f64 {
         self.own_ticks.saturating_sub(earlier.own_ticks) as f64 / TICKS_PER_SECOND
     }

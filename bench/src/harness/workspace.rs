@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// The directory of this run.
+/// Scratch directory of a benchmark run, removed on drop.
 #[derive(Debug)]
 pub(crate) struct Workspace {
     dir: PathBuf,
@@ -26,18 +26,18 @@ pub(crate) struct Workspace {
 
 static DIR: OnceLock<PathBuf> = OnceLock::new();
 static CHILDREN: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
-/// Held from a signal until the process ends.
+/// Locked by the signal handler until the process exits.
 static INTERRUPTED: Mutex<()> = Mutex::new(());
 
 impl Workspace {
     /// Takes the benchmark lock, removes stale files and installs the cleanup handlers.
     pub(crate) fn create(target: &Path) -> Result<Self> {
         let bench = target.join("bench");
-        fs::create_dir_all(&bench).with_context(|| format!("make {}", bench.display()))?;
+        fs::create_dir_all(&bench).with_context(|| format!("create {}", bench.display()))?;
         let lock_file = lock(&bench.join("lock"))?;
         let dir = bench.join("run");
         remove(&dir).with_context(|| format!("remove {}", dir.display()))?;
-        fs::create_dir(&dir).with_context(|| format!("make {}", dir.display()))?;
+        fs::create_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
         DIR.set(dir.clone()).ok().context("one run at a time")?;
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).context("listen for signals")?;
         thread::spawn(move || {

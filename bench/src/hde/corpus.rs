@@ -15,7 +15,7 @@ use novacron_tests::lab::process;
 
 use super::qemu::Qemu;
 use super::samples;
-use crate::fleet::progress;
+use crate::harness::progress;
 
 /// A named input for the compression benchmark.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ fn copy_files(tree: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The memory of the tiny guest, with the files in its page cache.
+/// Dumps the memory of a test guest that has `tree` in its page cache.
 fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     let initrd = dir.join("initrd");
     fs::copy(&guest.initrd, &initrd)?;
@@ -116,7 +116,7 @@ fn guest_memory(guest: &Guest, dir: &Path, tree: &Path) -> Result<Bytes> {
     Ok(distinct.flatten().copied().collect())
 }
 
-/// Samples of a guest that idles and of one that works on its memory and its disk.
+/// Collects telemetry from one idle and one busy guest.
 fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<SampleBatch>> {
     let idle = Qemu::boot(guest, "", &dir.join("idle"))?;
     let at_work = Qemu::boot(guest, guest::AT_WORK, &dir.join("at-work"))?;
@@ -124,7 +124,7 @@ fn guest_samples(guest: &Guest, dir: &Path) -> Result<Vec<SampleBatch>> {
     samples::of_processes(|| pids.to_vec(), SAMPLED, SAMPLED_EVERY)
 }
 
-/// A qcow2 with a file system full of the files.
+/// Builds a qcow2 image with an ext4 file system that contains `tree`.
 fn disk_image(dir: &Path, tree: &Path) -> Result<Bytes> {
     let file = |name: &str| -> PathBuf { dir.join(name) };
     let (raw, qcow2) = (file("disk.raw"), file("disk.qcow2"));

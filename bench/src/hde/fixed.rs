@@ -81,7 +81,7 @@ fn blocks(content: &Bytes, choice: Codec) -> Result<Vec<BlockCost>> {
         let decompress_seconds = cpu_seconds() - before;
         measured.push(BlockCost { wire_bytes, compress_seconds, decompress_seconds });
     }
-    ensure!(receiver.finish()? == content.len() as u64, "the content did not arrive");
+    ensure!(receiver.finish()? == content.len() as u64, "received data differs from the input");
     Ok(measured)
 }
 
@@ -109,7 +109,7 @@ fn stream(content: &Bytes, level: i32) -> Result<Vec<BlockCost>> {
         }
         ensure!(back.pos() == part.len(), "flushed block was not fully decompressed");
         let decompress_seconds = cpu_seconds() - before;
-        ensure!(expanded[..part.len()] == *part, "the content did not arrive");
+        ensure!(expanded[..part.len()] == *part, "received data differs from the input");
         measured.push(BlockCost { wire_bytes, compress_seconds, decompress_seconds });
     }
     Ok(measured)

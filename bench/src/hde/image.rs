@@ -17,7 +17,7 @@ use crate::harness::report::Report;
 const BLOCK: usize = 4096;
 const LINK: LinkEstimate = LinkEstimate { bytes_per_s: 62.5e6, queued_bytes: 0 };
 
-/// Content that does not compress, from a seed.
+/// Generates `len` incompressible bytes from `seed`.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut out = vec![0; len];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut out);
@@ -141,6 +141,6 @@ fn plain_send(content: &Bytes) -> Result<f64> {
     let seconds = cpu_seconds() - began;
     drop(out);
     let read = reader.join().map_err(|_| anyhow::anyhow!("the reader panicked"))??;
-    ensure!(read == content.len() as u64, "the content did not arrive");
+    ensure!(read == content.len() as u64, "received data differs from the input");
     Ok(seconds)
 }

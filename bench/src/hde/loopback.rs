@@ -106,6 +106,6 @@ fn read(mut input: TcpStream, len: u64, began: Instant) -> Result<(f64, f64)> {
         receiver.push(buffer.split_to(read).freeze());
         while receiver.poll()?.is_some() {}
     }
-    ensure!(receiver.finish()? == len, "the content did not arrive");
+    ensure!(receiver.finish()? == len, "received data differs from the input");
     Ok((began.elapsed().as_secs_f64(), cpu_seconds()))
 }

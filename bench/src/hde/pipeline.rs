@@ -16,7 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// Time and bytes needed for one complete transfer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TransferCost {
-    /// From the first byte at the sender to the last byte at the receiver.
+    /// Time from the first byte at the sender to the last byte at the receiver.
     pub(crate) seconds: f64,
     pub(crate) wire_bytes: u64,
     /// CPU time for compression and decompression.
@@ -77,7 +77,10 @@ pub(crate) fn adaptive(content: &Bytes, bytes_per_s: f64) -> Result<TransferCost
         let decompress_seconds = cpu_seconds() - before;
         pipeline.code(BlockCost { wire_bytes, compress_seconds, decompress_seconds });
     }
-    ensure!(received == content.len() && receiver.is_finished(), "the content did not arrive");
+    ensure!(
+        received == content.len() && receiver.is_finished(),
+        "received data differs from the input"
+    );
     Ok(pipeline.outcome())
 }
 
@@ -102,7 +105,7 @@ struct Pipeline {
     /// Bytes that wait for the link at `now`.
     queue: f64,
     decompressed_at: f64,
-    /// When the link is free.
+    /// Time at which the link finishes sending its queue.
     link_free: f64,
     wire_bytes: u64,
     cpu_seconds: f64,

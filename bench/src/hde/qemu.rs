@@ -12,7 +12,7 @@ use novacron_tests::lab::guest::{self, Guest};
 
 use crate::harness::program::Program;
 
-/// A guest that is up. It is killed when this is dropped.
+/// A running QEMU guest, killed on drop.
 #[derive(Debug)]
 pub(super) struct Qemu {
     program: Program,

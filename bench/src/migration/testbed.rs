@@ -181,7 +181,7 @@ impl LinkProfile {
 }
 
 impl Testbed {
-    /// Builds everything and starts the guests.
+    /// Starts the hosts, the member and both guests.
     pub(super) fn create(
         wire: LinkProfile,
         load: GuestWorkload,
@@ -280,7 +280,7 @@ impl Testbed {
 
     /// Path of the VM's migration cache entry on `host`.
     fn cache_path(&self, host: usize) -> Result<PathBuf> {
-        let vm = self.fleet.vm(VM)?.id.to_string();
+        let vm = self.fleet.vm(VM)?.meta.id.to_string();
         Ok(self.hosts[host].data().join("migration-cache").join(vm))
     }
 
@@ -457,7 +457,7 @@ fn create(fleet: &Fleet, load: GuestWorkload, more: &[&str]) -> Result<()> {
 
 /// Directory of the NovaCron VM on `host`.
 fn vm_dir(fleet: &Fleet, host: &Host) -> Result<PathBuf> {
-    Ok(host.vm_dir(&fleet.vm(VM)?.id.to_string()))
+    Ok(host.vm_dir(&fleet.vm(VM)?.meta.id.to_string()))
 }
 
 /// Reads the disk in `dir` into the page cache and waits for [`FREE_PAGE_DELAY`]. This equalizes

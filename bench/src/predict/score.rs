@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use novacron_protocol::Bitrate;
 use novacron_transport_core::pba::{LimitedBy, Pba, Prediction};
 
-/// How one predictor did on the runs of a trace.
+/// Errors of one predictor on the runs of a trace.
 #[derive(Debug)]
 pub(super) struct Score {
     /// Absolute errors of each run, in Mbit/s.

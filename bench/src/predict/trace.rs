@@ -22,7 +22,7 @@ pub(super) struct Trace {
     test_runs: Vec<Vec<f64>>,
 }
 
-/// All `.csv` files of a directory, by name.
+/// Loads all `.csv` traces in `dir`, sorted by name.
 pub(super) fn read(dir: &Path) -> Result<Vec<Trace>> {
     let entries =
         fs::read_dir(dir).with_context(|| format!("list {}; {DOWNLOAD_HINT}", dir.display()))?;

@@ -1,6 +1,8 @@
 //! Bulk streams: a header identifying the sender, followed by random data.
 
 use bytes::Bytes;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 
 /// Iterator that yields a bulk stream's header and then data chunks until a deadline.
@@ -23,8 +25,8 @@ impl Feed {
     /// Creates the data source for sender `flow`, ending at `until`.
     pub fn new(flow: u8, until: Instant) -> Self {
         // Use random data so that transports cannot compress it.
-        let mut state = 0x9e37_79b9_u32 | u32::from(flow);
-        let chunk: Vec<u8> = (0..CHUNK_BYTES).map(|_| next_byte(&mut state)).collect();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        SplitMix64::seed_from_u64(flow.into()).fill_bytes(&mut chunk);
         Self { header: Some([BULK, flow]), chunk: chunk.into(), until }
     }
 }
@@ -38,12 +40,4 @@ impl Iterator for Feed {
         }
         (Instant::now() < self.until).then(|| self.chunk.clone())
     }
-}
-
-/// xorshift32.
-fn next_byte(state: &mut u32) -> u8 {
-    *state ^= *state << 13;
-    *state ^= *state >> 17;
-    *state ^= *state << 5;
-    state.to_be_bytes()[0]
 }

@@ -28,7 +28,7 @@ pub trait Reader: Send + 'static {
     fn read(&mut self) -> impl Future<Output = Result<Option<Bytes>>> + Send;
 }
 
-/// [`Streams`] as a [`Carrier`].
+/// Adapts [`Streams`] to the [`Carrier`] trait.
 #[derive(Debug, Clone)]
 pub struct OverStreams<S>(pub S);
 

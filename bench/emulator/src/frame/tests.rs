@@ -68,16 +68,16 @@ fn packet_of(written: &[u8]) -> &[u8] {
 
 #[test]
 fn frame_reports_wire_packet_sizes() {
-    let frame = Frame::parse(&tcp(3_000, 1_448)).expect("it is a frame");
+    let frame = Frame::parse(&tcp(3_000, 1_448)).expect("valid frame");
     let sizes: Vec<usize> = (0..frame.packets()).map(|n| frame.packet_bytes(n)).collect();
     assert_eq!(sizes, [1_488, 1_488, 40 + 104]);
-    let lone = Frame::parse(&tcp(900, 0)).expect("it is a frame");
+    let lone = Frame::parse(&tcp(900, 0)).expect("valid frame");
     assert_eq!((lone.packets(), lone.packet_bytes(0)), (1, 940));
 }
 
 #[test]
 fn packets_of_a_frame_have_their_own_sequence_and_flags() {
-    let frame = Arc::new(Frame::parse(&tcp(3_000, 1_448)).expect("it is a frame"));
+    let frame = Arc::new(Frame::parse(&tcp(3_000, 1_448)).expect("valid frame"));
     let all: Vec<Vec<u8>> = (0..3).map(|n| written(&frame, n, n)).collect();
     let of = |n: usize, at: usize| packet_of(&all[n])[20 + at];
     let sequences: Vec<u32> =
@@ -92,7 +92,7 @@ fn packets_of_a_frame_have_their_own_sequence_and_flags() {
 
 #[test]
 fn consecutive_packets_are_coalesced() {
-    let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
+    let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("valid frame"));
     assert_eq!(frame.packets(), 5);
     let middle = written(&frame, 1, 3);
     assert_eq!(packet_of(&middle).len(), 28 + 3_600);
@@ -104,8 +104,8 @@ fn consecutive_packets_are_coalesced() {
 
 #[test]
 fn a_run_grows_only_by_the_next_packet_of_its_frame() {
-    let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
-    let other = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("it is a frame"));
+    let frame = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("valid frame"));
+    let other = Arc::new(Frame::parse(&udp(5_000, 1_200)).expect("valid frame"));
     let mut run = PacketRun { frame: Arc::clone(&frame), first: 1, last: 1 };
     assert!(!run.extend(&frame, 1), "a duplicate");
     assert!(!run.extend(&frame, 3), "after a loss");
@@ -126,7 +126,7 @@ fn nat_preserves_valid_checksums() {
             packet[20 + UDP_CHECKSUM..22 + UDP_CHECKSUM].copy_from_slice(&sum.to_be_bytes());
             bytes[0] = 0;
         }
-        let mut frame = Frame::parse(&bytes).expect("it is a frame");
+        let mut frame = Frame::parse(&bytes).expect("valid frame");
         frame.translate_source(alias, 1_000);
         assert_eq!((frame.source(), frame.word(20)), (alias, 0x1000 + 1_000));
         assert_eq!(checksum::sum(&frame.bytes[..20]), 0xffff);

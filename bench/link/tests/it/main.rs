@@ -3,4 +3,4 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod properties;
-mod story;
+mod timeline;

@@ -98,7 +98,7 @@ proptest! {
         let rate = Rate::Trace { mbps, step: MS(50) };
         let config = LinkConfig { rate: rate.clone(), ..LinkConfig::default() };
         let (arrivals, _) = saturate(config, 1, 4_000);
-        let offered = rate.bytes_between(Duration::ZERO, arrivals[3_999]).expect("it is limited");
+        let offered = rate.bytes_between(Duration::ZERO, arrivals[3_999]).expect("rate is limited");
         prop_assert!(is_within(offered as f64, 4_000.0 * 1_500.0, 0.001), "{offered}");
     }
 

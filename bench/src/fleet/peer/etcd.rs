@@ -10,12 +10,13 @@ use novacron_tests::wait;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::super::failover::Quorum;
-use super::super::{ClusterBench, progress, text};
+use super::super::quorum::Quorum;
+use super::super::{ClusterBench, text};
 use super::obtain;
 use crate::harness::http::Http;
 use crate::harness::machine::free_address;
 use crate::harness::program::Program;
+use crate::harness::progress;
 
 /// A running etcd cluster, killed on drop.
 #[derive(Debug)]

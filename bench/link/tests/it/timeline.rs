@@ -15,10 +15,10 @@ fn timeline(config: LinkConfig, times: impl IntoIterator<Item = Duration>) -> St
     for (at, number) in times.into_iter().zip(1..) {
         deliver_until(&mut link, at, &mut log);
         link.handle_packet(at, 1_500, number);
-        writeln!(log, "{:>9}  {number} enters", format_ms(at)).expect("a string takes it");
+        writeln!(log, "{:>9}  {number} enters", format_ms(at)).expect("writing to a String cannot fail");
     }
     deliver_until(&mut link, MS(10_000), &mut log);
-    write!(log, "{}", summary(&link.counters())).expect("a string takes it");
+    write!(log, "{}", summary(&link.counters())).expect("writing to a String cannot fail");
     log
 }
 
@@ -26,7 +26,7 @@ fn deliver_until(link: &mut Link<u32>, until: Duration, log: &mut String) {
     while let Some(at) = link.poll_timeout().filter(|at| *at <= until) {
         while let Some(number) = link.poll_delivery(at) {
             writeln!(log, "{:>9}             {number} arrives", format_ms(at))
-                .expect("a string takes it");
+                .expect("writing to a String cannot fail");
         }
     }
 }
