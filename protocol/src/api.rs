@@ -21,6 +21,7 @@ pub mod member;
 pub mod metrics;
 pub mod migration;
 pub mod operation;
+pub mod resource;
 pub mod token;
 pub mod user;
 pub mod vm;

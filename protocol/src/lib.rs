@@ -19,7 +19,7 @@ pub mod wire;
 
 pub use types::digest::Digest;
 pub use types::id::{
-    ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, OperationId, RequestId, Term,
+    ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, ObjectId, OperationId, RequestId, Term,
     TokenId, UserId, VmId, VolumeId,
 };
 pub use types::name::{Labels, Name};

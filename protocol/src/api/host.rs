@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
-use crate::host::Connectivity;
+use crate::host::{Connectivity, HostCpu, HostNetworks};
 use crate::vm::VmState;
 use crate::vm::unmanaged::UnmanagedDisk;
-use crate::{ByteCount, HostId, Labels, LogIndex, Name, OperationId, VcpuCount, VmId};
+use crate::{ByteCount, HostId, Name, OperationId, VcpuCount, VmId};
 
 /// Reference to a host by id and name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +15,15 @@ use crate::{ByteCount, HostId, Labels, LogIndex, Name, OperationId, VcpuCount, V
 pub struct HostRef {
     pub id: HostId,
     pub name: Name,
+}
+
+/// Settings of a host that operators control.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HostSpec {
+    /// Why the host is cordoned; `null` if it accepts new VMs.
+    pub cordon: Option<String>,
 }
 
 /// Request body of `POST /hosts/{host}/cordon`.
@@ -93,15 +103,15 @@ pub struct PoolView {
     pub free: ByteCount,
 }
 
+/// A hypervisor host. Its labels come from the agent's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostView {
-    pub id: HostId,
-    pub name: Name,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<HostId>,
+    pub spec: HostSpec,
     pub connectivity: Connectivity,
     pub connectivity_since: UtcTime,
-    /// Why the host is cordoned; `null` if it accepts new VMs.
-    pub cordon: Option<String>,
     /// Version of the agent. Like `hypervisor` and `capacity`, `null` until the agent first
     /// connects.
     pub agent_version: Option<String>,
@@ -117,10 +127,10 @@ pub struct HostView {
     /// The host's named storage pools.
     #[serde(default)]
     pub pools: Vec<PoolView>,
-    pub labels: Labels,
+    /// The host's bridges and libvirt networks; `null` if the agent cannot list them.
+    pub networks: Option<HostNetworks>,
+    /// The host's physical CPUs; `null` until the agent first connects.
+    pub cpu: Option<HostCpu>,
     /// Number of VMs placed on the host.
     pub vms: u32,
-    pub joined_at: UtcTime,
-    /// Log index of the host's last change; also sent, quoted, as the `ETag` header.
-    pub etag: LogIndex,
 }

@@ -5,26 +5,30 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::common::time::UtcTime;
+use crate::api::resource::{ResourceManifest, ResourceMeta};
 use crate::api::operation::OperationView;
 use crate::storage::image::ImageFile;
-use crate::{ByteCount, Digest, ImageId, LogIndex, MemberId, Name};
+use crate::{ByteCount, Digest, ImageId, MemberId};
 
 /// Request body of `POST /images`.
+pub type CreateImage = ResourceManifest<ImageSpec>;
+
+/// Content of an image. Immutable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CreateImage {
-    pub name: Name,
+pub struct ImageSpec {
     /// Digest of the manifest blob, which must already be uploaded.
     pub manifest: Digest,
 }
 
+/// An image and its replication status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ImageView {
-    pub id: ImageId,
-    pub name: Name,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<ImageId>,
+    pub spec: ImageSpec,
     /// Total size of the image's files.
     pub size: ByteCount,
     pub files: Vec<ImageFile>,
@@ -34,9 +38,6 @@ pub struct ImageView {
     pub holders: Vec<MemberId>,
     /// Whether a quorum of voters stores the image.
     pub safe: bool,
-    pub created_at: UtcTime,
-    /// Log index of the image's last change; also sent, quoted, as the `ETag` header.
-    pub etag: LogIndex,
 }
 
 /// Response to `POST /images`. The image is usable at once; the operation finishes when a quorum of

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
 use crate::{MemberId, Millis, Name};
 
@@ -15,11 +16,12 @@ pub struct MemberRef {
     pub name: Name,
 }
 
+/// A control-plane member and its Raft role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberView {
-    pub id: MemberId,
-    pub name: Name,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<MemberId>,
     pub role: MemberRole,
     /// Whether the responding member considers this member the leader.
     pub leader: bool,
@@ -29,7 +31,6 @@ pub struct MemberView {
     /// HTTPS address, for clients.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub api_address: SocketAddr,
-    pub joined_at: UtcTime,
     /// When the member became unreachable from the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_since: Option<UtcTime>,
@@ -76,6 +77,8 @@ pub const DEAD_AFTER_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum MemberRole {
     /// Admitted to the cluster, but not yet in the Raft group.
     Joining,
@@ -84,21 +87,4 @@ pub enum MemberRole {
     Voter,
     /// Being removed from the Raft group.
     Leaving,
-}
-
-impl MemberRole {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Joining => "joining",
-            Self::Learner => "learner",
-            Self::Voter => "voter",
-            Self::Leaving => "leaving",
-        }
-    }
-}
-
-impl std::fmt::Display for MemberRole {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
-    }
 }

@@ -53,6 +53,8 @@ pub struct MigrationView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum MigrationPhase {
     /// The VM runs on the source while its disks and memory are copied.
     Transferring,
@@ -62,15 +64,4 @@ pub enum MigrationPhase {
     Switchover,
     /// The leftover copy of the VM is being removed from the other host.
     Cleanup,
-}
-
-impl MigrationPhase {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Transferring => "transferring",
-            Self::Cancelling => "cancelling",
-            Self::Switchover => "switchover",
-            Self::Cleanup => "cleanup",
-        }
-    }
 }

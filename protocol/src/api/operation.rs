@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceMeta;
 use crate::OperationId;
 use crate::api::common::time::UtcTime;
 
@@ -9,10 +10,12 @@ use crate::api::common::time::UtcTime;
 /// many proxies.
 pub const WAIT_MS_MAX: u64 = 30_000;
 
+/// A long-running request and its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OperationView {
-    pub id: OperationId,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<OperationId>,
     /// Operation kind, such as `create-vm`, `take-snapshot` or `import-image`.
     pub kind: String,
     pub subject: SubjectView,
@@ -22,7 +25,6 @@ pub struct OperationView {
     /// Why the operation failed, was cancelled or is still waiting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    pub created_at: UtcTime,
     /// Time at which the operation fails if it is still running.
     pub deadline: UtcTime,
     pub finished_at: Option<UtcTime>,
@@ -51,26 +53,11 @@ pub struct SubjectView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum OperationStatus {
     Running,
     Done,
     Failed,
     Cancelled,
-}
-
-impl OperationStatus {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
-        }
-    }
-}
-
-impl std::fmt::Display for OperationStatus {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
-    }
 }

@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
 use crate::wire::join_token::JoinRole;
-use crate::{HostId, MemberId, Millis, Name, TokenId};
+use crate::{HostId, MemberId, Millis, TokenId};
 
 /// Request body of `POST /tokens`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,14 +53,13 @@ pub struct TokenCreated {
     pub text: String,
 }
 
+/// A join token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenView {
-    pub id: TokenId,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<TokenId>,
     pub role: JoinRole,
-    pub created_at: UtcTime,
-    /// The user that created the token.
-    pub created_by: Option<Name>,
     pub expires_at: UtcTime,
     pub uses_left: u32,
     /// The existing host that may rejoin with this token.

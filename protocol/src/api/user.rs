@@ -2,15 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::common::time::UtcTime;
-use crate::{Name, UserId};
+use crate::api::resource::{ResourceManifest, ResourceMeta};
+use crate::UserId;
 
 /// Request body of `POST /users`.
+pub type CreateUser = ResourceManifest<UserSpec>;
+
+/// Settings of an API user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CreateUser {
-    pub name: Name,
+pub struct UserSpec {
     pub role: UserRole,
 }
 
@@ -18,6 +20,8 @@ pub struct CreateUser {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum UserRole {
     /// May read everything except secrets.
     Viewer,
@@ -27,36 +31,20 @@ pub enum UserRole {
     Admin,
 }
 
-impl UserRole {
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl std::fmt::Display for UserRole {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
 /// Response to `POST /users`, the only response that contains the bearer token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserCreated {
+    #[serde(flatten)]
     pub user: UserView,
     /// Token for the `Authorization: Bearer` header.
     pub token: String,
 }
 
+/// An API user, without the bearer token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UserView {
-    pub id: UserId,
-    pub name: Name,
-    pub role: UserRole,
-    pub created_at: UtcTime,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<UserId>,
+    pub spec: UserSpec,
 }

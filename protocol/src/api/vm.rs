@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
 use crate::api::host::HostRef;
 use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
 use crate::limits::STOP_GRACE_MAX;
-use crate::vm::{ChangeEffect, StopMode, TargetState, VmSpec, VmState};
-use crate::{LogIndex, Millis, Name, VmId};
+use crate::vm::{StopMode, TargetState, VmSpec, VmState};
+use crate::{Labels, Millis, Name, VmId};
 
 /// Request body of `POST /vms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +17,9 @@ use crate::{LogIndex, Millis, Name, VmId};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CreateVm {
     pub name: Name,
+    /// Labels to add to `spec.labels`.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     pub spec: VmSpec,
     /// Whether to start the VM after placement.
     #[serde(default)]
@@ -117,8 +121,8 @@ pub struct VmRef {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VmView {
-    pub id: VmId,
-    pub name: Name,
+    #[serde(flatten)]
+    pub meta: ResourceMeta<VmId>,
     pub spec: VmSpec,
     pub target: TargetState,
     /// The VM's host; `null` until the VM is placed.
@@ -140,9 +144,6 @@ pub struct VmView {
     /// Status of the VM's disk replica, if one exists or is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<ReplicaView>,
-    pub created_at: UtcTime,
-    /// Log index of the VM's last change; also sent, quoted, as the `ETag` header.
-    pub etag: LogIndex,
 }
 
 /// A replica of a VM's disks on another host, used for failover.
@@ -181,6 +182,8 @@ pub enum ObservedView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum VmStatus {
     /// Waiting for a suitable host.
     Pending,
@@ -211,27 +214,6 @@ impl VmStatus {
         Self::Deleting,
         Self::Unknown,
     ];
-
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Placed => "placed",
-            Self::Preparing => "preparing",
-            Self::Stopped => "stopped",
-            Self::Running => "running",
-            Self::Paused => "paused",
-            Self::Stopping => "stopping",
-            Self::Failed => "failed",
-            Self::Deleting => "deleting",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
-impl std::fmt::Display for VmStatus {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
-    }
 }
 
 /// Response (202) to an asynchronous VM request.
@@ -250,25 +232,6 @@ pub struct VmDryRun {
     /// The chosen host; `null` if the VM would stay pending.
     pub host: Option<HostRef>,
     pub explanation: PlacementExplanation,
-}
-
-/// Response to a dry run of a spec update: the fields that would change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct VmPlan {
-    pub changes: Vec<SpecChange>,
-}
-
-/// A changed field of a spec.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct SpecChange {
-    /// Path of the field in the spec, such as `networks/0/vlan`.
-    pub field: String,
-    /// Old value, as JSON unless it is a string; `null` if unset.
-    pub from: Option<String>,
-    pub to: Option<String>,
-    pub effect: ChangeEffect,
 }
 
 /// Explanation of a placement decision, with an evaluation of each host.

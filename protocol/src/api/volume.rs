@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::resource::ResourceManifest;
 use crate::api::host::HostRef;
 use crate::api::vm::VmRef;
-use crate::{ByteCount, Name, VolumeId};
+use crate::{ByteCount, Labels, Name, VolumeId};
 
 /// A detached disk on a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,25 +14,28 @@ pub struct VolumeView {
     pub id: VolumeId,
     /// Name given at creation, or derived from the former VM and disk. Not necessarily unique.
     pub name: Name,
-    /// Virtual size of the disk.
-    pub size: ByteCount,
-    /// Storage pool; `null` for the host's default location.
-    pub pool: Option<Name>,
+    pub project: Name,
+    /// Always empty: hosts store no labels for volumes.
+    pub labels: Labels,
+    pub spec: VolumeSpec,
     pub host: HostRef,
     /// The VM that attaches this volume at its next start.
     pub vm: Option<VmRef>,
 }
 
 /// Request body of `POST /volumes`.
+pub type CreateVolume = ResourceManifest<VolumeSpec>;
+
+/// Size and location of a volume. Only the size can change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CreateVolume {
-    pub name: Name,
+pub struct VolumeSpec {
+    /// Virtual size of the disk.
     pub size: ByteCount,
     /// Id or name of the host that stores the volume.
     pub host: String,
-    /// Storage pool on that host.
+    /// Storage pool on that host; `null` for the host's default location.
     #[serde(default)]
     pub pool: Option<Name>,
 }

@@ -81,6 +81,8 @@ uuid_id! {
     VmId = "vm";
     /// Id of a detached volume. A disk gets a new id each time it is detached.
     VolumeId = "volume";
+    /// Id of an object of a plain resource kind that needs no id type of its own.
+    ObjectId = "object";
     /// Id of a long-running operation.
     OperationId = "operation";
     /// Id of a join token. Unlike the token's secret, it is public.

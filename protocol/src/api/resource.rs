@@ -1,0 +1,90 @@
+//! Request and response shapes that all resource kinds share.
+//!
+//! An object's JSON has the fields of [`ResourceMeta`], a `spec` if the kind can be updated, and
+//! the kind's read-only status fields.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::common::time::UtcTime;
+use crate::vm::ChangeEffect;
+use crate::{Labels, LogIndex, Name};
+
+/// Metadata of an object in the replicated state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ResourceMeta<Id> {
+    pub id: Id,
+    /// The object's project. `default` is the only project.
+    pub project: Name,
+    /// Unique per kind and project. Tokens and operations use their id as their name.
+    pub name: Name,
+    pub labels: Labels,
+    pub created_at: UtcTime,
+    /// The user that created the object, if any.
+    pub owner: Option<Name>,
+    /// Log index of the object's last change; also sent, quoted, as the `ETag` header.
+    pub etag: LogIndex,
+}
+
+/// Request body that creates or replaces an object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ResourceManifest<S> {
+    /// Name of the object. An update cannot change it.
+    pub name: Name,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+    pub spec: S,
+}
+
+impl<S> ResourceManifest<S> {
+    /// Creates a manifest without labels.
+    pub fn new(name: Name, spec: S) -> Self {
+        Self { name, labels: Labels::default(), spec }
+    }
+}
+
+/// A resource kind, as listed by `GET /kinds`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KindInfo {
+    /// Singular name, such as `vm`.
+    pub name: String,
+    /// Path segment of the kind's routes, such as `vms`.
+    pub plural: String,
+    /// Supported verbs. Kinds with `update` accept manifests.
+    pub verbs: Vec<ResourceVerb>,
+}
+
+/// A standard action on a resource kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub enum ResourceVerb {
+    List,
+    Get,
+    Create,
+    Update,
+    Delete,
+}
+
+/// Response to the dry run of an update: the fields that would change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UpdatePlan {
+    pub changes: Vec<SpecChange>,
+}
+
+/// A changed field of a spec.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SpecChange {
+    /// Path of the field in the spec, such as `networks/0/vlan`.
+    pub field: String,
+    /// Old value, as JSON unless it is a string; `null` if unset.
+    pub from: Option<String>,
+    pub to: Option<String>,
+    pub effect: ChangeEffect,
+}
