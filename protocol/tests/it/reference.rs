@@ -51,7 +51,7 @@ fn write_rows(
         let default = if is_required { "required".to_owned() } else { code(&defaults[name]) };
         let path = format!("{prefix}{name}");
         let change = match VmSpec::effect_of(&path.replace(['.', '['], "/")) {
-            _ if path == "image" => "never",
+            _ if path == "image" || name == "pool" => "never",
             ChangeEffect::Now => "immediate",
             ChangeEffect::Live => "live",
             ChangeEffect::NextStart => "restart",
