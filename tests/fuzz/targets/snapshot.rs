@@ -8,6 +8,10 @@ use novacron_fuzz::with_checksum;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let _ = State::from_snapshot(bytes);
+    // Decode the CBOR directly too, because few mutations yield a valid LZ4 frame.
+    if let Ok(state) = novacron_protocol::encoding::tagged::decode(bytes, bytes.len()) {
+        check(&state);
+    }
     for version in 1..=SNAPSHOT_VERSION {
         let Ok(state) = State::from_snapshot(&with_checksum(version, bytes)) else { continue };
         check(&state);
