@@ -12,9 +12,12 @@ use novacron_protocol::api::cluster::ClusterCounts;
 use novacron_protocol::{ByteCount, ClusterId, Digest, LogIndex, Name};
 use serde::{Deserialize, Serialize};
 
-use crate::BackupError;
-use crate::tar::{self, BLOCK_BYTES, END_BYTES};
+use crate::error::BackupError;
 
+/// Size of a tar block. Headers take one block, and contents are padded to a whole number of them.
+const BLOCK_BYTES: usize = 512;
+/// A tar archive ends with two blocks of zeros.
+const END_BYTES: usize = 2 * BLOCK_BYTES;
 /// Newest format that this release writes and reads.
 pub const FORMAT: u32 = 1;
 /// Size limit for `about.json`. A typical manifest has 600 bytes.
@@ -66,12 +69,20 @@ pub enum ArchiveEntry {
 impl ArchiveEntry {
     /// Returns the tar header for `size` bytes of content.
     pub fn begin(self, size: u64, at: UtcTime) -> [u8; BLOCK_BYTES] {
-        tar::header(&self.to_string(), size, at.0.0 / 1000)
+        let mut header = tar::Header::new_gnu();
+        header.set_path(self.to_string()).expect("entry names are short relative paths");
+        header.set_size(size);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(at.0.0 / 1000);
+        header.set_cksum();
+        *header.as_bytes()
     }
 
     /// Returns the padding that follows `size` bytes of content.
     pub fn end(size: u64) -> &'static [u8] {
-        &ZEROS[..tar::padding(size)]
+        &ZEROS[..padding(size)]
     }
 
     /// Returns the end-of-archive marker.
@@ -138,7 +149,7 @@ impl<R: Read> Archive<R> {
         let mut text = Vec::new();
         (&mut input).take(size).read_to_end(&mut text)?;
         let about = parse_about(&text)?;
-        let padding = tar::padding(size);
+        let padding = padding(size);
         Ok(Self { input, about, part, left: 0, padding, blobs: 0 })
     }
 
@@ -173,7 +184,7 @@ impl<R: Read> Archive<R> {
             return Err(BackupError::Malformed(format!("{part} comes after {}", self.part)));
         }
         self.blobs += u64::from(matches!(part, ArchiveEntry::Blob(_)));
-        (self.part, self.left, self.padding) = (part, size, tar::padding(size));
+        (self.part, self.left, self.padding) = (part, size, padding(size));
         Ok(Some(part))
     }
 
@@ -216,10 +227,22 @@ impl<R: Read> Read for Archive<R> {
 fn read_header(input: &mut impl Read) -> Result<Option<(ArchiveEntry, u64)>, BackupError> {
     let mut block = [0; BLOCK_BYTES];
     input.read_exact(&mut block).map_err(map_eof)?;
-    match tar::parse(&block)? {
-        Some((name, size)) => Ok(Some((name.parse()?, size))),
-        None => Ok(None),
+    if block == [0; BLOCK_BYTES] {
+        return Ok(None);
     }
+    // Parse one header at a time, because `tar::Archive` would keep the input borrowed, and it
+    // must be read to its end to authenticate it.
+    let malformed = |_| BackupError::Malformed("invalid tar header".to_owned());
+    let mut archive = tar::Archive::new(&block[..]);
+    let entry = archive.entries()?.raw(true).next().transpose().map_err(malformed)?;
+    let file = entry.filter(|entry| entry.header().entry_type().is_file());
+    let file = file.ok_or(BackupError::NotABackup("an archive entry is not a regular file"))?;
+    Ok(Some((String::from_utf8_lossy(&file.path_bytes()).parse()?, file.size())))
+}
+
+/// Returns the number of zeros that follow `size` bytes of content.
+fn padding(size: u64) -> usize {
+    (size.wrapping_neg() % BLOCK_BYTES as u64) as usize
 }
 
 /// Reports an unexpected EOF as a truncated archive.
@@ -242,7 +265,7 @@ fn parse_about(text: &[u8]) -> Result<BackupManifest, BackupError> {
         |error: serde_json::Error| BackupError::Malformed(format!("about.json: {error}"));
     let Version { format } = serde_json::from_slice(text).map_err(malformed)?;
     if format > FORMAT {
-        return Err(BackupError::TooNew { found: format });
+        return Err(BackupError::TooNew { found: format, supported: FORMAT });
     }
     serde_json::from_slice(text).map_err(malformed)
 }

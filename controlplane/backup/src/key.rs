@@ -1,19 +1,21 @@
 //! Backup encryption keys, read from a file, the environment or the terminal.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use age::secrecy::{ExposeSecret as _, SecretString};
 
 /// Environment variable that supplies the passphrase in non-interactive use.
 pub const VARIABLE: &str = "NOVACRON_BACKUP_PASSPHRASE";
 
-/// A passphrase, or the content of a key file. Never printed.
+/// The age recipients and identities for a backup. Secrets are never printed, and wiped on drop.
 pub struct BackupKey {
-    pub(crate) secret: Vec<u8>,
-    /// The exponent of scrypt's cost.
-    pub(crate) work: u8,
+    pub(crate) recipients: Vec<Recipient>,
+    /// Empty if the key file contains only public keys.
+    pub(crate) identities: Vec<Box<dyn age::Identity + Send + Sync>>,
 }
+
+type Recipient = Box<dyn age::Recipient + Send>;
 
 /// Failure to obtain a backup key.
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +29,10 @@ pub enum KeyError {
          `openssl rand -base64 32`"
     )]
     WeakFile,
+    #[error("invalid key file: {0}")]
+    Invalid(String),
+    #[error("cannot decrypt with a public key; use the identity file created by `age-keygen`")]
+    PublicKeyOnly,
     #[error("the two passphrases differ")]
     Mismatch,
     #[error(
@@ -51,6 +57,8 @@ pub enum KeyPurpose {
 const WORK_PASSPHRASE: u8 = 18;
 /// Random keys need no stretching, so key files use a low scrypt cost.
 const WORK_FILE: u8 = 10;
+/// Highest scrypt cost accepted when decrypting (1 GiB), because a file can request any amount.
+const WORK_MAX: u8 = 20;
 const PASSPHRASE_CHARS_MIN: usize = 12;
 const KEY_FILE_BYTES_MIN: usize = 32;
 
@@ -58,75 +66,113 @@ impl BackupKey {
     /// Reads the key from `file` if given, else from the environment, else from the terminal.
     ///
     /// # Errors
-    /// If the source is unreadable or the key is too short.
+    /// If the source is unreadable, or the key is invalid, too short or unfit for `purpose`.
     pub fn obtain(file: Option<&Path>, purpose: KeyPurpose) -> Result<Self, KeyError> {
         if let Some(path) = file {
-            let content = std::fs::read(path)
+            let content = std::fs::read_to_string(path)
+                .map(SecretString::from)
                 .map_err(|source| KeyError::File { path: path.to_owned(), source })?;
-            return Self::from_file_content(&content);
+            let key = Self::from_file_content(content.expose_secret())?;
+            if purpose == KeyPurpose::Decrypt && key.identities.is_empty() {
+                return Err(KeyError::PublicKeyOnly);
+            }
+            return Ok(key);
         }
-        let text = match std::env::var(VARIABLE) {
-            Ok(text) => text,
-            Err(_) => ask(purpose)?,
-        };
+        let text = std::env::var(VARIABLE).map(SecretString::from).or_else(|_| prompt(purpose))?;
         match purpose {
-            KeyPurpose::Encrypt => Self::from_passphrase(&text),
-            KeyPurpose::Decrypt => Ok(Self { secret: text.into_bytes(), work: WORK_PASSPHRASE }),
+            KeyPurpose::Encrypt => Self::from_passphrase(text.expose_secret()),
+            KeyPurpose::Decrypt => Ok(Self::scrypt(text.expose_secret(), WORK_PASSPHRASE)),
         }
     }
 
+    /// Derives the key from a passphrase.
+    ///
+    /// # Errors
+    /// [`KeyError::Weak`] if the passphrase is too short.
     pub fn from_passphrase(text: &str) -> Result<Self, KeyError> {
         if text.chars().count() < PASSPHRASE_CHARS_MIN {
             return Err(KeyError::Weak);
         }
-        Ok(Self { secret: text.as_bytes().to_vec(), work: WORK_PASSPHRASE })
+        Ok(Self::scrypt(text, WORK_PASSPHRASE))
     }
 
-    /// Uses the content of a key file, without surrounding whitespace.
+    /// Parses a key file, which contains one of:
+    ///
+    /// - age public keys (`age1...`), one per line. They can only encrypt, so a member that takes
+    ///   scheduled backups needs no secret.
+    /// - An age identity, as written by `age-keygen`.
+    /// - A random secret, used as a passphrase without surrounding whitespace.
     ///
     /// # Errors
-    /// [`KeyError::WeakFile`] if the key is too short.
-    pub fn from_file_content(content: &[u8]) -> Result<Self, KeyError> {
-        let secret = content.trim_ascii();
-        if secret.len() < KEY_FILE_BYTES_MIN {
+    /// [`KeyError::Invalid`] for a malformed or unsupported key, [`KeyError::WeakFile`] for a short
+    /// secret.
+    pub fn from_file_content(content: &str) -> Result<Self, KeyError> {
+        let content = content.trim_ascii();
+        if content.contains("AGE-SECRET-KEY-") {
+            let file = age::IdentityFile::from_buffer(content.as_bytes()).map_err(invalid)?;
+            let recipients = file.to_recipients().map_err(invalid)?;
+            return Ok(Self { recipients, identities: file.into_identities().map_err(invalid)? });
+        }
+        // A public key must never be used as a passphrase, even if it is malformed or unsupported.
+        let is_public = |word: &str| ["age1", "ssh-"].iter().any(|start| word.starts_with(start));
+        if content.split_whitespace().any(is_public) {
+            let lines = content.lines().map(str::trim);
+            let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let recipients: Vec<_> = keys.map(parse_recipient).collect::<Result<_, _>>()?;
+            if recipients.is_empty() {
+                return Err(invalid("all keys are commented out"));
+            }
+            return Ok(Self { recipients, identities: Vec::new() });
+        }
+        if content.len() < KEY_FILE_BYTES_MIN {
             return Err(KeyError::WeakFile);
         }
-        Ok(Self { secret: secret.to_vec(), work: WORK_FILE })
+        Ok(Self::scrypt(content, WORK_FILE))
+    }
+
+    /// Creates a symmetric key that encrypts with an scrypt cost of `2^work`.
+    pub(crate) fn scrypt(secret: &str, work: u8) -> Self {
+        let mut recipient = age::scrypt::Recipient::new(secret.into());
+        recipient.set_work_factor(work);
+        let mut identity = age::scrypt::Identity::new(secret.into());
+        // The default limit depends on CPU speed, so a busy machine could reject a valid backup.
+        identity.set_max_work_factor(WORK_MAX);
+        Self { recipients: vec![Box::new(recipient)], identities: vec![Box::new(identity)] }
     }
 }
 
 impl std::fmt::Debug for BackupKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Key(..)")
+        f.write_str("BackupKey(..)")
     }
 }
 
-fn ask(purpose: KeyPurpose) -> Result<String, KeyError> {
+#[expect(deprecated, reason = "X25519 is the key type that `age-keygen` creates by default")]
+fn parse_recipient(line: &str) -> Result<Recipient, KeyError> {
+    match (line.parse::<age::x25519::Recipient>(), line.parse::<age::pq::Recipient>()) {
+        (Ok(recipient), _) => Ok(Box::new(recipient)),
+        (_, Ok(recipient)) => Ok(Box::new(recipient)),
+        _ => Err(invalid("expected one age public key (age1...) per line")),
+    }
+}
+
+fn invalid(cause: impl std::fmt::Display) -> KeyError {
+    KeyError::Invalid(cause.to_string())
+}
+
+/// Reads the passphrase from the terminal, twice for a new backup.
+fn prompt(purpose: KeyPurpose) -> Result<SecretString, KeyError> {
     if !io::stdin().is_terminal() {
         return Err(KeyError::NoTerminal);
     }
-    let text = type_in("Backup passphrase: ").map_err(KeyError::Terminal)?;
-    if purpose == KeyPurpose::Encrypt {
-        let again = type_in("Repeat passphrase: ").map_err(KeyError::Terminal)?;
-        if again != text {
-            return Err(KeyError::Mismatch);
-        }
+    let read = |prompt| {
+        rpassword::prompt_password(prompt).map(SecretString::from).map_err(KeyError::Terminal)
+    };
+    let text = read("Backup passphrase: ")?;
+    if purpose == KeyPurpose::Encrypt
+        && read("Repeat passphrase: ")?.expose_secret() != text.expose_secret()
+    {
+        return Err(KeyError::Mismatch);
     }
     Ok(text)
-}
-
-/// Reads a line that the terminal does not show.
-fn type_in(prompt: &str) -> io::Result<String> {
-    let stdin = io::stdin();
-    let shown = tcgetattr(&stdin)?;
-    let mut hidden = shown.clone();
-    hidden.local_modes.remove(LocalModes::ECHO);
-    io::stderr().write_all(prompt.as_bytes())?;
-    tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
-    let mut line = String::new();
-    let read = stdin.lock().read_line(&mut line);
-    tcsetattr(&stdin, OptionalActions::Now, &shown)?;
-    io::stderr().write_all(b"\n")?;
-    read?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }

@@ -1,77 +1,40 @@
 //! File format of control-plane backups.
 //!
 //! A backup is a tar archive (`about.json`, `authority.pem`, `state`, `log`, `blobs/<digest>`),
-//! compressed with zstd and encrypted with age. Standard tools can open it: `age -d FILE | zstd -d
-//! | tar t`. Reading and writing are streamed, so memory use does not depend on the size of the
-//! backup.
+//! compressed with zstd and encrypted with age. Standard tools can open it:
+//! `age -d FILE | zstd -d | tar t`. Reading and writing are streamed, so memory use does not depend
+//! on the size of the backup.
 
 pub mod archive;
 pub mod check;
+mod decrypt;
+mod error;
 pub mod key;
-mod partial_file;
-mod sealed;
-mod tar;
 
 use std::io::{self, Read, Write};
 
 pub use archive::{Archive, ArchiveEntry, BackupManifest, FORMAT, ImageInclusion};
 pub use check::check;
+pub use error::BackupError;
 pub use key::BackupKey;
-pub use partial_file::PartialFile;
 
 /// zstd's own default: most of an archive is either small or compressed already.
 const ZSTD_LEVEL: i32 = 3;
 
-/// Failure to read a backup.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupError {
-    #[error("not a control-plane backup: {0}")]
-    NotABackup(&'static str),
-    #[error("wrong passphrase or key file, or the header is damaged")]
-    WrongKey,
-    #[error("the backup was modified or damaged near byte {at}")]
-    Damaged { at: u64 },
-    #[error("the backup is truncated near byte {at}")]
-    Truncated { at: u64 },
-    #[error(
-        "the backup has format {found}, but this release reads up to {FORMAT}; install a newer \
-     release"
-    )]
-    TooNew { found: u32 },
-    #[error("malformed backup: {0}")]
-    Malformed(String),
-    #[error(transparent)]
-    Io(io::Error),
-}
-
-impl From<io::Error> for BackupError {
-    /// Unwraps a `BackupError` that passed through a `Read` adapter as an `io::Error`.
-    fn from(error: io::Error) -> Self {
-        match error.downcast::<Self>() {
-            Ok(inner) => inner,
-            Err(error) => Self::Io(error),
-        }
-    }
-}
-
-impl From<BackupError> for io::Error {
-    fn from(error: BackupError) -> Self {
-        match error {
-            BackupError::Io(error) => error,
-            other => Self::other(other),
-        }
-    }
-}
-
 /// Compresses and encrypts the archive that is written to it.
 pub struct BackupWriter<W: Write> {
-    inner: zstd::Encoder<'static, sealed::Sealer<W>>,
+    inner: zstd::Encoder<'static, age::stream::StreamWriter<W>>,
 }
 
 impl<W: Write> BackupWriter<W> {
+    /// Writes the age header to `out`.
+    ///
+    /// # Errors
+    /// If the write fails or the key's recipients cannot be combined.
     pub fn new(out: W, key: &BackupKey) -> io::Result<Self> {
-        let sealer = sealed::Sealer::new(out, key)?;
-        Ok(Self { inner: zstd::Encoder::new(sealer, ZSTD_LEVEL)? })
+        let recipients = key.recipients.iter().map(|recipient| &**recipient as _);
+        let encryptor = age::Encryptor::with_recipients(recipients).map_err(io::Error::other)?;
+        Ok(Self { inner: zstd::Encoder::new(encryptor.wrap_output(out)?, ZSTD_LEVEL)? })
     }
 
     /// Writes the final chunk and returns the underlying writer.
@@ -79,7 +42,9 @@ impl<W: Write> BackupWriter<W> {
     /// # Errors
     /// If the write fails.
     pub fn finish(self) -> io::Result<W> {
-        self.inner.finish()?.finish()
+        let mut out = self.inner.finish()?.finish()?;
+        out.flush()?;
+        Ok(out)
     }
 }
 
@@ -105,7 +70,7 @@ impl<W: Write> std::fmt::Debug for BackupWriter<W> {
 /// # Errors
 /// If the key is wrong or the file is not a backup.
 pub fn open<R: Read>(backup: R, key: &BackupKey) -> Result<impl Read, BackupError> {
-    Ok(zstd::Decoder::new(sealed::Opener::new(backup, key)?)?)
+    Ok(zstd::Decoder::new(decrypt::DecryptingReader::new(backup, key)?)?)
 }
 
 #[cfg(test)]

@@ -8,12 +8,13 @@ use novacron_protocol::{ByteCount, Digest, LogIndex, Timestamp};
 use proptest::prelude::*;
 
 use super::*;
+use crate::key::{KeyError, KeyPurpose};
 
 const AT: UtcTime = UtcTime(Timestamp(1_763_713_201_000));
 
 /// Returns a key with minimal scrypt cost, to keep tests fast.
 fn key(secret: &str) -> BackupKey {
-    BackupKey { secret: secret.into(), work: 1 }
+    BackupKey::scrypt(secret, 1)
 }
 
 fn about(blobs: u64) -> BackupManifest {
@@ -84,36 +85,38 @@ fn backup_opens_only_with_its_key() {
 
 #[test]
 fn every_flipped_byte_is_found() {
-    let backup = encrypt(&small_archive(), &key("k"));
+    let key = key("k");
+    let backup = encrypt(&small_archive(), &key);
     for at in 0..backup.len() {
         let mut flipped = backup.clone();
         flipped[at] ^= 1;
-        assert!(verify(&flipped, &key("k")).is_err(), "byte {at} of {}", backup.len());
+        assert!(verify(&flipped, &key).is_err(), "byte {at} of {}", backup.len());
     }
 }
 
 #[test]
 fn truncation_and_trailing_bytes_are_detected() {
-    let backup = encrypt(&small_archive(), &key("k"));
+    let key = key("k");
+    let backup = encrypt(&small_archive(), &key);
     for len in 0..backup.len() {
-        assert!(verify(&backup[..len], &key("k")).is_err(), "{len} of {} bytes", backup.len());
+        assert!(verify(&backup[..len], &key).is_err(), "{len} of {} bytes", backup.len());
     }
-    assert!(verify(&[&backup[..], b"x"].concat(), &key("k")).is_err());
+    assert!(verify(&[&backup[..], b"x"].concat(), &key).is_err());
 }
 
 /// Uses incompressible content, so that the backup has several chunks.
 #[test]
-fn chunks_that_are_missing_moved_or_repeated_are_found_and_named() {
+fn missing_reordered_and_repeated_chunks_are_detected() {
     let mut noise = vec![0; 200 << 10];
     let mut hasher = blake3::Hasher::new();
     hasher.update(b"noise").finalize_xof().fill(&mut noise);
     let backup = encrypt(&archive_of(&about(1), &[(Digest::of(&noise), &noise)]), &key("k"));
     assert!(verify(&backup, &key("k")).is_ok());
-    const SEALED: usize = (64 << 10) + 16;
+    const CHUNK_BYTES: usize = (64 << 10) + 16;
     let first =
         backup.windows(4).position(|found| found == b"\n---").unwrap() + 4 + 1 + 43 + 1 + 16;
     let (head, chunks) = backup.split_at(first);
-    let chunks: Vec<&[u8]> = chunks.chunks(SEALED).collect();
+    let chunks: Vec<&[u8]> = chunks.chunks(CHUNK_BYTES).collect();
     let with = |order: &[usize]| {
         let body: Vec<u8> = order.iter().flat_map(|at| chunks[*at]).copied().collect();
         verify(&[head, &body].concat(), &key("k"))
@@ -127,6 +130,8 @@ fn chunks_that_are_missing_moved_or_repeated_are_found_and_named() {
         let error = with(order).unwrap_err();
         assert!(matches!(error, BackupError::Truncated { .. }), "{order:?}: {error}");
     }
+    let error = verify(&backup[..backup.len() / 2], &key("k")).unwrap_err();
+    assert!(matches!(error, BackupError::Truncated { at: 65_536 }), "{error}");
 }
 
 #[test]
@@ -150,56 +155,95 @@ fn incomplete_or_inconsistent_archive_is_rejected() {
 
 /// Made by age 1.1.1 with the passphrase `correct horse battery`.
 #[test]
-fn a_file_of_the_age_tool_opens() {
+fn passphrase_file_from_age_program_decrypts() {
     const FILE: &[u8] = include_bytes!("tests/hello.age");
     let key = BackupKey::from_passphrase("correct horse battery").unwrap();
     let mut text = String::new();
-    sealed::Opener::new(FILE, &key).unwrap().read_to_string(&mut text).unwrap();
+    decrypt::DecryptingReader::new(FILE, &key).unwrap().read_to_string(&mut text).unwrap();
     assert_eq!(text, "hello\n");
 }
 
 #[test]
-fn file_is_renamed_only_when_complete() {
-    let dir = tempfile::tempdir().unwrap();
-    let wanted = dir.path().join("lab.backup");
-    let names = || std::fs::read_dir(dir.path()).unwrap().count();
-    let (draft, mut file) = PartialFile::create(&wanted).unwrap();
-    file.write_all(b"half").unwrap();
-    assert!(!wanted.exists() && names() == 1);
-    drop(draft);
-    assert_eq!(names(), 0, "an abandoned file is removed");
-    let (draft, file) = PartialFile::create(&wanted).unwrap();
-    draft.persist(&file).unwrap();
-    assert!(wanted.exists() && names() == 1);
+fn weak_keys_are_rejected() {
+    assert!(matches!(BackupKey::from_passphrase("password"), Err(KeyError::Weak)));
+    assert!(matches!(BackupKey::from_file_content("short\n"), Err(KeyError::WeakFile)));
 }
 
 #[test]
-fn a_weak_key_is_refused() {
-    assert!(BackupKey::from_passphrase("password").is_err());
-    assert!(BackupKey::from_file_content(b"short\n").is_err());
-    let key = BackupKey::from_file_content(&[b"x".repeat(44), b"\n".to_vec()].concat()).unwrap();
-    assert_eq!(key.secret.len(), 44, "the trailing newline is trimmed");
+fn trailing_newline_is_not_part_of_secret() {
+    let secret = "x".repeat(44);
+    let from_file = BackupKey::from_file_content(&format!("{secret}\n")).unwrap();
+    verify(&encrypt(&small_archive(), &from_file), &key(&secret)).unwrap();
+}
+
+#[test]
+fn unusable_public_key_is_never_used_as_passphrase() {
+    for prefix in ["age1", "# age1", "Public key: age1", "ssh-ed25519 "] {
+        let result = BackupKey::from_file_content(&format!("{prefix}{}", "q".repeat(58)));
+        assert!(matches!(result, Err(KeyError::Invalid(_))), "{prefix}: {result:?}");
+    }
+}
+
+#[test]
+fn post_quantum_public_key_encrypts_for_its_identity() {
+    use age::secrecy::ExposeSecret as _;
+    let identity = age::pq::Identity::generate();
+    let public = BackupKey::from_file_content(&identity.to_public().to_string()).unwrap();
+    let private = BackupKey::from_file_content(identity.to_string().expose_secret()).unwrap();
+    verify(&encrypt(&small_archive(), &public), &private).unwrap();
+}
+
+/// Runs a shell command in `dir` and returns its standard output.
+fn shell(dir: &std::path::Path, command: &str) -> Vec<u8> {
+    let output = std::process::Command::new("sh").args(["-ec", command]).current_dir(dir).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{command}: {output:?}");
+    output.stdout
+}
+
+#[test]
+fn age_and_tar_programs_open_backup_for_each_public_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    shell(dir, "for k in a b c; do age-keygen -o $k; done");
+    shell(dir, "(echo '# operators'; age-keygen -y a; age-keygen -y b) > public");
+    let obtain = |name, purpose| BackupKey::obtain(Some(&dir.join(name)), purpose);
+    let backup = encrypt(&small_archive(), &obtain("public", KeyPurpose::Encrypt).unwrap());
+    std::fs::write(dir.join("backup"), &backup).unwrap();
+
+    for name in ["a", "b"] {
+        let compressed = shell(dir, &format!("age -d -i {name} backup"));
+        std::fs::write(dir.join("tar"), zstd::decode_all(&compressed[..]).unwrap()).unwrap();
+        assert_eq!(shell(dir, "tar xOf tar authority.pem"), b"certificate and key");
+        verify(&backup, &obtain(name, KeyPurpose::Decrypt).unwrap()).unwrap();
+    }
+    let other = verify(&backup, &obtain("c", KeyPurpose::Decrypt).unwrap());
+    assert!(matches!(other, Err(BackupError::WrongKey)), "{other:?}");
+    assert!(matches!(obtain("public", KeyPurpose::Decrypt), Err(KeyError::PublicKeyOnly)));
+}
+
+#[test]
+fn age_program_opens_backup_with_passphrase() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("backup"), encrypt(&small_archive(), &key("secret"))).unwrap();
+    // `age` reads passphrases only from a terminal, which `script` provides.
+    shell(dir.path(), "echo secret | script -qec 'age -d -o plain backup' /dev/null");
+    let compressed = std::fs::read(dir.path().join("plain")).unwrap();
+    assert_eq!(zstd::decode_all(&compressed[..]).unwrap(), small_archive());
+}
+
+#[test]
+fn entries_may_exceed_8_gib() {
+    let mut bytes = Vec::new();
+    push(&mut bytes, ArchiveEntry::About, &serde_json::to_vec(&about(0)).unwrap());
+    bytes.extend(ArchiveEntry::Authority.begin(9 << 30, AT));
+    let mut archive = Archive::open(&bytes[..]).unwrap();
+    archive.next_part().unwrap();
+    assert_eq!(archive.left(), 9 << 30);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-
-    /// Lengths around those of chunks, written in pieces of any length.
-    #[test]
-    fn content_of_any_length_comes_out_as_it_went_in(
-        chunks in 0..3_usize, more in -2..3_i64, piece in 1..100_000_usize,
-    ) {
-        let len = usize::try_from((chunks as i64 * (64 << 10) + more).max(0)).unwrap();
-        let content: Vec<u8> = (0..len).map(|at| (at / 251) as u8).collect();
-        let mut sealer = sealed::Sealer::new(Vec::new(), &key("k")).unwrap();
-        for piece in content.chunks(piece) {
-            sealer.write_all(piece).unwrap();
-        }
-        let sealed = sealer.finish().unwrap();
-        let mut opened = Vec::new();
-        sealed::Opener::new(&sealed[..], &key("k")).unwrap().read_to_end(&mut opened).unwrap();
-        prop_assert!(opened == content);
-    }
 
     #[test]
     fn hostile_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
