@@ -27,7 +27,7 @@ pub enum CloseReason {
     /// The same peer opened newer sessions.
     #[error("replaced by a newer session")]
     Replaced,
-    /// A code that this build does not know.
+    /// A close code that this release does not recognize.
     #[error("{text} (code {code})")]
     Other { code: u64, text: String },
 }

@@ -8,24 +8,21 @@
 //!
 //! Lock order: never lock the endpoint's state while holding a connection's.
 
+pub(crate) mod config;
 mod congestion;
 mod connection;
 mod endpoint;
+pub(crate) mod hedge_datagram;
 mod recv_buffers;
 mod router;
-#[cfg(test)]
-mod scene;
 mod send_queues;
 mod socket;
-mod throughput;
 #[cfg(test)]
-mod trials;
+mod tests;
+mod throughput;
 mod tunnel;
-mod tunnel_listener;
+mod tunnel_connector;
 
-pub(crate) use congestion::AcpFactory;
-pub(crate) use connection::QuicConnection;
-pub(crate) use connection::stream::{ReadError, RecvStream, SendStream, WriteError};
+pub(crate) use connection::{QuicConnection, ReadError, RecvStream, SendStream, WriteError};
 pub(crate) use endpoint::{Incoming, QuicEndpoint};
-pub(crate) use tunnel::PACKET_BYTES_MAX;
-pub(crate) use tunnel_listener::DialPurpose;
+pub(crate) use tunnel_connector::DialPurpose;

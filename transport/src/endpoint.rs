@@ -12,21 +12,22 @@ use tokio::runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::close::CloseReason;
+use crate::driver::config;
 use crate::driver::{self, DialPurpose};
-use crate::join::JoinExchange;
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
 use crate::pki::tls;
-use crate::quic;
 use crate::session::connection::EndpointClosing;
 use crate::session::{Session, SessionParams};
 
 mod accept;
 pub(crate) mod dial;
 mod hello;
+mod join_exchange;
 mod session_limit;
 
 use accept::Acceptor;
+pub use join_exchange::{JoinError, JoinExchange};
 
 /// Configuration of an [`Endpoint`].
 #[derive(Debug, Clone)]
@@ -147,10 +148,10 @@ impl Endpoint {
     ) -> std::io::Result<Self> {
         let entered = options.members_runtime.as_ref().map(runtime::Handle::enter);
         let quic = driver::QuicEndpoint::new(
-            quic::endpoint_config(&identity.current()),
+            config::endpoint_config(&identity.current()),
             // QUIC uses the lower of both sides' idle timeouts, so this lets the client decide.
-            Some(quic::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
-            quic::socket(listen)?,
+            Some(config::server_config(&identity, options.idle_timeout.max(FAR_BULK_IDLE_TIMEOUT))),
+            config::socket(listen)?,
         )?;
         drop(entered);
         if options.tcp == TcpListen::Enabled {

@@ -16,16 +16,15 @@ pub mod endpoint;
 pub mod join;
 pub mod links;
 pub mod pki;
-mod quic;
 pub mod renew;
 pub mod session;
 pub mod stats;
 
 pub use close::CloseReason;
 pub use endpoint::{
-    ConnectError, Endpoint, EndpointOptions, IncomingPeer, RejectedPeer, TcpListen,
+    ConnectError, Endpoint, EndpointOptions, IncomingPeer, JoinError, JoinExchange, RejectedPeer,
+    TcpListen,
 };
-pub use join::{JoinError, JoinExchange};
 pub use links::{LinkEvent, Links};
 pub use novacron_protocol::wire::hello::Peer;
 pub use novacron_transport_core::fallback::PacketTransport;

@@ -131,7 +131,7 @@ struct LinkTask {
     slot: SessionSlot,
     link: ReconnectingLink,
     started: Instant,
-    /// Where the current dial or session goes.
+    /// The address of the current connection attempt or session.
     addr: Option<SocketAddr>,
     dial: Option<DialFuture>,
     dial_started: Instant,

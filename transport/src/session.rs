@@ -5,8 +5,8 @@
 //!   call ──> a stream of its own ──────────────> peer's accept_call
 //! ```
 //!
-//! The peer is identified by its certificate, and a monitor closes the session when that certificate
-//! expires or is revoked. A stalled class or call never blocks another.
+//! The peer is identified by its certificate, and a monitor closes the session when that
+//! certificate expires or is revoked. A stalled class or call never blocks another.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 
 use crate::close::CloseReason;
 use crate::driver::RecvStream;
+use crate::driver::config::BODIES_MAX;
 use crate::pki::certificate::{PeerCertificate, Serial};
 use crate::pki::identity::IdentityStore;
 use crate::pki::revocation::RevokedSet;
-use crate::quic::BODIES_MAX;
 use crate::session::body::Body;
 use crate::session::call::IncomingCall;
 use crate::session::channel::{Channel, ChannelReader, ChannelWriter};
@@ -43,7 +43,7 @@ pub mod call;
 pub mod channel;
 pub(crate) mod connection;
 mod credentials;
-pub(crate) mod hedge;
+mod hedge;
 mod inbox;
 mod monitor;
 mod outbox;
@@ -117,7 +117,7 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// Whether the session itself is over, rather than one message or call.
+    /// Returns whether the error ended the session, rather than one message or call.
     pub fn is_fatal(&self) -> bool {
         matches!(self, Self::Closed(_) | Self::Lost(_))
     }
@@ -375,7 +375,7 @@ impl Session {
         self.shared.connection.closed().await
     }
 
-    /// Why the session is over, if it is.
+    /// Returns why the session ended, or `None` if it is open.
     pub fn ended(&self) -> Option<SessionError> {
         self.shared.connection.ended()
     }

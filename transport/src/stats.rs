@@ -62,7 +62,7 @@ impl SessionStats {
 pub struct ClassStats {
     pub class: TrafficClass,
     pub sent_bytes: u64,
-    /// Bytes that wait to be sent.
+    /// Bytes queued but not yet sent.
     pub queued_bytes: u64,
     /// Bytes that the class is expected to send in the next second.
     pub allocated: ByteCount,

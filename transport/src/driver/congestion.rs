@@ -170,7 +170,7 @@ impl PathCongestion {
         self.lock().acp.handle_app_limited(self.since(now));
     }
 
-    /// When to ask for the budget again.
+    /// Returns when the pacer next allows sending.
     pub(super) fn timeout(&self) -> Option<Instant> {
         let at = if self.is_tcp_paced() { None } else { self.lock().acp.poll_timeout() };
         at.map(|at| self.epoch + at)

@@ -1,13 +1,13 @@
 //! A QUIC connection's shared state, its waiters and the task that drives it.
 
-pub(crate) mod delayed_ack;
+mod delayed_ack;
 mod fallback;
-pub(crate) mod forecast;
-pub(crate) mod goodput;
+mod forecast;
+mod goodput;
 mod handle;
-pub(crate) mod stream;
-pub(crate) mod timestamp;
-pub(crate) mod transmit;
+mod stream;
+mod timestamp;
+mod transmit;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::{Ass, SchedulerPolicy};
-use novacron_transport_core::fallback::Fallback;
+use novacron_transport_core::fallback::{Fallback, PacketTransport};
 use novacron_transport_core::hedge::Hedge;
 use novacron_transport_core::outage::OutageProbe;
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
@@ -30,26 +30,46 @@ use tokio::runtime;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
+use self::delayed_ack::DelayedAck;
+use self::forecast::PathForecast;
+use self::goodput::Goodput;
+use self::transmit::{TransmitOutcome, UnsentData, register_waker};
 use super::congestion::PathCongestion;
-use super::connection::delayed_ack::DelayedAck;
-use super::connection::forecast::PathForecast;
-use super::connection::goodput::Goodput;
-use super::connection::transmit::{TransmitOutcome, UnsentData, register_waker};
-use super::endpoint::{self, PacketTransport};
 use super::recv_buffers::{ReadOutcome, RecvBuffers};
+use super::router::PacketRouter;
 use super::send_queues::{OfferOutcome, SendQueues};
 use super::tunnel::Tunnel;
-use super::tunnel_listener::TunnelConnector;
+use super::tunnel_connector::TunnelConnector;
 use crate::stats::{ClassStats, SessionStats};
 
 pub(super) use handle::Connecting;
 pub(crate) use handle::QuicConnection;
+pub(crate) use stream::{ReadError, RecvStream, SendStream, WriteError};
+
+/// The services that a connection needs from its endpoint.
+pub(super) trait ConnectionOwner: Send + Sync + std::fmt::Debug {
+    /// Returns the destination for outgoing packets.
+    fn router(&self) -> &PacketRouter;
+
+    /// Processes a connection's endpoint events and returns the resulting connection events.
+    fn handle_events(
+        &self,
+        handle: ConnectionHandle,
+        events: Vec<EndpointEvent>,
+    ) -> Vec<quinn_proto::ConnectionEvent>;
+
+    /// Removes a connection whose driver has exited.
+    fn forget(&self, connection: &ConnectionShared);
+
+    /// Routes packets from the tunnel with address `addr` to their connections.
+    fn route_tunnelled(&self, addr: SocketAddr, packets: Vec<BytesMut>);
+}
 
 /// Connection state shared by handles, streams, the driver task and the endpoint's receive loop.
 #[derive(Debug)]
 pub(super) struct ConnectionShared {
     pub(super) handle: ConnectionHandle,
-    endpoint: Arc<endpoint::EndpointShared>,
+    endpoint: Arc<dyn ConnectionOwner>,
     state: Mutex<ConnectionState>,
     notifiers: ConnectionNotifiers,
 }
@@ -61,7 +81,7 @@ pub(super) struct ConnectionNotifiers {
     closed: Notify,
     /// The peer allows another stream. Indexed by direction.
     stream_credit: [Notify; 2],
-    /// The peer has opened a stream, by direction.
+    /// The peer opened a stream. Indexed by direction.
     opened: [Notify; 2],
     datagram: Notify,
 }
@@ -109,7 +129,7 @@ pub(super) struct ConnectionState {
     armed: Option<Instant>,
     pub(super) endpoint_events: Vec<EndpointEvent>,
     pub(super) connected: bool,
-    /// See [`Shared::handle_tunnelled_from`].
+    /// Set when the handshake was abandoned; see [`ConnectionShared::handle_tunnelled_from`].
     is_superseded: bool,
     error: Option<ConnectionError>,
 }
@@ -238,7 +258,7 @@ impl ConnectionShared {
         bursts_max: usize,
     ) {
         let now = Instant::now();
-        let progress = state.transmit(now, &self.endpoint.router, bursts_max);
+        let progress = state.transmit(now, self.endpoint.router(), bursts_max);
         state.dispatch(now, &self.notifiers);
         let needs_driver = progress != TransmitOutcome::Idle || state.needs_turn();
         let driver = needs_driver.then(|| state.driver.take()).flatten();
@@ -268,7 +288,7 @@ impl ConnectionShared {
     /// Waits until the socket or tunnel is writable, the peer's address changes or a timeout is
     /// due.
     async fn wait_writable(&self, destination: SocketAddr) {
-        let writable = self.endpoint.router.writable(destination);
+        let writable = self.endpoint.router().writable(destination);
         // The peer may become reachable at a new address.
         let moved = poll_fn(|context| {
             let mut state = self.lock();
@@ -297,7 +317,7 @@ impl ConnectionShared {
         context: &mut Context<'_>,
         mut timer: Pin<&mut Sleep>,
     ) -> Poll<TurnOutcome> {
-        let router = &self.endpoint.router;
+        let router = self.endpoint.router();
         loop {
             let mut state = self.lock();
             if state.is_superseded {
@@ -387,13 +407,13 @@ impl Drop for DriverTask {
     fn drop(&mut self) {
         let tunnel = self.0.lock().tunnel.take();
         if let Some(tunnel) = tunnel {
-            self.0.endpoint.router.remove_tunnel(tunnel.peer(), &tunnel);
+            self.0.endpoint.router().remove_tunnel(tunnel.peer(), &tunnel);
         }
         self.0.endpoint.forget(&self.0);
     }
 }
 
-/// Why a turn of the driver ended.
+/// Why the driver task's poll loop returned.
 enum TurnOutcome {
     Drained,
     Move(runtime::Handle),
@@ -406,12 +426,12 @@ impl ConnectionState {
     pub(super) fn new(
         now: Instant,
         quic: quinn_proto::Connection,
-        dialler: Option<TunnelConnector>,
+        connector: Option<TunnelConnector>,
     ) -> Self {
         Self {
             path: PathCongestion::of(&quic),
             remote: quic.remote_address(),
-            fallback: dialler.map(|dialler| (dialler.fallback(), dialler)),
+            fallback: connector.map(|connector| (connector.fallback(), connector)),
             tunnel: None,
             silence: OutageProbe::default(),
             delayed_ack: DelayedAck::default(),
@@ -453,7 +473,7 @@ impl ConnectionState {
         Some(id)
     }
 
-    /// See [`Connection::set_rate_max`].
+    /// Sets the bandwidth cap; see [`QuicConnection::set_rate_max`].
     pub(super) fn set_rate_max(&mut self, now: Instant, rate: Option<Bitrate>) {
         self.policy.site_cap = rate;
         self.ass.handle_policy(self.since(now), self.policy.clone());

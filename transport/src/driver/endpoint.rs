@@ -1,5 +1,7 @@
 //! The QUIC endpoint: receives packets from the socket and routes them to connections.
 
+mod tunnel_listener;
+
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::io;
@@ -8,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use novacron_transport_core::fallback::PacketTransport;
 use quinn::{ClientConfig, ConnectError, ConnectionError, EndpointConfig, ServerConfig, VarInt};
 use quinn_proto::{
     ConnectionEvent, ConnectionHandle, DatagramEvent, EcnCodepoint, EndpointEvent, Transmit,
@@ -15,12 +18,10 @@ use quinn_proto::{
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use super::connection::{self, Connecting, QuicConnection};
+use super::connection::{self, Connecting, ConnectionOwner, QuicConnection};
 use super::router::{PacketRouter, PacketSink as _};
 use super::socket::{OffloadSocket, RecvBatch, ecn};
-use super::tunnel_listener::{self, DialPurpose, TunnelConnector};
-
-pub(super) use novacron_transport_core::fallback::PacketTransport;
+use super::tunnel_connector::{DialPurpose, TunnelConnector};
 
 /// Handle to a bound socket and its connections. After the last clone is dropped, no connections
 /// are accepted, and the socket closes with the last one.
@@ -42,9 +43,9 @@ pub(crate) struct Incoming {
 
 /// Endpoint state shared by handles, connections and the receive loop.
 #[derive(Debug)]
-pub(super) struct EndpointShared {
+struct EndpointShared {
     state: Mutex<EndpointState>,
-    pub(super) router: PacketRouter,
+    router: PacketRouter,
     /// Notified on a connection attempt and when the endpoint closes.
     arrived: Notify,
     /// Notified when the last connection is removed.
@@ -124,8 +125,8 @@ impl QuicEndpoint {
         }
         let addr = if state.ipv6 { mapped(addr) } else { addr };
         let (handle, quic) = state.quic.connect(Instant::now(), config, addr, name)?;
-        let dialler = TunnelConnector::new(addr, tunnel, purpose);
-        Ok(Connecting(shared.admit(&mut state, handle, quic, Some(dialler))))
+        let connector = TunnelConnector::new(addr, tunnel, purpose);
+        Ok(Connecting(shared.admit(&mut state, handle, quic, Some(connector))))
     }
 
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
@@ -258,7 +259,7 @@ impl EndpointShared {
     }
 
     /// Resolves when all handles and connections have been dropped.
-    pub(super) async fn unused(&self) {
+    async fn unused(&self) {
         loop {
             let mut left = std::pin::pin!(self.released.notified());
             left.as_mut().enable();
@@ -269,37 +270,6 @@ impl EndpointShared {
                 }
             }
             left.await;
-        }
-    }
-
-    /// Processes a connection's endpoint events and returns the resulting events for that
-    /// connection.
-    pub(super) fn handle_events(
-        &self,
-        handle: ConnectionHandle,
-        events: Vec<EndpointEvent>,
-    ) -> Vec<ConnectionEvent> {
-        if events.is_empty() {
-            return Vec::new();
-        }
-        let mut state = self.lock();
-        let mut responses = Vec::new();
-        for event in events {
-            if event.is_drained() {
-                self.remove(&mut state, handle);
-            }
-            responses.extend(state.quic.handle_event(handle, event));
-        }
-        responses
-    }
-
-    /// Removes a connection whose driver has exited. Compares pointers, because a drained
-    /// connection's handle may have been reused.
-    pub(super) fn forget(&self, connection: &connection::ConnectionShared) {
-        let (mut state, handle) = (self.lock(), connection.handle);
-        if state.connections.get(&handle).is_some_and(|it| std::ptr::eq(&**it, connection)) {
-            self.remove(&mut state, handle);
-            state.quic.handle_event(handle, EndpointEvent::drained());
         }
     }
 
@@ -316,9 +286,9 @@ impl EndpointShared {
         state: &mut EndpointState,
         handle: ConnectionHandle,
         quic: quinn_proto::Connection,
-        dialler: Option<TunnelConnector>,
+        connector: Option<TunnelConnector>,
     ) -> QuicConnection {
-        let connection = QuicConnection::start(quic, handle, Arc::clone(self), dialler);
+        let connection = QuicConnection::start(quic, handle, Arc::<Self>::clone(self), connector);
         state.connections.insert(handle, Arc::clone(connection.shared()));
         if let Some((code, reason)) = &state.closed {
             connection.close(*code, reason);
@@ -384,30 +354,6 @@ impl EndpointShared {
         deliver(state, PacketTransport::Udp, events);
     }
 
-    /// Hands packets that came through a tunnel to their connection.
-    pub(super) fn route_all(
-        &self,
-        transport: PacketTransport,
-        addr: SocketAddr,
-        packets: Vec<BytesMut>,
-    ) {
-        let now = Instant::now();
-        // A peer opens the fast path only after it has received our UDP packets.
-        let udp_may_be_blocked =
-            packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
-        let mut state = self.lock();
-        let route = |packet| {
-            let from = PacketOrigin { addr, to: None, ecn: None };
-            self.route_packet(&mut state, now, from, packet)
-        };
-        let mut events: RoutedEvents = packets.into_iter().filter_map(route).collect();
-        if udp_may_be_blocked {
-            let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
-            known.for_each(|connection| connection.handle_tunnelled_from(addr));
-        }
-        deliver(state, transport, &mut events);
-    }
-
     /// Returns the connection that a packet belongs to. Queues connection attempts and responds to
     /// unknown connections.
     fn route_packet(
@@ -435,10 +381,62 @@ impl EndpointShared {
     }
 }
 
+impl ConnectionOwner for EndpointShared {
+    fn router(&self) -> &PacketRouter {
+        &self.router
+    }
+
+    fn handle_events(
+        &self,
+        handle: ConnectionHandle,
+        events: Vec<EndpointEvent>,
+    ) -> Vec<ConnectionEvent> {
+        if events.is_empty() {
+            return Vec::new();
+        }
+        let mut state = self.lock();
+        let mut responses = Vec::new();
+        for event in events {
+            if event.is_drained() {
+                self.remove(&mut state, handle);
+            }
+            responses.extend(state.quic.handle_event(handle, event));
+        }
+        responses
+    }
+
+    fn forget(&self, connection: &connection::ConnectionShared) {
+        let (mut state, handle) = (self.lock(), connection.handle);
+        // Compare pointers, because a drained connection's handle may have been reused.
+        if state.connections.get(&handle).is_some_and(|it| std::ptr::eq(&**it, connection)) {
+            self.remove(&mut state, handle);
+            state.quic.handle_event(handle, EndpointEvent::drained());
+        }
+    }
+
+    fn route_tunnelled(&self, addr: SocketAddr, packets: Vec<BytesMut>) {
+        let now = Instant::now();
+        // A peer opens the fast path only after it has received our UDP packets.
+        let udp_may_be_blocked =
+            packets.iter().any(|it| is_handshake_packet(it)) && !self.router.is_fast_path(addr);
+        let mut state = self.lock();
+        let route = |packet| {
+            let from = PacketOrigin { addr, to: None, ecn: None };
+            self.route_packet(&mut state, now, from, packet)
+        };
+        let mut events: RoutedEvents = packets.into_iter().filter_map(route).collect();
+        if udp_may_be_blocked {
+            let known = events.iter().filter_map(|(handle, _)| state.connections.get(handle));
+            known.for_each(|connection| connection.handle_tunnelled_from(addr));
+        }
+        deliver(state, PacketTransport::Tunnel, &mut events);
+    }
+}
+
 /// Where a packet came from.
 struct PacketOrigin {
     addr: SocketAddr,
-    /// Which of our addresses it was sent to.
+    /// The local address that the packet was sent to.
     to: Option<IpAddr>,
     ecn: Option<EcnCodepoint>,
 }
@@ -501,8 +499,8 @@ fn mapped(addr: SocketAddr) -> SocketAddr {
 mod tests {
     use super::super::tunnel::{Tunnel, TunnelMode};
     use super::*;
+    use crate::driver::config::{self, DialConfig};
     use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
-    use crate::quic::{self, DialConfig};
 
     #[tokio::test]
     async fn receive_loop_drops_no_packets_when_it_yields() {
@@ -510,7 +508,7 @@ mod tests {
         let mut config = EndpointConfig::default();
         config.min_reset_interval(Duration::ZERO);
         config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
-        let endpoint = QuicEndpoint::new(config, None, quic::socket(any).unwrap()).unwrap();
+        let endpoint = QuicEndpoint::new(config, None, config::socket(any).unwrap()).unwrap();
         // Each packet has an unknown connection ID and triggers a stateless reset. All are queued
         // before the first is read.
         let client = std::net::UdpSocket::bind(any).unwrap();
@@ -526,7 +524,7 @@ mod tests {
     async fn connection_times_out_while_its_tunnel_is_full() {
         let any: SocketAddr = ([127, 0, 0, 1], 0).into();
         let endpoint =
-            QuicEndpoint::new(EndpointConfig::default(), None, quic::socket(any).unwrap());
+            QuicEndpoint::new(EndpointConfig::default(), None, config::socket(any).unwrap());
         let endpoint = endpoint.unwrap();
         // Simulate the TCP connection to a peer that lost power.
         let (addr, tunnel) =
@@ -541,7 +539,7 @@ mod tests {
             idle_timeout: Duration::from_millis(100),
             purpose: DialPurpose::General,
         };
-        let config = quic::client_config(&dial);
+        let config = config::client_config(&dial);
         let lost = endpoint.connect(config, addr, "novacron", tls, dial.purpose);
         let lost = lost.unwrap().established();
         let lost = tokio::time::timeout(Duration::from_secs(20), lost).await.expect("no hang");

@@ -60,12 +60,12 @@ pub(super) enum ReadOutcome {
     /// At least one chunk was read.
     Data,
     Ended(RecvEnd),
-    /// The waker is called when there is more.
+    /// No data is available. The reader is woken when some arrives.
     Blocked,
 }
 
 impl RecvBuffers {
-    /// Holds at most `bytes_max` of all streams together.
+    /// Creates buffers that hold at most `bytes_max` bytes over all streams.
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { streams: HashMap::new(), bytes: 0, bytes_max }
     }

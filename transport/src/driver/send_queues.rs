@@ -177,7 +177,7 @@ impl SendQueues {
         moved
     }
 
-    /// Whether a class has bytes that QUIC would take.
+    /// Returns whether a class has queued data that flow control does not block.
     pub(super) fn is_ready(&self, class: TrafficClass) -> bool {
         !self.ready[class as usize].is_empty()
     }
@@ -219,7 +219,7 @@ impl SendQueues {
 }
 
 impl StreamQueue {
-    /// Moves at most `bytes_max` into QUIC.
+    /// Moves up to `bytes_max` queued bytes into quinn-proto and returns their number.
     fn write(
         &mut self,
         quic: &mut quinn_proto::Connection,

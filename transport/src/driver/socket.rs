@@ -41,7 +41,7 @@ impl OffloadSocket {
         self.offload.may_fragment()
     }
 
-    /// Packets of at most `mtu` bytes that one [`Self::try_send`] may carry.
+    /// Returns how many packets of `mtu` bytes fit in one [`Self::try_send`].
     pub(super) fn segments_max(&self, mtu: u16) -> usize {
         self.offload.max_gso_segments().min(SEGMENTS_MAX).min(BURST_BYTES_MAX / usize::from(mtu))
     }

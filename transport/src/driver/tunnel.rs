@@ -4,9 +4,10 @@
 //!   u16 length (big-endian) | packet | u16 length | packet | ...
 //! ```
 //!
-//! The packets are QUIC's own, encrypted and authenticated from end to end; the outer TLS only helps
-//! them pass firewalls that block UDP. A tunnel is another path of the same connection, so streams, classes and
-//! scheduling are unaffected. Its buffers are small, so that unsent data stays with the scheduler.
+//! The packets are QUIC's own, encrypted and authenticated from end to end; the outer TLS only
+//! helps them pass firewalls that block UDP. A tunnel is another path of the same connection, so
+//! streams, classes and scheduling are unaffected. Its buffers are small, so that unsent data stays
+//! with the scheduler.
 
 use std::io::{self, IoSlice, Write as _};
 use std::net::SocketAddr;
@@ -21,6 +22,11 @@ use tokio::sync::Notify;
 
 /// ALPN name of a tunnel.
 pub(super) const ALPN_TUNNEL: &[u8] = b"novacron-tunnel/1";
+
+/// The first bytes of a fast path connection.
+pub(super) const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
+/// Timeout for the TCP and TLS handshakes.
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A tunnel idle for this long is closed. A live session sends keep-alives every few seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,7 +123,7 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Waits until [`Self::try_send`] may take more.
+    /// Waits until the tunnel's send queue has space.
     pub(super) async fn writable(&self) {
         loop {
             let mut emptied = std::pin::pin!(self.emptied.notified());

@@ -14,13 +14,13 @@ use quinn::crypto::rustls::HandshakeData;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
 
+use super::join_exchange::JoinExchange;
 use super::session_limit::{SessionLimiter, sessions_max};
 use super::{EndpointContext, IncomingPeer, RejectedPeer, hello};
 use crate::close::CloseReason;
+use crate::driver::config::raise_limits;
 use crate::driver::{self, SendStream};
-use crate::join::JoinExchange;
 use crate::pki::certificate::PeerCertificate;
-use crate::quic::raise_limits;
 use crate::session::connection::PeerConnection;
 use crate::session::reader::FrameReader;
 use crate::session::writer::{FrameWriter, framed};

@@ -17,9 +17,9 @@ use super::accept::peer_certificate;
 use super::{ConnectError, EndpointContext};
 use crate::close::CloseReason;
 use crate::driver::DialPurpose;
+use crate::driver::config::{self, DialConfig};
 use crate::pki::certificate::CertificateError;
 use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
-use crate::quic::{self, DialConfig};
 use crate::session::connection::PeerConnection;
 use crate::session::reader::{FrameReader, ReadFailure};
 use crate::session::writer::{FrameWriter, framed};
@@ -99,7 +99,7 @@ pub(crate) async fn connect(
     check: &ServerVerifier,
 ) -> Result<driver::QuicConnection, ConnectError> {
     let connecting = endpoint
-        .connect(quic::client_config(&dial), addr, SERVER_NAME, dial.tls, dial.purpose)
+        .connect(config::client_config(&dial), addr, SERVER_NAME, dial.tls, dial.purpose)
         .map_err(|error| ConnectError::Unreachable { addr, detail: error.to_string() })?;
     let connection = connecting.established().await.map_err(|error| match check.problem() {
         Some(CertificateError::WrongPeer { found: Peer::Member(found), .. }) => {
@@ -108,7 +108,7 @@ pub(crate) async fn connect(
         Some(problem) => ConnectError::Untrusted { addr, detail: problem.to_string() },
         None => ConnectError::Unreachable { addr, detail: error.to_string() },
     })?;
-    quic::raise_limits(&connection);
+    config::raise_limits(&connection);
     Ok(connection)
 }
 

@@ -111,7 +111,7 @@ pub(crate) fn verify(
     Ok(certificate)
 }
 
-/// The URI of a peer.
+/// Returns the SPIFFE URI of a host or member.
 pub(crate) fn spiffe_uri(cluster: ClusterId, peer: Peer) -> String {
     match peer {
         Peer::Host(id) => format!("{SCHEME}{cluster}/host/{id}"),
@@ -119,7 +119,7 @@ pub(crate) fn spiffe_uri(cluster: ClusterId, peer: Peer) -> String {
     }
 }
 
-/// The URI of a cluster's CA.
+/// Returns the SPIFFE URI of a cluster's CA.
 pub(crate) fn spiffe_authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}")
 }

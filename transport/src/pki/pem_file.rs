@@ -26,4 +26,3 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<Pem>> {
 pub(crate) fn section<'a>(sections: &'a [Pem], label: &str, nth: usize) -> Option<&'a [u8]> {
     sections.iter().filter(|pem| pem.tag() == label).nth(nth).map(Pem::contents)
 }
-

@@ -226,14 +226,17 @@ pub(crate) fn server(identity: &Arc<IdentityStore>) -> ServerConfig {
     config
 }
 
-/// Returns the server configuration for the HTTPS API.
-pub(crate) fn https(identity: &Arc<IdentityStore>) -> ServerConfig {
-    let mut config = server_builder()
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(identity))));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    without_resumption(&mut config);
-    config
+impl IdentityStore {
+    /// Returns a TLS 1.3 server configuration for HTTPS (ALPN `h2`, `http/1.1`). It always presents
+    /// the current certificate and requests no client certificate.
+    pub fn https_server_config(self: &Arc<Self>) -> Arc<ServerConfig> {
+        let mut config = server_builder()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(CurrentCertificate(Arc::clone(self))));
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        without_resumption(&mut config);
+        Arc::new(config)
+    }
 }
 
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {

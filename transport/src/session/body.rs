@@ -14,7 +14,7 @@ use crate::session::connection::PeerConnection;
 use crate::session::reader::{CHUNK_BYTES, FrameReader, STALL_TIMEOUT};
 use crate::session::writer::FrameWriter;
 
-/// The raw bytes that follow a frame. Also an [`AsyncRead`]. Dropping it tells the sender to stop.
+/// The streamed body of a request or response. Dropping it tells the sender to stop.
 #[derive(Debug)]
 pub struct Body {
     /// Body bytes that were read together with the frame.

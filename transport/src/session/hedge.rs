@@ -1,32 +1,17 @@
 //! Hedged messages: urgent messages sent on their stream and again, shortly after, as a datagram.
 //!
-//! ```text
-//!   class u8 | number of the message on its class's stream, u64 big-endian | message
-//! ```
-//!
-//! Each message is delivered once, in order, from the first copy. When and whether a copy is sent is decided in
-//! `novacron_transport_core::hedge`.
+//! Each message is delivered once, in order, from the first copy. When and whether a copy is sent
+//! is decided in `novacron_transport_core::hedge`.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use novacron_protocol::wire::TrafficClass;
-use novacron_transport_core::hedge::{Sequencer, UrgentCopy};
+use novacron_transport_core::hedge::Sequencer;
 use tokio::sync::Mutex;
 
 use super::SessionError;
 use super::connection::PeerConnection;
 use super::inbox::Inbox;
-
-/// Size of the class and sequence number that precede the message.
-const HEADER_BYTES: usize = 1 + 8;
-
-/// Encodes a hedged copy as a datagram.
-pub(crate) fn datagram(copy: &UrgentCopy<Bytes>) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEADER_BYTES + copy.message.len());
-    out.put_u8(copy.class as u8);
-    out.put_u64(copy.seq);
-    out.extend_from_slice(&copy.message);
-    out.freeze()
-}
+use crate::driver::hedge_datagram;
 
 /// Merges stream messages and their hedged copies into one ordered sequence per class.
 #[derive(Debug, Default)]
@@ -57,7 +42,7 @@ impl HedgeMerger {
         inbox: &Inbox,
         datagram: Bytes,
     ) -> Result<(), SessionError> {
-        let Some((class, seq, message)) = parse(&datagram) else {
+        let Some((class, seq, message)) = hedge_datagram::parse(&datagram) else {
             return Err(connection.protocol_violation("malformed datagram"));
         };
         let mut sequencer = self.classes[class as usize].lock().await;
@@ -66,36 +51,5 @@ impl HedgeMerger {
             inbox.push(class, message).await?;
         }
         Ok(())
-    }
-}
-
-fn parse(datagram: &Bytes) -> Option<(TrafficClass, u64, Bytes)> {
-    let (class, rest) = datagram.split_first()?;
-    let class =
-        TrafficClass::ALL.get(usize::from(*class)).copied().filter(|class| class.is_urgent())?;
-    let seq = u64::from_be_bytes(*rest.first_chunk()?);
-    // Copy, because a slice would pin the whole receive buffer while the message is queued.
-    Some((class, seq, Bytes::copy_from_slice(&datagram[HEADER_BYTES..])))
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #[test]
-        fn hedged_copies_round_trip(seq in any::<u64>(), message in prop::collection::vec(any::<u8>(), 0..64)) {
-            let message = Bytes::from(message);
-            let copy = UrgentCopy { class: TrafficClass::Command, seq, message: message.clone() };
-            prop_assert_eq!(parse(&datagram(&copy)), Some((TrafficClass::Command, seq, message)));
-        }
-
-        #[test]
-        fn only_well_formed_datagrams_are_parsed(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let parsed = parse(&Bytes::from(bytes.clone()));
-            prop_assert_eq!(parsed.is_some(), bytes.len() >= HEADER_BYTES && bytes[0] < 2);
-        }
     }
 }

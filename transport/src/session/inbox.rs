@@ -47,7 +47,7 @@ impl Inbox {
         })
     }
 
-    /// Adds a message; waits while its class is full.
+    /// Adds a message; waits while its class's queue is full.
     pub(crate) async fn push(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         loop {
             let mut taken = std::pin::pin!(self.taken.notified());

@@ -62,7 +62,7 @@ struct ClassSenderState {
 #[derive(Debug)]
 struct ClassStream {
     writer: FrameWriter,
-    /// Messages written.
+    /// Number of messages written, which is the next sequence number.
     count: u64,
 }
 
@@ -71,7 +71,7 @@ impl Outbox {
         Self { connection, queues: Default::default() }
     }
 
-    /// Sends a frame; waits while the class is full.
+    /// Sends a frame; waits while its class's queue is full.
     pub(crate) async fn send(&self, class: TrafficClass, frame: Bytes) -> Result<(), SessionError> {
         let queue = self.queue(class)?;
         let free = async {

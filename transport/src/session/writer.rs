@@ -65,7 +65,7 @@ impl FrameWriter {
         self.stream.finish();
     }
 
-    /// Resolves when the peer has everything, has stopped the stream, or is gone.
+    /// Resolves when the peer has acknowledged all data, stopped the stream or disconnected.
     pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.stream.stopped()
     }

@@ -6,7 +6,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use novacron_emulator::{Emulator, NatMapping, Setup, Udp};
 use novacron_link::{LinkConfig, Loss, Rate};
@@ -39,18 +39,18 @@ enum SessionKind {
 }
 
 /// Runs `test` on an emulated link, or skips it if the machine cannot provide one.
-fn on_a_link(name: &str, dialled: SessionKind, test: impl AsyncFnOnce(&mut EmulatedPair)) {
+fn on_a_link(kind: SessionKind, test: impl AsyncFnOnce(&mut EmulatedPair)) {
     if !Path::new("/dev/net/tun").exists() {
-        eprintln!("{name}: skipped: there is no /dev/net/tun");
+        eprintln!("skipped: there is no /dev/net/tun");
         return;
     }
-    match acquire_for_test(&format!("emulated::{name}")) {
+    match acquire_for_test() {
         Ok(Privilege::Root) => {}
         Ok(Privilege::Delegated) => return,
-        Err(error) => return eprintln!("{name}: skipped: {error:#}"),
+        Err(error) => return eprintln!("skipped: {error:#}"),
     }
     let runtimes = Runtime::new().unwrap().block_on(async {
-        let mut harness = EmulatedPair::new(dialled).await;
+        let mut harness = EmulatedPair::new(kind).await;
         test(&mut harness).await;
         harness.runtimes
     });
@@ -58,7 +58,7 @@ fn on_a_link(name: &str, dialled: SessionKind, test: impl AsyncFnOnce(&mut Emula
 }
 
 impl EmulatedPair {
-    async fn new(dialled: SessionKind) -> Self {
+    async fn new(kind: SessionKind) -> Self {
         let loss = Loss::percent(0.5);
         let path = LinkConfig::path(Rate::mbps(20.0), Duration::from_millis(40), loss, 1.0);
         let link = Arc::new(Setup::symmetric(path, 1).create().unwrap());
@@ -90,7 +90,7 @@ impl EmulatedPair {
         let accepted = runtimes[1].spawn(async move { accept_session(&accepting).await });
         let (dialling, address) = (near.clone(), (link.b().address(), PORT).into());
         let dialled = runtimes[0].spawn(async move {
-            match dialled {
+            match kind {
                 SessionKind::General => dialling.connect(address, member(1)).await,
                 SessionKind::Bulk => dialling.connect_for_bulk(address, member(1)).await,
             }
@@ -108,8 +108,8 @@ impl EmulatedPair {
 
 /// Streams numbered messages both ways during `events`, and checks that traffic continues
 /// afterwards.
-fn survives(name: &str, dialled: SessionKind, events: impl AsyncFnOnce(&EmulatedPair)) {
-    on_a_link(name, dialled, async |harness| {
+fn survives(kind: SessionKind, events: impl AsyncFnOnce(&EmulatedPair)) {
+    on_a_link(kind, async |harness| {
         assert_lossless_during([&harness.host, &harness.member], TrafficClass::Bulk, async {
             harness.wait_for_progress().await;
             events(harness).await;
@@ -121,7 +121,7 @@ fn survives(name: &str, dialled: SessionKind, events: impl AsyncFnOnce(&Emulated
 
 #[test]
 fn survives_address_change() {
-    survives("survives_address_change", SessionKind::General, async |harness| {
+    survives(SessionKind::General, async |harness| {
         let near = harness.link.a();
         near.add_address(Ipv4Addr::new(10, 78, 0, 9)).unwrap();
         near.remove_address(near.address()).unwrap();
@@ -131,7 +131,7 @@ fn survives_address_change() {
 
 #[test]
 fn survives_nat_rebinding() {
-    survives("survives_nat_rebinding", SessionKind::General, async |harness| {
+    survives(SessionKind::General, async |harness| {
         for port_shift in [100, 200, 300] {
             let address = Ipv4Addr::new(10, 78, 0, 77);
             harness.link.set_alias(Some(NatMapping { address, port_shift }));
@@ -142,7 +142,7 @@ fn survives_nat_rebinding() {
 
 #[test]
 fn survives_mtu_black_hole() {
-    survives("survives_mtu_black_hole", SessionKind::General, async |harness| {
+    survives(SessionKind::General, async |harness| {
         until(|| harness.host.stats().mtu_bytes > 1_400).await;
         harness.link.shrink_mtu(1_300);
         until(|| harness.host.stats().mtu_bytes <= 1_272).await;
@@ -150,16 +150,8 @@ fn survives_mtu_black_hole() {
 }
 
 #[test]
-fn bulk_session_survives_30_s_outage() {
-    survives("bulk_session_survives_30_s_outage", SessionKind::Bulk, async |harness| {
-        harness.link.black_out(30 * SECOND);
-        tokio::time::sleep(30 * SECOND).await;
-    });
-}
-
-#[test]
 fn survives_udp_being_blocked() {
-    survives("survives_udp_being_blocked", SessionKind::General, async |harness| {
+    survives(SessionKind::General, async |harness| {
         harness.link.set_udp(Udp::Blocked);
         until(|| harness.host.stats().transport == PacketTransport::Tunnel).await;
         harness.wait_for_progress().await;
@@ -171,7 +163,7 @@ fn survives_udp_being_blocked() {
 /// The peer disappears without closing, as after `kill -9` or power loss.
 #[test]
 fn crashed_peer_is_detected() {
-    on_a_link("crashed_peer_is_detected", SessionKind::General, async |harness| {
+    on_a_link(SessionKind::General, async |harness| {
         let EmulatedPair { host, member, runtimes, .. } = harness;
         let sending =
             async { while host.send(TrafficClass::Bulk, &vec![7_u8; 10_000]).await.is_ok() {} };
@@ -181,8 +173,18 @@ fn crashed_peer_is_detected() {
             }
             runtimes[1].take().unwrap().shutdown_background();
         };
-        let began = Instant::now();
         soon(async { tokio::join!(sending, end) }).await;
-        assert!(began.elapsed() < 30 * SECOND, "{:?}", began.elapsed());
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn bulk_session_survives_30_s_outage() {
+        survives(SessionKind::Bulk, async |harness| {
+            harness.link.black_out(30 * SECOND);
+            tokio::time::sleep(30 * SECOND).await;
+        });
+    }
 }

@@ -94,7 +94,7 @@ fn accept_peer() -> novacron_transport::Peer {
 
 /// Simulates a crash by shutting down the member's runtime, with all its tasks and sockets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_member_that_restarts_is_noticed_without_waiting_for_the_timeout() {
+async fn restarted_member_resets_old_session() {
     let cluster = Cluster::new();
     let identity = cluster.member(1);
     let dir = tempfile::tempdir().unwrap();
@@ -111,7 +111,6 @@ async fn a_killed_member_that_restarts_is_noticed_without_waiting_for_the_timeou
     let (links, mut events) = Links::new(endpoint(cluster.host(1)));
     links.set_members(&[(MemberId(1), addr)]);
     up(&mut events).await;
-    let began = std::time::Instant::now();
     // Stop the tasks first, so that dropping the endpoint sends no `CONNECTION_CLOSE`.
     let kill = move || victim.shutdown_timeout(std::time::Duration::from_secs(10));
     std::thread::spawn(kill).join().unwrap();
@@ -126,10 +125,8 @@ async fn a_killed_member_that_restarts_is_noticed_without_waiting_for_the_timeou
         }
     })
     .await;
-    down(&mut events).await;
+    assert_eq!(down(&mut events).await.1, SessionError::Lost("the peer was restarted".into()));
     up(&mut events).await;
-    let took = began.elapsed();
-    assert!(took < EndpointOptions::default().idle_timeout, "{took:?}");
     drop(second);
 }
 

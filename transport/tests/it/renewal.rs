@@ -13,8 +13,8 @@ use novacron_transport::{
 
 use crate::cluster::{Cluster, SessionPair, endpoint, endpoint_of, soon, until};
 
-/// Close to the shortest usable TTL, because validity has one-second resolution.
-const SHORT: Duration = Duration::from_secs(3);
+/// Short, but leaves a busy machine several seconds between renewal and expiry.
+const SHORT: Duration = Duration::from_secs(12);
 
 /// Serves certificate renewal requests on `session`.
 fn sign_for(session: &Session, cluster: &Arc<Cluster>) {
@@ -57,7 +57,7 @@ async fn both_sides_renew_and_their_session_outlives_the_old_certificates() {
         keep_renewed(store, &path, sign).await;
     });
 
-    // After three renewals, the certificates from the handshake have expired.
+    // After two renewals, the certificates from the handshake have expired.
     let (mut of_host, mut of_member) = (Vec::new(), Vec::new());
     until(|| {
         for (seen, session) in [(&mut of_host, &pair.member), (&mut of_member, &pair.host)] {
@@ -67,7 +67,7 @@ async fn both_sides_renew_and_their_session_outlives_the_old_certificates() {
             }
         }
         assert_eq!((pair.host.ended(), pair.member.ended()), (None, None));
-        of_host.len() > 3 && of_member.len() > 3
+        of_host.len() > 2 && of_member.len() > 2
     })
     .await;
     host_task.abort();
@@ -79,7 +79,7 @@ async fn both_sides_renew_and_their_session_outlives_the_old_certificates() {
 #[tokio::test]
 async fn a_session_ends_with_a_certificate_that_is_not_renewed() {
     let cluster = Cluster::new();
-    let host = endpoint(cluster.host_for(1, Duration::from_secs(2)));
+    let host = endpoint(cluster.host_for(1, Duration::from_secs(6)));
     let pair = SessionPair::between(host, endpoint(cluster.member(1))).await;
     let expired = SessionError::Closed(CloseReason::Expired);
     assert_eq!(soon(pair.member.closed()).await, expired);

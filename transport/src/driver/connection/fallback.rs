@@ -1,5 +1,6 @@
 //! Switches a connection between UDP and TCP, and resets its path estimates when that happens.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,35 +11,48 @@ use quinn::ConnectionError;
 
 use super::{ConnectionShared, ConnectionState};
 use crate::driver::congestion::PathCongestion;
-use crate::driver::tunnel::{Tunnel, TunnelMode};
-use crate::driver::tunnel_listener::TunnelConnector;
+use crate::driver::tunnel::{OPEN_TIMEOUT, Tunnel, TunnelMode};
+use crate::driver::tunnel_connector::TunnelConnector;
 
 /// A pending switch between UDP and TCP.
 pub(in crate::driver) struct TransportSwitch {
     pub(in crate::driver) action: FallbackAction,
-    dialler: TunnelConnector,
+    connector: TunnelConnector,
     /// The tunnel used until now.
     old_tunnel: Option<Arc<Tunnel>>,
 }
 
 impl ConnectionShared {
-    /// Adopts a newly opened tunnel. Returns `false` if it is no longer needed, for example because
-    /// UDP recovered.
-    pub(in crate::driver) fn handle_tunnel_opened(
-        &self,
-        now: Instant,
-        tunnel: &Arc<Tunnel>,
-    ) -> bool {
-        self.with(|state| state.handle_tunnel_opened(now, tunnel))
-    }
-
-    /// Records that opening a tunnel failed.
-    pub(in crate::driver) fn handle_no_tunnel(&self, now: Instant) {
-        self.with(|state| state.handle_no_tunnel(now));
+    /// Opens a tunnel and carries the connection's packets until it ends.
+    async fn run_tunnel(self: Arc<Self>, connector: TunnelConnector, mode: TunnelMode) {
+        let addr = connector.addr;
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, connector.open(mode)).await;
+        let stream = match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(stream) => stream,
+            Err(error) => {
+                tracing::debug!(to = %addr, ?mode, "cannot open TCP tunnel: {error}");
+                return self.with(|state| state.handle_no_tunnel(Instant::now()));
+            }
+        };
+        let tunnel = Arc::new(Tunnel::new(addr, mode));
+        self.endpoint.router().add_tunnel(addr, Arc::clone(&tunnel));
+        if self.with(|state| state.handle_tunnel_opened(Instant::now(), &tunnel)) {
+            let why = match mode {
+                TunnelMode::Tls => "no response over UDP",
+                TunnelMode::Plain => "the peer is nearby and TCP uses less CPU",
+            };
+            tracing::info!(to = %addr, "switching to TCP: {why}");
+            let arrived = |packets| self.endpoint.route_tunnelled(addr, packets);
+            if let Err(error) = tunnel.run(stream, arrived).await {
+                tracing::debug!(to = %addr, "TCP tunnel closed: {error}");
+            }
+        }
+        self.endpoint.router().remove_tunnel(addr, &tunnel);
+        self.handle_tunnel_closed(Instant::now(), &tunnel);
     }
 
     /// Records that a tunnel closed. Ignored unless it is the one in use.
-    pub(in crate::driver) fn handle_tunnel_closed(&self, now: Instant, tunnel: &Arc<Tunnel>) {
+    fn handle_tunnel_closed(&self, now: Instant, tunnel: &Arc<Tunnel>) {
         self.with(|state| {
             if state.tunnel.take_if(|own| Arc::ptr_eq(own, tunnel)).is_some() {
                 state.handle_no_tunnel(now);
@@ -66,10 +80,10 @@ impl ConnectionShared {
 
     pub(super) fn switch_transport(
         self: &Arc<Self>,
-        TransportSwitch { action, dialler, old_tunnel }: TransportSwitch,
+        TransportSwitch { action, connector, old_tunnel }: TransportSwitch,
     ) {
         if let Some(tunnel) = old_tunnel {
-            self.endpoint.router.remove_tunnel(dialler.addr, &tunnel);
+            self.endpoint.router().remove_tunnel(connector.addr, &tunnel);
         }
         match action {
             FallbackAction::OpenTunnel | FallbackAction::OpenFastPath => {
@@ -78,10 +92,10 @@ impl ConnectionShared {
                 } else {
                     TunnelMode::Plain
                 };
-                tokio::spawn(dialler.run(mode, Arc::clone(&self.endpoint), Arc::clone(self)));
+                tokio::spawn(Arc::clone(self).run_tunnel(connector, mode));
             }
             FallbackAction::GoDirect => {
-                tracing::info!(to = %dialler.addr, "switching from TCP to UDP")
+                tracing::info!(to = %connector.addr, "switching from TCP to UDP")
             }
             // Already handled by `choose_transport`.
             FallbackAction::Probe => {}
@@ -90,7 +104,8 @@ impl ConnectionShared {
 }
 
 impl ConnectionState {
-    /// See [`Shared::handle_tunnel_opened`].
+    /// Adopts a newly opened tunnel. Returns `false` if it is no longer needed, for example because
+    /// UDP recovered.
     pub(in crate::driver) fn handle_tunnel_opened(
         &mut self,
         now: Instant,
@@ -139,7 +154,7 @@ impl ConnectionState {
     /// Polls the fallback state machine for a switch between UDP and TCP.
     pub(in crate::driver) fn choose_transport(&mut self, now: Instant) -> Option<TransportSwitch> {
         let since = self.since(now);
-        let (fallback, dialler) = self.fallback.as_mut()?;
+        let (fallback, connector) = self.fallback.as_mut()?;
         if self.error.is_some() {
             return None;
         }
@@ -155,7 +170,7 @@ impl ConnectionState {
         }
         fallback.handle_timeout(since);
         let action = fallback.poll_action()?;
-        let dialler = dialler.clone();
+        let connector = connector.clone();
         let old_tunnel = match action {
             FallbackAction::Probe => {
                 self.probing = true;
@@ -168,7 +183,7 @@ impl ConnectionState {
                 self.tunnel.take()
             }
         };
-        Some(TransportSwitch { action, dialler, old_tunnel })
+        Some(TransportSwitch { action, connector, old_tunnel })
     }
 
     pub(in crate::driver) fn handle_no_tunnel(&mut self, now: Instant) {

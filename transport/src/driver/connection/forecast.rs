@@ -15,7 +15,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// How far ahead bandwidth is predicted.
 pub(crate) const HORIZONS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
-/// One path's forecast. Times are since the connection's epoch.
+/// The bandwidth forecast of one path. Times are relative to the start of the connection.
 #[derive(Debug)]
 pub(crate) struct PathForecast {
     pba: Pba,

@@ -8,16 +8,15 @@ use std::time::Instant;
 use bytes::Bytes;
 use novacron_protocol::Bitrate;
 use novacron_protocol::wire::TrafficClass;
+use novacron_transport_core::fallback::PacketTransport;
 use novacron_transport_core::pba::TypicalBandwidth;
 use quinn::{ConnectionError, Dir, Side, StreamId, VarInt};
 use quinn_proto::ConnectionHandle;
 use quinn_proto::crypto::ExportKeyingMaterialError;
 use tokio::runtime;
 
-use super::{ConnectionNotifiers, ConnectionShared, ConnectionState, DriverTask};
-use crate::driver::connection::stream::{RecvStream, SendStream};
-use crate::driver::endpoint::{self, PacketTransport};
-use crate::driver::tunnel_listener::TunnelConnector;
+use super::{ConnectionNotifiers, ConnectionOwner, ConnectionShared, ConnectionState, DriverTask};
+use crate::driver::tunnel_connector::TunnelConnector;
 use crate::stats::SessionStats;
 
 /// Handle to a QUIC connection. The connection closes when all clones and streams are dropped.
@@ -55,13 +54,13 @@ impl QuicConnection {
     pub(in crate::driver) fn start(
         quic: quinn_proto::Connection,
         handle: ConnectionHandle,
-        endpoint: Arc<endpoint::EndpointShared>,
-        dialler: Option<TunnelConnector>,
+        endpoint: Arc<dyn ConnectionOwner>,
+        connector: Option<TunnelConnector>,
     ) -> Self {
         let shared = Arc::new(ConnectionShared {
             handle,
             endpoint,
-            state: Mutex::new(ConnectionState::new(Instant::now(), quic, dialler)),
+            state: Mutex::new(ConnectionState::new(Instant::now(), quic, connector)),
             notifiers: ConnectionNotifiers::default(),
         });
         DriverTask(Arc::clone(&shared)).spawn(&runtime::Handle::current());
@@ -75,39 +74,6 @@ impl QuicConnection {
     /// Moves the driver task to `runtime`.
     pub(crate) fn move_to(&self, runtime: runtime::Handle) {
         self.shared().with(|state| state.moving_to = Some(runtime));
-    }
-
-    /// Opens a unidirectional stream, waiting for stream credit from the peer.
-    pub(crate) async fn open_uni(
-        &self,
-        class: TrafficClass,
-    ) -> Result<SendStream, ConnectionError> {
-        let id = self.open(Dir::Uni, class).await?;
-        Ok(SendStream::new(self.clone(), id))
-    }
-
-    /// Opens a bidirectional stream that sends with `class`.
-    pub(crate) async fn open_bi(
-        &self,
-        class: TrafficClass,
-    ) -> Result<(SendStream, RecvStream), ConnectionError> {
-        let id = self.open(Dir::Bi, class).await?;
-        Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
-    }
-
-    /// Accepts the next unidirectional stream from the peer.
-    pub(crate) async fn accept_uni(&self) -> Result<RecvStream, ConnectionError> {
-        Ok(RecvStream::new(self.clone(), self.accept(Dir::Uni).await?))
-    }
-
-    /// Accepts the next bidirectional stream. Its send side initially has `class`.
-    pub(crate) async fn accept_bi(
-        &self,
-        class: TrafficClass,
-    ) -> Result<(SendStream, RecvStream), ConnectionError> {
-        let id = self.accept(Dir::Bi).await?;
-        self.shared().lock().outgoing.open(id, class);
-        Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
     }
 
     /// Registers message number `seq` of `class` for hedging: on a lossy path, a copy is also sent
@@ -146,14 +112,14 @@ impl QuicConnection {
         self.shared().wait(|notifiers| &notifiers.closed, |state| state.error.clone()).await
     }
 
-    /// Why the connection is over, if it is.
+    /// Returns why the connection closed, or `None` if it is open.
     pub(crate) fn close_reason(&self) -> Option<ConnectionError> {
         self.shared().lock().error.clone()
     }
 
     pub(crate) fn remote_address(&self) -> SocketAddr {
         let remote = self.shared().lock().quic.remote_address();
-        self.shared().endpoint.router.real_address(remote)
+        self.shared().endpoint.router().real_address(remote)
     }
 
     pub(crate) fn side(&self) -> Side {
@@ -162,7 +128,7 @@ impl QuicConnection {
 
     pub(crate) fn stats(&self) -> SessionStats {
         let mut state = self.shared().lock();
-        let tunnel = self.shared().endpoint.router.tunnel(state.quic.remote_address());
+        let tunnel = self.shared().endpoint.router().tunnel(state.quic.remote_address());
         state.stats(
             Instant::now(),
             if tunnel.is_some() { PacketTransport::Tunnel } else { PacketTransport::Udp },
@@ -210,7 +176,11 @@ impl QuicConnection {
         self.shared().with(|state| state.quic.set_max_concurrent_streams(dir, count));
     }
 
-    async fn open(&self, dir: Dir, class: TrafficClass) -> Result<StreamId, ConnectionError> {
+    pub(super) async fn open(
+        &self,
+        dir: Dir,
+        class: TrafficClass,
+    ) -> Result<StreamId, ConnectionError> {
         self.shared()
             .wait(
                 |notifiers| &notifiers.stream_credit[dir as usize],
@@ -222,7 +192,7 @@ impl QuicConnection {
             .await
     }
 
-    async fn accept(&self, dir: Dir) -> Result<StreamId, ConnectionError> {
+    pub(super) async fn accept(&self, dir: Dir) -> Result<StreamId, ConnectionError> {
         let accepted = self
             .shared()
             .wait(

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use novacron_protocol::wire::TrafficClass;
-use quinn::{ConnectionError, StreamId, VarInt};
+use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::QuicConnection;
@@ -58,6 +58,41 @@ pub(crate) enum ReadError {
 
 /// Application error code of an aborted stream.
 const ABORTED: VarInt = VarInt::from_u32(1);
+
+impl QuicConnection {
+    /// Opens a unidirectional stream, waiting for stream credit from the peer.
+    pub(crate) async fn open_uni(
+        &self,
+        class: TrafficClass,
+    ) -> Result<SendStream, ConnectionError> {
+        let id = self.open(Dir::Uni, class).await?;
+        Ok(SendStream::new(self.clone(), id))
+    }
+
+    /// Opens a bidirectional stream that sends with `class`.
+    pub(crate) async fn open_bi(
+        &self,
+        class: TrafficClass,
+    ) -> Result<(SendStream, RecvStream), ConnectionError> {
+        let id = self.open(Dir::Bi, class).await?;
+        Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
+    }
+
+    /// Accepts the next unidirectional stream from the peer.
+    pub(crate) async fn accept_uni(&self) -> Result<RecvStream, ConnectionError> {
+        Ok(RecvStream::new(self.clone(), self.accept(Dir::Uni).await?))
+    }
+
+    /// Accepts the next bidirectional stream. Its send side initially has `class`.
+    pub(crate) async fn accept_bi(
+        &self,
+        class: TrafficClass,
+    ) -> Result<(SendStream, RecvStream), ConnectionError> {
+        let id = self.accept(Dir::Bi).await?;
+        self.shared().lock().outgoing.open(id, class);
+        Ok((SendStream::new(self.clone(), id), RecvStream::new(self.clone(), id)))
+    }
+}
 
 impl SendStream {
     pub(crate) fn new(connection: QuicConnection, id: StreamId) -> Self {

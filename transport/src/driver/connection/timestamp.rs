@@ -1,12 +1,12 @@
-//! Timestamps sent with ACKs. They let the peer's congestion control (ACP) distinguish queueing on its
-//! forward path from queueing on the return path.
+//! Timestamps sent with ACKs. They let the peer's congestion control (ACP) distinguish queueing on
+//! its forward path from queueing on the return path.
 //!
 //! ```text
 //!   0xc1 | microseconds since the connection began, u64 big-endian
 //! ```
 //!
-//! The timestamp is a QUIC datagram in the same packet as an ACK, which follows every second packet.
-//! A side that sends little but ACKs omits it: that side builds no return-path queue, and
+//! The timestamp is a QUIC datagram in the same packet as an ACK, which follows every second
+//! packet. A side that sends little but ACKs omits it: that side builds no return-path queue, and
 //! scheduling delay on a busy machine must not be mistaken for one.
 
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(crate) struct TimestampSender {
     /// Bytes received as of the last check. `acked_bytes` is the same count as of the last ACK.
     received_bytes: u64,
     acked_bytes: u64,
-    /// Acknowledgements sent.
+    /// Number of ACK frames sent.
     acks: u64,
     /// Bytes sent and received as of the last decision whether to send a timestamp.
     counted: (u64, u64),

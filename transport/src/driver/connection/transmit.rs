@@ -11,15 +11,15 @@ use novacron_transport_core::outage::OutageProbe;
 use quinn_proto::{FrameStats, Transmit};
 
 use super::ConnectionState;
+use crate::driver::hedge_datagram;
 use crate::driver::router::PacketSink;
-use crate::session::hedge;
 
 /// Per-packet overhead: QUIC header (10 to 13 bytes), frame header (3 to 13) and AEAD tag (16).
 const OVERHEAD_BYTES_MIN: u64 = 29;
 const OVERHEAD_BYTES_MAX: u64 = 42;
 /// Space reserved in a burst for piggybacked frames, such as an ACK and a timestamp.
 const PIGGYBACK_BYTES: u64 = 80;
-/// IP and UDP headers of a packet.
+/// Size of a packet's IP and UDP headers.
 const HEADER_BYTES_V4: u64 = 28;
 const HEADER_BYTES_V6: u64 = 48;
 
@@ -256,7 +256,8 @@ impl ConnectionState {
         }
         while let Some(copy) = self.hedge.poll_copy(since) {
             // Fails only if the peer does not support datagrams of this size.
-            self.copies_queued |= self.quic.datagrams().send(hedge::datagram(&copy), true).is_ok();
+            self.copies_queued |=
+                self.quic.datagrams().send(hedge_datagram::encode(&copy), true).is_ok();
         }
     }
 
@@ -341,6 +342,3 @@ pub(crate) fn register_waker(slot: &mut Option<std::task::Waker>, context: &Cont
         None => *slot = Some(context.waker().clone()),
     }
 }
-
-#[cfg(test)]
-mod tests;

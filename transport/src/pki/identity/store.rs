@@ -5,7 +5,6 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{Identity, IdentityError};
-use crate::pki::tls;
 
 /// The identity used for new handshakes. After a renewal, live sessions continue and present the
 /// new certificate to their peers.
@@ -47,11 +46,5 @@ impl IdentityStore {
     /// Watches the identity for renewals.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Identity>> {
         self.current.subscribe()
-    }
-
-    /// Returns a TLS 1.3 server configuration for HTTPS (ALPN `h2`, `http/1.1`). It always presents
-    /// the current certificate and requests no client certificate.
-    pub fn https_server_config(self: &Arc<Self>) -> Arc<rustls::ServerConfig> {
-        Arc::new(tls::https(self))
     }
 }

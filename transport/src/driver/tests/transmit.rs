@@ -8,7 +8,7 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::SchedulerPolicy;
 use novacron_transport_core::pba::PredictionBasis;
 
-use crate::driver::scene::{CLIENT, Harness, SERVER};
+use super::harness::{CLIENT, Harness, SERVER};
 
 fn path(rate: Bitrate, delay: Duration) -> LinkConfig {
     let queue = Queue::DropTail { bytes_max: usize::MAX };
@@ -45,7 +45,11 @@ fn bulk_backlog_stays_in_driver_not_in_quinn() {
 
 #[test]
 fn bidirectional_bulk_saturates_both_directions() {
-    let paths = [(100, Duration::from_millis(10)), (500, Duration::from_micros(100))];
+    assert_saturated_both_ways([(20, Duration::from_millis(10))]);
+}
+
+/// Checks each of `paths`, given as Mbit/s and one-way delay.
+fn assert_saturated_both_ways<const N: usize>(paths: [(u64, Duration); N]) {
     for (rate, delay) in paths.map(|(mbit, delay)| (Bitrate::mbit(mbit), delay)) {
         let mut harness = harness(&path(rate, delay), 2);
         harness.run(Duration::from_millis(700));
@@ -58,15 +62,18 @@ fn bidirectional_bulk_saturates_both_directions() {
     }
 }
 
-/// Produces about 1,500 gaps in one stream, above quinn-proto's limit of 1,024.
 #[test]
-fn long_fast_path_tolerates_ten_percent_loss() {
+fn high_latency_path_tolerates_ten_percent_loss() {
+    assert_progress_with_ten_percent_loss(20);
+}
+
+fn assert_progress_with_ten_percent_loss(mbit: u64) {
     let loss = Loss::percent(10.0);
-    let path = LinkConfig { loss, ..path(Bitrate::mbit(500), Duration::from_millis(150)) };
+    let path = LinkConfig { loss, ..path(Bitrate::mbit(mbit), Duration::from_millis(150)) };
     let mut harness = harness(&path, 1);
     harness.run(Duration::from_secs(4));
     let [_, read] = harness.read_in(Duration::from_secs(2));
-    assert!(read > 10_000_000, "{read} bytes");
+    assert!(read > mbit * 20_000, "{read} bytes");
 }
 
 const SHARED: [TrafficClass; 5] = [
@@ -173,4 +180,20 @@ fn bandwidth_is_measured_only_while_path_is_saturated() {
     let full = prediction(&mut harness);
     assert!(matches!(full.reason, PredictionBasis::Measured(_)), "{full}");
     assert!(full.bandwidth > Bitrate::mbit(15), "{full}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn bidirectional_bulk_saturates_fast_paths() {
+        let (far, near) = (Duration::from_millis(10), Duration::from_micros(100));
+        assert_saturated_both_ways([(100, far), (500, near)]);
+    }
+
+    /// Produces about 1,500 gaps in one stream, above quinn-proto's limit of 1,024.
+    #[test]
+    fn stream_survives_more_gaps_than_quinn_allows() {
+        assert_progress_with_ten_percent_loss(500);
+    }
 }

@@ -1,137 +1,33 @@
-//! Opens and accepts TCP tunnels. The fast path omits the outer TLS, because QUIC packets are
-//! already encrypted and authenticated.
+//! Accepts TCP tunnels, with a total limit and one per source network.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use novacron_transport_core::fallback::Fallback;
-use rustls::SignatureScheme;
-use rustls::client::ResolvesClientCert;
-use rustls::sign::CertifiedKey;
-use rustls_pki_types::ServerName;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::TlsAcceptor;
 
-use super::endpoint::{EndpointShared, PacketTransport};
-use super::tunnel::{ALPN_TUNNEL, Tunnel, TunnelMode, TunnelStream, configure_socket};
-use super::{connection, endpoint};
+use super::EndpointShared;
+use crate::driver::connection::ConnectionOwner as _;
+use crate::driver::tunnel::{
+    ALPN_TUNNEL, FAST_PATH_PREAMBLE, OPEN_TIMEOUT, Tunnel, TunnelMode, TunnelStream,
+    configure_socket,
+};
 
 /// Maximum concurrent accepted tunnels; more wait in the listen backlog. Each uses about 100 KiB,
 /// or up to 512 KiB on the fast path.
 const TUNNELS_MAX: usize = 8_192;
 /// Maximum tunnels from one source network, because tunnels are unauthenticated.
 const TUNNELS_PER_NETWORK_MAX: usize = TUNNELS_MAX / 2;
-/// Timeout for the TCP and TLS handshakes.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after an accept error, such as too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The kind of traffic that a connection is opened for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DialPurpose {
-    /// Mixed traffic of all classes.
-    General,
-    /// Large transfers such as a migration, which may use the TCP fast path.
-    Bulk,
-}
-
-/// Opens TCP tunnels to the peer of one connection.
-#[derive(Debug, Clone)]
-pub(super) struct TunnelConnector {
-    pub(super) addr: SocketAddr,
-    tls: Arc<rustls::ClientConfig>,
-    purpose: DialPurpose,
-}
-
 /// First byte of a TLS connection: the handshake record type.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
-/// The first bytes of a fast path connection.
-const FAST_PATH_PREAMBLE: &[u8; 19] = b"novacron-fasttcp/1\n";
-
-impl TunnelConnector {
-    pub(super) fn new(
-        addr: SocketAddr,
-        mut tls: rustls::ClientConfig,
-        purpose: DialPurpose,
-    ) -> Self {
-        tls.alpn_protocols = vec![ALPN_TUNNEL.to_vec()];
-        // Send no client certificate: the inner session authenticates us, and may outlive its
-        // original certificate.
-        tls.client_auth_cert_resolver = Arc::new(NoClientCert);
-        Self { addr, tls: Arc::new(tls), purpose }
-    }
-
-    /// Returns the state machine that decides when to open a tunnel.
-    pub(super) fn fallback(&self) -> Fallback {
-        match self.purpose {
-            DialPurpose::General => Fallback::default(),
-            DialPurpose::Bulk => Fallback::for_bulk(),
-        }
-    }
-
-    /// Opens a tunnel and carries the connection's packets until it ends.
-    pub(super) async fn run(
-        self,
-        mode: TunnelMode,
-        endpoint: Arc<endpoint::EndpointShared>,
-        connection: Arc<connection::ConnectionShared>,
-    ) {
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, self.open(mode)).await;
-        let stream = match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(stream) => stream,
-            Err(error) => {
-                tracing::debug!(to = %self.addr, ?mode, "cannot open TCP tunnel: {error}");
-                return connection.handle_no_tunnel(Instant::now());
-            }
-        };
-        let tunnel = Arc::new(Tunnel::new(self.addr, mode));
-        endpoint.router.add_tunnel(self.addr, Arc::clone(&tunnel));
-        if connection.handle_tunnel_opened(Instant::now(), &tunnel) {
-            let why = match mode {
-                TunnelMode::Tls => "no response over UDP",
-                TunnelMode::Plain => "the peer is nearby and TCP uses less CPU",
-            };
-            tracing::info!(to = %self.addr, "switching to TCP: {why}");
-            let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, self.addr, packets);
-            if let Err(error) = tunnel.run(stream, arrived).await {
-                tracing::debug!(to = %self.addr, "TCP tunnel closed: {error}");
-            }
-        }
-        endpoint.router.remove_tunnel(self.addr, &tunnel);
-        connection.handle_tunnel_closed(Instant::now(), &tunnel);
-    }
-
-    async fn open(&self, mode: TunnelMode) -> io::Result<TunnelStream> {
-        let mut stream = TcpStream::connect(self.addr).await?;
-        configure_socket(&stream, mode)?;
-        if mode == TunnelMode::Plain {
-            stream.write_all(FAST_PATH_PREAMBLE).await?;
-            return Ok(TunnelStream::Plain(stream));
-        }
-        let name = ServerName::IpAddress(self.addr.ip().into());
-        let connector = TlsConnector::from(Arc::clone(&self.tls));
-        Ok(TunnelStream::Tls(Box::new(connector.connect(name, stream).await?)))
-    }
-}
-
-/// A client certificate resolver that presents no certificate.
-#[derive(Debug)]
-struct NoClientCert;
-
-impl ResolvesClientCert for NoClientCert {
-    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        None
-    }
-
-    fn has_certs(&self) -> bool {
-        false
-    }
-}
 
 /// Number of accepted tunnels per source network.
 #[derive(Debug, Clone, Default)]
@@ -237,7 +133,7 @@ async fn serve(
     let addr = endpoint.router.synthetic_address();
     let tunnel = Arc::new(Tunnel::new(from, mode));
     endpoint.router.add_tunnel(addr, Arc::clone(&tunnel));
-    let arrived = |packets| endpoint.route_all(PacketTransport::Tunnel, addr, packets);
+    let arrived = |packets| endpoint.route_tunnelled(addr, packets);
     let carried = tokio::select! {
         carried = tunnel.run(stream, arrived) => carried,
         () = endpoint.unused() => Ok(()),

@@ -15,20 +15,19 @@ use bytes::{Bytes, BytesMut};
 use novacron_link::{Link, LinkConfig, Queue};
 use novacron_protocol::MemberId;
 use novacron_protocol::wire::TrafficClass;
-use novacron_transport_core::fallback::FallbackAction;
+use novacron_transport_core::fallback::{FallbackAction, PacketTransport};
 use quinn::{ConnectionError, Dir, StreamId, VarInt};
 use quinn_proto::{ConnectionHandle, DatagramEvent, Transmit};
 
-use super::connection::{ConnectionNotifiers, ConnectionState};
-use super::endpoint::PacketTransport;
-use super::recv_buffers::{ReadOutcome, RecvEnd as StreamEnd};
-use super::router::PacketSink;
-use super::send_queues::OfferOutcome;
-use super::socket::SEGMENTS_MAX;
-use super::tunnel::{Tunnel, TunnelMode};
-use super::tunnel_listener::{DialPurpose, TunnelConnector};
+use crate::driver::config::{self, DialConfig};
+use crate::driver::connection::{ConnectionNotifiers, ConnectionState};
+use crate::driver::recv_buffers::{ReadOutcome, RecvEnd as StreamEnd};
+use crate::driver::router::PacketSink;
+use crate::driver::send_queues::OfferOutcome;
+use crate::driver::socket::SEGMENTS_MAX;
+use crate::driver::tunnel::{Tunnel, TunnelMode};
+use crate::driver::tunnel_connector::{DialPurpose, TunnelConnector};
 use crate::pki::tls::{self, ExpectedServer, ServerVerifier};
-use crate::quic::{self, DialConfig};
 use crate::{ClusterAuthority, Identity, IdentityStore, KeyRequest};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -171,7 +170,7 @@ impl Harness {
         let now = Instant::now();
         let end = |server| SimPeer {
             endpoint: quinn_proto::Endpoint::new(
-                Arc::new(quic::endpoint_config(&own)),
+                Arc::new(config::endpoint_config(&own)),
                 server,
                 true,
                 Some([7; 32]),
@@ -183,13 +182,13 @@ impl Harness {
             readers: HashMap::new(),
             reads_from: now,
         };
-        let accepting = end(Some(Arc::new(quic::server_config(&IDENTITY, IDLE))));
+        let accepting = end(Some(Arc::new(config::server_config(&IDENTITY, IDLE))));
         let mut dialling = end(None);
         let check = ServerVerifier::new(ExpectedServer::AnyMember(Arc::clone(&own)));
         let tls = tls::session_client(&own, check);
         let purpose = DialPurpose::General;
         let config =
-            quic::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
+            config::client_config(&DialConfig { tls: tls.clone(), idle_timeout: IDLE, purpose });
         let dialled = dialling.endpoint.connect(now, config, SERVER_ADDR, "novacron");
         let (handle, connection) = dialled.unwrap();
         let dialler = TunnelConnector::new(SERVER_ADDR, tls, purpose);
@@ -571,7 +570,7 @@ impl SimPeer {
         timeout.into_iter().chain(self.opening.as_ref().map(|(at, _)| *at)).min()
     }
 
-    /// Why the connection is over.
+    /// Returns why the connection closed, or `None` if it is open.
     pub(super) fn error(&self) -> Option<&ConnectionError> {
         self.connection.as_ref().and_then(|(_, state)| state.error())
     }

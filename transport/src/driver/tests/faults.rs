@@ -16,9 +16,8 @@ use novacron_protocol::{Bitrate, ByteCount};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
-use super::scene::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
+use super::harness::{CLIENT, Harness, IDLE, SERVER, SimPeer, WriterMode};
 
-const SEEDS: u64 = 40;
 /// Time within which both peers must make progress after a fault ends.
 const RESUMPTION_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for delivering the remaining data, on top of twice its transfer time.
@@ -165,10 +164,15 @@ fn check_crash_is_detected(mut harness: Harness, killed: usize) {
 
 #[test]
 fn random_faults_lose_no_data() {
+    run_seeds(4);
+}
+
+/// Runs `count` seeds, unless the environment selects others.
+fn run_seeds(count: u64) {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seeds = match number("NOVACRON_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("NOVACRON_SEEDS").unwrap_or(SEEDS),
+        None => 0..number("NOVACRON_SEEDS").unwrap_or(count),
     };
     let fails = |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err();
     let failed: Vec<u64> = seeds.filter(fails).collect();
@@ -190,5 +194,28 @@ fn transfer_resumes_within_a_second_after_outage() {
         harness.run(outage);
         let [read, _] = harness.read_in(second);
         assert!(read > 100_000, "{read} bytes in the second after {outage:?}");
+    }
+}
+
+/// QUIC's own retransmission backoff would delay the transfer by seconds.
+#[test]
+fn losses_over_udp_do_not_delay_the_tunnel() {
+    let second = Duration::from_secs(1);
+    let path = LinkConfig::path(Rate::mbps(5.0), Duration::from_millis(20), Loss::None, 1.0);
+    let mut harness = Harness::new(&path, 1);
+    [CLIENT, SERVER].into_iter().for_each(|end| harness.write(end, TrafficClass::Event));
+    harness.run(second);
+    harness.network.get_mut().is_udp_blocked = true;
+    harness.run_until(second * 10, |harness| {
+        harness.ends[CLIENT].connection.as_ref().is_some_and(|(_, state)| state.tunnel.is_some())
+    });
+    let read = harness.read_in(second);
+    assert!(read.iter().all(|bytes| *bytes > 20_000), "{read:?}");
+}
+
+mod long {
+    #[test]
+    fn random_faults_lose_no_data() {
+        super::run_seeds(40);
     }
 }

@@ -16,9 +16,12 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::driver::{self, AcpFactory, DialPurpose, PACKET_BYTES_MAX};
+use super::congestion::AcpFactory;
+use super::connection::QuicConnection;
+use super::tunnel::PACKET_BYTES_MAX;
+use super::tunnel_connector::DialPurpose;
+use crate::pki::identity::{Identity, IdentityStore};
 use crate::pki::tls;
-use crate::{Identity, IdentityStore};
 
 /// Maximum bodies that one side sends concurrently on a session. Further ones wait.
 pub(crate) const BODIES_MAX: usize = 8;
@@ -52,7 +55,7 @@ const UNI_STREAMS_MAX: u32 = 16;
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// Requested UDP socket buffer size. The kernel may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Connection attempts that wait for the acceptor; more are refused.
+/// Maximum pending connection attempts. Further ones are refused.
 const INCOMING_MAX: usize = 1024;
 /// Bytes buffered per pending connection attempt.
 const INCOMING_BYTES_MAX: u64 = 16 << 10;
@@ -135,7 +138,7 @@ pub(crate) fn client_config(dial: &DialConfig) -> quinn::ClientConfig {
 }
 
 /// Raises a connection's window and stream limits once the peer is authenticated.
-pub(crate) fn raise_limits(connection: &driver::QuicConnection) {
+pub(crate) fn raise_limits(connection: &QuicConnection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW));
     // Allow one extra, because the hello stream counts until both sides have closed it.
     connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(CALLS_MAX + 1));
