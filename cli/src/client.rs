@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use novacron_protocol::api::{self, Page};
 use novacron_protocol::{Digest, LogIndex};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -174,17 +175,8 @@ impl Client {
     /// Returns a client that tries `endpoint` first.
     pub(crate) fn preferring(&self, endpoint: &Endpoint) -> Self {
         let at = self.endpoints.iter().position(|known| known == endpoint).unwrap_or(0);
-        Self {
-            agent: self.agent.clone(),
-            ca: self.ca.clone(),
-            endpoints: self.endpoints.clone(),
-            authorization: self.authorization.clone(),
-            preferred: AtomicUsize::new(at),
-            reached: AtomicBool::new(true),
-            outage_reported: AtomicBool::new(false),
-            retry_timeout: self.retry_timeout,
-            reads_stale: self.reads_stale,
-        }
+        let endpoints = self.endpoints.clone();
+        Self { endpoints, preferred: at.into(), reached: true.into(), ..self.only(endpoint) }
     }
 
     /// Endpoints in the order in which the next call tries them.
@@ -253,9 +245,7 @@ impl Client {
         target: &str,
         body: &impl Serialize,
     ) -> Result<JsonResponse<T>, ClientError> {
-        let payload = RequestBody::Json(to_json(body));
-        self.execute(&ApiRequest { payload, ..ApiRequest::new(Method::PUT, target) }.idempotent())?
-            .json()
+        self.execute(&ApiRequest::put_json(target, body))?.json()
     }
 
     /// Sends a read-only query as a POST, because it is too long for a URL.
@@ -280,8 +270,8 @@ impl Client {
     }
 
     /// Sends a request with failover and retries, and buffers the response.
-    pub(crate) fn execute(&self, execute: &ApiRequest) -> Result<RawResponse, ClientError> {
-        self.with_retries(execute, |response, endpoint| {
+    pub(crate) fn execute(&self, request: &ApiRequest) -> Result<RawResponse, ClientError> {
+        self.with_retries(request, |response, endpoint| {
             RawResponse::read(response, endpoint, RESPONSE_BYTES_MAX)
         })
     }
@@ -366,7 +356,7 @@ impl Client {
         }))
     }
 
-    /// One request to one endpoint.
+    /// Sends a request to one endpoint, without retries.
     fn try_endpoint<T>(
         &self,
         request: &ApiRequest,
@@ -469,8 +459,13 @@ impl ApiRequest {
 
     /// Builds a PUT that succeeds only if the resource still has `etag`.
     pub(crate) fn replace(target: &str, body: &impl Serialize, etag: LogIndex) -> Self {
+        Self { etag: Some(etag), ..Self::put_json(target, body) }
+    }
+
+    /// Builds a PUT with a JSON body and an idempotency key.
+    pub(crate) fn put_json(target: &str, body: &impl Serialize) -> Self {
         let payload = RequestBody::Json(to_json(body));
-        Self { payload, etag: Some(etag), ..Self::new(Method::PUT, target) }.idempotent()
+        Self { payload, ..Self::new(Method::PUT, target) }.idempotent()
     }
 
     /// Builds a POST with an idempotency key and no body.
@@ -497,16 +492,9 @@ impl ApiRequest {
 
 /// Percent-encodes a path segment or query value (RFC 3986).
 pub(crate) fn encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                encoded.push(char::from(byte));
-            }
-            byte => encoded.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 fn to_json(body: &impl Serialize) -> Vec<u8> {

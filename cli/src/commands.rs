@@ -1,17 +1,15 @@
 //! Command-line definition and dispatch.
 
+mod apply;
 pub(crate) mod cluster;
-pub(crate) mod doctor;
-pub(crate) mod dwcp;
-pub(crate) mod event;
 #[cfg(test)]
 pub(crate) mod fixture;
-pub(crate) mod ha;
 pub(crate) mod host;
 pub(crate) mod image;
 pub(crate) mod member;
 pub(crate) mod metrics;
 pub(crate) mod operation;
+mod resource;
 pub(crate) mod token;
 pub(crate) mod user;
 pub(crate) mod vm;
@@ -21,9 +19,9 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use clap_complete::Shell;
 use novacron_protocol::api::local::LocalRequest;
 
+use crate::commands::vm::local;
 use crate::error::CliError;
 use crate::invocation::{GlobalOptions, Invocation};
-use crate::local;
 
 /// Manage fleets of virtual machines
 ///
@@ -59,7 +57,7 @@ enum Command {
     Host(host::HostCommand),
     /// Control automatic VM failover (high availability)
     #[command(subcommand)]
-    Ha(ha::HaCommand),
+    Ha(cluster::ha::HaCommand),
     /// Manage control-plane members
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -68,7 +66,7 @@ enum Command {
     Cluster(cluster::ClusterCommand),
     /// Inspect transport sessions between members and hosts
     #[command(subcommand)]
-    Dwcp(dwcp::DwcpCommand),
+    Dwcp(cluster::dwcp::DwcpCommand),
     /// Manage join tokens for new hosts and members
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -80,9 +78,24 @@ enum Command {
     Operation(operation::OperationCommand),
     /// Show cluster events and the audit log
     #[command(subcommand)]
-    Event(event::EventCommand),
+    Event(cluster::event::EventCommand),
+    /// Create or update resources of any kind from TOML or YAML manifests
+    #[command(after_help = apply::AFTER_HELP)]
+    Apply(apply::ApplyArgs),
+    /// Show the changes that `apply` would make
+    Diff {
+        #[command(flatten)]
+        args: apply::ApplyArgs,
+        /// Exit with status 1 if there are differences
+        #[arg(long)]
+        exit_code: bool,
+    },
+    /// List or show resources of any kind
+    Get(resource::GetArgs),
+    /// Delete a resource of any kind
+    Delete(resource::DeleteArgs),
     /// Diagnose configuration, connectivity and cluster health
-    #[command(after_help = doctor::AFTER_HELP)]
+    #[command(after_help = cluster::doctor::AFTER_HELP)]
     Doctor,
     /// Print a completion script for a shell
     #[command(after_help = "Examples:
@@ -125,15 +138,22 @@ impl Command {
             Self::Volume(command) => volume::run(invocation, command),
             Self::Image(command) => image::run(invocation, command),
             Self::Host(command) => host::run(invocation, command),
-            Self::Ha(command) => ha::run(invocation, command),
+            Self::Ha(command) => cluster::ha::run(invocation, command),
             Self::Member(command) => member::run(invocation, command),
             Self::Cluster(command) => cluster::run(invocation, command),
-            Self::Dwcp(command) => dwcp::run(invocation, command),
+            Self::Dwcp(command) => cluster::dwcp::run(invocation, command),
             Self::Token(command) => token::run(invocation, command),
             Self::User(command) => user::run(invocation, command),
             Self::Operation(command) => operation::run(invocation, command),
-            Self::Event(command) => event::run(invocation, command),
-            Self::Doctor => doctor::run(invocation),
+            Self::Event(command) => cluster::event::run(invocation, command),
+            Self::Apply(args) => apply::run(invocation, &args, false).map(drop),
+            Self::Diff { args, exit_code } => {
+                let differs = apply::run(invocation, &args, true)?;
+                if differs && exit_code { Err(CliError::silent()) } else { Ok(()) }
+            }
+            Self::Get(args) => resource::run_get(invocation, &args),
+            Self::Delete(args) => resource::run_delete(invocation, &args),
+            Self::Doctor => cluster::doctor::run(invocation),
             Self::Completions { shell } => completions(invocation, shell),
         }
     }

@@ -1,10 +1,11 @@
 //! User-facing errors: a cause, optional field errors and a hint.
 
-use std::fmt;
 use std::io;
+use std::path::Path;
 
 /// The error type of all commands.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}")]
 pub(crate) struct CliError {
     cause: String,
     /// Invalid request fields, each with its message.
@@ -30,6 +31,16 @@ impl CliError {
     /// Creates an error that exits with status 1 without printing a message.
     pub(crate) fn silent() -> Self {
         Self { kind: Reporting::Silent, ..Self::new("") }
+    }
+
+    pub(crate) fn unreadable(path: &Path, error: &io::Error) -> Self {
+        Self::new(format!("cannot read {}: {error}", path.display()))
+    }
+
+    /// Prefixes the cause with the action that failed.
+    #[must_use]
+    pub(crate) fn context(self, action: &str) -> Self {
+        Self { cause: format!("{action}: {}", self.cause), ..self }
     }
 
     #[must_use]
@@ -71,14 +82,6 @@ fn one_line(text: &str) -> String {
     crate::sanitize::one_line(text.trim())
 }
 
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.cause)
-    }
-}
-
-impl std::error::Error for CliError {}
-
 /// Only for errors writing to stdout. File errors should be mapped to include the path.
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
@@ -94,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_one_line_of_cause_the_fields_and_one_line_of_hint() {
+    fn error_renders_cause_fields_and_hint() {
         let failure = CliError::new("the request is not valid\n")
             .fields(vec![
                 ("spec.memory".into(), "must be 16 MiB to 16 TiB, not 1 B".into()),

@@ -17,7 +17,7 @@ static WATCH: Once = Once::new();
 /// Whether a child process is handling Ctrl-C.
 static IGNORED: AtomicBool = AtomicBool::new(false);
 
-/// Exit code of a command that SIGINT ended: 128 + 2, as shells have it.
+/// Exit code of a command interrupted by SIGINT: 128 + 2, by shell convention.
 const INTERRUPTED: i32 = 130;
 
 /// Guard that makes Ctrl-C print a hint before exiting.

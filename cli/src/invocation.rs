@@ -9,9 +9,10 @@ use crate::client::Client;
 use crate::clock;
 use crate::context::{self, Context, Endpoint};
 use crate::error::CliError;
-use crate::local;
 use crate::output::{Output, OutputFormat};
 
+/// Path of the agent's admin socket in packaged installations.
+const AGENT_SOCKET: &str = "/var/lib/novacron/agent/local.sock";
 /// Help heading for global options.
 const GLOBAL: &str = "Global options";
 
@@ -41,7 +42,7 @@ pub(crate) struct GlobalOptions {
         value_name = "SOCKET",
         num_args = 0..=1,
         require_equals = true,
-        default_missing_value = local::SOCKET,
+        default_missing_value = AGENT_SOCKET,
         help_heading = GLOBAL
     )]
     local: Option<PathBuf>,

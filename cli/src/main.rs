@@ -8,13 +8,14 @@ mod clock;
 mod commands;
 mod context;
 mod error;
-mod import;
 mod interrupt;
 mod invocation;
-mod local;
+mod manifest;
 mod output;
 mod resolve;
 mod sanitize;
+#[cfg(test)]
+mod testing;
 mod wait;
 
 use std::process::ExitCode;

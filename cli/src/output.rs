@@ -24,7 +24,7 @@ pub(crate) enum OutputFormat {
     Yaml,
 }
 
-/// Where and how a command prints.
+/// Output format, colour mode and destination of a command.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) format: OutputFormat,

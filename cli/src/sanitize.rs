@@ -5,13 +5,13 @@
 
 use std::fmt::Write as _;
 
-/// One line for a table cell or a message: line breaks become spaces, controls become visible.
+/// Replaces line breaks and tabs with spaces, and escapes other control characters.
 pub(crate) fn one_line(text: &str) -> String {
     let spaced = text.replace("\r\n", " ").replace(['\n', '\r', '\t'], " ");
     escape(&spaced, |_| false)
 }
 
-/// Lines of a console: keeps line feed, carriage return and tab, shows every other control
+/// Sanitizes console output. Keeps line breaks and tabs, and escapes every other control
 /// character as `\xNN` or `\u{NNNN}`.
 pub(crate) fn lines(text: &str) -> String {
     escape(text, |c| matches!(c, '\n' | '\r' | '\t'))

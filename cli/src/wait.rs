@@ -5,7 +5,7 @@ use std::time::Duration;
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 use serde_json::Value;
 
-use crate::client::{ApiRequest, Client, JsonResponse};
+use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
 use crate::error::CliError;
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
@@ -37,7 +37,7 @@ pub(crate) fn wait_or_detach(
     done: impl FnOnce(&OperationView) -> Result<String, CliError>,
 ) -> Result<(), CliError> {
     if detach.detach {
-        let id = operation.view.id;
+        let id = operation.view.meta.id;
         return invocation.output.show(&operation.value, || Ok(format!("{id}\n")));
     }
     let ended = until_end(client, operation)?;
@@ -50,13 +50,16 @@ pub(crate) fn finish(
     ended: &JsonResponse<OperationView>,
     done: impl FnOnce(&OperationView) -> Result<String, CliError>,
 ) -> Result<(), CliError> {
-    let view = &ended.view;
-    if view.status == OperationStatus::Done {
-        return invocation.output.show(&ended.value, || done(view));
-    }
-    invocation.output.show(&ended.value, || Ok(String::new()))?;
+    let result = ensure_done(&ended.view);
+    let render = || if result.is_ok() { done(&ended.view) } else { Ok(String::new()) };
+    invocation.output.show(&ended.value, render).and(result)
+}
+
+/// Converts a failed or cancelled operation into an error with a hint.
+pub(crate) fn ensure_done(view: &OperationView) -> Result<(), CliError> {
     let reason = view.reason.as_deref().unwrap_or("no reason is given");
     let ending = match view.status {
+        OperationStatus::Done => return Ok(()),
         OperationStatus::Cancelled => "was cancelled",
         _ => "failed",
     };
@@ -68,7 +71,7 @@ pub(crate) fn finish(
         ("vm", _) if view.kind == "clone-vm" => failure.hint("the partial clone was removed"),
         ("vm", Some(name)) => failure.hint(format!("check the VM with `novacron vm show {name}`")),
         ("host", Some(name)) => failure.hint(format!("resume with `novacron host drain {name}`")),
-        _ => failure.hint(format!("see `novacron operation show {}`", view.id)),
+        _ => failure.hint(format!("see `novacron operation show {}`", view.meta.id)),
     })
 }
 
@@ -77,7 +80,7 @@ pub(crate) fn until_end(
     client: &Client,
     mut operation: JsonResponse<OperationView>,
 ) -> Result<JsonResponse<OperationView>, CliError> {
-    let id = operation.view.id;
+    let id = operation.view.meta.id;
     let _hint = InterruptHint::set(format!(
         "operation {id} is still running; use `novacron operation wait {id}` or `novacron \
          operation cancel {id}`"
@@ -92,6 +95,21 @@ pub(crate) fn until_end(
         waits_for = operation.view.reason.clone().unwrap_or_default();
     }
     Ok(operation)
+}
+
+/// Returns the operation that a request started, or `None` if it has no operation to wait for.
+pub(crate) fn started_by(
+    response: &RawResponse,
+) -> Result<Option<JsonResponse<OperationView>>, CliError> {
+    #[derive(serde::Deserialize)]
+    struct Accepted {
+        operation: Option<OperationView>,
+    }
+    if response.status != 202 || response.body.is_empty() {
+        return Ok(None);
+    }
+    let JsonResponse { value, view: Accepted { operation } } = response.json()?;
+    Ok(operation.map(|view| operation_of(&value, view)))
 }
 
 /// Extracts the `operation` field of a `202 Accepted` response.

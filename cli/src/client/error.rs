@@ -260,7 +260,7 @@ mod tests {
         }
         .hint("report it with the request id");
         insta::assert_snapshot!(render(problem), @r"
-        error: a fault of this member (request r-17)
+        error: internal error (request r-17)
         hint: report it with the request id
         ");
     }
@@ -270,7 +270,7 @@ mod tests {
         let problem = Problem::new(ProblemCode::Unavailable, "no leader").hint("same key");
         insta::assert_snapshot!(render(problem), @r"
         error: no leader
-        hint: `novacron doctor` shows what is wrong, and `--stale` what a member has
+        hint: run `novacron doctor` to diagnose, or use `--stale` to read without a leader
         ");
         let problem = Problem::new(ProblemCode::Forbidden, "").hint("be an admin");
         insta::assert_snapshot!(render(problem), @r"
@@ -289,7 +289,7 @@ mod tests {
         ];
         let failure = CliError::from(ClientError::Unreachable { faults });
         insta::assert_snapshot!(failure.render(str::to_owned).unwrap(), @r"
-        error: no member answers (https://10.0.0.1:7411: connection refused; https://10.0.0.2:7411: no answer in time)
+        error: cannot reach any member (https://10.0.0.1:7411: connection refused; https://10.0.0.2:7411: timed out)
         hint: `novacron doctor` checks each endpoint
         ");
     }

@@ -121,7 +121,7 @@ fn read_stream(
     }
 }
 
-/// Lines of a stream, of bounded length.
+/// Line reader with a limit on the line length.
 struct LineReader<R> {
     reader: BufReader<R>,
 }

@@ -103,7 +103,7 @@ impl FakeAuthority {
         path.to_str().unwrap().to_owned()
     }
 
-    /// A context with these endpoints, in this order.
+    /// Builds a context that trusts this CA and lists `endpoints`.
     pub(crate) fn context(&self, endpoints: &[&Endpoint]) -> Context {
         let dir = tempfile::tempdir().unwrap();
         let path = self.write_context(dir.path());

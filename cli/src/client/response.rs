@@ -9,8 +9,8 @@ use serde_json::Value;
 use ureq::http;
 
 use super::{ClientError, EndpointError};
+use crate::clock;
 use crate::context::Endpoint;
-use crate::output::age;
 
 /// A JSON response, both raw (`value`, which keeps unknown fields) and parsed (`view`).
 #[derive(Debug, Clone)]
@@ -35,13 +35,15 @@ impl RawResponse {
         endpoint: &Endpoint,
         bytes_max: u64,
     ) -> Result<Self, EndpointError> {
-        let date = header(&response, "date").and_then(age::parse_http_date);
+        let date = header(&response, "date")
+            .and_then(|text| httpdate::parse_http_date(text).ok())
+            .map(clock::timestamp);
         let body = response.body_mut().with_config().limit(bytes_max).read_to_vec();
         let body = body.map_err(|error| EndpointError::of(endpoint, &error))?;
         Ok(Self { status: response.status().as_u16(), endpoint: endpoint.clone(), date, body })
     }
 
-    pub(crate) fn json<T: DeserializeOwned>(self) -> Result<JsonResponse<T>, ClientError> {
+    pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<JsonResponse<T>, ClientError> {
         let malformed = |error: serde_json::Error| ClientError::Malformed {
             endpoint: self.endpoint.clone(),
             detail: error.to_string(),

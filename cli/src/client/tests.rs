@@ -128,9 +128,9 @@ fn unreachable_cluster_fails_immediately_and_names_each_endpoint() {
     let authority = FakeAuthority::new();
     let endpoints = [FakeAuthority::closed_endpoint(), FakeAuthority::closed_endpoint()];
     let client = client(&authority, &[&endpoints[0], &endpoints[1]]);
-    let started = Instant::now();
+
     let text = client.get::<Value>("/cluster").unwrap_err().to_string();
-    assert!(started.elapsed() < RETRY_DELAY, "it waited");
+    assert!(!client.outage_reported.load(Ordering::Relaxed), "the request was retried");
     for endpoint in &endpoints {
         assert!(text.contains(&format!("{endpoint}: connection refused")), "{text}");
     }

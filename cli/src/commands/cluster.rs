@@ -1,6 +1,10 @@
-//! `novacron cluster`: status, endpoints and backups.
+//! Cluster-wide commands. `novacron cluster` shows the status and endpoints, and takes backups.
 
 mod backup;
+pub(crate) mod doctor;
+pub(crate) mod dwcp;
+pub(crate) mod event;
+pub(crate) mod ha;
 
 use std::time::Duration;
 
@@ -164,8 +168,8 @@ fn release_cell(cluster: &ClusterView) -> Cell {
 /// Formats the voter count, member names and failure tolerance.
 fn member_cell(counts: &ClusterCounts, members: &[MemberView]) -> Cell {
     let name = |member: &MemberView| match member.role {
-        MemberRole::Voter => member.name.to_string(),
-        role => format!("{} is {role}", member.name),
+        MemberRole::Voter => member.meta.name.to_string(),
+        role => format!("{} is {role}", member.meta.name),
     };
     let names: Vec<String> = members.iter().map(name).collect();
     let spare = counts.voters.saturating_sub(1) / 2;
@@ -190,6 +194,7 @@ fn out_of(count: u32, all: u32, label: &str) -> Cell {
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
+    use crate::testing::with_meta;
 
     #[test]
     fn status_shows_leader_members_hosts_and_vms() {
@@ -204,18 +209,18 @@ mod tests {
         }))
         .unwrap();
         let member = |id: u32, role: &str| -> MemberView {
-            serde_json::from_value(json!({
+            serde_json::from_value(with_meta(json!({
                 "id": id, "name": format!("m{id}"), "role": role, "leader": id == 2,
                 "cluster_address": "10.0.0.1:7410", "api_address": "10.0.0.1:7411",
-                "joined_at": "2026-11-20T08:40:01.000Z",
-            }))
+                "created_at": "2026-11-20T08:40:01.000Z",
+            })))
             .unwrap()
         };
         let members = [member(1, "voter"), member(2, "voter"), member(3, "learner")];
         insta::assert_snapshot!(status(&invocation(), &cluster, &members), @r"
         cluster:     lab, 1d old, 0192ab00-0000-7000-8000-000000000001
         leader:      m2 (term 4)
-        members:     2 of 3 vote (m1, m2, m3 is learner); the loss of 0 is survived
+        members:     2 of 3 voting (m1, m2, m3 is learner); failure tolerance 0
         hosts:       3 of 3 connected
         VMs:         5 of 6 running
         images:      1

@@ -9,6 +9,7 @@ use novacron_protocol::api::host::{
 use novacron_protocol::host::Connectivity;
 
 use super::metrics;
+use super::resource;
 use crate::client::JsonResponse;
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -22,12 +23,12 @@ pub(crate) enum HostCommand {
     List,
     /// Show one host
     Show {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
     },
     /// Stop placing new VMs on a host; existing VMs keep running
     Cordon {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// Record why the host is cordoned
         #[arg(long, default_value = "cordoned by an operator")]
@@ -35,7 +36,7 @@ pub(crate) enum HostCommand {
     },
     /// Allow new VMs on a cordoned host
     Uncordon {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
     },
     /// Confirm that an unreachable host is powered off, and fail over its HA VMs now
@@ -43,7 +44,7 @@ pub(crate) enum HostCommand {
     /// Verify the power state first. If the host is still running, its VMs run twice until it
     /// reconnects to a member.
     ConfirmDown {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// Also recreate non-HA VMs on other hosts from their images, losing their disks
         #[arg(long)]
@@ -58,7 +59,7 @@ pub(crate) enum HostCommand {
   novacron host drain h1 --reason 'new disks'
   novacron operation cancel ID         # finish active migrations, start no new ones")]
     Drain {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// Record why the host is drained
         #[arg(long, default_value = "drained by an operator")]
@@ -74,7 +75,7 @@ pub(crate) enum HostCommand {
   novacron host maintenance h1         # drain the host, so that it can be powered off
   novacron host maintenance h1 --end   # uncordon the host")]
     Maintenance {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// End maintenance and allow new VMs on the host
         #[arg(long, conflicts_with_all = ["detach", "parallel", "partial"])]
@@ -84,7 +85,7 @@ pub(crate) enum HostCommand {
     },
     /// Remove an empty host and revoke its agent's certificate
     Remove {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// Remove a permanently lost host that still has VMs. HA VMs restart elsewhere; other VMs
         /// are kept stopped, without their disks
@@ -93,12 +94,12 @@ pub(crate) enum HostCommand {
     },
     /// List a host's unmanaged libvirt domains
     Domains {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
     },
     /// Show a host's current and last-hour resource usage
     Metrics {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
     },
 }
@@ -106,28 +107,22 @@ pub(crate) enum HostCommand {
 pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
     match command {
-        HostCommand::List => {
-            let hosts = client.list::<HostView>("/hosts")?;
-            invocation.output.show(&hosts.value, || Ok(list(invocation, &hosts.view)))
-        }
-        HostCommand::Show { host } => {
-            let host = resolve::find::<HostView>(&client, &host)?;
-            invocation.output.show(&host.value, || Ok(show(invocation, &host.view)))
-        }
+        HostCommand::List => resource::list(invocation, &client, "", list),
+        HostCommand::Show { host } => resource::show(invocation, &client, &host, show),
         HostCommand::Cordon { host, reason } => {
             let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/cordon", host.view.id);
+            let target = format!("/hosts/{}/cordon", host.view.meta.id);
             let host: JsonResponse<HostView> = client.post(&target, &CordonHost { reason })?;
-            let render = || Ok(format!("{} is cordoned\n", host.view.name));
+            let render = || Ok(format!("{} is cordoned\n", host.view.meta.name));
             invocation.output.show(&host.value, render)
         }
         HostCommand::Uncordon { host } | HostCommand::Maintenance { host, end: true, .. } => {
             let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/uncordon", host.view.id);
+            let target = format!("/hosts/{}/uncordon", host.view.meta.id);
             let host: JsonResponse<HostView> = client.post_empty(&target)?;
             invocation
                 .output
-                .show(&host.value, || Ok(format!("{} is uncordoned\n", host.view.name)))
+                .show(&host.value, || Ok(format!("{} is uncordoned\n", host.view.meta.name)))
         }
         HostCommand::Drain { host, dry_run: true, .. } => drain::plan(invocation, &client, &host),
         HostCommand::Drain { host, reason, options, .. } => {
@@ -138,24 +133,26 @@ pub(crate) fn run(invocation: &Invocation, command: HostCommand) -> Result<(), C
         }
         HostCommand::ConfirmDown { host, all } => {
             let host = resolve::find::<HostView>(&client, &host)?;
-            let target = format!("/hosts/{}/confirm-down", host.view.id);
+            let target = format!("/hosts/{}/confirm-down", host.view.meta.id);
             let vms = if all { LostVms::All } else { LostVms::Protected };
             let host: JsonResponse<HostView> = client.post(&target, &ConfirmDown { vms })?;
-            let which = if all { "all its VMs" } else { "its protected VMs" };
-            let name = &host.view.name;
+            let which = if all { "all its VMs" } else { "its HA VMs" };
+            let name = &host.view.meta.name;
             let render = || Ok(format!("{name} is down; {which} start elsewhere\n"));
             invocation.output.show(&host.value, render)
         }
         HostCommand::Remove { host, lost } => {
             let host = resolve::find::<HostView>(&client, &host)?;
             let query = if lost { "?lost=true" } else { "" };
-            client.delete(&format!("/hosts/{}{query}", host.view.id))?;
-            invocation.output.show(&host.value, || Ok(format!("{} is removed\n", host.view.name)))
+            client.delete(&format!("/hosts/{}{query}", host.view.meta.id))?;
+            invocation
+                .output
+                .show(&host.value, || Ok(format!("{} is removed\n", host.view.meta.name)))
         }
         HostCommand::Domains { host } => {
             let host = resolve::find::<HostView>(&client, &host)?.view;
             let domains: JsonResponse<Vec<DomainView>> =
-                client.get(&format!("/hosts/{}/domains", host.id))?;
+                client.get(&format!("/hosts/{}/domains", host.meta.id))?;
             let render = || Ok(self::domains(invocation, &domains.view));
             invocation.output.show(&domains.value, render)
         }
@@ -185,14 +182,14 @@ fn list(invocation: &Invocation, hosts: &[HostView]) -> String {
     let mut table = Table::new(&[
         "NAME", "STATE", ">SINCE", "CORDON", ">VMS", ">CPUS", ">MEMORY", ">DISK", "ID",
     ]);
-    let ids: Vec<String> = hosts.iter().map(|host| host.id.to_string()).collect();
+    let ids: Vec<String> = hosts.iter().map(|host| host.meta.id.to_string()).collect();
     for (host, id) in hosts.iter().zip(resolve::short_ids(&ids)) {
         let (capacity, used) = (host.capacity.as_ref(), &host.allocated);
         table.row(vec![
-            Cell::new(&host.name),
+            Cell::new(&host.meta.name),
             Cell::toned(host.connectivity, tone(host.connectivity)),
             Cell::new(age::since(host.connectivity_since, invocation.now)),
-            match (host.drain, &host.cordon, host.vms) {
+            match (host.drain, &host.spec.cordon, host.vms) {
                 (Some(_), ..) => Cell::toned("draining", Tone::Warn),
                 (None, Some(_), 0) => Cell::toned("empty", Tone::Warn),
                 (None, Some(_), _) => Cell::toned("cordoned", Tone::Warn),
@@ -239,19 +236,28 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
     let pool = |pool: &PoolView| format!("{}: {} of {} free", pool.name, pool.free, pool.capacity);
     let pools: Vec<String> = host.pools.iter().map(pool).collect();
     fields
-        .push("name", Cell::new(&host.name))
-        .push("id", Cell::new(host.id))
+        .push("name", Cell::new(&host.meta.name))
+        .push("id", Cell::new(host.meta.id))
         .push("state", Cell::toned(state, tone(host.connectivity)))
-        .push("cordon", Cell::or_dash(host.cordon.as_ref()))
+        .push("cordon", Cell::or_dash(host.spec.cordon.as_ref()))
         .push("hypervisor", Cell::or_dash(host.hypervisor.as_ref()))
         .push("agent", Cell::or_dash(host.agent_version.as_ref()))
-        .push("labels", Cell::or_dash(Some(&host.labels)))
+        .push("labels", Cell::or_dash(Some(&host.meta.labels)))
         .push("VMs", Cell::new(host.vms))
         .push("capacity", Cell::or_dash(host.capacity.as_ref().map(amounts)))
         .push("allocated", Cell::new(amounts(&host.allocated)))
         .push("free", Cell::new(amounts(&host.free)))
         .push("pools", Cell::or_dash(Some(pools.join(", ")).filter(|pools| !pools.is_empty())))
-        .push("joined", Cell::new(host.joined_at));
+        .push("joined", Cell::new(host.meta.created_at));
+    if let Some(cpu) = &host.cpu {
+        fields.push("CPU", Cell::new(format!("{}, {} threads", cpu.architecture, cpu.threads)));
+    }
+    if let Some(all) = &host.networks {
+        for (label, names) in [("bridges", &all.bridges), ("networks", &all.networks)] {
+            let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+            fields.push(label, Cell::or_dash(Some(names).filter(|names| !names.is_empty())));
+        }
+    }
     invocation.output.fields(&fields)
 }
 
@@ -259,6 +265,7 @@ fn show(invocation: &Invocation, host: &HostView) -> String {
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
+    use crate::testing::with_meta;
     use serde_json::json;
 
     pub(super) fn host_value(name: &str) -> serde_json::Value {
@@ -269,12 +276,12 @@ mod tests {
         let amounts =
             |cpus: u32, gib: u64| json!({ "cpus": cpus, "memory": gib << 30, "disk": gib << 33 });
         let is_known = connectivity != "joining";
-        serde_json::from_value(json!({
+        serde_json::from_value(with_meta(json!({
             "id": format!("0192ab{id:02}-0000-7000-8000-000000000000"),
             "name": name,
             "connectivity": connectivity,
             "connectivity_since": "2026-11-21T08:37:00.000Z",
-            "cordon": is_known.then_some("new disks"),
+            "spec": { "cordon": is_known.then_some("new disks") },
             "agent_version": is_known.then_some("0.1.0"),
             "hypervisor": is_known.then_some("QEMU 7.2.0 via libvirt 9.0.0 (tcg)"),
             "capacity": is_known.then(|| amounts(16, 32)),
@@ -283,9 +290,9 @@ mod tests {
             "pools": [{ "name": "fast", "capacity": 100_u64 << 30, "free": 60_u64 << 30 }],
             "labels": { "zone": "a" },
             "vms": 2,
-            "joined_at": "2026-11-20T08:37:00.000Z",
+            "created_at": "2026-11-20T08:37:00.000Z",
             "etag": 9,
-        }))
+        })))
         .unwrap()
     }
 
@@ -301,7 +308,7 @@ mod tests {
         };
         let all = [domain("mail", &[]), domain("Old\u{1b}[2J One", &["sound", "tpm"])];
         insta::assert_snapshot!(domains(&invocation(), &all), @r"
-        NAME            STATE    CPUS  MEMORY  DISKS            OBSTACLES   ID
+        NAME            STATE    CPUS  MEMORY  DISKS            BLOCKERS    ID
         mail            running     2   1 GiB  /srv/mail.qcow2  none        0192ab00-0000-7000-8000-000000000001
         Old\x1b[2J One  running     2   1 GiB  /srv/mail.qcow2  sound; tpm  0192ab00-0000-7000-8000-000000000001
         ");

@@ -1,19 +1,22 @@
 //! `novacron image`: imports and manages VM boot images.
 
+mod import;
+
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageView};
+use novacron_protocol::api::image::{CreateImage, ImageAccepted, ImageSpec, ImageView};
 use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::storage::image::FileRole;
 use novacron_protocol::{ByteCount, Name};
 
+use self::import::{PreparedImage, SourceFile, SourceRole, UploadError};
+use super::resource;
 use crate::client::{ApiRequest, Client, ClientError, JsonResponse};
 use crate::error::CliError;
-use crate::import::{self, PreparedImage, SourceFile, SourceRole, UploadError};
 use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
@@ -36,12 +39,12 @@ pub(crate) enum ImageCommand {
     List,
     /// Show one image and its files
     Show {
-        /// Name or id of the image
+        /// Name or ID of the image
         image: String,
     },
     /// Delete an image that no VM uses
     Delete {
-        /// Name or id of the image
+        /// Name or ID of the image
         image: String,
     },
 }
@@ -77,20 +80,10 @@ pub(crate) fn run(invocation: &Invocation, command: ImageCommand) -> Result<(), 
     let client = invocation.client()?;
     match command {
         ImageCommand::Import(import) => self::import(invocation, &client, import),
-        ImageCommand::List => {
-            let images = client.list::<ImageView>("/images")?;
-            invocation.output.show(&images.value, || Ok(list(invocation, &images.view)))
-        }
-        ImageCommand::Show { image } => {
-            let image = resolve::find::<ImageView>(&client, &image)?;
-            invocation.output.show(&image.value, || Ok(show(invocation, &image.view)))
-        }
+        ImageCommand::List => resource::list(invocation, &client, "", list),
+        ImageCommand::Show { image } => resource::show(invocation, &client, &image, show),
         ImageCommand::Delete { image } => {
-            let image = resolve::find::<ImageView>(&client, &image)?;
-            client.delete(&format!("/images/{}", image.view.id))?;
-            invocation
-                .output
-                .show(&image.value, || Ok(format!("image {} is deleted\n", image.view.name)))
+            resource::delete::<ImageView>(invocation, &client, &image)
         }
     }
 }
@@ -120,7 +113,7 @@ fn import(invocation: &Invocation, client: &Client, import: ImportArgs) -> Resul
             progress.set(format!("reading {}", path.display()), read.to_string());
         })?
     };
-    let request = CreateImage { name: import.name, manifest: prepared.id.0 };
+    let request = CreateImage::new(import.name, ImageSpec { manifest: prepared.id.0 });
     if let Some(image) = existing(client, &prepared, &request.name)? {
         return resume(invocation, client, &image, import.detach);
     }
@@ -139,10 +132,10 @@ fn resume(
     image: &JsonResponse<ImageView>,
     detach: Detach,
 ) -> Result<(), CliError> {
-    let name = &image.view.name;
+    let name = &image.view.meta.name;
     let message = format!("image {name} is already imported\n");
     let running = client.list::<OperationView>("/operations?status=running")?;
-    let id = image.view.id.to_string();
+    let id = image.view.meta.id.to_string();
     let at = running.view.iter().position(|operation| operation.subject.id == id);
     let Some(at) = at.filter(|_| !image.view.safe) else {
         if !image.view.safe {
@@ -166,7 +159,7 @@ fn existing(
     name: &Name,
 ) -> Result<Option<JsonResponse<ImageView>>, CliError> {
     match client.get::<ImageView>(&format!("/images/{name}")) {
-        Ok(image) if image.view.id == prepared.id => Ok(Some(image)),
+        Ok(image) if image.view.meta.id == prepared.id => Ok(Some(image)),
         Ok(_) => Err(CliError::new(format!("image {name} already exists with different content"))
             .hint("choose another name, or delete that image first")),
         Err(error) if error.is(ProblemCode::NotFound) => Ok(None),
@@ -265,15 +258,15 @@ fn role(role: FileRole) -> &'static str {
 
 fn list(invocation: &Invocation, images: &[ImageView]) -> String {
     let mut table = Table::new(&["NAME", ">SIZE", "FILES", "STORED", ">AGE", "ID"]);
-    let ids: Vec<String> = images.iter().map(|image| image.id.to_string()).collect();
+    let ids: Vec<String> = images.iter().map(|image| image.meta.id.to_string()).collect();
     for (image, id) in images.iter().zip(resolve::short_ids(&ids)) {
         let files: Vec<&str> = image.files.iter().map(|file| role(file.role)).collect();
         table.row(vec![
-            Cell::new(&image.name),
+            Cell::new(&image.meta.name),
             Cell::new(image.size),
             Cell::new(files.join(", ")),
             safety(image),
-            Cell::new(age::since(image.created_at, invocation.now)),
+            Cell::new(age::since(image.meta.created_at, invocation.now)),
             Cell::dim(id),
         ]);
     }
@@ -283,12 +276,12 @@ fn list(invocation: &Invocation, images: &[ImageView]) -> String {
 fn show(invocation: &Invocation, image: &ImageView) -> String {
     let mut fields = Fields::default();
     fields
-        .push("name", Cell::new(&image.name))
-        .push("id", Cell::new(image.id))
+        .push("name", Cell::new(&image.meta.name))
+        .push("id", Cell::new(image.meta.id))
         .push("size", Cell::new(image.size))
         .push("stored", safety(image))
         .push("cmdline", Cell::or_dash(Some(&image.cmdline)))
-        .push("created", Cell::new(image.created_at));
+        .push("created", Cell::new(image.meta.created_at));
     let mut table = Table::new(&["FILE", ">SIZE", ">VIRTUAL SIZE", "DIGEST"]);
     for file in &image.files {
         let seen = Some(file.virtual_size).filter(|size| *size != ByteCount::ZERO);
@@ -307,26 +300,27 @@ fn show(invocation: &Invocation, image: &ImageView) -> String {
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
+    use crate::testing::with_meta;
     use serde_json::json;
 
     #[test]
     fn an_image_is_listed_with_its_files_and_whether_it_is_safe() {
         let image = |name: &str, safe: bool| -> ImageView {
-            serde_json::from_value(json!({
+            serde_json::from_value(with_meta(json!({
                 "id": "ab".repeat(32), "name": name, "size": 14_680_064,
                 "files": [
                     { "role": "kernel", "digest": "01".repeat(32), "size": 10_485_760, "virtual_size": 0 },
                     { "role": "qcow2-disk", "digest": "02".repeat(32), "size": 4_194_304, "virtual_size": 10_737_418_240_u64 },
                 ],
                 "cmdline": "console=ttyS0", "holders": [1, 2], "safe": safe,
-                "created_at": "2026-11-21T07:00:00.000Z", "etag": 3,
-            }))
+                "created_at": "2026-11-21T07:00:00.000Z", "spec": { "manifest": "ab".repeat(32) },
+            })))
             .unwrap()
         };
         insta::assert_snapshot!(list(&invocation(), &[image("tiny", true), image("debian-12", false)]), @r"
-        NAME         SIZE  FILES               STORED                AGE  ID
-        tiny       14 MiB  kernel, qcow2 disk  on 2 members           1h  abababab
-        debian-12  14 MiB  kernel, qcow2 disk  unsafe, on 2 members   1h  abababab
+        NAME         SIZE  FILES               STORED                          AGE  ID
+        tiny       14 MiB  kernel, qcow2 disk  on 2 members                     1h  abababab
+        debian-12  14 MiB  kernel, qcow2 disk  under-replicated, on 2 members   1h  abababab
         ");
         insta::assert_snapshot!(show(&invocation(), &image("tiny", true)), @r"
         name:     tiny
@@ -336,9 +330,9 @@ mod tests {
         cmdline:  console=ttyS0
         created:  2026-11-21T07:00:00.000Z
 
-        FILE          SIZE  GUEST SEES  DIGEST
-        kernel      10 MiB           -  0101010101010101010101010101010101010101010101010101010101010101
-        qcow2 disk   4 MiB      10 GiB  0202020202020202020202020202020202020202020202020202020202020202
+        FILE          SIZE  VIRTUAL SIZE  DIGEST
+        kernel      10 MiB             -  0101010101010101010101010101010101010101010101010101010101010101
+        qcow2 disk   4 MiB        10 GiB  0202020202020202020202020202020202020202020202020202020202020202
         ");
     }
 }

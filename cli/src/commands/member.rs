@@ -13,6 +13,7 @@ use novacron_protocol::api::member::{
     LeadershipTransferred, MemberRole, MemberView, TransferLeadership,
 };
 
+use super::resource;
 use crate::client::{Client, ClientError, JsonResponse};
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -61,10 +62,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) fn run(invocation: &Invocation, command: MemberCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
     match command {
-        MemberCommand::List => {
-            let members = client.list::<MemberView>("/members")?;
-            invocation.output.show(&members.value, || Ok(list(invocation, &members.view)))
-        }
+        MemberCommand::List => resource::list(invocation, &client, "", list),
         MemberCommand::Health => health::run(invocation, &client),
         MemberCommand::Add(options) => add::run(invocation, &client, &options),
         MemberCommand::Remove { member } => remove(invocation, &client, &member),
@@ -97,14 +95,14 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
             None => Cell::new("now"),
         };
         table.row(vec![
-            Cell::new(member.id),
-            Cell::new(&member.name),
+            Cell::new(member.meta.id),
+            Cell::new(&member.meta.name),
             Cell::toned(member.role, role),
             last_seen,
             Cell::or_dash(member.leader.then_some("leader")),
             Cell::new(member.api_address),
             Cell::new(member.cluster_address),
-            Cell::new(age::since(member.joined_at, invocation.now)),
+            Cell::new(age::since(member.meta.created_at, invocation.now)),
         ]);
     }
     let table = invocation.output.table_or(&table, "no members");
@@ -113,7 +111,7 @@ fn list(invocation: &Invocation, members: &[MemberView]) -> String {
 
 fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), CliError> {
     let member = resolve::find::<MemberView>(client, member)?;
-    let (id, name) = (member.view.id, &member.view.name);
+    let (id, name) = (member.view.meta.id, &member.view.meta.name);
     client.delete(&format!("/members/{id}"))?;
     let text = match has_left(client, &member.view)? {
         true => format!("{name} is removed and its identity revoked; its process will exit\n"),
@@ -129,7 +127,7 @@ fn remove(invocation: &Invocation, client: &Client, member: &str) -> Result<(), 
 fn has_left(client: &Client, member: &MemberView) -> Result<bool, CliError> {
     let started = Instant::now();
     while started.elapsed() < REMOVAL_TIMEOUT {
-        match client.get::<MemberView>(&format!("/members/{}", member.id)) {
+        match client.get::<MemberView>(&format!("/members/{}", member.meta.id)) {
             Err(error) if error.is(ProblemCode::NotFound) => return Ok(true),
             // The removed member may be the endpoint that this client uses.
             Ok(_) | Err(ClientError::Unreachable { .. }) => std::thread::sleep(POLL_INTERVAL),
@@ -141,7 +139,7 @@ fn has_left(client: &Client, member: &MemberView) -> Result<bool, CliError> {
 
 fn transfer(invocation: &Invocation, client: &Client, to: Option<&str>) -> Result<(), CliError> {
     let to = to.map(|to| resolve::find::<MemberView>(client, to)).transpose()?;
-    let request = TransferLeadership { to: to.map(|to| to.view.id) };
+    let request = TransferLeadership { to: to.map(|to| to.view.meta.id) };
     let done: JsonResponse<LeadershipTransferred> = client.post("/cluster/leadership", &request)?;
     let LeadershipTransferred { from, to, took_ms } = &done.view;
     let text = match from == to {

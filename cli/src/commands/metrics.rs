@@ -20,9 +20,9 @@ const SPARKLINE_WIDTH: usize = 30;
 
 pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Result<(), CliError> {
     let host = resolve::find::<HostView>(client, host)?;
-    let target = format!("/hosts/{}/metrics", host.view.id);
+    let target = format!("/hosts/{}/metrics", host.view.meta.id);
     let metrics: JsonResponse<HostMetricsView> = client.get(&target)?;
-    let name = host.view.name.as_str();
+    let name = host.view.meta.name.as_str();
     invocation.output.show(&metrics.value, || {
         let samples = &metrics.view.samples;
         let ats = samples.iter().map(|sample| sample.at);
@@ -32,9 +32,9 @@ pub(super) fn host(invocation: &Invocation, client: &Client, host: &str) -> Resu
 
 pub(super) fn vm(invocation: &Invocation, client: &Client, vm: &str) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
-    let target = format!("/vms/{}/metrics", vm.view.id);
+    let target = format!("/vms/{}/metrics", vm.view.meta.id);
     let metrics: JsonResponse<VmMetricsView> = client.get(&target)?;
-    let name = vm.view.name.as_str();
+    let name = vm.view.meta.name.as_str();
     invocation.output.show(&metrics.value, || {
         let samples = &metrics.view.samples;
         let ats = samples.iter().map(|sample| sample.at);
@@ -47,7 +47,7 @@ struct Series {
     name: &'static str,
     values: Vec<f64>,
     unit: Unit,
-    /// The value of a full bar, where the quantity has a limit.
+    /// Upper end of the sparkline's scale, if the metric has a maximum.
     top: Option<f64>,
 }
 
@@ -152,7 +152,7 @@ mod tests {
     use novacron_protocol::wire::telemetry::HostSample;
 
     #[test]
-    fn a_report_has_the_newest_value_the_range_and_the_shape() {
+    fn report_shows_current_value_range_and_sparkline() {
         let now = invocation().now;
         let point = |at: u64| HostPoint {
             at: UtcTime(Timestamp(now.0 - 10_000 * (60 - at))),
@@ -173,7 +173,7 @@ mod tests {
         insta::assert_snapshot!(text, @r"
         h1: 60 samples over 9m, the newest 10s ago
 
-                       NOW  LEAST      MOST  OVER TIME
+                       NOW    MIN       MAX  OVER TIME
         cpu         59.0 %  0.0 %    59.0 %  ▁▁▁▁▂▂▂▂▂▂▂▃▃▃▃▃▃▃▄▄▄▄▄▄▄▅▅▅▅▅
         load          1.50   1.50      1.50  ██████████████████████████████
         memory       3 GiB  3 GiB     3 GiB  ▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂▂

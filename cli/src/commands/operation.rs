@@ -1,8 +1,9 @@
 //! `novacron operation`: tracks and cancels long-running operations.
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use novacron_protocol::api::operation::{OperationStatus, OperationView};
 
+use super::resource;
 use crate::client::JsonResponse;
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -15,8 +16,8 @@ pub(crate) enum OperationCommand {
     /// List operations, newest first
     List {
         /// Filter by status
-        #[arg(long)]
-        status: Option<StatusFilter>,
+        #[arg(long, value_parser = ["running", "done", "failed", "cancelled"])]
+        status: Option<String>,
     },
     /// Show one operation
     Show {
@@ -35,31 +36,15 @@ pub(crate) enum OperationCommand {
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum StatusFilter {
-    Running,
-    Done,
-    Failed,
-    Cancelled,
-}
-
 pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
     match command {
         OperationCommand::List { status } => {
-            let query = match status {
-                None => "",
-                Some(StatusFilter::Running) => "?status=running",
-                Some(StatusFilter::Done) => "?status=done",
-                Some(StatusFilter::Failed) => "?status=failed",
-                Some(StatusFilter::Cancelled) => "?status=cancelled",
-            };
-            let operations = client.list::<OperationView>(&format!("/operations{query}"))?;
-            invocation.output.show(&operations.value, || Ok(list(invocation, &operations.view)))
+            let query = resource::query(status.as_deref().map(|status| ("status", status)));
+            resource::list(invocation, &client, &query, list)
         }
         OperationCommand::Show { operation } => {
-            let operation = resolve::find::<OperationView>(&client, &operation)?;
-            invocation.output.show(&operation.value, || Ok(show(invocation, &operation.view)))
+            resource::show(invocation, &client, &operation, show)
         }
         OperationCommand::Wait { operation } => {
             let operation = resolve::find::<OperationView>(&client, &operation)?;
@@ -68,7 +53,7 @@ pub(crate) fn run(invocation: &Invocation, command: OperationCommand) -> Result<
         }
         OperationCommand::Cancel { operation } => {
             let operation = resolve::find::<OperationView>(&client, &operation)?;
-            let target = format!("/operations/{}/cancel", operation.view.id);
+            let target = format!("/operations/{}/cancel", operation.view.meta.id);
             let cancelled: JsonResponse<OperationView> = client.post_empty(&target)?;
             invocation.output.show(&cancelled.value, || Ok(show(invocation, &cancelled.view)))
         }
@@ -91,7 +76,8 @@ fn subject(operation: &OperationView) -> &str {
 
 fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
     let mut table = Table::new(&["ID", "KIND", "SUBJECT", "STATUS", "BY", ">AGE", "REASON"]);
-    let ids: Vec<String> = operations.iter().map(|operation| operation.id.to_string()).collect();
+    let ids: Vec<String> =
+        operations.iter().map(|operation| operation.meta.id.to_string()).collect();
     for (operation, id) in operations.iter().zip(resolve::short_ids(&ids)) {
         table.row(vec![
             Cell::new(id),
@@ -99,7 +85,7 @@ fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
             Cell::new(subject(operation)),
             Cell::toned(operation.status, tone(operation.status)),
             Cell::new(&operation.actor),
-            Cell::new(age::since(operation.created_at, invocation.now)),
+            Cell::new(age::since(operation.meta.created_at, invocation.now)),
             Cell::or_dash(operation.reason.as_ref()),
         ]);
     }
@@ -109,13 +95,13 @@ fn list(invocation: &Invocation, operations: &[OperationView]) -> String {
 fn show(invocation: &Invocation, operation: &OperationView) -> String {
     let mut fields = Fields::default();
     fields
-        .push("id", Cell::new(operation.id))
+        .push("id", Cell::new(operation.meta.id))
         .push("kind", Cell::new(&operation.kind))
         .push("subject", Cell::new(format!("{} {}", operation.subject.kind, subject(operation))))
         .push("status", Cell::toned(operation.status, tone(operation.status)))
         .push("reason", Cell::or_dash(operation.reason.as_ref()))
         .push("by", Cell::new(&operation.actor))
-        .push("created", Cell::new(operation.created_at));
+        .push("created", Cell::new(operation.meta.created_at));
     match operation.finished_at {
         Some(at) => fields.push("finished", Cell::new(at)),
         None => fields.push("deadline", Cell::new(operation.deadline)),

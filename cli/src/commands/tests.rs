@@ -1,31 +1,17 @@
 //! Tests of argument parsing, help texts and shell completion.
 
 #[cfg(test)]
-pub(crate) mod flows;
+mod flows;
+#[cfg(test)]
+mod generic;
+#[cfg(test)]
+mod reference;
 
 use super::*;
 
 #[test]
 fn the_command_line_is_consistent() {
     CommandLine::command().debug_assert();
-}
-
-/// Every help text, so that a change to any of them is seen in review.
-#[test]
-fn help_texts_are_as_recorded() {
-    let mut command = CommandLine::command().term_width(100);
-    command.build();
-    let mut text = String::new();
-    collect(&mut command, &mut text);
-    insta::assert_snapshot!("help", text);
-}
-
-fn collect(command: &mut clap::Command, text: &mut String) {
-    let title = command.get_bin_name().unwrap_or_else(|| command.get_name()).to_owned();
-    text.push_str(&format!("===== {title} --help\n{}\n", command.render_long_help()));
-    for subcommand in command.get_subcommands_mut() {
-        collect(subcommand, text);
-    }
 }
 
 #[test]
@@ -134,6 +120,9 @@ fn invalid_arguments_are_usage_errors() {
         "vm create web1",
         "vm create web1 --image tiny --memory lots",
         "vm resize web1",
+        "apply",
+        "apply -f dir --prune",
+        "apply -f dir -l a=b",
         "vm clone web1",
         "vm clone web1 ../web2",
         "vm disk attach web1 data",

@@ -9,6 +9,7 @@ use novacron_protocol::api::token::{
 use novacron_protocol::types::unit::DurationError;
 use novacron_protocol::wire::join_token::JoinRole;
 
+use super::resource;
 use crate::client::JsonResponse;
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -28,7 +29,7 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         role: JoinRoleArg,
         /// Set the token's lifetime, 1s to 30d
-        #[arg(long, value_name = "SPAN", default_value = "1h", value_parser = ttl)]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
         ttl: Millis,
         /// Set how many nodes may join with the token
         #[arg(long, value_name = "COUNT", default_value_t = 1,
@@ -73,28 +74,25 @@ pub(crate) fn run(invocation: &Invocation, command: TokenCommand) -> Result<(), 
                 JoinRoleArg::Member => JoinRole::Member,
             };
             let host = host.map(|host| resolve::find::<HostView>(&client, &host)).transpose()?;
-            let host = host.map(|host| host.view.id);
+            let host = host.map(|host| host.view.meta.id);
             let request = CreateToken { role, ttl_ms: ttl, uses, host, replaces: None };
             let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
             invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.text)))
         }
-        TokenCommand::List => {
-            let tokens = client.list::<TokenView>("/tokens")?;
-            invocation.output.show(&tokens.value, || Ok(list(invocation, &tokens.view)))
-        }
+        TokenCommand::List => resource::list(invocation, &client, "", list),
         TokenCommand::Revoke { token } => {
             let token = resolve::find::<TokenView>(&client, &token)?;
-            client.delete(&format!("/tokens/{}", token.view.id))?;
+            client.delete(&format!("/tokens/{}", token.view.meta.id))?;
             invocation
                 .output
-                .show(&token.value, || Ok(format!("token {} is revoked\n", token.view.id)))
+                .show(&token.value, || Ok(format!("token {} is revoked\n", token.view.meta.id)))
         }
     }
 }
 
 fn list(invocation: &Invocation, tokens: &[TokenView]) -> String {
     let mut table = Table::new(&["ID", "ROLE", "STATE", ">USES LEFT", ">EXPIRES", "BY", ">AGE"]);
-    let ids: Vec<String> = tokens.iter().map(|token| token.id.to_string()).collect();
+    let ids: Vec<String> = tokens.iter().map(|token| token.meta.id.to_string()).collect();
     for (token, id) in tokens.iter().zip(resolve::short_ids(&ids)) {
         let role = match (token.role, token.host) {
             (JoinRole::Host, Some(_)) => "host (rejoin)",
@@ -112,8 +110,8 @@ fn list(invocation: &Invocation, tokens: &[TokenView]) -> String {
             state,
             Cell::new(token.uses_left),
             Cell::new(age::until(token.expires_at, invocation.now)),
-            Cell::or_dash(token.created_by.as_ref()),
-            Cell::new(age::since(token.created_at, invocation.now)),
+            Cell::or_dash(token.meta.owner.as_ref()),
+            Cell::new(age::since(token.meta.created_at, invocation.now)),
         ]);
     }
     invocation.output.table_or(&table, "no tokens; create one with `novacron token create`")

@@ -2,8 +2,9 @@
 
 use clap::{Subcommand, ValueEnum};
 use novacron_protocol::Name;
-use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserView};
+use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserSpec, UserView};
 
+use super::resource;
 use crate::client::JsonResponse;
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -28,7 +29,7 @@ Put the token in a new context file, with the endpoints and ca_pem from your own
     List,
     /// Delete a user and revoke their token
     Delete {
-        /// Name or id of the user
+        /// Name or ID of the user
         user: String,
     },
 }
@@ -54,31 +55,22 @@ pub(crate) fn run(invocation: &Invocation, command: UserCommand) -> Result<(), C
                 UserRoleArg::Admin => UserRole::Admin,
             };
             let created: JsonResponse<UserCreated> =
-                client.post("/users", &CreateUser { name, role })?;
+                client.post("/users", &CreateUser::new(name, UserSpec { role }))?;
             invocation.output.show(&created.value, || Ok(format!("{}\n", created.view.token)))
         }
-        UserCommand::List => {
-            let users = client.list::<UserView>("/users")?;
-            invocation.output.show(&users.value, || Ok(list(invocation, &users.view)))
-        }
-        UserCommand::Delete { user } => {
-            let user = resolve::find::<UserView>(&client, &user)?;
-            client.delete(&format!("/users/{}", user.view.id))?;
-            invocation
-                .output
-                .show(&user.value, || Ok(format!("user {} is deleted\n", user.view.name)))
-        }
+        UserCommand::List => resource::list(invocation, &client, "", list),
+        UserCommand::Delete { user } => resource::delete::<UserView>(invocation, &client, &user),
     }
 }
 
 fn list(invocation: &Invocation, users: &[UserView]) -> String {
     let mut table = Table::new(&["NAME", "ROLE", ">AGE", "ID"]);
-    let ids: Vec<String> = users.iter().map(|user| user.id.to_string()).collect();
+    let ids: Vec<String> = users.iter().map(|user| user.meta.id.to_string()).collect();
     for (user, id) in users.iter().zip(resolve::short_ids(&ids)) {
         table.row(vec![
-            Cell::new(&user.name),
-            Cell::new(user.role),
-            Cell::new(age::since(user.created_at, invocation.now)),
+            Cell::new(&user.meta.name),
+            Cell::new(user.spec.role),
+            Cell::new(age::since(user.meta.created_at, invocation.now)),
             Cell::dim(id),
         ]);
     }

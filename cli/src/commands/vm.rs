@@ -3,6 +3,7 @@
 mod console;
 mod disk;
 mod edit;
+pub(crate) mod local;
 mod screenshot;
 mod snapshot;
 mod spec_file;
@@ -10,7 +11,7 @@ mod view;
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::host::{AdoptDomain, HostView};
 use novacron_protocol::api::local::LocalRequest;
@@ -25,8 +26,11 @@ use novacron_protocol::vm::{GuestIdentity, HaPolicy};
 use novacron_protocol::{ByteCount, Labels, Millis, Name};
 use serde_json::{Value, json};
 use spec_file::SpecFile;
+pub(super) use spec_file::complete_spec;
+pub(super) use view::change_table;
 
 use super::metrics;
+use super::resource::{self, parse_label};
 use crate::client::{Client, JsonResponse, encode};
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -71,7 +75,7 @@ pub(crate) enum VmCommand {
     #[command(after_help = "Examples:
   novacron vm resize web1 --cpus 4 --memory 8GiB")]
     Resize {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         #[command(flatten)]
         sizes: edit::ResizeArgs,
@@ -86,7 +90,7 @@ pub(crate) enum VmCommand {
   novacron vm clone web1 web2
   novacron vm clone db1 db1-test --stopped")]
     Clone {
-        /// Name or id of the source VM
+        /// Name or ID of the source VM
         vm: String,
         /// Name of the new VM: lower-case letters, digits and inner hyphens
         name: Name,
@@ -104,7 +108,7 @@ pub(crate) enum VmCommand {
   novacron vm adopt h1 mail
   novacron vm adopt h1 'Old Mail' --name mail")]
     Adopt {
-        /// Name or id of the host
+        /// Name or ID of the host
         host: String,
         /// Name or UUID of the domain
         domain: String,
@@ -121,27 +125,22 @@ pub(crate) enum VmCommand {
     List(VmFilter),
     /// Show a VM's spec and observed state
     Show {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
     },
     /// Start a VM
-    Start {
-        /// Name or id of the VM
-        vm: String,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Start(VmActionArgs),
     /// Shut down a VM gracefully, forcing it off after a timeout
     #[command(visible_alias = "shutdown")]
     Stop {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         #[command(flatten)]
         stop: StopArgs,
     },
     /// Stop a VM and start it again
     Restart {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         #[command(flatten)]
         stop: StopArgs,
@@ -154,7 +153,7 @@ pub(crate) enum VmCommand {
   novacron vm migrate web1 --to rack2-b --dry-run
   novacron vm migrate busy1 --auto-converge")]
     Migrate {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Migrate to this host [default: chosen by the scheduler]
         #[arg(long, value_name = "HOST")]
@@ -169,26 +168,11 @@ pub(crate) enum VmCommand {
         detach: Detach,
     },
     /// Pause a VM, keeping it in memory
-    Pause {
-        /// Name or id of the VM
-        vm: String,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Pause(VmActionArgs),
     /// Resume a paused VM, even if it was paused outside NovaCron
-    Resume {
-        /// Name or id of the VM
-        vm: String,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Resume(VmActionArgs),
     /// Hard-reset a VM; data not yet written to disk is lost
-    Reset {
-        /// Name or id of the VM
-        vm: String,
-        #[command(flatten)]
-        detach: Detach,
-    },
+    Reset(VmActionArgs),
     /// Manage VM snapshots
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -200,7 +184,7 @@ pub(crate) enum VmCommand {
   novacron vm delete web1
   novacron vm delete db1 --keep-disks    # `novacron volume list` shows them")]
     Delete {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Keep the VM's disks as volumes on its host
         #[arg(long)]
@@ -210,12 +194,12 @@ pub(crate) enum VmCommand {
     },
     /// Explain a VM's placement, with each host's score or reasons for rejection
     Explain {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
     },
     /// Show a VM's current and last-hour resource usage
     Metrics {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
     },
     /// Connect to a VM's serial console; press Ctrl-] to disconnect
@@ -230,7 +214,7 @@ pub(crate) enum VmCommand {
     Console(console::ConsoleArgs),
     /// Forward a local port to a VM's VNC display
     Vnc {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Listen on this local port [default: any free port]
         #[arg(long, default_value = "0", hide_default_value = true)]
@@ -241,7 +225,7 @@ pub(crate) enum VmCommand {
   novacron vm screenshot web1
   novacron vm screenshot web1 - | display")]
     Screenshot {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Output PNG file, or `-` for standard output [default: VM.png]
         file: Option<PathBuf>,
@@ -253,7 +237,7 @@ pub(crate) struct CreateVmArgs {
     /// Name of the VM: lower-case letters, digits and inner hyphens
     #[arg(required_unless_present = "file")]
     name: Option<Name>,
-    /// Boot from this image (name or id)
+    /// Boot from this image (name or ID)
     #[arg(long, value_name = "IMAGE", required_unless_present = "file")]
     image: Option<String>,
     /// Set the number of virtual CPUs [default: 1]
@@ -286,7 +270,7 @@ pub(crate) struct CreateVmArgs {
     #[arg(long)]
     ha: bool,
     /// Replicate the disks to another host at this interval, such as 15m
-    #[arg(long, value_name = "SPAN")]
+    #[arg(long, value_name = "DURATION")]
     replicate: Option<ReplicationInterval>,
     /// Read the spec from a TOML or YAML file; other options override it
     #[arg(short, long, value_name = "FILE")]
@@ -307,25 +291,12 @@ pub(crate) struct VmFilter {
     #[arg(long, value_name = "HOST")]
     host: Option<String>,
     /// Filter by state
-    #[arg(long)]
-    state: Option<StateFilter>,
+    #[arg(long, value_parser = ["pending", "placed", "preparing", "stopped", "running", "paused",
+                                "stopping", "failed", "deleting", "unknown"])]
+    state: Option<String>,
     /// Filter by label (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum StateFilter {
-    Pending,
-    Placed,
-    Preparing,
-    Stopped,
-    Running,
-    Paused,
-    Stopping,
-    Failed,
-    Deleting,
-    Unknown,
 }
 
 #[derive(Debug, Args)]
@@ -334,19 +305,26 @@ pub(crate) struct StopArgs {
     #[arg(long, conflicts_with = "within")]
     force: bool,
     /// Wait this long for a graceful shutdown, up to 10m [default: 10s]
-    #[arg(long, value_name = "SPAN")]
+    #[arg(long, value_name = "DURATION")]
     within: Option<Millis>,
     #[command(flatten)]
     detach: Detach,
 }
 
-/// Validates one `KEY=VALUE` argument. Limits on the whole label set are checked later.
-fn parse_label(text: &str) -> Result<String, String> {
-    Labels::from_pairs([text]).map(|_| text.to_owned()).map_err(|error| error.to_string())
+#[derive(Debug, Args)]
+pub(crate) struct VmActionArgs {
+    /// Name or ID of the VM
+    vm: String,
+    #[command(flatten)]
+    detach: Detach,
 }
 
 pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), CliError> {
     let client = invocation.client()?;
+    let action = |args: VmActionArgs, verb: &str| {
+        let send = |target: &str| client.post_empty(&format!("{target}/{verb}"));
+        change(invocation, &client, &args.vm, args.detach, send)
+    };
     match command {
         VmCommand::Create(create) => self::create(invocation, &client, *create),
         VmCommand::Edit(edit) => edit::edit(invocation, &client, &edit),
@@ -360,34 +338,31 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
         VmCommand::Clone { vm, name, stopped, detach } => {
             let vm = resolve::find::<VmView>(&client, &vm)?;
             let request = CloneVm { name: name.clone(), start: start_choice(stopped) };
-            let accepted = client.post(&format!("/vms/{}/clone", vm.view.id), &request)?;
+            let accepted = client.post(&format!("/vms/{}/clone", vm.view.meta.id), &request)?;
             await_operation(invocation, &client, &name, accepted, detach)
         }
         VmCommand::Adopt { host, domain, name, detach } => {
-            let host = resolve::find::<HostView>(&client, &host)?.view.id;
+            let host = resolve::find::<HostView>(&client, &host)?.view.meta.id;
             let target = format!("/hosts/{host}/domains/{}/adopt", encode(&domain));
             let accepted: JsonResponse<VmAccepted> = client.post(&target, &AdoptDomain { name })?;
-            let name = accepted.view.vm.as_ref().map(|vm| vm.name.clone());
+            let name = accepted.view.vm.as_ref().map(|vm| vm.meta.name.clone());
             let name =
                 name.ok_or_else(|| CliError::new("the adopted VM was deleted concurrently"))?;
             await_operation(invocation, &client, &name, accepted, detach)
         }
-        VmCommand::List(filter) => {
-            let vms = client.list::<VmView>(&filter.target())?;
-            invocation.output.show(&vms.value, || Ok(view::list(invocation, &vms.view)))
-        }
+        VmCommand::List(filter) => resource::list(invocation, &client, &filter.query(), view::list),
         VmCommand::Show { vm } => {
             let mut vm = resolve::find::<VmView>(&client, &vm)?;
             let runs = vm.view.state == VmStatus::Running;
             // Guest information is optional, because many guests run no guest agent.
-            let guest = runs.then(|| client.get(&format!("/vms/{}/guest", vm.view.id)).ok());
+            let guest = runs.then(|| client.get(&format!("/vms/{}/guest", vm.view.meta.id)).ok());
             let guest: Option<JsonResponse<GuestIdentity>> = guest.flatten();
             if let Some(guest) = &guest {
                 vm.value["guest"] = guest.value.clone();
             }
             let guest = guest.map(|guest| guest.view).unwrap_or_default();
             if vm.view.migration.is_some()
-                && let Ok(migration) = client.get(&format!("/vms/{}/migration", vm.view.id))
+                && let Ok(migration) = client.get(&format!("/vms/{}/migration", vm.view.meta.id))
             {
                 let migration: JsonResponse<MigrationView> = migration;
                 vm.value["migration"] = migration.value;
@@ -395,10 +370,7 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
             }
             invocation.output.show(&vm.value, || Ok(view::show(invocation, &vm.view, &guest)))
         }
-        VmCommand::Start { vm, detach } => {
-            let change = |target: &str| client.post_empty(&format!("{target}/start"));
-            self::change(invocation, &client, &vm, detach, change)
-        }
+        VmCommand::Start(args) => action(args, "start"),
         VmCommand::Stop { vm, stop } => {
             let change = |target: &str| client.post(&format!("{target}/stop"), &stop.request());
             self::change(invocation, &client, &vm, stop.detach, change)
@@ -409,10 +381,10 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
         }
         VmCommand::Migrate { vm, to, auto_converge, dry_run: true, .. } => {
             let vm = resolve::find::<VmView>(&client, &vm)?.view;
-            let target = format!("/vms/{}/migrate?dry_run=true", vm.id);
+            let target = format!("/vms/{}/migrate?dry_run=true", vm.meta.id);
             let plan: JsonResponse<MigrationPlan> =
                 client.post(&target, &MigrateVm { to, auto_converge })?;
-            let render = || Ok(view::migration_plan(&vm.name, &plan.view));
+            let render = || Ok(view::migration_plan(&vm.meta.name, &plan.view));
             invocation.output.show(&plan.value, render)
         }
         VmCommand::Migrate { vm, to, auto_converge, detach, .. } => {
@@ -420,18 +392,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
             let change = |target: &str| client.post(&format!("{target}/migrate"), &request);
             self::change(invocation, &client, &vm, detach, change)
         }
-        VmCommand::Pause { vm, detach } => {
-            let change = |target: &str| client.post_empty(&format!("{target}/pause"));
-            self::change(invocation, &client, &vm, detach, change)
-        }
-        VmCommand::Resume { vm, detach } => {
-            let change = |target: &str| client.post_empty(&format!("{target}/resume"));
-            self::change(invocation, &client, &vm, detach, change)
-        }
-        VmCommand::Reset { vm, detach } => {
-            let change = |target: &str| client.post_empty(&format!("{target}/reset"));
-            self::change(invocation, &client, &vm, detach, change)
-        }
+        VmCommand::Pause(args) => action(args, "pause"),
+        VmCommand::Resume(args) => action(args, "resume"),
+        VmCommand::Reset(args) => action(args, "reset"),
         VmCommand::Snapshot(command) => snapshot::run(invocation, &client, command),
         VmCommand::Disk(command) => disk::run(invocation, &client, command),
         VmCommand::Delete { vm, keep_disks, detach } => {
@@ -441,9 +404,9 @@ pub(crate) fn run(invocation: &Invocation, command: VmCommand) -> Result<(), Cli
         }
         VmCommand::Explain { vm } => {
             let vm = resolve::find::<VmView>(&client, &vm)?;
-            let target = format!("/vms/{}/explain", vm.view.id);
+            let target = format!("/vms/{}/explain", vm.view.meta.id);
             let explanation: JsonResponse<PlacementExplanation> = client.get(&target)?;
-            let render = || Ok(view::explain(invocation, &vm.view.name, &explanation.view));
+            let render = || Ok(view::explain(invocation, &vm.view.meta.name, &explanation.view));
             invocation.output.show(&explanation.value, render)
         }
         VmCommand::Metrics { vm } => metrics::vm(invocation, &client, &vm),
@@ -460,15 +423,15 @@ impl VmCommand {
         let stop =
             |vm: &String, how: &StopArgs| LocalRequest::Stop { vm: vm.clone(), how: how.request() };
         Some(match self {
-            Self::List(filter) if filter.is_empty() => vec![LocalRequest::List],
-            Self::Start { vm, .. } => vec![LocalRequest::Start { vm: vm.clone() }],
+            Self::List(filter) if filter.query().is_empty() => vec![LocalRequest::List],
+            Self::Start(args) => vec![LocalRequest::Start { vm: args.vm.clone() }],
             Self::Stop { vm, stop: how } => vec![stop(vm, how)],
             Self::Restart { vm, stop: how } => {
                 vec![stop(vm, how), LocalRequest::Start { vm: vm.clone() }]
             }
-            Self::Pause { vm, .. } => vec![LocalRequest::Pause { vm: vm.clone() }],
-            Self::Resume { vm, .. } => vec![LocalRequest::Resume { vm: vm.clone() }],
-            Self::Reset { vm, .. } => vec![LocalRequest::Reset { vm: vm.clone() }],
+            Self::Pause(args) => vec![LocalRequest::Pause { vm: args.vm.clone() }],
+            Self::Resume(args) => vec![LocalRequest::Resume { vm: args.vm.clone() }],
+            Self::Reset(args) => vec![LocalRequest::Reset { vm: args.vm.clone() }],
             Self::Console(console) => vec![console.local_request()],
             _ => return None,
         })
@@ -476,19 +439,11 @@ impl VmCommand {
 }
 
 impl VmFilter {
-    fn is_empty(&self) -> bool {
-        self.host.is_none() && self.state.is_none() && self.labels.is_empty()
-    }
-
-    fn target(&self) -> String {
-        let state = self.state.as_ref().and_then(StateFilter::to_possible_value);
-        let labels = self.labels.iter().map(|label| ("label", label.clone()));
-        let query: Vec<String> = labels
-            .chain(self.host.iter().map(|host| ("host", host.clone())))
-            .chain(state.iter().map(|state| ("state", state.get_name().to_owned())))
-            .map(|(key, value)| format!("{key}={}", encode(&value)))
-            .collect();
-        if query.is_empty() { "/vms".to_owned() } else { format!("/vms?{}", query.join("&")) }
+    fn query(&self) -> String {
+        let labels = self.labels.iter().map(|label| ("label", label.as_str()));
+        let host = self.host.as_deref().map(|host| ("host", host));
+        let state = self.state.as_deref().map(|state| ("state", state));
+        resource::query(labels.chain(host).chain(state))
     }
 }
 
@@ -506,7 +461,7 @@ fn create(invocation: &Invocation, client: &Client, create: CreateVmArgs) -> Res
         return Err(CliError::new("the VM needs a name")
             .hint("pass it as an argument, or set `name` in the file"));
     };
-    file.complete(client)?;
+    complete_spec(client, &mut file.spec)?;
     let start = start_choice(create.stopped);
     let request = json!({ "name": name, "spec": file.spec, "start": start });
     post(invocation, client, &name, &request, create.dry_run, create.detach)
@@ -572,7 +527,7 @@ impl CreateVmArgs {
             cloud_init.insert("user_data".to_owned(), read_text(path)?.into());
         }
         if self.ha {
-            spec.insert("ha".to_owned(), HaPolicy::Restart.as_str().into());
+            spec.insert("ha".to_owned(), json!(HaPolicy::Restart));
         }
         if let Some(every) = self.replicate {
             spec.insert("replicate".to_owned(), every.to_string().into());
@@ -585,8 +540,7 @@ impl CreateVmArgs {
 }
 
 fn read_text(path: &Path) -> Result<String, CliError> {
-    std::fs::read_to_string(path)
-        .map_err(|error| CliError::new(format!("cannot read {}: {error}", path.display())))
+    std::fs::read_to_string(path).map_err(|error| CliError::unreadable(path, &error))
 }
 
 /// Resolves a VM, sends a request for it and waits for the resulting operation.
@@ -598,8 +552,8 @@ fn change(
     send: impl FnOnce(&str) -> Result<JsonResponse<VmAccepted>, crate::client::ClientError>,
 ) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
-    let accepted = send(&format!("/vms/{}", vm.view.id))?;
-    await_operation(invocation, client, &vm.view.name, accepted, detach)
+    let accepted = send(&format!("/vms/{}", vm.view.meta.id))?;
+    await_operation(invocation, client, &vm.view.meta.name, accepted, detach)
 }
 
 fn await_operation(

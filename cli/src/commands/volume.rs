@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use novacron_protocol::api::host::HostView;
-use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeView};
+use novacron_protocol::api::volume::{CreateVolume, ResizeVolume, VolumeSpec, VolumeView};
 use novacron_protocol::{ByteCount, Name};
 
-use crate::client::{Client, JsonResponse, encode};
+use super::resource;
 use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
@@ -38,14 +38,14 @@ pub(crate) enum VolumeCommand {
     },
     /// Grow a volume
     Resize {
-        /// Name or id of the volume
+        /// Name or ID of the volume
         volume: String,
         /// New size; volumes cannot shrink
         size: ByteCount,
     },
     /// Delete a volume and its data
     Delete {
-        /// Name or id of the volume
+        /// Name or ID of the volume
         volume: String,
     },
 }
@@ -54,54 +54,40 @@ pub(crate) fn run(invocation: &Invocation, command: VolumeCommand) -> Result<(),
     let client = invocation.client()?;
     let (volume, outcome) = match command {
         VolumeCommand::List { host } => {
-            let query = host.map(|host| format!("?host={}", encode(&host))).unwrap_or_default();
-            let volumes = client.list::<VolumeView>(&format!("/volumes{query}"))?;
-            let render = || Ok(list(invocation, &volumes.view));
-            return invocation.output.show(&volumes.value, render);
+            let query = resource::query(host.as_deref().map(|host| ("host", host)));
+            return resource::list(invocation, &client, &query, list);
         }
         VolumeCommand::Create { name, size, host, pool } => {
-            let host = resolve::find::<HostView>(&client, &host)?.view.id.to_string();
-            let request = CreateVolume { name, size, host, pool };
+            let host = resolve::find::<HostView>(&client, &host)?.view.meta.id.to_string();
+            let request = CreateVolume::new(name, VolumeSpec { size, host, pool });
             (client.post("/volumes", &request)?, "is created")
         }
         VolumeCommand::Resize { volume, size } => {
-            let target = format!("/volumes/{}/resize", find(&client, &volume)?.view.id);
+            let target = format!(
+                "/volumes/{}/resize",
+                resolve::find::<VolumeView>(&client, &volume)?.view.id
+            );
             (client.post(&target, &ResizeVolume { size })?, "is resized")
         }
         VolumeCommand::Delete { volume } => {
-            let volume = find(&client, &volume)?;
+            let volume = resolve::find::<VolumeView>(&client, &volume)?;
             client.delete(&format!("/volumes/{}", volume.view.id))?;
             (volume, "is deleted")
         }
     };
-    let VolumeView { name, size, host, .. } = &volume.view;
+    let VolumeView { name, spec: VolumeSpec { size, .. }, host, .. } = &volume.view;
     let render = || Ok(format!("volume {name} of {size} on host {} {outcome}\n", host.name));
     invocation.output.show(&volume.value, render)
 }
 
-/// Resolves a volume. Fails if several volumes share the name.
-pub(super) fn find(client: &Client, text: &str) -> Result<JsonResponse<VolumeView>, CliError> {
-    let found = resolve::find::<VolumeView>(client, text)?;
-    let all = client.list::<VolumeView>("/volumes")?.view;
-    let is_meant = |volume: &&VolumeView| volume.name.as_str() == text;
-    let namesakes: Vec<_> = all.iter().filter(is_meant).collect();
-    if namesakes.len() < 2 {
-        return Ok(found);
-    }
-    let line =
-        |volume: &&VolumeView| (volume.id.to_string(), format!("on host {}", volume.host.name));
-    let failure = CliError::new(format!("{} volumes are called `{text}`", namesakes.len()));
-    Err(failure.fields(namesakes.iter().map(line).collect()).hint("select one by its id"))
-}
-
 fn list(invocation: &Invocation, volumes: &[VolumeView]) -> String {
-    let mut table = Table::new(&["NAME", ">SIZE", "HOST", "POOL", "FOR", "ID"]);
+    let mut table = Table::new(&["NAME", ">SIZE", "HOST", "POOL", "VM", "ID"]);
     for volume in volumes {
         table.row(vec![
             Cell::new(&volume.name),
-            Cell::new(volume.size),
+            Cell::new(volume.spec.size),
             Cell::new(&volume.host.name),
-            Cell::or_dash(volume.pool.as_ref()),
+            Cell::or_dash(volume.spec.pool.as_ref()),
             Cell::or_dash(volume.vm.as_ref().map(|vm| &vm.name)),
             Cell::dim(volume.id),
         ]);

@@ -19,7 +19,7 @@ pub(crate) fn since(at: UtcTime, now: Timestamp) -> String {
     span(now - at.0)
 }
 
-/// How long until `at`, or `expired`.
+/// Formats the time until `at`, or `expired` if it has passed.
 pub(crate) fn until(at: UtcTime, now: Timestamp) -> String {
     if at.0 <= now { "expired".to_owned() } else { span(at.0 - now) }
 }
@@ -27,18 +27,6 @@ pub(crate) fn until(at: UtcTime, now: Timestamp) -> String {
 /// Formats the UTC time of day, such as `08:40:01`.
 pub(crate) fn time_of_day(at: UtcTime) -> String {
     at.to_string().chars().skip("2026-11-21T".len()).take("08:40:01".len()).collect()
-}
-
-/// An HTTP date (RFC 9110 section 5.6.7, the fixed form that servers send).
-pub(crate) fn parse_http_date(text: &str) -> Option<Timestamp> {
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let (_, rest) = text.split_once(", ")?;
-    let parts: Vec<&str> = rest.split(' ').collect();
-    let [day, month, year, time, "GMT"] = parts[..] else { return None };
-    let month = MONTHS.iter().position(|name| *name == month)? + 1;
-    let at: UtcTime = format!("{year}-{month:02}-{day}T{time}Z").parse().ok()?;
-    Some(at.0)
 }
 
 #[cfg(test)]
@@ -53,26 +41,13 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_ahead_reads_as_now() {
+    fn future_time_has_age_zero() {
         assert_eq!(since(UtcTime(Timestamp(5_000)), Timestamp(1_000)), "0s");
         assert_eq!(until(UtcTime(Timestamp(1_000)), Timestamp(5_000)), "expired");
     }
 
     #[test]
-    fn http_dates_are_read() {
-        for (text, utc) in [
-            ("Thu, 01 Jan 1970 00:00:00 GMT", "1970-01-01T00:00:00.000Z"),
-            ("Tue, 29 Feb 2000 23:59:59 GMT", "2000-02-29T23:59:59.000Z"),
-            ("Sun, 06 Nov 1994 08:49:37 GMT", "1994-11-06T08:49:37.000Z"),
-        ] {
-            assert_eq!(parse_http_date(text).map(|at| UtcTime(at).to_string()), Some(utc.into()));
-        }
-        for text in ["", "now", "Sun, 06 Foo 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49 GMT"] {
-            assert_eq!(parse_http_date(text), None, "{text}");
-        }
-    }
 
-    #[test]
     fn time_of_day_is_in_utc() {
         assert_eq!(time_of_day(UtcTime(Timestamp(1_740_832_205_250))), "12:30:05");
     }

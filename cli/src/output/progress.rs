@@ -1,138 +1,57 @@
-//! How far long work is: one line that changes on a terminal, a line now and then elsewhere.
+//! Progress on stderr: a spinner on a terminal, and rate-limited lines otherwise.
 
-use std::io::{self, IsTerminal as _, Write as _};
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::io::{self, Write as _};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use terminal_size::terminal_size_of;
+use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::sanitize;
+use crate::sanitize::one_line;
 
-/// Shows what is being done until it is dropped. Threads may share it.
+/// Displays progress until dropped. Can be shared between threads.
 #[derive(Debug)]
 pub(crate) struct Progress {
-    steps_tx: Option<Sender<Step>>,
-    painter: Option<JoinHandle<()>>,
+    spinner: ProgressBar,
+    last_line: Mutex<Option<ProgressLine>>,
 }
 
-/// What is done, and how far it is. A new phase is worth a line of its own, a detail is not.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Step {
+#[derive(Debug)]
+struct ProgressLine {
     phase: String,
     detail: String,
+    at: Instant,
 }
 
-/// Time between two paintings of a terminal's line.
-const FRAME: Duration = Duration::from_millis(120);
-/// Least time between two lines of the same phase where there is no terminal.
-const LINE_PAUSE: Duration = Duration::from_secs(5);
-const SPINNER: [char; 10] = ['⠋', '⠙', '⠹', '⠸', '⠼', '⠴', '⠦', '⠧', '⠇', '⠏'];
-/// Width of a terminal that does not tell.
-const WIDTH_DEFAULT: usize = 80;
+const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
+/// Minimum time between two lines of the same phase when stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Progress {
     pub(crate) fn start() -> Self {
-        let (steps_tx, steps_rx) = mpsc::channel();
-        let mut painter = Painter::new(io::stderr().is_terminal());
-        let thread = thread::spawn(move || {
-            loop {
-                match steps_rx.recv_timeout(painter.pause()) {
-                    Ok(step) => painter.take(step),
-                    Err(RecvTimeoutError::Timeout) => {}
-                    Err(RecvTimeoutError::Disconnected) => break,
-                }
-                painter.paint();
-            }
-            painter.clear();
-        });
-        Self { steps_tx: Some(steps_tx), painter: Some(thread) }
+        let style = ProgressStyle::with_template("{spinner} {elapsed:>3} {wide_msg}");
+        let spinner = ProgressBar::new_spinner().with_style(style.expect("the template is valid"));
+        spinner.enable_steady_tick(SPINNER_INTERVAL);
+        Self { spinner, last_line: Mutex::default() }
     }
 
+    /// Reports the current phase, with an optional `detail` such as a byte count.
     pub(crate) fn set(&self, phase: impl Into<String>, detail: impl Into<String>) {
-        let step = Step { phase: phase.into(), detail: detail.into() };
-        if let Some(steps_tx) = &self.steps_tx {
-            // The painter ends after us, never before.
-            let _ = steps_tx.send(step);
+        let line = ProgressLine { phase: phase.into(), detail: detail.into(), at: Instant::now() };
+        let separator = if line.detail.is_empty() { "" } else { ": " };
+        let text = one_line(&format!("{}{separator}{}", line.phase, line.detail));
+        let mut last = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.spinner.is_hidden() && last.as_ref().is_none_or(|last| line.is_due_after(last)) {
+            let _ = writeln!(io::stderr(), "{text}");
+            *last = Some(line);
         }
+        self.spinner.set_message(text);
     }
 }
 
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.steps_tx = None;
-        if let Some(painter) = self.painter.take() {
-            let _ = painter.join();
-        }
-    }
-}
-
-/// Owns the line on stderr.
-struct Painter {
-    is_terminal: bool,
-    started: Instant,
-    step: Option<Step>,
-    frame: usize,
-    /// The last line that was printed, and when, where there is no terminal.
-    printed: Option<(Step, Instant)>,
-}
-
-impl Painter {
-    fn new(is_terminal: bool) -> Self {
-        Self { is_terminal, started: Instant::now(), step: None, frame: 0, printed: None }
-    }
-
-    fn pause(&self) -> Duration {
-        if self.is_terminal { FRAME } else { LINE_PAUSE }
-    }
-
-    fn take(&mut self, step: Step) {
-        self.step = Some(step);
-    }
-
-    fn paint(&mut self) {
-        let Some(step) = self.step.clone() else { return };
-        let text = if self.is_terminal {
-            self.frame += 1;
-            let line = terminal_line(&step, self.frame, self.started.elapsed());
-            let width = terminal_size_of(io::stderr()).map_or(WIDTH_DEFAULT, |(w, _)| w.0.into());
-            format!("\r{}\x1b[K", line.chars().take(width.saturating_sub(1)).collect::<String>())
-        } else {
-            if !is_due(self.printed.as_ref(), &step, Instant::now()) {
-                return;
-            }
-            self.printed = Some((step.clone(), Instant::now()));
-            format!("{}\n", plain_line(&step))
-        };
-        let _ = io::stderr().write_all(text.as_bytes());
-    }
-
-    fn clear(&self) {
-        if self.is_terminal && self.step.is_some() {
-            let _ = io::stderr().write_all(b"\r\x1b[K");
-        }
-    }
-}
-
-/// Whether a step is worth a line of its own now.
-fn is_due(printed: Option<&(Step, Instant)>, step: &Step, now: Instant) -> bool {
-    match printed {
-        None => true,
-        Some((last, _)) if last.phase != step.phase => true,
-        Some((last, at)) => last.detail != step.detail && now - *at >= LINE_PAUSE,
-    }
-}
-
-fn terminal_line(step: &Step, frame: usize, elapsed: Duration) -> String {
-    let spinner = SPINNER[frame % SPINNER.len()];
-    format!("{spinner} {} ({} s)", plain_line(step), elapsed.as_secs())
-}
-
-fn plain_line(step: &Step) -> String {
-    let phase = sanitize::one_line(&step.phase);
-    match step.detail.as_str() {
-        "" => phase,
-        detail => format!("{phase}: {}", sanitize::one_line(detail)),
+impl ProgressLine {
+    fn is_due_after(&self, last: &Self) -> bool {
+        self.phase != last.phase
+            || (self.detail != last.detail && self.at - last.at >= LINE_INTERVAL)
     }
 }
 
@@ -140,27 +59,25 @@ fn plain_line(step: &Step) -> String {
 mod tests {
     use super::*;
 
-    fn step(phase: &str, detail: &str) -> Step {
-        Step { phase: phase.to_owned(), detail: detail.to_owned() }
+    #[test]
+    fn new_phase_prints_immediately_and_details_are_rate_limited() {
+        let start = Instant::now();
+        let line = |phase: &str, detail: &str, seconds| ProgressLine {
+            phase: phase.into(),
+            detail: detail.into(),
+            at: start + Duration::from_secs(seconds),
+        };
+        let last = line("uploading", "1 of 9", 0);
+        assert!(line("storing", "", 1).is_due_after(&last));
+        assert!(!line("uploading", "2 of 9", 1).is_due_after(&last));
+        assert!(line("uploading", "2 of 9", 5).is_due_after(&last));
+        assert!(!line("uploading", "1 of 9", 5).is_due_after(&last));
     }
 
     #[test]
-    fn a_new_phase_is_a_line_at_once_and_a_detail_only_now_and_then() {
-        let begin = Instant::now();
-        let printed = (step("uploading", "1 of 9"), begin);
-        let soon = begin + Duration::from_secs(1);
-        let later = begin + LINE_PAUSE;
-        assert!(is_due(None, &step("a", ""), begin));
-        assert!(is_due(Some(&printed), &step("storing", ""), soon));
-        assert!(!is_due(Some(&printed), &step("uploading", "2 of 9"), soon));
-        assert!(is_due(Some(&printed), &step("uploading", "2 of 9"), later));
-        assert!(!is_due(Some(&printed), &step("uploading", "1 of 9"), later));
-    }
-
-    #[test]
-    fn a_line_has_the_phase_the_detail_and_the_time() {
-        let line = terminal_line(&step("create-vm web1", "fetching\x1b[2J"), 0, FRAME * 100);
-        assert_eq!(line, "⠋ create-vm web1: fetching\\x1b[2J (12 s)");
-        assert_eq!(plain_line(&step("hashing", "")), "hashing");
+    fn message_is_sanitized() {
+        let progress = Progress::start();
+        progress.set("create-vm web1", "fetching\x1b[2J");
+        assert_eq!(progress.spinner.message(), "create-vm web1: fetching\\x1b[2J");
     }
 }

@@ -1,27 +1,20 @@
-//! Aligned tables and lists of fields.
-//!
-//! Widths are counted in characters of sanitised text, colours are put on afterwards, so that
-//! neither moves a column.
+//! Borderless tables and field lists. Cell text is sanitized for the terminal.
+
+use comfy_table::{CellAlignment, presets};
 
 use crate::sanitize;
 
-/// A table under construction; every row has as many cells as there are columns.
+/// A table with a header row.
 #[derive(Debug)]
 pub(crate) struct Table {
-    columns: Vec<Column>,
+    titles: &'static [&'static str],
     rows: Vec<Vec<Cell>>,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Column {
-    title: &'static str,
-    align: Align,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Align {
-    Left,
-    Right,
+/// Aligned `name: value` lines that describe one resource.
+#[derive(Debug, Default)]
+pub(crate) struct Fields {
+    rows: Vec<Vec<Cell>>,
 }
 
 /// Semantic colour of a piece of text.
@@ -34,14 +27,14 @@ pub(crate) enum Tone {
     Dim,
 }
 
-/// Text with its tone.
+/// One line of sanitized text and its colour.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cell {
     text: String,
     tone: Tone,
 }
 
-/// Whether tones become colours.
+/// Whether output uses ANSI colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Colour {
     Never,
@@ -49,42 +42,62 @@ pub(crate) enum Colour {
 }
 
 impl Table {
-    /// Titles of the columns; one that begins with `>` is aligned to the right.
-    pub(crate) fn new(titles: &[&'static str]) -> Self {
-        let column = |title: &&'static str| match title.strip_prefix('>') {
-            Some(title) => Column { title, align: Align::Right },
-            None => Column { title, align: Align::Left },
-        };
-        Self { columns: titles.iter().map(column).collect(), rows: Vec::new() }
+    /// Creates an empty table. A title that starts with `>` right-aligns its column.
+    pub(crate) fn new(titles: &'static [&'static str]) -> Self {
+        let header = titles.iter().map(|title| Cell::dim(title.trim_start_matches('>')));
+        Self { titles, rows: vec![header.collect()] }
     }
 
     pub(crate) fn row(&mut self, cells: Vec<Cell>) {
-        assert_eq!(cells.len(), self.columns.len(), "one cell per column");
+        assert_eq!(cells.len(), self.titles.len(), "one cell per column");
         self.rows.push(cells);
     }
 
+    /// Whether the table has only its header.
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.rows.len() == 1
     }
 
     pub(crate) fn render(&self, colour: Colour) -> String {
-        let width = |at: usize, column: &Column| {
-            let cells = self.rows.iter().map(|row| row[at].width());
-            cells.chain([column.title.len()]).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> =
-            self.columns.iter().enumerate().map(|(at, column)| width(at, column)).collect();
-        let titles: Vec<Cell> = self.columns.iter().map(|column| Cell::dim(column.title)).collect();
-        let mut text = String::new();
-        for row in std::iter::once(&titles).chain(&self.rows) {
-            let line: Vec<String> = (0..row.len())
-                .map(|at| row[at].padded(widths[at], self.columns[at].align, colour))
-                .collect();
-            text.push_str(line.join("  ").trim_end());
-            text.push('\n');
-        }
-        text
+        render(&self.rows, colour, |column| self.titles[column].starts_with('>'))
     }
+}
+
+impl Fields {
+    pub(crate) fn push(&mut self, name: &str, value: Cell) -> &mut Self {
+        self.rows.push(vec![Cell::dim(format!("{name}:")), value]);
+        self
+    }
+
+    pub(crate) fn render(&self, colour: Colour) -> String {
+        render(&self.rows, colour, |_| false)
+    }
+}
+
+fn render(rows: &[Vec<Cell>], colour: Colour, is_right_aligned: impl Fn(usize) -> bool) -> String {
+    let mut table = comfy_table::Table::new();
+    table.load_style(presets::NOTHING);
+    for row in rows {
+        table.add_row(row.iter().map(|cell| &cell.text));
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+        if is_right_aligned(column.index) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.lines().zip(rows).map(|(line, row)| paint_line(&line, row, colour)).collect()
+}
+
+/// Colours the cells of a laid-out line. Escape codes are added last, because they have no width.
+fn paint_line(mut line: &str, cells: &[Cell], colour: Colour) -> String {
+    let mut painted = String::new();
+    for cell in cells {
+        let Some((padding, rest)) = line.split_once(&cell.text) else { break };
+        painted = painted + padding + &cell.tone.paint(&cell.text, colour);
+        line = rest;
+    }
+    format!("{}\n", (painted + line).trim_end())
 }
 
 impl Cell {
@@ -102,28 +115,12 @@ impl Cell {
 
     /// Shows `-` for a missing or empty value.
     pub(crate) fn or_dash(text: Option<impl ToString>) -> Self {
-        match text.map(|text| text.to_string()).filter(|text| !text.is_empty()) {
-            Some(text) => Self::new(text),
-            None => Self::dim("-"),
-        }
-    }
-
-    fn width(&self) -> usize {
-        self.text.chars().count()
-    }
-
-    fn padded(&self, width: usize, align: Align, colour: Colour) -> String {
-        let pad = " ".repeat(width.saturating_sub(self.width()));
-        let text = self.tone.paint(&self.text, colour);
-        match align {
-            Align::Left => format!("{text}{pad}"),
-            Align::Right => format!("{pad}{text}"),
-        }
+        text.map(Self::new).filter(|cell| !cell.text.is_empty()).unwrap_or_else(|| Self::dim("-"))
     }
 }
 
 impl Tone {
-    /// `text` in the tone's colour, when there are colours.
+    /// Wraps `text` in this tone's ANSI escape codes if colours are enabled.
     pub(crate) fn paint(self, text: &str, colour: Colour) -> String {
         let code = match (colour, self) {
             (Colour::Never, _) | (_, Self::Plain) => return text.to_owned(),
@@ -133,28 +130,6 @@ impl Tone {
             (Colour::Ansi, Self::Dim) => "2",
         };
         format!("\x1b[{code}m{text}\x1b[0m")
-    }
-}
-
-/// `name: value` lines of one thing, with the values in a column.
-#[derive(Debug, Default)]
-pub(crate) struct Fields {
-    fields: Vec<(&'static str, Cell)>,
-}
-
-impl Fields {
-    pub(crate) fn push(&mut self, name: &'static str, value: Cell) -> &mut Self {
-        self.fields.push((name, value));
-        self
-    }
-
-    pub(crate) fn render(&self, colour: Colour) -> String {
-        let width = self.fields.iter().map(|(name, _)| name.len() + 1).max().unwrap_or(0);
-        let line = |(name, value): &(&str, Cell)| {
-            let name = Cell::dim(format!("{name}:")).padded(width, Align::Left, colour);
-            format!("{name}  {}\n", value.tone.paint(&value.text, colour))
-        };
-        self.fields.iter().map(line).collect()
     }
 }
 

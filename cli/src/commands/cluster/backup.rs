@@ -8,10 +8,10 @@ use std::io::{self, BufReader, IsTerminal as _, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_backup::key::KeyPurpose;
 use novacron_backup::{
-    ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion,
-    PartialFile, check,
+    ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion, check,
 };
 use novacron_protocol::ByteCount;
 use serde_json::Value;
@@ -83,9 +83,9 @@ pub(super) fn take(
     }
     let unwritable =
         |error| CliError::new(format!("cannot write {}: {error}", args.file.display()));
-    let (partial, file) = PartialFile::create(&args.file).map_err(unwritable)?;
+    let (partial, file) = AtomicFile::create(&args.file).map_err(unwritable)?;
     let (manifest, file) = copy(archive, file, &key)?;
-    partial.persist(&file).map_err(unwritable)?;
+    partial.commit(&file, Fsync::Yes).map_err(unwritable)?;
     let text = || Ok(format!("{}: {}\n", args.file.display(), summary(&manifest)));
     invocation.output.show(&value_of(&manifest), text)
 }
@@ -243,14 +243,14 @@ mod tests {
         insta::assert_snapshot!(show(&invocation(), &manifest(ImageInclusion::Included), ByteCount::mib(16)), @r"
         cluster:  lab, 0192ab00-0000-7000-8000-000000000001
         taken:    2026-11-21T07:40:01.000Z, 1h ago
-        entries:  17 to 4711; it can be restored to any
+        entries:  17 to 4711 (restorable to any of them)
         hosts:    3
         VMs:      12
         images:   2, in 17 blobs of 15 MiB
         size:     16 MiB
         release:  0.1.0
 
-        the backup is whole
+        the backup is valid
         ");
         let summary = summary(&manifest(ImageInclusion::LeftOut));
         assert_eq!(summary, "cluster lab as of entry 4711, with 3 host(s), 12 VM(s) and no images");

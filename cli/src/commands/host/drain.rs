@@ -44,7 +44,7 @@ pub(super) fn drain(
     options: &DrainOptions,
 ) -> Result<(), CliError> {
     let host = resolve::find::<HostView>(client, host)?.view;
-    let (name, plan) = (&host.name, fetch_plan(client, &host)?.view);
+    let (name, plan) = (&host.meta.name, fetch_plan(client, &host)?.view);
     if !options.partial {
         refuse_stuck(&host, &plan)?;
     }
@@ -53,7 +53,7 @@ pub(super) fn drain(
     }
     let request = DrainHost { reason: Some(reason), parallel: options.parallel };
     let accepted: JsonResponse<DrainAccepted> =
-        client.post(&format!("/hosts/{}/drain", host.id), &request)?;
+        client.post(&format!("/hosts/{}/drain", host.meta.id), &request)?;
     let operation = wait::operation_of(&accepted.value, accepted.view.operation);
     wait::wait_or_detach(invocation, client, operation, options.detach, |_| {
         let (took, remaining_volumes) = (invocation.took(), remaining_volumes(&host, &plan));
@@ -65,7 +65,7 @@ pub(super) fn drain(
 }
 
 fn fetch_plan(client: &Client, host: &HostView) -> Result<JsonResponse<DrainPlan>, CliError> {
-    let target = format!("/hosts/{}/drain?dry_run=true", host.id);
+    let target = format!("/hosts/{}/drain?dry_run=true", host.meta.id);
     Ok(client.post(&target, &DrainHost::default())?)
 }
 
@@ -80,7 +80,7 @@ fn refuse_stuck(host: &HostView, plan: &DrainPlan) -> Result<(), CliError> {
     }
     let (count, all) = (stuck.len(), plan.vms.len());
     let cause =
-        format!("cannot drain host {}: {count} of {all} VM(s) cannot be migrated", host.name);
+        format!("cannot drain host {}: {count} of {all} VM(s) cannot be migrated", host.meta.name);
     Err(CliError::new(cause).fields(stuck).hint("use --partial to migrate the other VMs"))
 }
 
@@ -90,7 +90,7 @@ fn remaining_volumes(host: &HostView, plan: &DrainPlan) -> String {
         return String::new();
     }
     let names: Vec<&str> = plan.volumes.iter().map(Name::as_str).collect();
-    format!("{} volume(s) stay on {}: {}\n", names.len(), host.name, names.join(", "))
+    format!("{} volume(s) stay on {}: {}\n", names.len(), host.meta.name, names.join(", "))
 }
 
 fn table(invocation: &Invocation, host: &HostView, plan: &DrainPlan) -> String {
@@ -108,7 +108,7 @@ fn table(invocation: &Invocation, host: &HostView, plan: &DrainPlan) -> String {
             },
         ]);
     }
-    let vms = invocation.output.table_or(&table, &format!("no VM is on {}", host.name));
+    let vms = invocation.output.table_or(&table, &format!("no VM is on {}", host.meta.name));
     vms + &remaining_volumes(host, plan)
 }
 
@@ -136,18 +136,18 @@ mod tests {
         ], "volumes": ["db-1-logs", "spare"] }))
         .unwrap();
         insta::assert_snapshot!(table(&invocation(), &host, &plan), @r"
-        VM     GOES TO  HOW
-        web-1  h2       while it runs
-        db-1   h3       it is off; its disks
-        new-1  -        later: create-vm has not ended
-        old-1  -        stays: it is paused; resume it or stop it first
+        VM     DESTINATION  ACTION
+        web-1  h2           live migration
+        db-1   h3           cold migration
+        new-1  -            deferred: create-vm has not ended
+        old-1  -            blocked: it is paused; resume it or stop it first
         2 volume(s) stay on h1: db-1-logs, spare
         ");
         let failure = refuse_stuck(&host, &plan).unwrap_err();
         insta::assert_snapshot!(failure.render(str::to_owned).unwrap(), @r"
-        error: 1 of 4 VM(s) cannot leave h1; nothing was begun
+        error: cannot drain host h1: 1 of 4 VM(s) cannot be migrated
           old-1: it is paused; resume it or stop it first
-        hint: --partly sends away those that can leave
+        hint: use --partial to migrate the other VMs
         ");
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct AddMemberArgs {
     #[arg(long, value_name = "MEMBER")]
     replace: Option<String>,
     /// Set the token's lifetime, 1s to 30d
-    #[arg(long, value_name = "SPAN", default_value = "1h", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
     ttl: Millis,
     /// Wait until the new member becomes a voter
     #[arg(long)]
@@ -48,7 +48,7 @@ pub(super) fn run(
         ttl_ms: options.ttl,
         uses: 1,
         host: None,
-        replaces: old.as_ref().map(|old| old.id),
+        replaces: old.as_ref().map(|old| old.meta.id),
     };
     let created: JsonResponse<TokenCreated> = client.post("/tokens", &request)?;
     let commands = [
@@ -62,7 +62,7 @@ pub(super) fn run(
         output::note(&text);
     }
     if options.wait {
-        let newest = members.iter().map(|member| member.id).max().unwrap_or(MemberId(0));
+        let newest = members.iter().map(|member| member.meta.id).max().unwrap_or(MemberId(0));
         wait_for_vote(client, newest, options.ttl)?;
     }
     Ok(())
@@ -77,7 +77,7 @@ fn instructions(commands: &[String], old: Option<&MemberView>, ttl: Millis) -> S
         Some(old) => format!(
             "The member joins as a learner. Once it has caught up, it replaces {name}, which \
              is removed permanently.",
-            name = old.name
+            name = old.meta.name
         ),
     };
     format!(
@@ -95,13 +95,13 @@ fn wait_for_vote(client: &Client, newest: MemberId, ttl: Millis) -> Result<(), C
     let started = Instant::now();
     loop {
         let members = client.list::<MemberView>("/members")?.view;
-        match members.iter().find(|member| member.id > newest) {
+        match members.iter().find(|member| member.meta.id > newest) {
             Some(member) if member.role == MemberRole::Voter => {
                 drop(progress);
-                output::note(&format!("{} is now a voter", member.name));
+                output::note(&format!("{} is now a voter", member.meta.name));
                 return Ok(());
             }
-            Some(member) => progress.set(format!("{} is {}", member.name, member.role), ""),
+            Some(member) => progress.set(format!("{} is {}", member.meta.name, member.role), ""),
             None if started.elapsed() > Duration::from(ttl) => {
                 return Err(CliError::new("the token expired before a member joined").hint(
                     "run `novacron member add` again, then the printed commands on the new \

@@ -11,7 +11,7 @@ pub(super) fn paragraph(advice: &[String]) -> String {
 pub(super) fn on_members(members: &[MemberView]) -> Vec<String> {
     let mut advice: Vec<String> = on_unreachable_voter(members).into_iter().collect();
     for member in members {
-        let name = &member.name;
+        let name = &member.meta.name;
         match member.role {
             MemberRole::Joining | MemberRole::Learner if member.unreachable_since.is_some() => {
                 advice.push(format!(
@@ -45,7 +45,7 @@ pub(super) fn on_unreachable_voter(members: &[MemberView]) -> Option<String> {
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
     let unreachable: Vec<&str> = voters
         .filter(|member| member.unreachable_since.is_some())
-        .map(|member| member.name.as_str())
+        .map(|member| member.meta.name.as_str())
         .collect();
     let first = unreachable.first()?;
     let are = if unreachable.len() == 1 { "is" } else { "are" };
@@ -80,15 +80,16 @@ pub(super) fn on_failed_probes(unreachable: &[&str], voters: usize) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::with_meta;
     use serde_json::json;
 
     fn member(id: u32, role: &str, unreachable: bool) -> MemberView {
-        serde_json::from_value(json!({
+        serde_json::from_value(with_meta(json!({
             "id": id, "name": format!("m{id}"), "role": role, "leader": id == 1,
             "cluster_address": "10.0.0.1:7410", "api_address": format!("10.0.0.{id}:7411"),
-            "joined_at": "2026-11-20T08:40:01.000Z",
+            "created_at": "2026-11-20T08:40:01.000Z",
             "unreachable_since": unreachable.then_some("2026-11-21T08:40:01.000Z"),
-        }))
+        })))
         .unwrap()
     }
 
@@ -116,13 +117,13 @@ mod tests {
             on_failed_probes(&["m2", "m3"], 3).into_iter().collect(),
         ];
         insta::assert_snapshot!(advice.concat().join("\n"), @r"
-        m2 is not heard. Start it again; if it is gone for good: `novacron member add --replace m2`.
-        m3 was let in and is not heard: start novacron-controlplane on it, or `novacron member remove m3`.
-        m4 is leaving: it is out as soon as the others can go on without it.
-        1 voter(s) survive the loss of 0; 2 more would survive that of 1: `novacron member add`.
-        4 voter(s) survive the loss of 1; 1 more would survive that of 2: `novacron member add`.
-        m3 does not answer; the others go on. Start it again; if it is gone for good: `novacron member add --replace m3`.
-        2 of 3 voters do not answer (m2, m3): nothing can be changed until more than half run. VMs run on, but for those with `ha: restart` or `on_disconnect: fence`, which stop. Start them again. Only if their disks are gone for good: `runuser -u novacron -- novacron-controlplane recover` on a member that is left says what would be lost.
+        m2 is unreachable. Restart the member, or replace it with `novacron member add --replace m2`.
+        m3 has joined but is unreachable: start novacron-controlplane on it, or run `novacron member remove m3`.
+        m4 is leaving and will be removed once the other members have a quorum without it.
+        1 voter(s) tolerate 0 failure(s); add 2 more to tolerate 1: `novacron member add`.
+        4 voter(s) tolerate 1 failure(s); add 1 more to tolerate 2: `novacron member add`.
+        Cannot reach m3; the cluster still has a quorum. Restart the member, or replace it with `novacron member add --replace m3`.
+        2 of 3 voters are unreachable (m2, m3): the cluster has no quorum and is read-only. VMs keep running, except those with `ha: restart` or `on_disconnect: fence`, which stop. Restart the members. Only if their disks are lost, run `runuser -u novacron -- novacron-controlplane recover` on a surviving member to preview a forced recovery.
         ");
     }
 }

@@ -12,7 +12,7 @@ use crate::output::age;
 #[derive(Debug, clap::Args)]
 pub(crate) struct AutopilotArgs {
     /// Remove members that are unreachable for this long (1m to 366d), if three voters remain
-    #[arg(long, value_name = "SPAN", value_parser = dead_after)]
+    #[arg(long, value_name = "DURATION", value_parser = dead_after)]
     remove_dead_after: Option<Millis>,
     /// Disable automatic removal
     #[arg(long, conflicts_with = "remove_dead_after")]

@@ -11,7 +11,7 @@ use novacron_protocol::api::member::{MemberRole, MemberView};
 use serde_json::{Value, json};
 
 use super::advice;
-use crate::client::{ApiRequest, Client, RawResponse};
+use crate::client::{ApiRequest, Client};
 use crate::context::Endpoint;
 use crate::error::CliError;
 use crate::invocation::Invocation;
@@ -37,7 +37,7 @@ pub(super) fn run(invocation: &Invocation, client: &Client) -> Result<(), CliErr
     let value = Value::Array(probes.iter().map(|one| one.to_value(committed)).collect());
     let voters = probes.iter().filter(|one| one.member.role == MemberRole::Voter);
     let unreachable = voters.clone().filter(|one| one.response.is_err());
-    let unreachable: Vec<&str> = unreachable.map(|one| one.member.name.as_str()).collect();
+    let unreachable: Vec<&str> = unreachable.map(|one| one.member.meta.name.as_str()).collect();
     let advice: Vec<String> =
         advice::on_failed_probes(&unreachable, voters.count()).into_iter().collect();
     invocation.output.show(&value, || {
@@ -55,7 +55,7 @@ fn examine(client: &Client, member: MemberView) -> MemberProbe {
         .and_then(|endpoint| {
             let client = client.only(&endpoint).with_retry_timeout(RETRY_TIMEOUT);
             let reply = client.execute(&ApiRequest::get("/cluster?consistency=stale"));
-            reply.and_then(RawResponse::json).map_err(|error| error.to_string())
+            reply.and_then(|reply| reply.json()).map_err(|error| error.to_string())
         })
         .map(|response| (response.view, started.elapsed()));
     MemberProbe { member, response }
@@ -75,7 +75,7 @@ impl MemberProbe {
     fn to_value(&self, committed: LogIndex) -> Value {
         let view = self.response.as_ref().ok().map(|(view, _)| view);
         json!({
-            "member": { "id": self.member.id, "name": self.member.name },
+            "member": { "id": self.member.meta.id, "name": self.member.meta.name },
             "role": self.member.role,
             "unreachable_since": self.member.unreachable_since,
             "healthy": self.is_healthy(committed),
@@ -102,8 +102,8 @@ fn table(invocation: &Invocation, probes: &[MemberProbe], committed: LogIndex) -
             Ok(_) => Cell::toned("behind", Tone::Warn),
         };
         table.row(vec![
-            Cell::new(probe.member.id),
-            Cell::new(&probe.member.name),
+            Cell::new(probe.member.meta.id),
+            Cell::new(&probe.member.meta.name),
             Cell::new(probe.member.role),
             health,
             Cell::or_dash(leader.map(|leader| &leader.name)),

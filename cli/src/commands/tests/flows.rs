@@ -11,45 +11,46 @@ use serde_json::{Value, json};
 
 use crate::client::fake::{FakeAuthority, FakeMember, FakeResponse, RecordedRequest};
 use crate::commands::fixture::run;
+use crate::testing::with_meta;
 
 const VM: &str = "0192ab00-0000-7000-8000-000000000001";
 const HOST: &str = "0192ab00-0000-7000-8000-000000000009";
 const OPERATION: &str = "0192ab00-0000-7000-8000-0000000000aa";
 
-fn operation(kind: &str, subject: &str, status: &str) -> Value {
-    json!({
+pub(super) fn operation(kind: &str, subject: &str, status: &str) -> Value {
+    with_meta(json!({
         "id": OPERATION, "kind": kind, "subject": { "kind": subject, "id": VM, "name": "web1" },
         "actor": "user ann", "status": status,
         "reason": (status == "failed").then_some("no host has the label zone=x"),
         "created_at": "2026-11-21T08:40:00.000Z", "deadline": "2026-11-21T08:55:00.000Z",
         "finished_at": null,
-    })
+    }))
 }
 
 fn vm(state: &str) -> Value {
-    json!({
+    with_meta(json!({
         "id": VM, "name": "web1",
         "spec": { "cpus": 1, "memory": 536_870_912, "image": "ab".repeat(32) },
         "target": "running",
         "host": { "id": "0192ab00-0000-7000-8000-000000000009", "name": "h1" },
         "observed": { "kind": "absent" }, "state": state, "operation": null,
         "created_at": "2026-11-21T08:40:00.000Z", "etag": 7,
-    })
+    }))
 }
 
 fn image(id: &str, name: &str) -> Value {
-    json!({
+    with_meta(json!({
         "id": id, "name": name, "size": 1, "files": [], "cmdline": "", "holders": [1],
-        "safe": true, "created_at": "2026-11-21T08:40:00.000Z", "etag": 3,
-    })
+        "safe": true, "created_at": "2026-11-21T08:40:00.000Z", "spec": { "manifest": "ab".repeat(32) },
+    }))
 }
 
 fn not_found() -> FakeResponse {
     FakeResponse::problem(&Problem::new(ProblemCode::NotFound, "not found"))
 }
 
-/// `METHOD target` of each request.
-fn request_lines(member: &FakeMember) -> Vec<String> {
+/// Returns the method and path of each request that `member` received.
+pub(super) fn request_lines(member: &FakeMember) -> Vec<String> {
     let line = |request: &RecordedRequest| format!("{} {}", request.method, &request.target[7..]);
     member.requests().iter().map(line).collect()
 }
@@ -112,7 +113,7 @@ fn a_failed_operation_fails_the_command_and_json_still_has_the_operation() {
     assert_eq!(value["status"], "failed");
     insta::assert_snapshot!(outcome.unwrap_err().render(str::to_owned).unwrap(), @r"
     error: create-vm web1 failed: no host has the label zone=x
-    hint: `novacron vm explain web1` shows what each host says to it
+    hint: run `novacron vm explain web1` for placement details
     ");
 }
 
@@ -130,14 +131,15 @@ fn vm_is_found_by_id_prefix() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, request| match &request.target[7..] {
         "/vms?limit=1000" => FakeResponse::json(200, &json!({ "items": [vm("running")] })),
+        target if target.ends_with(VM) => FakeResponse::json(200, &vm("running")),
         _ => not_found(),
     });
     let (text, outcome) = run(&authority, &[&member], "vm show 0192ab -o yaml");
     assert_eq!(outcome, Ok(()));
     assert!(text.contains("\nname: web1\n") && text.contains(&format!("\nid: {VM}\n")), "{text}");
     // `vm show` also queries the guest agent of a running VM.
-    let guest = format!("GET /vms/{VM}/guest");
-    assert_eq!(request_lines(&member), ["GET /vms/0192ab", "GET /vms?limit=1000", &guest]);
+    let (get, guest) = (format!("GET /vms/{VM}"), format!("GET /vms/{VM}/guest"));
+    assert_eq!(request_lines(&member), ["GET /vms/0192ab", "GET /vms?limit=1000", &get, &guest]);
 }
 
 #[test]
@@ -260,25 +262,14 @@ fn an_edit_is_sent_again_when_only_the_state_of_its_vm_has_changed() {
 }
 
 #[test]
-fn a_volume_that_shares_its_name_is_named_by_its_id() {
+fn volume_is_resolved_by_name_and_deleted_by_id() {
     let authority = FakeAuthority::new();
-    let volume = |id: &str, host: &str| {
-        json!({ "id": id, "name": "web1-data", "size": 1_u64 << 30, "pool": null, "vm": null,
-                "host": { "id": HOST, "name": host } })
-    };
-    let all = json!({ "items": [volume(VM, "h1"), volume(OPERATION, "h2")] });
-    let member = authority.member(move |_, request| match request.method.as_str() {
-        "GET" => FakeResponse::json(200, &all),
-        _ => FakeResponse::Complete { status: 204, headers: Vec::new(), body: Vec::new() },
-    });
-    let (_, outcome) = run(&authority, &[&member], "volume delete web1-data");
-    insta::assert_snapshot!(outcome.unwrap_err().render(str::to_owned).unwrap(), @r"
-    error: 2 volumes are called `web1-data`
-      0192ab00-0000-7000-8000-000000000001: on host h1
-      0192ab00-0000-7000-8000-0000000000aa: on host h2
-    hint: name the one that you mean by its id
-    ");
-    let (text, outcome) = run(&authority, &[&member], &format!("volume delete {OPERATION}"));
+    let volume = with_meta(json!({
+        "id": OPERATION, "name": "web1-data", "host": { "id": HOST, "name": "h2" },
+        "spec": { "size": 1_u64 << 30, "host": "h2" },
+    }));
+    let member = authority.member(move |_, _| FakeResponse::json(200, &volume));
+    let (text, outcome) = run(&authority, &[&member], "volume delete web1-data");
     assert_eq!(outcome, Ok(()));
     assert_eq!(text, "volume web1-data of 1 GiB on host h2 is deleted\n");
     assert_eq!(request_lines(&member).last(), Some(&format!("DELETE /volumes/{OPERATION}")));
@@ -357,10 +348,10 @@ fn a_listing_of_events_reads_every_page_after_an_index() {
 fn a_token_is_printed_alone() {
     let authority = FakeAuthority::new();
     let member = authority.member(|_, _| {
-        let token = json!({
-            "id": VM, "role": "host", "created_at": "2026-11-21T08:40:00.000Z", "created_by": null,
+        let token = with_meta(json!({
+            "id": VM, "role": "host", "created_at": "2026-11-21T08:40:00.000Z", "owner": null,
             "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 3, "valid": true,
-        });
+        }));
         FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
     });
     let (text, outcome) = run(&authority, &[&member], "token create --role host --ttl 2h --uses 3");
@@ -372,22 +363,22 @@ fn a_token_is_printed_alone() {
 #[test]
 fn rejoin_token_names_the_host() {
     let authority = FakeAuthority::new();
-    let host = json!({
+    let host = with_meta(json!({
         "id": HOST, "name": "h7", "connectivity": "disconnected",
-        "connectivity_since": "2026-11-01T08:40:00.000Z", "cordon": null, "agent_version": null,
+        "connectivity_since": "2026-11-01T08:40:00.000Z", "spec": { "cordon": null }, "agent_version": null,
         "hypervisor": null, "capacity": null,
         "allocated": { "cpus": 0, "memory": 0, "disk": 0 },
         "free": { "cpus": 0, "memory": 0, "disk": 0 }, "labels": {}, "vms": 3,
-        "joined_at": "2026-10-01T08:40:00.000Z", "etag": 7,
-    });
+        "created_at": "2026-10-01T08:40:00.000Z", "etag": 7,
+    }));
     let member = authority.member(move |_, request| match request.method.as_str() {
         "GET" => FakeResponse::json(200, &host),
         _ => {
-            let token = json!({
+            let token = with_meta(json!({
                 "id": VM, "role": "host", "created_at": "2026-11-21T08:40:00.000Z",
-                "created_by": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
+                "owner": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
                 "host": HOST, "valid": true,
-            });
+            }));
             FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
         }
     });
@@ -400,19 +391,19 @@ fn rejoin_token_names_the_host() {
 #[test]
 fn member_add_prints_join_instructions() {
     let authority = FakeAuthority::new();
-    let old = json!({
+    let old = with_meta(json!({
         "id": 2, "name": "m2", "role": "voter", "leader": false,
         "cluster_address": "10.0.0.2:7410", "api_address": "10.0.0.2:7411",
-        "joined_at": "2026-10-01T08:40:00.000Z", "silent_since": "2026-11-21T06:40:00.000Z",
-    });
+        "created_at": "2026-10-01T08:40:00.000Z", "unreachable_since": "2026-11-21T06:40:00.000Z",
+    }));
     let member = authority.member(move |_, request| match &request.target[7..] {
         "/members/m2" => FakeResponse::json(200, &old),
         "/tokens" => {
-            let token = json!({
+            let token = with_meta(json!({
                 "id": VM, "role": "member", "created_at": "2026-11-21T08:40:00.000Z",
-                "created_by": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
+                "owner": null, "expires_at": "2026-11-21T09:40:00.000Z", "uses_left": 1,
                 "replaces": 2, "valid": true,
-            });
+            }));
             FakeResponse::json(201, &json!({ "token": token, "text": "novacron1.abc" }))
         }
         _ => FakeResponse::json(200, &json!({ "items": [old] })),
@@ -420,21 +411,21 @@ fn member_add_prints_join_instructions() {
     let (text, outcome) = run(&authority, &[&member], "member add --replace m2");
     assert_eq!(outcome, Ok(()));
     insta::assert_snapshot!(text, @r"
-    On the new machine, as root, once /etc/novacron/controlplane.toml has its addresses:
+    Set the new machine's addresses in /etc/novacron/controlplane.toml, then run as root:
 
       runuser -u novacron -- novacron-controlplane join novacron1.abc
       systemctl start novacron-controlplane
 
-    The token lets in one member within 1h. It learns first. Once it has caught up it votes instead of m2, and m2 is out and refused for good.
+    The token can be used once within 1h. The member joins as a learner. Once it has caught up, it replaces m2, which is removed permanently.
     ");
     assert_eq!(member.requests().last().unwrap().json()["replaces"], 2);
     let (text, _) = run(&authority, &[&member], "member list");
     insta::assert_snapshot!(text, @r"
-    ID  NAME  ROLE   HEARD   LEADER  API            CLUSTER ADDRESS  AGE
-     2  m2    voter  2h ago  -       10.0.0.2:7411  10.0.0.2:7410    51d
+    ID  NAME  ROLE   LAST SEEN  LEADER  API            CLUSTER ADDRESS  AGE
+     2  m2    voter  2h ago     -       10.0.0.2:7411  10.0.0.2:7410    51d
 
-    m2 is not heard. Start it again; if it is gone for good: `novacron member add --replace m2`.
-    1 voter(s) survive the loss of 0; 2 more would survive that of 1: `novacron member add`.
+    m2 is unreachable. Restart the member, or replace it with `novacron member add --replace m2`.
+    1 voter(s) tolerate 0 failure(s); add 2 more to tolerate 1: `novacron member add`.
     ");
 }
 
@@ -474,7 +465,8 @@ fn storing(
             }
             ("POST", "/images") => {
                 let body = request.json();
-                let manifest: Digest = serde_json::from_value(body["manifest"].clone()).unwrap();
+                let manifest: Digest =
+                    serde_json::from_value(body["spec"]["manifest"].clone()).unwrap();
                 assert!(
                     store.lock().unwrap().contains(&manifest),
                     "image created before its manifest was uploaded"
@@ -509,7 +501,7 @@ fn import_uploads_each_distinct_blob_once() {
     assert!(text.starts_with("imported image tiny, 3.0 MiB ("), "{text}");
     assert_eq!(blobs.lock().unwrap().len(), 4, "three different chunks and the manifest");
     let last = member.requests().pop().unwrap().json();
-    let manifest: Digest = serde_json::from_value(last["manifest"].clone()).unwrap();
+    let manifest: Digest = serde_json::from_value(last["spec"]["manifest"].clone()).unwrap();
     let put = member
         .requests()
         .into_iter()
@@ -555,7 +547,7 @@ fn importing_the_same_image_is_idempotent() {
     let line = format!("image import tiny --disk {path}");
     let (first, _) = storing(&authority, BTreeSet::new(), None);
     run(&authority, &[&first], &line).1.unwrap();
-    let manifest = first.requests().pop().unwrap().json()["manifest"].clone();
+    let manifest = first.requests().pop().unwrap().json()["spec"]["manifest"].clone();
     let id = manifest.as_str().unwrap().to_owned();
     let member = authority.member(move |number, _| match number {
         0 => FakeResponse::json(200, &image(&id, "tiny")),

@@ -26,7 +26,7 @@ use crate::{output, sanitize};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConsoleArgs {
-    /// Name or id of the VM
+    /// Name or ID of the VM
     vm: String,
     /// Print recent console output and exit (64KiB by default, at most 256KiB)
     #[arg(long, value_name = "BYTES", value_parser = tail, num_args = 0..=1,
@@ -48,7 +48,7 @@ impl ConsoleArgs {
 
 /// Amount of console output printed when there is no terminal.
 const TAIL_DEFAULT: ByteCount = ByteCount(64 << 10);
-/// Ctrl-], as for telnet and virsh.
+/// Ctrl-], which disconnects the console, as in telnet and virsh.
 const ESCAPE_BYTE: u8 = 0x1d;
 
 fn tail(text: &str) -> Result<ByteCount, String> {
@@ -82,7 +82,7 @@ fn print(
     tail: ByteCount,
     raw: bool,
 ) -> Result<(), CliError> {
-    let target = format!("/vms/{}/console?tail_bytes={}", vm.id, tail.0);
+    let target = format!("/vms/{}/console?tail_bytes={}", vm.meta.id, tail.0);
     let reply = client.execute(
         &ApiRequest::get(&target).accept("application/octet-stream, application/problem+json"),
     )?;
@@ -93,10 +93,10 @@ fn print(
 }
 
 fn live(client: &Client, vm: &VmView) -> Result<(), CliError> {
-    let mut socket = client.connect(&format!("/vms/{}/serial", vm.id))?;
+    let mut socket = client.connect(&format!("/vms/{}/serial", vm.meta.id))?;
     output::note(&format!(
         "connected to {}; press Enter for a prompt and Ctrl-] to disconnect",
-        vm.name
+        vm.meta.name
     ));
     if let Some((width, height)) = terminal_size::terminal_size() {
         let (rows, columns) = (height.0, width.0);
@@ -120,7 +120,7 @@ pub(super) fn vnc(
     port: u16,
 ) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?.view;
-    let target = format!("/vms/{}/vnc", vm.id);
+    let target = format!("/vms/{}/vnc", vm.meta.id);
     // Fail early if the VM has no display.
     drop(client.connect(&target)?);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
@@ -128,7 +128,7 @@ pub(super) fn vnc(
     let port = listener.local_addr()?.port();
     invocation.output.text(&format!(
         "VNC display of {} is at 127.0.0.1:{port}; connect with `vncviewer 127.0.0.1::{port}`\n",
-        vm.name
+        vm.meta.name
     ))?;
     for viewer in listener.incoming() {
         let viewer = viewer?;
@@ -153,8 +153,8 @@ enum ClosedBy {
 fn end(vm: &VmView, ended: ClosedBy) -> Result<(), CliError> {
     let ClosedBy::Remote(reason) = ended else { return Ok(()) };
     let why = if reason.is_empty() { "closed by the member" } else { &reason };
-    Err(CliError::new(format!("the console of {} was disconnected: {why}", vm.name))
-        .hint(format!("check the VM with `novacron vm show {}`", vm.name)))
+    Err(CliError::new(format!("the console of {} was disconnected: {why}", vm.meta.name))
+        .hint(format!("check the VM with `novacron vm show {}`", vm.meta.name)))
 }
 
 /// Copies bytes in both directions until either side closes.

@@ -2,13 +2,13 @@
 
 use clap::Subcommand;
 use novacron_protocol::api::vm::VmView;
+use novacron_protocol::api::volume::VolumeView;
 use novacron_protocol::vm::DataDisk;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 
 use super::edit;
 use crate::client::{Client, JsonResponse};
-use crate::commands::volume;
 use crate::error::CliError;
 use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table};
@@ -19,7 +19,7 @@ use crate::wait::Detach;
 pub(crate) enum DiskCommand {
     /// List the disks of a VM
     List {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
     },
     /// Attach a new disk or an existing volume to a VM
@@ -30,14 +30,14 @@ pub(crate) enum DiskCommand {
   novacron vm disk attach db1 data --size 40GiB
   novacron vm disk attach db2 data --volume db1-data")]
     Attach {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name of the disk in this VM
         name: Name,
         /// Set the disk size, such as 40GiB [default: the volume's size]
         #[arg(long, value_name = "SIZE", required_unless_present = "volume")]
         size: Option<ByteCount>,
-        /// Attach this volume (name or id), which must be on the VM's host
+        /// Attach this volume (name or ID), which must be on the VM's host
         #[arg(long, value_name = "VOLUME")]
         volume: Option<String>,
         /// Create the disk in this storage pool
@@ -57,7 +57,7 @@ pub(crate) enum DiskCommand {
   novacron volume list")]
     #[command(name = "detach")]
     Remove {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name of the disk
         name: Name,
@@ -66,7 +66,7 @@ pub(crate) enum DiskCommand {
     },
     /// Grow a data disk; use `vm resize --disk` for the root disk
     Resize {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name of the disk
         name: Name,
@@ -89,17 +89,18 @@ pub(super) fn run(
         }
         DiskCommand::Attach { vm, name, size, volume, pool, bus, detach } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
-            let volume = volume.map(|text| volume::find(client, &text)).transpose()?;
+            let volume =
+                volume.map(|text| resolve::find::<VolumeView>(client, &text)).transpose()?;
             let volume = volume.map(|volume| volume.view);
             let disk = json!({
                 "name": name,
-                "size": size.or(volume.as_ref().map(|volume| volume.size)),
+                "size": size.or(volume.as_ref().map(|volume| volume.spec.size)),
                 "bus": bus,
-                "pool": pool.as_ref().or(volume.as_ref().and_then(|volume| volume.pool.as_ref())),
+                "pool": pool.as_ref().or(volume.as_ref().and_then(|volume| volume.spec.pool.as_ref())),
                 "volume": volume.as_ref().map(|volume| volume.id),
             });
             if vm.view.spec.disks.iter().any(|disk| disk.name == name) {
-                let text = format!("{} already has a disk `{name}`", vm.view.name);
+                let text = format!("{} already has a disk `{name}`", vm.view.meta.name);
                 return Err(CliError::new(text).hint("choose another name"));
             }
             change(invocation, client, &vm, detach, |disks| disks.push(disk))
@@ -120,8 +121,8 @@ pub(super) fn run(
 /// Returns the index of a disk in the VM's spec.
 fn disk_index(vm: &VmView, name: &Name) -> Result<usize, CliError> {
     vm.spec.disks.iter().position(|disk| disk.name == *name).ok_or_else(|| {
-        CliError::new(format!("{} has no disk `{name}`", vm.name))
-            .hint(format!("list its disks with `novacron vm disk list {}`", vm.name))
+        CliError::new(format!("{} has no disk `{name}`", vm.meta.name))
+            .hint(format!("list its disks with `novacron vm disk list {}`", vm.meta.name))
     })
 }
 

@@ -9,13 +9,14 @@ use std::process::Command;
 
 use clap::Args;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::api::vm::{SpecChange, VmAccepted, VmPlan, VmView};
+use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
+use novacron_protocol::api::vm::{VmAccepted, VmView};
 use novacron_protocol::vm::ChangeEffect;
 use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::spec_file::SpecFile;
+use super::spec_file::{SpecFile, complete_spec};
 use super::view;
 use crate::client::{ApiRequest, Client, JsonResponse, RawResponse};
 use crate::error::CliError;
@@ -27,7 +28,7 @@ use crate::wait::{self, Detach};
 
 #[derive(Debug, Args)]
 pub(crate) struct EditArgs {
-    /// Name or id of the VM
+    /// Name or ID of the VM
     vm: String,
     /// Read the new spec from this file instead of opening an editor
     #[arg(short, long, value_name = "FILE")]
@@ -65,9 +66,9 @@ pub(super) fn edit(
     let (mut file, editor_file) = match &edit.file {
         Some(path) => (SpecFile::read(path)?, None),
         None => {
-            let editor_file = EditorFile::new(&read.view.name, &read.value["spec"], client)?;
+            let editor_file = EditorFile::new(&read.view.meta.name, &read.value["spec"], client)?;
             if editor_file.edit()? == Edited::No {
-                let render = || Ok(format!("{} is unchanged\n", read.view.name));
+                let render = || Ok(format!("{} is unchanged\n", read.view.meta.name));
                 return invocation.output.show(&read.value, render);
             }
             (
@@ -77,13 +78,13 @@ pub(super) fn edit(
         }
     };
     let mut replace = || {
-        if let Some(other) = file.name.as_ref().filter(|name| **name != read.view.name) {
-            let text = format!("the file describes VM {other}, not {}", read.view.name);
+        if let Some(other) = file.name.as_ref().filter(|name| **name != read.view.meta.name) {
+            let text = format!("the file describes VM {other}, not {}", read.view.meta.name);
             return Err(
                 CliError::new(text).hint("VMs cannot be renamed; check the `name` in the file")
             );
         }
-        file.complete(client)?;
+        complete_spec(client, &mut file.spec)?;
         let spec = std::mem::take(&mut file.spec);
         self::replace(invocation, client, &read, spec, edit.dry_run, edit.detach)
     };
@@ -131,10 +132,9 @@ pub(super) fn apply(
     detach: Detach,
 ) -> Result<(), CliError> {
     let mut file = SpecFile::read(path)?;
-    file.complete(client)?;
+    complete_spec(client, &mut file.spec)?;
     let Some(name) = file.name else {
-        let failure =
-            CliError::new(format!("{} does not say which VM it is about", path.display()));
+        let failure = CliError::new(format!("{} has no VM name", path.display()));
         return Err(failure.hint("add a line like: name = \"web1\""));
     };
     match client.get::<VmView>(&format!("/vms/{name}")) {
@@ -156,8 +156,8 @@ pub(super) fn replace(
     dry_run: bool,
     detach: Detach,
 ) -> Result<(), CliError> {
-    let (id, name) = (read.view.id, &read.view.name);
-    let plan: JsonResponse<VmPlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
+    let (id, name) = (read.view.meta.id, &read.view.meta.name);
+    let plan: JsonResponse<UpdatePlan> = put(client, read, &spec, "?dry_run=true")?.json()?;
     if dry_run || plan.view.changes.is_empty() {
         let render = || Ok(view::plan(invocation, name, &plan.view));
         return invocation.output.show(&plan.value, render);
@@ -181,7 +181,7 @@ fn put(
     spec: &Map<String, Value>,
     query: &str,
 ) -> Result<RawResponse, CliError> {
-    let (id, name) = (read.view.id, &read.view.name);
+    let (id, name) = (read.view.meta.id, &read.view.meta.name);
     let mut tries = 0;
     loop {
         let now: JsonResponse<VmView> = client.get(&format!("/vms/{id}"))?;
@@ -196,7 +196,7 @@ fn put(
         match client.execute(&ApiRequest::replace(
             &format!("/vms/{id}/spec{query}"),
             spec,
-            now.view.etag,
+            now.view.meta.etag,
         )) {
             Err(error) if error.is(ProblemCode::PreconditionFailed) && tries < TRIES_MAX => {}
             reply => return Ok(reply?),

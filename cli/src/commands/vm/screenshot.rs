@@ -18,13 +18,13 @@ pub(super) fn take(
     file: Option<PathBuf>,
 ) -> Result<(), CliError> {
     let vm = resolve::find::<VmView>(client, vm)?;
-    let file = file.unwrap_or_else(|| PathBuf::from(format!("{}.png", vm.view.name)));
+    let file = file.unwrap_or_else(|| PathBuf::from(format!("{}.png", vm.view.meta.name)));
     let is_standard = file.as_os_str() == "-";
     if is_standard && io::stdout().is_terminal() {
         let failure = CliError::new("cannot write a PNG file to a terminal");
         return Err(failure.hint("name a file instead of `-`"));
     }
-    let target = format!("/vms/{}/screenshot", vm.view.id);
+    let target = format!("/vms/{}/screenshot", vm.view.meta.id);
     let png = client
         .execute(&ApiRequest::get(&target).accept("image/png, application/problem+json"))?
         .body;
@@ -33,6 +33,7 @@ pub(super) fn take(
     }
     fs::write(&file, png)
         .map_err(|error| CliError::new(format!("cannot write {}: {error}", file.display())))?;
-    let render = || Ok(format!("saved a screenshot of {} to {}\n", vm.view.name, file.display()));
+    let render =
+        || Ok(format!("saved a screenshot of {} to {}\n", vm.view.meta.name, file.display()));
     invocation.output.show(&vm.value, render)
 }

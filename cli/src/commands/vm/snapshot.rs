@@ -20,7 +20,7 @@ pub(crate) enum SnapshotCommand {
   novacron vm snapshot create web1 before-upgrade
   novacron vm snapshot revert web1 before-upgrade")]
     Create {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name for the snapshot: lower-case letters, digits and inner hyphens
         name: Name,
@@ -29,12 +29,12 @@ pub(crate) enum SnapshotCommand {
     },
     /// List a VM's snapshots
     List {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
     },
     /// Revert a VM to a snapshot, discarding its current state
     Revert {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name of the snapshot
         name: Name,
@@ -43,7 +43,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// Delete a snapshot
     Delete {
-        /// Name or id of the VM
+        /// Name or ID of the VM
         vm: String,
         /// Name of the snapshot
         name: Name,
@@ -66,7 +66,7 @@ pub(super) fn run(
         SnapshotCommand::List { vm } => {
             let vm = resolve::find::<VmView>(client, &vm)?;
             let snapshots: JsonResponse<Vec<SnapshotView>> =
-                client.get(&format!("/vms/{}/snapshots", vm.view.id))?;
+                client.get(&format!("/vms/{}/snapshots", vm.view.meta.id))?;
             invocation.output.show(&snapshots.value, || Ok(list(invocation, &snapshots.view)))
         }
         SnapshotCommand::Revert { vm, name, detach } => {

@@ -3,69 +3,39 @@
 //! A file has `name` and the fields of `VmSpec`. Images may be given by name and sizes with units.
 //! Validation is left to the API, so fields of newer releases pass through.
 
-use std::fs;
 use std::path::Path;
 
 use novacron_protocol::api::image::ImageView;
-use novacron_protocol::{ByteCount, ImageId, Name};
+use novacron_protocol::{ByteCount, Name};
 use serde_json::{Map, Value};
 
 use crate::client::Client;
 use crate::error::CliError;
-use crate::resolve;
+use crate::{manifest, resolve};
 
 /// A parsed VM spec file.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Default, serde::Deserialize)]
 pub(super) struct SpecFile {
     pub(super) name: Option<Name>,
+    #[serde(flatten)]
     pub(super) spec: Map<String, Value>,
 }
 
 /// The default CPU count and memory are enough for a small Linux guest.
 const CPUS: u32 = 1;
 const MEMORY: ByteCount = ByteCount::mib(512);
-/// Fields that hold an image.
+/// Spec fields that refer to an image.
 const IMAGES: [&str; 2] = ["image", "iso"];
 /// Names of fields, at any depth, that hold a byte count.
 pub(super) const SIZES: [&str; 4] = ["memory", "memory_max", "disk", "size"];
 
 impl SpecFile {
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
-        let place = path.display();
-        let text = fs::read_to_string(path)
-            .map_err(|error| CliError::new(format!("cannot read {place}: {error}")))?;
-        Self::parse(&text).map_err(|error| CliError::new(format!("{place}: {error}")))
-    }
-
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
-            let line = error.span().map_or(1, |span| text[..span.start].lines().count().max(1));
-            format!("line {line}: {}", error.message())
+        let [file] = manifest::read_documents(path)?.try_into().map_err(|_| {
+            CliError::new(format!("{} must describe exactly one VM", path.display()))
+                .hint("use `novacron apply` for several resources")
         })?;
-        let json = serde_json::to_value(table).map_err(|error| error.to_string())?;
-        let Value::Object(mut spec) = json else { return Err("it has no fields".to_owned()) };
-        let name = match spec.remove("name") {
-            None => None,
-            Some(Value::String(name)) => {
-                Some(name.parse().map_err(|error| format!("name: {error}"))?)
-            }
-            Some(_) => return Err("name: must be text".to_owned()),
-        };
-        Ok(Self { name, spec })
-    }
-
-    /// Resolves image names to IDs and fills in default sizes.
-    pub(super) fn complete(&mut self, client: &Client) -> Result<(), CliError> {
-        self.spec.entry("cpus").or_insert(CPUS.into());
-        self.spec.entry("memory").or_insert(MEMORY.0.into());
-        for field in IMAGES {
-            if let Some(Value::String(text)) = self.spec.get_mut(field)
-                && text.parse() != Ok(ImageId::NONE)
-            {
-                *text = resolve::find::<ImageView>(client, text)?.view.id.to_string();
-            }
-        }
-        Ok(())
+        Ok(file)
     }
 
     /// Renders a spec from the API as TOML.
@@ -75,7 +45,7 @@ impl SpecFile {
             if let Some(Value::String(id)) = spec.get_mut(field)
                 && let Ok(image) = client.get::<ImageView>(&format!("/images/{id}"))
             {
-                *id = image.view.name.to_string();
+                *id = image.view.meta.name.to_string();
             }
         }
         humanize("", &mut spec);
@@ -84,6 +54,21 @@ impl SpecFile {
             .map_err(|error| CliError::new(format!("cannot write {name} as a file: {error}")))?;
         Ok(format!("name = \"{name}\"\n{text}"))
     }
+}
+
+/// Resolves image names to IDs and fills in the default CPU count and memory.
+pub(crate) fn complete_spec(
+    client: &Client,
+    spec: &mut Map<String, Value>,
+) -> Result<(), CliError> {
+    spec.entry("cpus").or_insert(CPUS.into());
+    spec.entry("memory").or_insert(MEMORY.0.into());
+    for field in IMAGES {
+        if let Some(Value::String(text)) = spec.get_mut(field) {
+            *text = resolve::find::<ImageView>(client, text)?.view.meta.id.to_string();
+        }
+    }
+    Ok(())
 }
 
 /// Removes nulls, which TOML cannot represent, and formats sizes with units.
@@ -118,11 +103,16 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    fn parse(text: &str) -> Result<SpecFile, String> {
+        let dir = crate::testing::files(&[("vm.toml", text)]);
+        SpecFile::read(&dir.path().join("vm.toml")).map_err(|error| error.to_string())
+    }
+
     #[test]
     fn spec_file_parses_to_api_json() {
         let text = "name = 'web1'\nmemory = '2GiB'\ncpus = 2\n[[networks]]\nbridge = 'br0'\n\
                     [cloud_init]\nuser_data = '''\n#cloud-config\n'''";
-        let file = SpecFile::parse(text).unwrap();
+        let file = parse(text).unwrap();
         assert_eq!(file.name.unwrap().as_str(), "web1");
         let expected = json!({
             "memory": "2GiB", "cpus": 2, "networks": [{ "bridge": "br0" }],
@@ -133,10 +123,10 @@ mod tests {
 
     #[test]
     fn parse_errors_name_the_line() {
-        let error = SpecFile::parse("cpus = 1\nmemory = 2GiB\n").unwrap_err();
-        assert!(error.starts_with("line 2: "), "{error}");
-        assert!(SpecFile::parse("name = 'A B'").unwrap_err().starts_with("name: "));
-        assert!(SpecFile::parse("name = 1").unwrap_err().starts_with("name: "));
+        let error = parse("cpus = 1\nmemory = 2GiB\n").unwrap_err();
+        assert!(error.contains("line 2: "), "{error}");
+        assert!(parse("name = 'A B'").unwrap_err().contains("line 1: "));
+        assert!(parse("name = 1").unwrap_err().contains("line 1: "));
     }
 
     #[test]

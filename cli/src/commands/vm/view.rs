@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use novacron_protocol::api::migration::MigrationPlan;
+use novacron_protocol::api::resource::{SpecChange, UpdatePlan};
 use novacron_protocol::api::vm::{
-    HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmPlan, VmStatus,
-    VmView,
+    HostEvaluation, ObservedView, PlacementExplanation, ReplicaView, VmDryRun, VmStatus, VmView,
 };
 use novacron_protocol::vm::{ChangeEffect, GuestIdentity, MacAddress, Nic};
-use novacron_protocol::{ByteCount, ImageId, Name};
+use novacron_protocol::{ByteCount, Name};
 
 use crate::invocation::Invocation;
 use crate::output::age;
@@ -44,7 +44,7 @@ fn networks(vm: &VmView) -> Option<String> {
         let on = [nic.bridge.as_ref(), nic.network.as_ref()].into_iter().flatten().next();
         let on = on.map_or("default", |name| name.as_str());
         let vlan = nic.vlan.map(|vlan| format!(" VLAN {vlan}")).unwrap_or_default();
-        let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm.id, at));
+        let mac = nic.mac.unwrap_or_else(|| MacAddress::for_nic(vm.meta.id, at));
         format!("{on}{vlan} {mac}")
     };
     let nics: Vec<String> = vm.spec.networks.iter().enumerate().map(nic).collect();
@@ -66,16 +66,16 @@ fn host(vm: &VmView) -> Option<&Name> {
 pub(super) fn list(invocation: &Invocation, vms: &[VmView]) -> String {
     let mut table =
         Table::new(&["NAME", "STATE", "HOST", ">CPUS", ">MEMORY", ">DISK", ">AGE", "ID"]);
-    let ids: Vec<String> = vms.iter().map(|vm| vm.id.to_string()).collect();
+    let ids: Vec<String> = vms.iter().map(|vm| vm.meta.id.to_string()).collect();
     for (vm, id) in vms.iter().zip(resolve::short_ids(&ids)) {
         table.row(vec![
-            Cell::new(&vm.name),
+            Cell::new(&vm.meta.name),
             Cell::toned(vm.state, tone(vm.state)),
             Cell::or_dash(host(vm)),
             Cell::new(vm.spec.cpus),
             Cell::new(vm.spec.memory),
             Cell::or_dash(vm.spec.disk),
-            Cell::new(age::since(vm.created_at, invocation.now)),
+            Cell::new(age::since(vm.meta.created_at, invocation.now)),
             Cell::dim(id),
         ]);
     }
@@ -95,8 +95,8 @@ fn guest_summary(guest: &GuestIdentity) -> Option<String> {
 pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) -> String {
     let mut fields = Fields::default();
     let (image, disk) = match vm.spec.image {
-        ImageId::NONE => ("none (boots from its own disks)".to_owned(), "-"),
-        id => (id.to_string(), "image size"),
+        None => ("none (boots from its own disks)".to_owned(), "-"),
+        Some(id) => (id.to_string(), "image size"),
     };
     let seen = match &vm.observed {
         ObservedView::Absent => "not defined on any host".to_owned(),
@@ -111,8 +111,8 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
     let disks = vm.spec.disks.iter().map(|disk| format!("{} {}", disk.name, disk.size));
     let disks: Vec<String> = disks.collect();
     fields
-        .push("name", Cell::new(&vm.name))
-        .push("id", Cell::new(vm.id))
+        .push("name", Cell::new(&vm.meta.name))
+        .push("id", Cell::new(vm.meta.id))
         .push("state", Cell::toned(vm.state, tone(vm.state)))
         .push("reason", Cell::or_dash(reason(vm)))
         .push("desired", Cell::new(vm.target))
@@ -128,13 +128,12 @@ pub(super) fn show(invocation: &Invocation, vm: &VmView, guest: &GuestIdentity) 
         .push("guest", Cell::or_dash(guest_summary(guest)))
         .push("labels", Cell::or_dash(Some(&vm.spec.labels)))
         .push("host labels", Cell::or_dash(Some(&vm.spec.host_labels)))
-        .push("created", Cell::new(vm.created_at));
+        .push("created", Cell::new(vm.meta.created_at));
     if !vm.spec.description.is_empty() {
         fields.push("description", Cell::new(&vm.spec.description));
     }
     if let Some(migration) = &vm.migration {
-        let (phase, from, to) =
-            (migration.phase.as_str(), &migration.from.name, &migration.to.name);
+        let (phase, from, to) = (migration.phase, &migration.from.name, &migration.to.name);
         let forecast = migration.forecast.map(|it| format!(": {it}")).unwrap_or_default();
         let text = format!("{phase}, from {from} to {to}{forecast}");
         fields.push("migration", Cell::new(text));
@@ -172,8 +171,8 @@ fn with_maximum<T: Display + PartialEq>(now: T, max: Option<T>) -> String {
 /// Summarizes a VM's state and host in one line.
 pub(super) fn state_summary(vm: &VmView) -> String {
     match (&vm.host, vm.state) {
-        (Some(host), state) => format!("{} is {state} on {}", vm.name, host.name),
-        (None, state) => format!("{} is {state}", vm.name),
+        (Some(host), state) => format!("{} is {state} on {}", vm.meta.name, host.name),
+        (None, state) => format!("{} is {state}", vm.meta.name),
     }
 }
 
@@ -214,10 +213,15 @@ pub(super) fn migration_plan(name: &Name, plan: &MigrationPlan) -> String {
     text
 }
 
-pub(super) fn plan(invocation: &Invocation, name: &Name, plan: &VmPlan) -> String {
+pub(super) fn plan(invocation: &Invocation, name: &Name, plan: &UpdatePlan) -> String {
+    invocation.output.table_or(&change_table(&plan.changes), &format!("{name} is unchanged"))
+}
+
+/// Tabulates changed fields and when each change takes effect.
+pub(crate) fn change_table(changes: &[SpecChange]) -> Table {
     let mut table = Table::new(&["FIELD", "FROM", "TO", "TAKES EFFECT"]);
-    for change in &plan.changes {
-        let counts = match change.effect {
+    for change in changes {
+        let effect = match change.effect {
             ChangeEffect::Now => Cell::new("immediately"),
             ChangeEffect::Live => Cell::new("immediately, if the guest supports it"),
             ChangeEffect::NextStart => Cell::toned("at the next start", Tone::Warn),
@@ -226,10 +230,10 @@ pub(super) fn plan(invocation: &Invocation, name: &Name, plan: &VmPlan) -> Strin
             Cell::new(&change.field),
             Cell::or_dash(value(&change.field, change.from.as_deref())),
             Cell::or_dash(value(&change.field, change.to.as_deref())),
-            counts,
+            effect,
         ]);
     }
-    invocation.output.table_or(&table, &format!("{name} is unchanged"))
+    table
 }
 
 /// Formats a changed value, adding units to byte counts.
@@ -274,11 +278,12 @@ fn reasons(candidate: &HostEvaluation) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::commands::fixture::invocation;
+    use crate::testing::with_meta;
     use serde_json::json;
 
     fn vm(name: &str, state: &str, host: Option<&str>, id: u32) -> VmView {
         let host_ref = host.map(|name| json!({ "id": format!("0192ab{id:02}-0000-7000-8000-000000000000"), "name": name }));
-        serde_json::from_value(json!({
+        serde_json::from_value(with_meta(json!({
             "id": format!("0192ab{id:02}-0000-7000-8000-000000000000"),
             "name": name,
             "spec": { "cpus": 2, "memory": 536_870_912_u64, "memory_max": 1_u64 << 30, "image": "ab".repeat(32), "labels": { "tier": "web" },
@@ -291,7 +296,7 @@ mod tests {
             "created_at": "2026-11-21T08:37:00.000Z",
             "etag": 7,
             "newer_field": true,
-        }))
+        })))
         .unwrap()
     }
 
@@ -313,14 +318,14 @@ mod tests {
         id:           0192ab01-0000-7000-8000-000000000000
         state:        failed
         reason:       no space left
-        should be:    running
+        desired:      running
         restart:      -
-        seen:         failed, 1m ago
+        observed:     failed, 1m ago
         host:         h1
         cpus:         2
-        memory:       512 MiB, up to 1 GiB while it runs
-        disk:         as the image
-        more disks:   -
+        memory:       512 MiB (hotplug up to 1 GiB)
+        disk:         image size
+        data disks:   -
         image:        abababababababababababababababababababababababababababababababab
         network:      br0 VLAN 12 52:54:00:12:34:56
         guest:        www, Debian, 192.0.2.1
@@ -353,10 +358,10 @@ mod tests {
             "placed_on": host("h2"),
             "summary": "h2 has the most room",
             "hosts": [
-                { "host": host("h2"), "score": 730, "sentence": "fits with half its memory free",
+                { "host": host("h2"), "score": 730, "summary": "fits with half its memory free",
                   "parts": [{ "name": "memory", "permille": 500, "weight": 2, "text": "8 GiB of 16 GiB free" }] },
-                { "host": host("h1"), "score": null, "sentence": "cannot take it",
-                  "against": ["it is cordoned: new disks", "it lacks the label zone=x"] },
+                { "host": host("h1"), "score": null, "summary": "cannot take it",
+                  "filter_reasons": ["it is cordoned: new disks", "it lacks the label zone=x"] },
             ],
             "feasible": 1, "infeasible": 4,
         }))
@@ -371,7 +376,7 @@ mod tests {
         h1       no  cannot take it
                        - it is cordoned: new disks
                        - it lacks the label zone=x
-        1 of 5 hosts could take it; 2 shown
+        1 of 5 hosts are feasible; 2 shown
         ");
     }
 }

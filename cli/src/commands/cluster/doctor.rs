@@ -24,7 +24,7 @@ use crate::error::CliError;
 use crate::invocation::Invocation;
 use checks::{DoctorReport, Finding};
 
-pub(super) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
+pub(crate) const AFTER_HELP: &str = "Checks the context file, each endpoint (TLS, clock and release), your token and role, \
  the\nleader, members, hosts, VMs and images. Exits with status 1 if a check fails.";
 
 /// Short retry timeout, so that diagnosing an unhealthy cluster stays fast.
@@ -171,7 +171,7 @@ fn examine_endpoint(
     }
 }
 
-/// How far `a` is ahead of `b`.
+/// Returns `a - b` in milliseconds.
 fn difference_ms(a: Timestamp, b: Timestamp) -> i64 {
     let signed = |at: Timestamp| i64::try_from(at.0).unwrap_or(i64::MAX);
     signed(a) - signed(b)
@@ -186,8 +186,8 @@ fn examine_token(client: &Client, context: &Context, report: &mut DoctorReport) 
     let users = client.list::<UserView>("/users?consistency=stale");
     let own = |users: &[UserView]| {
         let id = context.token.user()?;
-        let user = users.iter().find(|user| user.id == id)?;
-        Some(format!("authenticated as {}, {}", user.name, user.role))
+        let user = users.iter().find(|user| user.meta.id == id)?;
+        Some(format!("authenticated as {}, {}", user.meta.name, user.spec.role))
     };
     let known = users.ok().and_then(|users| own(&users.view));
     let text = known.unwrap_or_else(|| "the token is valid (not an admin)".to_owned());

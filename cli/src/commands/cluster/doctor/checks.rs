@@ -189,7 +189,7 @@ pub(super) fn members(members: &[MemberView]) -> Vec<Finding> {
     let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
     let others = members.iter().filter(|member| member.role != MemberRole::Voter);
     let others: Vec<String> =
-        others.map(|member| format!("{} is {}", member.name, member.role)).collect();
+        others.map(|member| format!("{} is {}", member.meta.name, member.role)).collect();
     let mut findings = Vec::new();
     if others.is_empty() {
         findings.push(Finding::ok("members", format!("all {voters} members vote")));
@@ -204,7 +204,7 @@ pub(super) fn members(members: &[MemberView]) -> Vec<Finding> {
         findings.push(Finding::warn("members", text, hint));
     }
     let unreachable = members.iter().filter(|member| member.unreachable_since.is_some());
-    let unreachable: Vec<String> = unreachable.map(|member| member.name.to_string()).collect();
+    let unreachable: Vec<String> = unreachable.map(|member| member.meta.name.to_string()).collect();
     if let Some(first) = unreachable.first().cloned() {
         let text = format!("the leader cannot reach {}", names(unreachable));
         let hint = format!(
@@ -237,9 +237,9 @@ pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
         hosts.iter().filter(|host| wanted.contains(&host.connectivity)).map(name).collect()
     };
     let mut findings = Vec::new();
-    let down = in_state(&[Connectivity::Down], &|host| host.name.to_string());
+    let down = in_state(&[Connectivity::Down], &|host| host.meta.name.to_string());
     let unreachable = in_state(&[Connectivity::Joining, Connectivity::Disconnected], &|host| {
-        format!("{} ({})", host.name, host.connectivity)
+        format!("{} ({})", host.meta.name, host.connectivity)
     });
     if !down.is_empty() {
         let text = format!("{} of {} hosts are down: {}", down.len(), hosts.len(), names(down));
@@ -263,8 +263,8 @@ pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
     if findings.is_empty() {
         findings.push(Finding::ok("hosts", format!("all {} hosts are connected", hosts.len())));
     }
-    let cordoned = hosts.iter().filter(|host| host.cordon.is_some());
-    let cordoned: Vec<String> = cordoned.map(|host| host.name.to_string()).collect();
+    let cordoned = hosts.iter().filter(|host| host.spec.cordon.is_some());
+    let cordoned: Vec<String> = cordoned.map(|host| host.meta.name.to_string()).collect();
     if cordoned.len() == hosts.len() {
         let text = "every host is cordoned, so new VMs cannot be placed".to_owned();
         findings.push(Finding::warn("hosts", text, "`novacron host uncordon NAME`"));
@@ -275,7 +275,7 @@ pub(super) fn hosts(hosts: &[HostView]) -> Vec<Finding> {
 /// Checks for failed and unplaced VMs.
 pub(super) fn vms(vms: &[VmView]) -> Finding {
     let in_state = |state: VmStatus| -> Vec<String> {
-        vms.iter().filter(|vm| vm.state == state).map(|vm| vm.name.to_string()).collect()
+        vms.iter().filter(|vm| vm.state == state).map(|vm| vm.meta.name.to_string()).collect()
     };
     let (failed, pending) = (in_state(VmStatus::Failed), in_state(VmStatus::Pending));
     if let Some(first) = failed.first().cloned() {
@@ -311,7 +311,7 @@ pub(super) fn ha(ha: &HaView) -> Finding {
 pub(super) fn images(images: &[ImageView]) -> Finding {
     let under_replicated = images.iter().filter(|image| !image.safe);
     let under_replicated: Vec<String> =
-        under_replicated.map(|image| image.name.to_string()).collect();
+        under_replicated.map(|image| image.meta.name.to_string()).collect();
     match (images.len(), under_replicated.len()) {
         (0, _) => Finding::ok("images", "no images"),
         (all, 0) => {
@@ -347,6 +347,7 @@ pub(super) fn releases(clusters: &[&ClusterView], hosts: &[HostView]) -> Finding
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::with_meta;
 
     fn cluster(leader: Option<u32>, version: &str) -> ClusterView {
         serde_json::from_value(json!({
@@ -362,23 +363,23 @@ mod tests {
     }
 
     fn member(id: u32, role: &str) -> MemberView {
-        serde_json::from_value(json!({
+        serde_json::from_value(with_meta(json!({
             "id": id, "name": format!("m{id}"), "role": role, "leader": id == 1,
             "cluster_address": "10.0.0.1:7410", "api_address": format!("10.0.0.{id}:7411"),
-            "joined_at": "2026-11-20T08:40:01.000Z",
-        }))
+            "created_at": "2026-11-20T08:40:01.000Z",
+        })))
         .unwrap()
     }
 
     fn host(id: u32, connectivity: &str, cordon: Option<&str>) -> HostView {
         let amounts = json!({ "cpus": 1, "memory": 1, "disk": 1 });
-        serde_json::from_value(json!({
+        serde_json::from_value(with_meta(json!({
             "id": format!("0192ab00-0000-7000-8000-0000000000{id:02}"), "name": format!("h{id}"),
             "connectivity": connectivity, "connectivity_since": "2026-11-21T08:37:00.000Z",
-            "cordon": cordon, "agent_version": "0.0.9", "hypervisor": null, "capacity": null,
+            "spec": { "cordon": cordon }, "agent_version": "0.0.9", "hypervisor": null, "capacity": null,
             "allocated": amounts, "free": amounts, "labels": {}, "vms": 0,
-            "joined_at": "2026-11-20T08:37:00.000Z", "etag": 1,
-        }))
+            "created_at": "2026-11-20T08:37:00.000Z", "etag": 1,
+        })))
         .unwrap()
     }
 
@@ -423,34 +424,34 @@ mod tests {
         ]));
         assert!(findings.iter().all(|finding| finding.hint.is_some()), "{findings:?}");
         let text = render(findings).replace(env!("CARGO_PKG_VERSION"), "[release]");
-        insta::assert_snapshot!(text, @r#"
+        insta::assert_snapshot!(text, @r"
         warn  endpoint  https://10.0.0.1:7411 is m1, whose clock is 61 s ahead of this machine's
-                        hint: let NTP set both: certificates and ages depend on it
+                        hint: synchronize both clocks with NTP; certificate validation depends on them
         warn  endpoint  https://10.0.0.1:7411 is m1, whose clock is 7 s behind this machine's
-                        hint: let NTP set both: certificates and ages depend on it
-        warn  leader    m1 leads, but not all who answer know it
-                        hint: an election may be under way: look again in a few seconds
-        fail  leader    no member that answers knows a leader: nothing can be changed
-                        hint: a majority of the members must run and reach each other over UDP
+                        hint: synchronize both clocks with NTP; certificate validation depends on them
+        warn  leader    leader is m1, but some reachable members disagree
+                        hint: an election may be in progress; retry in a few seconds
+        fail  leader    no reachable member knows a leader; the cluster is read-only
+                        hint: a quorum of members must be running and able to reach each other over UDP
         warn  failover  the context file has 1 endpoint(s) for 2 members
-                        hint: `novacron cluster endpoints --save` adds those that are missing
-        warn  releases  this command is of release [release], others are of 0.0.8, 0.0.9
-                        hint: an upgrade may be under way; neighbouring releases work together
+                        hint: add the missing endpoints with `novacron cluster endpoints --save`
+        warn  releases  this CLI is release [release], but other components run 0.0.8, 0.0.9
+                        hint: an upgrade may be in progress; adjacent releases are compatible
         warn  members   1 of 2 members vote; m2 is learner
-                        hint: a learner votes once it has caught up: is its novacron-controlplane running?
-        warn  members   with 1 voter(s) no loss of a member is survived
-                        hint: `novacron member add` lets one more in
+                        hint: a learner is promoted once it has caught up; check that it is running
+        warn  members   1 voter(s) cannot tolerate a member failure
+                        hint: add members with `novacron member add`
         warn  hosts     no host has joined
                         hint: `novacron token create --role host`, then `novacron-agent join` on the host
         fail  hosts     1 of 3 hosts are down: h1
-                        hint: bring them back, or `novacron host remove NAME --lost`
-        warn  hosts     2 of 3 hosts are not heard: h2 (disconnected), h3 (joining); their VMs may well run on
-                        hint: is novacron-agent running there, and can it reach the members over UDP? If one is off for certain: `novacron host confirm-down NAME`
-        warn  hosts     every host is cordoned: new VMs have no place
+                        hint: restart the hosts, or remove them with `novacron host remove NAME --lost`
+        warn  hosts     2 of 3 hosts are unreachable: h2 (disconnected), h3 (joining); their VMs may still be running
+                        hint: check that novacron-agent is running and can reach the members over UDP; if a host is definitely powered off, run `novacron host confirm-down NAME`
+        warn  hosts     every host is cordoned, so new VMs cannot be placed
                         hint: `novacron host uncordon NAME`
 
-        failed: 2, worth a look: 10
-        "#);
+        2 failure(s), 10 warning(s)
+        ");
     }
 
     #[test]

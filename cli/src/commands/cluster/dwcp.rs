@@ -15,7 +15,7 @@ pub(crate) enum DwcpCommand {
     /// Rates and counters describe traffic sent by the member that serves the request. Given a
     /// peer, also shows each traffic class and its scheduling state.
     Status {
-        /// Name or id of a host or member
+        /// Name or ID of a host or member
         peer: Option<String>,
     },
 }
@@ -176,14 +176,25 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_a_line_each() {
+    fn each_session_is_one_row() {
         let member = MemberId(1);
         let status = DwcpStatus { member, sessions: vec![session()] };
-        insta::assert_snapshot!(sessions(&invocation(), &status));
+        insta::assert_snapshot!(sessions(&invocation(), &status), @r"
+        PEER  KIND  TRANSPORT       RTT    LOSS  BANDWIDTH    GOODPUT   SENT  RECEIVED  RATIO  CONGESTION
+        h1    host  tcp        151.2 ms  1.00 %  96 Mbit/s  94 Mbit/s  3 GiB    12 MiB   3.2x  steady
+        ");
     }
 
     #[test]
-    fn one_session_shows_its_classes_and_why_they_send_or_wait() {
-        insta::assert_snapshot!(classes(&invocation(), &session()));
+    fn session_detail_shows_traffic_classes() {
+        insta::assert_snapshot!(classes(&invocation(), &session()), @r"
+        h1 at 10.0.0.7:4433 over tcp, RTT 151.2 ms, minimum RTT 150.0 ms
+        steady: 96 Mbit/s, queue 1.2 ms; congestion window 1.8 MiB, MTU 1472 bytes; capped at 100 Mbit/s
+        predicted in 1 s: 95 Mbit/s (88 Mbit/s to 99 Mbit/s), based on the last second
+
+        CLASS   SENT  QUEUED  SEND REASON   STATE
+        lease  4 KiB     0 B  urgent        idle
+        bulk   3 GiB     0 B  link is free  waiting
+        ");
     }
 }

@@ -16,8 +16,6 @@ use crate::invocation::Invocation;
 use crate::output::table::{Cell, Table, Tone};
 use crate::sanitize;
 
-/// Path of the admin socket in packaged installations.
-pub(crate) const SOCKET: &str = "/var/lib/novacron/agent/local.sock";
 /// A healthy agent responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -130,10 +128,10 @@ mod tests {
     use serde_json::json;
     use std::os::unix::net::UnixListener;
 
-    fn vm(name: &str, state: &str, target: &str, ordered_here: bool) -> LocalVm {
+    fn vm(name: &str, state: &str, target: &str, overridden: bool) -> LocalVm {
         serde_json::from_value(json!({
             "id": "0192ab01-0000-7000-8000-000000000000", "name": name, "state": state,
-            "target": target, "ordered_here": ordered_here, "reason": "",
+            "target": target, "overridden": overridden, "reason": "",
         }))
         .unwrap()
     }
@@ -165,9 +163,9 @@ mod tests {
     fn list_marks_local_overrides() {
         let vms = [vm("web1", "stopped", "stopped", true), vm("db1", "stopped", "running", false)];
         insta::assert_snapshot!(list(&invocation(), &vms), @r"
-        NAME  STATE    WANTED                  ID                                    WHY
-        web1  stopped  stopped (ordered here)  0192ab01-0000-7000-8000-000000000000
-        db1   stopped  running                 0192ab01-0000-7000-8000-000000000000
+        NAME  STATE    DESIRED                   ID                                    REASON
+        web1  stopped  stopped (local override)  0192ab01-0000-7000-8000-000000000000
+        db1   stopped  running                   0192ab01-0000-7000-8000-000000000000
         ");
     }
 }

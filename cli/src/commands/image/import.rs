@@ -81,7 +81,8 @@ fn read(
     let mut chunks = Vec::new();
     let mut size = 0;
     loop {
-        let chunk = next_chunk(&mut file).map_err(|error| unreadable(&source.path, &error))?;
+        let chunk =
+            next_chunk(&mut file).map_err(|error| CliError::unreadable(&source.path, &error))?;
         if chunk.is_empty() {
             break;
         }
@@ -118,8 +119,8 @@ fn next_chunk(reader: &mut impl Read) -> std::io::Result<Vec<u8>> {
 }
 
 fn open(path: &Path) -> Result<File, CliError> {
-    let file = File::open(path).map_err(|error| unreadable(path, &error))?;
-    let kind = file.metadata().map_err(|error| unreadable(path, &error))?.file_type();
+    let file = File::open(path).map_err(|error| CliError::unreadable(path, &error))?;
+    let kind = file.metadata().map_err(|error| CliError::unreadable(path, &error))?.file_type();
     if !kind.is_file() {
         return Err(CliError::new(format!("{} is not a regular file", path.display()))
             .hint("copy its content to a file first: it is read more than once"));
@@ -127,16 +128,12 @@ fn open(path: &Path) -> Result<File, CliError> {
     Ok(file)
 }
 
-fn unreadable(path: &Path, error: &std::io::Error) -> CliError {
-    CliError::new(format!("cannot read {}: {error}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::fs;
 
-    pub(super) fn prepared(content: &[u8]) -> (tempfile::TempDir, PreparedImage) {
+    pub(crate) fn prepared(content: &[u8]) -> (tempfile::TempDir, PreparedImage) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         fs::write(&path, content).unwrap();

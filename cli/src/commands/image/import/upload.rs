@@ -13,7 +13,7 @@ use novacron_protocol::Digest;
 use novacron_protocol::api::blob::{BLOB_QUERY_DIGESTS_MAX, MissingBlobs, MissingBlobsResponse};
 use novacron_protocol::limits::CHUNK_BYTES;
 
-use super::{PreparedImage, SourceFile, open, unreadable};
+use super::{PreparedImage, SourceFile, open};
 use crate::client::{Client, ClientError, JsonResponse};
 use crate::error::CliError;
 
@@ -100,7 +100,7 @@ fn missing(
     Ok(missing)
 }
 
-/// Those of `digests` that the member lacks.
+/// Returns the digests for which the member has no blob.
 fn missing_of(client: &Client, digests: &[Digest]) -> Result<Vec<Digest>, UploadError> {
     let request = MissingBlobs { digests: digests.to_vec() };
     let response: JsonResponse<MissingBlobsResponse> = client.query("/blobs/missing", &request)?;
@@ -162,7 +162,7 @@ fn send_chunk(
     };
     file.read_exact_at(&mut content, location.offset).map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => changed(),
-        _ => unreadable(path, &error),
+        _ => CliError::unreadable(path, &error),
     })?;
     if Digest::of(&content) != digest {
         return Err(changed().into());

@@ -1,0 +1,219 @@
+//! `novacron apply` and `novacron diff`: make resources of any kind match their manifests.
+//!
+//! Resources are applied one at a time, in the dependency order of their kinds, and pruned
+//! afterwards in reverse order. The first error stops the run; repeating it is safe.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use novacron_protocol::Labels;
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::resource::{KindInfo, ResourceVerb, SpecChange, UpdatePlan};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::resource::{self, parse_label};
+use super::vm;
+use crate::client::{ApiRequest, Client, RawResponse};
+use crate::error::CliError;
+use crate::invocation::Invocation;
+use crate::manifest::{self, Manifest};
+use crate::resolve::AnyResource;
+use crate::wait;
+
+pub(super) const AFTER_HELP: &str = "\
+Examples:
+  novacron diff -f fleet/
+  novacron apply -f web1.toml -f users.yaml
+  novacron apply -f shop/ --prune --label app=shop
+
+A TOML file holds one manifest. A YAML file can hold several, separated by `---`:
+
+  kind: vm
+  name: web1
+  labels: {app: shop}
+  spec: {image: debian, cpus: 2, memory: 2GiB}
+
+The spec replaces the current one, so omitted fields return to their defaults.
+With -o json, each resource's result is printed on its own line.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ApplyArgs {
+    /// Read manifests from this TOML or YAML file, or recursively from this directory (repeatable)
+    #[arg(short, long, value_name = "FILE|DIR", required = true)]
+    file: Vec<PathBuf>,
+    /// Delete resources that match --label but have no manifest, including the disks of such VMs
+    #[arg(long, requires = "label")]
+    prune: bool,
+    /// Prune only resources with this label (repeatable; all must match)
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, requires = "prune")]
+    label: Vec<String>,
+}
+
+/// The action that makes one resource match the manifests.
+#[derive(Debug, Serialize)]
+#[serde(tag = "action", rename_all = "lowercase")]
+enum ApplyAction {
+    /// `token` is a new user's API token, which the API returns only once.
+    Create {
+        token: Option<String>,
+    },
+    Update {
+        changes: Vec<SpecChange>,
+    },
+    Delete,
+    Unchanged,
+}
+
+struct Applier<'a> {
+    invocation: &'a Invocation,
+    client: Client,
+    dry_run: bool,
+    differs: bool,
+}
+
+/// Applies the manifests, or only prints the actions if `dry_run` is set. Returns whether any
+/// resource differed from its manifest.
+pub(super) fn run(
+    invocation: &Invocation,
+    args: &ApplyArgs,
+    dry_run: bool,
+) -> Result<bool, CliError> {
+    let client = invocation.client()?;
+    let kinds = resource::kinds(&client)?;
+    let mut manifests = load(&args.file, &kinds)?;
+    let mut applier = Applier { invocation, client, dry_run, differs: false };
+    for kind in &kinds {
+        for manifest in manifests.iter_mut().filter(|manifest| manifest.kind == kind.name) {
+            let context = format!("cannot apply {} {}", kind.name, manifest.name);
+            let action = applier.apply(kind, manifest).map_err(|error| error.context(&context))?;
+            applier.report(kind, manifest.name.as_str(), &action)?;
+        }
+    }
+    if args.prune {
+        // Only prune kinds that a manifest could recreate. This excludes hosts and members.
+        let verbs = [ResourceVerb::Create, ResourceVerb::Update, ResourceVerb::Delete];
+        for kind in kinds.iter().rev().filter(|kind| verbs.iter().all(|v| kind.verbs.contains(v))) {
+            applier.prune(kind, &args.label, &manifests)?;
+        }
+    }
+    Ok(applier.differs)
+}
+
+/// Reads all manifests up front, so that a malformed file cannot cause a partial apply.
+fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> Result<Vec<Manifest>, CliError> {
+    let mut manifests = Vec::new();
+    for path in paths {
+        let found = manifest::load(path)?;
+        // A wrong path must not make `--prune` delete every selected resource.
+        if found.is_empty() {
+            return Err(CliError::new(format!("no manifests found in {}", path.display())));
+        }
+        manifests.extend(found);
+    }
+    let mut seen = BTreeSet::new();
+    for Manifest { kind, name, .. } in &mut manifests {
+        *kind = resource::find_kind(kinds, kind, ResourceVerb::Update)?.name.clone();
+        if !seen.insert((&*kind, &*name)) {
+            return Err(CliError::new(format!("{kind} {name} is defined more than once")));
+        }
+    }
+    Ok(manifests)
+}
+
+impl Applier<'_> {
+    fn apply(&self, kind: &KindInfo, manifest: &mut Manifest) -> Result<ApplyAction, CliError> {
+        if kind.name == "vm" {
+            vm::complete_spec(&self.client, &mut manifest.spec)?;
+        }
+        let can_create = kind.verbs.contains(&ResourceVerb::Create);
+        match self.client.get::<AnyResource>(&format!("/{}/{}", kind.plural, manifest.name)) {
+            Err(error) if can_create && error.is(ProblemCode::NotFound) => {
+                self.create(kind, manifest)
+            }
+            current => self.update(&format!("/{}/{}", kind.plural, current?.view.id()), manifest),
+        }
+    }
+
+    fn create(&self, kind: &KindInfo, manifest: &Manifest) -> Result<ApplyAction, CliError> {
+        let query = if self.dry_run { "?dry_run=true" } else { "" };
+        let request = ApiRequest::post_json(&format!("/{}{query}", kind.plural), manifest);
+        let response = self.client.execute(&request)?;
+        self.wait(&response)?;
+        let token = response.json::<Value>()?.value["token"].as_str().map(str::to_owned);
+        Ok(ApplyAction::Create { token: token.filter(|_| !self.dry_run) })
+    }
+
+    fn update(&self, path: &str, manifest: &Manifest) -> Result<ApplyAction, CliError> {
+        // The API computes the difference, because it knows each field's default and unit.
+        let UpdatePlan { changes } =
+            self.client.put(&format!("{path}?dry_run=true"), manifest)?.view;
+        if changes.is_empty() {
+            return Ok(ApplyAction::Unchanged);
+        }
+        if !self.dry_run {
+            self.wait(&self.client.execute(&ApiRequest::put_json(path, manifest))?)?;
+        }
+        Ok(ApplyAction::Update { changes })
+    }
+
+    fn prune(
+        &mut self,
+        kind: &KindInfo,
+        labels: &[String],
+        manifests: &[Manifest],
+    ) -> Result<(), CliError> {
+        let selector = Labels::from_pairs(labels.iter().map(String::as_str))
+            .map_err(|error| CliError::new(format!("--label: {error}")))?;
+        let selected = match resource::select(&self.client, kind, labels) {
+            // An operator can prune VMs without permission to list users.
+            Err(error) if error.is(ProblemCode::Forbidden) => return Ok(()),
+            selected => selected?.view,
+        };
+        for resource in selected {
+            let name = resource.name.as_str();
+            let is_wanted =
+                manifests.iter().any(|m| m.kind == kind.name && m.name.as_str() == name);
+            // Deletion is irreversible, so do not rely on the server's label filter alone.
+            if is_wanted || selector.first_missing_in(&resource.labels).is_some() {
+                continue;
+            }
+            if !self.dry_run {
+                self.wait(&self.client.delete(&format!("/{}/{}", kind.plural, resource.id()))?)?;
+            }
+            self.report(kind, name, &ApplyAction::Delete)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the operation that a request started, if any.
+    fn wait(&self, response: &RawResponse) -> Result<(), CliError> {
+        let Some(operation) = wait::started_by(response)? else { return Ok(()) };
+        wait::ensure_done(&wait::until_end(&self.client, operation)?.view)
+    }
+
+    fn report(
+        &mut self,
+        kind: &KindInfo,
+        name: &str,
+        action: &ApplyAction,
+    ) -> Result<(), CliError> {
+        self.differs |= !matches!(action, ApplyAction::Unchanged);
+        let mut value = json!(action);
+        (value["kind"], value["name"]) = (json!(kind.name), json!(name));
+        let is = if self.dry_run { "would be" } else { "is" };
+        let text = match action {
+            ApplyAction::Create { token: Some(token) } => {
+                format!("is created with token {token}\n")
+            }
+            ApplyAction::Create { token: None } => format!("{is} created\n"),
+            ApplyAction::Update { changes } => {
+                let table = vm::change_table(changes).render(self.invocation.output.colour);
+                format!("{is} updated\n  {}\n", table.trim_end().replace('\n', "\n  "))
+            }
+            ApplyAction::Delete => format!("{is} deleted\n"),
+            ApplyAction::Unchanged => "is unchanged\n".to_owned(),
+        };
+        self.invocation.output.item(&value, || format!("{} {name} {text}", kind.name))
+    }
+}

@@ -1,0 +1,147 @@
+//! Verbs shared by all resource kinds, including `novacron get` and `novacron delete`.
+//!
+//! Kinds are discovered from the API, so those two commands also work for kinds that have no
+//! subcommand of their own.
+
+use novacron_protocol::Labels;
+use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
+
+use crate::client::{Client, ClientError, JsonResponse, encode};
+use crate::error::CliError;
+use crate::invocation::Invocation;
+use crate::output::table::{Cell, Table};
+use crate::output::{age, yaml};
+use crate::resolve::{self, AnyResource, ResourceView};
+use crate::wait::{self, Detach};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct GetArgs {
+    /// Resource kind, singular or plural, such as vm or users
+    kind: String,
+    /// Name or ID of a resource to show in full
+    name: Option<String>,
+    /// Filter by label (repeatable)
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "name")]
+    label: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeleteArgs {
+    /// Resource kind, such as vm or user
+    kind: String,
+    /// Name or ID of the resource
+    name: String,
+    #[command(flatten)]
+    detach: Detach,
+}
+
+pub(super) fn run_get(invocation: &Invocation, args: &GetArgs) -> Result<(), CliError> {
+    let client = invocation.client()?;
+    let kinds = kinds(&client)?;
+    let kind = find_kind(&kinds, &args.kind, ResourceVerb::List)?;
+    if let Some(name) = &args.name {
+        let resource = resolve::find_in::<AnyResource>(&client, &kind.name, &kind.plural, name)?;
+        return invocation.output.show(&resource.value, || Ok(yaml::to_yaml(&resource.value)));
+    }
+    let resources = select(&client, kind, &args.label)?;
+    invocation.output.show(&resources.value, || {
+        let mut table = Table::new(&["NAME", "LABELS", ">AGE", "ID"]);
+        let ids: Vec<String> = resources.view.iter().map(AnyResource::id).collect();
+        for (resource, id) in resources.view.iter().zip(resolve::short_ids(&ids)) {
+            table.row(vec![
+                Cell::new(&resource.name),
+                Cell::or_dash(Some(&resource.labels)),
+                Cell::or_dash(resource.created_at.map(|at| age::since(at, invocation.now))),
+                Cell::dim(id),
+            ]);
+        }
+        Ok(invocation.output.table_or(&table, &format!("no {}", kind.plural)))
+    })
+}
+
+pub(super) fn run_delete(invocation: &Invocation, args: &DeleteArgs) -> Result<(), CliError> {
+    let client = invocation.client()?;
+    let kinds = kinds(&client)?;
+    let KindInfo { name: kind, plural, .. } = find_kind(&kinds, &args.kind, ResourceVerb::Delete)?;
+    let resource = resolve::find_in::<AnyResource>(&client, kind, plural, &args.name)?;
+    let response = client.delete(&format!("/{plural}/{}", resource.view.id()))?;
+    let done = Ok(format!("{kind} {} is deleted\n", resource.view.name));
+    match wait::started_by(&response)? {
+        Some(started) => wait::wait_or_detach(invocation, &client, started, args.detach, |_| done),
+        None => invocation.output.show(&resource.value, || done),
+    }
+}
+
+/// Prints a kind's collection with its own table layout. `query` is empty or starts with `?`.
+pub(super) fn list<T: ResourceView>(
+    invocation: &Invocation,
+    client: &Client,
+    query: &str,
+    render: fn(&Invocation, &[T]) -> String,
+) -> Result<(), CliError> {
+    let resources = client.list(&format!("/{}{query}", T::PLURAL))?;
+    invocation.output.show(&resources.value, || Ok(render(invocation, &resources.view)))
+}
+
+/// Prints one resource with its kind's own layout.
+pub(super) fn show<T: ResourceView>(
+    invocation: &Invocation,
+    client: &Client,
+    reference: &str,
+    render: fn(&Invocation, &T) -> String,
+) -> Result<(), CliError> {
+    let resource = resolve::find(client, reference)?;
+    invocation.output.show(&resource.value, || Ok(render(invocation, &resource.view)))
+}
+
+/// Deletes a resource of a kind whose deletion completes immediately.
+pub(super) fn delete<T: ResourceView>(
+    invocation: &Invocation,
+    client: &Client,
+    reference: &str,
+) -> Result<(), CliError> {
+    let JsonResponse { value, view } =
+        resolve::find_in::<AnyResource>(client, T::KIND, T::PLURAL, reference)?;
+    client.delete(&format!("/{}/{}", T::PLURAL, view.id()))?;
+    invocation.output.show(&value, || Ok(format!("{} {} is deleted\n", T::KIND, view.name)))
+}
+
+/// Fetches the cluster's resource kinds. Each comes after the kinds that it refers to.
+pub(super) fn kinds(client: &Client) -> Result<Vec<KindInfo>, ClientError> {
+    Ok(client.get("/kinds")?.view)
+}
+
+/// Finds a kind that supports `verb` by its singular or plural name.
+pub(super) fn find_kind<'a>(
+    kinds: &'a [KindInfo],
+    name: &str,
+    verb: ResourceVerb,
+) -> Result<&'a KindInfo, CliError> {
+    let supported = kinds.iter().filter(|kind| kind.verbs.contains(&verb));
+    supported.clone().find(|kind| kind.name == name || kind.plural == name).ok_or_else(|| {
+        let names: Vec<&str> = supported.map(|kind| kind.name.as_str()).collect();
+        CliError::new(format!("this command does not support the resource kind `{name}`"))
+            .hint(format!("use one of: {}", names.join(", ")))
+    })
+}
+
+/// Lists the resources of `kind` that have all `labels`, given as `KEY=VALUE`.
+pub(super) fn select(
+    client: &Client,
+    kind: &KindInfo,
+    labels: &[String],
+) -> Result<JsonResponse<Vec<AnyResource>>, ClientError> {
+    let query = query(labels.iter().map(|label| ("label", label.as_str())));
+    client.list(&format!("/{}{query}", kind.plural))
+}
+
+/// Builds a query string including its leading `?`, or an empty string without parameters.
+pub(super) fn query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+    let pairs = parameters.into_iter().map(|(key, value)| format!("&{key}={}", encode(value)));
+    pairs.collect::<String>().replacen('&', "?", 1)
+}
+
+/// Validates one `KEY=VALUE` argument.
+pub(super) fn parse_label(text: &str) -> Result<String, String> {
+    Labels::from_pairs([text]).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}

@@ -1,0 +1,73 @@
+//! Declarative management with `apply`, `diff` and `--prune`, against a real member and agent.
+
+use std::fs;
+
+use anyhow::Result;
+use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::api::volume::VolumeView;
+use novacron_tests::lab::Plan;
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+
+const WEB: &str = "kind = 'vm'\nname = 'web'\nlabels.app = 'shop'\n[spec]\nimage = 'tiny'\n";
+const OTHERS: &str = "
+{kind: vm, name: db, labels: {app: shop}, spec: {image: tiny, memory: 128MiB}}
+---
+{kind: user, name: ann, labels: {app: shop}, spec: {role: viewer}}
+---
+{kind: volume, name: data, spec: {size: 16MiB, host: h1}}
+";
+
+#[test]
+fn manifests_create_update_and_prune_resources() -> Result<()> {
+    let plan = Plan { name: "apply".into(), members: 1, hosts: 1, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk("tiny", &lab.guest)?;
+        fleet.create("unlabelled", "tiny")?;
+        let dir = lab.dir().join("manifests");
+        fs::create_dir(&dir)?;
+        let run = |line: &str| {
+            let line = line.replace("DIR", &dir.to_string_lossy());
+            fleet.cli.run(&line.split(' ').collect::<Vec<_>>())
+        };
+
+        fs::write(dir.join("web.toml"), WEB)?;
+        fs::write(dir.join("others.yaml"), OTHERS)?;
+        assert_eq!(run("diff -f DIR")?.matches("would be created").count(), 4);
+        let created = run("apply -f DIR")?;
+        assert_eq!(created.matches("is created").count(), 4, "{created}");
+        assert!(created.contains("user ann is created with token nc_"), "{created}");
+        assert_eq!(fleet.vm("web")?.state, VmStatus::Running);
+        let repeated = run("apply -f DIR")?;
+        assert_eq!(repeated.matches("is unchanged").count(), 4, "{repeated}");
+
+        fs::write(dir.join("web.toml"), format!("{WEB}cpus = 2\n"))?;
+        let others = OTHERS.replace("viewer", "operator").replace("16MiB", "32MiB");
+        fs::write(dir.join("others.yaml"), others)?;
+        fs::write(dir.join("host.yaml"), "{kind: host, name: h1, spec: {cordon: repairs}}")?;
+        assert_eq!(run("diff -f DIR")?.matches("would be updated").count(), 4);
+        assert_eq!(run("apply -f DIR")?.matches("is updated").count(), 4);
+        assert_eq!(fleet.vm("web")?.spec.cpus.to_string(), "2");
+        assert!(run("get user ann")?.contains("role: operator"));
+        run("diff -f DIR --exit-code")?;
+
+        assert_eq!(
+            run("apply -f DIR/web.toml --prune -l app=shop")?,
+            "vm web is unchanged\nvm db is deleted\nuser ann is deleted\n"
+        );
+        run("volume create data --size 16MiB --host h1")?;
+        let volumes: Vec<VolumeView> = fleet.cli.json(&["get", "volumes"])?;
+        let id = volumes[0].id.to_string();
+        let ambiguous = run("volume delete data").unwrap_err().to_string();
+        assert!(ambiguous.contains(&id), "{ambiguous}");
+        run(&format!("volume delete {id}"))?;
+        run("delete volume data")?;
+        run("delete vm unlabelled")?;
+        assert_eq!(fleet.vms()?.len(), 1);
+        for kind in ["hosts", "images", "members", "operations", "tokens", "users", "volumes"] {
+            run(&format!("get {kind} --stale"))?;
+        }
+        Ok(())
+    })
+}
