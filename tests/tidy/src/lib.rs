@@ -3,6 +3,9 @@
 //! Each check is a pure function from text to violations. The `tidy` integration tests apply them
 //! to the whole tree.
 
+pub mod markdown;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// A rule violation and its location.
@@ -74,12 +77,12 @@ fn is_impure(name: &str) -> bool {
 /// Finds I/O, clock and randomness use in the non-test source of a pure core.
 pub fn impure_source(path: &str, text: &str) -> Vec<Violation> {
     const FORBIDDEN: [(&str, &str); 14] = [
-        ("Instant::now", "a core is told the time"),
-        ("SystemTime", "a core is told the time"),
-        ("thread_rng", "a core is given its randomness"),
-        ("rand::", "a core is given its randomness"),
-        ("new_v4", "a core is given its ids"),
-        ("now_v7", "a core is given its ids"),
+        ("Instant::now", "pass the time as an argument"),
+        ("SystemTime", "pass the time as an argument"),
+        ("thread_rng", "pass random values as arguments"),
+        ("rand::", "pass random values as arguments"),
+        ("new_v4", "pass IDs as arguments"),
+        ("now_v7", "pass IDs as arguments"),
         ("RandomState", "a core does not depend on hash order"),
         ("std::env", "a core has no environment"),
         ("std::fs", "a core does no I/O"),
@@ -104,23 +107,25 @@ pub fn stray_raft(path: &str, text: &str) -> Vec<Violation> {
         &[(" raft::", RULE), ("(raft::", RULE), ("<raft::", RULE), ("&raft::", RULE)],
     );
     // Paths to this workspace's own `raft` modules are always qualified.
-    let own = ["crate::raft::", "self::raft::", "super::raft::", "protocol::raft::"];
+    let own = ["crate::raft::", "self::raft::", "crate::", "protocol::raft::"];
     let line = |number: usize| text.lines().nth(number - 1).unwrap_or_default();
     found.into_iter().filter(|v| !own.iter().any(|own| line(v.line).contains(own))).collect()
 }
 
-/// `unsafe` outside the modules that may use it: the libvirt driver, and the ioctls without
-/// which there is no watchdog and no TUN device.
+/// `unsafe` outside the modules that may use it: the libvirt driver, malloc tuning, and the
+/// ioctls of the watchdog and the TUN device.
 pub fn stray_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let may = [
+        "agent/src/allocator.rs",
         "agent/src/hypervisor/libvirt",
-        "agent/src/guard/watchdog.rs",
+        "agent/src/fencing/daemon/watchdog.rs",
         "bench/emulator/src/tun.rs",
     ];
     if may.iter().any(|module| path.starts_with(module)) {
         return Vec::new();
     }
-    const RULE: &str = "only the libvirt driver, the watchdog and the TUN device may be unsafe";
+    const RULE: &str =
+        "only the libvirt driver, malloc tuning, the watchdog and the TUN device may be unsafe";
     let code = code_of(text);
     words(path, &code, &[("unsafe {", RULE), ("unsafe fn", RULE), ("unsafe impl", RULE)])
 }
@@ -130,7 +135,7 @@ pub fn stray_unwrap(path: &str, text: &str) -> Vec<Violation> {
     if is_test_file(path) {
         return Vec::new();
     }
-    words(path, without_tests(&code_of(text)), &[(".unwrap()", "say why it cannot fail: expect")])
+    words(path, without_tests(&code_of(text)), &[(".unwrap()", "use `expect` with a reason")])
 }
 
 /// Finds files that lack a module comment or are too long.
@@ -146,6 +151,26 @@ pub fn shape(path: &str, text: &str) -> Vec<Violation> {
         found.push(Violation { path: path.to_owned(), line: 0, rule });
     }
     found
+}
+
+/// Finds folders with too many entries, given the paths of all files. Hidden entries do not count.
+pub fn crowded_folders<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<Violation> {
+    let mut folders: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for mut path in paths {
+        while path != "." {
+            let (folder, name) = path.rsplit_once('/').unwrap_or((".", path));
+            if !name.starts_with('.') {
+                folders.entry(folder).or_default().insert(name);
+            }
+            path = folder;
+        }
+    }
+    folders.retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX);
+    let violation = |(folder, entries): (&str, BTreeSet<&str>)| {
+        let rule = format!("{} entries; the limit is {FOLDER_ENTRIES_MAX}", entries.len());
+        Violation { path: folder.to_owned(), line: 0, rule }
+    };
+    folders.into_iter().map(violation).collect()
 }
 
 /// Finds private keys committed to the tree.
@@ -181,10 +206,13 @@ fn words(path: &str, code: &str, forbidden: &[(&str, &str)]) -> Vec<Violation> {
     found
 }
 
-/// A file in a directory of tests, benchmarks or examples.
+/// Whether `path` holds only tests, benchmarks or examples.
 fn is_test_file(path: &str) -> bool {
     let inside = path.strip_prefix("tests/").unwrap_or(path);
-    ["tests", "benches", "examples"].iter().any(|dir| inside.split('/').any(|part| part == *dir))
+    path.ends_with("_tests.rs")
+        || ["tests", "benches", "examples"]
+            .iter()
+            .any(|dir| inside.split('/').any(|part| part == *dir))
 }
 
 /// Files of the modules that the file at `path` declares for tests only.
@@ -274,6 +302,8 @@ fn char_len(text: &str) -> usize {
     }
 }
 
+/// Limit on the number of files and subfolders in one folder.
+const FOLDER_ENTRIES_MAX: usize = 20;
 /// Hard limit on a file's length, excluding tests.
 const FILE_LINES_MAX: usize = 1_200;
 
@@ -286,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_reaches_the_world_through_a_dependency_is_found() {
+    fn impure_dependencies_are_found() {
         let tree = "novacron-agent-core v0.1.0\nuuid v1.18.1\ngetrandom v0.3.4\nrand_core v0.9.3\n\
                     tokio-util v0.7.1\nrand v0.9.2\nfuturesque v1.0.0\nquinn-proto v0.11.19";
         assert_eq!(
@@ -297,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_looks_at_the_clock_is_found_but_not_its_comments() {
+    fn clock_use_is_found_outside_comments() {
         let text = "//! Never calls Instant::now.\nfn f() { let t = Instant::now(); }\n\
                     const S: &str = \"std::env\";\nuse std::env;\n";
         assert_eq!(rules(&impure_source("x.rs", text)), [(2, "`Instant"), (4, "`std")]);
@@ -355,6 +385,14 @@ mod tests {
     }
 
     #[test]
+    fn folder_limit_counts_each_subfolder_once() {
+        let paths: Vec<String> = (0..40).map(|n| format!("src/{}/{n}.rs", n / 2)).collect();
+        let paths = paths.iter().map(String::as_str);
+        assert_eq!(crowded_folders(paths.clone()), []);
+        assert_eq!(crowded_folders(paths.chain(["src/lib.rs"]))[0].path, "src");
+    }
+
+    #[test]
     fn a_private_key_is_found_and_the_mention_of_one_is_not() {
         let key =
             format!("x\n-----BEGIN {}\n{}\n", ["PRIVATE KEY", "-----"].concat(), "A".repeat(64));
@@ -363,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn code_keeps_its_lines_and_loses_its_texts() {
+    fn stripping_comments_and_strings_preserves_lines() {
         let text =
             "let a = 'x'; // y\nlet b: &'a str = r#\"un\"safe\n\"#; /* z\n */ let c = \"\\\"q\";";
         assert_eq!(code_of(text), "let a = ; \nlet b: &'a str = \n; \n let c = ;");

@@ -64,6 +64,23 @@ fn files_have_module_docs_and_bounded_length() {
 }
 
 #[test]
+fn folders_have_a_bounded_number_of_entries() {
+    let files = files(workspace(), |path| !path.starts_with("findings/"));
+    assert_eq!(tidy::crowded_folders(files.iter().map(|(path, _)| path.as_str())), []);
+}
+
+#[test]
+fn markdown_links_resolve() {
+    let pages = files(workspace(), |path| path.ends_with(".md") && !path.starts_with("findings/"));
+    assert!(pages.len() > 20, "only {} pages were found", pages.len());
+    let read = |path: &Path| {
+        let path = workspace().join(path);
+        path.exists().then(|| fs::read_to_string(path).unwrap_or_default())
+    };
+    check(&pages, |path, text| tidy::markdown::broken_links(path, text, read));
+}
+
+#[test]
 fn no_private_key_is_in_the_tree() {
     check(&files(workspace(), |_| true), tidy::secrets);
 }
