@@ -7,6 +7,5 @@ mod fairness;
 mod flow;
 mod goodput;
 mod hostile;
-mod random;
 mod scenarios;
 mod sim;

@@ -4,3 +4,4 @@
 
 mod acp;
 mod ass;
+mod rng;

@@ -11,12 +11,15 @@ const MS: fn(u64) -> Duration = Duration::from_millis;
 
 /// Warm-up period, which covers the staggered start of both flows.
 const WARM_SECONDS: u64 = 2;
-const SECONDS: u64 = 15;
+/// Simulation runs as (seed, start of the second flow in ms, duration in seconds).
+type Runs = [(u64, u64, u64)];
+const SHORT_RUN: &Runs = &[(2, 300, 4)];
+const FULL_RUNS: &Runs = &[(1, 0, 15), (2, 300, 15), (3, 700, 15)];
 
 /// Asserts that in every second both directions use 90 % of the capacity left by the opposite
 /// flow's ACKs.
-fn check(name: &str, links: [LinkConfig; 2], hosts: HostModel) {
-    for (seed, second_start) in [(1, 0), (2, 300), (3, 700)] {
+fn check(runs: &Runs, name: &str, links: [LinkConfig; 2], hosts: HostModel) {
+    for &(seed, second_start, seconds) in runs {
         let possible = links.clone().map(|link| {
             let rate = link.rate.mean().expect("the link has a finite rate") as f64 / 8.0;
             (rate, 1.0 - link.loss.mean())
@@ -26,7 +29,7 @@ fn check(name: &str, links: [LinkConfig; 2], hosts: HostModel) {
         network.join_acp_reverse(MS(second_start), hosts);
         network.run_until(S(WARM_SECONDS));
         let mut shares = [Vec::new(), Vec::new()];
-        for second in WARM_SECONDS + 1..=SECONDS {
+        for second in WARM_SECONDS + 1..=seconds {
             let before = byte_counts(&network);
             network.run_until(S(second));
             let after = byte_counts(&network);
@@ -53,25 +56,56 @@ fn byte_counts(network: &Network) -> [(u64, u64); 2] {
 
 #[test]
 fn a_lan_is_filled_both_ways() {
+    check_lan(SHORT_RUN);
+}
+
+fn check_lan(runs: &Runs) {
     let hosts = HostModel { noise: Duration::from_micros(100), ..HostModel::QUIET };
     let delay = Duration::from_micros(100);
     let link = LinkConfig { rate: Rate::mbps(1_000.0), delay, ..LinkConfig::default() };
-    check("LAN", [link.clone(), link], hosts);
+    check(runs, "LAN", [link.clone(), link], hosts);
 }
 
 #[test]
 fn a_long_path_with_losses_is_filled_both_ways() {
+    check_lossy_path(SHORT_RUN);
+}
+
+fn check_lossy_path(runs: &Runs) {
     let link = LinkConfig::path(Rate::mbps(100.0), MS(50), Loss::percent(1.0), 2.0);
     for hosts in [HostModel::QUIET, HostModel::BUSY] {
-        check("50 ms, 1 %", [link.clone(), link.clone()], hosts);
+        check(runs, "50 ms, 1 %", [link.clone(), link.clone()], hosts);
     }
 }
 
 #[test]
 fn asymmetric_path_is_saturated_in_both_directions() {
+    check_asymmetric_path(SHORT_RUN);
+}
+
+fn check_asymmetric_path(runs: &Runs) {
     for rtt_ms in [10, 50] {
         let links = [100.0, 20.0]
             .map(|mbps| LinkConfig::path(Rate::mbps(mbps), MS(rtt_ms), Loss::None, 2.0));
-        check(&format!("100 and 20 Mbit/s, {rtt_ms} ms"), links, HostModel::QUIET);
+        check(runs, &format!("100 and 20 Mbit/s, {rtt_ms} ms"), links, HostModel::QUIET);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn lan_stays_saturated_in_both_directions() {
+        check_lan(FULL_RUNS);
+    }
+
+    #[test]
+    fn lossy_path_stays_saturated_in_both_directions() {
+        check_lossy_path(FULL_RUNS);
+    }
+
+    #[test]
+    fn asymmetric_path_stays_saturated_in_both_directions() {
+        check_asymmetric_path(FULL_RUNS);
     }
 }

@@ -56,7 +56,11 @@ fn eight_acp_flows_share_fairly() {
 /// The later flows start with a full buffer, so they overestimate the base RTT.
 #[test]
 fn eight_staggered_flows_share_fairly() {
-    for seed in 0..8 {
+    check_staggered_flows(1);
+}
+
+fn check_staggered_flows(seeds: u64) {
+    for seed in 0..seeds {
         let mut network = path(40, 1.0, seed);
         let hosts =
             HostModel { ack_every: 8, noise: Duration::from_micros(300), ..HostModel::QUIET };
@@ -108,20 +112,39 @@ fn late_joiner_converges_despite_host_stalls() {
 
 #[test]
 fn acp_shares_fairly_with_cubic() {
-    for (buffer_bdp, acp_start, cubic_start) in [(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)]
-    {
+    check_against_cubic(&[(1.0, 0, 0)], 2);
+}
+
+fn check_against_cubic(cases: &[(f64, u64, u64)], seeds: u64) {
+    for &(buffer_bdp, acp_start, cubic_start) in cases {
         // Startup timing affects the shares for several seconds, so average several seeds.
-        let indices = [1, 2, 3, 4].map(|seed| {
-            let mut network = path(50, buffer_bdp, seed);
-            network.join_acp(S(acp_start), HostModel::BUSY);
-            network.join_cubic(S(cubic_start));
-            network.run_until(S(acp_start.max(cubic_start) + 60));
-            jain(&network, acp_start.max(cubic_start) as usize)
-        });
+        let indices: Vec<f64> = (1..=seeds)
+            .map(|seed| {
+                let mut network = path(50, buffer_bdp, seed);
+                network.join_acp(S(acp_start), HostModel::BUSY);
+                network.join_cubic(S(cubic_start));
+                network.run_until(S(acp_start.max(cubic_start) + 60));
+                jain(&network, acp_start.max(cubic_start) as usize)
+            })
+            .collect();
         let mean = indices.iter().sum::<f64>() / indices.len() as f64;
         println!(
             "beside CUBIC, {buffer_bdp} BDP, from {acp_start} s and {cubic_start} s: {indices:.3?}"
         );
         assert!(mean >= 0.85, "{buffer_bdp} BDP, {acp_start} s, {cubic_start} s: {indices:?}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn staggered_flows_share_fairly_for_many_seeds() {
+        check_staggered_flows(8);
+    }
+
+    #[test]
+    fn acp_shares_fairly_with_cubic_in_any_start_order() {
+        check_against_cubic(&[(1.0, 0, 0), (2.0, 0, 5), (1.0, 5, 0), (2.0, 5, 0)], 4);
     }
 }

@@ -83,7 +83,11 @@ fn check(
 
 #[test]
 fn every_path_is_filled_with_a_short_queue() {
-    for mbps in [20.0, 100.0] {
+    check_rtt_and_loss_matrix(&[20.0]);
+}
+
+fn check_rtt_and_loss_matrix(rates_mbps: &[f64]) {
+    for &mbps in rates_mbps {
         for rtt_ms in [2, 50, 150, 300] {
             for percent in [0.0, 0.1, 1.0, 5.0] {
                 check(mbps, rtt_ms, percent, 2.0, HostModel::QUIET, Duration::from_millis(3));
@@ -102,8 +106,12 @@ fn fast_paths_are_filled_with_a_short_queue() {
 /// With some seeds, the first hundred packets understate the loss rate.
 #[test]
 fn long_lossy_path_is_saturated_for_any_seed() {
+    check_lossy_path(12);
+}
+
+fn check_lossy_path(seeds: u64) {
     let (rtt, s) = (Duration::from_millis(300), Duration::from_secs);
-    for seed in 0..60 {
+    for seed in 0..seeds {
         let config = LinkConfig::path(Rate::mbps(20.0), rtt, Loss::percent(5.0), 1.0);
         let stats = measure_flow(config, 20.0, HostModel::BUSY, s(8), s(16), seed);
         assert!(stats.goodput >= 0.95, "seed {seed}: {stats:?}");
@@ -137,5 +145,19 @@ fn busy_hosts_add_latency_but_keep_goodput() {
 fn cpu_contended_hosts_saturate_path() {
     for (mbps, percent) in [(20.0, 0.0), (100.0, 0.0), (100.0, 1.0), (500.0, 0.0)] {
         check(mbps, 50, percent, 1.0, HostModel::CPU_CONTENDED, Duration::from_millis(25));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn every_100_mbit_path_is_filled_with_a_short_queue() {
+        check_rtt_and_loss_matrix(&[100.0]);
+    }
+
+    #[test]
+    fn lossy_path_is_saturated_for_many_seeds() {
+        check_lossy_path(60);
     }
 }

@@ -9,7 +9,7 @@ use novacron_link::{Link, LinkConfig};
 
 use crate::acp::cubic::Cubic;
 use crate::acp::flow::{Controller, Flow};
-use crate::acp::random::Random;
+use crate::rng::TestRng;
 
 /// IP packet size, as counted by the link.
 pub(crate) const PACKET_BYTES: u64 = 1500;
@@ -93,7 +93,7 @@ pub(crate) struct Network {
     due: BTreeMap<(usize, Side), Duration>,
     /// Current or next CPU time slice of each sender and receiver.
     slices: BTreeMap<(usize, Side), Range<Duration>>,
-    random: Random,
+    rng: TestRng,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +123,7 @@ impl Network {
             wakes: BTreeSet::new(),
             due: BTreeMap::new(),
             slices: BTreeMap::new(),
-            random: Random::new(seed),
+            rng: TestRng::new(seed),
         }
     }
 
@@ -168,7 +168,7 @@ impl Network {
     }
 
     fn noise(&mut self, flow: usize) -> Duration {
-        self.flows[flow].hosts.noise.mul_f64(self.random.fraction())
+        self.flows[flow].hosts.noise.mul_f64(self.rng.fraction())
     }
 
     /// Returns when a preempted endpoint gets the CPU, or `None` if it can run now.
@@ -179,8 +179,8 @@ impl Network {
         }
         let slice = self.slices.entry((flow, side)).or_default();
         if self.now >= slice.end {
-            let start = self.now + preemption.mul_f64(self.random.fraction());
-            *slice = start..start + SLICE.mul_f64(self.random.fraction());
+            let start = self.now + preemption.mul_f64(self.rng.fraction());
+            *slice = start..start + SLICE.mul_f64(self.rng.fraction());
         }
         (self.now < slice.start).then_some(slice.start)
     }

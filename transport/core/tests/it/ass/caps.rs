@@ -8,7 +8,8 @@ use novacron_transport_core::ass::{Ass, SchedulerPolicy};
 use proptest::prelude::*;
 
 use crate::ass::fluid::{Demand, divide};
-use crate::ass::link::{Link, SECOND, TestRng};
+use crate::ass::link::{Link, SECOND};
+use crate::rng::TestRng;
 
 fn cap() -> impl Strategy<Value = Option<u64>> {
     prop_oneof![Just(None), (64_u64..2_000).prop_map(Some), (2_000_u64..200_000).prop_map(Some)]
@@ -87,7 +88,7 @@ proptest! {
     }
 
     #[test]
-    fn busy_classes_use_what_caps_allow_and_share_it_by_weight(
+    fn busy_classes_share_capped_bandwidth_by_weight(
         event in cap(), console in cap(), telemetry in cap(), migration in cap(), bulk in cap(),
         site in cap(),
         tick_us in 200_u64..1_500,

@@ -7,7 +7,8 @@ use novacron_protocol::wire::TrafficClass;
 use novacron_transport_core::ass::SchedulerPolicy;
 use proptest::prelude::*;
 
-use crate::ass::link::{Link, SECOND, TestRng};
+use crate::ass::link::{Link, SECOND};
+use crate::rng::TestRng;
 
 /// Poisson source of messages that average `bytes` in size.
 struct Source {

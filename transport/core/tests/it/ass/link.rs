@@ -174,31 +174,3 @@ impl Link {
         bytes
     }
 }
-
-/// Deterministic random number generator (xorshift64*).
-#[derive(Debug, Clone)]
-pub(crate) struct TestRng(u64);
-
-impl TestRng {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    /// Uniform in `0..1`.
-    pub(crate) fn fraction(&mut self) -> f64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11) as f64 / (1_u64 << 53) as f64
-    }
-
-    /// Uniform in `from..to`.
-    pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
-        from + (self.fraction() * (to - from) as f64) as u64
-    }
-
-    /// Returns an exponentially distributed interval for a Poisson process of rate `per_second`.
-    pub(crate) fn gap(&mut self, per_second: f64) -> Duration {
-        Duration::from_secs_f64(-(1.0 - self.fraction()).ln() / per_second)
-    }
-}

@@ -9,7 +9,8 @@ use novacron_transport_core::ass::{QUANTUM_BYTES, SchedulerPolicy};
 use proptest::prelude::*;
 
 use crate::ass::fluid::{Demand, divide};
-use crate::ass::link::{Link, SECOND, TestRng};
+use crate::ass::link::{Link, SECOND};
+use crate::rng::TestRng;
 
 const SHARED: [TrafficClass; 5] = [
     TrafficClass::Event,

@@ -7,7 +7,8 @@ use novacron_protocol::{Bitrate, ByteCount};
 use novacron_transport_core::ass::{QUANTUM_BYTES, SchedulerPolicy, URGENT_RUN_BYTES};
 use proptest::prelude::*;
 
-use crate::ass::link::{Link, SECOND, TestRng};
+use crate::ass::link::{Link, SECOND};
+use crate::rng::TestRng;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
