@@ -2,7 +2,7 @@
 //! divides it between traffic classes.
 //!
 //! ```text
-//! samples ─> seconds ─> experts ─> mixture ─> band ─> prediction ─> budgets, transfer times
+//! samples ─> seconds ─> experts ─> mixture ─> band ─> prediction ─> budgets
 //!            (1 Hz)     (14)       (1 s, 5 s)  (80 %)     ^   ^
 //!                                     bandwidth profile ──┘   └── site caps
 //! ```
@@ -30,7 +30,6 @@ mod profile;
 mod quantiles;
 mod quota;
 mod seconds;
-mod transfer;
 
 #[cfg(test)]
 mod tests;
@@ -43,7 +42,6 @@ pub use experts::{EXPERTS, ForecastMethod};
 pub use prediction::{Prediction, PredictionBasis, TypicalBandwidth};
 pub use profile::{BandwidthProfile, ProfileError, SITE_BYTES_MAX};
 pub use quota::{QuotaMeter, RemainingQuota};
-pub use transfer::{TRANSFER_MAX, TransferTime};
 
 use experts::{Experts, Forecasts, PRIOR_LOSS};
 use horizon::{HorizonPredictor, IntervalForecast};

@@ -71,7 +71,7 @@ impl BaseRtt {
         }
         self.current = next;
         let min = self.buckets.iter().copied().min().filter(|min| *min != NEVER);
-        // Without any sample in the window (idle, blackout) the next one is the new minimum.
+        // If the window is empty after an idle period or outage, the next sample sets the minimum.
         self.min = min;
     }
 }

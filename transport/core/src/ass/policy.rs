@@ -27,24 +27,21 @@ impl SchedulerPolicy {
         self.classes[class as usize]
     }
 
-    #[must_use]
-    pub const fn with_class(mut self, class: TrafficClass, policy: ClassPolicy) -> Self {
-        self.classes[class as usize] = policy;
-        self
-    }
-
+    /// Sets the weight of `class`.
     #[must_use]
     pub const fn with_weight(mut self, class: TrafficClass, weight: NonZeroU16) -> Self {
         self.classes[class as usize].weight = weight;
         self
     }
 
+    /// Sets or removes the rate cap of `class`.
     #[must_use]
     pub const fn with_cap(mut self, class: TrafficClass, cap: Option<Bitrate>) -> Self {
         self.classes[class as usize].cap = cap;
         self
     }
 
+    /// Sets or removes the combined rate cap of all classes.
     #[must_use]
     pub const fn with_site_cap(mut self, cap: Option<Bitrate>) -> Self {
         self.site_cap = cap;

@@ -59,24 +59,6 @@ impl BandwidthCaps {
         self.rules.iter().find(|rule| rule.matches(local)).and_then(|rule| rule.rate)
     }
 
-    /// Returns when [`Self::cap_at`] may next change, or `None` if it is constant. The result is
-    /// never later than the next local midnight.
-    pub fn next_change(&self, at: Timestamp) -> Option<Timestamp> {
-        if self.rules.iter().all(RateRule::is_always) {
-            return None;
-        }
-        let local = LocalTime::new(at, self.offset);
-        let next = self
-            .rules
-            .iter()
-            .flat_map(|rule| [rule.from, rule.until])
-            .filter(|minute| *minute > local.minute_of_day())
-            .min()
-            .map_or_else(|| local.day_end(), |minute| local.at_minute(minute));
-        // Timestamps beyond the supported date range have no next change.
-        (next > at).then_some(next)
-    }
-
     /// Returns the volume quota per local day.
     pub fn per_day(&self) -> Option<ByteCount> {
         self.per_day
@@ -219,27 +201,5 @@ mod tests {
         let caps: BandwidthCaps = "utc-05:00; 08:00-18:00 20Mbit/s".parse().unwrap();
         assert_eq!(caps.cap_at(at("2026-11-30T12:59:00Z")), None);
         assert_eq!(caps.cap_at(at("2026-11-30T13:00:00Z")), Some(Bitrate::mbit(20)));
-    }
-
-    #[test]
-    fn cap_is_constant_until_next_change() {
-        let caps: BandwidthCaps =
-            "utc+05:30; sat,sun unlimited; 22:00-06:00 50Mbit/s; mon-thu 09:00-24:00 2Mbit/s"
-                .parse()
-                .unwrap();
-        let mut now = at("2026-11-30T00:00:00Z");
-        for _ in 0..40 {
-            let next = caps.next_change(now).unwrap();
-            assert!(next > now);
-            let (mut probe, cap) = (now, caps.cap_at(now));
-            while probe < next {
-                assert_eq!(caps.cap_at(probe), cap, "{}", UtcTime(probe));
-                probe.0 += 60_000;
-            }
-            now = next;
-        }
-        let always: BandwidthCaps = "100Mbit/s".parse().unwrap();
-        assert_eq!(always.next_change(now), None);
-        assert_eq!(BandwidthCaps::default().next_change(now), None);
     }
 }

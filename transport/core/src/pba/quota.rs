@@ -136,7 +136,7 @@ mod tests {
         let allowance = meter.allowance(&caps, next_day).unwrap();
         assert_eq!(allowance.remaining, ByteCount(6_000_000_000));
         assert_eq!(allowance.renewed_at, at("2026-12-20T00:00:00Z"));
-        assert_eq!(meter.allowance(&self::tests::caps("1Mbit/s"), next_day), None);
+        assert_eq!(meter.allowance(&self::tests::tests::caps("1Mbit/s"), next_day), None);
     }
 
     #[test]

@@ -7,6 +7,8 @@ use novacron_protocol::api::common::time::UtcTime;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::{Bitrate, ByteCount, Timestamp};
 use proptest::prelude::*;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::SeedableRng as _;
 
 use super::*;
 use crate::ass::SchedulerPolicy;
@@ -14,12 +16,12 @@ use crate::ass::SchedulerPolicy;
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Deterministic noise from -1 to 1 (SplitMix64; Steele, Lea and Flood, 2014).
+/// Returns element `at` of a deterministic noise sequence in `-1.0..1.0`.
 fn noise(at: u64) -> f64 {
-    let mut x = at.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    ((x ^ (x >> 31)) >> 11) as f64 / (1_u64 << 52) as f64 - 1.0
+    // SplitMix64 adds this constant to its state before each output, which allows random access.
+    const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
+    let mut rng = SplitMix64::seed_from_u64(at.wrapping_sub(1).wrapping_mul(STEP));
+    (rng.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0
 }
 
 fn mbit(mbps: f64) -> Bitrate {
@@ -75,25 +77,12 @@ impl TestSite {
         demand[TrafficClass::Telemetry as usize] = ByteCount(200_000);
         demand[TrafficClass::Migration as usize] = ByteCount::gib(1);
         let budgets = ClassBudgets::new(&near, SECOND, &demand, &SchedulerPolicy::default(), cap);
-        let typical = self.week.typical_at(self.at());
-        let time = TransferTime::new(
-            ByteCount::gib(1),
-            self.at(),
-            &self.path.predict(self.now, Duration::from_secs(5)),
-            typical.as_ref(),
-            &self.caps,
-        );
         let cap = cap.map_or("none".to_owned(), |cap| cap.to_string());
         writeln!(self.shown, "    cap: {cap}").unwrap();
         for class in [TrafficClass::Command, TrafficClass::Telemetry, TrafficClass::Migration] {
             let (expected, assured) = (budgets.expected(class), budgets.assured(class));
             writeln!(self.shown, "    {class}: {expected} expected, {assured} assured").unwrap();
         }
-        let seconds = |time: Option<Duration>| {
-            time.map_or("never".to_owned(), |time| format!("{:.0} s", time.as_secs_f64()))
-        };
-        let [early, likely, late] = [time.early, time.likely, time.late].map(seconds);
-        writeln!(self.shown, "    1 GiB: {likely}, {early} to {late}").unwrap();
     }
 }
 

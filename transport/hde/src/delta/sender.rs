@@ -25,7 +25,6 @@ pub struct DeltaSender {
     literal_bytes: usize,
     finished: EndOfInput,
     inner: StreamEncoder,
-    referenced: u64,
 }
 
 /// A delta instruction: send literal bytes or copy from the base.
@@ -48,7 +47,6 @@ impl DeltaSender {
             literal_bytes: 0,
             finished: EndOfInput::No,
             inner: StreamEncoder::new(checks, options),
-            referenced: 0,
         }
     }
 
@@ -93,11 +91,6 @@ impl DeltaSender {
 
     pub fn stats(&self) -> EncoderStats {
         self.inner.stats()
-    }
-
-    /// Returns the number of content bytes found in the base.
-    pub fn referenced_bytes(&self) -> u64 {
-        self.referenced
     }
 
     /// Returns the next block to compress. See [`StreamEncoder::poll_job`].
@@ -157,7 +150,6 @@ impl DeltaSender {
     }
 
     fn push_copy(&mut self, start: u64, more: usize) {
-        self.referenced += more as u64;
         if let Some(DeltaOp::Copy { offset, len }) = self.ops.back_mut()
             && *offset + *len as u64 == start
             && *len + more <= COPY_BYTES_MAX
