@@ -12,7 +12,6 @@ pub mod backup;
 pub mod blobs;
 pub mod cluster;
 pub mod config;
-mod files;
 pub mod leader;
 pub mod node;
 pub mod peers;

@@ -20,6 +20,7 @@ use novacron_protocol::{LogIndex, Name};
 
 /// jemalloc suits the replicated state, whose many small allocations are freed on other threads.
 /// Its options are in `.cargo/config.toml`.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,6 +1,6 @@
-//! The API's runtime, and a helper for CPU-heavy work.
+//! The API and Raft runtimes, and a helper for CPU-heavy work.
 //!
-//! Raft has its own runtime. Host sessions and the leader's loop run on the main runtime.
+//! Host sessions and the leader's loop run on the main runtime.
 
 use std::io;
 use std::num::NonZero;
@@ -14,13 +14,17 @@ const API_THREADS_MAX: usize = 4;
 /// lowers throughput.
 pub(crate) fn for_api() -> io::Result<Handle> {
     let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let threads = (cpus - 1).clamp(1, API_THREADS_MAX);
+    start_runtime("api", (cpus - 1).clamp(1, API_THREADS_MAX))
+}
+
+/// Starts a runtime on dedicated threads, which live as long as the process.
+pub(crate) fn start_runtime(name: &str, threads: usize) -> io::Result<Handle> {
     let mut builder =
         if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-    let runtime = builder.worker_threads(threads).thread_name("api").enable_all().build()?;
+    let runtime = builder.worker_threads(threads).thread_name(name).enable_all().build()?;
     let handle = runtime.handle().clone();
     let run = move || runtime.block_on(std::future::pending::<()>());
-    std::thread::Builder::new().name("api".to_owned()).spawn(run)?;
+    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(handle)
 }
 

@@ -1,5 +1,6 @@
 //! Authentication and authorization of API requests.
 
 pub(crate) mod authenticate;
+pub(crate) mod authorize;
 pub mod bearer;
-pub(crate) mod rate_limit;
+mod rate_limit;

@@ -1,14 +1,22 @@
-//! Computes the field-by-field difference between two VM specs.
+//! Computes the field-by-field difference between two specs.
 
-use novacron_protocol::api::vm::SpecChange;
+use novacron_protocol::api::resource::SpecChange;
 use novacron_protocol::vm::{ChangeEffect, VmSpec};
+use serde::Serialize;
 use serde_json::Value;
 
-/// Returns every field in which `new` differs from `old`.
-pub(crate) fn between(old: &VmSpec, new: &VmSpec) -> Vec<SpecChange> {
+/// Returns every field in which `new` differs from `old`, as changes with immediate effect.
+pub(crate) fn between<T: Serialize>(prefix: &str, old: &T, new: &T) -> Vec<SpecChange> {
     let json = |spec| serde_json::to_value(spec).expect("a spec has string keys and plain values");
     let mut changes = Vec::new();
-    compare("", Some(&json(old)), Some(&json(new)), &mut changes);
+    compare(prefix, Some(&json(old)), Some(&json(new)), &mut changes);
+    changes
+}
+
+/// Returns the changed fields of a VM spec, each with the time at which it takes effect.
+pub(crate) fn between_vms(old: &VmSpec, new: &VmSpec) -> Vec<SpecChange> {
+    let mut changes = between("", old, new);
+    changes.iter_mut().for_each(|change| change.effect = VmSpec::effect_of(&change.field));
     if new.exceeds_hotplug_limits(old) {
         let grown = changes.iter_mut().filter(|it| matches!(&*it.field, "cpus" | "memory"));
         grown.for_each(|change| change.effect = ChangeEffect::NextStart);
@@ -38,7 +46,7 @@ fn compare(field: &str, old: Option<&Value>, new: Option<&Value>, changes: &mut 
             field: field.to_owned(),
             from: old.and_then(text),
             to: new.and_then(text),
-            effect: VmSpec::effect_of(field),
+            effect: ChangeEffect::Now,
         }),
     }
 }
@@ -61,7 +69,7 @@ mod tests {
     #[test]
     fn diff_lists_each_field_with_its_effect() {
         let old = VmSpec::new(VcpuCount(1), ByteCount::gib(1), ImageId(Digest([1; 32])));
-        assert_eq!(between(&old, &old), []);
+        assert_eq!(between_vms(&old, &old), []);
         let mut new = old.clone();
         new.memory = ByteCount::gib(2);
         new.labels = Labels::from_pairs(["tier=web"]).unwrap();
@@ -73,7 +81,7 @@ mod tests {
             let (from, to) = (value(&change.from), value(&change.to));
             format!("{}: {from} -> {to}, {:?}\n", change.field, change.effect)
         };
-        let table: String = between(&old, &new).iter().map(line).collect();
+        let table: String = between_vms(&old, &new).iter().map(line).collect();
         insta::assert_snapshot!(table, @r#"
         labels/tier: - -> web, Now
         memory: 1073741824 -> 2147483648, NextStart

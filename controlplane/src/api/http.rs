@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 pub mod cork;
+pub(crate) mod counts;
 pub(crate) mod extract;
 pub(crate) mod page;
 pub(crate) mod problem;

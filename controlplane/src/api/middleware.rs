@@ -2,55 +2,50 @@
 //! problem documents.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use axum::body::Body;
 use axum::extract::Request;
 use axum::handler::Handler;
-use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::BoxFuture;
+use novacron_controlplane_core::store::DEFAULT_PROJECT;
 use novacron_protocol::api::common::problem::PROBLEM_MEDIA_TYPE;
 use novacron_protocol::api::{ProblemCode, REQUEST_ID_HEADER};
 use uuid::Uuid;
 
-use super::auth::authenticate::AccessRule;
+use super::auth::authenticate::{Caller, actor_of, request_key};
+use super::auth::authorize::{AccessVerb, KindPolicy, authorize};
+use super::context::{Api, SharedApi};
 use super::http::body;
+use super::http::extract::{BufferedBody, QueryParams, bad_header};
 use super::http::problem::ApiError;
-use super::{SharedApi, random};
+use super::random;
 
-/// Response counts by HTTP status class.
-#[derive(Debug, Default)]
-pub(crate) struct RequestCounts {
-    by_class: [AtomicU64; 6],
-}
-
-impl RequestCounts {
-    fn count(&self, status: StatusCode) {
-        let class = usize::from(status.as_u16() / 100);
-        if let Some(counter) = self.by_class.get(class) {
-            counter.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Yields each status class (2 to 5) with its response count.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, u64)> {
-        let counts = self.by_class.iter().enumerate().skip(2);
-        counts.map(|(class, count)| (class, count.load(Ordering::Relaxed)))
-    }
+/// The checks that run before a route's handler.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct AccessRule {
+    /// The action to authorize, or `None` for a public route.
+    pub(crate) permission: Option<(AccessVerb, KindPolicy)>,
+    /// Whether the handler streams the request body instead of having it buffered.
+    pub(crate) streams_body: bool,
+    /// Whether the handler honours `If-Match`.
+    pub(crate) conditional: bool,
 }
 
 /// A handler with its access rule. This is not a tower layer, because axum clones the layer stack
 /// for every request.
 #[derive(Clone)]
 pub(crate) struct GuardedHandler {
-    rule: AccessRule,
+    pub(crate) rule: AccessRule,
     handler: Arc<dyn Fn(Request, SharedApi) -> BoxFuture<'static, Response> + Send + Sync>,
 }
 
 impl GuardedHandler {
-    pub(crate) fn new<T>(rule: AccessRule, handler: impl Handler<T, SharedApi>) -> Self {
+    pub(crate) fn new<T>(handler: impl Handler<T, SharedApi>) -> Self {
         Self {
-            rule,
+            rule: AccessRule::default(),
             handler: Arc::new(move |request, api| Box::pin(handler.clone().call(request, api))),
         }
     }
@@ -73,7 +68,7 @@ async fn handle_request(
     let (mut parts, body) = request.into_parts();
     let (method, uri) = (parts.method.clone(), parts.uri.clone());
     let (body, rest) = body::reclaimable(body);
-    let response = match api.admit(rule, &mut parts, body).await {
+    let response = match admit(&api, rule, &mut parts, body).await {
         Ok(body) => handler(Request::from_parts(parts, body), Arc::clone(&api)).await,
         Err(failure) => {
             // Free a rejected client's headers before draining its body, which may be slow.
@@ -106,6 +101,40 @@ async fn handle_request(
     response
 }
 
+/// Checks access and stores the caller, the query parameters and the buffered body in the request's
+/// extensions. Returns the unread part of the body.
+async fn admit(
+    api: &Api,
+    rule: AccessRule,
+    parts: &mut Parts,
+    mut body: Body,
+) -> Result<Body, ApiError> {
+    let Some((verb, kind)) = rule.permission else { return Ok(body) };
+    let user = api.authenticator.authenticate(parts).await?;
+    let mut caller = Caller { user: user.meta.id, actor: actor_of(&user), request: None };
+    let mut params = QueryParams::of(&parts.uri)?;
+    let project = params.text("project")?;
+    if let Err(error) = authorize(&user, verb, kind, project.as_deref().unwrap_or(DEFAULT_PROJECT))
+    {
+        api.authenticator.audit(caller.actor, parts, error.problem.detail.clone());
+        return Err(error);
+    }
+    // A precondition on a write must never be ignored (RFC 9110 section 13.1.1).
+    if parts.headers.contains_key(header::IF_MATCH)
+        && parts.method != Method::GET
+        && !rule.conditional
+    {
+        return Err(bad_header("If-Match", "is not supported on this route"));
+    }
+    if !rule.streams_body {
+        let bytes = body::buffer(std::mem::take(&mut body)).await?;
+        caller.request = request_key(&user, parts, &bytes)?;
+        parts.extensions.insert(BufferedBody(bytes));
+    }
+    parts.extensions.insert((caller, params));
+    Ok(body)
+}
+
 /// Fallback handler for unknown paths.
 pub(crate) async fn no_such_route() -> ApiError {
     ApiError::new(ProblemCode::NoSuchRoute, "the API has no such path")
@@ -127,9 +156,7 @@ fn error_of(response: &Response) -> ApiError {
         StatusCode::METHOD_NOT_ALLOWED => {
             ApiError::new(ProblemCode::MethodNotAllowed, "the path does not support this method")
         }
-        status if status.is_client_error() => {
-            ApiError::new(ProblemCode::InvalidParameter, "cannot parse the request path")
-        }
+        status if status.is_client_error() => ApiError::invalid_path(),
         status => ApiError::internal(format!("a handler returned {status} without an error")),
     }
 }

@@ -1,256 +1,161 @@
-//! Every route, in one place: path, method, who may, and what answers.
+//! The route table: the single source of the router, the OpenAPI document and the list of kinds.
 //!
-//! A route cannot be added without a [`Rule`]: it is an argument of [`Routes::add`]. A test
-//! compares this table with the OpenAPI document, both ways.
+//! Routes are added in groups that share a [`KindPolicy`], so no route can skip authorization
+//! unless its group is explicitly public.
 
 use axum::Router;
 use axum::handler::Handler;
-use axum::routing::{MethodFilter, on};
-use novacron_controlplane_core::resources::user::Role::{Admin, Operator, Viewer};
+use axum::http::Method;
+use axum::routing::on;
+use novacron_protocol::api::PREFIX;
+use novacron_protocol::api::resource::{KindInfo, ResourceVerb};
+use serde_json::{Value, json};
+use utoipa::openapi::{OpenApi, RefOr, Schema};
 
-use super::auth::authenticate::AccessRule;
+use super::auth::authorize::{AccessVerb, KindPolicy};
+use super::context::SharedApi;
 use super::middleware::{GuardedHandler, method_not_allowed, no_such_route};
-use super::v1::cluster::{self, backup, dwcp, ha, prometheus};
-use super::v1::host::{self, domain, drain};
-use super::v1::vm::{self, console, migration, snapshot};
-use super::v1::{blob, event, image, member, metrics, operation, token, user, volume};
-use super::{SharedApi, openapi};
 
-/// One method of one path, with who may call it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Builds an array of [`Route`]s from handlers that have a `#[utoipa::path]` attribute.
+macro_rules! routes {
+    ($($handler:path),+ $(,)?) => {
+        [$({
+            #[derive(utoipa::OpenApi)]
+            #[openapi(paths($handler))]
+            struct Document;
+            $crate::api::routes::Route::annotated(<Document as utoipa::OpenApi>::openapi(), $handler)
+        }),+]
+    };
+}
+pub(crate) use routes;
+
+/// One method of one path, with its handler and documentation.
 pub(crate) struct Route {
-    pub(crate) method: &'static str,
-    pub(crate) path: &'static str,
-    pub(crate) rule: AccessRule,
+    pub(crate) method: Method,
+    pub(crate) path: String,
+    pub(crate) handler: GuardedHandler,
+    /// The OpenAPI operation object, without the parts that all routes share.
+    pub(crate) operation: Value,
+    /// The named schemas that `operation` refers to.
+    pub(crate) schemas: Vec<(String, RefOr<Schema>)>,
+    verb: AccessVerb,
 }
 
-pub(crate) fn build(shared: &SharedApi) -> Router {
-    all()
-        .router
-        .fallback(GuardedHandler::new(AccessRule::Public, no_such_route))
-        .method_not_allowed_fallback(GuardedHandler::new(AccessRule::Public, method_not_allowed))
-        .with_state(shared.clone())
-}
-
-/// All routes, for the document and for tests.
-pub(crate) fn table() -> Vec<Route> {
-    all().table
-}
-
-#[rustfmt::skip]
-fn all() -> Routes {
-    const VIEWER: AccessRule = AccessRule::Role(Viewer);
-    const OPERATOR: AccessRule = AccessRule::Role(Operator);
-    const ADMIN: AccessRule = AccessRule::Role(Admin);
-    Routes::default()
-        .add("GET", "/health", AccessRule::Public, cluster::health)
-        .add("GET", "/health/ready", AccessRule::Public, cluster::ready)
-        .add("GET", "/metrics", VIEWER, prometheus::scrape)
-        .add("GET", "/api/v1/openapi.json", VIEWER, openapi::serve)
-        .add("GET", "/api/v1/cluster", VIEWER, cluster::show)
-        // Whoever has a backup, and what it is encrypted with, has the cluster.
-        .add("POST", "/api/v1/cluster/backup", ADMIN, backup::backup)
-        .add("GET", "/api/v1/dwcp/status", VIEWER, dwcp::status)
-        .add("GET", "/api/v1/members", VIEWER, member::list)
-        .add("GET", "/api/v1/members/{member}", VIEWER, member::show)
-        .add("DELETE", "/api/v1/members/{member}", ADMIN, member::remove)
-        .add("POST", "/api/v1/cluster/leadership", ADMIN, member::transfer_leadership)
-        .add("GET", "/api/v1/cluster/autopilot", VIEWER, member::autopilot)
-        .add("PUT", "/api/v1/cluster/autopilot", ADMIN, member::set_autopilot)
-        .add("GET", "/api/v1/hosts", VIEWER, host::list)
-        .add("GET", "/api/v1/hosts/{host}", VIEWER, host::show)
-        .add("DELETE", "/api/v1/hosts/{host}", ADMIN, host::remove)
-        .add("POST", "/api/v1/hosts/{host}/cordon", OPERATOR, host::cordon)
-        .add("POST", "/api/v1/hosts/{host}/uncordon", OPERATOR, host::uncordon)
-        .add("POST", "/api/v1/hosts/{host}/confirm-down", OPERATOR, host::confirm_down)
-        .add("POST", "/api/v1/hosts/{host}/drain", OPERATOR, drain::drain)
-        .add("GET", "/api/v1/hosts/{host}/domains", VIEWER, domain::list)
-        .add("POST", "/api/v1/hosts/{host}/domains/{domain}/adopt", OPERATOR, domain::adopt)
-        .add("GET", "/api/v1/hosts/{host}/metrics", VIEWER, metrics::of_host)
-        .add("GET", "/api/v1/vms", VIEWER, vm::list)
-        .add("POST", "/api/v1/vms", OPERATOR, vm::create)
-        .add("GET", "/api/v1/vms/{vm}", VIEWER, vm::show)
-        .add("DELETE", "/api/v1/vms/{vm}", OPERATOR, vm::delete)
-        .add("PUT", "/api/v1/vms/{vm}/spec", OPERATOR, vm::edit)
-        .add("POST", "/api/v1/vms/{vm}/clone", OPERATOR, vm::clone)
-        .add("POST", "/api/v1/vms/{vm}/start", OPERATOR, vm::start)
-        .add("POST", "/api/v1/vms/{vm}/stop", OPERATOR, vm::stop)
-        .add("POST", "/api/v1/vms/{vm}/restart", OPERATOR, vm::restart)
-        .add("POST", "/api/v1/vms/{vm}/migrate", OPERATOR, migration::start)
-        .add("GET", "/api/v1/vms/{vm}/migration", VIEWER, migration::show)
-        .add("POST", "/api/v1/vms/{vm}/pause", OPERATOR, vm::pause)
-        .add("POST", "/api/v1/vms/{vm}/resume", OPERATOR, vm::resume)
-        .add("POST", "/api/v1/vms/{vm}/reset", OPERATOR, vm::reset)
-        .add("GET", "/api/v1/vms/{vm}/snapshots", VIEWER, snapshot::list)
-        .add("POST", "/api/v1/vms/{vm}/snapshots", OPERATOR, snapshot::take)
-        .add("DELETE", "/api/v1/vms/{vm}/snapshots/{snapshot}", OPERATOR, snapshot::delete)
-        .add("POST", "/api/v1/vms/{vm}/snapshots/{snapshot}/revert", OPERATOR, snapshot::revert)
-        .add("GET", "/api/v1/vms/{vm}/explain", VIEWER, vm::explain)
-        // A console may show what was typed into it, passwords too.
-        .add("GET", "/api/v1/vms/{vm}/console", OPERATOR, vm::console)
-        .add("GET", "/api/v1/vms/{vm}/serial", OPERATOR, console::serial)
-        .add("GET", "/api/v1/vms/{vm}/vnc", OPERATOR, console::vnc)
-        .add("GET", "/api/v1/vms/{vm}/screenshot", OPERATOR, console::screenshot)
-        .add("GET", "/api/v1/vms/{vm}/guest", VIEWER, console::guest)
-        .add("GET", "/api/v1/vms/{vm}/metrics", VIEWER, metrics::of_vm)
-        .add("GET", "/api/v1/volumes", VIEWER, volume::list)
-        .add("POST", "/api/v1/volumes", OPERATOR, volume::create)
-        .add("POST", "/api/v1/volumes/{volume}/resize", OPERATOR, volume::resize)
-        .add("DELETE", "/api/v1/volumes/{volume}", OPERATOR, volume::delete)
-        .add("GET", "/api/v1/images", VIEWER, image::list)
-        .add("POST", "/api/v1/images", OPERATOR, image::create)
-        .add("GET", "/api/v1/images/{image}", VIEWER, image::show)
-        .add("DELETE", "/api/v1/images/{image}", OPERATOR, image::delete)
-        .add("POST", "/api/v1/blobs/missing", OPERATOR, blob::missing)
-        .add("PUT", "/api/v1/blobs/{digest}", AccessRule::RoleStreamed(Operator), blob::put)
-        .add("GET", "/api/v1/tokens", ADMIN, token::list)
-        .add("POST", "/api/v1/tokens", ADMIN, token::create)
-        .add("DELETE", "/api/v1/tokens/{token}", ADMIN, token::revoke)
-        .add("GET", "/api/v1/users", ADMIN, user::list)
-        .add("POST", "/api/v1/users", ADMIN, user::create)
-        .add("DELETE", "/api/v1/users/{user}", ADMIN, user::delete)
-        .add("GET", "/api/v1/operations", VIEWER, operation::list)
-        .add("GET", "/api/v1/operations/{operation}", VIEWER, operation::show)
-        .add("POST", "/api/v1/operations/{operation}/cancel", OPERATOR, operation::cancel)
-        .add("GET", "/api/v1/events", VIEWER, event::read)
-        .add("GET", "/api/v1/ha", VIEWER, ha::show)
-        .add("POST", "/api/v1/ha/disarm", OPERATOR, ha::disarm)
-        .add("POST", "/api/v1/ha/arm", OPERATOR, ha::arm)
-}
-
-/// Routes as they are collected.
-#[derive(Default)]
-struct Routes {
-    router: Router<SharedApi>,
-    table: Vec<Route>,
-}
-
-impl Routes {
-    fn add<H, T>(
-        mut self,
-        method: &'static str,
-        path: &'static str,
-        rule: AccessRule,
-        handler: H,
-    ) -> Self
-    where
-        H: Handler<T, SharedApi>,
-        T: 'static,
-    {
-        let filter = match method {
-            "GET" => MethodFilter::GET,
-            "POST" => MethodFilter::POST,
-            "PUT" => MethodFilter::PUT,
-            "DELETE" => MethodFilter::DELETE,
-            other => unreachable!("no route takes {other}"),
+impl Route {
+    pub(crate) fn new(
+        method: Method,
+        path: String,
+        handler: GuardedHandler,
+        operation: Value,
+    ) -> Self {
+        let verb = match method {
+            Method::GET => AccessVerb::Read,
+            Method::DELETE => AccessVerb::Delete,
+            _ => AccessVerb::Write,
         };
-        self.router = self.router.route(path, on(filter, GuardedHandler::new(rule, handler)));
-        self.table.push(Route { method, path, rule });
+        Self { method, path, handler, operation, schemas: Vec::new(), verb }
+    }
+
+    /// Builds a route from an OpenAPI document that describes only `handler`.
+    pub(crate) fn annotated<T>(document: OpenApi, handler: impl Handler<T, SharedApi>) -> Self {
+        Self::from_document(document, GuardedHandler::new(handler))
+    }
+
+    fn from_document(mut document: OpenApi, handler: GuardedHandler) -> Self {
+        let (path, item) = document.paths.paths.pop_first().expect("a handler has a path");
+        let methods = [Method::GET, Method::POST, Method::PUT, Method::DELETE].into_iter();
+        let mut methods = methods.zip([item.get, item.post, item.put, item.delete]);
+        let (method, operation) = methods.find(|it| it.1.is_some()).expect("a path has a method");
+        let schemas = document.components.into_iter().flat_map(|it| it.schemas).collect();
+        Self { schemas, ..Self::new(method, path, handler, json!(operation)) }
+    }
+
+    /// Declares that the handler honours `If-Match`.
+    pub(crate) fn conditional(mut self) -> Self {
+        self.handler.rule.conditional = true;
         self
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeSet;
-
-    /// Who may do what: a change here is a change of what people can do to a fleet.
-    #[test]
-    fn every_route_needs_the_role_that_is_printed_here() {
-        let line = |route: &Route| {
-            let role = route.rule.role().map_or("anybody", |role| role.as_str());
-            format!("{role:8} {:6} {}\n", route.method, route.path)
-        };
-        let table: String = table().iter().map(line).collect();
-        insta::assert_snapshot!(table, @r"
-        anybody  GET    /health
-        anybody  GET    /health/ready
-        viewer   GET    /metrics
-        viewer   GET    /api/v1/openapi.json
-        viewer   GET    /api/v1/cluster
-        admin    POST   /api/v1/cluster/backup
-        viewer   GET    /api/v1/dwcp/status
-        viewer   GET    /api/v1/members
-        viewer   GET    /api/v1/members/{member}
-        admin    DELETE /api/v1/members/{member}
-        admin    POST   /api/v1/cluster/leadership
-        viewer   GET    /api/v1/cluster/autopilot
-        admin    PUT    /api/v1/cluster/autopilot
-        viewer   GET    /api/v1/hosts
-        viewer   GET    /api/v1/hosts/{host}
-        admin    DELETE /api/v1/hosts/{host}
-        operator POST   /api/v1/hosts/{host}/cordon
-        operator POST   /api/v1/hosts/{host}/uncordon
-        operator POST   /api/v1/hosts/{host}/confirm-down
-        operator POST   /api/v1/hosts/{host}/drain
-        viewer   GET    /api/v1/hosts/{host}/domains
-        operator POST   /api/v1/hosts/{host}/domains/{domain}/adopt
-        viewer   GET    /api/v1/hosts/{host}/metrics
-        viewer   GET    /api/v1/vms
-        operator POST   /api/v1/vms
-        viewer   GET    /api/v1/vms/{vm}
-        operator DELETE /api/v1/vms/{vm}
-        operator PUT    /api/v1/vms/{vm}/spec
-        operator POST   /api/v1/vms/{vm}/clone
-        operator POST   /api/v1/vms/{vm}/start
-        operator POST   /api/v1/vms/{vm}/stop
-        operator POST   /api/v1/vms/{vm}/restart
-        operator POST   /api/v1/vms/{vm}/migrate
-        viewer   GET    /api/v1/vms/{vm}/migration
-        operator POST   /api/v1/vms/{vm}/pause
-        operator POST   /api/v1/vms/{vm}/resume
-        operator POST   /api/v1/vms/{vm}/reset
-        viewer   GET    /api/v1/vms/{vm}/snapshots
-        operator POST   /api/v1/vms/{vm}/snapshots
-        operator DELETE /api/v1/vms/{vm}/snapshots/{snapshot}
-        operator POST   /api/v1/vms/{vm}/snapshots/{snapshot}/revert
-        viewer   GET    /api/v1/vms/{vm}/explain
-        operator GET    /api/v1/vms/{vm}/console
-        operator GET    /api/v1/vms/{vm}/serial
-        operator GET    /api/v1/vms/{vm}/vnc
-        operator GET    /api/v1/vms/{vm}/screenshot
-        viewer   GET    /api/v1/vms/{vm}/guest
-        viewer   GET    /api/v1/vms/{vm}/metrics
-        viewer   GET    /api/v1/volumes
-        operator POST   /api/v1/volumes
-        operator POST   /api/v1/volumes/{volume}/resize
-        operator DELETE /api/v1/volumes/{volume}
-        viewer   GET    /api/v1/images
-        operator POST   /api/v1/images
-        viewer   GET    /api/v1/images/{image}
-        operator DELETE /api/v1/images/{image}
-        operator POST   /api/v1/blobs/missing
-        operator PUT    /api/v1/blobs/{digest}
-        admin    GET    /api/v1/tokens
-        admin    POST   /api/v1/tokens
-        admin    DELETE /api/v1/tokens/{token}
-        admin    GET    /api/v1/users
-        admin    POST   /api/v1/users
-        admin    DELETE /api/v1/users/{user}
-        viewer   GET    /api/v1/operations
-        viewer   GET    /api/v1/operations/{operation}
-        operator POST   /api/v1/operations/{operation}/cancel
-        viewer   GET    /api/v1/events
-        viewer   GET    /api/v1/ha
-        operator POST   /api/v1/ha/disarm
-        operator POST   /api/v1/ha/arm
-        ");
+    /// Declares that the handler reads the request body itself.
+    pub(crate) fn streamed(mut self) -> Self {
+        self.handler.rule.streams_body = true;
+        self
     }
 
-    #[test]
-    fn the_document_has_these_routes_and_no_others() {
-        let document: serde_json::Value = serde_json::from_str(&openapi::document()).unwrap();
-        let paths = document["paths"].as_object().unwrap();
-        let methods = |(path, methods): (&String, &serde_json::Value)| {
-            let names = methods.as_object().unwrap().keys();
-            names.map(|name| format!("{} {path}", name.to_uppercase())).collect::<Vec<_>>()
+    /// Authorizes the route as console access instead of by its method.
+    pub(crate) fn console(self) -> Self {
+        Self { verb: AccessVerb::Connect, ..self }
+    }
+}
+
+/// Routes that share an OpenAPI tag and an access policy.
+pub(crate) struct RouteGroup {
+    /// The OpenAPI tag. For a resource kind this is its plural name.
+    pub(crate) tag: &'static str,
+    pub(crate) routes: Vec<Route>,
+    /// Singular name, if the group is a resource kind.
+    kind: Option<String>,
+    policy: Option<KindPolicy>,
+}
+
+impl RouteGroup {
+    /// Starts a group of routes that need no token.
+    pub(crate) fn public(tag: &'static str) -> Self {
+        Self { tag, routes: Vec::new(), kind: None, policy: None }
+    }
+
+    /// Starts a group of routes that do not form a resource kind.
+    pub(crate) fn new(tag: &'static str, policy: KindPolicy) -> Self {
+        Self { policy: Some(policy), ..Self::public(tag) }
+    }
+
+    /// Starts the group of a resource kind.
+    pub(crate) fn kind(name: &str, plural: &'static str, policy: KindPolicy) -> Self {
+        Self { kind: Some(name.to_owned()), ..Self::new(plural, policy) }
+    }
+
+    pub(crate) fn with(mut self, routes: impl IntoIterator<Item = Route>) -> Self {
+        for mut route in routes {
+            route.handler.rule.permission = self.policy.map(|policy| (route.verb, policy));
+            self.routes.push(route);
+        }
+        self
+    }
+
+    /// Returns the standard verb that `route` implements for this group's kind, if any.
+    pub(crate) fn verb_of(&self, route: &Route) -> Option<ResourceVerb> {
+        let rest = route.path.strip_prefix(&format!("{PREFIX}/{}", self.tag))?;
+        let is_object = rest == format!("/{{{}}}", self.kind.as_ref()?);
+        match route.method {
+            Method::GET if rest.is_empty() => Some(ResourceVerb::List),
+            Method::POST if rest.is_empty() => Some(ResourceVerb::Create),
+            Method::GET if is_object => Some(ResourceVerb::Get),
+            Method::PUT if is_object => Some(ResourceVerb::Update),
+            Method::DELETE if is_object => Some(ResourceVerb::Delete),
+            _ => None,
+        }
+    }
+}
+
+/// All routes of the API.
+pub(crate) struct RouteTable(pub(crate) Vec<RouteGroup>);
+
+impl RouteTable {
+    /// Lists the resource kinds in registration order.
+    pub(crate) fn kinds(&self) -> Vec<KindInfo> {
+        let info = |group: &RouteGroup| {
+            let verbs = group.routes.iter().filter_map(|route| group.verb_of(route)).collect();
+            Some(KindInfo { name: group.kind.clone()?, plural: group.tag.to_owned(), verbs })
         };
-        let documented: BTreeSet<String> = paths.iter().flat_map(methods).collect();
-        let table = table();
-        let routed: BTreeSet<String> =
-            table.iter().map(|route| format!("{} {}", route.method, route.path)).collect();
-        assert_eq!(documented, routed);
-        assert_eq!(table.len(), routed.len(), "a route is there twice");
+        self.0.iter().filter_map(info).collect()
+    }
+
+    pub(crate) fn into_router(self) -> Router<SharedApi> {
+        let mut router = Router::new().fallback(GuardedHandler::new(no_such_route));
+        for route in self.0.into_iter().flat_map(|group| group.routes) {
+            let method = route.method.try_into().expect("routes use standard methods");
+            router = router.route(&route.path, on(method, route.handler));
+        }
+        router.method_not_allowed_fallback(GuardedHandler::new(method_not_allowed))
     }
 }

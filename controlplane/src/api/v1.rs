@@ -1,15 +1,40 @@
 //! Handlers of `/api/v1`, with one module per resource kind.
 
-pub(crate) mod blob;
-pub(crate) mod cluster;
-pub(crate) mod event;
-pub(crate) mod host;
-pub(crate) mod image;
-pub(crate) mod member;
-pub(crate) mod metrics;
-pub(crate) mod operation;
-pub(crate) mod token;
-pub(crate) mod user;
-pub(crate) mod view;
-pub(crate) mod vm;
-pub(crate) mod volume;
+mod about;
+mod blob;
+mod cluster;
+mod event;
+mod host;
+mod image;
+mod member;
+mod metrics;
+mod operation;
+mod token;
+mod user;
+mod view;
+mod vm;
+mod volume;
+
+use super::routes::RouteTable;
+
+/// Builds the route table.
+///
+/// A kind comes after the kinds that it refers to: `novacron apply` creates objects in this order.
+pub(super) fn routes() -> RouteTable {
+    RouteTable(vec![
+        about::health_group(),
+        about::group(),
+        cluster::group(),
+        cluster::ha::group(),
+        event::group(),
+        blob::group(),
+        user::group(),
+        token::group(),
+        member::group(),
+        host::group(),
+        image::group(),
+        volume::group(),
+        vm::group(),
+        operation::group(),
+    ])
+}

@@ -10,9 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_backup::key::{KeyError, KeyPurpose};
-use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, PartialFile};
-use novacron_controlplane_core::{Actor, Command, Envelope};
+use novacron_backup::{BackupKey, BackupWriter, ImageInclusion};
+use novacron_controlplane_core::command::ClusterCommand;
+use novacron_controlplane_core::{Actor, Envelope};
 use novacron_protocol::Name;
 use novacron_protocol::api::UtcTime;
 use tokio::sync::mpsc;
@@ -87,8 +89,10 @@ async fn take(
     check_writable(&directory)
         .map_err(|source| ScheduleError::Disk { directory: directory.clone(), source })?;
     let (actor, at) = (Actor::Member(backups.cluster.status().member), backups.clock.timestamp());
-    let written =
-        backups.cluster.propose(Envelope::from_actor(at, actor, Command::RecordBackup)).await?;
+    let written = backups
+        .cluster
+        .propose(Envelope::from_actor(at, actor, ClusterCommand::RecordBackup.into()))
+        .await?;
     let mut states = backups.cluster.watch();
     // Wait, so that the backup contains its own audit event.
     let _ = states.wait_for(|state| state.applied() >= written.index).await;
@@ -131,7 +135,7 @@ fn write(
     mut chunks: mpsc::Receiver<io::Result<Bytes>>,
     key: &BackupKey,
 ) -> io::Result<()> {
-    let (temp, file) = PartialFile::create(path)?;
+    let (temp, file) = AtomicFile::create(path)?;
     let mut writer = BackupWriter::new(file, key)?;
     let mut is_complete = false;
     while let Some(chunk) = chunks.blocking_recv() {
@@ -142,7 +146,7 @@ fn write(
     if !is_complete {
         return Err(io::Error::other("the backup stream ended early"));
     }
-    temp.persist(&writer.finish()?)
+    temp.commit(&writer.finish()?, Fsync::Yes)
 }
 
 /// Scheduled backups of `cluster` in `directory`, oldest first.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt as _, stream};
-use novacron_controlplane_core::command::{Actor, Command, Envelope};
+use novacron_controlplane_core::command::{Actor, Envelope, ImageCommand};
 use novacron_controlplane_core::resources::image::Image;
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::wire::TrafficClass;
@@ -117,8 +117,12 @@ impl ImageReplicator {
         if state.member(this).is_none() {
             return Vec::new();
         }
-        let lacks = |image: &&Image| !image.holders.contains(&this);
-        state.images().filter(lacks).map(|image| (image.id, image.holders.clone())).collect()
+        let lacks = |image: &&Image| !image.status.holders.contains(&this);
+        state
+            .images()
+            .filter(lacks)
+            .map(|image| (image.meta.id, image.status.holders.clone()))
+            .collect()
     }
 
     async fn copy(&self, image: ImageId, holders: &[MemberId]) -> Result<(), CopyError> {
@@ -129,7 +133,7 @@ impl ImageReplicator {
         // No need to verify the whole image again: each blob matched its digest, and the importing
         // member verified the image.
         let member = self.cluster.status().member;
-        let command = Command::HoldImage { image, member };
+        let command = ImageCommand::AddHolder { image, member }.into();
         let envelope = Envelope::from_actor(self.clock.timestamp(), Actor::Member(member), command);
         match self.cluster.propose(envelope).await?.applied {
             Ok(_) => tracing::info!("replicated image {image}"),
@@ -149,15 +153,18 @@ impl ImageReplicator {
         let Ok(view) = self.cluster.read(Consistency::Linearizable).await else { return false };
         let this = self.cluster.status().member;
         let (mut needed, mut all_complete) = (BTreeSet::new(), true);
-        for image in view.state.images().filter(|image| image.holders.contains(&this)) {
+        for image in view.state.images().filter(|image| image.status.holders.contains(&this)) {
             match self.repair(image).await {
                 Ok((blobs, is_complete)) => {
                     needed.extend(blobs);
                     all_complete &= is_complete;
                 }
                 Err(error) => {
-                    let name = &image.name;
-                    tracing::warn!(%error, "image {name} is damaged on this member; skipping blob garbage collection");
+                    let name = &image.meta.name;
+                    tracing::warn!(
+                        %error,
+                        "image {name} is damaged on this member; skipping blob garbage collection"
+                    );
                     return false;
                 }
             }
@@ -177,11 +184,14 @@ impl ImageReplicator {
     /// Fetches an image's missing blobs. Returns all its digests and whether the image is now
     /// complete.
     async fn repair(&self, image: &Image) -> Result<(BTreeSet<Digest>, bool), CopyError> {
-        self.fetch_from_any(image.id.0, &image.holders).await?;
-        let needed = self.blobs.blobs_of([image.id]).await?;
-        let fetched = self.fetch_all(needed.iter().copied(), &image.holders).await;
+        self.fetch_from_any(image.meta.id.0, &image.status.holders).await?;
+        let needed = self.blobs.blobs_of([image.meta.id]).await?;
+        let fetched = self.fetch_all(needed.iter().copied(), &image.status.holders).await;
         if let Err(error) = &fetched {
-            tracing::warn!(%error, "image {} is damaged on this member; import it again if this persists", image.name);
+            tracing::warn!(
+                %error,
+                "image {} is damaged on this member; import it again if this persists", image.meta.name
+            );
         }
         Ok((needed, fetched.is_ok()))
     }

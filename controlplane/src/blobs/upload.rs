@@ -178,12 +178,9 @@ fn persist(temporary: &Path, path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a blob's path has a directory");
     if !directory.exists() {
         fs::create_dir_all(directory)?;
-        if let Some(root) = directory.parent() {
-            File::open(root)?.sync_all()?;
-        }
+        novacron_atomic_file::sync_parent(directory)?;
     }
-    fs::rename(temporary, path)?;
-    File::open(directory)?.sync_all()
+    novacron_atomic_file::rename_durably(temporary, path)
 }
 
 #[cfg(test)]

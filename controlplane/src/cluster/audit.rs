@@ -6,7 +6,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use novacron_controlplane_core::{Actor, Command, Envelope};
+use novacron_controlplane_core::command::ClusterCommand;
+use novacron_controlplane_core::{Actor, Envelope};
 use novacron_daemon::Clock;
 
 use crate::cluster::ClusterHandle;
@@ -47,7 +48,7 @@ impl Auditor {
             more => format!("{reason}; {more} earlier denials were not recorded"),
         };
         let action = action.chars().take(ACTION_CHARS_MAX).collect();
-        let command = Command::RecordRejection { request: action, reason };
+        let command = ClusterCommand::RecordRejection { request: action, reason }.into();
         let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
         let cluster = self.cluster.clone();
         tokio::spawn(async move {

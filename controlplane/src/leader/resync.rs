@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use novacron_controlplane_core::command::HostCommand;
 use novacron_controlplane_core::{Command, Envelope, State};
 use novacron_protocol::HostId;
 use novacron_protocol::encoding::codec::{self, CodecError};
@@ -87,7 +88,7 @@ pub async fn resync(cluster: ClusterHandle, peers: PeerSessions, clock: Clock) {
 /// Returns the session's host if it is unknown or has not been resynced since the restore.
 fn due(state: &State, session: Session) -> Option<(HostId, Session)> {
     let Peer::Host(id) = session.peer() else { return None };
-    state.host(id).is_none_or(|host| host.needs_resync).then_some((id, session))
+    state.host(id).is_none_or(|host| host.status.needs_resync).then_some((id, session))
 }
 
 struct HostResyncer {
@@ -111,15 +112,15 @@ impl HostResyncer {
         let pending =
             timeout(RESPONSE_TIMEOUT, session.call(TrafficClass::Command, &CallRequest::HostState))
                 .await;
-        let held = match pending.map_err(|_| ResyncError::Timeout)??.0 {
-            CallResponse::HostState(held) => held,
+        let reported = match pending.map_err(|_| ResyncError::Timeout)??.0 {
+            CallResponse::HostState(reported) => reported,
             CallResponse::Rejected(rejection) => return Err(ResyncError::Refused(rejection)),
             _ => return Err(ResyncError::UnexpectedResponse),
         };
-        held.check()?;
-        let HostState { inventory, desired, states } = *held;
+        reported.check()?;
+        let HostState { inventory, desired, states } = *reported;
         if self.cluster.state().host(host).is_none() {
-            self.propose(Command::AdoptHost { host, inventory }).await?;
+            self.propose(HostCommand::Adopt { host, inventory }.into()).await?;
         }
         let vms: Vec<_> = desired.vms.iter().map(|vm| vm.id).collect();
         let (count, generation) = (vms.len(), desired.generation);
@@ -129,12 +130,12 @@ impl HostResyncer {
             .filter(|it| matches!(it.side, ReplicationSide::Receiver { .. }));
         let replicas: Vec<_> = replicas.map(|replica| replica.vm).collect();
         for held in batches(desired.vms.into_iter().zip(states))? {
-            self.propose(Command::ResyncVms { host, held }).await?;
+            self.propose(HostCommand::ResyncVms { host, held }.into()).await?;
         }
         if !replicas.is_empty() {
-            self.propose(Command::ResyncReplicas { host, vms: replicas }).await?;
+            self.propose(HostCommand::ResyncReplicas { host, vms: replicas }.into()).await?;
         }
-        self.propose(Command::FinishResync { host, generation, vms }).await?;
+        self.propose(HostCommand::FinishResync { host, generation, vms }.into()).await?;
         Ok(count)
     }
 
@@ -147,11 +148,11 @@ impl HostResyncer {
 
 /// Splits VMs into batches that each fit in one command.
 fn batches(
-    held: impl Iterator<Item = (DesiredVm, VmState)>,
+    reported: impl Iterator<Item = (DesiredVm, VmState)>,
 ) -> Result<Vec<Vec<(DesiredVm, VmState)>>, CodecError> {
     let mut batches = Vec::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);
-    for vm in held {
+    for vm in reported {
         let len = codec::encode(&vm)?.len();
         if bytes + len > BATCH_BYTES_MAX && !batch.is_empty() {
             batches.push(std::mem::take(&mut batch));

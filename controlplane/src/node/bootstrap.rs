@@ -6,9 +6,11 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use novacron_controlplane_core::command::{NewMember, NewUser};
-use novacron_controlplane_core::resources::user::Role;
-use novacron_controlplane_core::{Command, Envelope, State};
+use novacron_atomic_file::Fsync;
+use novacron_controlplane_core::command::{ClusterCommand, Manifest};
+use novacron_controlplane_core::resources::member::MemberSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
+use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::record::{self, RecordError};
 use novacron_protocol::limits::MEMBERS_MAX;
@@ -24,7 +26,6 @@ use uuid::Uuid;
 
 use crate::api::auth::bearer::BearerToken;
 use crate::config::{Config, MemberConfigError};
-use crate::files;
 use crate::raft::{HardState, SegmentStore, StoreError, StoredSnapshot};
 
 /// The first member's log starts with a snapshot taken after the initial command.
@@ -84,14 +85,13 @@ pub fn init(config: &Config, name: Name, clock: &Clock) -> Result<NewCluster, Bo
     let identity = request.into_identity(&certificate, authority.certificate())?;
 
     let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
-    let user = NewUser {
-        id: admin.user,
-        name: "admin".parse().expect("admin is a name"),
-        role: Role::Admin,
-        secret: admin.secret.digest(),
-    };
-    let member = NewMember { id: member, name: config.member_name()?, addresses, key };
-    let command = Command::Initialise { cluster, name, member, admin: user };
+    let user = Manifest::new(
+        admin.user,
+        "admin".parse().expect("admin is a name"),
+        UserSpec { role: Role::Admin, secret: admin.secret.digest() },
+    );
+    let member = Manifest::new(member, config.member_name()?, MemberSpec { addresses, key });
+    let command = ClusterCommand::Initialise { cluster, name, member, admin: user }.into();
     let envelope =
         Envelope { version: SUPPORTED.newest, ..Envelope::system(clock.timestamp(), command) };
     let mut state = State::default();
@@ -126,7 +126,7 @@ pub async fn join(config: &Config, token: &JoinToken) -> Result<MemberId, Bootst
     };
     let welcome = match novacron_transport::join::join_any(token, &join).await? {
         JoinResponse::Member(welcome) => welcome,
-        JoinResponse::Rejected(refusal) => return Err(refusal.into()),
+        JoinResponse::Rejected(rejection) => return Err(rejection.into()),
         JoinResponse::Host(_) => {
             return Err(BootstrapError::Unexpected(
                 "the cluster sent a join response for a host, not a member".into(),
@@ -232,7 +232,7 @@ pub(crate) fn write_context(
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {
     let file = |source| BootstrapError::File { path: path.to_owned(), source };
-    files::replace(path, bytes).map_err(file)
+    novacron_atomic_file::replace(path, bytes, Fsync::Yes).map_err(file)
 }
 
 fn unexpected(error: impl std::fmt::Display) -> BootstrapError {

@@ -9,8 +9,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use novacron_controlplane_core::command::DecodeCommandError;
-use novacron_controlplane_core::{Command, Envelope, Rejection, State};
+use novacron_controlplane_core::command::{ClusterCommand, DecodeCommandError};
+use novacron_controlplane_core::{Envelope, Rejection, State};
 use novacron_daemon::Clock;
 use novacron_protocol::api::UtcTime;
 use novacron_protocol::encoding::codec::CodecError;
@@ -113,16 +113,17 @@ impl QuorumRecovery {
         let (Some(cluster), Some(member)) = (state.cluster(), state.member(own)) else {
             return Err(RecoverError::Empty);
         };
-        let others = state.members().filter(|other| other.id != own);
-        let others: Vec<_> =
-            others.map(|other| (other.id, other.name.clone(), other.addresses.cluster)).collect();
+        let others = state.members().filter(|other| other.meta.id != own);
+        let others: Vec<_> = others
+            .map(|other| (other.meta.id, other.meta.name.clone(), other.spec.addresses.cluster))
+            .collect();
         if others.is_empty() {
-            return Err(RecoverError::Alone(member.name.clone()));
+            return Err(RecoverError::Alone(member.meta.name.clone()));
         }
         ensure_unreachable(identity, &others).await?;
         let plan = RecoveryPlan {
             cluster: cluster.name.clone(),
-            member: member.name.clone(),
+            member: member.meta.name.clone(),
             term: loaded.hard_state.term,
             last: state.applied(),
             committed: loaded.hard_state.commit,
@@ -149,7 +150,7 @@ impl QuorumRecovery {
         }
         let index = LogIndex(last.0.saturating_add(INDEX_JUMP));
         let term = Term((term.0 / TERM_JUMP + 1) * TERM_JUMP);
-        let command = Command::Recover { survivor: self.own, last: *last };
+        let command = ClusterCommand::Recover { survivor: self.own, last: *last }.into();
         self.state.apply(index, &Envelope::system(*now, command))?;
         let (snapshot, hard_state) = StoredSnapshot::single_voter(&self.state, self.own, term)?;
         // Clear contacts first: after a crash here, the old state still lists the other members.
@@ -218,7 +219,7 @@ impl fmt::Display for RecoveryPlan {
         writeln!(f, "  last entry      {last}, up to {committed} known to be committed")?;
         writeln!(f, "  newest change   {newest}, {age_s} s ago")?;
         for (name, address) in &self.others {
-            writeln!(f, "  unreachable      {name} at {address}")?;
+            writeln!(f, "  unreachable     {name} at {address}")?;
         }
         write!(
             f,
@@ -257,17 +258,17 @@ mod tests {
           term            7
           last entry      4711, up to 4709 known to be committed
           newest change   2025-12-17T19:33:20.000Z, 180 s ago
-          no answer from  m2 at 10.0.0.2:7410
-          no answer from  m3 at 10.0.0.3:7410
+          unreachable     m2 at 10.0.0.2:7410
+          unreachable     m3 at 10.0.0.3:7410
 
-        If m1 goes on alone:
-        - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, also if it was acknowledged. Run this on each
-          member whose disk is left, and go on with the one that has the highest term, and of those
+        If m1 becomes the only member:
+        - EVERY CHANGE THAT IT DOES NOT HAVE IS LOST, even if it was acknowledged. Run this on each
+          member whose disk survives, and recover the one with the highest term, then
           the highest last entry.
-        - m2, m3 can never come back: they are refused, and end by themselves. Switch them off,
+        - m2, m3 will be revoked permanently and exit when they connect. Switch them off,
           and keep them off until their data directories are moved away.
-        - VMs run on. Each host is asked what it was told last before it is told anything.
-        If a majority of the members can be started in any way, do that instead: nothing is lost.
+        - VMs keep running. The state is resynced from each host before the host gets updates.
+        If a majority of the members can be started in any way, do that instead: no data is lost.
         ");
     }
 }

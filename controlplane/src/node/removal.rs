@@ -6,9 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use novacron_atomic_file::Fsync;
 use novacron_protocol::MemberId;
-
-use crate::files;
 
 /// Error for a data directory whose member was removed from the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +24,11 @@ const FILE: &str = "removed";
 
 /// Durably records that member `by` rejected the member in `dir` as removed.
 pub(crate) fn write_marker(dir: &Path, by: MemberId) -> io::Result<()> {
-    files::replace(&dir.join(FILE), format!("refused by member {by}\n").as_bytes())
+    novacron_atomic_file::replace(
+        &dir.join(FILE),
+        format!("rejected by member {by}\n").as_bytes(),
+        Fsync::Yes,
+    )
 }
 
 /// Fails if `dir` contains the removal marker.

@@ -13,8 +13,9 @@ use novacron_backup::{
     Archive, ArchiveEntry, BackupError, BackupKey, BackupManifest, ImageInclusion,
 };
 use novacron_controlplane_core::apply::RestoreParams;
-use novacron_controlplane_core::command::{NewMember, NewUser};
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::command::Manifest;
+use novacron_controlplane_core::resources::member::MemberSpec;
+use novacron_controlplane_core::resources::user::{Role, UserSpec};
 use novacron_controlplane_core::{Rejection, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::record::{self, RecordError};
@@ -112,19 +113,18 @@ pub fn restore(
         ImageInclusion::Included => complete_images(&state, &blobs, runtime),
         ImageInclusion::LeftOut => BTreeSet::new(),
     };
-    let missing_images = state.images().filter(|image| !images.contains(&image.id));
-    let missing_images = missing_images.map(|image| image.name.to_string()).collect();
+    let missing_images = state.images().filter(|image| !images.contains(&image.meta.id));
+    let missing_images = missing_images.map(|image| image.meta.name.to_string()).collect();
     let admin = BearerToken::generate(UserId::from_uuid(Uuid::now_v7()));
     let name = config.member_name().map_err(BootstrapError::from)?;
     let state = state.restored(&RestoreParams {
         at,
-        member: NewMember { id: member, name, addresses, key },
-        admin: NewUser {
-            id: admin.user,
-            name: ADMIN.parse().expect("ADMIN is a valid name"),
-            role: Role::Admin,
-            secret: admin.secret.digest(),
-        },
+        member: Manifest::new(member, name, MemberSpec { addresses, key }),
+        admin: Manifest::new(
+            admin.user,
+            ADMIN.parse().expect("ADMIN is a valid name"),
+            UserSpec { role: Role::Admin, secret: admin.secret.digest() },
+        ),
         images,
     })?;
     // Use a term that no old member can have reached.
@@ -227,7 +227,7 @@ fn complete_images(state: &State, blobs: &BlobStore, runtime: &Runtime) -> BTree
             blobs.touch_all(digests).await.map(drop)
         })
     };
-    state.images().map(|image| image.id).filter(|image| is_complete(image).is_ok()).collect()
+    state.images().map(|image| image.meta.id).filter(|image| is_complete(image).is_ok()).collect()
 }
 
 impl From<io::Error> for RestoreError {

@@ -34,7 +34,7 @@ use crate::node::removal::{self, MemberRemoved};
 use crate::peers::PeerSessions;
 use crate::raft::net::mesh::RaftMesh;
 use crate::raft::net::snapshot_transfer::SnapshotReceiver;
-use crate::raft::{Driver, DriverError, DriverOptions, Pair, RaftHandle, SegmentStore, StoreError};
+use crate::raft::{Driver, DriverError, DriverOptions, RaftHandle, SegmentStore, StoreError};
 use crate::rpc::admission::{Admission, addresses};
 use crate::rpc::bandwidth_profile::BandwidthProfiles;
 use crate::rpc::sessions::{ClusterInfo, SessionServer};
@@ -94,10 +94,11 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     let Peer::Member(own) = identity.peer() else { return Err(MemberError::NotAMember) };
     let authority = Arc::new(ClusterAuthority::load(&dir)?);
     let identity = IdentityStore::new(identity);
+    // Open the log first, so that a locked or unsupported data directory is left untouched.
+    let store = SegmentStore::open(&bootstrap::log_path(&dir))?;
     // Raft shares a runtime with the member sessions, so a packet is processed without waking
     // another thread.
-    let pair = Pair::start().map_err(MemberError::Thread)?;
-    let raft_runtime = pair.runtime().clone();
+    let raft_runtime = threads::start_runtime("raft", 1).map_err(MemberError::Thread)?;
     let api_runtime = threads::for_api().map_err(MemberError::Thread)?;
     let endpoint = bind(&config, &identity, &raft_runtime)?;
     let listener = TcpListener::bind(config.api_listen)
@@ -106,7 +107,7 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
 
     let peers = PeerSessions::default();
     let mesh = RaftMesh::new(own, peers.clone());
-    let (raft, mut driver_task) = start_driver(&config, own, &mesh, &pair)?;
+    let (raft, mut driver_task) = start_driver(&config, own, store, &mesh, &raft_runtime)?;
     let cluster = ClusterHandle::new(raft.clone(), peers.clone(), clock);
     let auditor = Auditor::new(cluster.clone(), clock);
     let admission = Admission::new(
@@ -184,7 +185,10 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
     ));
 
     systemd::ready(&format!("member {own} at {}", endpoint.local_addr()));
-    tracing::info!(member = %own, quic = %endpoint.local_addr(), api = %config.api_listen, "member started");
+    tracing::info!(
+        member = %own, quic = %endpoint.local_addr(), api = %config.api_listen,
+        "member started"
+    );
     let end = tokio::select! {
         () = systemd::stop_requested() => {
             tracing::info!("stopping");
@@ -193,9 +197,15 @@ pub async fn run(config: Config) -> Result<(), MemberError> {
         () = systemd::feed_watchdog(|| std::future::ready(())) => None,
         end = &mut driver_task => Some(end),
         by = wait_for_removal(links) => {
-            tracing::error!(%by, "this member was removed from the cluster; shutting down permanently");
+            tracing::error!(
+                %by,
+                "this member was removed from the cluster; shutting down permanently"
+            );
             if let Err(error) = removal::write_marker(&dir, by) {
-                tracing::error!(%error, "cannot write the removal marker; do not restart this member");
+                tracing::error!(
+                    %error,
+                    "cannot write the removal marker; do not restart this member"
+                );
             }
             None
         }
@@ -239,10 +249,10 @@ fn bind(
 fn start_driver(
     config: &Config,
     own: MemberId,
+    store: SegmentStore,
     mesh: &RaftMesh,
-    pair: &Pair,
+    runtime: &tokio::runtime::Handle,
 ) -> Result<(RaftHandle, DriverTask), MemberError> {
-    let store = SegmentStore::open(&bootstrap::log_path(&config.data_dir))?;
     let options = DriverOptions {
         member: own,
         tick: config.tick(),
@@ -254,8 +264,8 @@ fn start_driver(
         keep_entries: KEEP_ENTRIES,
         nonce: rand::random(),
     };
-    let (driver, handle) = Driver::open(pair, options, Box::new(store), mesh.clone())?;
-    Ok((handle, pair.runtime().spawn(driver.run())))
+    let (driver, handle) = Driver::open(options, Box::new(store), mesh.clone())?;
+    Ok((handle, runtime.spawn(driver.run())))
 }
 
 /// Waits until a peer reports that this member was removed, and returns that peer.
@@ -363,8 +373,8 @@ async fn renew(
     admission: Admission,
     own: MemberId,
 ) {
-    let refused = |detail| RenewError::Rejected(CallRejection::Rejected(detail));
+    let rejected = |detail| RenewError::Rejected(CallRejection::Rejected(detail));
     let sign =
-        |csr: Vec<u8>| std::future::ready(admission.renew_member(&csr, own).map_err(refused));
+        |csr: Vec<u8>| std::future::ready(admission.renew_member(&csr, own).map_err(rejected));
     keep_renewed(identity, dir.as_ref(), sign).await;
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use novacron_controlplane_core::command::Redemption;
+use novacron_controlplane_core::command::{ClusterCommand, Redemption};
 use novacron_controlplane_core::outcome::{Outcome, Rejection, RejectionCode};
 use novacron_controlplane_core::resources::member::MemberRole;
-use novacron_controlplane_core::{Actor, Command, Envelope, State};
+use novacron_controlplane_core::{Actor, Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::wire::join::{
     HostWelcome, JoinRejection, JoinRequest, JoinResponse, MemberAddress, MemberWelcome,
@@ -59,7 +59,10 @@ impl Admission {
         // Harmless: a joiner may disconnect before it acknowledges the response, and retries if it
         // received none.
         if let Err(error) = exchange.respond(&response).await {
-            tracing::debug!(name = %request.name, %from, %error, "joining node disconnected before acknowledging the response");
+            tracing::debug!(
+                name = %request.name, %from, %error,
+                "joining node disconnected before acknowledging the response"
+            );
         }
     }
 
@@ -81,7 +84,7 @@ impl Admission {
     pub fn renew_member(&self, csr: &[u8], member: MemberId) -> Result<Vec<u8>, String> {
         let state = self.cluster.state();
         let known = state.member(member).ok_or("this member was removed")?;
-        let ips = [known.addresses.cluster.ip(), known.addresses.api.ip()];
+        let ips = [known.spec.addresses.cluster.ip(), known.spec.addresses.api.ip()];
         self.authority
             .sign_member(csr, member, &ips, self.certificate_ttl)
             .map_err(|error| error.to_string())
@@ -108,7 +111,7 @@ impl Admission {
             member: request.member,
         };
         self.check(&redemption).await?;
-        let command = Command::Redeem(redemption);
+        let command = ClusterCommand::Redeem(redemption).into();
         let actor = Actor::Unknown { address: from };
         let envelope = Envelope::from_actor(self.clock.timestamp(), actor, command);
         let written = self.cluster.propose(envelope).await.map_err(|error| match error {
@@ -185,8 +188,8 @@ impl Admission {
 pub fn addresses(state: &State) -> Vec<MemberAddress> {
     state
         .members()
-        .filter(|member| member.role != MemberRole::Leaving)
-        .map(|member| MemberAddress { id: member.id, cluster: member.addresses.cluster })
+        .filter(|member| member.status.role != MemberRole::Leaving)
+        .map(|member| MemberAddress { id: member.meta.id, cluster: member.spec.addresses.cluster })
         .collect()
 }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use novacron_atomic_file::Fsync;
 use novacron_protocol::{Bitrate, HostId, Timestamp};
 use novacron_transport::pba::{BandwidthProfile, PredictionBasis, UtcOffset};
 use novacron_transport::{Prediction, Session};
@@ -16,7 +17,6 @@ use tokio::task::spawn_blocking;
 
 use crate::clock::Clock;
 use crate::cluster::ClusterHandle;
-use crate::files;
 
 /// Interval between bandwidth samples of a session.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -83,7 +83,10 @@ impl HostProfile {
             Err(error) => Err(error.to_string()),
         };
         let profile = known.unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "cannot read a bandwidth profile; starting a new one");
+            tracing::warn!(
+                path = %path.display(), %error,
+                "cannot read a bandwidth profile; starting a new one"
+            );
             None
         });
         Self { profile: profile.map(Box::new), path, clock, is_saved: true }
@@ -121,7 +124,8 @@ impl HostProfile {
         let Some(profile) = self.profile.as_ref().filter(|_| !self.is_saved) else { return };
         let (path, bytes) = (self.path.clone(), profile.encode());
         self.is_saved = true;
-        let saved = spawn_blocking(move || files::replace(&path, &bytes)).await;
+        let saved =
+            spawn_blocking(move || novacron_atomic_file::replace(&path, &bytes, Fsync::Yes)).await;
         if let Ok(Err(error)) = saved {
             let path = self.path.display();
             tracing::warn!(%path, %error, "cannot save a bandwidth profile");

@@ -107,9 +107,9 @@ impl SessionServer {
                     };
                     runtime.spawn(Arc::clone(&self).serve(session));
                 }
-                IncomingPeer::Rejected(refused) => {
-                    let actor = Actor::Unknown { address: refused.from.ip().to_string() };
-                    self.auditor.record(actor, "session", refused.reason.to_string());
+                IncomingPeer::Rejected(rejected) => {
+                    let actor = Actor::Unknown { address: rejected.from.ip().to_string() };
+                    self.auditor.record(actor, "session", rejected.reason.to_string());
                 }
                 IncomingPeer::Join(exchange) => {
                     let (admission, joins) = (self.admission.clone(), Arc::clone(&joins));

@@ -41,10 +41,10 @@ fn an_hour_of_a_hundred_hosts_with_ten_vms_takes_under_12_mib() {
         }
     }
     assert!(store.bytes() < 12 << 20, "{}", store.bytes());
-    let held = store.range(host(7), Timestamp(0)).unwrap().batches;
-    assert!(held.len() >= 340, "{}", held.len());
-    assert_eq!(held.last().unwrap().vms.len(), 10);
-    assert!(held.windows(2).all(|pair| pair[0].at < pair[1].at));
+    let stored = store.range(host(7), Timestamp(0)).unwrap().batches;
+    assert!(stored.len() >= 340, "{}", stored.len());
+    assert_eq!(stored.last().unwrap().vms.len(), 10);
+    assert!(stored.windows(2).all(|pair| pair[0].at < pair[1].at));
 }
 
 #[test]
@@ -53,8 +53,8 @@ fn expired_samples_are_not_returned() {
     store.push(host(1), batch(now - RETENTION.0 - 60_000, 1));
     store.push(host(1), batch(now - 1_000, 1));
     let times = |since| -> Vec<u64> {
-        let held = store.range(host(1), Timestamp(since)).unwrap();
-        held.batches.iter().map(|batch| now - batch.at.0).collect()
+        let stored = store.range(host(1), Timestamp(since)).unwrap();
+        stored.batches.iter().map(|batch| now - batch.at.0).collect()
     };
     assert_eq!(times(0), [1_000]);
     assert_eq!(times(now), [] as [u64; 0]);
@@ -67,8 +67,8 @@ fn late_batches_are_ordered_and_duplicates_ignored() {
     for back in [3_000, 1_000, 2_000, 3_000, 1_000] {
         store.push(host(1), batch(now - back, 1));
     }
-    let held = store.range(host(1), Timestamp(0)).unwrap().batches;
-    let back: Vec<u64> = held.iter().map(|batch| now - batch.at.0).collect();
+    let stored = store.range(host(1), Timestamp(0)).unwrap().batches;
+    let back: Vec<u64> = stored.iter().map(|batch| now - batch.at.0).collect();
     assert_eq!(back, [3_000, 2_000, 1_000]);
 }
 
@@ -78,8 +78,8 @@ fn future_timestamp_does_not_evict_samples() {
     store.push(host(1), batch(now - 1_000, 1));
     store.push(host(1), batch(u64::MAX, 1));
     store.push(host(1), batch(now + 30_000, 1));
-    let held = store.range(host(1), Timestamp(0)).unwrap().batches;
-    assert_eq!(held.len(), 3);
+    let stored = store.range(host(1), Timestamp(0)).unwrap().batches;
+    assert_eq!(stored.len(), 3);
 }
 
 #[test]
@@ -101,12 +101,12 @@ fn large_range_is_downsampled_and_keeps_the_newest() {
     for step in (0..200_u64).rev() {
         store.push(host(1), batch(now - step * 10_000, 1_000));
     }
-    let held = store.range(host(1), Timestamp(0)).unwrap();
-    let samples: usize = held.batches.iter().map(|batch| batch.vms.len()).sum();
+    let stored = store.range(host(1), Timestamp(0)).unwrap();
+    let samples: usize = stored.batches.iter().map(|batch| batch.vms.len()).sum();
     assert!(samples <= RESPONSE_SAMPLES_MAX + 1_000, "{samples}");
-    assert_eq!(held.batches.last().unwrap().at, Timestamp(now));
+    assert_eq!(stored.batches.last().unwrap().at, Timestamp(now));
     let frame =
-        novacron_protocol::encoding::codec::encode(&CallResponse::Metrics(Some(held))).unwrap();
+        novacron_protocol::encoding::codec::encode(&CallResponse::Metrics(Some(stored))).unwrap();
     assert!(frame.len() <= novacron_protocol::limits::FRAME_BYTES_MAX);
 }
 
@@ -116,9 +116,9 @@ fn samples_per_host_are_bounded() {
     for step in 0..5_000_u64 {
         store.push(host(1), batch(now - 5_000 + step, 3));
     }
-    let held = store.range(host(1), Timestamp(0)).unwrap().batches;
-    assert!(held.len() <= 61 * 16, "{}", held.len());
-    assert_eq!(held.last().unwrap().at, Timestamp(now - 1));
+    let stored = store.range(host(1), Timestamp(0)).unwrap().batches;
+    assert!(stored.len() <= 61 * 16, "{}", stored.len());
+    assert_eq!(stored.last().unwrap().at, Timestamp(now - 1));
 }
 
 #[test]

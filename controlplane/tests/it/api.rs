@@ -2,11 +2,14 @@
 
 mod access;
 mod backup;
+mod conformance;
 mod fixture;
 mod hosts;
 mod http2;
 mod images;
 mod input;
+mod metrics;
+mod openapi;
 mod reading;
 mod vms;
 mod volumes;

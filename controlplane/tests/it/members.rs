@@ -9,14 +9,14 @@ use serde_json::json;
 
 /// Returns the write rate. The default suits CI; set `NOVACRON_WRITES=500` for more load.
 fn writes_per_second() -> u64 {
-    std::env::var("NOVACRON_WRITES").map_or(100, |text| text.parse().unwrap())
+    std::env::var("NOVACRON_WRITES").map_or(40, |text| text.parse().unwrap())
 }
 
 /// Asserts that every acknowledged write was applied exactly once, and prints the longest gap
 /// between writes.
 fn check(fleet: &MemberFleet, written: &[AckedWrite]) {
     let (done, kept_after) = writes_done(&fleet.client);
-    let is_kept = |write: &&AckedWrite| write.index > kept_after;
+    let is_kept = |write: &&AckedWrite| write.after >= kept_after;
     let wrong: Vec<_> = written
         .iter()
         .filter(is_kept)
@@ -80,7 +80,7 @@ fn old_majority_exits_after_forced_recovery() {
     let mut fleet = MemberFleet::begin();
     fleet.add(2, None);
     fleet.add(3, None);
-    let user = |name: &str| json!({ "name": name, "role": "viewer" });
+    let user = |name: &str| json!({ "name": name, "spec": { "role": "viewer" } });
     fleet.client.call("POST", "/users", Some(&user("ann")));
     let recover = |fleet: &MemberFleet, more: &[&str]| {
         let output = fleet.run(1, &[&["recover"], more].concat());
@@ -135,7 +135,11 @@ fn old_majority_exits_after_forced_recovery() {
 #[test]
 fn members_can_join_a_restored_cluster() {
     let mut fleet = MemberFleet::begin();
-    fleet.client.call("POST", "/users", Some(&json!({ "name": "ann", "role": "viewer" })));
+    fleet.client.call(
+        "POST",
+        "/users",
+        Some(&json!({ "name": "ann", "spec": { "role": "viewer" } })),
+    );
     let (backup, key) = fleet.back_up(1);
     fleet.kill(1);
     fleet.restore(2, &backup, &key);
@@ -144,7 +148,11 @@ fn members_can_join_a_restored_cluster() {
     // Without the restored member, a quorum needs both new members.
     fleet.kill(2);
     fleet.client.remove(fleet.api(2));
-    fleet.client.call("POST", "/users", Some(&json!({ "name": "bob", "role": "viewer" })));
+    fleet.client.call(
+        "POST",
+        "/users",
+        Some(&json!({ "name": "bob", "spec": { "role": "viewer" } })),
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Drains the unread part of a request body before the response is sent.
+//! Buffers request bodies, and drains their unread part before the response is sent.
 //!
 //! A client that is still sending when the connection closes sees a reset instead of the response.
 //! Draining lets it receive the error for a rejected upload, and keeps the connection reusable.
@@ -10,8 +10,15 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use futures_util::StreamExt as _;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use novacron_protocol::ByteCount;
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::limits::API_BODY_BYTES_MAX;
 use tokio::sync::oneshot;
 
+use super::problem::ApiError;
+
+/// Timeout for reading a buffered body. At the 1 MiB size limit this requires 35 kB/s.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Drains at most the size of the largest accepted request body.
 const DRAIN_BYTES_MAX: usize = novacron_protocol::limits::BLOB_BYTES_MAX;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,4 +89,36 @@ impl HttpBody for ReclaimableBody {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// Buffers a request body, within size and time limits.
+pub(crate) async fn buffer(body: Body) -> Result<Bytes, ApiError> {
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
+    let read = async {
+        let (mut stream, mut bytes) = (body.into_data_stream(), Vec::new());
+        while let Some(chunk) = stream.next().await.transpose().map_err(interrupted)? {
+            if bytes.len() + chunk.len() > API_BODY_BYTES_MAX {
+                return Err(too_large(API_BODY_BYTES_MAX));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes.into())
+    };
+    tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| interrupted("timed out"))?
+}
+
+/// Builds the error for a request body that did not arrive completely.
+pub(crate) fn interrupted(cause: impl std::fmt::Display) -> ApiError {
+    ApiError::new(ProblemCode::RequestTimeout, format!("cannot read the request body: {cause}"))
+}
+
+/// Builds the error for a request body larger than `max` bytes.
+pub(crate) fn too_large(max: usize) -> ApiError {
+    let limit = ByteCount(max as u64);
+    let detail = format!("the request body exceeds the limit of {limit}");
+    let mut failure = ApiError::new(ProblemCode::BodyTooLarge, detail);
+    failure.problem.limit = Some(limit);
+    failure
 }

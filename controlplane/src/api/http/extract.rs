@@ -12,17 +12,16 @@ use axum::http::{HeaderMap, Uri, header};
 use bytes::Bytes;
 use novacron_protocol::LogIndex;
 use novacron_protocol::api::ProblemCode;
-use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX};
+use novacron_protocol::limits::{PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, TEXT_LEN_MAX};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Path, Segment};
 
 use super::problem::ApiError;
-use crate::api::SharedApi;
 use crate::cluster::Consistency;
 
 /// A request's query parameters. Accessors consume them, and [`QueryParams::finish`] rejects any
 /// that remain.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct QueryParams {
     pairs: Vec<(String, String)>,
 }
@@ -39,7 +38,7 @@ impl QueryParams {
         uri.map_or_else(|error| Err(bad_query(error)), |uri| Self::of(&uri))
     }
 
-    fn of(uri: &Uri) -> Result<Self, ApiError> {
+    pub(crate) fn of(uri: &Uri) -> Result<Self, ApiError> {
         let Query(pairs) = Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(bad_query)?;
         match pairs.len() > PARAMS_MAX {
             true => Err(bad_query(format!("more than {PARAMS_MAX} parameters"))),
@@ -84,6 +83,18 @@ impl QueryParams {
         }
     }
 
+    /// Takes a parameter whose value must be the name of one of `choices`.
+    pub(crate) fn choice<T: Copy + Display>(
+        &mut self,
+        name: &str,
+        choices: &[T],
+    ) -> Result<Option<T>, ApiError> {
+        let Some(text) = self.text(name)? else { return Ok(None) };
+        let names: Vec<String> = choices.iter().map(T::to_string).collect();
+        let found = names.iter().position(|name| *name == text).map(|at| Some(choices[at]));
+        found.ok_or_else(|| bad_param(name, format!("must be one of {}", names.join(", "))))
+    }
+
     /// Takes `limit`, the maximum number of items in the response.
     pub(crate) fn limit(&mut self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=u64::from(PAGE_LIMIT_MAX))?;
@@ -110,17 +121,9 @@ impl QueryParams {
     }
 
     /// Rejects any parameter that the handler did not consume.
-    pub(crate) fn finish(self) -> Result<(), ApiError> {
+    pub(crate) fn finish(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.pairs.first() else { return Ok(()) };
         Err(bad_param(&truncate(name), "unknown parameter"))
-    }
-}
-
-impl FromRequestParts<SharedApi> for QueryParams {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
-        Self::of(&parts.uri)
     }
 }
 
@@ -140,33 +143,29 @@ pub(crate) fn truncate(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-/// The `If-Match` header: one strong ETag, or `None` if the header is absent or `*`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct IfMatch(pub(crate) Option<LogIndex>);
-
-impl IfMatch {
-    fn parse(headers: &HeaderMap) -> Result<Self, ApiError> {
-        let mut values = headers.get_all(header::IF_MATCH).iter();
-        let Some(value) = values.next() else { return Ok(Self(None)) };
-        let text = value.to_str().unwrap_or_default().trim();
-        if text == "*" && values.next().is_none() {
-            return Ok(Self(None));
-        }
-        let tag = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
-        let index = tag.and_then(|tag| tag.parse::<LogIndex>().ok());
-        match (index, values.next()) {
-            (Some(index), None) => Ok(Self(Some(index))),
-            _ => Err(bad_header("If-Match", "must be a single strong ETag or *")),
-        }
+/// Parses the `If-Match` header: one strong ETag, or `None` if the header is absent or `*`.
+pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<LogIndex>, ApiError> {
+    let mut values = headers.get_all(header::IF_MATCH).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    let text = value.to_str().unwrap_or_default().trim();
+    if text == "*" && values.next().is_none() {
+        return Ok(None);
+    }
+    let tag = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
+    let index = tag.and_then(|tag| tag.parse::<LogIndex>().ok());
+    match (index, values.next()) {
+        (Some(index), None) => Ok(Some(index)),
+        _ => Err(bad_header("If-Match", "must be a single strong ETag or *")),
     }
 }
 
-impl FromRequestParts<SharedApi> for IfMatch {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
-        Self::parse(&parts.headers)
+/// Validates an operator's free-text reason, found at `pointer` in the request body.
+pub(crate) fn check_reason(pointer: &str, reason: &str) -> Result<(), ApiError> {
+    if (1..=TEXT_LEN_MAX).contains(&reason.len()) && !reason.contains(char::is_control) {
+        return Ok(());
     }
+    let message = format!("must be 1 to {TEXT_LEN_MAX} bytes without control characters");
+    Err(ApiError::invalid(pointer, message))
 }
 
 /// Builds the error for an invalid header.
@@ -186,10 +185,10 @@ pub(crate) struct OptionalJson<T>(pub(crate) T);
 #[derive(Debug, Clone)]
 pub(crate) struct BufferedBody(pub(crate) Bytes);
 
-impl<T: DeserializeOwned> FromRequestParts<SharedApi> for Json<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Json<T> {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         let body = body_of(parts);
         if !body.is_empty() {
             check_media_type(&parts.headers)?;
@@ -198,10 +197,10 @@ impl<T: DeserializeOwned> FromRequestParts<SharedApi> for Json<T> {
     }
 }
 
-impl<T: DeserializeOwned + Default> FromRequestParts<SharedApi> for OptionalJson<T> {
+impl<S: Send + Sync, T: DeserializeOwned + Default> FromRequestParts<S> for OptionalJson<T> {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, shared: &SharedApi) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, shared: &S) -> Result<Self, ApiError> {
         if body_of(parts).is_empty() {
             return Ok(Self(T::default()));
         }
@@ -321,10 +320,9 @@ mod tests {
             .map(|body| {
                 let problem = parse_json::<CreateVm>(body.as_bytes()).unwrap_err().problem;
                 let error = &problem.errors[0];
-                format!(
-                    "{} {} {:?} {}\n",
-                    problem.status, problem.code, error.pointer, error.message
-                )
+                // Omit the list of valid fields, so that a new field does not change the snapshot.
+                let message = error.message.split(", expected one of").next().unwrap();
+                format!("{} {} {:?} {}\n", problem.status, problem.code, error.pointer, message)
             })
             .collect();
         insta::assert_snapshot!(table, @r#"
@@ -333,15 +331,15 @@ mod tests {
         422 invalid-request "/name" missing field `name`
         422 invalid-request "" must be an object
         422 invalid-request "/name" missing field `name`
-        422 invalid-request "/nmae" unknown field `nmae`, expected one of `name`, `spec`, `start`
+        422 invalid-request "/nmae" unknown field `nmae`
         422 invalid-request "/spec/cpus" invalid type: string "many", expected u32
         422 invalid-request "/spec/cpus" invalid value: integer `-1`, expected u32
-        422 invalid-request "/spec/dsik" unknown field `dsik`, expected one of `cpus`, `memory`, `image`, `disk`, `labels`, `host_labels`, `cpus_max`, `memory_max`, `cpu_model`, `machine`, `firmware`, `display`, `root`, `disks`, `networks`, `cloud_init`, `iso`, `priority`, `on_dis...
-        422 invalid-request "/spec/labels" a label's key has 1 to 63 letters, digits, `-`, `_`, `.` or `/`, not "a b"
+        422 invalid-request "/spec/dsik" unknown field `dsik`
+        422 invalid-request "/spec/labels" a label key must have 1 to 63 letters, digits, `-`, `_`, `.` or `/`, not "a b"
         422 invalid-request "/spec/labels/a~1b" invalid type: integer `7`, expected a string
         422 invalid-request "/spec/memory" missing field `memory`
         422 invalid-request "/start" unknown variant `now`, expected `start` or `leave-stopped`
-        422 invalid-request "/name" a name has lower-case letters, digits and inner hyphens only, not 'N'
+        422 invalid-request "/name" a name may contain only lower-case letters, digits and inner hyphens, not 'N'
         "#);
     }
 
@@ -376,7 +374,7 @@ mod tests {
             for value in values {
                 headers.append(header::IF_MATCH, axum::http::HeaderValue::from_static(value));
             }
-            IfMatch::parse(&headers).map(|matched| matched.0)
+            if_match(&headers)
         };
         assert_eq!(parse(&[]).unwrap(), None);
         assert_eq!(parse(&["*"]).unwrap(), None);

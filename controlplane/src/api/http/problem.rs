@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use novacron_controlplane_core::{Rejection, RejectionCode};
+use novacron_controlplane_core::{Outcome, Rejection, RejectionCode};
 use novacron_protocol::api::{Problem, ProblemCode};
+use novacron_protocol::wire::call::{CallRejection, CallResponse};
 
 use crate::blobs::BlobError;
 use crate::cluster::ClusterError;
@@ -24,6 +25,16 @@ pub(crate) struct ApiError {
 impl ApiError {
     pub(crate) fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         Self { problem: Box::new(Problem::new(code, detail)), retry_after: None }
+    }
+
+    /// Builds the 422 error for the field at the JSON `pointer` of the request body.
+    pub(crate) fn invalid(pointer: &str, message: impl std::fmt::Display) -> Self {
+        let detail = format!("{pointer}: {message}");
+        Self::new(ProblemCode::InvalidRequest, detail).on(pointer, message.to_string())
+    }
+
+    pub(crate) fn invalid_path() -> Self {
+        Self::new(ProblemCode::InvalidParameter, "cannot parse the request path")
     }
 
     /// Builds a 500 error. The cause is logged but not sent to the client.
@@ -51,17 +62,20 @@ impl ApiError {
         self
     }
 
-    /// Translates field pointers from the command to the request body. A field that refers to a
+    /// Prefixes the pointers of spec fields with the position of the spec in the request body.
+    /// A field that refers to a
     /// missing object turns 404 into 422, because the URL itself exists.
     #[must_use]
-    pub(crate) fn map_pointers(mut self, map: impl Fn(&str) -> String) -> Self {
+    pub(crate) fn with_spec_at(mut self, prefix: &str) -> Self {
         if self.problem.is(ProblemCode::NotFound) && !self.problem.errors.is_empty() {
             let errors = std::mem::take(&mut self.problem.errors);
             *self.problem = Problem::new(ProblemCode::InvalidRequest, self.problem.detail);
             self.problem.errors = errors;
         }
         for error in &mut self.problem.errors {
-            error.pointer = map(&error.pointer);
+            if error.pointer != "/name" && error.pointer.starts_with('/') {
+                error.pointer.insert_str(0, prefix);
+            }
         }
         self
     }
@@ -169,6 +183,41 @@ impl From<BlobError> for ApiError {
             BlobError::Disk(_) => Self::internal(detail),
         }
     }
+}
+
+/// Converts a host's rejection or unexpected RPC response to an API error.
+pub(crate) fn unexpected_response(response: &CallResponse) -> ApiError {
+    match response {
+        CallResponse::Rejected(CallRejection::NotFound(detail)) => {
+            ApiError::new(ProblemCode::NotFound, detail)
+        }
+        CallResponse::Rejected(rejection @ CallRejection::Unavailable(_)) => {
+            ApiError::new(ProblemCode::Unavailable, format!("host error: {rejection}"))
+        }
+        CallResponse::Rejected(rejection @ CallRejection::Busy) => {
+            let detail = format!("host error: {rejection}");
+            ApiError::new(ProblemCode::TooManyRequests, detail).hint("try again in a moment")
+        }
+        CallResponse::Rejected(rejection) => {
+            ApiError::new(ProblemCode::BadGateway, format!("host error: {rejection}"))
+        }
+        _ => ApiError::new(ProblemCode::BadGateway, "the host sent an unexpected response"),
+    }
+}
+
+/// Builds the internal error for an outcome that does not match its command.
+pub(crate) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
+    ApiError::internal(format!("unexpected outcome {outcome:?}"))
+}
+
+/// Fails with a 422 error that lists all `errors`, given as JSON pointer and message, if any.
+pub(crate) fn check_fields<P: AsRef<str>>(
+    errors: impl IntoIterator<Item = (P, String)>,
+) -> Result<(), ApiError> {
+    let mut errors = errors.into_iter();
+    let Some((pointer, message)) = errors.next() else { return Ok(()) };
+    let first = ApiError::invalid(pointer.as_ref(), message);
+    Err(errors.fold(first, |all, (pointer, message)| all.on(pointer.as_ref(), message)))
 }
 
 #[cfg(test)]

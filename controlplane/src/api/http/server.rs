@@ -31,7 +31,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::cork::corked;
-use crate::api::SharedApi;
 
 /// Maximum concurrent connections. Each needs an estimated 30 kB for TLS and 100 kB more for
 /// HTTP/2. A dashboard or CLI opens one to three.
@@ -99,10 +98,10 @@ impl ShutdownSignal {
     }
 }
 
-impl FromRequestParts<SharedApi> for ShutdownSignal {
+impl<S: Sync> FromRequestParts<S> for ShutdownSignal {
     type Rejection = Infallible;
 
-    async fn from_request_parts(parts: &mut Parts, _: &SharedApi) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         Ok(ClientConnection::of(parts).map(|it| it.stopping.clone()).unwrap_or_default())
     }
 }

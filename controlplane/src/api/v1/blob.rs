@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::StreamExt as _;
 use novacron_protocol::api::ProblemCode;
@@ -13,32 +13,38 @@ use novacron_protocol::api::blob::{
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::{ByteCount, Digest};
 
-use crate::api::SharedApi;
-use crate::api::auth::authenticate::too_large;
-use crate::api::http::extract::{Json, QueryParams};
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::http::body::{interrupted, too_large};
+use crate::api::http::extract::Json;
 use crate::api::http::problem::ApiError;
 use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::request::RequestContext;
+use crate::api::routes::{Route, RouteGroup, routes};
 use crate::blobs::BlobUpload;
+
+pub(super) fn group() -> RouteGroup {
+    RouteGroup::new("blobs", KindPolicy::WORKLOAD)
+        .with(routes![missing])
+        .with(routes![put].map(Route::streamed))
+}
 
 /// An upload is aborted when no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// List the given blobs that this member does not have.
-#[utoipa::path(post, path = "/api/v1/blobs/missing", tag = "blobs",
+#[utoipa::path(post, path = "/api/v1/blobs/missing",
     request_body = MissingBlobs,
-    responses((status = 200, description = "Digests of the missing blobs", body = MissingBlobsResponse)))]
-pub(crate) async fn missing(
-    State(api): State<SharedApi>,
-    params: QueryParams,
-    Json(request): Json<MissingBlobs>,
-) -> ApiResult {
-    params.finish()?;
+    responses((status = 200, description = "Digests of the missing blobs",
+        body = MissingBlobsResponse)))]
+async fn missing(ctx: RequestContext, Json(request): Json<MissingBlobs>) -> ApiResult {
+    ctx.params.finish()?;
     if request.digests.len() > BLOB_QUERY_DIGESTS_MAX {
-        let message = format!("must be at most {BLOB_QUERY_DIGESTS_MAX}");
-        let failure = ApiError::new(ProblemCode::InvalidRequest, format!("/digests: {message}"));
-        return Err(failure.on("/digests", message));
+        return Err(ApiError::invalid(
+            "/digests",
+            format!("must be at most {BLOB_QUERY_DIGESTS_MAX}"),
+        ));
     }
-    let missing = api.blobs.missing(request.digests).await?;
+    let missing = ctx.api.blobs.missing(request.digests).await?;
     Ok(ApiResponse::ok(&MissingBlobsResponse { missing }))
 }
 
@@ -46,30 +52,25 @@ pub(crate) async fn missing(
 ///
 /// The body consists of zstd frames; the digest is that of the decompressed content. The request is
 /// idempotent.
-#[utoipa::path(put, path = "/api/v1/blobs/{digest}", tag = "blobs",
+#[utoipa::path(put, path = "/api/v1/blobs/{digest}",
     params(("digest" = Digest, Path, description = "BLAKE3 digest of the decompressed content")),
     request_body(content = Vec<u8>, content_type = "application/zstd"),
     responses(
         (status = 201, description = "The blob was stored", body = BlobStored),
         (status = 200, description = "The blob already exists", body = BlobStored),
     ))]
-pub(crate) async fn put(
-    State(api): State<SharedApi>,
-    Path(digest): Path<String>,
-    params: QueryParams,
-    request: Request,
-) -> ApiResult {
-    params.finish()?;
+async fn put(ctx: RequestContext, request: Request) -> ApiResult {
+    ctx.params.finish()?;
     let digest: Digest =
-        digest.parse().map_err(|error: novacron_protocol::types::digest::DigestError| {
+        ctx.target.parse().map_err(|error: novacron_protocol::types::digest::DigestError| {
             ApiError::new(ProblemCode::InvalidParameter, error.to_string())
                 .on("{digest}", error.to_string())
         })?;
     check_media_type(request.headers())?;
-    if let Some(size) = api.blobs.size(digest).await? {
+    if let Some(size) = ctx.api.blobs.size(digest).await? {
         return Ok(ApiResponse::ok(&BlobStored { digest, size }));
     }
-    let upload = api.blobs.upload(digest).await?;
+    let upload = ctx.api.blobs.upload(digest).await?;
     let size = receive(upload, request.into_body()).await?;
     Ok(ApiResponse::json(StatusCode::CREATED, &BlobStored { digest, size }))
 }
@@ -81,13 +82,8 @@ async fn receive(mut upload: BlobUpload, body: Body) -> Result<ByteCount, ApiErr
         let chunk = match tokio::time::timeout(STALL_TIMEOUT, stream.next()).await {
             Ok(Some(Ok(chunk))) => chunk,
             Ok(None) => return Ok(upload.finish().await?),
-            Ok(Some(Err(error))) => {
-                let detail = format!("cannot read the request body: {error}");
-                return Err(ApiError::new(ProblemCode::RequestTimeout, detail));
-            }
-            Err(_) => {
-                return Err(ApiError::new(ProblemCode::RequestTimeout, "the blob upload stalled"));
-            }
+            Ok(Some(Err(error))) => return Err(interrupted(error)),
+            Err(_) => return Err(interrupted("the upload stalled")),
         };
         received += chunk.len();
         if received > BLOB_BYTES_MAX {

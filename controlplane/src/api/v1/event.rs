@@ -5,12 +5,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::{Stream, stream};
-use novacron_controlplane_core::State as Replicated;
+use novacron_controlplane_core::State;
 use novacron_controlplane_core::resources::event::{Event, EventScope, EventsEvicted};
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::event::EventPage;
@@ -18,12 +17,17 @@ use novacron_protocol::{LogIndex, UserId};
 use tokio::sync::watch;
 
 use super::view;
-use crate::api::SharedApi;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{QueryParams, bad_header};
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::http::extract::bad_header;
 use crate::api::http::problem::ApiError;
 use crate::api::http::response::ApiResponse;
 use crate::api::http::server::ShutdownSignal;
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
+
+pub(super) fn group() -> RouteGroup {
+    RouteGroup::new("events", KindPolicy::WORKLOAD).with(routes![read])
+}
 
 /// Keep-alive interval of an idle event stream, below the idle timeout of common proxies.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -36,33 +40,32 @@ const BATCH: usize = 256;
 /// index; resume with `Last-Event-ID` or `after`. Otherwise the response is a page that starts
 /// after `after`, or holds the newest events. Requesting expired events returns 410. Audit events
 /// are retained separately, so a busy cluster does not evict them.
-#[utoipa::path(get, path = "/api/v1/events", tag = "events",
+#[utoipa::path(get, path = "/api/v1/events",
     params(
         ("after" = Option<u64>, Query, description = "Events of log entries after this index"),
-        ("limit" = Option<u32>, Query, description = "Page size, 1 to 1000; the events of one log entry are never split"),
+        ("limit" = Option<u32>, Query,
+            description = "Page size, 1 to 1000; the events of one log entry are never split"),
         ("audit" = Option<bool>, Query, description = "Return only audit events (user actions)"),
         ("Last-Event-ID" = Option<u64>, Header, description = "As `after`, for streams"),
     ),
     responses((status = 200, description = "A page or a stream of events", body = EventPage)))]
-pub(crate) async fn read(
-    State(api): State<SharedApi>,
-    caller: Caller,
+async fn read(
+    mut ctx: RequestContext,
     headers: HeaderMap,
-    mut params: QueryParams,
     stopping: ShutdownSignal,
 ) -> Result<Response, ApiError> {
-    let after: Option<LogIndex> = params.one("after")?;
-    let limit = params.limit()?;
-    let scope = if params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
-    let read = api.read_as(params).await?;
+    let after: Option<LogIndex> = ctx.params.one("after")?;
+    let limit = ctx.params.limit()?;
+    let scope = if ctx.params.flag("audit")? { EventScope::Audit } else { EventScope::Everything };
+    let read = ctx.read().await?;
     if wants_stream(&headers) {
         let after = last_event_id(&headers)?.or(after).unwrap_or_else(|| read.state.applied());
         // Check for expired events now: once the stream starts, the status code cannot change.
         drop(read.state.events().after(scope, after).map_err(events_expired)?);
         let follower = EventStream {
-            states: api.cluster.watch(),
+            states: ctx.api.cluster.watch(),
             stopping,
-            user: caller.user,
+            user: ctx.caller.user,
             scope,
             after,
             ready: VecDeque::new(),
@@ -92,7 +95,7 @@ fn events_expired(error: EventsEvicted) -> ApiError {
 }
 
 fn page(
-    state: &Replicated,
+    state: &State,
     scope: EventScope,
     after: Option<LogIndex>,
     limit: usize,
@@ -131,7 +134,7 @@ fn take_whole_entries<'a>(
 
 /// One client's position in the event log. Holds no copy of the state while it waits.
 struct EventStream {
-    states: watch::Receiver<Arc<Replicated>>,
+    states: watch::Receiver<Arc<State>>,
     stopping: ShutdownSignal,
     user: UserId,
     scope: EventScope,
@@ -176,13 +179,13 @@ impl EventStream {
 
 /// Encodes events for SSE. Only the last event of a log entry carries an id, so a client that
 /// disconnects in mid-entry receives the whole entry again.
-fn sse_events(state: &Replicated, events: &[&Event]) -> VecDeque<SseEvent> {
+fn sse_events(state: &State, events: &[&Event]) -> VecDeque<SseEvent> {
     let ends_entry =
         |at: usize| events.get(at + 1).is_none_or(|next| next.index != events[at].index);
     let sse = |(at, event): (usize, &&Event)| {
         let data = serde_json::to_string(&view::event(state, event))
             .expect("an event is strings and numbers, which always serialise");
-        let sse = SseEvent::default().event(event.kind.as_str()).data(data);
+        let sse = SseEvent::default().event(event.kind.to_string()).data(data);
         if ends_entry(at) { sse.id(event.index.to_string()) } else { sse }
     };
     events.iter().enumerate().map(sse).collect()
@@ -191,35 +194,40 @@ fn sse_events(state: &Replicated, events: &[&Event]) -> VecDeque<SseEvent> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use novacron_controlplane_core::command::{Actor, Command, Envelope, NewMember, NewUser};
-    use novacron_controlplane_core::resources::user::Role;
+    use novacron_controlplane_core::command::{Actor, ClusterCommand, Command, Envelope, Manifest};
+    use novacron_controlplane_core::resources::member::MemberSpec;
+    use novacron_controlplane_core::resources::user::{Role, UserSpec};
     use novacron_protocol::limits::EVENTS_RETAINED;
     use novacron_protocol::wire::join::MemberAddresses;
     use novacron_protocol::{ClusterId, Digest, MemberId, Timestamp};
     use uuid::Uuid;
 
     /// Builds a state in which log entry 1 emits two events and each later entry emits one.
-    fn state(entries: u64) -> Replicated {
+    fn state(entries: u64) -> State {
         let address = "127.0.0.1:1".parse().unwrap();
-        let member = NewMember {
-            id: MemberId(1),
-            name: "one".parse().unwrap(),
-            addresses: MemberAddresses { cluster: address, api: address },
-            key: Digest([1; 32]),
-        };
-        let admin = NewUser {
-            id: UserId::from_uuid(Uuid::from_u128(1)),
-            name: "admin".parse().unwrap(),
-            role: Role::Admin,
-            secret: Digest([2; 32]),
-        };
+        let member = Manifest::new(
+            MemberId(1),
+            "one".parse().unwrap(),
+            MemberSpec {
+                addresses: MemberAddresses { cluster: address, api: address },
+                key: Digest([1; 32]),
+            },
+        );
+        let admin = Manifest::new(
+            UserId::from_uuid(Uuid::from_u128(1)),
+            "admin".parse().unwrap(),
+            UserSpec { role: Role::Admin, secret: Digest([2; 32]) },
+        );
         let cluster = ClusterId::from_uuid(Uuid::from_u128(2));
-        let first = Command::Initialise { cluster, name: "c".parse().unwrap(), member, admin };
-        let refusal =
-            Command::RecordRejection { request: "login".to_owned(), reason: "x".to_owned() };
-        let mut state = Replicated::default();
+        let first: Command =
+            ClusterCommand::Initialise { cluster, name: "c".parse().unwrap(), member, admin }
+                .into();
+        let rejection: Command =
+            ClusterCommand::RecordRejection { request: "login".to_owned(), reason: "x".to_owned() }
+                .into();
+        let mut state = State::default();
         for index in 1..=entries {
-            let command = if index == 1 { first.clone() } else { refusal.clone() };
+            let command = if index == 1 { first.clone() } else { rejection.clone() };
             let envelope = Envelope::from_actor(Timestamp(index), Actor::System, command);
             state.apply(LogIndex(index), &envelope).unwrap();
         }
@@ -265,7 +273,7 @@ mod tests {
         let state = state(EVENTS_RETAINED as u64 + 10);
         let problem =
             page(&state, EventScope::Everything, Some(LogIndex(1)), 5).unwrap_err().problem;
-        assert_eq!((problem.status, problem.code.as_str()), (410, "events-forgotten"));
+        assert_eq!((problem.status, problem.code.as_str()), (410, "events-expired"));
         let resume = problem.resume_after.unwrap();
         assert_eq!(
             page(&state, EventScope::Everything, Some(resume), 1).unwrap().items[0].index,

@@ -1,140 +1,110 @@
 //! Handlers for `/hosts`.
 
-pub(crate) mod domain;
-pub(crate) mod drain;
+mod domain;
+mod drain;
 
-use axum::extract::{Path, State};
-use novacron_controlplane_core::Outcome;
-use novacron_controlplane_core::command::{Command, FailoverScope};
-use novacron_protocol::HostId;
-use novacron_protocol::api::host::{ConfirmDown, CordonHost, HostView, LostVms};
-use novacron_protocol::api::{Page, ProblemCode};
-use novacron_protocol::limits::TEXT_LEN_MAX;
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::{FailoverScope, HostCommand};
+use novacron_controlplane_core::resources::host::{Host, HostSpec};
+use novacron_controlplane_core::resources::user::Role;
+use novacron_protocol::api::host::{
+    ConfirmDown, CordonHost, HostSpec as HostInput, HostView, LostVms,
+};
 
-use super::view;
-use super::vm::unexpected_outcome;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{Json, QueryParams};
-use crate::api::http::page::PageRequest;
+use super::{metrics, view};
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::context::Api;
+use crate::api::crud;
+use crate::api::crud::handlers::respond_with_target;
+use crate::api::crud::{ApiKind, Updatable};
+use crate::api::http::extract::{Json, bad_header, check_reason};
 use crate::api::http::problem::ApiError;
 use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::{AppliedChange, SharedApi, find};
+use crate::api::request::RequestContext;
+use crate::api::routes::{Route, RouteGroup, routes};
 
-/// List the hosts.
-#[utoipa::path(get, path = "/api/v1/hosts", tag = "hosts",
-    responses((status = 200, description = "A page of hosts", body = Page<HostView>)))]
-pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    let page: PageRequest<HostId> = PageRequest::take(&mut params, "hosts".to_owned())?;
-    let read = api.read_as(params).await?;
-    let hosts = read.state.hosts().filter(|host| page.after.is_none_or(|after| host.id > after));
-    let page = page.collect(hosts, |host| host.id, view::host);
-    Ok(ApiResponse::ok(&page).read_from(&read))
+pub(super) fn group() -> RouteGroup {
+    crud::group::<HostSpec>()
+        .with([crud::list::<HostSpec>(), crud::get::<HostSpec>(), crud::update::<HostSpec>()])
+        .with(routes![delete].map(Route::conditional))
+        .with(routes![cordon, uncordon, confirm_down, drain::drain])
+        .with(routes![domain::list, domain::adopt, metrics::of_host])
 }
 
-/// Show a host.
-#[utoipa::path(get, path = "/api/v1/hosts/{host}", tag = "hosts",
-    params(("host" = String, Path, description = "Id or name")),
-    responses((status = 200, description = "The host", body = HostView)))]
-pub(crate) async fn show(
-    State(api): State<SharedApi>,
-    Path(host): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    let read = api.read_as(params).await?;
-    let host = find::host(&read.state, &host)?;
-    Ok(ApiResponse::ok(&view::host(host)).etag(host.changed).read_from(&read))
+impl ApiKind for HostSpec {
+    const PLURAL: &'static str = "hosts";
+    const POLICY: KindPolicy = KindPolicy { delete: Role::Admin, ..KindPolicy::WORKLOAD };
+    type View = HostView;
+
+    fn view(_: &Api, _: &State, host: &Host) -> HostView {
+        view::host(host)
+    }
+}
+
+impl Updatable for HostSpec {
+    const READ_ONLY_LABELS: bool = true;
+    type Input = HostInput;
+
+    fn to_input(&self) -> HostInput {
+        HostInput { cordon: self.cordon.clone() }
+    }
+
+    fn update(&mut self, input: HostInput) -> Result<(), ApiError> {
+        self.cordon = input.cordon;
+        self.cordon.iter().try_for_each(|reason| check_reason("/spec/cordon", reason))
+    }
 }
 
 /// Cordon a host, so that no new VMs are placed on it.
-#[utoipa::path(post, path = "/api/v1/hosts/{host}/cordon", tag = "hosts",
-    params(("host" = String, Path, description = "Id or name")),
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/cordon",
     request_body = CordonHost,
     responses((status = 200, description = "The host", body = HostView)))]
-pub(crate) async fn cordon(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(host): Path<String>,
-    params: QueryParams,
-    Json(request): Json<CordonHost>,
-) -> ApiResult {
-    params.finish()?;
-    check_reason(&request.reason)?;
-    let command = |host| Command::Cordon { host, reason: request.reason };
-    respond(&api.change_one(&caller, &host, command).await?)
+async fn cordon(ctx: RequestContext, Json(request): Json<CordonHost>) -> ApiResult {
+    check_reason("/reason", &request.reason)?;
+    let command = |host| HostCommand::Cordon { host, reason: request.reason }.into();
+    let change = ctx.change_target::<HostSpec>(command).await?;
+    respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 
 /// Uncordon a host, so that VMs can be placed on it again.
-#[utoipa::path(post, path = "/api/v1/hosts/{host}/uncordon", tag = "hosts",
-    params(("host" = String, Path, description = "Id or name")),
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/uncordon",
     responses((status = 200, description = "The host", body = HostView)))]
-pub(crate) async fn uncordon(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(host): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    respond(&api.change_one(&caller, &host, |host| Command::Uncordon { host }).await?)
+async fn uncordon(ctx: RequestContext) -> ApiResult {
+    let change =
+        ctx.change_target::<HostSpec>(|host| HostCommand::Uncordon { host }.into()).await?;
+    respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 
 /// Confirm that an unreachable host is powered off, so that its VMs fail over without waiting for
 /// the lease to expire.
-#[utoipa::path(post, path = "/api/v1/hosts/{host}/confirm-down", tag = "hosts",
-    params(("host" = String, Path, description = "Id or name")),
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/confirm-down",
     request_body = ConfirmDown,
     responses((status = 200, description = "The host", body = HostView)))]
-pub(crate) async fn confirm_down(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(host): Path<String>,
-    params: QueryParams,
-    Json(request): Json<ConfirmDown>,
-) -> ApiResult {
-    params.finish()?;
+async fn confirm_down(ctx: RequestContext, Json(request): Json<ConfirmDown>) -> ApiResult {
     let vms = match request.vms {
         LostVms::Protected => FailoverScope::Protected,
         LostVms::All => FailoverScope::All,
     };
-    respond(&api.change_one(&caller, &host, |host| Command::ConfirmDown { host, vms }).await?)
+    let change =
+        ctx.change_target::<HostSpec>(|host| HostCommand::ConfirmDown { host, vms }.into()).await?;
+    respond_with_target::<HostSpec>(&ctx, &change.state)
 }
 
 /// Remove a host that has no VMs, and revoke its certificate.
 ///
 /// With `lost=true` an unreachable host is removed even if it has VMs. VMs with `ha: restart` are
 /// restarted on other hosts; the others stay stopped until they are started or deleted.
-#[utoipa::path(delete, path = "/api/v1/hosts/{host}", tag = "hosts",
-    params(("host" = String, Path, description = "Id or name"),
+#[utoipa::path(delete, path = "/api/v1/hosts/{host}",
+    params(
         ("lost" = Option<bool>, Query, description = "The host is permanently lost")),
     responses((status = 204, description = "The host was removed")))]
-pub(crate) async fn remove(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(host): Path<String>,
-    mut params: QueryParams,
-) -> ApiResult {
-    let is_lost = params.flag("lost")?;
-    params.finish()?;
-    let command = |host| match is_lost {
-        true => Command::RemoveLostHost { host },
-        false => Command::RemoveHost { host },
-    };
-    let change = api.change_one(&caller, &host, command).await?;
-    Ok(ApiResponse::empty().after(&change.state))
-}
-
-fn respond(change: &AppliedChange) -> ApiResult {
-    let Outcome::Host(id) = change.outcome else { return Err(unexpected_outcome(&change.outcome)) };
-    let state = &change.state;
-    let host = state.host(id).ok_or_else(|| find::missing("host", id))?;
-    Ok(ApiResponse::ok(&view::host(host)).etag(host.changed).after(state))
-}
-
-pub(crate) fn check_reason(reason: &str) -> Result<(), ApiError> {
-    let is_printable = reason.chars().all(|c| !c.is_control());
-    if (1..=TEXT_LEN_MAX).contains(&reason.len()) && is_printable {
-        return Ok(());
+async fn delete(mut ctx: RequestContext) -> ApiResult {
+    if !ctx.params.flag("lost")? {
+        return crud::handlers::delete::<HostSpec>(ctx).await;
     }
-    let message = format!("must be 1 to {TEXT_LEN_MAX} bytes without control characters");
-    let failure = ApiError::new(ProblemCode::InvalidRequest, format!("/reason: {message}"));
-    Err(failure.on("/reason", message))
+    if ctx.expected.is_some() {
+        return Err(bad_header("If-Match", "cannot be combined with lost=true"));
+    }
+    let command = |host| HostCommand::RemoveLost { host }.into();
+    Ok(ApiResponse::empty().after(&ctx.change_target::<HostSpec>(command).await?.state))
 }

@@ -1,94 +1,93 @@
 //! Handlers for `/members`, leadership transfer and autopilot.
 
-use axum::extract::{Path, State};
-use novacron_controlplane_core::command::Command;
-use novacron_protocol::MemberId;
-use novacron_protocol::api::member::{
-    AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberView,
-    TransferLeadership,
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::ClusterCommand;
+use novacron_controlplane_core::resources::member::{
+    Member, MemberRole as CoreMemberRole, MemberSpec,
 };
-use novacron_protocol::api::{Page, ProblemCode};
+use novacron_protocol::MemberId;
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::member::{
+    AutopilotSettings, DEAD_AFTER_MAX, DEAD_AFTER_MIN, LeadershipTransferred, MemberRole,
+    MemberView, TransferLeadership,
+};
 
 use super::view;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{Json, OptionalJson, QueryParams};
-use crate::api::http::page::PageRequest;
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::context::Api;
+use crate::api::crud::ApiKind;
+use crate::api::http::extract::{Json, OptionalJson};
 use crate::api::http::problem::ApiError;
 use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::{SharedApi, find};
+use crate::api::request::RequestContext;
+use crate::api::routes::{Route, RouteGroup, routes};
+use crate::api::{crud, find};
 
-/// List the members.
-#[utoipa::path(get, path = "/api/v1/members", tag = "members",
-    responses((status = 200, description = "A page of members", body = Page<MemberView>)))]
-pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    let page: PageRequest<MemberId> = PageRequest::take(&mut params, "members".to_owned())?;
-    let read = api.read_as(params).await?;
-    let leader = api.cluster.status().leader;
-    let members = read.state.members().filter(|member| page.after.is_none_or(|at| member.id > at));
-    let page = page.collect(members, |member| member.id, |member| view::member(member, leader));
-    Ok(ApiResponse::ok(&page).read_from(&read))
+pub(super) fn group() -> RouteGroup {
+    crud::group::<MemberSpec>()
+        .with([crud::list::<MemberSpec>(), crud::get::<MemberSpec>()])
+        .with(routes![delete].map(Route::conditional))
+        .with(routes![transfer_leadership, autopilot, set_autopilot])
 }
 
-/// Show a member.
-#[utoipa::path(get, path = "/api/v1/members/{member}", tag = "members",
-    params(("member" = String, Path, description = "Id or name")),
-    responses((status = 200, description = "The member", body = MemberView)))]
-pub(crate) async fn show(
-    State(api): State<SharedApi>,
-    Path(member): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    let read = api.read_as(params).await?;
-    let member = find::member(&read.state, &member)?;
-    Ok(ApiResponse::ok(&view::member(member, api.cluster.status().leader)).read_from(&read))
+impl ApiKind for MemberSpec {
+    const PLURAL: &'static str = "members";
+    const POLICY: KindPolicy = KindPolicy::INFRASTRUCTURE;
+    type View = MemberView;
+
+    fn view(api: &Api, _: &State, member: &Member) -> MemberView {
+        MemberView {
+            meta: view::meta(&member.meta),
+            role: match member.status.role {
+                CoreMemberRole::Joining => MemberRole::Joining,
+                CoreMemberRole::Learner => MemberRole::Learner,
+                CoreMemberRole::Voter => MemberRole::Voter,
+                CoreMemberRole::Leaving => MemberRole::Leaving,
+            },
+            leader: api.cluster.status().leader == Some(member.meta.id),
+            cluster_address: member.spec.addresses.cluster,
+            api_address: member.spec.addresses.api,
+            unreachable_since: member.status.unreachable_since.map(Into::into),
+            replaces: member.status.replaces,
+        }
+    }
 }
 
 /// Remove a member from the cluster.
 ///
 /// Rejected if the remaining members would lack a quorum. The response is sent once the removal is
 /// committed; the leader then changes the Raft configuration.
-#[utoipa::path(delete, path = "/api/v1/members/{member}", tag = "members",
-    params(("member" = String, Path, description = "Id or name")),
+#[utoipa::path(delete, path = "/api/v1/members/{member}",
     responses((status = 204, description = "The member is leaving")))]
-pub(crate) async fn remove(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(member): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    let change = api.change_one(&caller, &member, |member| Command::RemoveMember { member }).await;
-    let change = change.map_err(|failure| hint_on_conflict(failure, REPLACE_HINT))?;
-    Ok(ApiResponse::empty().after(&change.state))
+async fn delete(ctx: RequestContext) -> ApiResult {
+    crud::handlers::delete::<MemberSpec>(ctx).await.map_err(|e| hint_on_conflict(e, REPLACE_HINT))
 }
 
 fn hint_on_conflict(failure: ApiError, hint: &str) -> ApiError {
     if failure.problem.is(ProblemCode::Conflict) { failure.hint(hint) } else { failure }
 }
 
-const REPLACE_HINT: &str = "replace the member with `novacron member add --replace NAME`, and start or replace \
- unreachable members";
+const REPLACE_HINT: &str = "replace the member with `novacron member add --replace NAME`, and \
+                            start or replace unreachable members";
 
 const TRANSFER_HINT: &str = "`novacron member transfer` without a name picks an eligible member";
 
 /// Transfer Raft leadership to another member.
 ///
 /// Writes that arrive during the transfer wait for the new leader.
-#[utoipa::path(post, path = "/api/v1/cluster/leadership", tag = "members",
+#[utoipa::path(post, path = "/api/v1/cluster/leadership",
     request_body = TransferLeadership,
-    responses((status = 200, description = "The previous and the new leader", body = LeadershipTransferred)))]
-pub(crate) async fn transfer_leadership(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
+    responses((status = 200, description = "The previous and the new leader",
+        body = LeadershipTransferred)))]
+async fn transfer_leadership(
+    ctx: RequestContext,
     OptionalJson(request): OptionalJson<TransferLeadership>,
 ) -> ApiResult {
-    params.finish()?;
-    let change = api.change(&caller, Command::TransferLeadership { to: request.to }).await;
+    let change = ctx.change(ClusterCommand::TransferLeadership { to: request.to }).await;
     let change = change.map_err(|failure| hint_on_conflict(failure, TRANSFER_HINT))?;
-    let (before, started_at) = (api.cluster.status().leader, api.clock.now());
-    let leader = api.cluster.transfer_leadership(request.to).await?;
-    let took = api.clock.now().saturating_sub(started_at);
+    let (before, started_at) = (ctx.api.cluster.status().leader, ctx.api.clock.now());
+    let leader = ctx.api.cluster.transfer_leadership(request.to).await?;
+    let took = ctx.api.clock.now().saturating_sub(started_at);
     let member = |id: MemberId| {
         let member = change.state.member(id).map(view::member_ref);
         member.ok_or_else(|| find::missing("member", id))
@@ -99,33 +98,25 @@ pub(crate) async fn transfer_leadership(
 }
 
 /// Show the policy for removing dead members automatically.
-#[utoipa::path(get, path = "/api/v1/cluster/autopilot", tag = "members",
+#[utoipa::path(get, path = "/api/v1/cluster/autopilot",
     responses((status = 200, description = "The policy", body = AutopilotSettings)))]
-pub(crate) async fn autopilot(State(api): State<SharedApi>, params: QueryParams) -> ApiResult {
-    let read = api.read_as(params).await?;
+async fn autopilot(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
     let body = AutopilotSettings { remove_dead_after_ms: read.state.remove_dead_after() };
     Ok(ApiResponse::ok(&body).read_from(&read))
 }
 
 /// Set the policy for removing dead members automatically.
-#[utoipa::path(put, path = "/api/v1/cluster/autopilot", tag = "members",
+#[utoipa::path(put, path = "/api/v1/cluster/autopilot",
     request_body = AutopilotSettings,
     responses((status = 200, description = "The new policy", body = AutopilotSettings)))]
-pub(crate) async fn set_autopilot(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
-    Json(request): Json<AutopilotSettings>,
-) -> ApiResult {
-    params.finish()?;
+async fn set_autopilot(ctx: RequestContext, Json(request): Json<AutopilotSettings>) -> ApiResult {
     let remove_dead_after = request.remove_dead_after_ms;
     if remove_dead_after.is_some_and(|span| !(DEAD_AFTER_MIN..=DEAD_AFTER_MAX).contains(&span)) {
         let message = format!("must be {} to {}, or null", DEAD_AFTER_MIN.0, DEAD_AFTER_MAX.0);
-        let detail = format!("/remove_dead_after_ms: {message}");
-        let failure = ApiError::new(ProblemCode::InvalidRequest, detail);
-        return Err(failure.on("/remove_dead_after_ms", message));
+        return Err(ApiError::invalid("/remove_dead_after_ms", message));
     }
-    let change = api.change(&caller, Command::SetAutopilot { remove_dead_after }).await?;
+    let change = ctx.change(ClusterCommand::SetAutopilot { remove_dead_after }).await?;
     let body = AutopilotSettings { remove_dead_after_ms: change.state.remove_dead_after() };
     Ok(ApiResponse::ok(&body).after(&change.state))
 }

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
 use futures_util::future::join_all;
 use novacron_protocol::api::metrics::{HostMetricsView, HostPoint, VmMetricsView, VmPoint};
 use novacron_protocol::wire::TrafficClass;
@@ -15,32 +14,27 @@ use novacron_protocol::wire::telemetry::{SampleBatch, VmSample};
 use novacron_protocol::{HostId, Millis, Timestamp, VmId};
 
 use super::view;
-use super::vm::host_of;
+use crate::api::context::Api;
+use crate::api::find;
 use crate::api::http::extract::QueryParams;
 use crate::api::http::problem::ApiError;
 use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::{Api, SharedApi, find};
+use crate::api::request::RequestContext;
 use crate::telemetry::RETENTION;
 
 /// A member's samples are omitted if it does not respond within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Show the last hour of a host's samples.
-#[utoipa::path(get, path = "/api/v1/hosts/{host}/metrics", tag = "hosts", operation_id = "metrics",
-    params(
-        ("host" = String, Path, description = "Id or name"),
-        ("since_ms" = Option<u64>, Query, description = "Length of the time window in milliseconds, ending now"),
-    ),
+#[utoipa::path(get, path = "/api/v1/hosts/{host}/metrics", operation_id = "metrics",
+    params(("since_ms" = Option<u64>, Query,
+        description = "Length of the time window in milliseconds, ending now")),
     responses((status = 200, description = "Samples, oldest first", body = HostMetricsView)))]
-pub(crate) async fn of_host(
-    State(api): State<SharedApi>,
-    Path(host): Path<String>,
-    mut params: QueryParams,
-) -> ApiResult {
-    let since = since(&api, &mut params)?;
-    let read = api.read_as(params).await?;
-    let host = find::host(&read.state, &host)?;
-    let batches = api.gather(host.id, since).await;
+pub(crate) async fn of_host(mut ctx: RequestContext) -> ApiResult {
+    let since = since(&ctx.api, &mut ctx.params)?;
+    let read = ctx.read().await?;
+    let host = find::host(&read.state, &ctx.target)?;
+    let batches = ctx.api.gather(host.meta.id, since).await;
     let point = |batch: &SampleBatch| HostPoint { at: batch.at.into(), sample: batch.host };
     let samples = batches.iter().map(point).collect();
     let body = HostMetricsView { host: view::host_ref(host), samples };
@@ -48,22 +42,16 @@ pub(crate) async fn of_host(
 }
 
 /// Show the last hour of a VM's samples.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/metrics", tag = "vms", operation_id = "metrics",
-    params(
-        ("vm" = String, Path, description = "Id or name"),
-        ("since_ms" = Option<u64>, Query, description = "Length of the time window in milliseconds, ending now"),
-    ),
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/metrics", operation_id = "metrics",
+    params(("since_ms" = Option<u64>, Query,
+        description = "Length of the time window in milliseconds, ending now")),
     responses((status = 200, description = "Samples, oldest first", body = VmMetricsView)))]
-pub(crate) async fn of_vm(
-    State(api): State<SharedApi>,
-    Path(vm): Path<String>,
-    mut params: QueryParams,
-) -> ApiResult {
-    let since = since(&api, &mut params)?;
-    let read = api.read_as(params).await?;
-    let vm = find::vm(&read.state, &vm)?;
-    let batches = api.gather(host_of(vm)?, since).await;
-    let samples = batches.iter().filter_map(|batch| point_of(vm.id, batch)).collect();
+pub(crate) async fn of_vm(mut ctx: RequestContext) -> ApiResult {
+    let since = since(&ctx.api, &mut ctx.params)?;
+    let read = ctx.read().await?;
+    let vm = find::vm(&read.state, &ctx.target)?;
+    let batches = ctx.api.gather(find::host_of(vm)?, since).await;
+    let samples = batches.iter().filter_map(|batch| point_of(vm.meta.id, batch)).collect();
     let body = VmMetricsView { vm: view::vm_ref(vm), samples };
     Ok(ApiResponse::ok(&body).read_from(&read))
 }

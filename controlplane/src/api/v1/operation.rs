@@ -2,90 +2,86 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use novacron_controlplane_core::command::Command;
-use novacron_controlplane_core::resources::operation::{Operation, OperationSubject};
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::OperationCommand;
+use novacron_controlplane_core::resources::operation::{
+    Operation, OperationSpec, OperationSubject,
+};
 use novacron_protocol::OperationId;
 use novacron_protocol::api::Page;
 use novacron_protocol::api::operation::{OperationStatus, OperationView, WAIT_MS_MAX};
 
 use super::view;
 use super::vm::migration;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{QueryParams, bad_param};
-use crate::api::http::page::PageRequest;
-use crate::api::http::problem::ApiError;
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::context::{Api, SharedApi};
+use crate::api::crud::ApiKind;
+use crate::api::crud::handlers::{ListQuery, respond_with_target};
 use crate::api::http::response::{ApiResponse, ApiResult};
 use crate::api::http::server::ShutdownSignal;
-use crate::api::{SharedApi, find};
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
+use crate::api::{crud, find};
 
-/// List operations, newest first.
-#[utoipa::path(get, path = "/api/v1/operations", tag = "operations",
-    params(("status" = Option<OperationStatus>, Query, description = "Filter by status")),
-    responses((status = 200, description = "A page of operations", body = Page<OperationView>)))]
-pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    let status = params.text("status")?;
-    if let Some(status) = &status
-        && !STATUSES.contains(&status.as_str())
-    {
-        let names = STATUSES.join(", ");
-        return Err(bad_param("status", format!("must be one of {names}")));
-    }
-    let list = format!("operations {status:?}");
-    let page: PageRequest<OperationId> = PageRequest::take(&mut params, list)?;
-    let read = api.read_as(params).await?;
-    let wanted = |operation: &&Operation| {
-        page.after.is_none_or(|after| operation.id < after)
-            && status.as_ref().is_none_or(|status| operation.status.as_str() == status)
-    };
-    let operations = read.state.operations().rev().filter(wanted);
-    let page = page.collect(
-        operations,
-        |operation| operation.id,
-        |operation| view::operation(&read.state, operation),
-    );
-    Ok(ApiResponse::ok(&page).read_from(&read))
+pub(super) fn group() -> RouteGroup {
+    crud::group::<OperationSpec>().with(routes![list, get, cancel])
 }
 
-const STATUSES: [&str; 4] = [
-    OperationStatus::Running.as_str(),
-    OperationStatus::Done.as_str(),
-    OperationStatus::Failed.as_str(),
-    OperationStatus::Cancelled.as_str(),
-];
+impl ApiKind for OperationSpec {
+    const PLURAL: &'static str = "operations";
+    const POLICY: KindPolicy = KindPolicy::WORKLOAD;
+    type View = OperationView;
+
+    fn view(_: &Api, state: &State, operation: &Operation) -> OperationView {
+        view::operation(state, operation)
+    }
+}
+
+/// List operations, newest first.
+#[utoipa::path(get, path = "/api/v1/operations",
+    params(("status" = Option<OperationStatus>, Query, description = "Filter by status")),
+    responses((status = 200, description = "A page of operations", body = Page<OperationView>)))]
+async fn list(mut ctx: RequestContext) -> ApiResult {
+    use OperationStatus::{Cancelled, Done, Failed, Running};
+    let status = ctx.params.choice("status", &[Running, Done, Failed, Cancelled])?;
+    let query = ListQuery::take(&mut ctx.params, &format!("operations {status:?}"))?;
+    let read = ctx.read().await?;
+    let wanted = |operation: &&Operation| {
+        query.page.after.is_none_or(|after| operation.meta.id < after)
+            && status.is_none_or(|status| view::operation_status(operation) == status)
+    };
+    Ok(query.respond(&ctx, &read, read.state.operations().rev().filter(wanted)))
+}
 
 /// Show an operation.
 ///
 /// With `wait_ms` the request blocks until the operation finishes or the time elapses.
-#[utoipa::path(get, path = "/api/v1/operations/{operation}", tag = "operations",
+#[utoipa::path(get, path = "/api/v1/operations/{operation}",
     params(
         ("operation" = OperationId, Path, description = "Id"),
-        ("wait_ms" = Option<u64>, Query, description = "Milliseconds to wait for completion, up to 30000"),
+        ("wait_ms" = Option<u64>, Query,
+            description = "Milliseconds to wait for completion, up to 30000"),
     ),
     responses((status = 200, description = "The operation", body = OperationView)))]
-pub(crate) async fn show(
-    State(api): State<SharedApi>,
-    Path(operation): Path<String>,
-    mut params: QueryParams,
-    stopping: ShutdownSignal,
-) -> ApiResult {
-    let wait = params.number("wait_ms", 0..=u64::MAX)?.unwrap_or(0).min(WAIT_MS_MAX);
-    let mut read = api.read_as(params).await?;
-    let id = find::operation(&read.state, &operation)?.id;
+async fn get(mut ctx: RequestContext, stopping: ShutdownSignal) -> ApiResult {
+    let wait = ctx.params.number("wait_ms", 0..=u64::MAX)?.unwrap_or(0).min(WAIT_MS_MAX);
+    let mut read = ctx.read().await?;
+    let id = find::object::<OperationSpec>(&read.state, &ctx.target)?.meta.id;
     if wait > 0 {
-        wait_for_end(&api, id, Duration::from_millis(wait), &stopping).await;
-        read.state = api.cluster.state();
+        wait_for_end(&ctx.api, id, Duration::from_millis(wait), &stopping).await;
+        read.state = ctx.api.cluster.state();
     }
-    let operation = find::operation(&read.state, &operation)?;
+    let operation = find::object::<OperationSpec>(&read.state, &ctx.target)?;
     let mut body = view::operation(&read.state, operation);
-    if let (true, OperationSubject::Vm(vm)) = (operation.kind.is_migration(), operation.subject)
+    if let (true, OperationSubject::Vm(vm)) =
+        (operation.spec.kind.is_migration(), operation.spec.subject)
         && let Some(vm) = read.state.vm(vm).filter(|_| operation.is_open())
-        && let Some(progress) = migration::progress(&api, vm).await
+        && let Some(progress) = migration::progress(&ctx.api, vm).await
     {
         let reason = body.reason.unwrap_or_default();
         body.reason = Some(format!("{reason}: {}", migration::describe_progress(&progress)));
     }
-    Ok(ApiResponse::ok(&body).etag(operation.changed).read_from(&read))
+    Ok(ApiResponse::ok(&body).etag(operation.meta.generation).read_from(&read))
 }
 
 /// Waits until the operation finishes or is evicted, `wait` elapses, or the server stops.
@@ -102,19 +98,11 @@ async fn wait_for_end(api: &SharedApi, id: OperationId, wait: Duration, stopping
 ///
 /// Cancelling a creation deletes the VM. Cancelling a start restores the previous target state. A
 /// migration can be cancelled until switchover. A cancelled drain starts no further migrations.
-#[utoipa::path(post, path = "/api/v1/operations/{operation}/cancel", tag = "operations",
+#[utoipa::path(post, path = "/api/v1/operations/{operation}/cancel",
     params(("operation" = OperationId, Path, description = "Id")),
     responses((status = 200, description = "The operation", body = OperationView)))]
-pub(crate) async fn cancel(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(operation): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    let id: OperationId =
-        operation.parse().map_err(|_| -> ApiError { find::missing("operation", &operation) })?;
-    let change = api.change(&caller, Command::CancelOperation { operation: id }).await?;
-    let operation = find::operation(&change.state, &operation)?;
-    Ok(ApiResponse::ok(&view::operation(&change.state, operation)).after(&change.state))
+async fn cancel(ctx: RequestContext) -> ApiResult {
+    let command = |operation| OperationCommand::Cancel { operation }.into();
+    let change = ctx.change_target::<OperationSpec>(command).await?;
+    respond_with_target::<OperationSpec>(&ctx, &change.state)
 }

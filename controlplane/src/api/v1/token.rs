@@ -2,71 +2,68 @@
 
 use std::net::SocketAddr;
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use novacron_controlplane_core::command::{Command, NewToken};
+use novacron_controlplane_core::command::{Command, Manifest};
+use novacron_controlplane_core::resources::ResourceId;
 use novacron_controlplane_core::resources::member::MemberRole;
-use novacron_controlplane_core::{Outcome, State as Replicated};
+use novacron_controlplane_core::resources::token::{Token, TokenSpec};
+use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::TokenId;
+use novacron_protocol::api::ProblemCode;
 use novacron_protocol::api::token::{
     CreateToken, TOKEN_TTL_MAX, TOKEN_TTL_MIN, TOKEN_USES_MAX, TokenCreated, TokenView,
 };
-use novacron_protocol::api::{Page, ProblemCode};
 use novacron_protocol::wire::join_token::{JoinRole, JoinToken};
 
-use super::user::secret_already_returned;
 use super::view;
-use super::vm::unexpected_outcome;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{Json, QueryParams};
-use crate::api::http::page::PageRequest;
-use crate::api::http::problem::ApiError;
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::context::Api;
+use crate::api::crud::ApiKind;
+use crate::api::crud::handlers::secret_already_returned;
+use crate::api::http::extract::Json;
+use crate::api::http::problem::{ApiError, check_fields};
 use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::{SharedApi, find, random};
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
+use crate::api::{crud, random};
 
-/// List the join tokens, without their secrets.
-#[utoipa::path(get, path = "/api/v1/tokens", tag = "tokens",
-    responses((status = 200, description = "A page of join tokens", body = Page<TokenView>)))]
-pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    let page: PageRequest<TokenId> = PageRequest::take(&mut params, "tokens".to_owned())?;
-    let read = api.read_as(params).await?;
-    let now = api.clock.timestamp();
-    let tokens = read.state.tokens().filter(|token| page.after.is_none_or(|at| token.id > at));
-    let page = page.collect(tokens, |token| token.id, |token| view::token(&read.state, token, now));
-    Ok(ApiResponse::ok(&page).read_from(&read))
+pub(super) fn group() -> RouteGroup {
+    crud::group::<TokenSpec>()
+        .with([crud::list::<TokenSpec>(), crud::get::<TokenSpec>(), crud::delete::<TokenSpec>()])
+        .with(routes![create])
+}
+
+impl ApiKind for TokenSpec {
+    const PLURAL: &'static str = "tokens";
+    const POLICY: KindPolicy = KindPolicy::CREDENTIALS;
+    type View = TokenView;
+
+    fn view(api: &Api, _: &State, token: &Token) -> TokenView {
+        TokenView {
+            meta: view::meta(&token.meta),
+            role: token.spec.role,
+            expires_at: token.spec.expires_at.into(),
+            uses_left: token.uses_left(),
+            host: token.spec.host,
+            replaces: token.spec.replaces,
+            valid: token.uses_left() > 0 && !token.is_expired(api.clock.timestamp()),
+        }
+    }
 }
 
 /// Create a join token. The secret is returned only once.
-#[utoipa::path(post, path = "/api/v1/tokens", tag = "tokens",
+#[utoipa::path(post, path = "/api/v1/tokens",
     request_body = CreateToken,
     responses((status = 201, description = "The token", body = TokenCreated)))]
-pub(crate) async fn create(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
-    Json(request): Json<CreateToken>,
-) -> ApiResult {
-    params.finish()?;
+async fn create(ctx: RequestContext, Json(request): Json<CreateToken>) -> ApiResult {
     check(&request)?;
-    let now = api.clock.timestamp();
-    let (id, secret) = (TokenId::from_uuid(random::uuid(now)), random::secret());
-    let token = NewToken {
-        id,
-        role: request.role,
-        secret: secret.digest(),
-        expires_at: now + request.ttl_ms,
-        uses: request.uses,
-        replaces: request.replaces,
-    };
-    let command = match request.host {
-        Some(host) => Command::AllowReturn { token, host },
-        None => Command::CreateToken(token),
-    };
-    let change = api.change(&caller, command).await?;
-    match change.outcome {
-        Outcome::Token(created) if created == id => {}
-        Outcome::Token(_) => return Err(secret_already_returned("token")),
-        outcome => return Err(unexpected_outcome(&outcome)),
+    let CreateToken { role, ttl_ms, uses, host, replaces } = request;
+    let (id, secret) = (TokenId::from_uuid(ctx.new_id()), random::secret());
+    let expires_at = ctx.api.clock.timestamp() + ttl_ms;
+    let spec = TokenSpec { role, secret: secret.digest(), expires_at, uses, replaces, host };
+    let change = ctx.change(Command::create(Manifest::unnamed(id, spec))).await?;
+    if change.outcome != Outcome::Stored(ResourceId::Token(id)) {
+        return Err(secret_already_returned("token"));
     }
     let state = &change.state;
     let (token, cluster) = state
@@ -75,21 +72,22 @@ pub(crate) async fn create(
         .ok_or_else(|| ApiError::new(ProblemCode::Conflict, "the token was revoked already"))?;
     let text = JoinToken {
         cluster: cluster.id,
-        role: request.role,
+        role,
         id,
         secret,
-        ca_fingerprint: api.ca_fingerprint,
+        ca_fingerprint: ctx.api.ca_fingerprint,
         members: addresses(state),
     };
-    let body = TokenCreated { token: view::token(state, token, now), text: text.to_string() };
+    let body =
+        TokenCreated { token: TokenSpec::view(&ctx.api, state, token), text: text.to_string() };
     Ok(ApiResponse::json(StatusCode::CREATED, &body).after(state))
 }
 
 /// Returns the member addresses to embed in a join token.
-fn addresses(state: &Replicated) -> Vec<SocketAddr> {
+fn addresses(state: &State) -> Vec<SocketAddr> {
     let settled = |role| matches!(role, MemberRole::Learner | MemberRole::Voter);
-    let members = state.members().filter(|member| settled(member.role));
-    members.map(|member| member.addresses.cluster).collect()
+    let members = state.members().filter(|member| settled(member.status.role));
+    members.map(|member| member.spec.addresses.cluster).collect()
 }
 
 fn check(request: &CreateToken) -> Result<(), ApiError> {
@@ -113,25 +111,5 @@ fn check(request: &CreateToken) -> Result<(), ApiError> {
     if request.replaces.is_some() && request.uses != 1 {
         errors.push(("/uses", "must be 1 when `replaces` is set".to_owned()));
     }
-    let Some((pointer, message)) = errors.first() else { return Ok(()) };
-    let failure = ApiError::new(ProblemCode::InvalidRequest, format!("{pointer}: {message}"));
-    Err(errors
-        .into_iter()
-        .fold(failure, |failure, (pointer, message)| failure.on(pointer, message)))
-}
-
-/// Revoke a join token. Hosts and members that already joined are not affected.
-#[utoipa::path(delete, path = "/api/v1/tokens/{token}", tag = "tokens",
-    params(("token" = TokenId, Path, description = "Id")),
-    responses((status = 204, description = "The token was revoked")))]
-pub(crate) async fn revoke(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(token): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    let token = find::token(&token)?;
-    let change = api.change(&caller, Command::RevokeToken { token }).await?;
-    Ok(ApiResponse::empty().after(&change.state))
+    check_fields(errors)
 }

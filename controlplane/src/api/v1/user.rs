@@ -1,89 +1,68 @@
-//! Handlers for `/users`: API users and their roles.
+//! `/users`: API users and their roles. Creating a user returns their bearer token once.
 
-use axum::extract::{Path, State};
-use axum::http::StatusCode;
-use novacron_controlplane_core::Outcome;
-use novacron_controlplane_core::command::{Command, NewUser};
-use novacron_controlplane_core::resources::user::Role;
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::user::{Role, User, UserSpec};
 use novacron_protocol::UserId;
-use novacron_protocol::api::user::{CreateUser, UserCreated, UserRole, UserView};
-use novacron_protocol::api::{Page, ProblemCode};
+use novacron_protocol::api::user::{UserRole, UserSpec as UserInput, UserView};
+use uuid::Uuid;
 
 use super::view;
-use super::vm::unexpected_outcome;
-use crate::api::auth::authenticate::Caller;
+use crate::api::auth::authorize::KindPolicy;
 use crate::api::auth::bearer::BearerToken;
-use crate::api::http::extract::{Json, QueryParams};
-use crate::api::http::page::PageRequest;
+use crate::api::context::Api;
+use crate::api::crud;
+use crate::api::crud::{ApiKind, Creatable, NewObject, Updatable};
 use crate::api::http::problem::ApiError;
-use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::{SharedApi, find, random};
+use crate::api::routes::RouteGroup;
 
-/// List the users.
-#[utoipa::path(get, path = "/api/v1/users", tag = "users",
-    responses((status = 200, description = "A page of users", body = Page<UserView>)))]
-pub(crate) async fn list(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    let page: PageRequest<UserId> = PageRequest::take(&mut params, "users".to_owned())?;
-    let read = api.read_as(params).await?;
-    let users = read.state.users().filter(|user| page.after.is_none_or(|after| user.id > after));
-    let page = page.collect(users, |user| user.id, view::user);
-    Ok(ApiResponse::ok(&page).read_from(&read))
+pub(super) fn group() -> RouteGroup {
+    crud::plain_kind::<UserSpec>()
 }
 
-/// Create a user. The bearer token is returned only once.
-#[utoipa::path(post, path = "/api/v1/users", tag = "users",
-    request_body = CreateUser,
-    responses((status = 201, description = "The user and its token", body = UserCreated)))]
-pub(crate) async fn create(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
-    Json(request): Json<CreateUser>,
-) -> ApiResult {
-    params.finish()?;
-    let id = UserId::from_uuid(random::uuid(api.clock.timestamp()));
-    let token = BearerToken::generate(id);
-    let command = Command::CreateUser(NewUser {
-        id,
-        name: request.name,
-        role: match request.role {
-            UserRole::Viewer => Role::Viewer,
-            UserRole::Operator => Role::Operator,
-            UserRole::Admin => Role::Admin,
-        },
-        secret: token.secret.digest(),
-    });
-    let change = api.change(&caller, command).await?;
-    match change.outcome {
-        Outcome::User(created) if created == id => {}
-        Outcome::User(_) => return Err(secret_already_returned("user")),
-        outcome => return Err(unexpected_outcome(&outcome)),
+impl ApiKind for UserSpec {
+    const PLURAL: &'static str = "users";
+    const POLICY: KindPolicy = KindPolicy::CREDENTIALS;
+    type View = UserView;
+
+    fn view(_: &Api, _: &State, user: &User) -> UserView {
+        UserView { meta: view::meta(&user.meta), spec: user.spec.to_input() }
     }
-    let user = change.state.user(id).ok_or_else(|| find::missing("user", id))?;
-    let body = UserCreated { user: view::user(user), token: token.to_string() };
-    Ok(ApiResponse::json(StatusCode::CREATED, &body).after(&change.state))
 }
 
-/// Builds the error for a retried create whose secret was returned earlier and is not stored.
-pub(crate) fn secret_already_returned(kind: &str) -> ApiError {
-    let detail = format!("the {kind} was created by an earlier request with this Idempotency-Key");
-    ApiError::new(ProblemCode::Conflict, detail).hint(
-        "the secret is returned only once; if the response was lost, delete the object and \
-         create it again",
-    )
+impl Updatable for UserSpec {
+    type Input = UserInput;
+
+    fn to_input(&self) -> UserInput {
+        let role = match self.role {
+            Role::Viewer => UserRole::Viewer,
+            Role::Operator => UserRole::Operator,
+            Role::Admin => UserRole::Admin,
+        };
+        UserInput { role }
+    }
+
+    fn update(&mut self, input: UserInput) -> Result<(), ApiError> {
+        self.role = stored_role(input.role);
+        Ok(())
+    }
 }
 
-/// Delete a user and revoke their token immediately.
-#[utoipa::path(delete, path = "/api/v1/users/{user}", tag = "users",
-    params(("user" = String, Path, description = "Id or name")),
-    responses((status = 204, description = "The user was deleted")))]
-pub(crate) async fn delete(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(user): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    let change = api.change_one(&caller, &user, |user| Command::DeleteUser { user }).await?;
-    Ok(ApiResponse::empty().after(&change.state))
+impl Creatable for UserSpec {
+    fn example() -> UserInput {
+        UserInput { role: UserRole::Viewer }
+    }
+
+    fn create(id: Uuid, input: UserInput) -> Result<NewObject<Self>, ApiError> {
+        let token = BearerToken::generate(UserId::from_uuid(id));
+        let spec = Self { role: stored_role(input.role), secret: token.secret.digest() };
+        Ok(NewObject { id: token.user, spec, token: Some(token.to_string()) })
+    }
+}
+
+fn stored_role(role: UserRole) -> Role {
+    match role {
+        UserRole::Viewer => Role::Viewer,
+        UserRole::Operator => Role::Operator,
+        UserRole::Admin => Role::Admin,
+    }
 }

@@ -1,59 +1,59 @@
-//! Converts objects of the replicated state to their API representation.
+//! Converts objects of the replicated state to the API views that several kinds share.
 
 use novacron_controlplane_core::State;
-use novacron_controlplane_core::resources::event::{Event, EventObject};
+use novacron_controlplane_core::resources::ResourceId;
+use novacron_controlplane_core::resources::event::Event;
 use novacron_controlplane_core::resources::host::{Host, ResourceUsage};
-use novacron_controlplane_core::resources::image::Image;
-use novacron_controlplane_core::resources::member::{Member, MemberRole as CoreMemberRole};
+use novacron_controlplane_core::resources::member::Member;
 use novacron_controlplane_core::resources::operation::{
     Operation, OperationStatus as CoreOperationStatus, OperationSubject,
 };
-use novacron_controlplane_core::resources::token::Token;
-use novacron_controlplane_core::resources::user::{Role, User};
 use novacron_controlplane_core::resources::vm::migration::Phase;
 use novacron_controlplane_core::resources::vm::{ObservedState, Vm};
+use novacron_controlplane_core::store::Metadata;
 use novacron_protocol::api::event::{EventView, ObjectView};
 use novacron_protocol::api::ha::HaView;
-use novacron_protocol::api::host::{HostRef, HostView, PoolView, ResourceAmounts};
-use novacron_protocol::api::image::ImageView;
-use novacron_protocol::api::member::{MemberRef, MemberRole, MemberView};
+use novacron_protocol::api::host::{HostRef, HostSpec, HostView, PoolView, ResourceAmounts};
+use novacron_protocol::api::member::MemberRef;
 use novacron_protocol::api::migration::{MigrationPhase, MigrationView};
 use novacron_protocol::api::operation::{
     OperationRef, OperationStatus, OperationView, SubjectView,
 };
-use novacron_protocol::api::token::TokenView;
-use novacron_protocol::api::user::{UserRole, UserView};
+use novacron_protocol::api::resource::ResourceMeta;
 use novacron_protocol::api::vm::{ObservedView, ReplicaView, VmRef, VmView};
-use novacron_protocol::host::{HostCapacity, HostInventory};
-use novacron_protocol::{ByteCount, MemberId, Name, Timestamp, VcpuCount};
+use novacron_protocol::host::HostCapacity;
+use novacron_protocol::{ByteCount, Name, VcpuCount};
+
+pub(crate) fn meta<Id: Copy>(meta: &Metadata<Id>) -> ResourceMeta<Id> {
+    let Metadata { id, project, name, labels, generation, created_at, owner } = meta.clone();
+    let created_at = created_at.into();
+    ResourceMeta { id, project, name, labels, created_at, owner, etag: generation }
+}
 
 pub(crate) fn vm(state: &State, vm: &Vm) -> VmView {
-    let host = vm.host.and_then(|id| state.host(id));
+    let host = vm.status.host.and_then(|id| state.host(id));
     let observed = vm.observed(host);
-    let operation = state.open_operation_of(vm.id);
+    let operation = state.open_operation_of(vm.meta.id);
     VmView {
-        id: vm.id,
-        name: vm.name.clone(),
+        meta: meta(&vm.meta),
         spec: vm.spec.clone(),
-        target: vm.target,
+        target: vm.status.target,
         host: host.map(host_ref),
-        state: vm.status(&observed),
+        state: vm.display_status(&observed),
         needs_restart: vm.needs_restart(),
         restart_reason: Some(vm.restart_reason().to_owned()).filter(|reason| !reason.is_empty()),
         observed: observed_view(observed),
         operation: operation
-            .map(|open| OperationRef { id: open.id, kind: open.kind.as_str().to_owned() }),
+            .map(|open| OperationRef { id: open.meta.id, kind: open.spec.kind.to_string() }),
         migration: migration(state, vm),
         replica: replica(state, vm),
-        created_at: vm.created_at.into(),
-        etag: vm.changed,
     }
 }
 
 /// Returns the source, destination and phase of a VM's migration.
 pub(crate) fn migration(state: &State, vm: &Vm) -> Option<MigrationView> {
-    let migration = vm.migration.as_ref()?;
-    let own = host_ref(state.host(vm.host?)?);
+    let migration = vm.status.migration.as_ref()?;
+    let own = host_ref(state.host(vm.status.host?)?);
     let other = host_ref(state.host(migration.peer)?);
     let (phase, from, to) = match migration.phase {
         Phase::Transferring => (MigrationPhase::Transferring, own, other),
@@ -67,7 +67,7 @@ pub(crate) fn migration(state: &State, vm: &Vm) -> Option<MigrationView> {
 /// Returns the replica that a failover would use, or else the one being created.
 fn replica(state: &State, vm: &Vm) -> Option<ReplicaView> {
     vm.spec.replicate?;
-    let replicas = &vm.replicas.0;
+    let replicas = &vm.status.replicas;
     let shown = replicas.complete().or(replicas.current());
     Some(ReplicaView {
         host: shown.and_then(|replica| state.host(replica.host)).map(host_ref),
@@ -77,7 +77,7 @@ fn replica(state: &State, vm: &Vm) -> Option<ReplicaView> {
 }
 
 pub(crate) fn vm_ref(vm: &Vm) -> VmRef {
-    VmRef { id: vm.id, name: vm.name.clone() }
+    VmRef { id: vm.meta.id, name: vm.meta.name.clone() }
 }
 
 fn observed_view(observed: ObservedState) -> ObservedView {
@@ -95,24 +95,22 @@ fn observed_view(observed: ObservedState) -> ObservedView {
 }
 
 pub(crate) fn host(host: &Host) -> HostView {
-    let inventory = host.inventory.as_ref();
+    let inventory = host.status.inventory.as_ref();
     HostView {
-        id: host.id,
-        name: host.name.clone(),
-        connectivity: host.connectivity,
-        connectivity_since: host.connectivity_since.into(),
-        cordon: host.cordon.clone(),
-        drain: host.drain.as_ref().map(|drain| drain.operation),
+        meta: meta(&host.meta),
+        connectivity: host.status.connectivity,
+        connectivity_since: host.status.connectivity_since.into(),
+        spec: HostSpec { cordon: host.spec.cordon.clone() },
+        drain: host.status.drain.as_ref().map(|drain| drain.operation),
         agent_version: inventory.map(|inventory| inventory.agent_version.clone()),
         hypervisor: inventory.map(|inventory| inventory.hypervisor.clone()),
         capacity: inventory.map(|inventory| resources(inventory.capacity)),
-        allocated: allocated(&host.allocated),
+        allocated: allocated(&host.status.allocated),
         free: free(host),
         pools: pools(host),
-        labels: inventory.map(|inventory| inventory.labels.clone()).unwrap_or_default(),
-        vms: host.allocated.vms,
-        joined_at: host.joined_at.into(),
-        etag: host.changed,
+        networks: inventory.and_then(|inventory| inventory.networks.clone()),
+        cpu: inventory.map(|inventory| inventory.cpu.clone()),
+        vms: host.status.allocated.vms,
     }
 }
 
@@ -126,16 +124,16 @@ pub(crate) fn ha(state: &State) -> HaView {
 }
 
 pub(crate) fn host_ref(host: &Host) -> HostRef {
-    HostRef { id: host.id, name: host.name.clone() }
+    HostRef { id: host.meta.id, name: host.meta.name.clone() }
 }
 
 fn pools(host: &Host) -> Vec<PoolView> {
     let view = |name: Name| {
-        let free = host.free_disk(Some(&name), &host.allocated, None);
-        let capacity = host.disk_capacity(Some(&name)).map_or(ByteCount::ZERO, |room| room.disk);
+        let free = host.free_disk(Some(&name), &host.status.allocated, None);
+        let capacity = host.disk_capacity(Some(&name)).map_or(ByteCount::ZERO, |pool| pool.disk);
         PoolView { name, capacity, free }
     };
-    host.inventory.iter().flat_map(HostInventory::pools).map(|(name, _)| view(name)).collect()
+    host.status.inventory.iter().flat_map(|it| it.pools.keys().cloned()).map(view).collect()
 }
 
 fn resources(capacity: HostCapacity) -> ResourceAmounts {
@@ -147,7 +145,7 @@ fn allocated(usage: &ResourceUsage) -> ResourceAmounts {
 }
 
 fn free(host: &Host) -> ResourceAmounts {
-    let (capacity, used) = (host.capacity(), &host.allocated);
+    let (capacity, used) = (host.capacity(), &host.status.allocated);
     ResourceAmounts {
         cpus: VcpuCount(capacity.cpus.0.saturating_sub(used.cpus.0)),
         memory: capacity.memory.saturating_sub(used.memory),
@@ -155,97 +153,44 @@ fn free(host: &Host) -> ResourceAmounts {
     }
 }
 
-pub(crate) fn member(member: &Member, leader: Option<MemberId>) -> MemberView {
-    MemberView {
-        id: member.id,
-        name: member.name.clone(),
-        role: match member.role {
-            CoreMemberRole::Joining => MemberRole::Joining,
-            CoreMemberRole::Learner => MemberRole::Learner,
-            CoreMemberRole::Voter => MemberRole::Voter,
-            CoreMemberRole::Leaving => MemberRole::Leaving,
-        },
-        leader: leader == Some(member.id),
-        cluster_address: member.addresses.cluster,
-        api_address: member.addresses.api,
-        joined_at: member.joined_at.into(),
-        unreachable_since: member.unreachable_since.map(Into::into),
-        replaces: member.replaces,
-    }
-}
-
 pub(crate) fn member_ref(member: &Member) -> MemberRef {
-    MemberRef { id: member.id, name: member.name.clone() }
-}
-
-pub(crate) fn image(state: &State, image: &Image) -> ImageView {
-    ImageView {
-        id: image.id,
-        name: image.name.clone(),
-        size: image.size,
-        files: image.boot.files.clone(),
-        cmdline: image.boot.cmdline.clone(),
-        holders: image.holders.clone(),
-        safe: state.is_image_safe(image),
-        created_at: image.created_at.into(),
-        etag: image.changed,
-    }
-}
-
-pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> TokenView {
-    TokenView {
-        id: token.id,
-        role: token.role,
-        created_at: token.created_at.into(),
-        created_by: token.created_by.clone(),
-        expires_at: token.expires_at.into(),
-        uses_left: token.uses_left,
-        host: state.rejoining_host(token.id),
-        replaces: token.replaces,
-        valid: token.uses_left > 0 && !token.is_expired(now),
-    }
-}
-
-pub(crate) fn user(user: &User) -> UserView {
-    let role = match user.role {
-        Role::Viewer => UserRole::Viewer,
-        Role::Operator => UserRole::Operator,
-        Role::Admin => UserRole::Admin,
-    };
-    UserView { id: user.id, name: user.name.clone(), role, created_at: user.created_at.into() }
+    MemberRef { id: member.meta.id, name: member.meta.name.clone() }
 }
 
 pub(crate) fn operation(state: &State, operation: &Operation) -> OperationView {
     let reason = match operation.is_open() {
         true => Some(state.waits_for(operation)),
-        false => operation.status.reason().map(str::to_owned),
+        false => operation.status.state.reason().map(str::to_owned),
     };
     OperationView {
-        id: operation.id,
-        kind: operation.kind.as_str().to_owned(),
-        subject: subject(state, operation.subject),
-        actor: operation.actor.to_string(),
-        status: match operation.status {
-            CoreOperationStatus::Running => OperationStatus::Running,
-            CoreOperationStatus::Done => OperationStatus::Done,
-            CoreOperationStatus::Failed { .. } => OperationStatus::Failed,
-            CoreOperationStatus::Cancelled { .. } => OperationStatus::Cancelled,
-        },
+        meta: meta(&operation.meta),
+        kind: operation.spec.kind.to_string(),
+        subject: subject(state, operation.spec.subject),
+        actor: operation.spec.actor.to_string(),
+        status: operation_status(operation),
         reason,
-        created_at: operation.created_at.into(),
-        deadline: operation.deadline.into(),
-        finished_at: operation.finished_at.map(Into::into),
+        deadline: operation.spec.deadline.into(),
+        finished_at: operation.status.finished_at.map(Into::into),
+    }
+}
+
+pub(crate) fn operation_status(operation: &Operation) -> OperationStatus {
+    match operation.status.state {
+        CoreOperationStatus::Running => OperationStatus::Running,
+        CoreOperationStatus::Done => OperationStatus::Done,
+        CoreOperationStatus::Failed { .. } => OperationStatus::Failed,
+        CoreOperationStatus::Cancelled { .. } => OperationStatus::Cancelled,
     }
 }
 
 fn subject(state: &State, subject: OperationSubject) -> SubjectView {
     let (kind, id, name) = match subject {
-        OperationSubject::Vm(id) => ("vm", id.to_string(), state.vm(id).map(|vm| &vm.name)),
+        OperationSubject::Vm(id) => ("vm", id.to_string(), state.vm(id).map(|vm| &vm.meta.name)),
         OperationSubject::Image(id) => {
-            ("image", id.to_string(), state.image(id).map(|image| &image.name))
+            ("image", id.to_string(), state.image(id).map(|image| &image.meta.name))
         }
         OperationSubject::Host(id) => {
-            ("host", id.to_string(), state.host(id).map(|host| &host.name))
+            ("host", id.to_string(), state.host(id).map(|host| &host.meta.name))
         }
     };
     SubjectView { kind: kind.to_owned(), id, name: name.map(ToString::to_string) }
@@ -255,8 +200,8 @@ fn subject(state: &State, subject: OperationSubject) -> SubjectView {
 /// exists.
 pub(crate) fn event(state: &State, event: &Event) -> EventView {
     let name = match event.object {
-        EventObject::Operation(id) => {
-            state.operation(id).and_then(|it| subject(state, it.subject).name)
+        Some(ResourceId::Operation(id)) => {
+            state.operation(id).and_then(|it| subject(state, it.spec.subject).name)
         }
         _ => None,
     };
@@ -268,23 +213,12 @@ pub(crate) fn event(state: &State, event: &Event) -> EventView {
         index: event.index,
         ordinal: event.ordinal,
         at: event.at.into(),
-        kind: event.kind.as_str().to_owned(),
-        object: object(event.object),
+        kind: event.kind.to_string(),
+        object: ObjectView {
+            kind: event.object.map_or_else(|| "cluster".to_owned(), |id| id.kind().to_string()),
+            id: event.object.map(|id| id.to_string()),
+        },
         actor: event.actor.to_string(),
         message,
     }
-}
-
-fn object(object: EventObject) -> ObjectView {
-    let (kind, id) = match object {
-        EventObject::Cluster => ("cluster", None),
-        EventObject::Member(id) => ("member", Some(id.to_string())),
-        EventObject::Host(id) => ("host", Some(id.to_string())),
-        EventObject::Vm(id) => ("vm", Some(id.to_string())),
-        EventObject::Image(id) => ("image", Some(id.to_string())),
-        EventObject::Token(id) => ("token", Some(id.to_string())),
-        EventObject::User(id) => ("user", Some(id.to_string())),
-        EventObject::Operation(id) => ("operation", Some(id.to_string())),
-    };
-    ObjectView { kind: kind.to_owned(), id }
 }

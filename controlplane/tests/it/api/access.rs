@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,7 +14,7 @@ use crate::api::fixture::{TestMember, eventually};
 
 fn denials(member: &TestMember) -> Vec<String> {
     let state = member.state();
-    let refused = state.events().iter().filter(|event| event.kind.as_str() == "access.refused");
+    let refused = state.events().iter().filter(|event| event.kind.to_string() == "access.refused");
     refused.map(|event| format!("{}: {}", event.actor, event.message)).collect()
 }
 
@@ -42,13 +43,17 @@ fn invalid_credentials_are_rejected_and_audited() {
         assert!(!String::from_utf8_lossy(&reply.body).contains(secret));
     }
     let recorded = eventually(|| Some(denials(&member)).filter(|found| !found.is_empty()));
-    assert!(recorded[0].starts_with("somebody at 127.0.0.1: GET /api/v1/vms"), "{recorded:?}");
+    assert!(
+        recorded[0].starts_with("unauthenticated client at 127.0.0.1: GET /api/v1/vms"),
+        "{recorded:?}"
+    );
     assert!(!recorded.concat().contains(secret));
 }
 
 #[test]
 fn failed_logins_are_rate_limited_but_valid_tokens_are_not() {
     let member = TestMember::start();
+    let started_at = Instant::now();
     let reply = eventually(|| {
         let reply = member.request("GET", "/vms").bearer("nc_guess").send(None);
         (reply.status == 429).then_some(reply)
@@ -57,7 +62,8 @@ fn failed_logins_are_rate_limited_but_valid_tokens_are_not() {
     let wait: u64 = reply.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=60).contains(&wait));
     member.get("/vms").expect(200);
-    assert!(denials(&member).len() <= 4, "audit events are throttled");
+    let recorded = denials(&member).len() as u64;
+    assert!(recorded <= started_at.elapsed().as_secs() + 1, "at most one audit event per second");
 }
 
 /// Calls every documented operation anonymously and with each role.
@@ -103,7 +109,7 @@ fn user_token_is_shown_once_and_revoked_on_delete() {
     let listed = member.get("/users").expect(200);
     assert!(!String::from_utf8_lossy(&listed.body).contains(token.rsplit('_').next().unwrap()));
     assert_eq!(listed.json["items"].as_array().unwrap().len(), 2);
-    let taken = member.post("/users", json!({ "name": "vera", "role": "admin" }));
+    let taken = member.post("/users", json!({ "name": "vera", "spec": { "role": "admin" } }));
     assert_eq!(taken.problem().code, "name-taken");
     assert_eq!(taken.problem().errors[0].pointer, "/name");
     member.call("DELETE", "/users/vera", None).expect(204);
@@ -122,10 +128,10 @@ fn a_join_token_carries_the_clusters_fingerprint_and_is_shown_once() {
     assert_eq!(token.members, ["127.0.0.1:7410".parse().unwrap()]);
     let state = member.state();
     let stored = state.token(token.id).unwrap();
-    assert_eq!((stored.secret, stored.uses_left), (token.secret.digest(), 3));
+    assert_eq!((stored.spec.secret, stored.uses_left()), (token.secret.digest(), 3));
     let listed = member.get("/tokens").expect(200);
     assert!(!String::from_utf8_lossy(&listed.body).contains(text));
-    assert_eq!(listed.json["items"][0]["created_by"], "admin");
+    assert_eq!(listed.json["items"][0]["owner"], "admin");
 
     let bad = member.post("/tokens", json!({ "role": "host", "ttl_ms": 1, "uses": 0 })).expect(422);
     let pointers: Vec<String> = bad.problem().errors.into_iter().map(|e| e.pointer).collect();
@@ -198,4 +204,19 @@ fn retried_delete_returns_the_first_result() {
     // The VM is not placed yet, so it is deleted immediately.
     again("/vms/web", 202);
     again("/images/tiny", 204);
+}
+
+#[test]
+fn role_change_keeps_the_token_and_spares_the_last_admin() {
+    let member = TestMember::start();
+    let token = member.user("vera", "viewer");
+    let set_role = |name: &str, role: &str| {
+        let manifest = json!({ "name": name, "spec": { "role": role } });
+        member.call("PUT", &format!("/users/{name}"), Some(manifest))
+    };
+    set_role("admin", "viewer").expect(409);
+    for (role, status) in [("admin", 200), ("viewer", 403)] {
+        assert_eq!(set_role("vera", role).expect(200).json["spec"]["role"], role);
+        member.request("GET", "/users").bearer(&token).send(None).expect(status);
+    }
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::api::fixture::TestMember;
 
-const KEY: &[u8] = b"a key of at least thirty-two characters";
+const KEY: &str = "a key of at least thirty-two characters";
 
 /// Restores `archive` and returns the new member's initial state.
 fn restored(archive: &[u8], to: Option<LogIndex>) -> State {
@@ -50,14 +50,21 @@ fn backup_is_audited_and_restores_at_any_index() {
     assert_eq!((about.counts.vms, about.blobs, about.images), (2, 2, ImageInclusion::Included));
     let state = member.state();
     let newest = state.events().iter().last().unwrap();
-    assert_eq!((newest.kind.as_str(), newest.index), ("cluster.backed-up", about.last_index));
+    assert_eq!(
+        (newest.kind.to_string().as_str(), newest.index),
+        ("cluster.backed-up", about.last_index)
+    );
 
     let names =
-        |state: &State| -> Vec<String> { state.vms().map(|vm| vm.name.to_string()).collect() };
+        |state: &State| -> Vec<String> { state.vms().map(|vm| vm.meta.name.to_string()).collect() };
     let last = restored(&archive, None);
     assert_eq!(names(&last), ["one", "two"]);
-    let members: Vec<_> = last.members().map(|member| member.id).collect();
-    assert_eq!(last.image(image).unwrap().holders, members, "the image contents were restored");
+    let members: Vec<_> = last.members().map(|member| member.meta.id).collect();
+    assert_eq!(
+        last.image(image).unwrap().status.holders,
+        members,
+        "the image contents were restored"
+    );
     assert_eq!(names(&restored(&archive, Some(indexes[0]))), ["one"]);
     assert_eq!(names(&restored(&archive, Some(about.first_index))), [""; 0]);
 }
@@ -69,5 +76,5 @@ fn omitted_images_have_no_holders_after_restore() {
     let path = "/cluster/backup?without_images=true";
     let archive = member.call("POST", path, None).expect(200).body;
     assert_eq!(check(&archive[..], |_, _| {}).unwrap().blobs, 0);
-    assert!(restored(&archive, None).image(image).unwrap().holders.is_empty());
+    assert!(restored(&archive, None).image(image).unwrap().status.holders.is_empty());
 }

@@ -15,21 +15,26 @@ use novacron_controlplane::config::Config;
 use novacron_controlplane::node::bootstrap;
 use novacron_controlplane::peers::PeerSessions;
 use novacron_controlplane::raft::{
-    Driver, DriverOptions, Outbound, Pair, RaftHandle, SegmentStore, SnapshotDelivery,
+    Driver, DriverOptions, Outbound, RaftHandle, SegmentStore, SnapshotDelivery,
 };
 use novacron_controlplane::telemetry::MetricStore;
-use novacron_controlplane_core::command::{NewToken, Redemption};
+use novacron_controlplane_core::command::{
+    ClusterCommand, HostCommand, Manifest, Redemption, VmCommand,
+};
+use novacron_controlplane_core::resources::token::TokenSpec;
 use novacron_controlplane_core::{Command, Envelope, Outcome, State};
 use novacron_protocol::api::Problem;
 use novacron_protocol::host::{Connectivity, HostCapacity, HostInventory};
 use novacron_protocol::storage::image::{
     FileRole, ImageChunk, ImageFile, ImageManifest, ManifestFile,
 };
+use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::vm::{ObservedVm, VmState};
 use novacron_protocol::wire::join_token::JoinRole;
 use novacron_protocol::wire::raft::RaftMessage;
 use novacron_protocol::{
     ByteCount, Digest, HostId, ImageId, Labels, MemberId, Timestamp, TokenId, VcpuCount, VmId,
+    VolumeId,
 };
 use novacron_transport::{ClusterAuthority, Identity, IdentityStore};
 use serde_json::{Value, json};
@@ -98,10 +103,9 @@ impl TestMember {
             keep_entries: 10,
             nonce: rand::random(),
         };
-        let pair = Pair::start().unwrap();
-        let (driver, handle) = Driver::open(&pair, options, Box::new(store), NoPeers).unwrap();
+        let (driver, handle) = Driver::open(options, Box::new(store), NoPeers).unwrap();
         let driver = thread::spawn(move || {
-            pair.runtime().block_on(pair.runtime().spawn(driver.run())).unwrap().unwrap();
+            crate::raft::fixture::run(driver).unwrap();
         });
 
         let authority = ClusterAuthority::load(&config.data_dir).unwrap();
@@ -177,7 +181,7 @@ impl TestMember {
 
     /// Creates a user and returns their token.
     pub(crate) fn user(&self, name: &str, role: &str) -> String {
-        let reply = self.post("/users", json!({ "name": name, "role": role }));
+        let reply = self.post("/users", json!({ "name": name, "spec": { "role": role } }));
         reply.expect(201).json["token"].as_str().unwrap().to_owned()
     }
 
@@ -192,67 +196,85 @@ impl TestMember {
     /// Registers a connected host with 8 CPUs and 16 GiB of memory.
     pub(crate) fn host(&self, name: &str) -> HostId {
         let (token, key) = (TokenId::from_uuid(Uuid::new_v4()), Digest::of(name.as_bytes()));
-        self.propose(Command::CreateToken(NewToken {
-            id: token,
-            role: JoinRole::Host,
-            secret: key,
-            expires_at: Timestamp(u64::MAX),
-            uses: 1,
-            replaces: None,
-        }));
-        let host = HostId::from_uuid(Uuid::new_v4());
-        self.propose(Command::Redeem(Redemption {
+        self.propose(Command::create(Manifest::unnamed(
             token,
-            secret: key,
-            role: JoinRole::Host,
-            key,
-            name: name.parse().unwrap(),
-            host,
-            member: None,
-        }));
+            TokenSpec {
+                role: JoinRole::Host,
+                secret: key,
+                expires_at: Timestamp(u64::MAX),
+                uses: 1,
+                replaces: None,
+                host: None,
+            },
+        )));
+        let host = HostId::from_uuid(Uuid::new_v4());
+        self.propose(
+            ClusterCommand::Redeem(Redemption {
+                token,
+                secret: key,
+                role: JoinRole::Host,
+                key,
+                name: name.parse().unwrap(),
+                host,
+                member: None,
+            })
+            .into(),
+        );
         let capacity = HostCapacity {
             cpus: VcpuCount(8),
             memory: ByteCount::gib(16),
             disk: ByteCount::gib(100),
         };
         let inventory = HostInventory {
-            name: name.parse().unwrap(),
-            agent_version: "0".to_owned(),
-            hypervisor: "simulated".to_owned(),
-            capacity,
             labels: Labels::from_pairs(["zone=a"]).unwrap(),
-            address: None,
-            volumes: Vec::new(),
+            ..HostInventory::new(name.parse().unwrap(), capacity)
         };
-        self.propose(Command::SetInventory { host, inventory });
-        self.propose(Command::SetConnectivity { hosts: vec![(host, Connectivity::Connected)] });
+        self.propose(HostCommand::SetInventory { host, inventory }.into());
+        self.propose(
+            HostCommand::SetConnectivity { hosts: vec![(host, Connectivity::Connected)] }.into(),
+        );
         host
     }
 
     /// Places a VM and reports its state, in place of the leader and the agent.
     pub(crate) fn run_vm(&self, vm: VmId, host: HostId, state: VmState) {
         let known = self.state().vm(vm).cloned().unwrap();
-        if known.host.is_none() {
-            self.propose(Command::Place { vm, host });
+        if known.status.host.is_none() {
+            self.propose(VmCommand::Place { vm, host }.into());
         }
         let known = self.state().vm(vm).cloned().unwrap();
         let report = ObservedVm {
-            restarts: known.restarts,
-            actions: known.actions,
-            ..ObservedVm::new(vm, known.revision, state)
+            restarts: known.status.restarts,
+            actions: known.status.actions,
+            ..ObservedVm::new(vm, known.status.revision, state)
         };
-        let generation = self.state().host(host).unwrap().generation;
-        self.propose(Command::Observe { host, generation, vms: vec![report] });
+        let generation = self.state().host(host).unwrap().status.generation;
+        self.propose(HostCommand::Observe { host, generation, vms: vec![report] }.into());
     }
 
     /// Uploads a kernel and creates an image from it.
     pub(crate) fn image(&self, name: &str) -> ImageId {
+        let manifest = self.upload_image(name);
+        self.post("/images", json!({ "name": name, "spec": { "manifest": manifest } })).expect(202);
+        manifest
+    }
+
+    /// Uploads the blobs of an image whose content derives from `name`.
+    pub(crate) fn upload_image(&self, name: &str) -> ImageId {
         let content = name.repeat(100);
         let (manifest, bytes) = kernel_manifest(content.as_bytes());
         self.put_blob(content.as_bytes()).expect(201);
         self.put_blob(&bytes).expect(201);
-        self.post("/images", json!({ "name": name, "manifest": manifest })).expect(202);
         manifest
+    }
+
+    /// Adds a 2 GiB volume to a host's inventory.
+    pub(crate) fn volume(&self, name: &str, host: HostId) -> VolumeId {
+        let (id, name) = (VolumeId::from_uuid(Uuid::now_v7()), name.parse().unwrap());
+        let mut inventory = self.state().host(host).unwrap().status.inventory.clone().unwrap();
+        inventory.volumes.push(Volume { id, name, size: ByteCount::gib(2), pool: None });
+        self.propose(HostCommand::SetInventory { host, inventory }.into());
+        id
     }
 
     pub(crate) fn put_blob(&self, content: &[u8]) -> TestResponse {
@@ -282,13 +304,11 @@ impl TestMember {
         reply.json["vm"]["id"].as_str().unwrap().parse().unwrap()
     }
 
-    /// Shuts down the server and returns how long that took.
-    pub(crate) fn stop_serving(&mut self) -> Duration {
+    /// Shuts down the server.
+    pub(crate) fn stop_serving(&mut self) {
         let (stop, server) = self.server.take().unwrap();
-        let started_at = Instant::now();
         stop.send(()).unwrap();
         self.runtime.block_on(server).unwrap();
-        started_at.elapsed()
     }
 }
 

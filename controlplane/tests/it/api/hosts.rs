@@ -1,4 +1,4 @@
-//! Tests of draining hosts.
+//! Tests of cordoning and draining hosts.
 
 use novacron_protocol::vm::VmState;
 use serde_json::json;
@@ -18,13 +18,17 @@ fn drain_can_be_planned_started_and_cancelled() {
     assert_eq!((&planned["vm"]["name"], &planned["action"]), (&json!("web"), &json!("stays")));
     let reason = "no host can take it: host h2: other hosts cannot reach its agent";
     assert_eq!(planned["reason"], reason);
-    assert_eq!(member.get("/hosts/h1").json["cordon"], json!(null), "a dry run does not cordon");
+    assert_eq!(
+        member.get("/hosts/h1").json["spec"]["cordon"],
+        json!(null),
+        "a dry run does not cordon"
+    );
 
     let started = member.post("/hosts/h1/drain", json!({ "reason": "new disks" })).expect(202);
     let operation = started.json["operation"]["id"].clone();
     assert_eq!(started.json["operation"]["subject"]["name"], "h1");
     assert_eq!(started.json["host"]["drain"], operation);
-    assert_eq!(started.json["host"]["cordon"], "new disks");
+    assert_eq!(started.json["host"]["spec"]["cordon"], "new disks");
     let again = member.call("POST", "/hosts/h1/drain", None).expect(409).problem();
     assert!(again.detail.contains(operation.as_str().unwrap()), "{}", again.detail);
     let cancel = format!("/operations/{}/cancel", operation.as_str().unwrap());
@@ -35,4 +39,15 @@ fn drain_can_be_planned_started_and_cancelled() {
     for body in [json!({ "parallel": 0 }), json!({ "parallel": 17 }), json!({ "reason": "" })] {
         assert_eq!(member.post("/hosts/h1/drain", body).status, 422);
     }
+}
+
+#[test]
+fn manifest_sets_the_cordon_and_keeps_the_agents_labels() {
+    let member = TestMember::start();
+    member.host("h1");
+    let put = |spec| member.call("PUT", "/hosts/h1", Some(json!({ "name": "h1", "spec": spec })));
+    let host = put(json!({ "cordon": "fan" })).expect(200).json;
+    assert_eq!((&host["spec"]["cordon"], &host["labels"]["zone"]), (&json!("fan"), &json!("a")));
+    assert_eq!(put(json!({ "cordon": "" })).problem().errors[0].pointer, "/spec/cordon");
+    assert_eq!(put(json!({})).expect(200).json["spec"]["cordon"], json!(null));
 }

@@ -110,9 +110,9 @@ fn requests_beyond_the_stream_limit_all_complete() {
         let client = &Http2Client::connect(&member).await;
         let create = |number| async move {
             let name = format!("user-{number}");
-            let user = json!({ "name": name, "role": "viewer" });
+            let user = json!({ "name": name, "spec": { "role": "viewer" } });
             let (status, created) = client.call("POST", "/users", Some(user)).await;
-            assert_eq!((status, &created["user"]["name"]), (201, &json!(name)), "{created}");
+            assert_eq!((status, &created["name"]), (201, &json!(name)), "{created}");
         };
         let (status, problem) = client.call("GET", "/hosts/none", None).await;
         assert_eq!((status, &problem["code"]), (404, &json!("not-found")));

@@ -3,11 +3,10 @@
 use std::fs::File;
 use std::time::SystemTime;
 
-use novacron_controlplane_core::Command;
-use novacron_controlplane_core::command::NewImage;
+use novacron_controlplane_core::command::{ImageCommand, NewImage};
 use novacron_protocol::limits::BLOB_BYTES_MAX;
 use novacron_protocol::storage::image::ImageBoot;
-use novacron_protocol::{ByteCount, Digest, ImageId, MemberId, OperationId};
+use novacron_protocol::{ByteCount, Digest, ImageId, Labels, MemberId, OperationId};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -18,7 +17,8 @@ fn image_creation_requires_all_blobs() {
     let member = TestMember::start();
     let content = b"a kernel".repeat(1000);
     let (image, manifest) = kernel_manifest(&content);
-    let create = || member.post("/images", json!({ "name": "alpine", "manifest": image }));
+    let create =
+        || member.post("/images", json!({ "name": "alpine", "spec": { "manifest": image } }));
     let problem = create().expect(409).problem();
     assert_eq!((problem.code.as_str(), problem.missing), ("blobs-missing", Some(1)));
     member.put_blob(&manifest).expect(201);
@@ -95,12 +95,13 @@ fn invalid_manifest_is_rejected() {
     let member = TestMember::start();
     let garbage = b"no manifest";
     member.put_blob(garbage).expect(201);
-    let create =
-        |manifest: ImageId| member.post("/images", json!({ "name": "x", "manifest": manifest }));
+    let create = |manifest: ImageId| {
+        member.post("/images", json!({ "name": "x", "spec": { "manifest": manifest } }))
+    };
     let problem = create(ImageId(Digest::of(garbage))).expect(422).problem();
     assert_eq!(
         (problem.code.as_str(), problem.errors[0].pointer.as_str()),
-        ("invalid-blob", "/manifest")
+        ("invalid-blob", "/spec/manifest")
     );
     let too_many = vec![Digest::of(b""); 10_001];
     let problem =
@@ -115,13 +116,17 @@ fn gc_runs_while_an_image_cannot_be_replicated() {
     member.put_blob(b"of a deleted image").expect(201);
     // This image's only holder does not exist.
     let image = ImageId(Digest::of(b"lost"));
-    member.propose(Command::CreateImage(NewImage {
-        name: "lost".parse().unwrap(),
-        boot: ImageBoot { image, files: Vec::new(), cmdline: String::new() },
-        size: ByteCount::mib(1),
-        holder: MemberId(9),
-        operation: OperationId::from_uuid(Uuid::new_v4()),
-    }));
+    member.propose(
+        ImageCommand::Import(NewImage {
+            name: "lost".parse().unwrap(),
+            labels: Labels::default(),
+            boot: ImageBoot { image, files: Vec::new(), cmdline: String::new() },
+            size: ByteCount::mib(1),
+            holder: MemberId(9),
+            operation: OperationId::from_uuid(Uuid::new_v4()),
+        })
+        .into(),
+    );
     for digest in [needed, old] {
         let blob = File::options().write(true).open(member.blob_path(digest)).unwrap();
         blob.set_modified(SystemTime::UNIX_EPOCH).unwrap();

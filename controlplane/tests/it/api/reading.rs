@@ -58,12 +58,15 @@ fn host_shows_its_resources_and_can_be_cordoned() {
     let member = TestMember::start();
     member.host("h1");
     let host = member.get("/hosts/h1").expect(200).json;
-    assert_eq!((&host["connectivity"], &host["cordon"]), (&json!("connected"), &json!(null)));
+    assert_eq!(
+        (&host["connectivity"], &host["spec"]["cordon"]),
+        (&json!("connected"), &json!(null))
+    );
     assert_eq!((&host["free"]["cpus"], &host["labels"]["zone"]), (&json!(8), &json!("a")));
     let cordoned = member.post("/hosts/h1/cordon", json!({ "reason": "fan" })).expect(200);
-    assert_eq!(cordoned.json["cordon"], "fan");
+    assert_eq!(cordoned.json["spec"]["cordon"], "fan");
     let free = member.call("POST", "/hosts/h1/uncordon", None).expect(200);
-    assert_eq!(free.json["cordon"], json!(null));
+    assert_eq!(free.json["spec"]["cordon"], json!(null));
 }
 
 #[test]

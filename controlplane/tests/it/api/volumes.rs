@@ -1,6 +1,6 @@
 //! Tests of detached volumes.
 
-use novacron_controlplane_core::Command;
+use novacron_controlplane_core::command::HostCommand;
 use novacron_protocol::storage::volume::Volume;
 use novacron_protocol::{ByteCount, Digest, VolumeId};
 use serde_json::json;
@@ -19,9 +19,9 @@ fn volumes_are_listed_and_requests_are_validated() {
         size: ByteCount::gib(2),
         pool: None,
     };
-    let mut inventory = member.state().host(host).unwrap().inventory.clone().unwrap();
+    let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
     inventory.volumes = vec![volume.clone()];
-    member.propose(Command::SetInventory { host, inventory });
+    member.propose(HostCommand::SetInventory { host, inventory }.into());
     let listed = member.get("/volumes?host=h1").expect(200).json["items"].clone();
     assert_eq!(
         (&listed[0]["name"], &listed[0]["host"]["name"]),
@@ -30,11 +30,14 @@ fn volumes_are_listed_and_requests_are_validated() {
     assert_eq!(member.get("/volumes?host=h2").json["items"], json!([]));
 
     let create = |name: &str, size: u64, host: &str| {
-        member.post("/volumes", json!({ "name": name, "size": size, "host": host }))
+        member.post("/volumes", json!({ "name": name, "spec": { "size": size, "host": host } }))
     };
     create("../etc", 1 << 30, "h1").expect(422);
-    assert_eq!(create("data", 1, "h1").expect(422).problem().errors[0].pointer, "/size");
-    assert_eq!(create("data", u64::MAX, "h1").expect(422).problem().errors[0].pointer, "/size");
+    assert_eq!(create("data", 1, "h1").expect(422).problem().errors[0].pointer, "/spec/size");
+    assert_eq!(
+        create("data", u64::MAX, "h1").expect(422).problem().errors[0].pointer,
+        "/spec/size"
+    );
     create("data", 1 << 30, "h9").expect(404);
     let full = create("data", 99 << 30, "h1").expect(409).problem();
     assert_eq!(
@@ -51,7 +54,7 @@ fn volumes_are_listed_and_requests_are_validated() {
     body["spec"]["disks"] = json!([{ "name": "data", "size": 2_u64 << 30, "volume": volume.id }]);
     member.post("/vms", body).expect(202);
     let wanted = member.call("DELETE", &path, None).expect(409).problem();
-    assert_eq!(wanted.detail, "VM web is to have volume old-data; detach it there first");
+    assert_eq!(wanted.detail, "VM web has claimed volume old-data; detach it first");
     assert_eq!(member.get("/volumes").json["items"][0]["vm"]["name"], "web");
     member.call("DELETE", "/vms/web?keep_disks=true", None).expect(202);
     member.call("DELETE", &path, None).expect(503);
@@ -62,18 +65,18 @@ fn volume_requests_are_idempotent() {
     let member = TestMember::start();
     let (host, image) = (member.host("h1"), member.image("kernel"));
     let report = |volumes: &[&Volume]| {
-        let mut inventory = member.state().host(host).unwrap().inventory.clone().unwrap();
+        let mut inventory = member.state().host(host).unwrap().status.inventory.clone().unwrap();
         inventory.volumes = volumes.iter().copied().cloned().collect();
-        member.propose(Command::SetInventory { host, inventory });
+        member.propose(HostCommand::SetInventory { host, inventory }.into());
     };
     let create = |size: u64| {
         let request = member.request("POST", "/volumes").header("idempotency-key", "make");
-        request.send(Some(json!({ "name": "data", "size": size, "host": "h1" })))
+        request.send(Some(json!({ "name": "data", "spec": { "size": size, "host": "h1" } })))
     };
     let size = 60 << 30;
     create(size).expect(503);
     // Simulate that the host created the volume anyway and has no space for a second one.
-    let admin = member.state().users().next().unwrap().id;
+    let admin = member.state().users().next().unwrap().meta.id;
     let key = [b"novacron idempotency 1\0", &admin.as_bytes()[..], b"make"].concat();
     let id = *Digest::of(&key).0.first_chunk().unwrap();
     let created = Volume {
@@ -99,4 +102,20 @@ fn volume_requests_are_idempotent() {
     report(&[]);
     delete().expect(204);
     member.call("DELETE", &path, None).expect(404);
+}
+
+#[test]
+fn manifest_can_only_grow_a_uniquely_named_volume() {
+    let member = TestMember::start();
+    let (h1, h2) = (member.host("h1"), member.host("h2"));
+    member.volume("data", h1);
+    let plan = |gib: u64, host: &str| {
+        let manifest = json!({ "name": "data", "spec": { "size": gib << 30, "host": host } });
+        member.call("PUT", "/volumes/data?dry_run=true", Some(manifest))
+    };
+    assert_eq!(plan(3, "h1").expect(200).json["changes"][0]["field"], "size");
+    assert_eq!(plan(1, "h1").problem().errors[0].pointer, "/spec/size");
+    assert_eq!(plan(2, "h2").problem().errors[0].pointer, "/spec/host");
+    let duplicate = member.volume("data", h2).to_string();
+    assert!(plan(3, "h1").expect(409).problem().detail.contains(&duplicate));
 }

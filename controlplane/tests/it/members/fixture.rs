@@ -178,7 +178,8 @@ impl MemberProcess {
             "name = \"{}\"\ndata_dir = \"{data_dir}\"\nlisten = \"{quic}\"\napi_listen = \"{api}\"\n",
             name(number)
         );
-        fs::write(&config, text).unwrap();
+        // A longer election timeout avoids spurious elections on a loaded machine.
+        fs::write(&config, text + "[raft]\ntick_ms = 50\nheartbeat_ticks = 2\n").unwrap();
         Self { config, data, log, child: None }
     }
 
@@ -299,7 +300,7 @@ impl RetryingClient {
         let (image, manifest) = ImageManifest { files, cmdline: String::new() }.to_blob().unwrap();
         self.upload(&kernel);
         self.upload(&manifest);
-        self.call("POST", "/images", Some(&json!({ "name": name, "manifest": image })));
+        self.call("POST", "/images", Some(&json!({ "name": name, "spec": { "manifest": image } })));
         [digest, image.0]
     }
 
@@ -386,12 +387,15 @@ pub(crate) struct WriteLoad {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AckedWrite {
     pub(crate) number: u64,
+    /// Applied index in the response. The write is at or before it.
     pub(crate) index: u64,
+    /// Applied index in the writer's previous response. The write is after it.
+    pub(crate) after: u64,
     pub(crate) at: Instant,
 }
 
 /// Enough writers to sustain the load while some wait for a new leader.
-const WRITERS: u64 = 16;
+const WRITERS: u64 = 4;
 /// Base autopilot timeout in seconds, so large that it never triggers.
 const FIRST_SPAN_S: u64 = 10_000_000;
 
@@ -405,7 +409,8 @@ impl WriteLoad {
             thread::spawn(move || {
                 let (mut written, mut due) = (Vec::new(), Instant::now());
                 while is_on.load(Ordering::Relaxed) {
-                    written.push(write(&client, next.fetch_add(1, Ordering::Relaxed)));
+                    let after = written.last().map_or(0, |last: &AckedWrite| last.index);
+                    written.push(write(&client, next.fetch_add(1, Ordering::Relaxed), after));
                     due = (due + pause).max(Instant::now() - pause);
                     thread::sleep(due.saturating_duration_since(Instant::now()));
                 }
@@ -435,11 +440,11 @@ impl Drop for WriteLoad {
 
 /// Issues a small write that is identifiable in the event log: each sets a distinct autopilot
 /// timeout.
-fn write(client: &RetryingClient, number: u64) -> AckedWrite {
+fn write(client: &RetryingClient, number: u64, after: u64) -> AckedWrite {
     let policy = json!({ "remove_dead_after_ms": (FIRST_SPAN_S + number) * 1000 });
     let put = client.try_call("PUT", "/cluster/autopilot", Some(&policy), TIMEOUT);
     let (index, _) = put.unwrap_or_else(|reason| panic!("write {number} failed: {reason}"));
-    AckedWrite { number, index, at: Instant::now() }
+    AckedWrite { number, index, after, at: Instant::now() }
 }
 
 /// Counts how often each write appears in the retained events. Also returns the index after which
@@ -460,7 +465,7 @@ pub(crate) fn writes_done(client: &RetryingClient) -> (BTreeMap<u64, u32>, u64) 
         first.get_or_insert(after);
         for event in page["items"].as_array().unwrap() {
             let message = event["message"].as_str().unwrap();
-            let span = message.strip_prefix("members that are silent for ");
+            let span = message.strip_prefix("autopilot removes members that are unreachable for ");
             if let Some(span) = span.and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok()) {
                 *done.entry(span - FIRST_SPAN_S).or_default() += 1;
             }

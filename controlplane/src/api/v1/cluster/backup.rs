@@ -1,18 +1,15 @@
 //! Handler for `/cluster/backup`.
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
 use novacron_backup::ImageInclusion;
-use novacron_controlplane_core::command::Command;
+use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::api::ProblemCode;
 
-use crate::api::SharedApi;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::QueryParams;
 use crate::api::http::problem::ApiError;
+use crate::api::request::RequestContext;
 use crate::backup::CreateBackupError;
 
 /// Back up the control plane.
@@ -20,21 +17,17 @@ use crate::backup::CreateBackupError;
 /// The response is an unencrypted tar archive that contains the cluster CA's private key; `novacron
 /// cluster backup` encrypts it while downloading. An audit event is recorded before the download
 /// starts.
-#[utoipa::path(post, path = "/api/v1/cluster/backup", tag = "cluster",
+#[utoipa::path(post, path = "/api/v1/cluster/backup",
     params(("without_images" = Option<bool>, Query, description = "Omit image contents")),
-    responses((status = 200, description = "The backup as a tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
-pub(crate) async fn backup(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    mut params: QueryParams,
-) -> Result<Response, ApiError> {
-    let images = match params.flag("without_images")? {
+    responses((status = 200, description = "The backup as a tar archive",
+        content_type = "application/x-tar", body = Vec<u8>)))]
+pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Response, ApiError> {
+    let images = match ctx.params.flag("without_images")? {
         true => ImageInclusion::LeftOut,
         false => ImageInclusion::Included,
     };
-    params.finish()?;
-    api.change(&caller, Command::RecordBackup).await?;
-    let mut chunks = api.backups.begin(images).await?;
+    ctx.change(ClusterCommand::RecordBackup).await?;
+    let mut chunks = ctx.api.backups.begin(images).await?;
     let archive = stream::poll_fn(move |context| chunks.poll_recv(context));
     let media_type = [(header::CONTENT_TYPE, "application/x-tar")];
     Ok((media_type, Body::from_stream(archive)).into_response())

@@ -2,41 +2,39 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
-use novacron_controlplane_core::State as Replicated;
+use novacron_controlplane_core::State;
 use novacron_protocol::Name;
 use novacron_protocol::api::dwcp::{DwcpClass, DwcpPrediction, DwcpSession, DwcpStatus};
 use novacron_protocol::wire::hello::Peer;
 use novacron_transport::{ClassStats, PacketTransport, Prediction, Session, SessionStats};
 
-use crate::api::SharedApi;
-use crate::api::http::extract::QueryParams;
 use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::request::RequestContext;
 
 /// Show this member's sessions with members and hosts.
-#[utoipa::path(get, path = "/api/v1/dwcp/status", tag = "dwcp",
+#[utoipa::path(get, path = "/api/v1/dwcp/status", operation_id = "dwcp_status",
     responses((status = 200, description = "Statistics for each session", body = DwcpStatus)))]
-pub(crate) async fn status(State(api): State<SharedApi>, mut params: QueryParams) -> ApiResult {
-    params.consistency()?;
-    params.finish()?;
-    let state = api.cluster.state();
-    let sessions = api.peers.sessions();
+pub(crate) async fn status(mut ctx: RequestContext) -> ApiResult {
+    ctx.params.consistency()?;
+    ctx.params.finish()?;
+    let state = ctx.api.cluster.state();
+    let sessions = ctx.api.peers.sessions();
     let status = DwcpStatus {
-        member: api.cluster.status().member,
+        member: ctx.api.cluster.status().member,
         sessions: sessions.iter().map(|session| describe(&state, session)).collect(),
     };
     Ok(ApiResponse::ok(&status))
 }
 
 /// Returns the name of a member or host, if it is registered.
-pub(crate) fn peer_name(state: &Replicated, peer: Peer) -> Option<&Name> {
+pub(crate) fn peer_name(state: &State, peer: Peer) -> Option<&Name> {
     match peer {
-        Peer::Member(id) => state.member(id).map(|member| &member.name),
-        Peer::Host(id) => state.host(id).map(|host| &host.name),
+        Peer::Member(id) => state.member(id).map(|member| &member.meta.name),
+        Peer::Host(id) => state.host(id).map(|host| &host.meta.name),
     }
 }
 
-fn describe(state: &Replicated, session: &Session) -> DwcpSession {
+fn describe(state: &State, session: &Session) -> DwcpSession {
     let (kind, id) = match session.peer() {
         Peer::Member(id) => ("member", id.to_string()),
         Peer::Host(id) => ("host", id.to_string()),

@@ -1,22 +1,25 @@
 //! Handlers for `/ha`: arming and disarming automatic failover.
 
-use axum::extract::State;
-use novacron_controlplane_core::State as Replicated;
-use novacron_controlplane_core::command::Command;
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::ClusterCommand;
 use novacron_protocol::api::ha::{DisarmHa, HaView};
 
-use crate::api::SharedApi;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{Json, QueryParams};
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::http::extract::{Json, check_reason};
 use crate::api::http::response::{ApiResponse, ApiResult};
-use crate::api::v1::host::check_reason;
+use crate::api::request::RequestContext;
+use crate::api::routes::{RouteGroup, routes};
 use crate::api::v1::view;
 
+pub(crate) fn group() -> RouteGroup {
+    RouteGroup::new("ha", KindPolicy::WORKLOAD).with(routes![show, disarm, arm])
+}
+
 /// Show whether automatic failover is armed.
-#[utoipa::path(get, path = "/api/v1/ha", tag = "ha",
+#[utoipa::path(get, path = "/api/v1/ha",
     responses((status = 200, description = "The HA state", body = HaView)))]
-pub(crate) async fn show(State(api): State<SharedApi>, params: QueryParams) -> ApiResult {
-    let read = api.read_as(params).await?;
+pub(crate) async fn show(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
     Ok(ApiResponse::ok(&view::ha(&read.state)).read_from(&read))
 }
 
@@ -24,18 +27,12 @@ pub(crate) async fn show(State(api): State<SharedApi>, params: QueryParams) -> A
 ///
 /// While HA is disarmed, VMs are not restarted on other hosts and hosts do not self-fence. A host
 /// that is already partitioned does not learn of the change.
-#[utoipa::path(post, path = "/api/v1/ha/disarm", tag = "ha",
+#[utoipa::path(post, path = "/api/v1/ha/disarm",
     request_body = DisarmHa,
     responses((status = 200, description = "The HA state", body = HaView)))]
-pub(crate) async fn disarm(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
-    Json(request): Json<DisarmHa>,
-) -> ApiResult {
-    params.finish()?;
-    check_reason(&request.reason)?;
-    let change = api.change(&caller, Command::Disarm { reason: request.reason }).await?;
+pub(crate) async fn disarm(ctx: RequestContext, Json(request): Json<DisarmHa>) -> ApiResult {
+    check_reason("/reason", &request.reason)?;
+    let change = ctx.change(ClusterCommand::Disarm { reason: request.reason }).await?;
     Ok(respond(&change.state))
 }
 
@@ -43,18 +40,13 @@ pub(crate) async fn disarm(
 ///
 /// A partitioned host's VMs do not fail over until the host has learned of the change or an
 /// operator confirms that it is down.
-#[utoipa::path(post, path = "/api/v1/ha/arm", tag = "ha",
+#[utoipa::path(post, path = "/api/v1/ha/arm",
     responses((status = 200, description = "The HA state", body = HaView)))]
-pub(crate) async fn arm(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    params: QueryParams,
-) -> ApiResult {
-    params.finish()?;
-    let change = api.change(&caller, Command::Arm).await?;
+pub(crate) async fn arm(ctx: RequestContext) -> ApiResult {
+    let change = ctx.change(ClusterCommand::Arm).await?;
     Ok(respond(&change.state))
 }
 
-fn respond(state: &Replicated) -> ApiResponse {
+fn respond(state: &State) -> ApiResponse {
     ApiResponse::ok(&view::ha(state)).after(state)
 }

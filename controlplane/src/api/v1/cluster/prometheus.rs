@@ -1,213 +1,173 @@
 //! Handler for `/metrics`: this member's metrics in the Prometheus text format.
+//!
+//! `docs/reference/metrics.md` is generated from the help texts here.
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write as _};
+use std::fmt;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use novacron_controlplane_core::State as Replicated;
 use novacron_protocol::Name;
 use novacron_protocol::api::vm::VmStatus;
 use novacron_protocol::host::Connectivity;
 use novacron_transport::SessionStats;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeGaugeValue, EncodeMetric, prometheus_text,
+};
+use prometheus_client::metrics::TypedMetric;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 
-use super::count;
 use super::dwcp;
-use crate::api::SharedApi;
+use crate::api::context::SharedApi;
 use crate::api::http::response::ApiResponse;
-use crate::raft::{Durations, RaftMetrics};
 use crate::threads::run_blocking;
 
 /// Get this member's metrics in the Prometheus text format.
-#[utoipa::path(get, path = "/metrics", tag = "about", operation_id = "metrics",
-    responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")))]
+#[utoipa::path(get, path = "/metrics", operation_id = "metrics",
+    responses((status = 200, description = "The metrics",
+        body = String, content_type = "text/plain")))]
 pub(crate) async fn scrape(State(api): State<SharedApi>) -> ApiResponse {
-    run_blocking(move || expose(&api)).await
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(MemberCollector(api)));
+    run_blocking(move || {
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+        ApiResponse::bytes(StatusCode::OK, "text/plain; version=0.0.4", text.into_bytes())
+    })
+    .await
 }
 
-fn expose(api: &SharedApi) -> ApiResponse {
-    let (state, status) = (api.cluster.state(), api.cluster.status());
-    let mut page = Exposition::default();
-    page.gauge("novacron_raft_term", "Raft term", [("", status.term.0)]);
-    page.gauge("novacron_raft_applied_index", "Last log entry applied", [("", status.applied.0)]);
-    page.gauge(
-        "novacron_raft_committed_index",
-        "Last log entry known to be committed",
-        [("", status.committed.0)],
-    );
-    let leads = u64::from(status.leader == Some(status.member));
-    page.gauge("novacron_raft_leader", "1 on the member that leads", [("", leads)]);
-    let lag = status.committed.0.saturating_sub(state.applied().0);
-    page.gauge("novacron_raft_apply_lag", "Entries committed and not applied yet", [("", lag)]);
-    raft(&mut page, api.cluster.raft_metrics(), api.cluster.uptime().as_secs());
+/// Reads the member's metrics at scrape time.
+#[derive(Debug)]
+struct MemberCollector(SharedApi);
 
-    let mut hosts: BTreeMap<Connectivity, u64> = CONNECTIVITIES.map(|state| (state, 0)).into();
-    state.hosts().for_each(|host| *hosts.entry(host.connectivity).or_default() += 1);
-    let hosts = hosts.into_iter().map(|(key, value)| (format!("connectivity=\"{key}\""), value));
-    page.gauge("novacron_hosts", "Hosts by connectivity", hosts);
-
-    let mut vms: BTreeMap<VmStatus, u64> = VmStatus::ALL.map(|status| (status, 0)).into();
-    for vm in state.vms() {
-        *vms.entry(vm.status(&state.observed(vm))).or_default() += 1;
-    }
-    let vms = vms.into_iter().map(|(key, value)| (format!("state=\"{key}\""), value));
-    page.gauge("novacron_vms", "VMs by state", vms);
-
-    let open = u64::from(count(state.open_operations()));
-    page.gauge("novacron_operations_open", "Operations that have not ended", [("", open)]);
-    let held = api.metrics.bytes() as u64;
-    page.gauge("novacron_telemetry_bytes", "Memory taken by samples", [("", held)]);
-
-    let requests = api.requests.iter();
-    let requests = requests.map(|(class, value)| (format!("status=\"{class}xx\""), value));
-    page.counter("novacron_api_requests_total", "API answers by class of status", requests);
-    let refused = api.auditor.denials();
-    page.counter("novacron_api_refusals_total", "Logins and rights refused", [("", refused)]);
-    page.dwcp(api, &state);
-    ApiResponse::bytes(StatusCode::OK, "text/plain; version=0.0.4", page.text.into_bytes())
-}
-
-fn raft(page: &mut Exposition, raft: &RaftMetrics, uptime_s: u64) {
-    let commits = "From a proposal to its being applied, on the leader";
-    page.histogram("novacron_raft_commit_seconds", commits, &raft.commits);
-    page.histogram("novacron_raft_sync_seconds", "Writes of the log with their sync", &raft.syncs);
-    let snapshots = "Making and keeping a snapshot, beside all other work";
-    page.histogram("novacron_raft_snapshot_seconds", snapshots, &raft.snapshots);
-    let pauses = "How long snapshots held up the thread that applies commands";
-    page.histogram("novacron_raft_snapshot_pause_seconds", pauses, &raft.snapshot_pauses);
-    let elections = [("", raft.elections.value())];
-    page.counter("novacron_raft_elections_total", "Elections this member stood for", elections);
-    let changes = [("", raft.leader_changes.value())];
-    page.counter("novacron_raft_leader_changes_total", "Changes of who leads", changes);
-    let refused = "Proposals and reads refused because too many waited";
-    page.counter("novacron_raft_refused_total", refused, [("", raft.rejected.value())]);
-    if let Some(kept_at_s) = raft.snapshot_at_s() {
-        let age = uptime_s.saturating_sub(kept_at_s);
-        page.gauge("novacron_raft_snapshot_age_seconds", "Age of the newest snapshot", [("", age)]);
+impl Collector for MemberCollector {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut out = MetricWriter(encoder);
+        raft_metrics(&mut out, &self.0)?;
+        cluster_metrics(&mut out, &self.0)?;
+        transport_metrics(&mut out, &self.0)
     }
 }
 
-const CONNECTIVITIES: [Connectivity; 4] = [
-    Connectivity::Joining,
-    Connectivity::Connected,
-    Connectivity::Disconnected,
-    Connectivity::Down,
-];
+fn raft_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let (status, raft) = (api.cluster.status(), api.cluster.raft_metrics());
+    let (applied, committed) = (status.applied.0, status.committed.0);
+    out.gauge("novacron_raft_term", "Current Raft term", status.term.0)?;
+    out.gauge("novacron_raft_applied_index", "Index of the last applied log entry", applied)?;
+    out.gauge("novacron_raft_committed_index", "Index of the last committed log entry", committed)?;
+    let is_leader = u64::from(status.leader == Some(status.member));
+    out.gauge("novacron_raft_leader", "1 if this member is the leader, otherwise 0", is_leader)?;
+    let lag = committed.saturating_sub(applied);
+    out.gauge("novacron_raft_apply_lag", "Log entries committed but not yet applied", lag)?;
 
-#[derive(Debug, Default)]
-struct Exposition {
-    text: String,
+    let help = "Time from proposing a command to applying it, on the leader";
+    out.single("novacron_raft_commit_seconds", help, &raft.commits.0)?;
+    out.single("novacron_raft_sync_seconds", "Duration of a WAL write and fsync", &raft.syncs.0)?;
+    let help = "Time to encode and save a snapshot in the background";
+    out.single("novacron_raft_snapshot_seconds", help, &raft.snapshots.0)?;
+    let help = "Time for which starting or finishing a snapshot blocked the Raft thread";
+    out.single("novacron_raft_snapshot_pause_seconds", help, &raft.snapshot_pauses.0)?;
+    let age = raft.snapshot_at_s().map(|at| api.cluster.uptime().as_secs().saturating_sub(at));
+    let help = "Age of the latest snapshot; absent until this process has created one";
+    out.family("novacron_raft_snapshot_age_seconds", help, age.map(|s| ([], ConstGauge::new(s))))?;
+
+    out.single("novacron_raft_elections", "Elections started by this member", &raft.elections)?;
+    out.single("novacron_raft_leader_changes", "Leader changes observed", &raft.leader_changes)?;
+    let help = "Proposals and reads rejected because too many were pending";
+    out.single("novacron_raft_refused", help, &raft.rejected)
 }
 
-impl Exposition {
-    /// The transport's sessions, one sample for each peer.
-    fn dwcp(&mut self, api: &SharedApi, state: &Replicated) {
-        let mut sessions = Vec::new();
-        let mut ratios = Vec::new();
-        for session in api.peers.sessions() {
-            let peer = session.peer();
-            let name = dwcp::peer_name(state, peer).map_or(peer.to_string(), Name::to_string);
-            let label = format!("peer=\"{name}\"");
-            ratios.extend(session.compression_ratio().map(|ratio| (label.clone(), ratio)));
-            sessions.push((label, session.stats()));
-        }
-        let each = |figure: fn(&SessionStats) -> f64| {
-            sessions.iter().map(move |(peer, stats)| (peer.clone(), figure(stats)))
-        };
-        self.gauge(
-            "dwcp_streams_active",
-            "Streams written to the peer",
-            each(|s| s.streams as f64),
-        );
-        self.gauge(
-            "dwcp_bandwidth_available_bytes",
-            "Bytes that the path is predicted to carry for this session in the next second",
-            each(|stats| stats.in_one_second.bandwidth.0 as f64 / 8.0),
-        );
-        let allocated = sessions.iter().flat_map(|(peer, stats)| {
-            stats
-                .classes
-                .iter()
-                .map(move |class| (format!("{peer},class=\"{}\"", class.class), class.allocated.0))
-        });
-        self.gauge(
-            "dwcp_bandwidth_allocated_bytes",
-            "Bytes that each class will most likely get of the next second",
-            allocated,
-        );
-        self.gauge(
-            "dwcp_compression_ratio",
-            "Bytes before compression for each that travelled compressed, since the session began",
-            ratios,
-        );
-        self.gauge(
-            "dwcp_packet_loss_rate",
-            "Share of packets lost since the session began",
-            each(|stats| dwcp::loss_ppm(stats) as f64 / 1e6),
-        );
-        self.gauge(
-            "dwcp_latency_milliseconds",
-            "Smoothed round trip",
-            each(|stats| stats.rtt.as_secs_f64() * 1e3),
-        );
-        let sent = sessions.iter().flat_map(|(peer, stats)| {
-            stats
-                .classes
-                .iter()
-                .map(move |class| (format!("{peer},class=\"{}\"", class.class), class.sent_bytes))
-        });
-        self.counter("dwcp_sent_bytes_total", "Bytes of each class that have left", sent);
+fn cluster_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    use Connectivity::{Connected, Disconnected, Down, Joining};
+    let state = api.cluster.state();
+    let hosts = state.hosts().map(|host| host.status.connectivity);
+    let hosts = count_by("connectivity", [Joining, Connected, Disconnected, Down], hosts);
+    out.family("novacron_hosts", "Number of hosts, by `connectivity`", hosts)?;
+    let vms = state.vms().map(|vm| vm.display_status(&state.observed(vm)));
+    out.family("novacron_vms", "Number of VMs, by `state`", count_by("state", VmStatus::ALL, vms))?;
+    let open = state.open_operations().count();
+    out.gauge("novacron_operations_open", "Number of unfinished operations", open)?;
+    out.gauge("novacron_telemetry_bytes", "Memory used by telemetry samples", api.metrics.bytes())?;
+
+    let sample = |(class, count)| ([("status", format!("{class}xx"))], ConstCounter::new(count));
+    let requests = api.requests.iter().map(sample);
+    out.family("novacron_api_requests", "API responses, by HTTP `status` class", requests)?;
+    let help = "Requests denied by authentication or authorization";
+    out.single("novacron_api_refusals", help, &ConstCounter::new(api.auditor.denials()))
+}
+
+fn transport_metrics(out: &mut MetricWriter<'_>, api: &SharedApi) -> fmt::Result {
+    let state = api.cluster.state();
+    let (mut sessions, mut ratios) = (Vec::new(), Vec::new());
+    for session in api.peers.sessions() {
+        let peer = session.peer();
+        let peer =
+            ("peer", dwcp::peer_name(&state, peer).map_or(peer.to_string(), Name::to_string));
+        ratios.extend(session.compression_ratio().map(|it| ([peer.clone()], ConstGauge::new(it))));
+        sessions.push((peer, session.stats()));
+    }
+    let help = "Uncompressed divided by compressed bytes since the session started, by `peer`";
+    out.family("dwcp_compression_ratio", help, ratios)?;
+
+    let mut by_peer = |name, help, value: fn(&SessionStats) -> f64| {
+        let all = sessions.iter().map(|(peer, it)| ([peer.clone()], ConstGauge::new(value(it))));
+        out.family(name, help, all)
+    };
+    by_peer("dwcp_streams_active", "Open send streams, by `peer`", |it| it.streams as f64)?;
+    let help = "Predicted bandwidth for the next second, in bytes, by `peer`";
+    by_peer("dwcp_bandwidth_available_bytes", help, |it| it.in_one_second.bandwidth.0 as f64 / 8.)?;
+    let help = "Fraction of packets lost since the session started, by `peer`";
+    by_peer("dwcp_packet_loss_rate", help, |it| dwcp::loss_ppm(it) as f64 / 1e6)?;
+    let help = "Smoothed round-trip time, by `peer`";
+    by_peer("dwcp_latency_milliseconds", help, |it| it.rtt.as_secs_f64() * 1e3)?;
+
+    let classes = sessions.iter().flat_map(|(peer, stats)| {
+        stats.classes.map(|it| ([peer.clone(), ("class", it.class.to_string())], it))
+    });
+    let allocated = classes.clone().map(|(labels, it)| (labels, ConstGauge::new(it.allocated.0)));
+    let help = "Bytes expected to be sent in the next second, by `peer` and traffic `class`";
+    out.family("dwcp_bandwidth_allocated_bytes", help, allocated)?;
+    let sent = classes.map(|(labels, it)| (labels, ConstCounter::new(it.sent_bytes)));
+    out.family("dwcp_sent_bytes", "Bytes sent, by `peer` and traffic `class`", sent)
+}
+
+/// A label's name and value.
+type Label = (&'static str, String);
+
+/// Counts `items` by value. Values in `all` are reported even if their count is zero.
+fn count_by<K: Ord + fmt::Display>(
+    label: &'static str,
+    all: impl IntoIterator<Item = K>,
+    items: impl Iterator<Item = K>,
+) -> impl Iterator<Item = ([Label; 1], ConstGauge)> {
+    let mut counts: BTreeMap<K, i64> = all.into_iter().map(|key| (key, 0)).collect();
+    items.for_each(|key| *counts.entry(key).or_default() += 1);
+    counts.into_iter().map(move |(key, count)| ([(label, key.to_string())], ConstGauge::new(count)))
+}
+
+/// Encodes metrics with their help text. The encoder appends `_total` to the names of counters.
+struct MetricWriter<'a>(DescriptorEncoder<'a>);
+
+impl MetricWriter<'_> {
+    fn single(&mut self, name: &str, help: &str, metric: &impl EncodeMetric) -> fmt::Result {
+        metric.encode(self.0.encode_descriptor(name, help, None, metric.metric_type())?)
     }
 
-    fn gauge<L: Display, V: Display>(
+    fn gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue) -> fmt::Result {
+        self.single(name, help, &ConstGauge::new(value))
+    }
+
+    fn family<M: EncodeMetric + TypedMetric, const N: usize>(
         &mut self,
         name: &str,
         help: &str,
-        samples: impl IntoIterator<Item = (L, V)>,
-    ) {
-        self.family(name, "gauge", help, samples);
+        samples: impl IntoIterator<Item = ([Label; N], M)>,
+    ) -> fmt::Result {
+        let mut family = self.0.encode_descriptor(name, help, None, M::TYPE)?;
+        samples.into_iter().try_for_each(|(labels, it)| it.encode(family.encode_family(&labels)?))
     }
-
-    fn counter<L: Display, V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = (L, V)>,
-    ) {
-        self.family(name, "counter", help, samples);
-    }
-
-    fn histogram(&mut self, name: &str, help: &str, durations: &Durations) {
-        let seen = durations.distribution();
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} histogram");
-        for (bound_us, count) in seen.at_most_us {
-            let bound = seconds(bound_us);
-            let _ = writeln!(self.text, "{name}_bucket{{le=\"{bound}\"}} {count}");
-        }
-        let (count, sum) = (seen.count, seconds(seen.sum_us));
-        let _ = writeln!(self.text, "{name}_bucket{{le=\"+Inf\"}} {count}");
-        let _ = writeln!(self.text, "{name}_sum {sum}\n{name}_count {count}");
-    }
-
-    fn family<L: Display, V: Display>(
-        &mut self,
-        name: &str,
-        kind: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = (L, V)>,
-    ) {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for (labels, value) in samples {
-            let labels = labels.to_string();
-            let _ = match labels.is_empty() {
-                true => writeln!(self.text, "{name} {value}"),
-                false => writeln!(self.text, "{name}{{{labels}}} {value}"),
-            };
-        }
-    }
-}
-
-fn seconds(us: u64) -> f64 {
-    us as f64 / 1e6
 }

@@ -1,25 +1,20 @@
 //! Handler for `/hosts/{host}/drain`.
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use novacron_controlplane_core::command::Command;
-use novacron_controlplane_core::resources::host::Host;
+use novacron_controlplane_core::command::HostCommand;
+use novacron_controlplane_core::resources::host::{Host, HostSpec};
 use novacron_controlplane_core::resources::vm::migration::MigrationReadiness;
 use novacron_controlplane_core::scheduler::drain;
-use novacron_controlplane_core::{Outcome, State as Replicated};
-use novacron_protocol::api::ProblemCode;
+use novacron_controlplane_core::{Outcome, State};
 use novacron_protocol::api::drain::{DrainAccepted, DrainAction, DrainHost, DrainPlan, PlannedVm};
 use novacron_protocol::limits::DRAIN_PARALLEL_MAX;
 
-use super::check_reason;
-use crate::api::auth::authenticate::Caller;
-use crate::api::http::extract::{OptionalJson, QueryParams};
-use crate::api::http::problem::ApiError;
+use crate::api::find;
+use crate::api::http::extract::{OptionalJson, check_reason};
+use crate::api::http::problem::{ApiError, unexpected_outcome};
 use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::request::RequestContext;
 use crate::api::v1::view;
-use crate::api::v1::vm::unexpected_outcome;
-use crate::api::{SharedApi, find};
-use crate::cluster::Consistency;
 use crate::threads::run_blocking;
 
 /// Cordon reason used when the request gives none.
@@ -31,49 +26,44 @@ const DEFAULT_REASON: &str = "drained by an operator";
 /// first failed migration, or when only VMs that cannot migrate remain; repeat the request to
 /// resume. The host stays cordoned until `uncordon`. With `dry_run=true` the response lists the
 /// planned action for each VM.
-#[utoipa::path(post, path = "/api/v1/hosts/{host}/drain", tag = "hosts",
-    params(
-        ("host" = String, Path, description = "Id or name"),
-        ("dry_run" = Option<bool>, Query, description = "Return the plan without draining"),
-    ),
+#[utoipa::path(post, path = "/api/v1/hosts/{host}/drain",
+    params(("dry_run" = Option<bool>, Query, description = "Return the plan without draining")),
     request_body(content = Option<DrainHost>),
     responses(
         (status = 202, description = "The drain has started", body = DrainAccepted),
         (status = 200, description = "The drain plan (dry run)", body = DrainPlan),
     ))]
 pub(crate) async fn drain(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(host): Path<String>,
-    mut params: QueryParams,
+    mut ctx: RequestContext,
     OptionalJson(request): OptionalJson<DrainHost>,
 ) -> ApiResult {
-    let dry_run = params.flag("dry_run")?;
-    params.finish()?;
+    let dry_run = ctx.params.flag("dry_run")?;
     let reason = request.reason.unwrap_or_else(|| DEFAULT_REASON.to_owned());
-    check_reason(&reason)?;
+    check_reason("/reason", &reason)?;
     let parallel = request.parallel;
     if let Some(found) = parallel.filter(|it| !(1..=DRAIN_PARALLEL_MAX).contains(it)) {
         let message = format!("must be 1 to {DRAIN_PARALLEL_MAX}, not {found}");
-        let failure = ApiError::new(ProblemCode::InvalidRequest, format!("/parallel: {message}"));
-        return Err(failure.on("/parallel", message));
+        return Err(ApiError::invalid("/parallel", message));
     }
     if dry_run {
-        let read = api.read(Consistency::Linearizable).await?;
+        let read = ctx.read_latest().await?;
         let respond = move || {
-            let host = find::host(&read.state, &host)?;
+            let host = find::host(&read.state, &ctx.target)?;
             Ok(ApiResponse::ok(&plan(&read.state, host)).read_from(&read))
         };
         return run_blocking(respond).await;
     }
-    let operation = api.new_operation();
-    let command = |host| Command::DrainHost {
-        host,
-        reason,
-        parallel: parallel.unwrap_or(drain::ADAPTIVE_PARALLELISM),
-        operation,
+    let operation = ctx.new_operation();
+    let command = |host| {
+        HostCommand::Drain {
+            host,
+            reason,
+            parallel: parallel.unwrap_or(drain::ADAPTIVE_PARALLELISM),
+            operation,
+        }
+        .into()
     };
-    let change = api.change_one(&caller, &host, command).await?;
+    let change = ctx.change_target::<HostSpec>(command).await?;
     let Outcome::Drain { host, operation } = change.outcome else {
         return Err(unexpected_outcome(&change.outcome));
     };
@@ -84,7 +74,7 @@ pub(crate) async fn drain(
     Ok(ApiResponse::json(StatusCode::ACCEPTED, &body).after(state).follow(operation))
 }
 
-fn plan(state: &Replicated, host: &Host) -> DrainPlan {
+fn plan(state: &State, host: &Host) -> DrainPlan {
     let planned = drain::plan(state, host).map(|(vm, action)| {
         let (action, to, reason) = match action {
             drain::DrainAction::Migrate(to) => {
@@ -97,7 +87,7 @@ fn plan(state: &Replicated, host: &Host) -> DrainPlan {
         };
         PlannedVm { vm: view::vm_ref(vm), action, to, reason }
     });
-    let volumes = host.inventory.iter().flat_map(|inventory| &inventory.volumes);
+    let volumes = host.status.inventory.iter().flat_map(|inventory| &inventory.volumes);
     let volumes = volumes.map(|volume| volume.name.clone()).collect();
     DrainPlan { vms: planned.collect(), volumes }
 }

@@ -6,20 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::Path;
-use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::http::StatusCode;
 use axum::response::Response as HttpResponse;
-use novacron_controlplane_core::State as Replicated;
-use novacron_controlplane_core::command::Command;
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::command::VmCommand;
 use novacron_controlplane_core::resources::vm::Vm;
 use novacron_controlplane_core::resources::vm::action;
 use novacron_protocol::api::ProblemCode;
 use novacron_protocol::host::Connectivity;
-use novacron_protocol::limits::SCREENSHOT_BYTES_MAX;
-use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity};
+use novacron_protocol::limits::{CONSOLE_TAIL_BYTES_MAX, SCREENSHOT_BYTES_MAX};
+use novacron_protocol::vm::{ConsoleKind, DisplayKind, GuestIdentity, VmSpec};
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse};
 use novacron_protocol::wire::hello::Peer;
@@ -28,15 +26,13 @@ use novacron_transport::Channel;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval_at, timeout};
 
-use super::{VmRequest, unexpected_response};
-use crate::api::SharedApi;
-use crate::api::auth::authenticate::Caller;
+use crate::api::auth::authorize::AccessVerb;
+use crate::api::crud::ApiKind as _;
 use crate::api::find;
-use crate::api::http::extract::QueryParams;
-use crate::api::http::problem::ApiError;
+use crate::api::http::problem::{ApiError, unexpected_response};
 use crate::api::http::response::{ApiResponse, ApiResult};
 use crate::api::http::server::ShutdownSignal;
-use crate::cluster::Consistency;
+use crate::api::request::RequestContext;
 use crate::peers::PeerError;
 
 /// Maximum size of a WebSocket message from the client, large enough for pasted text.
@@ -48,53 +44,66 @@ const PINGS_UNANSWERED_MAX: u32 = 3;
 
 const HOST_UNREACHABLE: &str = "the VM's host became unreachable";
 
+/// Get the most recent output of a VM's serial console.
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/console", operation_id = "console",
+    params(("tail_bytes" = Option<u32>, Query,
+        description = "Maximum number of bytes; the default and limit is 262144")),
+    responses((status = 200, description = "The raw console output",
+        body = Vec<u8>, content_type = "application/octet-stream")))]
+pub(crate) async fn tail(mut ctx: RequestContext) -> ApiResult {
+    let tail = ctx.params.number("tail_bytes", 1..=CONSOLE_TAIL_BYTES_MAX as u64)?;
+    let read = ctx.read().await?;
+    let vm = find::vm(&read.state, &ctx.target)?;
+    let host = find::host_of(vm)?;
+    let tail = tail.and_then(|tail| u32::try_from(tail).ok());
+    let bytes_max = tail.unwrap_or(CONSOLE_TAIL_BYTES_MAX as u32);
+    let request = CallRequest::ConsoleTail { vm: vm.meta.id, bytes_max };
+    let (response, _) =
+        ctx.api.peers.call(Peer::Host(host), TrafficClass::Console, &request).await?;
+    let CallResponse::Console(bytes) = response else { return Err(unexpected_response(&response)) };
+    Ok(ApiResponse::bytes(StatusCode::OK, "application/octet-stream", bytes).read_from(&read))
+}
+
 /// Connect to a VM's serial console.
 ///
 /// Upgrades to a WebSocket (RFC 6455) whose binary messages carry terminal bytes. The console is
 /// exclusive: a new connection closes the previous one.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/serial", tag = "vms",
-    params(("vm" = String, Path, description = "Id or name")),
-    responses((status = 101, description = "The WebSocket")))]
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/serial",
+    responses((status = 101, description = "The connection is upgraded to a WebSocket")))]
 pub(crate) async fn serial(
-    vm: VmRequest,
+    ctx: RequestContext,
     stopping: ShutdownSignal,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<HttpResponse, ApiError> {
-    open(vm, ConsoleKind::Serial, stopping, upgrade).await
+    open(ctx, ConsoleKind::Serial, stopping, upgrade).await
 }
 
 /// Connect to a VM's VNC display.
 ///
 /// Upgrades to a WebSocket (RFC 6455) whose binary messages carry the RFB protocol (RFC 6143). The
 /// VM's `display` must be `vnc`.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/vnc", tag = "vms",
-    params(("vm" = String, Path, description = "Id or name")),
-    responses((status = 101, description = "The WebSocket")))]
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/vnc",
+    responses((status = 101, description = "The connection is upgraded to a WebSocket")))]
 pub(crate) async fn vnc(
-    vm: VmRequest,
+    ctx: RequestContext,
     stopping: ShutdownSignal,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<HttpResponse, ApiError> {
-    open(vm, ConsoleKind::Vnc, stopping, upgrade).await
+    open(ctx, ConsoleKind::Vnc, stopping, upgrade).await
 }
 
 /// Take a screenshot of a VM.
 ///
 /// The VM must be running and its `display` must be `vnc`.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/screenshot", tag = "vms",
-    params(("vm" = String, Path, description = "Id or name")),
-    responses((status = 200, description = "The screenshot as a PNG image", body = Vec<u8>, content_type = "image/png")))]
-pub(crate) async fn screenshot(
-    State(api): State<SharedApi>,
-    caller: Caller,
-    Path(vm): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    let read = api.read_as(params).await?;
-    let vm = find::vm(&read.state, &vm)?;
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/screenshot",
+    responses((status = 200, description = "The screenshot as a PNG image",
+        body = Vec<u8>, content_type = "image/png")))]
+pub(crate) async fn screenshot(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    let vm = find::vm(&read.state, &ctx.target)?;
     let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Vnc)?);
-    let request = CallRequest::Screenshot { vm: vm.id };
-    let png = match api.peers.call(host, TrafficClass::Console, &request).await? {
+    let request = CallRequest::Screenshot { vm: vm.meta.id };
+    let png = match ctx.api.peers.call(host, TrafficClass::Console, &request).await? {
         (CallResponse::Screenshot, mut png) => png.read_to_end(SCREENSHOT_BYTES_MAX).await,
         (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
             return Err(rejected_by_host(vm, &reason));
@@ -102,40 +111,36 @@ pub(crate) async fn screenshot(
         (other, _) => return Err(unexpected_response(&other)),
     };
     let png = png.map_err(PeerError::from)?.to_vec();
-    api.change(&caller, Command::RecordConsole { vm: vm.id, port: ConsoleKind::Vnc }).await?;
+    ctx.change(VmCommand::RecordConsole { vm: vm.meta.id, port: ConsoleKind::Vnc }).await?;
     Ok(ApiResponse::bytes(StatusCode::OK, "image/png", png).read_from(&read))
 }
 
 /// Show information reported by the guest agent.
 ///
 /// Requires `qemu-ga` in the guest. The guest controls these values, so treat them as untrusted.
-#[utoipa::path(get, path = "/api/v1/vms/{vm}/guest", tag = "vms",
-    params(("vm" = String, Path, description = "Id or name")),
-    responses((status = 200, description = "Host name, OS and IP addresses reported by the guest agent", body = GuestIdentity)))]
-pub(crate) async fn guest(
-    State(api): State<SharedApi>,
-    Path(vm): Path<String>,
-    params: QueryParams,
-) -> ApiResult {
-    let read = api.read_as(params).await?;
-    let vm = find::vm(&read.state, &vm)?;
-    let host = Peer::Host(host_of(&read.state, vm, ConsoleKind::Serial)?);
-    match api.peers.call(host, TrafficClass::Command, &CallRequest::Guest { vm: vm.id }).await? {
-        (CallResponse::Guest(guest), _) => Ok(ApiResponse::ok(&guest).read_from(&read)),
-        (CallResponse::Rejected(CallRejection::Rejected(reason)), _) => {
+#[utoipa::path(get, path = "/api/v1/vms/{vm}/guest",
+    responses((status = 200, description = "Host name, OS and IP addresses reported by the guest agent",
+        body = GuestIdentity)))]
+pub(crate) async fn guest(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    let vm = find::vm(&read.state, &ctx.target)?;
+    let host = host_of(&read.state, vm, ConsoleKind::Serial)?;
+    match ctx.call_host(host, &CallRequest::Guest { vm: vm.meta.id }).await? {
+        CallResponse::Guest(guest) => Ok(ApiResponse::ok(&guest).read_from(&read)),
+        CallResponse::Rejected(CallRejection::Rejected(reason)) => {
             Err(rejected_by_host(vm, &reason))
         }
-        (other, _) => Err(unexpected_response(&other)),
+        other => Err(unexpected_response(&other)),
     }
 }
 
 /// Builds the error for a request that the VM's hypervisor rejected.
 fn rejected_by_host(vm: &Vm, reason: &str) -> ApiError {
-    ApiError::new(ProblemCode::Conflict, format!("VM {}: {reason}", vm.name))
+    ApiError::new(ProblemCode::Conflict, format!("VM {}: {reason}", vm.meta.name))
 }
 
 async fn open(
-    VmRequest { api, caller, name, .. }: VmRequest,
+    ctx: RequestContext,
     port: ConsoleKind,
     stopping: ShutdownSignal,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
@@ -144,15 +149,15 @@ async fn open(
         ApiError::new(ProblemCode::InvalidHeader, error.body_text())
             .hint("this route requires a WebSocket; use `novacron vm console` or `novacron vm vnc`")
     })?;
-    let read = api.read(Consistency::Linearizable).await?;
-    let vm = find::vm(&read.state, &name)?;
+    let read = ctx.read_latest().await?;
+    let vm = find::vm(&read.state, &ctx.target)?;
     let host = Peer::Host(host_of(&read.state, vm, port)?);
     let busy = |_| {
         ApiError::new(ProblemCode::TooManyRequests, "too many consoles are open on this member")
     };
-    let permit = Arc::clone(&api.consoles).try_acquire_owned().map_err(busy)?;
-    let session = api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
-    let request = CallRequest::Console { vm: vm.id, port };
+    let permit = Arc::clone(&ctx.api.consoles).try_acquire_owned().map_err(busy)?;
+    let session = ctx.api.peers.session(host).ok_or(PeerError::NotConnected(host))?;
+    let request = CallRequest::Console { vm: vm.meta.id, port };
     let opened = session.open_channel(TrafficClass::Console, &request).await;
     let channel = match opened.map_err(PeerError::from)? {
         (CallResponse::Done, channel) => channel,
@@ -165,12 +170,12 @@ async fn open(
         }
         (other, _) => return Err(unexpected_response(&other)),
     };
-    api.change(&caller, Command::RecordConsole { vm: vm.id, port }).await?;
-    let (states, user) = (api.cluster.watch(), caller.user);
+    ctx.change(VmCommand::RecordConsole { vm: vm.meta.id, port }).await?;
+    let (states, user) = (ctx.api.cluster.watch(), ctx.caller.user);
     Ok(upgrade.max_message_size(MESSAGE_BYTES_MAX).on_upgrade(async move |mut socket| {
         let reason = tokio::select! {
             reason = splice(&mut socket, channel) => reason,
-            () = wait_for_user_deletion(states, user) => Some("the user was deleted"),
+            () = wait_for_revocation(states, user) => Some("the user was deleted or demoted"),
             () = stopping.cancelled() => Some("this member is shutting down; reconnect"),
         };
         if let Some(reason) = reason {
@@ -182,24 +187,27 @@ async fn open(
     }))
 }
 
-async fn wait_for_user_deletion(mut states: watch::Receiver<Arc<Replicated>>, user: UserId) {
-    let _ = states.wait_for(|state| state.user(user).is_none()).await;
+/// Waits until the user is deleted or loses the role that consoles require.
+async fn wait_for_revocation(mut states: watch::Receiver<Arc<State>>, user: UserId) {
+    let required = VmSpec::POLICY.required_role(AccessVerb::Connect);
+    let _ =
+        states.wait_for(|state| state.user(user).is_none_or(|it| it.spec.role < required)).await;
 }
 
 /// Returns the VM's host if the host is reachable and the guest can serve `port`.
-fn host_of(state: &Replicated, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
-    let (name, status) = (&vm.name, vm.status(&state.observed(vm)));
+fn host_of(state: &State, vm: &Vm, port: ConsoleKind) -> Result<HostId, ApiError> {
+    let (name, status) = (&vm.meta.name, vm.display_status(&state.observed(vm)));
     let reject = |code, reason: &str| ApiError::new(code, format!("VM {name} {reason}"));
-    match (vm.host.and_then(|host| state.host(host)), action::console_rejection(status)) {
-        (Some(host), reason) if host.connectivity != Connectivity::Connected => {
+    match (vm.status.host.and_then(|host| state.host(host)), action::console_rejection(status)) {
+        (Some(host), reason) if host.status.connectivity != Connectivity::Connected => {
             let failure = reject(ProblemCode::NotConnected, reason.unwrap_or("cannot be reached"));
-            Err(failure.hint(format!("host {} is {}", host.name, host.connectivity)))
+            Err(failure.hint(format!("host {} is {}", host.meta.name, host.status.connectivity)))
         }
         (Some(_), None) if port == ConsoleKind::Vnc && vm.spec.display != DisplayKind::Vnc => {
             let failure = reject(ProblemCode::Conflict, "has no display");
             Err(failure.hint("set its display to `vnc` with `vm edit`"))
         }
-        (Some(host), None) => Ok(host.id),
+        (Some(host), None) => Ok(host.meta.id),
         (_, reason) => {
             let failure = reject(ProblemCode::Conflict, reason.unwrap_or("has no host"));
             Err(failure.hint("`vm console --tail` prints the most recent console output"))

@@ -85,7 +85,7 @@ fn texts(score: &HostScore) -> Vec<String> {
 
 fn part(part: &scheduler::ScorePart) -> ScorePart {
     ScorePart {
-        name: part.aspect.as_str().to_owned(),
+        name: part.aspect.to_string(),
         permille: part.permille,
         weight: part.weight,
         text: part.to_string(),

@@ -103,10 +103,10 @@ impl BackupSource {
     /// Lists the blobs of all images and protects them from garbage collection for a day.
     async fn blobs_of(&self, state: &State) -> Result<Vec<(Digest, ByteCount)>, CreateBackupError> {
         let this = self.cluster.status().member;
-        if let Some(missing) = state.images().find(|image| !image.holders.contains(&this)) {
-            return Err(CreateBackupError::MissingImage(missing.name.clone()));
+        if let Some(missing) = state.images().find(|image| !image.status.holders.contains(&this)) {
+            return Err(CreateBackupError::MissingImage(missing.meta.name.clone()));
         }
-        let images: Vec<ImageId> = state.images().map(|image| image.id).collect();
+        let images: Vec<ImageId> = state.images().map(|image| image.meta.id).collect();
         let digests = self.blobs.blobs_of(images).await?;
         Ok(self.blobs.touch_all(digests).await?)
     }
@@ -128,7 +128,7 @@ fn about(
         taken_at: at,
         first_index,
         last_index: state.applied(),
-        counts: crate::api::counts(state),
+        counts: crate::cluster::counts::counts(state),
         images,
         blobs: blobs.len() as u64,
         blob_bytes: blobs.iter().map(|(_, size)| *size).sum(),

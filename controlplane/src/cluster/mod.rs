@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub(crate) mod batcher;
+pub(crate) mod counts;
 pub mod forward;
 pub mod throttled_watch;
 
@@ -10,14 +11,14 @@ use std::time::Duration;
 
 use novacron_controlplane_core::command::RequestKey;
 use novacron_controlplane_core::controllers::membership;
-use novacron_controlplane_core::outcome::{self, ApplyResult};
+use novacron_controlplane_core::outcome;
 use novacron_controlplane_core::{Envelope, State};
 use novacron_daemon::Clock;
 use novacron_protocol::encoding::codec::CodecError;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::call::{CallRejection, CallRequest, CallResponse, ProposalResult};
 use novacron_protocol::wire::hello::Peer;
-use novacron_protocol::{Digest, LogIndex, MemberId, RequestId, Term};
+use novacron_protocol::{Digest, LogIndex, MemberId, RequestId};
 use novacron_transport::Session;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -28,6 +29,7 @@ use crate::cluster::forward::Forwarder;
 use crate::cluster::throttled_watch::ThrottledWatch;
 use crate::peers::PeerSessions;
 use crate::raft::{LogCopy, ProposeRejection, RaftHandle, RaftMetrics, ReadRejection};
+pub use crate::raft::{RaftStatus, WriteResult};
 
 /// How long a proposal or read is retried across leader changes. Covers several elections.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,27 +80,6 @@ pub struct StateView {
     pub state: Arc<State>,
     /// Time since the last message from a leader. Zero on the leader.
     pub staleness: Duration,
-}
-
-/// Log index and result of an applied command.
-#[derive(Debug, Clone)]
-pub struct WriteResult {
-    pub index: LogIndex,
-    pub applied: ApplyResult,
-}
-
-/// This member's Raft role and log position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RaftStatus {
-    pub member: MemberId,
-    pub term: Term,
-    pub leader: Option<MemberId>,
-    pub applied: LogIndex,
-    pub committed: LogIndex,
-    /// Whether this member is the leader and has applied all entries of earlier terms.
-    pub ready: bool,
-    /// Time of the last message from a leader.
-    pub leader_last_seen: std::time::Instant,
 }
 
 /// Error from a read or write of the replicated state.
@@ -407,29 +388,6 @@ impl ClusterHandle {
             state = state_at(&self.raft, written, Instant::now() + REQUEST_TIMEOUT) => state,
             Ok(Ok(state)) = self.reads.submit(()) => Ok(state),
         }
-    }
-}
-
-impl RaftStatus {
-    pub(crate) fn idle(member: MemberId, now: std::time::Instant) -> Self {
-        Self {
-            member,
-            term: Term(0),
-            leader: None,
-            applied: LogIndex(0),
-            committed: LogIndex(0),
-            ready: false,
-            leader_last_seen: now,
-        }
-    }
-
-    pub fn is_leader(&self) -> bool {
-        self.leader == Some(self.member)
-    }
-
-    /// Returns whether both statuses have the same leader and term.
-    pub(crate) fn has_same_leader(&self, other: &Self) -> bool {
-        (self.leader, self.term) == (other.leader, other.term)
     }
 }
 

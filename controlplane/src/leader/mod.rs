@@ -20,6 +20,7 @@ use novacron_protocol::api::UtcTime;
 use novacron_protocol::host::{Connectivity, HostInventory};
 use novacron_protocol::storage::replica::ObservedReplica;
 use novacron_protocol::version::{SUPPORTED, Version};
+use novacron_protocol::vm::SignedDesiredSet;
 use novacron_protocol::wire::TrafficClass;
 use novacron_protocol::wire::agent::{Heartbeat, HostReport, ToAgent};
 use novacron_protocol::wire::hello::Peer;
@@ -157,7 +158,10 @@ impl LeaderLoop {
                 Ok(Ok(written)) => {
                     last = last.max(written.index);
                     if let Err(rejection) = written.applied {
-                        tracing::debug!(%rejection, "controller command rejected because the state changed");
+                        tracing::debug!(
+                            %rejection,
+                            "controller command rejected because the state changed"
+                        );
                     }
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "cannot propose a controller command"),
@@ -212,7 +216,7 @@ impl LeaderTerm<'_> {
         let now = self.leader.clock.now();
         let is_connected = |state: &State| {
             let host = state.host(event.host);
-            host.is_none_or(|host| host.connectivity == Connectivity::Connected)
+            host.is_none_or(|host| host.status.connectivity == Connectivity::Connected)
         };
         let is_heartbeat = matches!(event.message, AgentMessage::Heartbeat(_));
         self.needs_reconcile |= !is_heartbeat || !is_connected(&self.leader.raft.state().borrow());
@@ -302,7 +306,7 @@ impl LeaderTerm<'_> {
         for session in self.leader.peers.sessions() {
             let Peer::Host(id) = session.peer() else { continue };
             let Some(host) = state.host(id) else { continue };
-            let last_sent = (session.stable_id(), host.generation);
+            let last_sent = (session.stable_id(), host.status.generation);
             if self.last_sent.get(&id) == Some(&last_sent) {
                 continue;
             }
@@ -346,15 +350,16 @@ fn send_desired_set(
     host: HostId,
 ) -> bool {
     let Some(set) = state.desired_set(host) else { return false };
-    let text = set.signing_input(host).expect("a plain value always encodes");
-    let signature = match authority.sign_message(&text) {
+    let mut signed = SignedDesiredSet::unsigned(&set);
+    let text = signed.signing_input(host);
+    signed.signature = match authority.sign_message(&text) {
         Ok(signature) => signature,
         Err(error) => {
             tracing::error!(%host, %error, "cannot sign the host's desired set");
             return false;
         }
     };
-    match session.try_send(TrafficClass::Command, &ToAgent::Desired { set, signature }) {
+    match session.try_send(TrafficClass::Command, &ToAgent::Desired(signed)) {
         Ok(()) => true,
         Err(error @ SessionError::TooLong(_)) => {
             tracing::error!(%host, %error, "the host's desired set is too large to send");

@@ -1,0 +1,67 @@
+//! The single authorization decision for all API requests.
+
+use novacron_controlplane_core::resources::user::{Role, User};
+use novacron_controlplane_core::store::DEFAULT_PROJECT;
+use novacron_protocol::api::ProblemCode;
+
+use crate::api::find;
+use crate::api::http::problem::ApiError;
+
+/// The class of action that a route performs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AccessVerb {
+    Read,
+    /// Create or update an object, or perform an action such as `start`.
+    Write,
+    Delete,
+    /// Access a guest's console, which may show passwords.
+    Connect,
+}
+
+/// The minimum roles for the actions on one resource kind.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KindPolicy {
+    pub(crate) read: Role,
+    pub(crate) write: Role,
+    pub(crate) delete: Role,
+}
+
+impl KindPolicy {
+    /// Viewers read and operators make changes.
+    pub(crate) const WORKLOAD: Self = Self::new(Role::Viewer, Role::Operator);
+    /// Viewers read and admins make changes.
+    pub(crate) const INFRASTRUCTURE: Self = Self::new(Role::Viewer, Role::Admin);
+    /// Only admins have access.
+    pub(crate) const CREDENTIALS: Self = Self::new(Role::Admin, Role::Admin);
+
+    const fn new(read: Role, write: Role) -> Self {
+        Self { read, write, delete: write }
+    }
+
+    pub(crate) const fn required_role(self, verb: AccessVerb) -> Role {
+        match verb {
+            AccessVerb::Read => self.read,
+            AccessVerb::Write | AccessVerb::Connect => self.write,
+            AccessVerb::Delete => self.delete,
+        }
+    }
+}
+
+/// Decides whether `user` may perform `verb` on objects of a kind in `project`.
+///
+/// # Errors
+/// 403 if the user's role is too low, and 404 if the project does not exist.
+pub(crate) fn authorize(
+    user: &User,
+    verb: AccessVerb,
+    kind: KindPolicy,
+    project: &str,
+) -> Result<(), ApiError> {
+    let (name, role, required) = (&user.meta.name, user.spec.role, kind.required_role(verb));
+    if role < required {
+        let detail = format!("user {name} has the role {role}; this request needs {required}");
+        let hint = format!("use the token of a user with the role {required}");
+        return Err(ApiError::new(ProblemCode::Forbidden, detail).hint(hint));
+    }
+    if project == DEFAULT_PROJECT { Ok(()) } else { Err(find::missing("project", project)) }
+}

@@ -1,0 +1,112 @@
+//! Generic routes for the standard verbs of stored resource kinds, with their OpenAPI operations.
+//!
+//! A plain kind uses [`plain_kind`]. Other kinds combine single generic routes with hand-written
+//! ones. The conformance test checks that all kinds behave alike.
+
+pub(crate) mod handlers;
+mod kind;
+
+use axum::handler::Handler;
+use axum::http::Method;
+use novacron_protocol::api::PREFIX;
+use novacron_protocol::api::resource::{ResourceVerb, UpdatePlan};
+use novacron_protocol::{Labels, Name};
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use super::context::SharedApi;
+use super::middleware::GuardedHandler;
+use super::routes::{Route, RouteGroup};
+
+pub(crate) use kind::{ApiKind, Creatable, NewObject, Updatable};
+
+/// Returns the routes of a kind that supports all standard verbs.
+pub(crate) fn plain_kind<S: Creatable>() -> RouteGroup {
+    group::<S>().with([list::<S>(), get::<S>(), create::<S>(), update::<S>(), delete::<S>()])
+}
+
+/// Starts the route group of a kind.
+pub(crate) fn group<S: ApiKind>() -> RouteGroup {
+    RouteGroup::kind(&S::KIND.to_string(), S::PLURAL, S::POLICY)
+}
+
+pub(crate) fn list<S: ApiKind>() -> Route {
+    let mut route = route::<S, _>(ResourceVerb::List, handlers::list::<S>);
+    let items = json!({ "type": "array", "items": reference::<S::View>(&mut route) });
+    let properties = json!({ "items": items, "next_page_token": { "type": "string" } });
+    let page = json!({ "type": "object", "required": ["items"], "properties": properties });
+    respond(route, "200", "A page of objects", &page)
+}
+
+pub(crate) fn get<S: ApiKind>() -> Route {
+    let mut route = route::<S, _>(ResourceVerb::Get, handlers::get::<S>);
+    let view = reference::<S::View>(&mut route);
+    respond(route, "200", "The object", &view)
+}
+
+fn create<S: Creatable>() -> Route {
+    let mut route = with_manifest::<S>(route::<S, _>(ResourceVerb::Create, handlers::create::<S>));
+    route.operation["requestBody"]["content"]["application/json"]["example"] =
+        json!({ "name": "example", "spec": S::example() });
+    let view = reference::<S::View>(&mut route);
+    let token = json!({ "type": "string", "description": "A credential, returned only once" });
+    let created = json!({ "allOf": [view, { "properties": { "token": token } }] });
+    respond(respond(route, "201", "The new object", &created), "200", "The object (dry run)", &view)
+}
+
+pub(crate) fn update<S: Updatable>() -> Route {
+    let mut route = with_manifest::<S>(route::<S, _>(ResourceVerb::Update, handlers::update::<S>));
+    let either = [reference::<S::View>(&mut route), reference::<UpdatePlan>(&mut route)];
+    let schema = json!({ "oneOf": either });
+    respond(route.conditional(), "200", "The object, or the changes of a dry run", &schema)
+}
+
+pub(crate) fn delete<S: ApiKind>() -> Route {
+    let mut route = route::<S, _>(ResourceVerb::Delete, handlers::delete::<S>);
+    route.operation["responses"]["204"] = json!({ "description": "The object was deleted" });
+    route.conditional()
+}
+
+fn route<S: ApiKind, T>(verb: ResourceVerb, handler: impl Handler<T, SharedApi>) -> Route {
+    let (all, noun) = (format!("{PREFIX}/{}", S::PLURAL), S::NOUN);
+    let one = format!("{all}/{{{}}}", S::KIND);
+    let (method, path, summary) = match verb {
+        ResourceVerb::List => (Method::GET, all, format!("List the {}.", S::PLURAL)),
+        ResourceVerb::Get => (Method::GET, one, format!("Show one {noun}.")),
+        ResourceVerb::Create => (Method::POST, all, format!("Create one {noun}.")),
+        ResourceVerb::Update => (Method::PUT, one, format!("Update one {noun} from a manifest.")),
+        ResourceVerb::Delete => (Method::DELETE, one, format!("Delete one {noun}.")),
+    };
+    let operation = json!({ "operationId": verb, "summary": summary });
+    Route::new(method, path, GuardedHandler::new(handler), operation)
+}
+
+/// Documents a manifest as the request body, and the `dry_run` parameter.
+fn with_manifest<S: Updatable>(mut route: Route) -> Route {
+    let (name, labels) = (reference::<Name>(&mut route), reference::<Labels>(&mut route));
+    let spec = reference::<S::Input>(&mut route);
+    let properties = json!({ "name": name, "labels": labels, "spec": spec });
+    let schema =
+        json!({ "type": "object", "required": ["name", "spec"], "properties": properties });
+    route.operation["requestBody"] =
+        json!({ "required": true, "content": { "application/json": { "schema": schema } } });
+    route.operation["parameters"] = json!([{
+        "name": "dry_run", "in": "query", "required": false, "schema": { "type": "boolean" },
+        "description": "Validate the request without applying it",
+    }]);
+    route
+}
+
+/// Documents a JSON response.
+fn respond(mut route: Route, status: &str, text: &str, schema: &Value) -> Route {
+    route.operation["responses"][status] =
+        json!({ "description": text, "content": { "application/json": { "schema": schema } } });
+    route
+}
+
+/// Adds the schema of `T` to `route` and returns a reference to it.
+fn reference<T: ToSchema>(route: &mut Route) -> Value {
+    T::schemas(&mut route.schemas);
+    route.schemas.push((T::name().into_owned(), T::schema()));
+    json!({ "$ref": format!("#/components/schemas/{}", T::name()) })
+}

@@ -1,0 +1,150 @@
+//! Generic handlers for the standard verbs, and the parts that hand-written handlers reuse.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use axum::http::StatusCode;
+use novacron_controlplane_core::command::Manifest;
+use novacron_controlplane_core::store::Object;
+use novacron_controlplane_core::{Command, Outcome, State};
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::api::resource::{ResourceManifest, UpdatePlan};
+use novacron_protocol::{Labels, Name};
+use serde_json::json;
+
+use super::kind::{ApiKind, Creatable, NewObject, Updatable};
+use crate::api::http::extract::{Json, QueryParams, bad_param};
+use crate::api::http::page::PageRequest;
+use crate::api::http::problem::{ApiError, unexpected_outcome};
+use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::request::RequestContext;
+use crate::api::{diff, find};
+use crate::cluster::StateView;
+
+/// The filters and paging parameters that every list accepts.
+pub(crate) struct ListQuery<Id> {
+    pub(crate) labels: Labels,
+    pub(crate) name_prefix: String,
+    pub(crate) page: PageRequest<Id>,
+}
+
+impl<Id: Copy + FromStr + Display> ListQuery<Id> {
+    /// Takes the common list parameters. `list` names the kind and any filters of its own.
+    pub(crate) fn take(params: &mut QueryParams, list: &str) -> Result<Self, ApiError> {
+        let labels = Labels::from_pairs(params.all("label").iter().map(String::as_str));
+        let labels = labels.map_err(|error| bad_param("label", error))?;
+        let name_prefix = params.text("name_prefix")?.unwrap_or_default();
+        let page = PageRequest::take(params, format!("{list} {labels} {name_prefix:?}"))?;
+        Ok(Self { labels, name_prefix, page })
+    }
+
+    pub(crate) fn matches(&self, name: &Name, labels: &Labels) -> bool {
+        name.as_str().starts_with(&self.name_prefix)
+            && self.labels.first_missing_in(labels).is_none()
+    }
+
+    /// Responds with a page of the matching `objects`, which must start after the page's cursor.
+    pub(crate) fn respond<'a, S: ApiKind<Id = Id>>(
+        &self,
+        ctx: &RequestContext,
+        read: &StateView,
+        objects: impl Iterator<Item = &'a Object<S>>,
+    ) -> ApiResponse {
+        let objects = objects.filter(|it| self.matches(&it.meta.name, &it.meta.labels));
+        let view = |object: &Object<S>| S::view(&ctx.api, &read.state, object);
+        ApiResponse::ok(&self.page.collect(objects, |it| it.meta.id, view)).read_from(read)
+    }
+}
+
+pub(super) async fn list<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
+    let query = ListQuery::take(&mut ctx.params, S::PLURAL)?;
+    let read = ctx.read().await?;
+    Ok(query.respond(&ctx, &read, read.state.store::<S>().after(query.page.after)))
+}
+
+pub(super) async fn get<S: ApiKind>(mut ctx: RequestContext) -> ApiResult {
+    let read = ctx.read().await?;
+    Ok(respond_with_target::<S>(&ctx, &read.state)?.read_from(&read))
+}
+
+pub(super) async fn create<S: Creatable>(
+    mut ctx: RequestContext,
+    Json(body): Json<ResourceManifest<S::Input>>,
+) -> ApiResult {
+    let dry_run = ctx.params.flag("dry_run")?;
+    let NewObject { id, spec, token } = S::create(ctx.new_id(), body.spec)?;
+    let command =
+        Command::create(Manifest { labels: body.labels, ..Manifest::new(id, body.name, spec) });
+    let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
+    // On a retry this is the id that the first request generated.
+    let Outcome::Stored(stored) = change.outcome else {
+        return Err(unexpected_outcome(&change.outcome));
+    };
+    if token.is_some() && stored != S::resource_id(id) {
+        return Err(secret_already_returned(S::NOUN));
+    }
+    let object = find::object::<S>(&change.state, &stored.to_string())?;
+    let mut view = json!(S::view(&ctx.api, &change.state, object));
+    if dry_run {
+        return Ok(ApiResponse::ok(&view));
+    }
+    if let Some(token) = token {
+        view["token"] = token.into();
+    }
+    let response = ApiResponse::json(StatusCode::CREATED, &view);
+    Ok(response.etag(object.meta.generation).after(&change.state))
+}
+
+pub(super) async fn update<S: Updatable>(
+    mut ctx: RequestContext,
+    Json(body): Json<ResourceManifest<S::Input>>,
+) -> ApiResult {
+    let dry_run = ctx.params.flag("dry_run")?;
+    let read = ctx.read_latest().await?;
+    let current = find::object::<S>(&read.state, &ctx.target)?;
+    check_unchanged("/name", &current.meta.name, &body.name)?;
+    let mut manifest = Manifest::from(current);
+    if !S::READ_ONLY_LABELS {
+        manifest.labels = body.labels;
+    } else if body.labels.first_missing_in(&manifest.labels).is_some() {
+        return Err(ApiError::invalid("/labels", format!("are read-only for {}", S::PLURAL)));
+    }
+    manifest.spec.update(body.spec)?;
+    let mut changes = diff::between("labels", &current.meta.labels, &manifest.labels);
+    changes.extend(diff::between("", &current.spec.to_input(), &manifest.spec.to_input()));
+    let command = Command::update(manifest, ctx.expected);
+    let change = ctx.submit(command, dry_run).await.map_err(|e| e.with_spec_at("/spec"))?;
+    match dry_run {
+        true => Ok(ApiResponse::ok(&UpdatePlan { changes }).read_from(&read)),
+        false => respond_with_target::<S>(&ctx, &change.state),
+    }
+}
+
+pub(crate) async fn delete<S: ApiKind>(ctx: RequestContext) -> ApiResult {
+    let change = ctx.change_target::<S>(|id| Command::delete::<S>(id, ctx.expected)).await?;
+    Ok(ApiResponse::empty().after(&change.state))
+}
+
+/// Responds with the view and ETag of the object in the request's path.
+pub(crate) fn respond_with_target<S: ApiKind>(ctx: &RequestContext, state: &State) -> ApiResult {
+    let object = find::object::<S>(state, &ctx.target)?;
+    Ok(ApiResponse::ok(&S::view(&ctx.api, state, object)).etag(object.meta.generation).after(state))
+}
+
+/// Rejects a change to the immutable field at `pointer`.
+pub(crate) fn check_unchanged<T: PartialEq>(
+    pointer: &str,
+    old: &T,
+    new: &T,
+) -> Result<(), ApiError> {
+    if old == new { Ok(()) } else { Err(ApiError::invalid(pointer, "cannot be changed")) }
+}
+
+/// Builds the error for a retried create whose secret was returned earlier and is not stored.
+pub(crate) fn secret_already_returned(kind: &str) -> ApiError {
+    let detail = format!("the {kind} was created by an earlier request with this Idempotency-Key");
+    ApiError::new(ProblemCode::Conflict, detail).hint(
+        "the secret is returned only once; if the response was lost, delete the object and \
+         create it again",
+    )
+}

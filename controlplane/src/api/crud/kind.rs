@@ -1,0 +1,55 @@
+//! The traits that expose a stored resource kind through the API.
+
+use novacron_controlplane_core::State;
+use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::store::Object;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use crate::api::auth::authorize::KindPolicy;
+use crate::api::context::Api;
+use crate::api::http::problem::ApiError;
+
+/// A kind that can be listed, read and deleted. Implemented by the kind's stored spec type.
+pub(crate) trait ApiKind: Kind {
+    /// Path segment of the kind's routes, such as `vms`.
+    const PLURAL: &'static str;
+    const POLICY: KindPolicy;
+    /// JSON representation of an object. Must not contain secrets.
+    type View: Serialize + ToSchema;
+
+    fn view(api: &Api, state: &State, object: &Object<Self>) -> Self::View;
+}
+
+/// A kind whose labels and spec can be replaced by a manifest.
+pub(crate) trait Updatable: ApiKind {
+    /// Whether the labels come from another source, so that a manifest cannot change them.
+    const READ_ONLY_LABELS: bool = false;
+    /// The spec as clients write it.
+    type Input: Serialize + DeserializeOwned + ToSchema + Send;
+
+    /// Returns the part of the stored spec that clients control.
+    fn to_input(&self) -> Self::Input;
+
+    /// Validates `input` and copies it into the stored spec.
+    fn update(&mut self, input: Self::Input) -> Result<(), ApiError>;
+}
+
+/// A kind that can be created from a manifest alone.
+pub(crate) trait Creatable: Updatable {
+    /// Returns a valid spec, for the OpenAPI document and the conformance test.
+    fn example() -> Self::Input;
+
+    /// Validates `input` and builds an object from it and a fresh `id`.
+    fn create(id: Uuid, input: Self::Input) -> Result<NewObject<Self>, ApiError>;
+}
+
+/// Result of [`Creatable::create`].
+pub(crate) struct NewObject<S: ApiKind> {
+    pub(crate) id: S::Id,
+    pub(crate) spec: S,
+    /// A credential that is returned once and not stored.
+    pub(crate) token: Option<String>,
+}

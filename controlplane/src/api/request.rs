@@ -1,0 +1,164 @@
+//! The per-request context through which handlers read and change the state.
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequestParts, RawPathParams};
+use axum::http::Method;
+use axum::http::request::Parts;
+use novacron_controlplane_core::resources::Kind;
+use novacron_controlplane_core::{Command, Envelope, Outcome, State};
+use novacron_protocol::api::ProblemCode;
+use novacron_protocol::wire::TrafficClass;
+use novacron_protocol::wire::call::{CallRequest, CallResponse};
+use novacron_protocol::wire::hello::Peer;
+use novacron_protocol::{HostId, LogIndex, OperationId};
+use uuid::Uuid;
+
+use super::auth::authenticate::Caller;
+use super::context::SharedApi;
+use super::http::extract::{QueryParams, if_match};
+use super::http::problem::ApiError;
+use super::{find, random};
+use crate::cluster::{ClusterError, Consistency, StateView};
+
+/// An authorized request.
+///
+/// A handler takes its query parameters first: reads and changes reject any that remain.
+#[derive(Debug)]
+pub(crate) struct RequestContext {
+    pub(crate) api: SharedApi,
+    pub(crate) caller: Caller,
+    pub(crate) params: QueryParams,
+    /// The first path parameter, an id or a name. Empty if the route has none.
+    pub(crate) target: String,
+    /// The generation that `If-Match` requires.
+    pub(crate) expected: Option<LogIndex>,
+}
+
+/// Result of an applied command.
+#[derive(Debug)]
+pub(crate) struct AppliedChange {
+    pub(crate) outcome: Outcome,
+    /// The state after the command.
+    pub(crate) state: Arc<State>,
+}
+
+impl FromRequestParts<SharedApi> for RequestContext {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &SharedApi) -> Result<Self, ApiError> {
+        let path = RawPathParams::from_request_parts(parts, api).await;
+        let path = path.map_err(|_| ApiError::invalid_path())?;
+        let Some((caller, params)) = parts.extensions.remove::<(Caller, QueryParams)>() else {
+            return Err(ApiError::internal("a public route tried to extract the caller"));
+        };
+        let target = path.iter().next().map_or("", |(_, value)| value).to_owned();
+        let expected = if parts.method == Method::GET { None } else { if_match(&parts.headers)? };
+        Ok(Self { api: Arc::clone(api), caller, params, target, expected })
+    }
+}
+
+impl RequestContext {
+    /// Reads the state at the level in the `consistency` parameter.
+    pub(crate) async fn read(&mut self) -> Result<StateView, ApiError> {
+        let consistency = self.params.consistency()?;
+        self.params.finish()?;
+        self.api.cluster.read(consistency).await.map_err(|error| self.explain_leader(error))
+    }
+
+    /// Performs a linearizable read, in preparation for a change.
+    pub(crate) async fn read_latest(&self) -> Result<StateView, ApiError> {
+        self.params.finish()?;
+        Ok(self.api.cluster.read(Consistency::Linearizable).await?)
+    }
+
+    /// Generates the id of a new object.
+    pub(crate) fn new_id(&self) -> Uuid {
+        random::uuid(self.api.clock.timestamp())
+    }
+
+    pub(crate) fn new_operation(&self) -> OperationId {
+        OperationId::from_uuid(self.new_id())
+    }
+
+    /// Proposes a command on behalf of the caller and waits until this member has applied it.
+    pub(crate) async fn change(
+        &self,
+        command: impl Into<Command>,
+    ) -> Result<AppliedChange, ApiError> {
+        self.params.finish()?;
+        let envelope = Envelope { request: self.caller.request, ..self.envelope(command.into()) };
+        let written = self.api.cluster.propose(envelope).await?;
+        let outcome = written.applied?;
+        let state = self.api.cluster.state_after(written.index).await;
+        let hint = "the change was committed; read the result from another member";
+        Ok(AppliedChange { outcome, state: state.map_err(|e| ApiError::from(e).hint(hint))? })
+    }
+
+    /// Like [`Self::change`], but a dry run applies the command to a temporary copy of the state.
+    pub(crate) async fn submit(
+        &self,
+        command: impl Into<Command>,
+        dry_run: bool,
+    ) -> Result<AppliedChange, ApiError> {
+        if !dry_run {
+            return self.change(command).await;
+        }
+        let mut state = Arc::unwrap_or_clone(self.read_latest().await?.state);
+        let outcome = state.apply(state.applied().next(), &self.envelope(command.into()))?;
+        Ok(AppliedChange { outcome, state: Arc::new(state) })
+    }
+
+    /// Proposes a command for the object in the request's path. An id needs no prior read, because
+    /// the state machine checks that the object exists.
+    pub(crate) async fn change_target<S: Kind>(
+        &self,
+        command: impl FnOnce(S::Id) -> Command,
+    ) -> Result<AppliedChange, ApiError> {
+        let id = self.target.parse().ok();
+        if let Some(id) = id {
+            return self.change(command(id)).await;
+        }
+        let state = self.read_latest().await?.state;
+        // Check for a retry first: the original request may have deleted the object.
+        if let Some(outcome) = self.previous_outcome(&state)? {
+            return Ok(AppliedChange { outcome, state });
+        }
+        let id = find::object::<S>(&state, &self.target)?.meta.id;
+        self.change(command(id)).await
+    }
+
+    /// Returns the outcome or rejection of an earlier request with the same idempotency key.
+    pub(crate) fn previous_outcome(&self, state: &State) -> Result<Option<Outcome>, ApiError> {
+        Ok(self.caller.request.and_then(|key| state.cached_response(&key)).transpose()?)
+    }
+
+    /// Makes an RPC to a host's agent in the `command` traffic class.
+    pub(crate) async fn call_host(
+        &self,
+        host: HostId,
+        request: &CallRequest,
+    ) -> Result<CallResponse, ApiError> {
+        Ok(self.api.peers.call(Peer::Host(host), TrafficClass::Command, request).await?.0)
+    }
+
+    fn envelope(&self, command: Command) -> Envelope {
+        Envelope::from_actor(self.api.clock.timestamp(), self.caller.actor.clone(), command)
+    }
+
+    /// Converts a cluster error, adding the leader's address to `NotLeader`.
+    fn explain_leader(&self, error: ClusterError) -> ApiError {
+        let ClusterError::NotLeader { leader } = error else { return error.into() };
+        let state = self.api.cluster.state();
+        let hint = match leader.and_then(|id| state.member(id)) {
+            Some(leader) => {
+                format!(
+                    "send the request to member {} at {}",
+                    leader.meta.name, leader.spec.addresses.api
+                )
+            }
+            None => "no leader is known; try again".to_owned(),
+        };
+        ApiError::new(ProblemCode::NotLeader, "this member is not the leader").hint(hint)
+    }
+}

@@ -1,0 +1,108 @@
+//! Handlers that change a VM's power state or delete it.
+
+use axum::http::StatusCode;
+use novacron_controlplane_core::Outcome;
+use novacron_controlplane_core::command::{VmAction, VmCommand};
+use novacron_protocol::api::vm::{StopVm, VmAccepted};
+use novacron_protocol::vm::{StopMode, VmSpec};
+
+use crate::api::find;
+use crate::api::http::extract::OptionalJson;
+use crate::api::http::problem::{ApiError, unexpected_outcome};
+use crate::api::http::response::{ApiResponse, ApiResult};
+use crate::api::request::{AppliedChange, RequestContext};
+use crate::api::v1::view;
+
+/// Starts an operation that performs `action` on the VM in the request's path.
+pub(super) async fn act(ctx: &RequestContext, action: VmAction) -> ApiResult {
+    let (operation, expected) = (ctx.new_operation(), ctx.expected);
+    let command = |vm| VmCommand::SetTarget { vm, action, operation, expected }.into();
+    accepted(&ctx.change_target::<VmSpec>(command).await?)
+}
+
+/// Builds the 202 response for a command that started a VM operation.
+pub(crate) fn accepted(change: &AppliedChange) -> ApiResult {
+    let Outcome::Vm { vm, operation } = change.outcome else {
+        return Err(unexpected_outcome(&change.outcome));
+    };
+    let vm = change.state.vm(vm);
+    let open = change.state.operation(operation);
+    // The operation is missing only if this is a retry and 10,000 newer operations have evicted it.
+    let open = open.ok_or_else(|| find::missing("operation", operation))?;
+    let body = VmAccepted {
+        operation: view::operation(&change.state, open),
+        vm: vm.map(|vm| view::vm(&change.state, vm)),
+    };
+    let response =
+        ApiResponse::json(StatusCode::ACCEPTED, &body).after(&change.state).follow(operation);
+    Ok(match vm {
+        Some(vm) => response.etag(vm.meta.generation),
+        None => response,
+    })
+}
+
+/// Delete a VM, its disks and its libvirt domain.
+///
+/// With `keep_disks=true` the disks remain on the host as volumes. Disks that were attached from
+/// volumes are always kept.
+#[utoipa::path(delete, path = "/api/v1/vms/{vm}",
+    params(("keep_disks" = Option<bool>, Query, description = "Keep the VM's disks as volumes")),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn delete(mut ctx: RequestContext) -> ApiResult {
+    let keep_disks = ctx.params.flag("keep_disks")?;
+    act(&ctx, VmAction::Delete { keep_disks }).await
+}
+
+/// Start a VM.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/start",
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn start(ctx: RequestContext) -> ApiResult {
+    act(&ctx, VmAction::Start).await
+}
+
+/// Stop a VM.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/stop",
+    request_body(content = Option<StopVm>),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn stop(
+    ctx: RequestContext,
+    OptionalJson(request): OptionalJson<StopVm>,
+) -> ApiResult {
+    act(&ctx, VmAction::Stop(stop_mode(request)?)).await
+}
+
+/// Restart a running VM.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/restart",
+    request_body(content = Option<StopVm>),
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn restart(
+    ctx: RequestContext,
+    OptionalJson(request): OptionalJson<StopVm>,
+) -> ApiResult {
+    act(&ctx, VmAction::Restart(stop_mode(request)?)).await
+}
+
+fn stop_mode(request: StopVm) -> Result<StopMode, ApiError> {
+    request.stop_mode().map_err(|message| ApiError::invalid("/within_ms", message))
+}
+
+/// Pause a VM's vCPUs, keeping it in memory.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/pause",
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn pause(ctx: RequestContext) -> ApiResult {
+    act(&ctx, VmAction::Pause).await
+}
+
+/// Resume a paused VM, even if it was paused outside NovaCron.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/resume",
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn resume(ctx: RequestContext) -> ApiResult {
+    act(&ctx, VmAction::Resume).await
+}
+
+/// Hard-reset a VM.
+#[utoipa::path(post, path = "/api/v1/vms/{vm}/reset",
+    responses((status = 202, description = "The operation has started", body = VmAccepted)))]
+pub(crate) async fn reset(ctx: RequestContext) -> ApiResult {
+    act(&ctx, VmAction::Reset).await
+}
