@@ -12,7 +12,7 @@ use crate::agent::{config, desired_vm, enrol};
 use crate::member::Member;
 
 /// Limit for anonymous memory, which excludes the pages of shared libraries.
-const RESIDENT_MIB_MAX: u64 = 60;
+const RESIDENT_MIB_MAX: u64 = 50;
 
 #[tokio::test]
 async fn thousand_idle_vms_use_little_memory() {
@@ -30,14 +30,15 @@ async fn thousand_idle_vms_use_little_memory() {
         let agent = member.accept(1).await;
         let vms: Vec<DesiredVm> = (1..=VMS_PER_HOST_MAX as u64).map(desired_vm).collect();
         agent.desire(1, &vms).await;
-        let all_run = |message| match message {
+        let running = |message| match message {
             FromAgent::Report(report) => {
                 let running = report.vms.iter().filter(|vm| vm.state == VmState::Running);
-                (running.count() == VMS_PER_HOST_MAX).then_some(())
+                Some(running.count())
             }
             _ => None,
         };
-        agent.receive(all_run).await;
+        // The timeout applies to each report, so a slow machine only has to make progress.
+        while agent.receive(running).await < VMS_PER_HOST_MAX {}
         agent.receive(|it| matches!(it, FromAgent::Telemetry(_)).then_some(())).await;
         let resident = resident_mib(&program);
         println!("{VMS_PER_HOST_MAX} VMs on {scheme}: {resident} MiB");

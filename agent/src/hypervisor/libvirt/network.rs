@@ -7,8 +7,8 @@ use novacron_protocol::host::HostNetworks;
 use novacron_protocol::limits::NETWORKS_PER_HOST_MAX;
 use novacron_protocol::vm::LocalName;
 
-use super::CallError;
 use super::connection::Connection;
+use super::{CallError, CallResult};
 use crate::hypervisor::NicLink;
 use crate::hypervisor::domain_xml::DomainType;
 
@@ -24,7 +24,7 @@ const OPEN_VSWITCH: [&str; 2] = ["/sys/class/net/ovs-system", "/run/openvswitch"
 pub(super) fn all(
     connection: &Connection,
     domain_type: DomainType,
-) -> Result<Option<HostNetworks>, CallError> {
+) -> CallResult<Option<HostNetworks>> {
     let has_open_vswitch = OPEN_VSWITCH.iter().any(|path| Path::new(path).exists());
     if domain_type == DomainType::Test || has_open_vswitch {
         return Ok(None);
@@ -32,18 +32,23 @@ pub(super) fn all(
     let Ok(found) = Path::new(INTERFACES).read_dir() else { return Ok(None) };
     let bridges = found.flatten().filter(|interface| interface.path().join("bridge").exists());
     let names = bridges.filter_map(|bridge| bridge.file_name().to_str()?.parse().ok());
-    let all = HostNetworks { bridges: names.collect(), networks: networks(connection)? };
+    Ok(within_limit(HostNetworks { bridges: names.collect(), networks: networks(connection)? }))
+}
+
+/// Returns `None` above the inventory's limit, because a truncated list would make the scheduler
+/// reject networks that exist.
+fn within_limit(all: HostNetworks) -> Option<HostNetworks> {
     if all.count() > NETWORKS_PER_HOST_MAX {
         tracing::warn!(
             count = all.count(),
             "too many networks to report; placement cannot check them"
         );
-        return Ok(None);
+        return None;
     }
-    Ok(Some(all))
+    Some(all)
 }
 
-fn networks(connection: &Connection) -> Result<BTreeSet<LocalName>, CallError> {
+fn networks(connection: &Connection) -> CallResult<BTreeSet<LocalName>> {
     let names = connection.networks()?;
     // Skip names that a VM spec cannot express.
     Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
@@ -54,7 +59,7 @@ pub(super) fn resolve_link(
     connection: &Connection,
     link: &NicLink,
     bridge: Option<&LocalName>,
-) -> Result<NicLink, CallError> {
+) -> CallResult<NicLink> {
     match link {
         NicLink::HostDefault => match bridge {
             Some(bridge) => kind_of(bridge),
@@ -92,7 +97,7 @@ fn host_default(connection: &Connection) -> NicLink {
 
 /// Classifies a bridge. An interface that is not a Linux bridge is assumed to belong to Open
 /// vSwitch.
-fn kind_of(bridge: &LocalName) -> Result<NicLink, CallError> {
+fn kind_of(bridge: &LocalName) -> CallResult<NicLink> {
     let interface = Path::new(INTERFACES).join(bridge.as_str());
     if interface.join("bridge").exists() {
         Ok(NicLink::Bridge(bridge.clone()))
@@ -100,5 +105,19 @@ fn kind_of(bridge: &LocalName) -> Result<NicLink, CallError> {
         Ok(NicLink::OpenVswitch(bridge.clone()))
     } else {
         Err(CallError::Refused(format!("this host has no bridge {bridge}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn networks_are_reported_only_up_to_the_limit() {
+        let bridges = (0..NETWORKS_PER_HOST_MAX).map(|n| format!("br{n}").parse().unwrap());
+        let mut all = HostNetworks { bridges: bridges.collect(), networks: BTreeSet::new() };
+        assert_eq!(within_limit(all.clone()).as_ref(), Some(&all));
+        all.networks.insert(DEFAULT.parse().unwrap());
+        assert_eq!(within_limit(all), None);
     }
 }
