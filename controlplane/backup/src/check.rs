@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 
 use novacron_protocol::Digest;
+use novacron_protocol::encoding::record;
 
 use crate::{Archive, ArchiveEntry, BackupError, BackupManifest};
 
@@ -12,7 +13,7 @@ const WINDOW_LOG_MAX: u32 = 23;
 /// Reads and verifies a whole archive, calling `on_entry` before each entry.
 ///
 /// # Errors
-/// If the archive is incomplete or a blob does not match its digest.
+/// If the archive is incomplete or in a pre-release format, or a blob does not match its digest.
 pub fn check(
     input: impl Read,
     mut on_entry: impl FnMut(&BackupManifest, ArchiveEntry),
@@ -22,6 +23,13 @@ pub fn check(
         on_entry(archive.about(), part);
         if let ArchiveEntry::Blob(digest) = part {
             check_blob(&mut archive, digest)?;
+        } else if matches!(part, ArchiveEntry::State | ArchiveEntry::Log) {
+            // Both entries are records, but the state is empty until the first Raft snapshot.
+            let mut magic = Vec::new();
+            archive.by_ref().take(1).read_to_end(&mut magic)?;
+            if record::is_pre_release(&magic) {
+                return Err(BackupError::PreRelease);
+            }
         }
     }
     Ok(archive.about().clone())

@@ -17,6 +17,8 @@ pub enum BackupError {
         "the backup has format {found}, but this release reads up to {supported}; install a newer release"
     )]
     TooNew { found: u32, supported: u32 },
+    #[error("the backup is in a pre-release format that this version of NovaCron cannot restore")]
+    PreRelease,
     #[error("malformed backup: {0}")]
     Malformed(String),
     #[error(transparent)]

@@ -29,6 +29,8 @@ pub enum KeyError {
          `openssl rand -base64 32`"
     )]
     WeakFile,
+    #[error("key file {} is not text; generate one with `age-keygen -o FILE`", .0.display())]
+    NotText(PathBuf),
     #[error("invalid key file: {0}")]
     Invalid(String),
     #[error("cannot decrypt with a public key; use the identity file created by `age-keygen`")]
@@ -69,10 +71,11 @@ impl BackupKey {
     /// If the source is unreadable, or the key is invalid, too short or unfit for `purpose`.
     pub fn obtain(file: Option<&Path>, purpose: KeyPurpose) -> Result<Self, KeyError> {
         if let Some(path) = file {
-            let content = std::fs::read_to_string(path)
-                .map(SecretString::from)
-                .map_err(|source| KeyError::File { path: path.to_owned(), source })?;
-            let key = Self::from_file_content(content.expose_secret())?;
+            let content = std::fs::read_to_string(path).map_err(|source| match source.kind() {
+                io::ErrorKind::InvalidData => KeyError::NotText(path.to_owned()),
+                _ => KeyError::File { path: path.to_owned(), source },
+            })?;
+            let key = Self::from_file_content(SecretString::from(content).expose_secret())?;
             if purpose == KeyPurpose::Decrypt && key.identities.is_empty() {
                 return Err(KeyError::PublicKeyOnly);
             }

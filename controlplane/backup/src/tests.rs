@@ -164,6 +164,29 @@ fn passphrase_file_from_age_program_decrypts() {
 }
 
 #[test]
+fn pre_release_backup_is_rejected() {
+    const PRE_RELEASE_RECORD: &[u8] = &[0xAC; 16];
+    for state in [PRE_RELEASE_RECORD, b""] {
+        let mut archive = Vec::new();
+        push(&mut archive, ArchiveEntry::About, &serde_json::to_vec(&about(0)).unwrap());
+        push(&mut archive, ArchiveEntry::Authority, b"certificate and key");
+        push(&mut archive, ArchiveEntry::State, state);
+        push(&mut archive, ArchiveEntry::Log, PRE_RELEASE_RECORD);
+        archive.extend(ArchiveEntry::end_of_all());
+        let result = check(&archive[..], |_, _| {});
+        assert!(matches!(result, Err(BackupError::PreRelease)), "{result:?}");
+    }
+}
+
+#[test]
+fn binary_key_file_is_rejected_with_a_hint() {
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(&[0xFF; 32]).unwrap();
+    let error = BackupKey::obtain(Some(file.path()), KeyPurpose::Encrypt).unwrap_err();
+    assert!(error.to_string().contains("is not text; generate one"), "{error}");
+}
+
+#[test]
 fn weak_keys_are_rejected() {
     assert!(matches!(BackupKey::from_passphrase("password"), Err(KeyError::Weak)));
     assert!(matches!(BackupKey::from_file_content("short\n"), Err(KeyError::WeakFile)));
