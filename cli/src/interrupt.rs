@@ -11,8 +11,10 @@ use signal_hook::iterator::Signals;
 
 use crate::output;
 
-/// Hint to print on Ctrl-C.
-static HINT: Mutex<Option<String>> = Mutex::new(None);
+type Cleanup = Box<dyn FnOnce() + Send>;
+
+/// Hint to print and cleanup to run on Ctrl-C.
+static HINT: Mutex<Option<(String, Cleanup)>> = Mutex::new(None);
 static WATCH: Once = Once::new();
 /// Whether a child process is handling Ctrl-C.
 static IGNORED: AtomicBool = AtomicBool::new(false);
@@ -27,7 +29,12 @@ pub(crate) struct InterruptHint(());
 
 impl InterruptHint {
     pub(crate) fn set(hint: impl Into<String>) -> Self {
-        *slot() = Some(hint.into());
+        Self::with_cleanup(hint, Box::new(|| {}))
+    }
+
+    /// Also runs `cleanup` on Ctrl-C, because the process then exits without running destructors.
+    pub(crate) fn with_cleanup(hint: impl Into<String>, cleanup: Cleanup) -> Self {
+        *slot() = Some((hint.into(), cleanup));
         WATCH.call_once(watch);
         Self(())
     }
@@ -58,7 +65,7 @@ impl Drop for IgnoreInterrupt {
     }
 }
 
-fn slot() -> MutexGuard<'static, Option<String>> {
+fn slot() -> MutexGuard<'static, Option<(String, Cleanup)>> {
     HINT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -67,7 +74,8 @@ fn watch() {
     let Ok(mut signals) = Signals::new([SIGINT]) else { return };
     thread::spawn(move || {
         let _ = signals.forever().find(|_| !IGNORED.load(Ordering::Relaxed));
-        if let Some(hint) = slot().take() {
+        if let Some((hint, cleanup)) = slot().take() {
+            cleanup();
             let _ = writeln!(io::stderr());
             output::note(&hint);
         }

@@ -10,6 +10,7 @@ pub mod check;
 mod decrypt;
 mod error;
 pub mod key;
+mod partial;
 
 use std::io::{self, Read, Write};
 
@@ -17,6 +18,7 @@ pub use archive::{Archive, ArchiveEntry, BackupManifest, FORMAT, ImageInclusion}
 pub use check::check;
 pub use error::BackupError;
 pub use key::BackupKey;
+pub use partial::remove_partial_files;
 
 /// zstd's own default: most of an archive is either small or compressed already.
 const ZSTD_LEVEL: i32 = 3;

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use novacron_atomic_file::{AtomicFile, Fsync};
 use novacron_backup::key::{KeyError, KeyPurpose};
-use novacron_backup::{BackupKey, BackupWriter, ImageInclusion};
+use novacron_backup::{BackupKey, BackupWriter, ImageInclusion, remove_partial_files};
 use novacron_controlplane_core::command::ClusterCommand;
 use novacron_controlplane_core::{Actor, Envelope};
 use novacron_protocol::Name;
@@ -85,6 +85,7 @@ async fn take(
     }
     let key = BackupKey::obtain(Some(&schedule.key_file), KeyPurpose::Encrypt)?;
     let (directory, keep) = (schedule.directory.clone(), schedule.keep);
+    remove_interrupted(&directory, cluster);
     // Check the directory first, so that no event is recorded for a backup that cannot be written.
     check_writable(&directory)
         .map_err(|source| ScheduleError::Disk { directory: directory.clone(), source })?;
@@ -106,6 +107,11 @@ async fn take(
     });
     let written = work.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     written.map_err(|source| ScheduleError::Disk { directory, source })
+}
+
+/// Deletes the temporary files of scheduled backups during which the member was killed.
+fn remove_interrupted(directory: &Path, cluster: &Name) {
+    remove_partial_files(directory, |target| is_scheduled(target, cluster));
 }
 
 fn check_writable(directory: &Path) -> io::Result<()> {
@@ -203,6 +209,19 @@ mod tests {
         let kept = [OTHERS[0], OTHERS[1], &scheduled[1], &scheduled[2], OTHERS[2], OTHERS[3]];
         assert_eq!(left, kept);
         assert!(newest_age(dir.path(), &lab).unwrap() > Duration::from_secs(3600));
+    }
+
+    #[test]
+    fn only_partial_files_of_scheduled_backups_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let scheduled = dir.path().join("lab-2026-11-21T08-40-01.backup");
+        fs::write(&scheduled, "complete").unwrap();
+        let _interrupted = AtomicFile::create(&scheduled).unwrap();
+        let (manual, file) = AtomicFile::create(&dir.path().join("lab.backup")).unwrap();
+        remove_interrupted(dir.path(), &"lab".parse().unwrap());
+        manual.commit(&file, Fsync::No).unwrap();
+        assert!(scheduled.exists());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]

@@ -14,10 +14,11 @@ use novacron_backup::{
     ArchiveEntry, BackupError, BackupKey, BackupManifest, BackupWriter, ImageInclusion, check,
 };
 use novacron_protocol::ByteCount;
-use serde_json::Value;
+use serde_json::json;
 
 use crate::client::ApiRequest;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
+use crate::interrupt::InterruptHint;
 use crate::invocation::Invocation;
 use crate::output::progress::Progress;
 use crate::output::table::{Cell, Fields};
@@ -28,7 +29,7 @@ use crate::output::{self, age};
 pub(crate) struct BackupArgs {
     /// Backup file, or `-` for standard output or input
     file: PathBuf,
-    /// Read the key from a file (generate one with `openssl rand -base64 32`) instead of prompting
+    /// Read the key from a file (age identity, age public keys or random text) instead of prompting
     /// for a passphrase or using NOVACRON_BACKUP_PASSPHRASE
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -44,7 +45,7 @@ impl BackupArgs {
     }
 
     /// Fails if the file exists, to avoid overwriting an older backup.
-    pub(super) fn refuse_existing(&self) -> Result<(), CliError> {
+    pub(super) fn refuse_existing(&self) -> CliResult {
         if self.is_stdio() || !self.file.exists() {
             return Ok(());
         }
@@ -52,7 +53,7 @@ impl BackupArgs {
         Err(CliError::new(text).hint("choose another file, or overwrite it with --force"))
     }
 
-    fn key(&self, purpose: KeyPurpose) -> Result<BackupKey, CliError> {
+    fn key(&self, purpose: KeyPurpose) -> CliResult<BackupKey> {
         let key = BackupKey::obtain(self.key_file.as_deref(), purpose);
         key.map_err(|error| CliError::new(error.to_string()))
     }
@@ -62,36 +63,31 @@ pub(super) fn take(
     invocation: &Invocation,
     args: &BackupArgs,
     images: ImageInclusion,
-) -> Result<(), CliError> {
+) -> CliResult {
     if args.is_stdio() && io::stdout().is_terminal() {
         return Err(
             CliError::new("cannot write a backup to a terminal").hint("name a file instead of `-`")
         );
     }
-    let client = invocation.client()?;
     let key = args.key(KeyPurpose::Encrypt)?;
     let target = match images {
         ImageInclusion::Included => "/cluster/backup",
         ImageInclusion::LeftOut => "/cluster/backup?without_images=true",
     };
     let call = ApiRequest::post_empty(target).accept("application/x-tar, application/problem+json");
-    let archive = client.open(&call.extend_timeout(PREPARE_TIMEOUT))?.reader;
+    let archive = invocation.client()?.open(&call.extend_timeout(PREPARE_TIMEOUT))?.reader;
     if args.is_stdio() {
         let (manifest, _) = copy(archive, io::stdout().lock(), &key)?;
         output::note(&summary(&manifest));
         return Ok(());
     }
-    let unwritable =
-        |error| CliError::new(format!("cannot write {}: {error}", args.file.display()));
-    let (partial, file) = AtomicFile::create(&args.file).map_err(unwritable)?;
-    let (manifest, file) = copy(archive, file, &key)?;
-    partial.commit(&file, Fsync::Yes).map_err(unwritable)?;
+    let manifest = save(archive, &args.file, &key)?;
     let text = || Ok(format!("{}: {}\n", args.file.display(), summary(&manifest)));
-    invocation.output.show(&value_of(&manifest), text)
+    invocation.output.show(&json!(manifest), text)
 }
 
-pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> Result<(), CliError> {
-    let unreadable = |error| CliError::new(format!("cannot read {}: {error}", args.file.display()));
+pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> CliResult {
+    let unreadable = |error| CliError::unreadable(&args.file, &error);
     let input: Box<dyn Read> = match args.is_stdio() {
         true => Box::new(io::stdin().lock()),
         false => Box::new(File::open(&args.file).map_err(unreadable)?),
@@ -104,15 +100,26 @@ pub(super) fn verify(invocation: &Invocation, args: &BackupArgs) -> Result<(), C
     drop(progress);
     let manifest = checked.map_err(|error| verify_error(&args.file, &error))?;
     let size = ByteCount(size.bytes);
-    invocation.output.show(&value_of(&manifest), || Ok(show(invocation, &manifest, size)))
+    invocation.output.show(&json!(manifest), || Ok(show(invocation, &manifest, size)))
+}
+
+/// Writes the backup to `path` atomically. Removes the temporary files for `path` on Ctrl-C, and
+/// also beforehand, in case an earlier run was killed.
+fn save(archive: impl Read, path: &Path, key: &BackupKey) -> CliResult<BackupManifest> {
+    let (directory, target) = (path.with_file_name("."), path.to_owned());
+    let is_target = move |name: &str| target.file_name() == Some(name.as_ref());
+    let cleanup = move || novacron_backup::remove_partial_files(&directory, &is_target);
+    cleanup();
+    let _hint = InterruptHint::with_cleanup("the backup was interrupted", Box::new(cleanup));
+    let unwritable = |error| CliError::new(format!("cannot write {}: {error}", path.display()));
+    let (partial, file) = AtomicFile::create(path).map_err(unwritable)?;
+    let (manifest, file) = copy(archive, file, key)?;
+    partial.commit(&file, Fsync::Yes).map_err(unwritable)?;
+    Ok(manifest)
 }
 
 /// Verifies `archive` while encrypting it to `out`.
-fn copy<W: Write>(
-    archive: impl Read,
-    out: W,
-    key: &BackupKey,
-) -> Result<(BackupManifest, W), CliError> {
+fn copy<W: Write>(archive: impl Read, out: W, key: &BackupKey) -> CliResult<(BackupManifest, W)> {
     let writing = |error: &io::Error| CliError::new(format!("cannot write the backup: {error}"));
     let writer = BackupWriter::new(out, key).map_err(|error| writing(&error))?;
     let archive = BufReader::with_capacity(BUFFER_BYTES, archive);
@@ -181,10 +188,6 @@ fn verify_error(file: &Path, error: &BackupError) -> CliError {
     }
 }
 
-fn value_of(manifest: &BackupManifest) -> Value {
-    serde_json::to_value(manifest).expect("a manifest always serializes to JSON")
-}
-
 /// Summarizes a backup in one line.
 fn summary(manifest: &BackupManifest) -> String {
     let counts = manifest.counts;
@@ -236,6 +239,39 @@ mod tests {
             "images": serde_json::to_value(images).unwrap(), "blobs": 17, "blob_bytes": 15_728_640,
         }))
         .unwrap()
+    }
+
+    /// Archive stream that raises SIGINT and then stalls.
+    struct InterruptingReader;
+
+    impl Read for InterruptingReader {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            assert!(!Path::new("lab.killed.partial").exists());
+            signal_hook::low_level::raise(signal_hook::consts::SIGINT)?;
+            loop {
+                std::thread::park();
+            }
+        }
+    }
+
+    /// Re-executes the test binary, because Ctrl-C ends the process.
+    #[test]
+    fn ctrl_c_leaves_no_partial_file() {
+        const IS_CHILD: &str = "NOVACRON_TEST_CHILD";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let key = BackupKey::from_file_content(&"x".repeat(44)).unwrap();
+            save(InterruptingReader, Path::new("lab"), &key).unwrap();
+            return;
+        }
+        let kept = ["lab", "lab.my.partial", "other.killed.partial"];
+        let dir = crate::testing::files(&kept.map(|name| (name, "")));
+        File::create(dir.path().join("lab.killed.partial")).unwrap();
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        child.arg("ctrl_c_leaves_no_partial_file").env(IS_CHILD, "1").current_dir(dir.path());
+        let output = child.output().unwrap();
+        assert_eq!(output.status.code(), Some(130), "{output:?}");
+        assert!(kept.iter().all(|name| dir.path().join(name).exists()));
+        assert_eq!(dir.path().read_dir().unwrap().count(), kept.len());
     }
 
     #[test]

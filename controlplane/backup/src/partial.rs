@@ -1,0 +1,21 @@
+//! Removal of the temporary files that interrupted backups leave behind.
+
+use std::fs;
+use std::path::Path;
+
+/// Length of the random part of an `AtomicFile`'s temporary name.
+const RANDOM_CHARS: usize = 6;
+
+/// Deletes each `<target>.<random>.partial` in `directory` whose target name passes `is_target`.
+///
+/// Errors are ignored, because a leftover file must not prevent a backup. A concurrent backup to a
+/// matching target fails when it tries to rename its file.
+pub fn remove_partial_files(directory: &Path, is_target: impl Fn(&str) -> bool) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let parts = name.to_str().and_then(|name| name.strip_suffix(".partial")?.rsplit_once('.'));
+        if parts.is_some_and(|(target, random)| random.len() == RANDOM_CHARS && is_target(target)) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
