@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use super::resource::{self, parse_label};
 use super::vm;
 use crate::client::{ApiRequest, Client, RawResponse};
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::invocation::Invocation;
 use crate::manifest::{self, Manifest};
-use crate::resolve::AnyResource;
+use crate::resolve::{self, AnyResource};
 use crate::wait;
 
 pub(super) const AFTER_HELP: &str = "\
@@ -34,7 +34,8 @@ A TOML file holds one manifest. A YAML file can hold several, separated by `---`
   labels: {app: shop}
   spec: {image: debian, cpus: 2, memory: 2GiB}
 
-The spec replaces the current one, so omitted fields return to their defaults.
+The spec replaces the current one, so omitted fields return to their defaults: an omitted
+data disk is detached, and a host without `cordon` is uncordoned, which cancels its drain.
 With -o json, each resource's result is printed on its own line.";
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +43,8 @@ pub(crate) struct ApplyArgs {
     /// Read manifests from this TOML or YAML file, or recursively from this directory (repeatable)
     #[arg(short, long, value_name = "FILE|DIR", required = true)]
     file: Vec<PathBuf>,
-    /// Delete resources that match --label but have no manifest, including the disks of such VMs
+    /// Delete resources that match --label but have no manifest. VM disks are kept as volumes;
+    /// hosts, images and volumes are never pruned
     #[arg(long, requires = "label")]
     prune: bool,
     /// Prune only resources with this label (repeatable; all must match)
@@ -61,47 +63,49 @@ enum ApplyAction {
     Update {
         changes: Vec<SpecChange>,
     },
-    Delete,
+    Delete {
+        keep_disks: bool,
+    },
     Unchanged,
 }
 
 struct Applier<'a> {
     invocation: &'a Invocation,
-    client: Client,
+    client: &'a Client,
     dry_run: bool,
     differs: bool,
 }
 
 /// Applies the manifests, or only prints the actions if `dry_run` is set. Returns whether any
 /// resource differed from its manifest.
-pub(super) fn run(
-    invocation: &Invocation,
-    args: &ApplyArgs,
-    dry_run: bool,
-) -> Result<bool, CliError> {
+pub(super) fn run(invocation: &Invocation, args: &ApplyArgs, dry_run: bool) -> CliResult<bool> {
     let client = invocation.client()?;
-    let kinds = resource::kinds(&client)?;
+    let kinds = resource::kinds(client)?;
     let mut manifests = load(&args.file, &kinds)?;
     let mut applier = Applier { invocation, client, dry_run, differs: false };
+    let verb = if dry_run { "diff" } else { "apply" };
     for kind in &kinds {
         for manifest in manifests.iter_mut().filter(|manifest| manifest.kind == kind.name) {
-            let context = format!("cannot apply {} {}", kind.name, manifest.name);
+            let context = format!("cannot {verb} {} {}", kind.name, manifest.name);
             let action = applier.apply(kind, manifest).map_err(|error| error.context(&context))?;
             applier.report(kind, manifest.name.as_str(), &action)?;
         }
     }
     if args.prune {
-        // Only prune kinds that a manifest could recreate. This excludes hosts and members.
+        // Only prune kinds that a manifest could recreate. This excludes hosts and members, and
+        // also images and volumes, which may be the only copy of their data.
         let verbs = [ResourceVerb::Create, ResourceVerb::Update, ResourceVerb::Delete];
         for kind in kinds.iter().rev().filter(|kind| verbs.iter().all(|v| kind.verbs.contains(v))) {
-            applier.prune(kind, &args.label, &manifests)?;
+            if !matches!(kind.name.as_str(), "image" | "volume") {
+                applier.prune(kind, &args.label, &manifests)?;
+            }
         }
     }
     Ok(applier.differs)
 }
 
 /// Reads all manifests up front, so that a malformed file cannot cause a partial apply.
-fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> Result<Vec<Manifest>, CliError> {
+fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> CliResult<Vec<Manifest>> {
     let mut manifests = Vec::new();
     for path in paths {
         let found = manifest::load(path)?;
@@ -122,9 +126,14 @@ fn load(paths: &[PathBuf], kinds: &[KindInfo]) -> Result<Vec<Manifest>, CliError
 }
 
 impl Applier<'_> {
-    fn apply(&self, kind: &KindInfo, manifest: &mut Manifest) -> Result<ApplyAction, CliError> {
+    fn apply(&self, kind: &KindInfo, manifest: &mut Manifest) -> CliResult<ApplyAction> {
         if kind.name == "vm" {
-            vm::complete_spec(&self.client, &mut manifest.spec)?;
+            vm::complete_spec(self.client, &mut manifest.spec)?;
+        } else if kind.name == "image" && manifest.spec.is_empty() {
+            // An image's spec is immutable and only repeats its id, so a manifest may omit it.
+            let name = manifest.name.as_str();
+            let image = resolve::find_in::<AnyResource>(self.client, "image", "images", name)?;
+            manifest.spec.insert("manifest".to_owned(), image.view.id().into());
         }
         let can_create = kind.verbs.contains(&ResourceVerb::Create);
         match self.client.get::<AnyResource>(&format!("/{}/{}", kind.plural, manifest.name)) {
@@ -135,7 +144,7 @@ impl Applier<'_> {
         }
     }
 
-    fn create(&self, kind: &KindInfo, manifest: &Manifest) -> Result<ApplyAction, CliError> {
+    fn create(&self, kind: &KindInfo, manifest: &Manifest) -> CliResult<ApplyAction> {
         let query = if self.dry_run { "?dry_run=true" } else { "" };
         let request = ApiRequest::post_json(&format!("/{}{query}", kind.plural), manifest);
         let response = self.client.execute(&request)?;
@@ -144,7 +153,7 @@ impl Applier<'_> {
         Ok(ApplyAction::Create { token: token.filter(|_| !self.dry_run) })
     }
 
-    fn update(&self, path: &str, manifest: &Manifest) -> Result<ApplyAction, CliError> {
+    fn update(&self, path: &str, manifest: &Manifest) -> CliResult<ApplyAction> {
         // The API computes the difference, because it knows each field's default and unit.
         let UpdatePlan { changes } =
             self.client.put(&format!("{path}?dry_run=true"), manifest)?.view;
@@ -157,19 +166,17 @@ impl Applier<'_> {
         Ok(ApplyAction::Update { changes })
     }
 
-    fn prune(
-        &mut self,
-        kind: &KindInfo,
-        labels: &[String],
-        manifests: &[Manifest],
-    ) -> Result<(), CliError> {
+    fn prune(&mut self, kind: &KindInfo, labels: &[String], manifests: &[Manifest]) -> CliResult {
         let selector = Labels::from_pairs(labels.iter().map(String::as_str))
             .map_err(|error| CliError::new(format!("--label: {error}")))?;
-        let selected = match resource::select(&self.client, kind, labels) {
+        let selected = match resource::select(self.client, kind, labels) {
             // An operator can prune VMs without permission to list users.
             Err(error) if error.is(ProblemCode::Forbidden) => return Ok(()),
             selected => selected?.view,
         };
+        // A selector can match VMs that the user never named, such as clones, which inherit labels.
+        let keep_disks = kind.name == "vm";
+        let query = if keep_disks { "?keep_disks=true" } else { "" };
         for resource in selected {
             let name = resource.name.as_str();
             let is_wanted =
@@ -179,25 +186,21 @@ impl Applier<'_> {
                 continue;
             }
             if !self.dry_run {
-                self.wait(&self.client.delete(&format!("/{}/{}", kind.plural, resource.id()))?)?;
+                let path = format!("/{}/{}{query}", kind.plural, resource.id());
+                self.wait(&self.client.delete(&path)?)?;
             }
-            self.report(kind, name, &ApplyAction::Delete)?;
+            self.report(kind, name, &ApplyAction::Delete { keep_disks })?;
         }
         Ok(())
     }
 
     /// Waits for the operation that a request started, if any.
-    fn wait(&self, response: &RawResponse) -> Result<(), CliError> {
+    fn wait(&self, response: &RawResponse) -> CliResult {
         let Some(operation) = wait::started_by(response)? else { return Ok(()) };
-        wait::ensure_done(&wait::until_end(&self.client, operation)?.view)
+        wait::ensure_done(&wait::until_end(self.client, operation)?.view)
     }
 
-    fn report(
-        &mut self,
-        kind: &KindInfo,
-        name: &str,
-        action: &ApplyAction,
-    ) -> Result<(), CliError> {
+    fn report(&mut self, kind: &KindInfo, name: &str, action: &ApplyAction) -> CliResult {
         self.differs |= !matches!(action, ApplyAction::Unchanged);
         let mut value = json!(action);
         (value["kind"], value["name"]) = (json!(kind.name), json!(name));
@@ -211,7 +214,10 @@ impl Applier<'_> {
                 let table = vm::change_table(changes).render(self.invocation.output.colour);
                 format!("{is} updated\n  {}\n", table.trim_end().replace('\n', "\n  "))
             }
-            ApplyAction::Delete => format!("{is} deleted\n"),
+            ApplyAction::Delete { keep_disks: true } => {
+                format!("{is} deleted, keeping its disks as volumes\n")
+            }
+            ApplyAction::Delete { keep_disks: false } => format!("{is} deleted\n"),
             ApplyAction::Unchanged => "is unchanged\n".to_owned(),
         };
         self.invocation.output.item(&value, || format!("{} {name} {text}", kind.name))

@@ -52,9 +52,16 @@ fn manifests_create_update_and_prune_resources() -> Result<()> {
         assert!(run("get user ann")?.contains("role: operator"));
         run("diff -f DIR --exit-code")?;
 
+        fs::write(dir.join("host.yaml"), "{kind: host, name: h1}")?;
+        assert!(run("apply -f DIR/host.yaml")?.contains("cordon  repairs  -"));
+        fs::write(dir.join("image.yaml"), "{kind: image, name: tiny, labels: {app: shop}}")?;
+        run("apply -f DIR/image.yaml")?;
+        assert!(run("get images -l app=shop")?.contains("tiny"));
+
         assert_eq!(
             run("apply -f DIR/web.toml --prune -l app=shop")?,
-            "vm web is unchanged\nvm db is deleted\nuser ann is deleted\n"
+            "vm web is unchanged\nvm db is deleted, keeping its disks as volumes\n\
+             user ann is deleted\n"
         );
         run("volume create data --size 16MiB --host h1")?;
         let volumes: Vec<VolumeView> = fleet.cli.json(&["get", "volumes"])?;

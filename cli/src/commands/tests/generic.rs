@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::flows::{operation, request_lines};
 use crate::client::fake::{FakeAuthority, FakeMember, FakeResponse};
 use crate::commands::fixture;
-use crate::error::CliError;
+use crate::error::{CliError, CliResult};
 use crate::testing::files;
 
 const MANIFESTS: &str = "
@@ -34,6 +34,9 @@ fn cluster(authority: &FakeAuthority) -> FakeMember {
             ("GET", "/kinds") => json!([
                 kind("host", &all[1..]),
                 kind("user", &all),
+                kind("image", &all),
+                kind("volume", &all),
+                kind("vm", &all),
                 kind("pool", &all),
                 kind("route", &all)
             ]),
@@ -42,6 +45,7 @@ fn cluster(authority: &FakeAuthority) -> FakeMember {
                 resource("same", "shop"), resource("old", "shop"), resource("other", "blog"),
             ] }),
             ("GET", "/pools/same" | "/pools/grown") => resource(&path[7..], "shop"),
+            ("GET", "/vms" | "/images" | "/volumes") => json!({ "items": [resource("a", "db")] }),
             ("GET", "/users") => return reject(ProblemCode::Forbidden),
             ("GET", _) => return reject(ProblemCode::NotFound),
             ("PUT", "/pools/id-same") => json!({ "changes": [] }),
@@ -60,7 +64,7 @@ fn cluster(authority: &FakeAuthority) -> FakeMember {
 }
 
 /// Runs `line` with `FILE` holding `yaml`. Returns stdout, the result and the mutating requests.
-fn run(line: &str, yaml: &str) -> (String, Result<(), CliError>, Vec<String>) {
+fn run(line: &str, yaml: &str) -> (String, CliResult, Vec<String>) {
     let dir = files(&[("all.yaml", yaml)]);
     let authority = FakeAuthority::new();
     let member = cluster(&authority);
@@ -83,6 +87,20 @@ fn prune_deletes_in_reverse_order_and_spares_hosts_and_other_labels() {
     let (_, result, writes) = run("apply -f FILE --prune -l app=shop", MANIFESTS);
     assert_eq!(result, Ok(()));
     assert_eq!(writes[2..], ["DELETE /routes/id-same", "DELETE /pools/id-old"]);
+}
+
+#[test]
+fn prune_keeps_vm_disks_images_and_volumes() {
+    let (text, result, writes) = run("apply -f FILE --prune -l app=db", "{kind: pool, name: same}");
+    assert_eq!(result, Ok(()));
+    assert_eq!(writes, ["DELETE /vms/id-a?keep_disks=true"]);
+    assert!(text.ends_with("vm a is deleted, keeping its disks as volumes\n"), "{text}");
+}
+
+#[test]
+fn diff_error_names_the_diff() {
+    let error = run("diff -f FILE", "{kind: host, name: gone}").1.unwrap_err().to_string();
+    assert!(error.starts_with("cannot diff host gone"), "{error}");
 }
 
 #[test]
