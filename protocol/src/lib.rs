@@ -19,8 +19,8 @@ pub mod wire;
 
 pub use types::digest::Digest;
 pub use types::id::{
-    ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, ObjectId, OperationId, RequestId, Term,
-    TokenId, UserId, VmId, VolumeId,
+    ClusterId, Generation, HostId, ImageId, LogIndex, MemberId, ObjectId, OperationId, RequestId,
+    Term, TokenId, UserId, VmId, VolumeId,
 };
 pub use types::name::{Labels, Name};
 pub use types::unit::{Bitrate, ByteCount, Millis, Timestamp, VcpuCount};

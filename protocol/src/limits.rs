@@ -25,8 +25,6 @@ pub const RECORD_BYTES_MAX: usize = 1536 << 20;
 /// Maximum length in bytes of descriptions, reasons and kernel command lines. Longer user input is
 /// rejected; longer driver errors are truncated.
 pub const TEXT_LEN_MAX: usize = 1024;
-/// Longest socket address text a join token or configuration may carry.
-pub const ADDRESS_LEN_MAX: usize = 255;
 
 /// Maximum number of members, including learners.
 pub const MEMBERS_MAX: usize = 7;

@@ -3,8 +3,10 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use strum::VariantArray;
+
 /// A realistic bug that the simulator must detect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 #[repr(u8)]
 pub enum InjectedBug {
     /// Raft messages are sent before the state that they acknowledge is fsynced.
@@ -33,19 +35,8 @@ pub enum InjectedBug {
 }
 
 impl InjectedBug {
-    pub const ALL: [Self; 11] = [
-        Self::AcknowledgeBeforeSync,
-        Self::ForgetVote,
-        Self::ReadWithoutQuorum,
-        Self::SkipValidation,
-        Self::AcceptLowerGeneration,
-        Self::HashOrder,
-        Self::PromoteEarly,
-        Self::LoseOperation,
-        Self::TruncateCommitted,
-        Self::GrantLeaseTwice,
-        Self::WriteTooNew,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("same length");
 }
 
 static INJECTED: AtomicU8 = AtomicU8::new(0);

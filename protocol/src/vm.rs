@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
-use strum::{Display, IntoStaticStr};
+use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::encoding::tagged::is_default;
 use crate::migration::{MigrationOutcome, MigrationRole};
@@ -57,22 +57,11 @@ impl StopMode {
 }
 
 /// The desired power state of a VM.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    Display,
-    IntoStaticStr,
-)]
-#[strum(serialize_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Display, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum TargetState {
     Running,
     Stopped,
@@ -84,24 +73,12 @@ pub enum TargetState {
 
 /// The state of a VM as observed by its agent, in lifecycle order.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Encode,
-    Decode,
-    Serialize,
-    Deserialize,
-    Display,
-    IntoStaticStr,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
 )]
-#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Display, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum VmState {
     /// The host has no domain or files of the VM.
     Absent,
@@ -117,15 +94,8 @@ pub enum VmState {
 }
 
 impl VmState {
-    pub const ALL: [Self; 7] = [
-        Self::Absent,
-        Self::Preparing,
-        Self::Stopped,
-        Self::Running,
-        Self::Paused,
-        Self::Stopping,
-        Self::Failed,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("same length");
 
     pub fn as_str(self) -> &'static str {
         self.into()

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
+use crate::api::resource::ResourceMeta;
 use crate::host::{Connectivity, HostCpu, HostNetworks};
 use crate::vm::VmState;
 use crate::vm::unmanaged::UnmanagedDisk;

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::{ResourceManifest, ResourceMeta};
 use crate::api::operation::OperationView;
+use crate::api::resource::{ResourceManifest, ResourceMeta};
 use crate::storage::image::ImageFile;
 use crate::{ByteCount, Digest, ImageId, MemberId};
 

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
+use crate::api::resource::ResourceMeta;
 use crate::{MemberId, Millis, Name};
 
 /// Reference to a member by id and name.

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
 use crate::OperationId;
 use crate::api::common::time::UtcTime;
+use crate::api::resource::ResourceMeta;
 
 /// Upper bound applied to `wait_ms` of `GET /operations/{id}`. It is below the 60 s idle timeout of
 /// many proxies.

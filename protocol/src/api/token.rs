@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
+use crate::api::resource::ResourceMeta;
 use crate::wire::join_token::JoinRole;
 use crate::{HostId, MemberId, Millis, TokenId};
 

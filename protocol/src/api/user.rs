@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::{ResourceManifest, ResourceMeta};
 use crate::UserId;
+use crate::api::resource::{ResourceManifest, ResourceMeta};
 
 /// Request body of `POST /users`.
 pub type CreateUser = ResourceManifest<UserSpec>;

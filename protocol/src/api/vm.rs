@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceMeta;
 use crate::api::common::time::UtcTime;
 use crate::api::host::HostRef;
 use crate::api::migration::MigrationView;
 use crate::api::operation::{OperationRef, OperationView};
+use crate::api::resource::ResourceMeta;
 use crate::limits::STOP_GRACE_MAX;
 use crate::vm::{StopMode, TargetState, VmSpec, VmState};
 use crate::{Labels, Millis, Name, VmId};

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::resource::ResourceManifest;
 use crate::api::host::HostRef;
+use crate::api::resource::ResourceManifest;
 use crate::api::vm::VmRef;
 use crate::{ByteCount, Labels, Name, VolumeId};
 

@@ -40,8 +40,12 @@ impl Name {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+}
 
-    fn parse(text: String) -> Result<Self, NameError> {
+impl TryFrom<String> for Name {
+    type Error = NameError;
+
+    fn try_from(text: String) -> Result<Self, NameError> {
         if text.is_empty() {
             return Err(NameError::Empty);
         }
@@ -63,21 +67,7 @@ impl FromStr for Name {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        Self::parse(text.to_owned())
-    }
-}
-
-impl TryFrom<String> for Name {
-    type Error = NameError;
-
-    fn try_from(text: String) -> Result<Self, NameError> {
-        Self::parse(text)
-    }
-}
-
-impl From<Name> for String {
-    fn from(name: Name) -> Self {
-        name.0
+        Self::try_from(text.to_owned())
     }
 }
 
@@ -96,7 +86,7 @@ impl fmt::Debug for Name {
 impl<C> Decode<C> for Name {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let text = String::decode(decoder)?;
-        Self::parse(text).map_err(|error| DecodeError::OtherString(error.to_string()))
+        Self::try_from(text).map_err(|error| DecodeError::OtherString(error.to_string()))
     }
 }
 bincode::impl_borrow_decode!(Name);
@@ -221,7 +211,7 @@ mod tests {
     #[test]
     fn names_are_dns_labels() {
         for valid in ["a", "web1", "a-b", &"x".repeat(63)] {
-            assert_eq!(valid.parse::<Name>().map(String::from), Ok(valid.to_owned()));
+            assert_eq!(valid.parse::<Name>().map(|name| name.0), Ok(valid.to_owned()));
         }
         for bad in ["", "-a", "a-", "Web", "a_b", "a/b", "../x", "a b", "ä", "a\0", &"x".repeat(64)]
         {

@@ -76,7 +76,6 @@ quantity! {
     Eq,
     PartialOrd,
     Ord,
-    Hash,
     Encode,
     Decode,
     Serialize,
@@ -102,10 +101,6 @@ impl ByteCount {
 
     pub const fn tib(count: u64) -> Self {
         Self(count << 40)
-    }
-
-    pub const fn as_mib(self) -> u64 {
-        self.0 >> 20
     }
 }
 

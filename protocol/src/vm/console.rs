@@ -2,28 +2,15 @@
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use strum::Display;
 
 /// The type of an interactive console.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, Display)]
 pub enum ConsoleKind {
     /// The guest's first serial port.
+    #[strum(to_string = "serial console")]
     Serial,
     /// The screen, keyboard and mouse: the RFB protocol (RFC 6143).
+    #[strum(to_string = "VNC console")]
     Vnc,
-}
-
-impl ConsoleKind {
-    /// Returns the console's name for use in messages.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Serial => "serial console",
-            Self::Vnc => "VNC console",
-        }
-    }
-}
-
-impl std::fmt::Display for ConsoleKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
-    }
 }

@@ -50,12 +50,6 @@ impl FromStr for LocalName {
     }
 }
 
-impl From<LocalName> for String {
-    fn from(name: LocalName) -> Self {
-        name.0
-    }
-}
-
 impl fmt::Display for LocalName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use strum::{Display, IntoStaticStr};
+use strum::Display;
 
 use crate::Millis;
 use crate::limits::STOP_AFTER_MIN;
@@ -25,9 +25,7 @@ pub enum OnDisconnect {
 }
 
 /// Failover policy for a VM whose host fails.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display, IntoStaticStr,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -101,12 +99,6 @@ impl fmt::Display for OnDisconnect {
 }
 
 serde_as_text!(OnDisconnect);
-
-impl HaPolicy {
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -34,7 +34,7 @@ sparse_struct! {
         /// Ignored if the image has no disk.
         #[serde(default)]
         pub disk: Option<ByteCount>,
-        /// Labels of the VM, used by selectors and to spread VMs across hosts.
+        /// Labels of the VM, used by selectors.
         #[serde(default)]
         pub labels: Labels,
         /// Labels that a host must carry to run this VM.
@@ -185,7 +185,7 @@ impl VmSpec {
         }
         if self.replicate.is_some() && self.image.is_none() {
             let message = "is not supported for adopted VMs, whose disks NovaCron does not manage";
-            errors.push("replicate", message.to_owned());
+            errors.push("replicate", message);
         }
         if self.description.len() > TEXT_LEN_MAX || self.description.contains(char::is_control) {
             let message = format!("must be at most {TEXT_LEN_MAX} bytes of printable text");
@@ -207,10 +207,7 @@ impl VmSpec {
             }
             let same = |other: &DataDisk| disk.volume.is_some() && other.volume == disk.volume;
             if self.disks[..at].iter().any(same) {
-                errors.push(
-                    &format!("disks/{at}/volume"),
-                    "another disk already uses this volume".to_owned(),
-                );
+                errors.push(&format!("disks/{at}/volume"), "another disk already uses this volume");
             }
         }
     }
@@ -227,7 +224,7 @@ impl VmSpec {
             if self.networks[..at].iter().any(same) {
                 errors.push(
                     &format!("networks/{at}/mac"),
-                    "another NIC already uses this MAC address".to_owned(),
+                    "another NIC already uses this MAC address",
                 );
             }
         }
@@ -287,8 +284,8 @@ impl VmSpec {
 struct SpecErrors(Vec<SpecError>);
 
 impl SpecErrors {
-    fn push(&mut self, field: &str, message: String) {
-        self.0.push(SpecError { field: field.to_owned(), message });
+    fn push(&mut self, field: &str, message: impl Into<String>) {
+        self.0.push(SpecError { field: field.to_owned(), message: message.into() });
     }
 
     fn range<T: PartialOrd + std::fmt::Display>(&mut self, field: &str, value: T, min: T, max: T) {

@@ -121,44 +121,46 @@ pub enum DestinationStatus {
 /// The response to a [`CallRequest`].
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum CallResponse {
-    Certificate {
-        certificate: Vec<u8>,
-    },
+    /// The renewed certificate (DER).
+    Certificate { certificate: Vec<u8> },
     /// The blob's zstd bytes follow.
-    Blob {
-        stored_len: u64,
-    },
+    Blob { stored_len: u64 },
     /// The result of each forwarded command, in request order.
     Proposed(Vec<ProposalResult>),
+    /// A host's samples; `None` if the member has none.
     Metrics(Option<HostMetrics>),
+    /// The tail of a serial console log.
     Console(Vec<u8>),
+    /// The request succeeded and has no result.
     Done,
+    /// The callee rejected the request.
     Rejected(CallRejection),
     /// The blob's content follows as a `novacron-hde` delta stream.
-    DeltaBlob {
-        delta_len: u64,
-    },
+    DeltaBlob { delta_len: u64 },
+    /// Whether the migration destination is ready.
     DestinationStatus(DestinationStatus),
+    /// Migration progress; `None` if no transfer is running.
     Migration(Option<MigrationProgress>),
+    /// The agent's state, for a resync.
     HostState(Box<HostState>),
+    /// The snapshots of a VM.
     Snapshots(Vec<VmSnapshot>),
     /// The `novacron-hde` delta signature of a migration cache or replica file follows.
-    DeltaSignature {
-        signature_len: u64,
-    },
+    DeltaSignature { signature_len: u64 },
+    /// The queried VMs that still exist.
     ExistingVms(Vec<VmId>),
     /// The screenshot follows as a PNG.
     Screenshot,
+    /// The unmanaged domains of a host.
     Domains(Vec<UnmanagedDomain>),
+    /// The identity reported by a guest agent.
     Guest(GuestIdentity),
+    /// Whether the migration may throttle the guest without limit.
     AutoConvergeAllowed(bool),
-    SnapshotOffset {
-        len: u64,
-    },
+    /// Number of Raft snapshot bytes that the member already has.
+    SnapshotOffset { len: u64 },
     /// Time since the replica was last committed; `None` if there is no complete replica.
-    Replica {
-        age: Option<Millis>,
-    },
+    Replica { age: Option<Millis> },
 }
 
 /// Result of a command that was forwarded to the leader.

@@ -1,13 +1,14 @@
 //! Traffic classes, which determine send priority.
 
 use bincode::{Decode, Encode};
-use strum::{Display, IntoStaticStr};
+use strum::{Display, IntoStaticStr, VariantArray};
 
 /// A traffic class, most urgent first.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Display, IntoStaticStr,
 )]
 #[strum(serialize_all = "kebab-case")]
+#[derive(VariantArray)]
 pub enum TrafficClass {
     /// Latency-critical traffic: heartbeats, leases and Raft.
     Lease,
@@ -22,15 +23,8 @@ pub enum TrafficClass {
 }
 
 impl TrafficClass {
-    pub const ALL: [Self; 7] = [
-        Self::Lease,
-        Self::Command,
-        Self::Event,
-        Self::Console,
-        Self::Telemetry,
-        Self::Migration,
-        Self::Bulk,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("same length");
 
     /// Returns whether the class has strict priority over the classes that share the remaining
     /// bandwidth.
