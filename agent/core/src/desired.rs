@@ -3,6 +3,7 @@
 //! A member always sends a host's complete set with a generation number. The highest generation
 //! wins. A lower one comes from a delayed message or a lagging member and is rejected.
 
+use std::cmp::Ordering::{Equal, Greater, Less};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -96,10 +97,7 @@ impl JournalState {
 
 impl JournalUpdate {
     pub fn is_empty(&self) -> bool {
-        self.desired.is_none()
-            && self.counts.is_empty()
-            && self.outcomes.is_empty()
-            && self.overrides.is_empty()
+        *self == Self::default()
     }
 }
 
@@ -119,22 +117,14 @@ pub fn validate_set(
     {
         return Ok(Acceptance::Accepted);
     }
-    if generation < current.generation {
-        return Err(DesiredRejection::Stale { offered: generation, current: current.generation });
-    }
-    if generation == current.generation {
-        let same = offered == current;
-        return if same {
-            Ok(Acceptance::Unchanged)
-        } else {
-            Err(DesiredRejection::Conflict(generation))
-        };
-    }
-    let is_sorted = offered.vms.is_sorted_by(|a, b| a.id < b.id);
-    if is_sorted && offered.replicas.is_sorted_by(|a, b| a.vm < b.vm) {
-        Ok(Acceptance::Accepted)
-    } else {
-        Err(DesiredRejection::Unsorted(generation))
+    let is_sorted = offered.vms.is_sorted_by(|a, b| a.id < b.id)
+        && offered.replicas.is_sorted_by(|a, b| a.vm < b.vm);
+    match generation.cmp(&current.generation) {
+        Less => Err(DesiredRejection::Stale { offered: generation, current: current.generation }),
+        Equal if offered == current => Ok(Acceptance::Unchanged),
+        Equal => Err(DesiredRejection::Conflict(generation)),
+        Greater if is_sorted => Ok(Acceptance::Accepted),
+        Greater => Err(DesiredRejection::Unsorted(generation)),
     }
 }
 

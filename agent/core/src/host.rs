@@ -189,13 +189,13 @@ impl HostReconciler {
         stop_mode: StopMode,
     ) -> Result<(), OverrideRejection> {
         self.handle_now(now);
-        let managed = self.vms.get_mut(&vm).ok_or(OverrideRejection::Unknown)?;
-        let desired = managed.reconciler.desired();
+        let entry = self.vms.get_mut(&vm).ok_or(OverrideRejection::Unknown)?;
+        let desired = entry.reconciler.desired();
         if desired.target == TargetState::Absent {
             return Err(OverrideRejection::Deleting);
         }
         let local_override = LocalOverride { target, stop_mode, revision: desired.revision };
-        managed.reconciler.handle_override();
+        entry.reconciler.handle_override();
         self.unwritten.overrides.insert(vm, local_override);
         Ok(())
     }
@@ -217,13 +217,13 @@ impl HostReconciler {
             self.apply_desired(desired, &written.counts, &BTreeMap::new());
         }
         for (vm, counts) in written.counts {
-            if let Some(managed) = self.vms.get_mut(&vm) {
-                managed.reconciler.handle_progress_journaled(counts);
+            if let Some(entry) = self.vms.get_mut(&vm) {
+                entry.reconciler.handle_progress_journaled(counts);
             }
         }
         for (vm, outcome) in written.outcomes {
-            if let Some(managed) = self.vms.get_mut(&vm) {
-                managed.reconciler.handle_outcome_journaled(outcome);
+            if let Some(entry) = self.vms.get_mut(&vm) {
+                entry.reconciler.handle_outcome_journaled(outcome);
             }
         }
         self.changed();
@@ -238,12 +238,10 @@ impl HostReconciler {
         let mut seen: Vec<&DomainInfo> = domains.iter().collect();
         seen.sort_unstable_by_key(|domain| domain.id);
         let poll = self.poller.newest();
-        for (id, managed) in
-            self.vms.iter_mut().filter(|(_, managed)| managed.last_task_poll < poll)
-        {
+        for (id, entry) in self.vms.iter_mut().filter(|(_, entry)| entry.last_task_poll < poll) {
             let domain = seen.binary_search_by_key(id, |domain| domain.id).ok().map(|at| seen[at]);
-            managed.reconciler.handle_domain_details(domain);
-            managed.reconciler.handle_seen(now, domain.map(|domain| domain.state));
+            entry.reconciler.handle_domain_details(domain);
+            entry.reconciler.handle_seen(now, domain.map(|domain| domain.state));
         }
         self.changed();
     }
@@ -259,9 +257,9 @@ impl HostReconciler {
     pub fn handle_hypervisor_lost(&mut self, now: Duration) {
         self.handle_now(now);
         self.health = HypervisorHealth::Unreachable;
-        for managed in self.vms.values_mut() {
-            managed.reconciler.handle_unreachable();
-            managed.last_task_poll = self.poller.newest();
+        for entry in self.vms.values_mut() {
+            entry.reconciler.handle_unreachable();
+            entry.last_task_poll = self.poller.newest();
         }
         self.poller.request();
         self.changed();
@@ -278,15 +276,15 @@ impl HostReconciler {
     /// Starts a drift check of the domain definition of `vm`, or returns `false` if the VM is busy.
     /// Report the result with [`Self::handle_drift_checked`].
     pub fn begin_drift_check(&mut self, vm: VmId) -> bool {
-        self.vms.get_mut(&vm).is_some_and(|managed| managed.reconciler.begin_drift_check())
+        self.vms.get_mut(&vm).is_some_and(|entry| entry.reconciler.begin_drift_check())
     }
 
     /// Completes a drift check. `changes` names the parts of the domain modified since the agent
     /// defined it.
     pub fn handle_drift_checked(&mut self, now: Duration, vm: VmId, changes: &[String]) {
         self.handle_now(now);
-        let Some(managed) = self.vms.get_mut(&vm) else { return };
-        if managed.reconciler.handle_drift_checked(changes) {
+        let Some(entry) = self.vms.get_mut(&vm) else { return };
+        if entry.reconciler.handle_drift_checked(changes) {
             self.changed();
         }
     }
@@ -294,11 +292,11 @@ impl HostReconciler {
     /// Completes a [`HostAction::Perform`].
     pub fn handle_task_done(&mut self, now: Duration, vm: VmId, outcome: TaskOutcome) {
         self.handle_now(now);
-        let Some(managed) = self.vms.get_mut(&vm) else { return };
+        let Some(entry) = self.vms.get_mut(&vm) else { return };
         let unreachable = outcome == TaskOutcome::Unreachable;
-        managed.reconciler.handle_outcome(now, outcome);
-        managed.last_task_poll = self.poller.newest();
-        if managed.reconciler.is_gone() {
+        entry.reconciler.handle_outcome(now, outcome);
+        entry.last_task_poll = self.poller.newest();
+        if entry.reconciler.is_gone() {
             self.vms.remove(&vm);
         }
         if unreachable {
@@ -317,16 +315,16 @@ impl HostReconciler {
         attempt: u32,
     ) -> DestinationReadiness {
         self.handle_now(now);
-        let Some(managed) = self.vms.get_mut(&vm) else { return DestinationReadiness::Unexpected };
-        managed.reconciler.handle_prepare_migration(from, attempt)
+        let Some(entry) = self.vms.get_mut(&vm) else { return DestinationReadiness::Unexpected };
+        entry.reconciler.handle_prepare_migration(from, attempt)
     }
 
     /// Handles the handover of `vm` from host `from`. Returns whether this host accepts ownership.
     pub fn handle_handover(&mut self, now: Duration, vm: VmId, from: HostId, attempt: u32) -> bool {
         self.handle_now(now);
-        let Some(managed) = self.vms.get_mut(&vm) else { return false };
-        managed.last_task_poll = self.poller.newest();
-        let accepted = managed.reconciler.handle_handover(from, attempt);
+        let Some(entry) = self.vms.get_mut(&vm) else { return false };
+        entry.last_task_poll = self.poller.newest();
+        let accepted = entry.reconciler.handle_handover(from, attempt);
         self.changed();
         accepted
     }
@@ -334,8 +332,8 @@ impl HostReconciler {
     /// Retries failed image fetches at once, because a member is reachable again.
     pub fn handle_member_connected(&mut self, now: Duration) {
         self.handle_now(now);
-        for managed in self.vms.values_mut() {
-            managed.reconciler.retry_waiting();
+        for entry in self.vms.values_mut() {
+            entry.reconciler.retry_waiting();
         }
         self.changed();
     }
@@ -343,11 +341,11 @@ impl HostReconciler {
     pub fn handle_timeout(&mut self, now: Duration) {
         self.handle_now(now);
         let mut due = false;
-        for (vm, managed) in &mut self.vms {
-            if managed.reconciler.poll_timeout().is_some_and(|at| at <= now) {
-                managed.reconciler.handle_timeout(now);
-                if let Some(target) = managed.reconciler.poll_override(now) {
-                    let DesiredVm { stop_mode, revision, .. } = **managed.reconciler.desired();
+        for (vm, entry) in &mut self.vms {
+            if entry.reconciler.poll_timeout().is_some_and(|at| at <= now) {
+                entry.reconciler.handle_timeout(now);
+                if let Some(target) = entry.reconciler.poll_override(now) {
+                    let DesiredVm { stop_mode, revision, .. } = **entry.reconciler.desired();
                     self.unwritten
                         .overrides
                         .insert(*vm, LocalOverride { target, stop_mode, revision });
@@ -362,11 +360,11 @@ impl HostReconciler {
 
     /// Returns the next action. Call it repeatedly until it returns `None`.
     pub fn poll_action(&mut self) -> Option<HostAction> {
-        for (vm, managed) in &mut self.vms {
-            if let Some(counts) = managed.reconciler.poll_progress() {
+        for (vm, entry) in &mut self.vms {
+            if let Some(counts) = entry.reconciler.poll_progress() {
                 self.unwritten.counts.insert(*vm, counts);
             }
-            if let Some(outcome) = managed.reconciler.poll_migration_outcome() {
+            if let Some(outcome) = entry.reconciler.poll_migration_outcome() {
                 self.unwritten.outcomes.insert(*vm, outcome);
             }
         }
@@ -379,7 +377,7 @@ impl HostReconciler {
             if let Some(action) = self.poll_vms() {
                 return Some(action);
             }
-            if self.vms.values().any(|managed| managed.reconciler.needs_poll()) {
+            if self.vms.values().any(|entry| entry.reconciler.needs_poll()) {
                 self.poller.request();
             }
         }
@@ -387,7 +385,7 @@ impl HostReconciler {
     }
 
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let vms = self.vms.values().filter_map(|managed| managed.reconciler.poll_timeout()).min();
+        let vms = self.vms.values().filter_map(|entry| entry.reconciler.poll_timeout()).min();
         let poll = self.poller.poll_timeout();
         let hold = self.hold_until.filter(|due| *due < Duration::MAX);
         [vms, poll, self.lease_ends, hold].into_iter().flatten().min()
@@ -396,7 +394,7 @@ impl HostReconciler {
     /// Returns the observed state of all VMs, or `None` before the first successful hypervisor
     /// poll.
     pub fn report(&self) -> Option<HostReport> {
-        let vms = self.vms.values().map(|managed| managed.reconciler.observed());
+        let vms = self.vms.values().map(|entry| entry.reconciler.observed());
         let overrides = self.overrides.iter().map(|(vm, local_override)| (*vm, *local_override));
         self.poller.has_succeeded().then(|| HostReport {
             generation: self.desired.generation,
@@ -412,9 +410,7 @@ impl HostReconciler {
             return None;
         }
         let state = |vm: &DesiredVm| {
-            self.vms
-                .get(&vm.id)
-                .map_or(VmState::Absent, |managed| managed.reconciler.reported_state())
+            self.vms.get(&vm.id).map_or(VmState::Absent, |entry| entry.reconciler.reported_state())
         };
         Some((&self.desired, self.desired.vms.iter().map(state).collect()))
     }
@@ -440,25 +436,23 @@ impl HostReconciler {
 
     /// Iterates over all VMs with their reconciler states.
     pub fn vms(&self) -> impl Iterator<Item = (&DesiredVm, VmPhase)> {
-        self.vms
-            .values()
-            .map(|managed| (&**managed.reconciler.desired(), managed.reconciler.state()))
+        self.vms.values().map(|entry| (&**entry.reconciler.desired(), entry.reconciler.state()))
     }
 
     /// Returns a VM's desired entry and reconciler state.
     pub fn vm(&self, vm: VmId) -> Option<(&Arc<DesiredVm>, VmPhase)> {
-        self.vms.get(&vm).map(|managed| (managed.reconciler.desired(), managed.reconciler.state()))
+        self.vms.get(&vm).map(|entry| (entry.reconciler.desired(), entry.reconciler.state()))
     }
 
     /// Returns the number of running VMs, as of the last contact with the hypervisor.
     pub fn running(&self) -> usize {
-        let runs = |managed: &&ManagedVm| managed.reconciler.reported_state() == VmState::Running;
+        let runs = |entry: &&ManagedVm| entry.reconciler.reported_state() == VmState::Running;
         self.vms.values().filter(runs).count()
     }
 
     /// Returns whether `vm` is known to be in its target state.
     pub fn is_settled(&self, vm: VmId) -> bool {
-        self.vms.get(&vm).is_some_and(|managed| managed.reconciler.is_settled())
+        self.vms.get(&vm).is_some_and(|entry| entry.reconciler.is_settled())
     }
 
     pub fn owns(&self, vm: VmId) -> bool {
@@ -469,7 +463,7 @@ impl HostReconciler {
     /// VMs that ran without a lease before.
     pub fn protected(&self) -> impl Iterator<Item = (&DesiredVm, Option<Duration>)> {
         let all = self.vms.values();
-        all.map(|managed| (&**managed.reconciler.desired(), managed.protected_since))
+        all.map(|entry| (&**entry.reconciler.desired(), entry.protected_since))
             .filter(|(vm, _)| needs_lease(&self.desired, vm))
     }
 
@@ -481,14 +475,14 @@ impl HostReconciler {
     /// Iterates over the desired and observed state of every VM.
     pub fn observed(&self) -> impl Iterator<Item = (&DesiredVm, ObservedVm)> {
         let all = self.vms.values();
-        all.map(|managed| (&**managed.reconciler.desired(), managed.reconciler.observed()))
+        all.map(|entry| (&**entry.reconciler.desired(), entry.reconciler.observed()))
     }
 
     /// Returns the digests of all image files needed by the current and the incoming desired set.
     pub fn files_in_use(&self) -> Vec<Digest> {
-        let managed = self.vms.values().map(|managed| &**managed.reconciler.desired());
+        let entry = self.vms.values().map(|entry| &**entry.reconciler.desired());
         let incoming = self.incoming.iter().flat_map(|set| &set.vms);
-        let mut digests: Vec<Digest> = managed
+        let mut digests: Vec<Digest> = entry
             .chain(incoming)
             .filter(|vm| vm.target != TargetState::Absent)
             .flat_map(DesiredVm::images)
@@ -506,9 +500,9 @@ impl HostReconciler {
         counts: &BTreeMap<VmId, VmProgress>,
         outcomes: &BTreeMap<VmId, MigrationOutcome>,
     ) {
-        for (id, managed) in &mut self.vms {
+        for (id, entry) in &mut self.vms {
             if !contains_vm(&desired, *id) {
-                managed.reconciler.handle_unlisted();
+                entry.reconciler.handle_unlisted();
             }
         }
         self.overrides.retain(|vm, local_override| override_applies(&desired, *vm, local_override));
@@ -521,22 +515,22 @@ impl HostReconciler {
             }
             let vm = Arc::new(vm);
             match self.vms.get_mut(&vm.id) {
-                Some(managed) => {
-                    let needed = needs_lease(&self.desired, managed.reconciler.desired());
+                Some(entry) => {
+                    let needed = needs_lease(&self.desired, entry.reconciler.desired());
                     if needs_lease(&desired, &vm) && !needed {
-                        managed.protected_since = Some(self.poller.now());
+                        entry.protected_since = Some(self.poller.now());
                     }
-                    managed.reconciler.handle_desired(vm);
+                    entry.reconciler.handle_desired(vm);
                 }
                 None => {
                     let last_task_poll = self.poller.newest();
                     let reconciler = VmReconciler::new(vm, counts, outcome);
-                    let managed = ManagedVm { last_task_poll, protected_since: None, reconciler };
-                    self.vms.insert(managed.reconciler.desired().id, managed);
+                    let entry = ManagedVm { last_task_poll, protected_since: None, reconciler };
+                    self.vms.insert(entry.reconciler.desired().id, entry);
                 }
             }
         }
-        self.vms.retain(|_, managed| !managed.reconciler.is_gone());
+        self.vms.retain(|_, entry| !entry.reconciler.is_gone());
         self.desired = desired;
         self.review_leases();
         self.changed();
@@ -554,9 +548,9 @@ impl HostReconciler {
     fn review_leases(&mut self) {
         let now = self.poller.now();
         self.lease_ends = None;
-        for managed in self.vms.values_mut() {
-            let spec = &managed.reconciler.desired().spec;
-            let end = self.lease.stop_deadline(spec, managed.protected_since);
+        for entry in self.vms.values_mut() {
+            let spec = &entry.reconciler.desired().spec;
+            let end = self.lease.stop_deadline(spec, entry.protected_since);
             let end = end.filter(|_| !self.desired.disarmed);
             let expired = end.filter(|(at, _)| *at <= now);
             if expired.is_none()
@@ -564,23 +558,23 @@ impl HostReconciler {
             {
                 self.lease_ends = Some(self.lease_ends.map_or(at, |next| next.min(at)));
             }
-            if managed.reconciler.handle_hold(expired.map(|(_, mode)| mode)) {
+            if entry.reconciler.handle_hold(expired.map(|(_, mode)| mode)) {
                 self.version += 1;
             }
         }
     }
 
     fn poll_vms(&mut self) -> Option<HostAction> {
-        for (vm, managed) in &mut self.vms {
-            if managed.reconciler.poll_abandon() {
+        for (vm, entry) in &mut self.vms {
+            if entry.reconciler.poll_abandon() {
                 return Some(HostAction::Abandon { vm: *vm });
             }
             // A VM without a lease must stop even during the startup hold.
-            if self.hold_until.is_some() && !managed.reconciler.is_held() {
+            if self.hold_until.is_some() && !entry.reconciler.is_held() {
                 continue;
             }
-            if let Some(task) = managed.reconciler.poll_task() {
-                managed.last_task_poll = self.poller.newest();
+            if let Some(task) = entry.reconciler.poll_task() {
+                entry.last_task_poll = self.poller.newest();
                 self.version += 1;
                 return Some(HostAction::Perform { vm: *vm, task });
             }
@@ -592,7 +586,7 @@ impl HostReconciler {
     }
 
     fn is_stopping(&self) -> bool {
-        self.vms.values().any(|managed| managed.reconciler.state() == VmPhase::Stopping)
+        self.vms.values().any(|entry| entry.reconciler.state() == VmPhase::Stopping)
     }
 
     fn changed(&mut self) {

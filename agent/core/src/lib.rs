@@ -17,6 +17,7 @@
 //! - A VM's state comes from the hypervisor and is never guessed.
 //! - A protected VM starts only under a lease, and begins to stop before the lease expires.
 
+mod backoff;
 pub mod desired;
 pub mod host;
 pub mod leadership;

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use novacron_protocol::VmId;
 
+use crate::backoff::next_delay;
+
 /// The next replication time of each replicated VM.
 #[derive(Debug, Default)]
 pub struct ReplicationSchedule(BTreeMap<VmId, ScheduleEntry>);
@@ -29,13 +31,10 @@ impl ReplicationSchedule {
     pub fn handle_wanted(&mut self, now: Duration, wanted: &BTreeMap<VmId, Duration>) {
         self.0.retain(|vm, _| wanted.contains_key(vm));
         for (vm, interval) in wanted {
-            let entry = self.0.entry(*vm).or_insert(ScheduleEntry {
-                interval: *interval,
-                next: now,
-                failures: 0,
-            });
+            let due_now = ScheduleEntry { interval: *interval, next: now, failures: 0 };
+            let entry = self.0.entry(*vm).or_insert(due_now);
             if entry.interval != *interval {
-                *entry = ScheduleEntry { interval: *interval, next: now, failures: 0 };
+                *entry = due_now;
             }
         }
     }
@@ -66,10 +65,7 @@ impl ReplicationSchedule {
 
     pub fn handle_failed(&mut self, now: Duration, vm: VmId) {
         let Some(entry) = self.0.get_mut(&vm) else { return };
-        let (first, longest) = RETRY;
-        let wait = first.saturating_mul(1_u32.checked_shl(entry.failures).unwrap_or(u32::MAX));
-        entry.next = now + wait.min(longest).min(entry.interval);
-        entry.failures = entry.failures.saturating_add(1);
+        entry.next = now + next_delay(RETRY, &mut entry.failures).min(entry.interval);
     }
 
     /// Returns the replication interval of `vm`, or `None` if it is not replicated.

@@ -27,11 +27,12 @@ use novacron_protocol::vm::{
 };
 use novacron_protocol::{Generation, HostId};
 
+use crate::backoff::next_delay;
 use crate::desired::VmProgress;
 pub use domain::{DomainInfo, DomainState, ShutoffReason};
 use drift::DriftTracker;
 pub use handover::DestinationReadiness;
-use handover::{Handover, Repoll};
+use handover::Handover;
 pub use task::{TaskOutcome, VmTask};
 use transition::{VmEvent, VmGoal, VmPhase, VmStep};
 
@@ -117,6 +118,8 @@ const UNREACHABLE: &str = "the hypervisor did not respond";
 const DISCONNECTED: &str = "stopped because the host cannot reach the control plane";
 /// Error reported for a one-shot action with an unknown result.
 const INTERRUPTED: &str = "interrupted: the action may or may not have completed";
+/// Reason reported when the domain disappears during a task.
+const DOMAIN_MISSING: &str = "the domain no longer exists";
 /// Uptime after which the crash backoff is reset.
 const STEADY_AFTER: Duration = Duration::from_secs(60);
 
@@ -197,7 +200,7 @@ impl VmReconciler {
     fn handle_migration_role(&mut self, next: &MigrationRole) {
         let is_destination =
             |role: &MigrationRole| matches!(role, MigrationRole::Destination { .. });
-        if is_destination(&self.desired.migration_role) != is_destination(next) {
+        if is_destination(self.role()) != is_destination(next) {
             self.handover.handle_role_changed();
             if self.state.is_busy() {
                 self.role_changed = true;
@@ -209,19 +212,14 @@ impl VmReconciler {
 
     /// Handles the source agent's request to start sending the VM to this host.
     pub fn handle_prepare_migration(&mut self, from: HostId, attempt: u32) -> DestinationReadiness {
-        if self.unlisted
-            || self.desired.migration_role != (MigrationRole::Destination { attempt, from })
-        {
+        if self.unlisted || *self.role() != (MigrationRole::Destination { attempt, from }) {
             return DestinationReadiness::Unexpected;
         }
         if self.hold.is_some() {
             // The VM could not run here while it is held off.
             return DestinationReadiness::Preparing;
         }
-        let (readiness, repoll) = self.handover.handle_prepare(self.state);
-        if repoll == Repoll::Needed {
-            self.state = VmPhase::Unknown;
-        }
+        let readiness = self.handover.handle_prepare(&mut self.state);
         match (readiness, &self.retry) {
             (DestinationReadiness::Preparing, Some(RetryState { reason, until: Some(_), .. })) => {
                 DestinationReadiness::Failed(reason.clone())
@@ -233,17 +231,10 @@ impl VmReconciler {
     /// Handles the handover of the complete, paused guest from host `from`. Returns whether this
     /// host now owns the VM.
     pub fn handle_handover(&mut self, from: HostId, attempt: u32) -> bool {
-        if self.unlisted
-            || matches!(
-                self.desired.migration_role,
-                MigrationRole::Resident | MigrationRole::Received
-            )
-        {
+        if self.unlisted || self.role().is_resident() {
             return !self.unlisted && self.desired.target != TargetState::Absent;
         }
-        if self.desired.migration_role != (MigrationRole::Destination { attempt, from })
-            || self.state.is_busy()
-        {
+        if *self.role() != (MigrationRole::Destination { attempt, from }) || self.state.is_busy() {
             return false;
         }
         self.handover.handle_received();
@@ -297,8 +288,7 @@ impl VmReconciler {
     /// Starts a drift check if the domain exists and is idle. A task that starts meanwhile
     /// invalidates the check.
     pub fn begin_drift_check(&mut self) -> bool {
-        self.is_checking_drift =
-            self.has_domain() && !self.unlisted && self.desired.migration_role.is_resident();
+        self.is_checking_drift = self.has_domain() && !self.unlisted && self.role().is_resident();
         self.is_checking_drift
     }
 
@@ -328,16 +318,14 @@ impl VmReconciler {
             Some(DomainState::Off) => VmEvent::SeenOff,
             // Do not report an inbound guest as running: the control plane would treat that as
             // proof of the handover.
-            Some(DomainState::On) if self.handover.is_awaiting(&self.desired.migration_role) => {
-                VmEvent::SeenPaused
-            }
+            Some(DomainState::On) if self.handover.is_awaiting(self.role()) => VmEvent::SeenPaused,
             Some(DomainState::On) => VmEvent::SeenOn,
             Some(DomainState::Paused) => VmEvent::SeenPaused,
             // A terminating domain counts as running only if it was running before.
             Some(DomainState::Terminating) if self.state == VmPhase::On => VmEvent::SeenOn,
             Some(DomainState::Blocked | DomainState::Terminating) => VmEvent::SeenBlocked,
         };
-        let was_up = matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked);
+        let was_up = self.state.is_up();
         let up_for = self.on_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let (before, was_at_rest) = (self.state, self.is_settled() || self.drift.is_pending());
         self.apply_event(now, event);
@@ -369,7 +357,7 @@ impl VmReconciler {
             self.handle_action_ended(outcome);
             return;
         }
-        let step = step_in_flight(self.state);
+        let step = self.state.step_in_flight();
         debug_assert!(step.is_some(), "an outcome without a task");
         self.abandon = AbandonState::No;
         if step == Some(VmStep::Define) && outcome == TaskOutcome::Done {
@@ -399,25 +387,20 @@ impl VmReconciler {
             TaskOutcome::Rejected(reason) => {
                 self.apply_event(now, VmEvent::Failed);
                 if self.state != VmPhase::Stopping {
-                    self.schedule_retry(now, RetryKind::Failed, step, reason);
+                    self.back_off(now, RetryKind::Failed, step, reason);
                 }
             }
             TaskOutcome::Unavailable(reason) => {
                 self.apply_event(now, VmEvent::Failed);
-                self.schedule_retry(now, RetryKind::Waiting, step, reason);
+                self.back_off(now, RetryKind::Waiting, step, reason);
             }
             TaskOutcome::NotFound => {
                 self.state = VmPhase::Unknown;
-                self.schedule_retry(
-                    now,
-                    RetryKind::Waiting,
-                    step,
-                    "the domain no longer exists".to_owned(),
-                );
+                self.back_off(now, RetryKind::Waiting, step, DOMAIN_MISSING.to_owned());
             }
             TaskOutcome::Unreachable => {
                 self.state = VmPhase::Unknown;
-                self.schedule_retry(now, RetryKind::Waiting, step, UNREACHABLE.to_owned());
+                self.back_off(now, RetryKind::Waiting, step, UNREACHABLE.to_owned());
             }
             TaskOutcome::Abandoned => self.state = VmPhase::Unknown,
         }
@@ -555,12 +538,8 @@ impl VmReconciler {
 
     pub fn observed(&self) -> ObservedVm {
         let (state, reason) = match &self.retry {
-            Some(RetryState { kind: RetryKind::Failed, reason, .. }) => {
-                (VmState::Failed, reason.as_str())
-            }
-            Some(RetryState { kind: RetryKind::Waiting | RetryKind::Crashed, reason, .. }) => {
-                (self.reported_state, reason.as_str())
-            }
+            Some(retry) if retry.kind == RetryKind::Failed => (VmState::Failed, &*retry.reason),
+            Some(retry) => (self.reported_state, &*retry.reason),
             _ if self.goal() == VmGoal::Resume && self.state == VmPhase::Absent => {
                 (VmState::Failed, "the migrated domain no longer exists on the destination host")
             }
@@ -574,7 +553,7 @@ impl VmReconciler {
             state,
             restarts: self.journaled.restarts,
             reason: reason.to_owned(),
-            migration_outcome: self.handover.outcome(&self.desired.migration_role).cloned(),
+            migration_outcome: self.handover.outcome(self.role()).cloned(),
             actions: self.counts.actions_finished,
             action_failure: self.action_failure.clone(),
             defined: self.counts.defined,
@@ -600,10 +579,7 @@ impl VmReconciler {
 
     /// Returns whether the domain is known to exist and no task is in flight.
     fn has_domain(&self) -> bool {
-        matches!(
-            self.state,
-            VmPhase::On | VmPhase::Paused | VmPhase::Blocked | VmPhase::Off | VmPhase::Defined
-        )
+        self.state.is_up() || matches!(self.state, VmPhase::Off | VmPhase::Defined)
     }
 
     /// Returns whether the VM is being kept off only because the control plane is unreachable.
@@ -625,9 +601,13 @@ impl VmReconciler {
             TaskOutcome::Rejected(reason) | TaskOutcome::Unavailable(reason) => {
                 truncate_reason(reason)
             }
-            TaskOutcome::NotFound => "the domain no longer exists".to_owned(),
+            TaskOutcome::NotFound => DOMAIN_MISSING.to_owned(),
             TaskOutcome::Unreachable | TaskOutcome::Abandoned => INTERRUPTED.to_owned(),
         };
+    }
+
+    fn role(&self) -> &MigrationRole {
+        &self.desired.migration_role
     }
 
     fn goal(&self) -> VmGoal {
@@ -647,10 +627,9 @@ impl VmReconciler {
             }
             (TargetState::Running, None) => VmGoal::Run,
         };
-        let is_up = matches!(self.state, VmPhase::On | VmPhase::Paused | VmPhase::Blocked);
-        let is_missing = self.state == VmPhase::Absent
-            && self.handover.was_received(&self.desired.migration_role);
-        match self.handover.goal(&self.desired.migration_role, goal) {
+        let is_up = self.state.is_up();
+        let is_missing = self.state == VmPhase::Absent && self.handover.was_received(self.role());
+        match self.handover.goal(self.role(), goal) {
             // Never recreate a migrated VM that is missing. Reporting it as stopped would make the
             // source delete the only real disks.
             VmGoal::Stop(_) | VmGoal::Restart(_) | VmGoal::Pause if is_missing => VmGoal::Resume,
@@ -696,32 +675,18 @@ impl VmReconciler {
         if up_for >= STEADY_AFTER {
             self.crashes = 0;
         }
-        let (first, longest) = CRASHED_BACKOFF;
-        let until = now + backoff(first, self.crashes, longest);
-        self.crashes = self.crashes.saturating_add(1);
-        self.retry = Some(RetryState {
-            kind: RetryKind::Crashed,
-            step: None,
-            reason: format!("{}; restarting the VM", self.shutoff_reason.as_str()),
-            until: Some(until),
-        });
+        let reason = format!("{}; restarting the VM", self.shutoff_reason.as_str());
+        self.back_off(now, RetryKind::Crashed, None, reason);
     }
 
-    fn schedule_retry(
-        &mut self,
-        now: Duration,
-        kind: RetryKind,
-        step: Option<VmStep>,
-        reason: String,
-    ) {
-        let (first, longest) = match kind {
-            RetryKind::Failed => FAILED_BACKOFF,
-            RetryKind::Waiting | RetryKind::Crashed => WAITING_BACKOFF,
+    fn back_off(&mut self, now: Duration, kind: RetryKind, step: Option<VmStep>, reason: String) {
+        let (delays, count) = match kind {
+            RetryKind::Failed => (FAILED_BACKOFF, &mut self.attempts),
+            RetryKind::Waiting => (WAITING_BACKOFF, &mut self.attempts),
+            RetryKind::Crashed => (CRASHED_BACKOFF, &mut self.crashes),
         };
-        let until = now + backoff(first, self.attempts, longest);
-        self.attempts = self.attempts.saturating_add(1);
-        self.retry =
-            Some(RetryState { kind, step, reason: truncate_reason(reason), until: Some(until) });
+        let until = Some(now + next_delay(delays, count));
+        self.retry = Some(RetryState { kind, step, reason: truncate_reason(reason), until });
     }
 
     fn task(&mut self, step: VmStep) -> VmTask {
@@ -740,22 +705,6 @@ impl VmReconciler {
             VmStep::Confirm => VmTask::Confirm(Arc::clone(&self.desired)),
             VmStep::Resume => VmTask::Resume,
         }
-    }
-}
-
-const fn step_in_flight(state: VmPhase) -> Option<VmStep> {
-    match state {
-        VmPhase::Preparing => Some(VmStep::Prepare),
-        VmPhase::Defining => Some(VmStep::Define),
-        VmPhase::Starting => Some(VmStep::Start),
-        VmPhase::Signalling => Some(VmStep::Shutdown),
-        VmPhase::Destroying => Some(VmStep::Destroy),
-        VmPhase::Removing => Some(VmStep::Remove),
-        VmPhase::Migrating => Some(VmStep::Migrate),
-        VmPhase::Resuming => Some(VmStep::Resume),
-        VmPhase::Confirming => Some(VmStep::Confirm),
-        VmPhase::Pausing => Some(VmStep::Pause),
-        _ => None,
     }
 }
 
@@ -780,10 +729,6 @@ const fn reported_as(state: VmPhase, target: TargetState) -> Option<VmState> {
             VmState::Stopping
         }
     })
-}
-
-fn backoff(first: Duration, times: u32, longest: Duration) -> Duration {
-    first.saturating_mul(1_u32.checked_shl(times).unwrap_or(u32::MAX)).min(longest)
 }
 
 fn truncate_reason(mut text: String) -> String {

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use crate::backoff::next_delay;
+
 /// Schedules hypervisor polls: periodically, and promptly after events, with at most one in flight.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct HypervisorPoller {
     /// Sequence number of the latest poll; 0 before the first.
     newest: u64,
@@ -26,15 +28,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_
 impl HypervisorPoller {
     /// Creates a poller whose first poll is due immediately.
     pub(super) fn new(now: Duration) -> Self {
-        Self {
-            newest: 0,
-            in_flight: false,
-            succeeded: false,
-            failures: 0,
-            started_at: now,
-            due_at: now,
-            now,
-        }
+        Self { started_at: now, due_at: now, now, ..Self::default() }
     }
 
     pub(super) fn handle_now(&mut self, now: Duration) {
@@ -53,9 +47,7 @@ impl HypervisorPoller {
 
     pub(super) fn handle_failure(&mut self) {
         self.in_flight = false;
-        let (first, longest) = RETRY;
-        self.due_at = self.now + (first * (1 << self.failures.min(8))).min(longest);
-        self.failures += 1;
+        self.due_at = self.now + next_delay(RETRY, &mut self.failures);
     }
 
     /// Requests a new hypervisor poll as soon as possible.

@@ -150,25 +150,25 @@ impl Handover {
     }
 
     /// Handles the source's request to start a transfer, discarding data from any earlier one.
-    /// Returns the response and whether to poll the hypervisor again.
-    pub(super) fn handle_prepare(&mut self, state: VmPhase) -> (DestinationReadiness, Repoll) {
-        let is_unknown = state.is_busy() || state == VmPhase::Unknown;
-        match (self.inbound, state) {
-            (InboundState::Owned, _) | (_, VmPhase::On) => {
-                (DestinationReadiness::Unexpected, Repoll::No)
-            }
-            _ if is_unknown => (DestinationReadiness::Preparing, Repoll::No),
+    /// Resets
+    /// `state` to `Unknown` if the hypervisor must be polled again.
+    pub(super) fn handle_prepare(&mut self, state: &mut VmPhase) -> DestinationReadiness {
+        let is_unknown = state.is_busy() || *state == VmPhase::Unknown;
+        match (self.inbound, *state) {
+            (InboundState::Owned, _) | (_, VmPhase::On) => DestinationReadiness::Unexpected,
+            _ if is_unknown => DestinationReadiness::Preparing,
             (
                 InboundState::Fresh | InboundState::Discarding,
                 VmPhase::Absent | VmPhase::Removed,
-            ) => (DestinationReadiness::Preparing, Repoll::No),
+            ) => DestinationReadiness::Preparing,
             (InboundState::Fresh, VmPhase::Prepared) => {
                 self.inbound = InboundState::Opened;
-                (DestinationReadiness::Ready, Repoll::No)
+                DestinationReadiness::Ready
             }
             _ => {
                 self.inbound = InboundState::Discarding;
-                (DestinationReadiness::Preparing, Repoll::Needed)
+                *state = VmPhase::Unknown;
+                DestinationReadiness::Preparing
             }
         }
     }
@@ -188,11 +188,4 @@ impl Handover {
     pub(super) fn handle_role_changed(&mut self) {
         self.inbound = InboundState::Fresh;
     }
-}
-
-/// Whether the hypervisor must be polled before the next step.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repoll {
-    No,
-    Needed,
 }

@@ -6,7 +6,8 @@ use novacron_protocol::Generation;
 use novacron_protocol::vm::{DesiredVm, OneShotKind};
 
 /// Work for the agent to perform on one VM. All tasks except one-shot actions are idempotent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum VmTask {
     /// Fetch the image files and create the VM's directory and disks. Never replaces an existing
     /// disk.
@@ -34,20 +35,8 @@ pub enum VmTask {
 }
 
 impl VmTask {
-    pub const fn as_str(&self) -> &'static str {
-        match self {
-            Self::Prepare(_) => "prepare",
-            Self::Define(_) => "define",
-            Self::Start => "start",
-            Self::Shutdown => "shutdown",
-            Self::Destroy => "destroy",
-            Self::Remove(_) => "remove",
-            Self::Migrate(_) => "migrate",
-            Self::Confirm(_) => "confirm",
-            Self::Resume => "resume",
-            Self::Pause => "pause",
-            Self::Action(..) => "action",
-        }
+    pub fn as_str(&self) -> &'static str {
+        self.into()
     }
 }
 

@@ -10,7 +10,7 @@
 use novacron_protocol::vm::StopMode;
 
 /// The reconciler's state for one VM, in lifecycle order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum VmPhase {
     /// The hypervisor has not been polled since the agent started or a task failed.
     Unknown,
@@ -123,48 +123,31 @@ pub enum VmStep {
 }
 
 impl VmPhase {
-    pub const ALL: [Self; 23] = [
-        Self::Unknown,
-        Self::Absent,
-        Self::Preparing,
-        Self::Prepared,
-        Self::Defining,
-        Self::Defined,
-        Self::Off,
-        Self::Starting,
-        Self::On,
-        Self::Pausing,
-        Self::Paused,
-        Self::Blocked,
-        Self::InAction,
-        Self::Signalling,
-        Self::Stopping,
-        Self::Overdue,
-        Self::Destroying,
-        Self::Removing,
-        Self::Removed,
-        Self::Migrating,
-        Self::Migrated,
-        Self::Resuming,
-        Self::Confirming,
-    ];
+    /// Returns the step whose task is in flight.
+    pub(super) const fn step_in_flight(self) -> Option<VmStep> {
+        match self {
+            Self::Preparing => Some(VmStep::Prepare),
+            Self::Defining => Some(VmStep::Define),
+            Self::Starting => Some(VmStep::Start),
+            Self::Signalling => Some(VmStep::Shutdown),
+            Self::Destroying => Some(VmStep::Destroy),
+            Self::Removing => Some(VmStep::Remove),
+            Self::Migrating => Some(VmStep::Migrate),
+            Self::Resuming => Some(VmStep::Resume),
+            Self::Confirming => Some(VmStep::Confirm),
+            Self::Pausing => Some(VmStep::Pause),
+            _ => None,
+        }
+    }
 
     /// Whether a task is in flight.
     pub const fn is_busy(self) -> bool {
-        matches!(
-            self,
-            Self::Preparing
-                | Self::Defining
-                | Self::Starting
-                | Self::Pausing
-                | Self::InAction
-                | Self::Signalling
-                | Self::Destroying
-                | Self::Removing
-                | Self::Migrating
-                | Self::Resuming
-                | Self::Confirming
-        )
+        self.step_in_flight().is_some() || matches!(self, Self::InAction)
+    }
+
+    /// Whether the guest is running or paused, with no task or shutdown in progress.
+    pub const fn is_up(self) -> bool {
+        matches!(self, Self::On | Self::Paused | Self::Blocked)
     }
 
     /// Whether the guest is known not to execute.
@@ -323,6 +306,7 @@ impl VmPhase {
 mod tests {
     use super::*;
     use std::fmt::Write as _;
+    use strum::IntoEnumIterator as _;
 
     const EVENTS: [VmEvent; 8] = [
         VmEvent::SeenAbsent,
@@ -360,7 +344,7 @@ mod tests {
     fn events_table() -> String {
         let mut text = String::from("Next phase for each event (`.`: unchanged)\n\n");
         row(&mut text, "state", EVENTS.iter().map(|event| format!("{event:?}")));
-        for state in VmPhase::ALL {
+        for state in VmPhase::iter() {
             let cells = EVENTS.iter().map(|event| match state.after(*event) {
                 same if same == state => ".".to_owned(),
                 next => format!("{next:?}"),
@@ -373,7 +357,7 @@ mod tests {
     fn goals_table() -> String {
         let mut text = String::from("Next step for each goal (`.`: none)\n\n");
         row(&mut text, "state", GOALS.iter().map(|goal| format!("{goal:?}")));
-        for state in VmPhase::ALL {
+        for state in VmPhase::iter() {
             let cells = GOALS.iter().map(|goal| match state.towards(*goal) {
                 (same, None) if same == state => ".".to_owned(),
                 (next, None) => format!("-> {next:?}"),
@@ -395,7 +379,7 @@ mod tests {
 
     #[test]
     fn a_step_is_taken_only_at_rest_and_leads_to_a_busy_state() {
-        for state in VmPhase::ALL {
+        for state in VmPhase::iter() {
             for goal in GOALS {
                 let (next, step) = state.towards(goal);
                 assert_eq!(
@@ -410,7 +394,7 @@ mod tests {
 
     #[test]
     fn a_vm_that_should_run_is_never_halted_or_removed() {
-        for state in VmPhase::ALL {
+        for state in VmPhase::iter() {
             for goal in
                 [VmGoal::Run, VmGoal::Migrate, VmGoal::Resume, VmGoal::Confirm, VmGoal::Idle]
             {
@@ -424,7 +408,7 @@ mod tests {
     #[test]
     fn every_goal_is_reached_from_every_state() {
         for goal in GOALS {
-            for start in VmPhase::ALL {
+            for start in VmPhase::iter() {
                 assert!(reaches(start, goal), "{start:?} never gets to {goal:?}");
             }
         }
