@@ -16,6 +16,7 @@ fn pre_release_data_directory_is_rejected_and_left_untouched() {
     fs::write(data_dir.join("members.bin"), &members).unwrap();
     for arguments in [&["run"][..], &["join", "token"], &["fencer"]] {
         let mut agent = Command::new(env!("CARGO_BIN_EXE_novacron-agent"));
+        agent.env_remove("NOVACRON_BIN_DIR");
         agent.args(arguments).arg("--config").arg(dir.path().join("agent.toml"));
         let output = agent.output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
