@@ -36,7 +36,8 @@ const RATIO_MAX: f64 = 1.2;
 
 pub(crate) fn run(arguments: StartArguments) -> Result<()> {
     let plan = Plan { name: "benchstart".to_owned(), members: 3, hosts: 1, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
+    let mut lab = Lab::lay_out(plan)?;
+    lab.start()?;
     let workspace = Workspace::create(&lab.binaries.target)?;
     let out = arguments.out.unwrap_or_else(|| lab.binaries.target.join("bench/start.jsonl"));
     progress(&machine::description());

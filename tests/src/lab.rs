@@ -32,6 +32,7 @@ pub mod privilege;
 pub mod process;
 mod reaper;
 pub mod teardown;
+pub mod testing;
 
 use agent::Host;
 use binaries::Binaries;
@@ -49,9 +50,9 @@ use crate::wait;
 pub struct Plan {
     /// 1 to 10 lower-case letters and digits: part of namespace names.
     pub name: String,
-    /// 1 to [`MEMBERS_MAX`].
+    /// Number of members, 1 to [`MEMBERS_MAX`].
     pub members: u8,
-    /// At most [`HOSTS_MAX`].
+    /// Number of hosts, at most [`HOSTS_MAX`].
     pub hosts: u8,
     pub driver: Driver,
 }
@@ -69,8 +70,8 @@ pub struct Lab {
     dir: PathBuf,
     /// Whether the lab was explicitly removed or detached. Otherwise a drop counts as a failure.
     is_settled: bool,
-    /// Machine-wide lock that serializes test labs.
-    _turn: Option<File>,
+    /// Keeps concurrent test runs from using the same lab name.
+    _name_lock: Option<File>,
 }
 
 impl Lab {
@@ -100,17 +101,21 @@ impl Lab {
             hosts: Vec::new(),
             dir,
             is_settled: false,
-            _turn: None,
+            _name_lock: None,
         };
         lab.prepare()?;
         Ok(lab)
     }
 
-    /// Takes the machine-wide lab lock, then creates and starts a lab.
+    /// Waits until no other test uses the same lab name, then creates and starts the lab.
     pub fn for_test(plan: Plan) -> Result<Self> {
-        let turn = wait_for_turn()?;
+        let name_lock = lock(&plan.name)?;
         let mut lab = Self::lay_out(plan)?;
-        lab._turn = Some(turn);
+        lab._name_lock = Some(name_lock);
+        for member in &lab.members {
+            // Slower ticks save CPU time, and avoid spurious elections while labs compete for it.
+            member.append_config("[raft]\ntick_ms = 60\n")?;
+        }
         lab.start()?;
         Ok(lab)
     }
@@ -130,7 +135,9 @@ impl Lab {
             return Ok(());
         }
         let Some((first, rest)) = self.hosts.split_first_mut() else { return Ok(()) };
+        let cache_lock = lock("qemu-capabilities")?;
         first.start_libvirtd()?;
+        drop(cache_lock);
         in_parallel(rest, Host::start_libvirtd)
     }
 
@@ -190,7 +197,7 @@ impl Lab {
         Fleet::new(self.cli())
     }
 
-    /// `vm create -f` of a `spec` in TOML.
+    /// Creates a VM from a TOML spec.
     pub fn create_vm(&self, spec: &str) -> Result<()> {
         let file = self.dir.join("vm.toml");
         fs::write(&file, spec)?;
@@ -285,10 +292,10 @@ pub fn is_lab_name(name: &str) -> bool {
     (1..=LAB_NAME_LEN_MAX).contains(&name.len()) && name.chars().all(plain)
 }
 
-/// Takes the machine-wide lab lock, which is held until the returned file is dropped.
-pub fn wait_for_turn() -> Result<File> {
-    fs::create_dir_all("/run/lock")?;
-    process::lock(Path::new("/run/lock/novacron-lab"))
+/// Takes the machine-wide lock `name`, which is held until the returned file is dropped.
+fn lock(name: &str) -> Result<File> {
+    fs::create_dir_all(LOCK_DIR)?;
+    process::lock(&Path::new(LOCK_DIR).join(name))
 }
 
 /// Runs `action` on all items in parallel and returns the first error.
@@ -301,6 +308,7 @@ fn in_parallel<T: Send>(all: &mut [T], action: fn(&mut T) -> Result<()>) -> Resu
     })
 }
 
+const LOCK_DIR: &str = "/run/lock/novacron-labs";
 pub const MEMBERS_MAX: u8 = 5;
 pub const HOSTS_MAX: u8 = 20;
 /// Interface and namespace names stay short, and so do the paths of unix sockets.

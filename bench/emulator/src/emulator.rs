@@ -65,7 +65,8 @@ impl Emulator {
     }
 
     fn build(setup: Setup, names: &NamespaceNames) -> Result<([Pump; 2], [LinkEnd; 2])> {
-        let end = |name, address| LinkEnd::create(name, address).context("create an end of the link");
+        let end =
+            |name, address| LinkEnd::create(name, address).context("create an end of the link");
         let ends = [end(names.a(), ADDRESS_A)?, end(names.b(), ADDRESS_B)?];
         let [a, b] = [&ends[0], &ends[1]].map(|end| end.create_device(setup.device_mtu_bytes));
         let (a, b) = (Arc::new(a?), Arc::new(b?));

@@ -51,7 +51,8 @@ pub(crate) fn bars(title: &str, unit: &str, groups: &[BarGroup]) -> Result<Strin
         chart
             .configure_mesh()
             .disable_y_mesh()
-            .max_light_lines(0)
+            // plotters 0.3.7 overflows if an integer axis has zero light lines.
+            .x_max_light_lines(0)
             .x_desc(unit)
             .y_labels(rows + 1)
             .y_label_formatter(&label)

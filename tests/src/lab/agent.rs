@@ -15,13 +15,13 @@ use super::process::{self, Daemon};
 /// The name of a VM's boot disk in [`Host::vm_dir`].
 pub const BOOT_DISK: &str = "disk.qcow2";
 
-/// One host.
+/// A lab host with its namespaces and daemons.
 #[derive(Debug)]
 pub struct Host {
     /// Host number, starting at 1.
     pub number: u8,
     pub space: HostNamespace,
-    /// Only where the lab's driver is QEMU.
+    /// `None` unless the lab uses QEMU.
     pub libvirtd: Option<Libvirtd>,
     pub agent: Daemon,
     binary: PathBuf,
@@ -174,7 +174,7 @@ impl Host {
     }
 }
 
-/// A token with which one more host may enrol.
+/// Creates a join token for one host.
 pub fn host_token(cli: &Cli) -> Result<String> {
     Ok(cli.run(&["token", "create", "--role", "host"])?.trim().to_owned())
 }

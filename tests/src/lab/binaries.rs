@@ -48,13 +48,13 @@ impl Binaries {
 }
 
 impl Binaries {
-    /// Where the tiny guest is kept between runs.
+    /// Returns the cache directory of the test guest.
     pub fn guest_cache(&self) -> PathBuf {
         guest_cache(&self.target)
     }
 }
 
-/// Where the tiny guest is kept below a target directory.
+/// Returns the test guest's cache directory under `target`.
 pub fn guest_cache(target: &Path) -> PathBuf {
     target.join("lab/guest")
 }

@@ -49,7 +49,7 @@ impl Cli {
         command
     }
 
-    /// Standard output of a call that must succeed.
+    /// Runs the CLI and returns its stdout, failing on a non-zero exit status.
     pub fn run(&self, args: &[&str]) -> Result<String> {
         let output = self.output(args)?;
         if !output.status.success() {

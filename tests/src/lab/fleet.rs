@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::cluster::ClusterView;
 use novacron_protocol::api::host::HostView;
+use novacron_protocol::api::image::ImageView;
 use novacron_protocol::api::member::{MemberRole, MemberView};
 use novacron_protocol::api::operation::OperationView;
 use novacron_protocol::api::vm::{VmStatus, VmView};
@@ -69,6 +70,10 @@ impl Fleet {
 
     pub fn host(&self, name: &str) -> Result<HostView> {
         self.cli.json(&["host", "show", name])
+    }
+
+    pub fn images(&self) -> Result<Vec<ImageView>> {
+        self.list(&["image", "list"])
     }
 
     pub fn vms(&self) -> Result<Vec<VmView>> {
@@ -158,7 +163,7 @@ impl Fleet {
 
     /// Waits for the guest's boot marker and returns the console output so far.
     pub fn wait_booted(&self, vm: &str, limit: Duration) -> Result<String> {
-        let uuid = self.vm(vm)?.id.to_string();
+        let uuid = self.vm(vm)?.meta.id.to_string();
         wait::until(&format!("the boot marker of {vm}"), limit, || {
             Ok(Some(self.console(vm)?).filter(|console| guest::boots(console, &uuid) > 0))
         })
@@ -166,7 +171,7 @@ impl Fleet {
 
     fn list<T: DeserializeOwned>(&self, args: &[&str]) -> Result<Vec<T>> {
         let mut response: Value = self.cli.json(args)?;
-        // A list may come bare or as a page.
+        // Accept both a JSON array and a page object.
         if let Some(items) = response.get_mut("items") {
             response = items.take();
         }

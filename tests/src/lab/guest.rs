@@ -18,7 +18,7 @@ pub struct Guest {
     pub kernel: PathBuf,
     pub initrd: PathBuf,
     pub disk: PathBuf,
-    /// 32 MiB of zeros.
+    /// An empty 32 MiB raw disk.
     pub blank: PathBuf,
 }
 
@@ -41,11 +41,14 @@ pub const FROZEN: &str = "NOVACRON GUEST FROZEN";
 pub const THAWED: &str = "NOVACRON GUEST THAWED";
 /// Console marker followed by the host name and keys from the cloud-init seed.
 pub const SEED: &str = "NOVACRON SEED";
-/// Boot marker of the disk guest, followed by one dot per second.
+/// Boot marker of the disk guest.
 pub const DISK_READY: &str = "NOVACRON DISK READY";
 /// Kernel command line. `no_timer_check` avoids a false timer failure when emulated CPUs are
 /// starved.
-pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check";
+/// The remaining options skip self-tests and hardening, which are slow under emulation.
+pub const CMDLINE: &str = "console=ttyS0 quiet panic=-1 no_timer_check cryptomgr.notests \
+    mitigations=off init_on_alloc=0 nokaslr noreplace-smp rodata=off nowatchdog \
+    initcall_blacklist=init_blk_tracer,tracer_init_tracefs,trace_eval_init,init_kprobe_trace";
 /// Kernel argument that starts the workload on the disk and 24 MiB of memory.
 pub const AT_WORK: &str = "work=24";
 
@@ -82,7 +85,7 @@ impl Guest {
 
 /// The number of the newest tick on a console; `None` before the first.
 pub fn newest_tick(console: &str) -> Option<u64> {
-    // Only whole lines: the last one may still be written.
+    // Ignore the last line, which may be incomplete.
     let (whole, _) = console.rsplit_once('\n')?;
     whole.lines().rev().find_map(|line| line.trim().strip_prefix(TICK)?.trim().parse().ok())
 }
@@ -184,27 +187,21 @@ fn find(dir: &Path, name: &str) -> Result<Option<PathBuf>> {
     Ok(found.lines().next().map(PathBuf::from))
 }
 
-/// Builds a raw disk whose boot sector prints [`DISK_READY`] and then one dot per second. It
+/// Builds a raw disk whose boot sector prints [`DISK_READY`] and then halts. It
 /// ignores ACPI shutdown.
 fn boot_disk() -> Vec<u8> {
-    const CODE: [u8; 36] = [
+    const CODE: [u8; 21] = [
         0x31, 0xc0, // xor ax, ax
         0x8e, 0xd8, // mov ds, ax
-        0xbe, 0x24, 0x7c, // mov si, 0x7c24: the text, right behind the code
+        0xbe, 0x15, 0x7c, // mov si, 0x7c15: the text, right behind the code
         0xba, 0xf8, 0x03, // mov dx, 0x3f8: the first serial port
         0xac, // lodsb
         0x84, 0xc0, // test al, al
         0x74, 0x03, // jz over the next two
         0xee, // out dx, al
         0xeb, 0xf8, // jmp back to lodsb
-        0xb4, 0x86, // mov ah, 0x86: BIOS wait of cx:dx microseconds
-        0xb9, 0x0f, 0x00, // mov cx, 0x000f
-        0xba, 0x40, 0x42, // mov dx, 0x4240: 1,000,000 together
-        0xcd, 0x15, // int 0x15
-        0xba, 0xf8, 0x03, // mov dx, 0x3f8
-        0xb0, b'.', // mov al, '.'
-        0xee, // out dx, al
-        0xeb, 0xee, // jmp back to the wait
+        0xf4, // hlt
+        0xeb, 0xfd, // jmp back to hlt
     ];
     let mut disk = vec![0; 1 << 20];
     disk[..CODE.len()].copy_from_slice(&CODE);
@@ -285,6 +282,6 @@ mod tests {
     fn the_boot_sector_is_signed_and_its_text_is_where_the_code_looks() {
         let disk = boot_disk();
         assert_eq!((disk.len(), &disk[510..512]), (1 << 20, [0x55, 0xaa].as_slice()));
-        assert!(disk[0x24..].starts_with(DISK_READY.as_bytes()));
+        assert!(disk[0x15..].starts_with(DISK_READY.as_bytes()));
     }
 }

@@ -27,7 +27,7 @@ pub enum Driver {
 }
 
 impl Driver {
-    /// QEMU where its parts are installed, libvirt's test driver elsewhere.
+    /// Selects QEMU if it is installed, else libvirt's test driver.
     pub fn best() -> Self {
         let installed = ["libvirtd", "virsh", QEMU, "qemu-img", "busybox", "cpio"]
             .into_iter()

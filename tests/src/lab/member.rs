@@ -68,6 +68,11 @@ impl Member {
         self.data.join("admin.toml")
     }
 
+    /// Appends `text` to the configuration file, which the member reads when it starts.
+    pub(super) fn append_config(&self, text: &str) -> Result<()> {
+        Ok(fs::write(&self.config, fs::read_to_string(&self.config)? + text)?)
+    }
+
     pub fn name(&self) -> String {
         member_name(self.number)
     }
@@ -84,7 +89,7 @@ impl Member {
     }
 }
 
-/// A token with which one more member may enrol.
+/// Creates a join token for one member.
 pub fn member_token(cli: &Cli) -> Result<String> {
     Ok(cli.run(&["token", "create", "--role", "member"])?.trim().to_owned())
 }

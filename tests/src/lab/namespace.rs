@@ -54,7 +54,7 @@ impl NetNamespace {
         vec!["nsenter".to_owned(), format!("--net={NETNS_DIR}/{}", self.name), "--".to_owned()]
     }
 
-    /// `ip -n <this> <args>`.
+    /// Runs `ip` in this namespace.
     pub fn ip(&self, args: &[&str]) -> Result<String> {
         let mut all = vec!["-n", &self.name];
         all.extend(args);
@@ -147,7 +147,7 @@ impl HostNamespace {
         Ok(["nsenter", &target, "--mount", "--net", "--"].map(str::to_owned).to_vec())
     }
 
-    /// A command on this host.
+    /// Builds a command that runs on this host.
     pub fn command(&self, program: &str, args: &[&str]) -> Result<Command> {
         let entry = self.entry()?;
         let mut command = Command::new(&entry[0]);
@@ -172,7 +172,7 @@ impl HostNamespace {
         self.net.kill_all(self.holder.pid().and_then(|pid| i32::try_from(pid).ok()))
     }
 
-    /// Where the host's own `/run`, `/etc/libvirt` and so on are seen from outside.
+    /// Returns the directory that backs the host's private mounts.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -188,7 +188,7 @@ fn quoted(path: &Path) -> Result<String> {
 
 const NETNS_DIR: &str = "/run/netns";
 const MOUNTED: &str = "mounted";
-/// Directories of which each host has its own.
+/// Per-host directories and their mount points.
 const PRIVATE_DIRS: [(&str, &str); 4] = [
     ("etc", "/etc/libvirt"),
     ("lib", "/var/lib/libvirt"),

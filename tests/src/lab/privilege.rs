@@ -39,9 +39,14 @@ pub fn acquire(args: &[&str]) -> Result<Privilege> {
     Ok(Privilege::Delegated)
 }
 
-/// [`acquire`] for the test called `name`, as the harness knows it.
-pub fn acquire_for_test(name: &str) -> Result<Privilege> {
-    acquire(&["--exact", name, "--nocapture"])
+/// Re-runs the calling test under `sudo` unless this process is root.
+///
+/// # Errors
+/// If `sudo` is unavailable or the test fails under it.
+pub fn acquire_for_test() -> Result<Privilege> {
+    // libtest names each thread after its test.
+    let test = std::thread::current();
+    acquire(&["--exact", test.name().context("not called from a test thread")?, "--nocapture"])
 }
 
 /// Changes the owner of `path` back to the user that invoked `sudo`.

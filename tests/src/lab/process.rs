@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::interrupt;
+use super::{interrupt, reaper};
 use crate::wait;
 
 /// A restartable daemon process.
@@ -23,7 +23,17 @@ pub struct Daemon {
     argv: Vec<String>,
     env: Vec<(String, String)>,
     log: PathBuf,
-    child: Option<Child>,
+    child: Option<OwnedChild>,
+}
+
+/// A child process that the reaper leaves alone until this handle is dropped.
+#[derive(Debug)]
+struct OwnedChild(Child);
+
+impl Drop for OwnedChild {
+    fn drop(&mut self) {
+        reaper::owned_pids().remove(&self.0.id());
+    }
 }
 
 impl Daemon {
@@ -51,6 +61,8 @@ impl Daemon {
         // `setsid` execs in place here: a fresh child is never a group leader, so the pid is kept.
         let mut command = Command::new("setsid");
         without_our_variables(&mut command);
+        // Lock before spawning, so that the reaper cannot take a daemon that exits immediately.
+        let mut owned = reaper::owned_pids();
         let child = command
             .args(&self.argv)
             .envs(self.env.iter().map(|(key, value)| (key, value)))
@@ -60,15 +72,17 @@ impl Daemon {
             .stderr(open()?)
             .spawn()
             .with_context(|| format!("start {}", self.name))?;
-        self.child = Some(child);
+        owned.insert(child.id());
+        drop(owned);
+        self.child = Some(OwnedChild(child));
         Ok(())
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
-        child.kill().with_context(|| format!("kill {}", self.name))?;
-        child.wait().with_context(|| format!("reap {}", self.name))?;
+        child.0.kill().with_context(|| format!("kill {}", self.name))?;
+        child.0.wait().with_context(|| format!("reap {}", self.name))?;
         Ok(())
     }
 
@@ -90,13 +104,13 @@ impl Daemon {
     }
 
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().map(|child| child.0.id())
     }
 
     /// Returns whether the process is alive, reaping it if not.
     pub fn is_running(&mut self) -> bool {
         let running = match self.child.as_mut() {
-            Some(child) => matches!(child.try_wait(), Ok(None)),
+            Some(child) => matches!(child.0.try_wait(), Ok(None)),
             None => false,
         };
         if !running {
@@ -170,10 +184,10 @@ pub fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// [`output`] of a program with arguments.
+/// Runs a program and returns its stdout; see [`output`].
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
     output(Command::new(program).args(args))
 }
 
-/// Enough of a log to see why a daemon ended.
+/// Amount of a daemon's log included in error messages.
 const LOG_TAIL_BYTES: u64 = 4096;

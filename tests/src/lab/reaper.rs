@@ -1,10 +1,10 @@
-//! Reaps exited QEMU processes.
+//! Reaps the lab's orphaned processes, in particular QEMU.
 //!
-//! QEMU daemonizes and is normally reaped by PID 1, which in a container may poll only every two
-//! seconds. libvirt waits for the process to disappear, so that delay would add to migration
-//! downtime.
+//! QEMU daemonizes, so PID 1 would inherit it. In a container or small VM, PID 1 may reap only
+//! every other second. libvirt waits for that, which would add to the downtime of each migration.
 
-use std::sync::Once;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -12,53 +12,50 @@ use rustix::process::{
     Pid, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, waitid, waitpid,
 };
 
-/// Poll interval while other zombies await their own parent thread. Short compared with measured
-/// downtimes.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Prefix of QEMU's process name, which the kernel truncates.
-const QEMU: &str = "qemu-system";
+/// Polling interval while an exited child has not yet been reaped by its owner.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Makes this process a child subreaper and starts the reaping thread.
+/// Makes this process the subreaper of its descendants and starts the reaping thread, once.
 pub(super) fn start() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         if set_child_subreaper(Some(getpid())).is_ok() {
             thread::spawn(|| {
                 loop {
-                    // Block until any child exits, without reaping it.
+                    // Block until a child exits, without reaping it.
                     let _ = waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
-                    // `NOHANG` skips guests that are still running.
-                    for pid in guests() {
-                        let _ = waitpid(Some(pid), WaitOptions::NOHANG);
-                    }
-                    thread::sleep(PAUSE);
+                    reap_orphans();
+                    thread::sleep(POLL_INTERVAL);
                 }
             });
         }
     });
 }
 
-/// Lists child QEMU processes started by libvirt, recognized by their separate session.
-fn guests() -> Vec<Pid> {
-    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let children = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
-    let ids: Vec<String> = children
-        .flat_map(|ids| ids.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
-        .collect();
-    let ours = name_and_session("self").map(|(_, session)| session);
-    let is_guest = |id: &String| {
-        name_and_session(id)
-            .is_some_and(|(name, session)| name.starts_with(QEMU) && Some(session) != ours)
-    };
-    let ids = ids.into_iter().filter(is_guest);
-    ids.filter_map(|id| id.parse().ok()).filter_map(Pid::from_raw).collect()
+/// PIDs of daemons that are reaped through their own handle, and must not be reaped here.
+pub(super) fn owned_pids() -> MutexGuard<'static, BTreeSet<u32>> {
+    static OWNED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+    OWNED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Reads a process's name and session ID from `/proc`. rustix's `getsid` cannot return session 0,
-/// which occurs in containers.
-fn name_and_session(process: &str) -> Option<(String, u32)> {
+/// Reaps exited children of other sessions. Commands in our own session are reaped by their caller.
+fn reap_orphans() {
+    // The kernel reparents orphans to the main thread.
+    let path = format!("/proc/self/task/{}/children", std::process::id());
+    let children = fs::read_to_string(path).unwrap_or_default();
+    let (owned, own_session) = (owned_pids(), session(std::process::id()));
+    let orphans = children
+        .split_whitespace()
+        .filter_map(|pid| pid.parse().ok())
+        .filter(|pid| !owned.contains(pid) && session(*pid) != own_session);
+    for pid in orphans.filter_map(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+        let _ = waitpid(Some(pid), WaitOptions::NOHANG);
+    }
+}
+
+/// Reads a session ID from `/proc`. In a container it can be 0, which rustix's `getsid` rules out.
+fn session(pid: u32) -> Option<u32> {
     // "4711 (qemu-system-x86) S parent group session ..."
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
-    Some((name.to_owned(), rest.split(' ').nth(3)?.parse().ok()?))
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(3)?.parse().ok()
 }

@@ -48,7 +48,7 @@ pub fn down(lab: &str) -> Result<()> {
     Ok(())
 }
 
-/// Names of the labs of which anything is left on this machine.
+/// Lists the labs that have namespaces or files on this machine.
 pub fn existing() -> Result<BTreeSet<String>> {
     let namespaces = NetNamespace::existing(|name| network::lab_of(name).is_some())?;
     let mut labs: BTreeSet<String> = namespaces

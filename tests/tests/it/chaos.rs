@@ -14,7 +14,7 @@ use novacron_tests::chaos::{
 use novacron_tests::lab::cli::Cli;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 use rand::rngs::StdRng;
@@ -22,35 +22,36 @@ use rand::{Rng, SeedableRng};
 
 #[test]
 fn acknowledged_requests_apply_exactly_once_under_kills() -> Result<()> {
-    let name = "nothing_acknowledged_is_lost_or_done_twice_under_kills";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let rounds = number("NOVACRON_ROUNDS")?.unwrap_or(6);
+    run_rounds(4)
+}
+
+fn run_rounds(default_rounds: u64) -> Result<()> {
+    let rounds = number("NOVACRON_ROUNDS")?.unwrap_or(default_rounds);
     let seed = number("NOVACRON_SEED")?.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
     println!("chaos: {rounds} rounds, seed {seed}; replay with NOVACRON_SEED={seed}");
     let plan = Plan { name: "chaos".to_owned(), members: 3, hosts: HOSTS, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_linux(IMAGE, &lab.guest)?;
-    wait_idle(&fleet)?;
-    let before = fleet.operations()?.len();
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_linux(IMAGE, &lab.guest)?;
+        wait_idle(&fleet)?;
+        let before = fleet.operations()?.len();
 
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut model = Model::default();
-    for number in 1..=rounds {
-        let round = Round::draw(&mut rng, &model, usize::from(HOSTS));
-        let started = Instant::now();
-        run_round(&mut lab, &round, &mut model)?;
-        let replay = format!("replay with NOVACRON_SEED={seed} NOVACRON_ROUNDS={number}");
-        settle(&lab, &fleet, &mut model, before)
-            .with_context(|| format!("round {number}: {}; {replay}", describe(&round)))?;
-        let took = started.elapsed().as_secs_f64();
-        println!("round {number:>2}: {}; settled after {took:.1} s", describe(&round));
-    }
-    println!("chaos: {} acknowledged, {} without answer", model.acknowledged(), model.lost());
-    assert!(model.acknowledged() > model.lost(), "most requests should be answered");
-    lab.take_down()
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut model = Model::default();
+        for number in 1..=rounds {
+            let round = Round::draw(&mut rng, &model, usize::from(HOSTS));
+            let started = Instant::now();
+            run_round(lab, &round, &mut model)?;
+            let replay = format!("replay with NOVACRON_SEED={seed} NOVACRON_ROUNDS={number}");
+            settle(lab, &fleet, &mut model, before)
+                .with_context(|| format!("round {number}: {}; {replay}", describe(&round)))?;
+            let took = started.elapsed().as_secs_f64();
+            println!("round {number:>2}: {}; settled after {took:.1} s", describe(&round));
+        }
+        println!("chaos: {} acknowledged, {} without answer", model.acknowledged(), model.lost());
+        assert!(model.acknowledged() > model.lost(), "most requests should be answered");
+        Ok(())
+    })
 }
 
 /// Sends the round's requests concurrently while killing and restarting its victim.
@@ -157,12 +158,12 @@ fn wait_idle(fleet: &Fleet) -> Result<()> {
 fn observe(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<ObservedFleet> {
     let mut vms = BTreeMap::new();
     for vm in fleet.vms()? {
-        let uuid = vm.id.to_string();
-        let console = fleet.console(vm.name.as_str()).ok();
+        let uuid = vm.meta.id.to_string();
+        let console = fleet.console(vm.meta.name.as_str()).ok();
         let boots = console.map(|console| guest::boots(&console, &uuid));
         let boots = boots.and_then(|boots| u32::try_from(boots).ok());
         let is_running = vm.state == VmStatus::Running;
-        vms.insert(vm.name.to_string(), ObservedVm { uuid, is_running, boots });
+        vms.insert(vm.meta.name.to_string(), ObservedVm { uuid, is_running, boots });
     }
     let (ended, open): (Vec<_>, Vec<_>) =
         fleet.operations()?.into_iter().partition(|op| op.status != OperationStatus::Running);
@@ -171,7 +172,7 @@ fn observe(lab: &Lab, fleet: &Fleet, operations_before: usize) -> Result<Observe
         domains: domains(lab),
         operations_ended: ended.len().saturating_sub(operations_before),
         leaders: fleet.leaders(&[1, 2, 3]),
-        operations_open: open.into_iter().map(|op| op.id.to_string()).collect(),
+        operations_open: open.into_iter().map(|op| op.meta.id.to_string()).collect(),
     })
 }
 
@@ -199,4 +200,11 @@ fn number(variable: &str) -> Result<Option<u64>> {
 const IMAGE: &str = "tiny";
 const HOSTS: u8 = 3;
 /// Covers an election, an agent reconnect and an ACPI shutdown timeout on a loaded machine.
-const LIMIT: Duration = Duration::from_secs(90);
+const LIMIT: Duration = Duration::from_secs(240);
+
+mod long {
+    #[test]
+    fn requests_apply_exactly_once_over_many_rounds() -> anyhow::Result<()> {
+        super::run_rounds(30)
+    }
+}

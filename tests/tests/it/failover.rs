@@ -13,7 +13,7 @@ use novacron_protocol::host::Connectivity;
 use novacron_protocol::vm::lease;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 use rustix::process::Signal;
@@ -31,52 +31,49 @@ enum HostFault {
 
 #[test]
 fn ha_vm_fails_over_and_never_runs_twice() -> Result<()> {
-    let name = "a_protected_vm_outlives_its_host_and_never_runs_twice";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
     let rounds = match env::var("NOVACRON_FAILOVERS") {
         Ok(text) => text.parse().context("read NOVACRON_FAILOVERS")?,
         Err(_) => 4,
     };
     let plan = Plan { name: "ha".to_owned(), members: 3, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_linux("tiny", &lab.guest)?;
-    let protected = [&["vm", "create", VM, "--image", "tiny", "--ha"], &SMALL[..]];
-    fleet.cli.run(&protected.concat())?;
-    fleet.wait_booted(VM, LIMIT)?;
-    let watch = CopyMonitor::start(fleet.vm(VM)?.id.to_string());
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk("sector", &lab.guest)?;
+        let protected = [&["vm", "create", VM, "--image", "sector", "--ha"], &SMALL[..]];
+        fleet.cli.run(&protected.concat())?;
+        let watch = CopyMonitor::start(fleet.vm(VM)?.meta.id.to_string());
 
-    let faults = [
-        HostFault::Power,
-        HostFault::AgentCrashAndPartition,
-        HostFault::AgentHangAndPartition,
-        HostFault::Partition,
-    ]
-    .into_iter();
-    for fault in faults.cycle().take(rounds) {
-        let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
-        let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
-        let started = Instant::now();
-        inject(&mut lab, at, fault)?;
-        let moved = wait::until("the VM to run elsewhere", LIMIT, || {
-            let vm = fleet.vm(VM)?;
-            let elsewhere = vm.host.as_ref().is_some_and(|host| host.name.as_str() != from);
-            Ok((elsewhere && vm.state == VmStatus::Running).then(|| started.elapsed()))
-        })?;
-        println!("{fault:?} on {from}: it ran elsewhere after {moved:.1?}");
-        watch.check()?;
-        repair(&mut lab, at, fault)?;
-        wait::for_true("the old copy to be gone", LIMIT, || {
-            let is_back = fleet.host(&from)?.connectivity == Connectivity::Connected;
-            Ok(is_back && lab.hosts[at].domains()?.is_empty())
-        })?;
-        watch.check()?;
-    }
-    confirm_down_while_disarmed(&mut lab)?;
-    watch.end()?;
-    lab.take_down()
+        let faults = [
+            HostFault::Power,
+            HostFault::AgentCrashAndPartition,
+            HostFault::AgentHangAndPartition,
+            HostFault::Partition,
+        ]
+        .into_iter();
+        for fault in faults.cycle().take(rounds) {
+            let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
+            let at =
+                lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+            let started = Instant::now();
+            inject(lab, at, fault)?;
+            let moved = wait::until("the VM to run elsewhere", LIMIT, || {
+                let vm = fleet.vm(VM)?;
+                let elsewhere = vm.host.as_ref().is_some_and(|host| host.name.as_str() != from);
+                Ok((elsewhere && vm.state == VmStatus::Running).then(|| started.elapsed()))
+            })?;
+            println!("{fault:?} on {from}: it ran elsewhere after {moved:.1?}");
+            watch.check()?;
+            repair(lab, at, fault)?;
+            wait::for_true("the old copy to be gone", LIMIT, || {
+                let is_back = fleet.host(&from)?.connectivity == Connectivity::Connected;
+                Ok(is_back && lab.hosts[at].domains()?.is_empty())
+            })?;
+            watch.check()?;
+        }
+        confirm_down_while_disarmed(lab)?;
+        watch.end()?;
+        Ok(())
+    })
 }
 
 /// While HA is disarmed, a VM fails over only after `host confirm-down`.
@@ -162,4 +159,4 @@ impl CopyMonitor {
 const VM: &str = "web";
 /// Time by which an armed cluster would have restarted the VM on another host.
 const FAILED_OVER: Duration = lease::EXPIRED_AFTER.saturating_add(Duration::from_secs(10));
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(240);

@@ -7,12 +7,12 @@ use anyhow::{Context, Result, ensure};
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
 const VM: &str = "outfit";
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(240);
 
 /// Host N has 10.0.0.N on `br0`, 10.0.1.N on the libvirt network, and 10.0.2.N on its default
 /// bridge, whose name differs per host.
@@ -40,11 +40,11 @@ echo FOUND $(cat /sys/class/net/eth0/address)
 echo FOUND $(cat /sys/block/vdb/serial) of $(cat /sys/block/vdb/size) sectors
 until [ -e /dev/sda ]; do sleep 0.1; done
 echo FOUND a SCSI disk of $(cat /sys/block/sda/size) sectors
-for card in 0 1 2; do ip address add 10.0.$card.9/24 dev eth$card; ip link set eth$card up; done
+for nic in 0 1 2; do ip address add 10.0.$nic.9/24 dev eth$nic; ip link set eth$nic up; done
 for disk in vda vdb sda; do echo $disk | dd of=/dev/$disk conv=fsync 2>/dev/null; done
 disks() { for disk in vda vdb sda; do dd if=/dev/$disk count=1 iflag=direct 2>/dev/null | head -n 1; done; }
 for host in 1 2; do
-    for card in 0 1 2; do until ping -c 1 -W 1 10.0.$card.$host >/dev/null; do sleep 0.1; done; done
+    for nic in 0 1 2; do until ping -c 1 -W 1 10.0.$nic.$host >/dev/null; do sleep 0.1; done; done
     echo FOUND h$host with $(disks)
 done &
 '''
@@ -52,57 +52,55 @@ done &
 
 #[test]
 fn guest_sees_its_hardware_before_and_after_migration() -> Result<()> {
-    let name = "a_guest_finds_the_hardware_of_its_spec_and_takes_it_along";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
     let plan = Plan { name: "outfit".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_with_disk("tiny", &lab.guest, "")?;
-    let cd = lab.dir().join("cd.iso");
-    fs::write(&cd, guest::boot_cd())?;
-    fleet.cli.run(&["image", "import", "cd", "--disk", &cd.to_string_lossy()])?;
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_with_disk("tiny", &lab.guest, "")?;
+        let cd = lab.dir().join("cd.iso");
+        fs::write(&cd, guest::boot_cd())?;
+        fleet.cli.run(&["image", "import", "cd", "--disk", &cd.to_string_lossy()])?;
 
-    configure_host(&fleet, &mut lab.hosts[0])?;
-    lab.create_vm(SPEC)?;
-    let found = |marker: &str| {
-        wait::for_true(&format!("the guest to find {marker}"), LIMIT, || {
-            Ok(fleet.console(VM)?.contains(&format!("FOUND {marker}")))
-        })
-    };
-    let disks = ["data of 6144 sectors", "a SCSI disk of 10240 sectors", "h1 with vda vdb sda"];
-    ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
+        configure_host(&fleet, &mut lab.hosts[0])?;
+        lab.create_vm(SPEC)?;
+        let found = |marker: &str| {
+            wait::for_true(&format!("the guest to find {marker}"), LIMIT, || {
+                Ok(fleet.console(VM)?.contains(&format!("FOUND {marker}")))
+            })
+        };
+        let disks = ["data of 6144 sectors", "a SCSI disk of 10240 sectors", "h1 with vda vdb sda"];
+        ["UEFI", "Nehalem", "52:54:00:12:34:56"].into_iter().chain(disks).try_for_each(found)?;
 
-    let rejection = fleet
-        .cli
-        .run(&["vm", "migrate", VM])
-        .err()
-        .context("migration to an unsuitable host was accepted")?;
-    for lack in ["no bridge br0", "no network lan", "no pool fast"] {
-        ensure!(format!("{rejection:#}").contains(lack), "{rejection:#}");
-    }
-    configure_host(&fleet, &mut lab.hosts[1])?;
-    fleet.cli.run(&["vm", "migrate", VM])?;
-    found("h2 with vda vdb sda")?;
-    let id = fleet.vm(VM)?.id.to_string();
-    let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
-    ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
+        let rejection = fleet
+            .cli
+            .run(&["vm", "migrate", VM])
+            .err()
+            .context("migration to an unsuitable host was accepted")?;
+        for lack in ["no bridge br0", "no network lan", "no pool fast"] {
+            ensure!(format!("{rejection:#}").contains(lack), "{rejection:#}");
+        }
+        configure_host(&fleet, &mut lab.hosts[1])?;
+        fleet.cli.run(&["vm", "migrate", VM])?;
+        found("h2 with vda vdb sda")?;
+        let id = fleet.vm(VM)?.meta.id.to_string();
+        let files = virsh(&lab.hosts[1].space, &["domblklist", &id])?;
+        ensure!(files.matches("/h2/fast/").count() == 2, "two disks belong in the pool: {files}");
 
-    // The console log moved with the VM, so it includes the first boot.
-    let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
-    wait::for_true("the console log from the source host", LIMIT, || Ok(boots()? == 1))?;
-    fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-    wait::for_true("a boot there", LIMIT, || Ok(boots()? == 2))?;
-    fleet.cli.run(&["vm", "delete", VM])?;
-    wait::for_true("the VM's files to be removed", LIMIT, || {
-        Ok(lab.hosts[0].files_about(&id)?.is_empty() && lab.hosts[1].files_about(&id)?.is_empty())
-    })?;
+        // The console log moved with the VM, so it includes the first boot.
+        let boots = || fleet.console(VM).map(|console| guest::boots(&console, &id));
+        wait::for_true("the console log from the source host", LIMIT, || Ok(boots()? == 1))?;
+        fleet.cli.run(&["vm", "restart", VM, "--force"])?;
+        wait::for_true("a boot there", LIMIT, || Ok(boots()? == 2))?;
+        fleet.cli.run(&["vm", "delete", VM])?;
+        wait::for_true("the VM's files to be removed", LIMIT, || {
+            Ok(lab.hosts[0].files_about(&id)?.is_empty()
+                && lab.hosts[1].files_about(&id)?.is_empty())
+        })?;
 
-    boots_from_its_cd(&lab, &fleet)?;
-    takes_disks_of_other_buses(&fleet)?;
-    snapshots_outlast_changes(&fleet)?;
-    lab.take_down()
+        boots_from_its_cd(lab, &fleet)?;
+        takes_disks_of_other_buses(&fleet)?;
+        snapshots_outlast_changes(&fleet)?;
+        Ok(())
+    })
 }
 
 /// A VM with an empty disk boots from its ISO, as for an OS installation.
@@ -122,7 +120,7 @@ fn takes_disks_of_other_buses(fleet: &Fleet) -> Result<()> {
         let output =
             fleet.cli.run(&["vm", "disk", "attach", "new", bus, "--size", "1MiB", "--bus", bus])?;
         assert_eq!(fleet.vm("new")?.needs_restart, waits, "{output}");
-        assert_eq!(output.contains("from its next start on: disks"), waits, "{output}");
+        assert_eq!(output.contains("at the next start: disks"), waits, "{output}");
     }
     Ok(())
 }
@@ -139,7 +137,7 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     run("vm start new")?;
     run("vm snapshot create new before")?;
     run("vm resize new --cpus 2")?;
-    refused("vm snapshot create new after", "it has got CPUs while it ran")?;
+    refused("vm snapshot create new after", "hot-plugged CPUs")?;
     run("vm stop new --force")?;
     run("vm disk detach new scsi")?;
     run("vm start new")?;
@@ -151,7 +149,7 @@ fn snapshots_outlast_changes(fleet: &Fleet) -> Result<()> {
     run("vm snapshot revert new before")?;
     run("vm snapshot delete new before")?;
     run("vm disk attach new back --volume new-scsi --bus scsi")?;
-    refused("vm snapshot create new before", "has an old snapshot before of its own")
+    refused("vm snapshot create new before", "contains an old snapshot before")
 }
 
 /// Gives a host the bridges, the network and the pool of [`SPEC`].

@@ -2,21 +2,25 @@
 
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
+mod apply;
 mod chaos;
 mod cloud_init;
-mod comeback;
-mod cutoff;
+mod disk_full;
 mod drain;
 mod failover;
-mod full;
 mod hardware;
-mod laboratory;
+mod lab;
 mod lifecycle;
 mod migration;
+mod networks;
 mod offline;
-mod replicas;
-mod restoration;
+mod partition;
+mod rejoin;
+mod replication;
+mod restore;
 mod states;
-mod verbs;
-mod vlan;
+mod vm_operations;
 mod watchdog;
+
+#[path = "../../../packaging/tests/example_configs.rs"]
+mod example_configs;

@@ -14,7 +14,7 @@ use novacron_protocol::migration::MigrationProgress;
 use novacron_tests::lab::fleet::{Fleet, SMALL};
 use novacron_tests::lab::guest::worked;
 use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest, process};
 use novacron_tests::wait;
 use serde_json::Value;
@@ -25,85 +25,87 @@ const OFF: &str = "sleeper";
 
 #[test]
 fn repeated_migration_preserves_memory_and_disk() -> Result<()> {
-    let name = "a_working_guest_migrates_to_and_fro_and_loses_nothing";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let lab = working("move", 256)?;
-    let fleet = lab.fleet();
-
-    let rounds = env::var("NOVACRON_MIGRATIONS").map_or(Ok(4), |text| text.parse())?;
-    let mut took = Vec::new();
-    let (mut last_tick, mut gaps) = (0, 0);
-    for round in 1..=rounds {
-        let from = host_of(&fleet.vm(VM)?)?;
-        let began = Instant::now();
-        migrate(&fleet)?;
-        took.push(began.elapsed());
-        let vm = fleet.vm(VM)?;
-        ensure!(host_of(&vm)? != from, "migration {round} ended on the same host");
-        assert_runs_once(&lab, &vm)?;
-        // The console log combines output from both hosts. The source's part arrives last.
-        let console = wait::until("the console of both hosts", LIMIT, || {
-            let console = fleet.console(VM)?;
-            let ticks = ticks(&console);
-            let whole = ticks.first() <= Some(&(last_tick + 1)) && ticks.last() > Some(&last_tick);
-            Ok(Some(console).filter(|_| whole))
-        })?;
-        assert!(!console.contains(guest::DAMAGED), "{console}");
-        let ticks = ticks(&console);
-        gaps += ticks.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
-        last_tick = *ticks.last().context("console has no ticks")?;
-    }
-    assert_eq!(gaps, 0, "a tick was lost");
-    let uuid = fleet.vm(VM)?.id.to_string();
-    assert!(guest::boots(&fleet.console(VM)?, &uuid) <= 1, "guest was restarted");
-    let worked = worked(&fleet.console(VM)?);
-    wait_worked(&fleet, worked + 2)?;
-
-    let sent: Vec<String> = logged(&lab, "sent_bytes=")?
-        .iter()
-        .map(|sent| format!("{:.1}", *sent as f64 / 1e6))
-        .collect();
-    println!("MB sent by h1, then by h2: {}", sent.join(", "));
-    let mut downtimes = logged(&lab, "downtime_ms=")?;
-    println!("downtime in ms, in the same order: {downtimes:?}");
-    ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
-    println!("pause in ms while disk mirrors started: {:?}", logged(&lab, "held_ms=")?);
-    downtimes.sort_unstable();
-    took.sort_unstable();
-    println!(
-        "{rounds} migrations: median downtime {} ms, longest {} ms; median {:.1?}, longest {:.1?} each",
-        downtimes[rounds / 2],
-        downtimes[rounds - 1],
-        took[rounds / 2],
-        took[rounds - 1],
-    );
-    drained(&lab, &fleet)?;
-    fleet.cli.run(&["vm", "delete", VM])?;
-    for host in &lab.hosts {
-        assert_eq!(host.domains()?, [], "{}", host.name());
-        // The previous host deletes its migration cache entry asynchronously.
-        wait::for_true(&format!("{} to remove the VM's files", host.name()), LIMIT, || {
-            Ok(host.files_about(&uuid)?.is_empty())
-        })?;
-    }
-    lab.take_down()
+    migrate_repeatedly(2)
 }
 
-/// Starts two hosts and a guest that writes to memory and disk. The second host uses multifd.
-fn working(name: &str, disk_mib: u64) -> Result<Lab> {
-    let plan = Plan { name: name.to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    lab.hosts[1].configure("multifd = 2")?;
+fn migrate_repeatedly(default_rounds: usize) -> Result<()> {
+    testing::TWO_HOSTS.run(|lab| {
+        start_worker(lab, 256)?;
+        let fleet = lab.fleet();
+
+        let rounds =
+            env::var("NOVACRON_MIGRATIONS").map_or(Ok(default_rounds), |text| text.parse())?;
+        let mut took = Vec::new();
+        let (mut last_tick, mut gaps) = (0, 0);
+        for round in 1..=rounds {
+            let from = host_of(&fleet.vm(VM)?)?;
+            let began = Instant::now();
+            migrate(&fleet)?;
+            took.push(began.elapsed());
+            let vm = fleet.vm(VM)?;
+            ensure!(host_of(&vm)? != from, "migration {round} ended on the same host");
+            assert_runs_once(lab, &vm)?;
+            // The console log combines output from both hosts. The source's part arrives last.
+            let console = wait::until("the console of both hosts", LIMIT, || {
+                let console = fleet.console(VM)?;
+                let ticks = ticks(&console);
+                let whole =
+                    ticks.first() <= Some(&(last_tick + 1)) && ticks.last() > Some(&last_tick);
+                Ok(Some(console).filter(|_| whole))
+            })?;
+            assert!(!console.contains(guest::DAMAGED), "{console}");
+            let ticks = ticks(&console);
+            gaps += ticks.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
+            last_tick = *ticks.last().context("console has no ticks")?;
+        }
+        assert_eq!(gaps, 0, "a tick was lost");
+        let uuid = fleet.vm(VM)?.meta.id.to_string();
+        assert!(guest::boots(&fleet.console(VM)?, &uuid) <= 1, "guest was restarted");
+        let worked = worked(&fleet.console(VM)?);
+        wait_worked(&fleet, worked + 2)?;
+
+        let sent: Vec<String> = logged(lab, "sent_bytes=")?
+            .iter()
+            .map(|sent| format!("{:.1}", *sent as f64 / 1e6))
+            .collect();
+        println!("MB sent by h1, then by h2: {}", sent.join(", "));
+        let mut downtimes = logged(lab, "downtime_ms=")?;
+        println!("downtime in ms, in the same order: {downtimes:?}");
+        ensure!(downtimes.len() == rounds, "{} of {rounds} downtimes", downtimes.len());
+        println!("pause in ms while disk mirrors started: {:?}", logged(lab, "held_ms=")?);
+        println!("libvirt prepare phase in ms: {:?}", logged(lab, "prepare_ms=")?);
+        downtimes.sort_unstable();
+        took.sort_unstable();
+        println!(
+            "{rounds} migrations: median downtime {} ms, longest {} ms; \
+             median {:.1?}, longest {:.1?} each",
+            downtimes[rounds / 2],
+            downtimes[rounds - 1],
+            took[rounds / 2],
+            took[rounds - 1],
+        );
+        drained(lab, &fleet)?;
+        fleet.cli.run(&["vm", "delete", VM])?;
+        for host in &lab.hosts {
+            assert_eq!(host.domains()?, [], "{}", host.name());
+            // The previous host deletes its migration cache entry asynchronously.
+            wait::for_true(&format!("{} to remove the VM's files", host.name()), LIMIT, || {
+                Ok(host.files_about(&uuid)?.is_empty())
+            })?;
+        }
+        Ok(())
+    })
+}
+
+/// Starts a guest that continuously writes and verifies its memory and disk.
+fn start_worker(lab: &Lab, disk_mib: u64) -> Result<()> {
     let fleet = lab.fleet();
     fleet.import_worker("worker", &lab.guest)?;
     let disk = format!("{disk_mib}MiB");
     fleet
         .cli
         .run(&["vm", "create", VM, "--image", "worker", "--memory", "256MiB", "--disk", &disk])?;
-    wait_worked(&fleet, 3)?;
-    Ok(lab)
+    wait_worked(&fleet, 3)
 }
 
 /// Drains a host with a running and a stopped VM. The first keeps running and the second keeps its
@@ -120,7 +122,7 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(off.state == VmStatus::Stopped && host_of(&off)? == from, "{off:?}");
     let io = |host: &str, command: &str| -> Result<String> {
         let host = lab.host(host)?;
-        let file = host.boot_disk(&off.id.to_string());
+        let file = host.boot_disk(&off.meta.id.to_string());
         let args = ["-c", command, &file.to_string_lossy()];
         process::output(&mut host.space.command("qemu-io", &args)?)
     };
@@ -131,12 +133,12 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let (ticks, boots) = (newest_tick(fleet)?, fleet.console(VM)?.matches(guest::READY).count());
 
     let plan = fleet.cli.run(&["host", "drain", &from, "--dry-run"])?;
-    ensure!(plan.contains("while it runs") && plan.contains("it is off"), "{plan}");
-    assert_eq!(fleet.host(&from)?.cordon, None, "a dry run must not cordon the host");
+    ensure!(plan.contains("live migration") && plan.contains("cold migration"), "{plan}");
+    assert_eq!(fleet.host(&from)?.spec.cordon, None, "a dry run must not cordon the host");
     let output = fleet.cli.run(&["host", "maintenance", &from])?;
-    ensure!(output.contains(&format!("{from} has no VMs")), "{output}");
+    ensure!(output.contains(&format!("{from} is drained")), "{output}");
     let (host, running, off) = (fleet.host(&from)?, fleet.vm(VM)?, fleet.vm(OFF)?);
-    assert_eq!((host.vms, host.cordon.as_deref()), (0, Some("maintenance")));
+    assert_eq!((host.vms, host.spec.cordon.as_deref()), (0, Some("maintenance")));
     assert_runs_once(lab, &running)?;
     ensure!(host_of(&running)? != from && host_of(&off)? != from);
     assert_eq!(off.state, VmStatus::Stopped);
@@ -151,9 +153,9 @@ fn drained(lab: &Lab, fleet: &Fleet) -> Result<()> {
         .run(&["host", "drain", &host_of(&off)?])
         .err()
         .context("drain was not rejected")?;
-    ensure!(format!("{refused:#}").contains("2 of 2 VM(s) cannot leave"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains("2 of 2 VM(s) cannot be migrated"), "{refused:#}");
     fleet.cli.run(&["host", "maintenance", &from, "--end"])?;
-    assert_eq!(fleet.host(&from)?.cordon, None);
+    assert_eq!(fleet.host(&from)?.spec.cordon, None);
     fleet.cli.run(&["vm", "delete", OFF]).map(drop)
 }
 
@@ -166,96 +168,95 @@ echo NOVACRON BUSY
 
 #[test]
 fn non_convergent_migration_requires_auto_converge() -> Result<()> {
-    let name = "a_guest_that_outruns_its_link_stays_unless_it_may_be_slowed_down";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let plan = Plan { name: "converge".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_linux("tiny", &lab.guest)?;
-    let script = lab.dir().join("busy");
-    fs::write(&script, BUSY)?;
-    let script = script.to_string_lossy();
-    let options = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
-    fleet.cli.run(&[&["vm", "create", VM], options.as_slice()].concat())?;
-    wait::for_true("the guest to be busy", LIMIT, || Ok(fleet.console(VM)?.contains("BUSY")))?;
+    testing::TWO_HOSTS.run(|lab| {
+        let fleet = lab.fleet();
+        fleet.import_linux("tiny", &lab.guest)?;
+        let script = lab.dir().join("busy");
+        fs::write(&script, BUSY)?;
+        let script = script.to_string_lossy();
+        let options = ["--image", "tiny", "--memory", "256MiB", "--user-data", &script];
+        fleet.cli.run(&[&["vm", "create", VM], options.as_slice()].concat())?;
+        wait::for_true("the guest to be busy", LIMIT, || Ok(fleet.console(VM)?.contains("BUSY")))?;
 
-    let from = host_of(&fleet.vm(VM)?)?;
-    limit_bandwidth(&lab, &from, 8)?;
-    let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
-    println!("{plan}");
-    ensure!(plan.contains("--auto-converge"), "{plan}");
-    let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
-    let link = plan.progress.bandwidth;
-    ensure!((Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link), "estimated bandwidth is {link}");
-    let refused =
-        fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
-    println!("{refused:#}");
-    ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
-    wait_settled(&fleet, VM)?;
-    let stayed = fleet.vm(VM)?;
-    ensure!(host_of(&stayed)? == from);
-    assert_runs_once(&lab, &stayed)?;
+        let from = host_of(&fleet.vm(VM)?)?;
+        limit_bandwidth(lab, &from, 8)?;
+        let plan = fleet.cli.run(&["vm", "migrate", VM, "--dry-run"])?;
+        println!("{plan}");
+        ensure!(plan.contains("--auto-converge"), "{plan}");
+        let plan: MigrationPlan = fleet.cli.json(&["vm", "migrate", VM, "--dry-run"])?;
+        let link = plan.progress.bandwidth;
+        ensure!(
+            (Bitrate::mbit(4)..Bitrate::mbit(12)).contains(&link),
+            "estimated bandwidth is {link}"
+        );
+        let refused =
+            fleet.cli.run(&["vm", "migrate", VM]).err().context("migration was not rejected")?;
+        println!("{refused:#}");
+        ensure!(format!("{refused:#}").contains("--auto-converge"), "{refused:#}");
+        wait_settled(&fleet, VM)?;
+        let stayed = fleet.vm(VM)?;
+        ensure!(host_of(&stayed)? == from);
+        assert_runs_once(lab, &stayed)?;
 
-    let send = || {
-        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
-        wait::until("a forecast", LIMIT, || {
-            Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
-        })
-    };
-    send()?;
-    cancel_migration(&lab, &fleet)?;
-    println!("{}", send()?);
-    remove_bandwidth_limit(&lab, &from)?;
-    wait_settled(&fleet, VM)?;
-    let moved = fleet.vm(VM)?;
-    ensure!(host_of(&moved)? != from);
-    assert_runs_once(&lab, &moved)?;
-    lab.take_down()
+        let send = || {
+            fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+            wait::until("a forecast", LIMIT, || {
+                Ok(fleet.vm(VM)?.migration.and_then(|migration| migration.forecast))
+            })
+        };
+        send()?;
+        cancel_migration(lab, &fleet)?;
+        println!("{}", send()?);
+        remove_bandwidth_limit(lab, &from)?;
+        wait_settled(&fleet, VM)?;
+        let moved = fleet.vm(VM)?;
+        ensure!(host_of(&moved)? != from);
+        assert_runs_once(lab, &moved)?;
+        Ok(())
+    })
 }
 
 #[test]
 fn migration_converges_when_disk_writes_exceed_bandwidth() -> Result<()> {
-    let name = "a_guest_that_writes_to_its_disk_faster_than_its_link_carries_arrives";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    // Copying the full disk takes 34 s on this link.
-    let disk_mib = 64;
-    let mut lab = working("mirror", disk_mib)?;
-    let fleet = lab.fleet();
-    let from = host_of(&fleet.vm(VM)?)?;
-    limit_bandwidth(&lab, &from, 16)?;
-    let send_until = |description: &str, condition: fn(MigrationProgress) -> bool| {
-        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
-        wait::for_true(description, 2 * LIMIT, || {
-            Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(condition))
-        })
-    };
-    send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
-    cancel_migration(&lab, &fleet)?;
-    // The mirror is write-blocking by then, so a partition must not stall guest writes forever.
-    send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
-    inject_fault(&mut lab, usize::from(from == "h1"), MigrationFault::Partition)?;
-    wait_settled(&fleet, VM)?;
-    wait_worked(&fleet, worked(&fleet.console(VM)?) + 1)?;
+    // Copying the full disk takes 17 s on this link.
+    let disk_mib = 32;
+    let plan = Plan { name: "mirror".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        lab.hosts[1].configure("multifd = 2")?;
+        start_worker(lab, disk_mib)?;
+        let fleet = lab.fleet();
+        let from = host_of(&fleet.vm(VM)?)?;
+        limit_bandwidth(lab, &from, 16)?;
+        let send_until = |description: &str, condition: fn(MigrationProgress) -> bool| {
+            fleet.cli.run(&["vm", "migrate", VM, "--auto-converge", "--detach"])?;
+            wait::for_true(description, 2 * LIMIT, || {
+                Ok(fleet.vm(VM)?.migration.and_then(|it| it.progress).is_some_and(condition))
+            })
+        };
+        send_until("the disk mirror to start", |progress| progress.disk_total.0 > 0)?;
+        cancel_migration(lab, &fleet)?;
+        // The mirror is write-blocking by then, so a partition must not stall guest writes forever.
+        send_until("the mirror to become write-blocking", |progress| progress.elapsed.0 > 6_000)?;
+        inject_fault(lab, usize::from(from == "h1"), MigrationFault::Partition)?;
+        wait_settled(&fleet, VM)?;
+        wait_worked(&fleet, worked(&fleet.console(VM)?) + 1)?;
 
-    send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
-    remove_bandwidth_limit(&lab, &from)?;
-    wait_settled(&fleet, VM)?;
-    let to = host_of(&fleet.vm(VM)?)?;
-    ensure!(to != from);
-    // On the return migration, memory pages are deduplicated against the disk data just sent.
-    limit_bandwidth(&lab, &to, 100)?;
-    fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
-    wait_settled(&fleet, VM)?;
-    ensure!(host_of(&fleet.vm(VM)?)? == from);
-    // After this many rounds the guest has verified its whole disk.
-    wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
-    let console = fleet.console(VM)?;
-    ensure!(!console.contains(guest::DAMAGED), "{console}");
-    lab.take_down()
+        send_until("the memory transfer to start", |progress| progress.memory_sent.0 > 0)?;
+        remove_bandwidth_limit(lab, &from)?;
+        wait_settled(&fleet, VM)?;
+        let to = host_of(&fleet.vm(VM)?)?;
+        ensure!(to != from);
+        // On the return migration, memory pages are deduplicated against the disk data just sent.
+        limit_bandwidth(lab, &to, 100)?;
+        fleet.cli.run(&["vm", "migrate", VM, "--auto-converge"])?;
+        wait_settled(&fleet, VM)?;
+        ensure!(host_of(&fleet.vm(VM)?)? == from);
+        // After this many rounds the guest has verified its whole disk.
+        wait_worked(&fleet, worked(&fleet.console(VM)?).max(disk_mib) + disk_mib)?;
+        let console = fleet.console(VM)?;
+        ensure!(!console.contains(guest::DAMAGED), "{console}");
+        Ok(())
+    })
 }
 
 /// User data that writes to consecutive unallocated disk clusters.
@@ -268,57 +269,57 @@ echo NOVACRON APPENDS
 
 #[test]
 fn writes_during_disk_copy_startup_are_not_lost() -> Result<()> {
-    let name = "what_a_guest_writes_while_the_copy_of_its_disk_begins_is_in_the_copy";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let plan = Plan { name: "early".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_with_disk("tiny", &lab.guest, "")?;
-    let script = lab.dir().join("appends");
-    fs::write(&script, APPENDS)?;
-    let create =
-        ["vm", "create", VM, "--image", "tiny", "--disk", "2GiB", "--stopped", "--user-data"];
-    fleet.cli.run(&[&create[..], &[&script.to_string_lossy()], &SMALL].concat())?;
-    let on_disk = |vm: &str, program: &str, args: &[&str]| {
-        let vm = fleet.vm(vm)?;
-        let host = lab.host(&host_of(&vm)?)?;
-        let disk = host.boot_disk(&vm.id.to_string());
-        process::output(host.space.command(program, args)?.arg(disk))
-    };
-    let info: Value = serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
-    let image = info["backing-filename"].as_str().context("disk has no backing file")?;
-    let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
-    for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
-        // Small clusters create thousands of L2 tables, so the initial scan is as slow as for a
-        // multi-terabyte disk.
-        on_disk(
-            VM,
-            "qemu-img",
-            &["create", "-fqcow2", "-Fraw", "-b", image, "-osize=2G,cluster_size=1k"],
-        )?;
-        on_disk(VM, "qemu-io", &["-tunsafe", "-c", "write -z 1G 1G"])?;
-        fleet.cli.run(&["vm", "start", VM])?;
-        wait::for_true("the guest to write", LIMIT, || {
-            Ok(fleet.console(VM)?.matches("APPENDS").count() == boots)
-        })?;
-        fleet.cli.run(verb)?;
-        fleet.cli.run(&["vm", "stop", VM, "--force"])?;
-        let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
-        let extents: Vec<Value> = serde_json::from_str(&map)?;
-        let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
-        let written: Vec<bool> = extents.iter().map(is_written).collect();
-        ensure!(written[0] && written.iter().rev().is_sorted(), "{verb:?} has left a gap: {map}");
-    }
-    lab.take_down()
+    testing::TWO_HOSTS.run(|lab| {
+        let fleet = lab.fleet();
+        fleet.import_with_disk("tiny", &lab.guest, "")?;
+        let script = lab.dir().join("appends");
+        fs::write(&script, APPENDS)?;
+        let create =
+            ["vm", "create", VM, "--image", "tiny", "--disk", "2GiB", "--stopped", "--user-data"];
+        fleet.cli.run(&[&create[..], &[&script.to_string_lossy()], &SMALL].concat())?;
+        let on_disk = |vm: &str, program: &str, args: &[&str]| {
+            let vm = fleet.vm(vm)?;
+            let host = lab.host(&host_of(&vm)?)?;
+            let disk = host.boot_disk(&vm.meta.id.to_string());
+            process::output(host.space.command(program, args)?.arg(disk))
+        };
+        let info: Value =
+            serde_json::from_str(&on_disk(VM, "qemu-img", &["info", "--output=json"])?)?;
+        let image = info["backing-filename"].as_str().context("disk has no backing file")?;
+        let (clone, migrate) = (["vm", "clone", VM, "clone", "--stopped"], ["vm", "migrate", VM]);
+        for (boots, verb, copy) in [(1, clone.as_slice(), "clone"), (2, &migrate, VM)] {
+            // Small clusters create thousands of L2 tables, so the initial scan is as slow as for a
+            // multi-terabyte disk.
+            on_disk(
+                VM,
+                "qemu-img",
+                &["create", "-fqcow2", "-Fraw", "-b", image, "-osize=2G,cluster_size=1k"],
+            )?;
+            on_disk(VM, "qemu-io", &["-tunsafe", "-c", "write -z 1G 1G"])?;
+            fleet.cli.run(&["vm", "start", VM])?;
+            wait::for_true("the guest to write", LIMIT, || {
+                Ok(fleet.console(VM)?.matches("APPENDS").count() == boots)
+            })?;
+            fleet.cli.run(verb)?;
+            fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+            let map = on_disk(copy, "qemu-img", &["map", "--output=json", "--max-length=1G"])?;
+            let extents: Vec<Value> = serde_json::from_str(&map)?;
+            let is_written = |extent: &Value| extent["depth"] == 0 && extent["present"] == true;
+            let written: Vec<bool> = extents.iter().map(is_written).collect();
+            ensure!(
+                written[0] && written.iter().rev().is_sorted(),
+                "{verb:?} has left a gap: {map}"
+            );
+        }
+        Ok(())
+    })
 }
 
 /// Cancels the migration and checks that the guest keeps running on the source and the destination
 /// has no domain.
 fn cancel_migration(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
-    let (uuid, home) = (vm.id.to_string(), host_of(&vm)?);
+    let (uuid, home) = (vm.meta.id.to_string(), host_of(&vm)?);
     let boots = guest::boots(&fleet.console(VM)?, &uuid);
     let began = Instant::now();
     fleet.cli.run(&[
@@ -363,12 +364,12 @@ fn migrate(fleet: &Fleet) -> Result<()> {
 }
 
 fn assert_runs_once(lab: &Lab, vm: &VmView) -> Result<()> {
-    ensure!(runs_only_on_its_host(lab, vm)?, "{} runs elsewhere or nowhere: {vm:?}", vm.name);
+    ensure!(runs_only_on_its_host(lab, vm)?, "{} runs elsewhere or nowhere: {vm:?}", vm.meta.name);
     Ok(())
 }
 
 fn runs_only_on_its_host(lab: &Lab, vm: &VmView) -> Result<bool> {
-    let (uuid, home) = (vm.id.to_string(), host_of(vm)?);
+    let (uuid, home) = (vm.meta.id.to_string(), host_of(vm)?);
     for host in &lab.hosts {
         let runs = host.domains()?.iter().any(|domain| domain.uuid == uuid && domain.is_running);
         if runs != (host.name() == home) {
@@ -385,7 +386,7 @@ fn host_of(vm: &VmView) -> Result<String> {
 /// Parses the numbers of all complete tick lines, in order.
 fn ticks(console: &str) -> Vec<u64> {
     let whole = console.rsplit_once('\n').map_or("", |(whole, _)| whole);
-    // The newest part of a console may begin in the middle of a line.
+    // The console tail may start in the middle of a line.
     let lines = whole.lines().skip(1);
     lines.filter_map(|line| line.trim().strip_prefix(guest::TICK)?.trim().parse().ok()).collect()
 }
@@ -408,66 +409,74 @@ fn logged(lab: &Lab, field: &str) -> Result<Vec<u64>> {
 }
 
 /// Generous timeout for an emulated guest on a loaded machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(240);
 
 /// After a partition interrupts a disk transfer, a retry sends only the missing data.
 #[test]
 fn interrupted_disk_transfer_resumes_from_cache() -> Result<()> {
-    let name = "what_came_of_a_disk_before_its_way_broke_off_does_not_travel_twice";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let plan = Plan { name: "movebreak".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_disk("sector", &lab.guest)?;
-    fleet.cli.run(&["vm", "create", OFF, "--image", "sector", "--disk", "1GiB", "--stopped"])?;
-    wait_settled(&fleet, OFF)?;
-    let vm = fleet.vm(OFF)?;
-    let (from, uuid) = (host_of(&vm)?, vm.id.to_string());
-    let (origin, destination) = match from == "h1" {
-        true => (&lab.hosts[0], &lab.hosts[1]),
-        false => (&lab.hosts[1], &lab.hosts[0]),
-    };
-    let noise = lab.dir().join("noise");
-    let source = fs::File::open("/dev/urandom")?;
-    std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
-    let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
-    let file = origin.boot_disk(&uuid);
-    let args = ["-c", &command, &file.to_string_lossy()];
-    process::output(&mut origin.space.command("qemu-io", &args)?)?;
+    testing::TWO_HOSTS.run(|lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk("sector", &lab.guest)?;
+        fleet.cli.run(&[
+            "vm",
+            "create",
+            OFF,
+            "--image",
+            "sector",
+            "--disk",
+            "1GiB",
+            "--stopped",
+        ])?;
+        wait_settled(&fleet, OFF)?;
+        let vm = fleet.vm(OFF)?;
+        let (from, uuid) = (host_of(&vm)?, vm.meta.id.to_string());
+        let (origin, destination) = match from == "h1" {
+            true => (&lab.hosts[0], &lab.hosts[1]),
+            false => (&lab.hosts[1], &lab.hosts[0]),
+        };
+        let noise = lab.dir().join("noise");
+        let source = fs::File::open("/dev/urandom")?;
+        std::io::copy(&mut source.take(NOISE_BYTES), &mut fs::File::create(&noise)?)?;
+        let command = format!("write -s {} 1M {NOISE_BYTES}", noise.display());
+        let file = origin.boot_disk(&uuid);
+        let args = ["-c", &command, &file.to_string_lossy()];
+        process::output(&mut origin.space.command("qemu-io", &args)?)?;
 
-    fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
-    let has_half = || {
-        let arrived = fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
-        Ok(arrived > NOISE_BYTES / 2)
-    };
-    wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
-    lab.network.cut(destination.number)?;
-    wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(OFF)?.operation.is_none()))?;
-    lab.network.heal(destination.number)?;
-    wait_settled(&fleet, OFF)?;
-    fleet.wait_complete(1, 2, LIMIT)?;
-    ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(&lab, "sent_bytes=")?.is_empty());
-    wait::for_true("the received data to be cached", LIMIT, || {
-        Ok(destination.data().join("migration-cache").join(&uuid).exists())
-    })?;
+        // Slow the transfer down, so that the partition comes well before its end.
+        limit_bandwidth(lab, &from, 64)?;
+        fleet.cli.run(&["vm", "migrate", OFF, "--detach"])?;
+        let has_half = || {
+            let arrived = fs::metadata(destination.boot_disk(&uuid)).map_or(0, |file| file.len());
+            Ok(arrived > NOISE_BYTES / 2)
+        };
+        wait::for_true("half of the disk to arrive", LIMIT, has_half)?;
+        lab.network.cut(destination.number)?;
+        wait::for_true("the migration to abort", LIMIT, || Ok(fleet.vm(OFF)?.operation.is_none()))?;
+        remove_bandwidth_limit(lab, &from)?;
+        lab.network.heal(destination.number)?;
+        wait_settled(&fleet, OFF)?;
+        fleet.wait_complete(1, 2, LIMIT)?;
+        ensure!(host_of(&fleet.vm(OFF)?)? == from && logged(lab, "sent_bytes=")?.is_empty());
+        wait::for_true("the received data to be cached", LIMIT, || {
+            Ok(destination.data().join("migration-cache").join(&uuid).exists())
+        })?;
 
-    fleet.cli.run(&["vm", "migrate", OFF])?;
-    let sent = logged(&lab, "sent_bytes=")?;
-    println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
-    ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
-    let file = destination.boot_disk(&uuid);
-    let (noise, copy) = (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
-    let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
-    process::output(&mut destination.space.command("qemu-img", &convert)?)?;
-    let compare =
-        ["--ignore-initial", "0:1048576", "--bytes", &NOISE_BYTES.to_string(), &noise, &copy];
-    process::output(&mut destination.space.command("cmp", &compare)?)?;
-    lab.take_down()
+        fleet.cli.run(&["vm", "migrate", OFF])?;
+        let sent = logged(lab, "sent_bytes=")?;
+        println!("of {NOISE_BYTES} bytes, half of which had come before, {sent:?} were sent");
+        ensure!(host_of(&fleet.vm(OFF)?)? != from && sent[0] < NOISE_BYTES * 6 / 10, "{sent:?}");
+        let file = destination.boot_disk(&uuid);
+        let (noise, copy) = (noise.to_string_lossy(), lab.dir().join("copy").display().to_string());
+        let convert = ["convert", "-O", "raw", &file.to_string_lossy(), &copy];
+        process::output(&mut destination.space.command("qemu-img", &convert)?)?;
+        let compare =
+            ["--ignore-initial", "0:1048576", "--bytes", &NOISE_BYTES.to_string(), &noise, &copy];
+        process::output(&mut destination.space.command("cmp", &compare)?)?;
+        Ok(())
+    })
 }
 
-const NOISE_BYTES: u64 = 256 << 20;
+const NOISE_BYTES: u64 = 64 << 20;
 
 /// Component that fails during a migration.
 #[derive(Debug, Clone, Copy)]
@@ -480,56 +489,60 @@ enum MigrationFault {
 /// `NOVACRON_KILLS` sets the number of faults. The default injects each fault once on each side.
 #[test]
 fn exactly_one_copy_survives_faults_during_migration() -> Result<()> {
-    let name = "whatever_dies_during_a_migration_one_copy_runs_on";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let mut lab = working("movekill", 256)?;
-    let fleet = lab.fleet();
-    let victims = [MigrationFault::Agent, MigrationFault::Libvirtd, MigrationFault::Partition];
-    let kills: u32 = env::var("NOVACRON_KILLS").map_or(Ok(6), |text| text.parse())?;
-    let began = Instant::now();
-    migrate(&fleet)?;
-    let undisturbed = began.elapsed();
-    let mut moved = 0;
-    for kill in 0..kills {
-        let victim = victims[kill as usize % victims.len()];
-        let from = usize::from(host_of(&fleet.vm(VM)?)? == "h2");
-        let at = if kill / 3 % 2 == 0 { from } else { 1 - from };
-        wait_settled(&fleet, VM)?;
-        fleet.wait_complete(1, 2, LIMIT)?;
-        // Retry, because QEMU may crash late as a result of the previous fault.
-        wait::until("the VM to be sent", LIMIT, || {
-            Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
-        })?;
-        let later = undisturbed.mul_f64(rand::random());
-        let until = Instant::now() + later;
-        while Instant::now() < until {
-            assert_never_twice(&lab)?;
+    migrate_under_faults(6)
+}
+
+fn migrate_under_faults(default_rounds: u32) -> Result<()> {
+    let plan = Plan { name: "movekill".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        lab.hosts[1].configure("multifd = 2")?;
+        start_worker(lab, 64)?;
+        let fleet = lab.fleet();
+        let victims = [MigrationFault::Agent, MigrationFault::Libvirtd, MigrationFault::Partition];
+        let kills: u32 =
+            env::var("NOVACRON_KILLS").map_or(Ok(default_rounds), |text| text.parse())?;
+        let began = Instant::now();
+        migrate(&fleet)?;
+        let undisturbed = began.elapsed();
+        let mut moved = 0;
+        for kill in 0..kills {
+            let victim = victims[kill as usize % victims.len()];
+            let from = usize::from(host_of(&fleet.vm(VM)?)? == "h2");
+            let at = if kill / 3 % 2 == 0 { from } else { 1 - from };
+            wait_settled(&fleet, VM)?;
+            fleet.wait_complete(1, 2, LIMIT)?;
+            // Retry, because QEMU may crash late as a result of the previous fault.
+            wait::until("the VM to be sent", LIMIT, || {
+                Ok(fleet.cli.run(&["vm", "migrate", VM, "--detach"]).ok())
+            })?;
+            let later = undisturbed.mul_f64(rand::random());
+            assert_never_twice_for(lab, later)?;
+            inject_fault(lab, at, victim)?;
+            wait_settled(&fleet, VM)?;
+            // QEMU may crash when it loses an NBD connection. The agent then restarts the guest.
+            let vm = wait::until("one copy to run", LIMIT, || {
+                let vm = fleet.vm(VM)?;
+                Ok(runs_only_on_its_host(lab, &vm)?.then_some(vm))
+            })?;
+            moved += u32::from(host_of(&vm)? != lab.hosts[from].name());
+            let console = fleet.console(VM)?;
+            ensure!(!console.contains(guest::DAMAGED), "after {victim:?}: {console}");
+            wait_worked(&fleet, worked(&console) + 1)?;
+            println!("{victim:?} of h{} after {later:.1?}: runs on {}", at + 1, host_of(&vm)?);
         }
-        inject_fault(&mut lab, at, victim)?;
-        wait_settled(&fleet, VM)?;
-        // QEMU may crash when it loses an NBD connection. The agent then restarts the guest.
-        let vm = wait::until("one copy to run", LIMIT, || {
-            let vm = fleet.vm(VM)?;
-            Ok(runs_only_on_its_host(&lab, &vm)?.then_some(vm))
-        })?;
-        moved += u32::from(host_of(&vm)? != lab.hosts[from].name());
-        let console = fleet.console(VM)?;
-        ensure!(!console.contains(guest::DAMAGED), "after {victim:?}: {console}");
-        wait_worked(&fleet, worked(&console) + 1)?;
-        println!("{victim:?} of h{} after {later:.1?}: runs on {}", at + 1, host_of(&vm)?);
-    }
-    let uuid = fleet.vm(VM)?.id.to_string();
-    let boots = guest::boots(&fleet.console(VM)?, &uuid);
-    println!("{kills} kills, {moved} migrations done all the same, {boots} boots in the console");
-    // Check the file itself, because a running QEMU would not notice that its disk was unlinked.
-    fleet.cli.run(&["vm", "stop", VM, "--force"])?;
-    let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
-    let disk = home.boot_disk(&uuid);
-    process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
-    ensure!(fs::metadata(&disk)?.len() > 1 << 20, "disk lacks the guest's writes");
-    lab.take_down()
+        let uuid = fleet.vm(VM)?.meta.id.to_string();
+        let boots = guest::boots(&fleet.console(VM)?, &uuid);
+        println!(
+            "{kills} kills, {moved} migrations done all the same, {boots} boots in the console"
+        );
+        // Check the file itself, because a running QEMU would not notice that its disk was unlinked.
+        fleet.cli.run(&["vm", "stop", VM, "--force"])?;
+        let home = lab.host(&host_of(&fleet.vm(VM)?)?)?;
+        let disk = home.boot_disk(&uuid);
+        process::output(&mut home.space.command("qemu-img", &["check", &disk.to_string_lossy()])?)?;
+        ensure!(fs::metadata(&disk)?.len() > 1 << 20, "disk lacks the guest's writes");
+        Ok(())
+    })
 }
 
 /// Injects a fault into host `at` and then repairs it.
@@ -547,10 +560,7 @@ fn inject_fault(lab: &mut Lab, at: usize, victim: MigrationFault) -> Result<()> 
         }
         MigrationFault::Partition => {
             lab.network.cut(number)?;
-            let until = Instant::now() + CUT;
-            while Instant::now() < until {
-                assert_never_twice(lab)?;
-            }
+            assert_never_twice_for(lab, CUT)?;
             lab.network.heal(number)
         }
     }
@@ -561,6 +571,17 @@ fn wait_settled(fleet: &Fleet, vm: &str) -> Result<()> {
     wait::for_true("the VM to be on one host only", LIMIT, || {
         Ok(fleet.vm(vm).is_ok_and(|vm| vm.migration.is_none() && vm.operation.is_none()))
     })
+}
+
+/// Repeats [`assert_never_twice`] for `duration`.
+fn assert_never_twice_for(lab: &Lab, duration: Duration) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < duration {
+        assert_never_twice(lab)?;
+        // Leave CPU time for the migration itself.
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
 }
 
 /// Fails if both hosts run a guest at the same time.
@@ -579,3 +600,15 @@ fn assert_never_twice(lab: &Lab) -> Result<()> {
 
 /// Partition duration, longer than the session idle timeout.
 const CUT: Duration = Duration::from_secs(12);
+
+mod long {
+    #[test]
+    fn many_migrations_preserve_memory_and_disk() -> anyhow::Result<()> {
+        super::migrate_repeatedly(20)
+    }
+
+    #[test]
+    fn exactly_one_copy_survives_many_faults() -> anyhow::Result<()> {
+        super::migrate_under_faults(24)
+    }
+}

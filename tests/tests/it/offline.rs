@@ -10,60 +10,57 @@ use novacron_protocol::vm::TargetState;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::SMALL;
 use novacron_tests::lab::hypervisor::{self, Driver};
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
 use novacron_tests::lab::process;
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan};
 use novacron_tests::wait;
 
 #[test]
 fn partitioned_host_boots_its_vms_and_accepts_local_overrides() -> Result<()> {
-    let name = "a_host_that_boots_without_a_network_runs_what_it_should_and_obeys_whoever_is_there";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
     let plan = Plan { name: "off".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_linux("tiny", &lab.guest)?;
-    for vm in ["kept", "spare"] {
-        fleet.create(vm, "tiny")?;
-    }
-    let protected = [&["vm", "create", "moved", "--image", "tiny", "--ha"], &SMALL[..]];
-    fleet.cli.run(&protected.concat())?;
-    let uuid = |vm: &str| -> Result<String> { Ok(fleet.vm(vm)?.id.to_string()) };
-    let (kept, spare, moved) = (uuid("kept")?, uuid("spare")?, uuid("moved")?);
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk("sector", &lab.guest)?;
+        for vm in ["kept", "spare"] {
+            fleet.create(vm, "sector")?;
+        }
+        let protected = [&["vm", "create", "moved", "--image", "sector", "--ha"], &SMALL[..]];
+        fleet.cli.run(&protected.concat())?;
+        let uuid = |vm: &str| -> Result<String> { Ok(fleet.vm(vm)?.meta.id.to_string()) };
+        let (kept, spare, moved) = (uuid("kept")?, uuid("spare")?, uuid("moved")?);
 
-    lab.network.cut(1)?;
-    lab.hosts[0].power_off()?;
-    ensure!(hypervisor::copies(&kept)? == 0, "a guest survived the loss of power");
-    lab.hosts[0].start_libvirtd()?;
-    let booted = Instant::now();
-    lab.hosts[0].agent.start()?;
-    wait::for_true("the VMs without HA to start", LIMIT, || {
-        Ok(hypervisor::copies(&kept)? == 1 && hypervisor::copies(&spare)? == 1)
-    })?;
-    println!("after a boot without a network VMs run again after {:.1?}", booted.elapsed());
-    ensure!(hypervisor::copies(&moved)? == 0, "an HA VM started without a lease");
+        lab.network.cut(1)?;
+        lab.hosts[0].power_off()?;
+        ensure!(hypervisor::copies(&kept)? == 0, "a guest survived the loss of power");
+        lab.hosts[0].start_libvirtd()?;
+        let booted = Instant::now();
+        lab.hosts[0].agent.start()?;
+        wait::for_true("the VMs without HA to start", LIMIT, || {
+            Ok(hypervisor::copies(&kept)? == 1 && hypervisor::copies(&spare)? == 1)
+        })?;
+        println!("after a boot without a network VMs run again after {:.1?}", booted.elapsed());
+        ensure!(hypervisor::copies(&moved)? == 0, "an HA VM started without a lease");
 
-    let stopped = locally(&lab, &lab.hosts[0], &["vm", "stop", "spare", "--force"])?;
-    ensure!(stopped.contains("spare will be stopped"), "{stopped}");
-    wait::for_true("the spare VM to stop", LIMIT, || Ok(hypervisor::copies(&spare)? == 0))?;
-    let listed = locally(&lab, &lab.hosts[0], &["vm", "list"])?;
-    ensure!(listed.contains("stopped (ordered here)"), "{listed}");
+        let stopped = locally(lab, &lab.hosts[0], &["vm", "stop", "spare", "--force"])?;
+        ensure!(stopped.contains("spare will be stopped"), "{stopped}");
+        wait::for_true("the spare VM to stop", LIMIT, || Ok(hypervisor::copies(&spare)? == 0))?;
+        let listed = locally(lab, &lab.hosts[0], &["vm", "list"])?;
+        ensure!(listed.contains("stopped (local override)"), "{listed}");
 
-    lab.network.heal(1)?;
-    wait::for_true("the control plane to adopt the override", LIMIT, || {
-        let is_back = fleet.host("h1")?.connectivity == Connectivity::Connected;
-        Ok(is_back && fleet.vm("spare")?.target == TargetState::Stopped)
-    })?;
-    fleet.wait_state("spare", VmStatus::Stopped, LIMIT)?;
-    fleet.wait_state("kept", VmStatus::Running, LIMIT)?;
-    fleet.wait_state("moved", VmStatus::Running, LIMIT)?;
-    ensure!(fleet.cli.run(&["event", "list"])?.contains("ordered to be stopped on its host"));
-    lab.take_down()
+        lab.network.heal(1)?;
+        wait::for_true("the control plane to adopt the override", LIMIT, || {
+            let is_back = fleet.host("h1")?.connectivity == Connectivity::Connected;
+            Ok(is_back && fleet.vm("spare")?.target == TargetState::Stopped)
+        })?;
+        fleet.wait_state("spare", VmStatus::Stopped, LIMIT)?;
+        fleet.wait_state("kept", VmStatus::Running, LIMIT)?;
+        fleet.wait_state("moved", VmStatus::Running, LIMIT)?;
+        ensure!(fleet.cli.run(&["event", "list"])?.contains("set to stopped by a local override"));
+        Ok(())
+    })
 }
 
-/// `novacron --local` on the host itself.
+/// Runs `novacron --local` on `host`.
 fn locally(lab: &Lab, host: &Host, args: &[&str]) -> Result<String> {
     let socket = format!("--local={}", host.data().join("local.sock").display());
     let all = [&[socket.as_str()], args].concat();
@@ -71,4 +68,4 @@ fn locally(lab: &Lab, host: &Host, args: &[&str]) -> Result<String> {
     process::output(process::without_our_variables(&mut host.space.command(&binary, &all)?))
 }
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(240);

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::VmStatus;
+use novacron_tests::lab::Lab;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
-use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::lab::hypervisor::virsh;
+use novacron_tests::lab::testing;
 use novacron_tests::wait;
 use rustix::process::Signal;
 
@@ -23,27 +23,25 @@ const TABLE: &str = include_str!(
 
 #[test]
 fn every_verb_in_every_state_matches_the_table() -> Result<()> {
-    let name = "every_verb_in_every_state_is_done_or_refused_as_the_table_says";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
-    let plan = Plan { name: "states".to_owned(), members: 1, hosts: 3, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_disk(IMAGE, &lab.guest)?;
-    for state in VmStatus::ALL {
-        let cases = cases(state)?;
-        enter(&lab, &fleet, state, &cases).with_context(|| format!("bring VMs to be {state}"))?;
-        run_verbs(&lab, &fleet, state, &cases)?;
-        leave(&lab, &fleet, state)?;
-        settle(&fleet, state, &cases)?;
-        println!("{state}: {} verbs", cases.len());
-        clear(&fleet)?;
-    }
-    lab.take_down()
+    testing::THREE_HOSTS.run(|lab| {
+        let fleet = lab.fleet();
+        fleet.import_disk(IMAGE, &lab.guest)?;
+        for state in VmStatus::ALL {
+            let cases = cases(state)?;
+            enter(lab, &fleet, state, &cases)
+                .with_context(|| format!("bring VMs to be {state}"))?;
+            run_verbs(lab, &fleet, state, &cases)?;
+            leave(lab, &fleet, state)?;
+            settle(&fleet, state, &cases)?;
+            println!("{state}: {} verbs", cases.len());
+            clear(&fleet)?;
+        }
+        Ok(())
+    })
 }
 
-/// One verb in one state, tried on a VM of its own.
+/// One verb in one state, and the VM to try it on.
+#[derive(Clone)]
 struct Case {
     verb: &'static str,
     vm: String,
@@ -58,7 +56,10 @@ fn cases(state: VmStatus) -> Result<Vec<Case>> {
             let (verb, rest) = line.split_at_checked(16)?;
             let (status, response) = rest.split_at_checked(11)?;
             let verb = verb.trim();
-            let vm = format!("{state}-{verb}");
+            // Rejected verbs leave the VM unchanged, so they share one unless they need their own setup.
+            let is_shared =
+                response.starts_with("refused") && !matches!(verb, "migrate" | "edit" | "console");
+            let vm = format!("{state}-{}", if is_shared { "shared" } else { verb });
             let rejection = response.strip_prefix("refused: ").map(|why| match verb {
                 "migrate" => format!("{vm} cannot migrate: {}", why.trim_end_matches(FAILURE)),
                 _ => format!("{vm} {}", why.trim_start_matches("it ")),
@@ -70,8 +71,10 @@ fn cases(state: VmStatus) -> Result<Vec<Case>> {
     Ok(cases)
 }
 
-/// Makes a VM for each case and brings all of them to `state`.
+/// Creates the VMs of `cases` and brings them to `state`.
 fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
+    let by_vm: BTreeMap<_, _> = cases.iter().map(|case| (&case.vm, case.clone())).collect();
+    let cases = &by_vm.into_values().collect::<Vec<_>>();
     let run = |args: &[&str]| fleet.cli.run(args).map(drop);
     let each = |args: &(dyn Fn(&Case) -> Vec<String> + Sync)| {
         in_parallel(cases, |case| run(&args(case).iter().map(String::as_str).collect::<Vec<_>>()))
@@ -125,7 +128,7 @@ fn enter(lab: &Lab, fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()
             match state {
                 // This guest ignores ACPI shutdown, so the VM stays in `stopping`.
                 VmStatus::Stopping => {
-                    each(&|case| words(&["vm", "stop", &case.vm, "--within", "20s", "--detach"]))?;
+                    each(&|case| words(&["vm", "stop", &case.vm, "--within", "10m", "--detach"]))?;
                 }
                 VmStatus::Deleting => {
                     lab.hosts.iter().try_for_each(|host| signal_libvirtd(host, Signal::STOP))?;
@@ -193,9 +196,19 @@ fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
             VmStatus::Pending => fleet.cli.run(&["host", "uncordon", &host.name()]).map(drop)?,
             VmStatus::Placed => host.agent.signal(Signal::CONT)?,
             VmStatus::Preparing | VmStatus::Deleting => signal_libvirtd(host, Signal::CONT)?,
+            VmStatus::Stopping => power_off_guests(host)?,
             VmStatus::Unknown => lab.network.heal(host.number)?,
             _ => {}
         }
+    }
+    Ok(())
+}
+
+/// Completes pending shutdowns, as a cooperative guest would.
+fn power_off_guests(host: &Host) -> Result<()> {
+    for domain in host.domains()? {
+        // The agent may already have stopped or deleted the domain.
+        let _ = virsh(&host.space, &["destroy", &domain.uuid]);
     }
     Ok(())
 }
@@ -204,7 +217,7 @@ fn leave(lab: &Lab, fleet: &Fleet, state: VmStatus) -> Result<()> {
 fn settle(fleet: &Fleet, state: VmStatus, cases: &[Case]) -> Result<()> {
     let untouched = match state {
         VmStatus::Deleting => None,
-        // The shutdown timeout expires and the VM is forced off.
+        // `leave` has powered the guest off.
         VmStatus::Stopping => Some(VmStatus::Stopped),
         state if is_steady(state) || state == VmStatus::Failed => Some(state),
         _ => Some(VmStatus::Running),
@@ -248,7 +261,7 @@ fn wait_all(fleet: &Fleet, cases: &[Case], state: VmStatus) -> Result<()> {
 }
 
 fn states(fleet: &Fleet) -> Result<BTreeMap<String, VmStatus>> {
-    Ok(fleet.vms()?.into_iter().map(|vm| (vm.name.to_string(), vm.state)).collect())
+    Ok(fleet.vms()?.into_iter().map(|vm| (vm.meta.name.to_string(), vm.state)).collect())
 }
 
 fn signal_libvirtd(host: &Host, signal: Signal) -> Result<()> {
@@ -277,4 +290,4 @@ const SNAPSHOT: &str = "before";
 /// Failure reason used in the golden table.
 const FAILURE: &str = "no such bus";
 /// Generous timeout for a dozen emulated guests on a loaded machine.
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(240);

@@ -1,11 +1,10 @@
 //! Tests the fencer with the kernel's `softdog` watchdog inside a QEMU machine that it may reset.
 //!
-//! `guest/guarded` sets up each scenario. Times are on that machine's clock.
+//! `guest/fenced-host` sets up each scenario. Times are on that machine's clock.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -13,8 +12,8 @@ use novacron_agent::fencing::lease_file::{LeaseFile, ProtectedVm};
 use novacron_protocol::vm::lease::{EXPIRED_AFTER, FENCE_MARGIN, TTL};
 use novacron_tests::lab::binaries::Binaries;
 use novacron_tests::lab::guest::{self, Guest};
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_tests::lab::{self, process};
+use novacron_tests::lab::process;
+use novacron_tests::lab::testing::{self, CpuLoad};
 
 const VM: &str = "00000000-0000-4000-8000-000000000001";
 /// Timeout for one machine run. The longest takes 34 s on an idle core.
@@ -25,9 +24,12 @@ const PACK: &str = r#"
 strip -o novacron-agent "$1"
 ldd "$1" | grep -o '/[^ ]*' | xargs cp --parents --dereference -t .
 cat /proc/sys/kernel/random/boot_id >boot_id
-chmod +x guarded
+chmod +x fenced-host
 find . | cpio --quiet -o -H newc | cat - "$2" >../initrd
 "#;
+
+/// Runs its arguments at high priority where that is permitted.
+const PRIORITIZE: &str = r#"echo -15 >/proc/self/autogroup; exec nice -n -15 "$@""#;
 
 #[test]
 fn expired_lease_kills_the_guest_without_reset() -> Result<()> {
@@ -37,37 +39,33 @@ fn expired_lease_kills_the_guest_without_reset() -> Result<()> {
 #[test]
 fn stopping_the_fencer_early_in_a_lease_keeps_the_guest() -> Result<()> {
     run_scenario(
-        "kill $guard; wait $guard; sleep 12; test -e /proc/$guest/exe",
+        "kill $fencer; wait $fencer; sleep 12; test -e /proc/$guest/exe",
         MachineRun::expect_survival,
     )
 }
 
 #[test]
 fn stopping_the_fencer_late_in_a_lease_kills_the_guest() -> Result<()> {
-    let scenario = "at 14; kill $guard; at 20; test ! -e /proc/$guest/exe; wait $guard; at 30";
+    let scenario = "at 14; kill $fencer; at 20; test ! -e /proc/$guest/exe; wait $fencer; at 30";
     run_scenario(scenario, MachineRun::expect_survival)
 }
 
 #[test]
 fn hung_fencer_resets_the_host_before_failover() -> Result<()> {
-    run_scenario("at 14; kill -STOP $guard; at 30", MachineRun::expect_reset)
+    run_scenario("at 14; kill -STOP $fencer; at 30", MachineRun::expect_reset)
 }
 
 #[test]
 fn unkillable_guest_resets_the_host_despite_fencer_stop() -> Result<()> {
     // PID 1 ignores SIGKILL, so it stands in for an unkillable guest.
     run_scenario(
-        "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $guard; at 30",
+        "echo 1 >/run/libvirt/qemu/init.pid; at 14; kill $fencer; at 30",
         MachineRun::expect_reset,
     )
 }
 
 fn run_scenario(scenario: &str, check: fn(&MachineRun) -> Result<()>) -> Result<()> {
-    let test = thread::current();
-    if acquire_for_test(test.name().context("name this test")?)? == Privilege::Delegated {
-        return Ok(());
-    }
-    check(&MachineRun::of(scenario)?)
+    testing::as_root(CpuLoad::Low, || check(&MachineRun::of(scenario)?))
 }
 
 /// Console output of one machine, from boot to power-off or reset.
@@ -79,23 +77,25 @@ impl MachineRun {
     /// Boots a machine that runs the shell script `scenario`, which stops at the first failing
     /// command.
     fn of(scenario: &str) -> Result<Self> {
-        let _turn = lab::wait_for_turn()?;
         let binaries = Binaries::obtain()?;
         let guest = Guest::obtain(&binaries.guest_cache())?;
         let dir = tempfile::tempdir()?;
         let root = dir.path().join("root");
         write_leases(&root.join("leases"))?;
-        fs::write(root.join("guarded"), include_str!("../../guest/guarded"))?;
-        fs::write(root.join("story"), scenario)?;
+        fs::write(root.join("fenced-host"), include_str!("../../guest/fenced-host"))?;
+        fs::write(root.join("scenario"), scenario)?;
         let mut pack = Command::new("sh");
         pack.args(["-ec", PACK, "pack"]).args([&binaries.agent, &guest.initrd]).current_dir(&root);
         process::output(&mut pack)?;
 
-        let mut qemu = Command::new("timeout");
+        // Lease deadlines are in real time, so the machine must not wait for other tests' guests.
+        // With scheduler autogrouping, only a session of its own gives it a full share.
+        let mut qemu = Command::new("setsid");
+        qemu.args(["--wait", "sh", "-c", PRIORITIZE, "sh", "timeout"]);
         qemu.args(["--foreground", &LIMIT_S.to_string(), "qemu-system-x86_64"]);
         qemu.args("-m 768 -nodefaults -display none -serial file:console -no-reboot".split(' '));
         qemu.arg("-kernel").arg(&guest.kernel).args(["-initrd", "initrd", "-append"]);
-        qemu.arg(format!("{} rdinit=/guarded -- -uuid {VM}", guest::CMDLINE));
+        qemu.arg(format!("{} rdinit=/fenced-host -- -uuid {VM}", guest::CMDLINE));
         let ended = process::output(qemu.current_dir(&dir));
         let console = fs::read_to_string(dir.path().join("console")).unwrap_or_default();
         ended.with_context(|| format!("run the test machine; console:\n{console}"))?;

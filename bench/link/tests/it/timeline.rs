@@ -15,7 +15,8 @@ fn timeline(config: LinkConfig, times: impl IntoIterator<Item = Duration>) -> St
     for (at, number) in times.into_iter().zip(1..) {
         deliver_until(&mut link, at, &mut log);
         link.handle_packet(at, 1_500, number);
-        writeln!(log, "{:>9}  {number} enters", format_ms(at)).expect("writing to a String cannot fail");
+        writeln!(log, "{:>9}  {number} enters", format_ms(at))
+            .expect("writing to a String cannot fail");
     }
     deliver_until(&mut link, MS(10_000), &mut log);
     write!(log, "{}", summary(&link.counters())).expect("writing to a String cannot fail");

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use novacron_protocol::host::NETWORKS_LABEL;
+use novacron_tests::lab::Plan;
 use novacron_tests::lab::agent::Host;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
-use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::wait;
 
 const VM: &str = "tagged";
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(240);
 
 /// Host N has 10.0.12.N and 10.0.13.N only in VLANs 12 and 13 of `trunk` (libvirt network `lan`).
 /// It has 10.0.14.N on its default bridge, whose name differs per host.
@@ -26,7 +25,7 @@ networks = [{ bridge = "trunk", vlan = 12 }, { network = "lan", vlan = 13 }, {}]
 user_data = '''
 #!/bin/sh
 for it in failover net_failover virtio_net; do insmod /lib/$it.ko; done
-for card in 0 1 2; do ip address add 10.0.$((12 + card)).9/24 dev eth$card; ip link set eth$card up; done
+for nic in 0 1 2; do ip address add 10.0.$((12 + nic)).9/24 dev eth$nic; ip link set eth$nic up; done
 for host in 1 2; do
     (
         for net in 12 13 14; do until ping -c 1 -W 1 10.0.$net.$host >/dev/null; do sleep 0.1; done; done
@@ -60,37 +59,35 @@ END
 
 #[test]
 fn a_guest_stays_in_its_vlans_when_it_migrates() -> Result<()> {
-    if acquire_for_test("a_guest_stays_in_its_vlans_when_it_migrates")? == Privilege::Delegated {
-        return Ok(());
-    }
     let plan = Plan { name: "vlan".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    lab.hosts.iter_mut().try_for_each(|host| configure_host(&fleet, host))?;
-    fleet.import_with_disk("tiny", &lab.guest, "")?;
-    let found = |host: &str, times: usize| {
-        wait::for_true(&format!("the guest to reach {host} through each NIC"), LIMIT, || {
-            Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times)
-        })
-    };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let fleet = lab.fleet();
+        lab.hosts.iter_mut().try_for_each(|host| configure_host(&fleet, host))?;
+        fleet.import_with_disk("tiny", &lab.guest, "")?;
+        let found = |host: &str, times: usize| {
+            wait::for_true(&format!("the guest to reach {host} through each NIC"), LIMIT, || {
+                Ok(fleet.console(VM)?.matches(&format!("FOUND {host}")).count() == times)
+            })
+        };
 
-    fleet.cli.run(&["host", "cordon", "h2"])?;
-    lab.create_vm(SPEC)?;
-    found("h1", 1)?;
-    fleet.cli.run(&["host", "uncordon", "h2"])?;
-    fleet.cli.run(&["vm", "migrate", VM])?;
-    found("h2", 1)?;
-    // A restart uses the persistent definition, which is migrated separately from the live one.
-    fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-    found("h2", 2)?;
+        fleet.cli.run(&["host", "cordon", "h2"])?;
+        lab.create_vm(SPEC)?;
+        found("h1", 1)?;
+        fleet.cli.run(&["host", "uncordon", "h2"])?;
+        fleet.cli.run(&["vm", "migrate", VM])?;
+        found("h2", 1)?;
+        // A restart uses the persistent definition, which is migrated separately from the live one.
+        fleet.cli.run(&["vm", "restart", VM, "--force"])?;
+        found("h2", 2)?;
 
-    fleet.cli.run(&["vm", "delete", VM])?;
-    for host in &lab.hosts {
-        wait::for_true("its ports to be gone", LIMIT, || {
-            Ok(!host.space.shell("ovs-vsctl show")?.contains("vnet"))
-        })?;
-    }
-    lab.take_down()
+        fleet.cli.run(&["vm", "delete", VM])?;
+        for host in &lab.hosts {
+            wait::for_true("its ports to be gone", LIMIT, || {
+                Ok(!host.space.shell("ovs-vsctl show")?.contains("vnet"))
+            })?;
+        }
+        Ok(())
+    })
 }
 
 fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
@@ -98,6 +95,6 @@ fn configure_host(fleet: &Fleet, host: &mut Host) -> Result<()> {
     host.space.shell(&format!("number={}{SWITCH}", host.number))?;
     host.configure(&format!("bridge = 'own{}'", host.number))?;
     wait::for_true("the host to report that its bridges cannot be listed", LIMIT, || {
-        Ok(fleet.host(&host.name())?.labels.value(NETWORKS_LABEL).is_none())
+        Ok(fleet.host(&host.name())?.networks.is_none())
     })
 }

@@ -13,44 +13,41 @@ use novacron_protocol::api::volume::VolumeView;
 use novacron_protocol::vm::TargetState;
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::{Driver, virsh};
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest, process};
 use novacron_tests::wait;
 use rustix::process::{Pid, Signal, kill_process};
 
 const LAB: &str = "verb";
 const VM: &str = "verb-one";
-/// An emulated boot takes 3 s on an idle core; beside a build it takes longer.
-const BOOT: Duration = Duration::from_secs(90);
+/// An emulated boot takes 3 s on an idle core; under load it takes longer.
+const BOOT: Duration = Duration::from_secs(240);
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIExample ann@desk";
 
 #[test]
 fn vm_operations_work_and_drift_is_corrected() -> Result<()> {
-    let name = "every_verb_does_what_it_says_and_drift_is_put_right";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
     let plan = Plan { name: LAB.to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
-    let lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    fleet.import_linux("tiny", &lab.guest)?;
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_linux("tiny", &lab.guest)?;
 
-    create_from_file(&lab, &fleet)?;
-    console(&fleet)?;
-    vnc(&lab, &fleet)?;
-    clones(&lab, &fleet)?;
-    pause_and_reset(&fleet)?;
-    snapshots(&fleet)?;
-    live_edits(&lab, &fleet)?;
-    disks(&lab, &fleet)?;
-    edits(&fleet)?;
-    drift(&lab, &fleet)?;
-    adopted_drift(&lab, &fleet)?;
-    invalid_specs(&fleet)?;
-    misbehaving_guest_agent(&fleet)?;
-    kept_disks(&fleet)?;
-    adoption(&lab, &fleet)?;
-    lab.take_down()
+        create_from_file(lab, &fleet)?;
+        console(&fleet)?;
+        vnc(lab, &fleet)?;
+        clones(lab, &fleet)?;
+        pause_and_reset(&fleet)?;
+        snapshots(&fleet)?;
+        live_edits(lab, &fleet)?;
+        disks(lab, &fleet)?;
+        edits(&fleet)?;
+        drift(lab, &fleet)?;
+        adopted_drift(lab, &fleet)?;
+        invalid_specs(&fleet)?;
+        misbehaving_guest_agent(&fleet)?;
+        kept_disks(&fleet)?;
+        adoption(lab, &fleet)?;
+        Ok(())
+    })
 }
 
 /// Builds the VM's spec file with cloud-init data and the given data disks.
@@ -60,7 +57,8 @@ fn spec(disks: &[(&str, &str)]) -> String {
     format!(
         "name = '{VM}'\nimage = 'tiny'\nmemory = '128MiB'\nmemory_max = '160MiB'\ncpus_max = 2\n\
          display = 'vnc'\n[cloud_init]\nhostname = 'www'\nssh_keys = ['{KEY}']\n\
-         user_data = '''\n#!/bin/sh\necho \"SCRIPT of $(hostname), on a disk with $(head -c 4 /dev/vda)\"\n\
+         user_data = '''\n#!/bin/sh\ntouch /test-identity\n\
+         echo \"SCRIPT of $(hostname), on a disk with $(head -c 4 /dev/vda)\"\n\
          echo data | dd of=/dev/vda conv=notrunc,fsync 2>/dev/null\n'''\n{disks}"
     )
 }
@@ -175,7 +173,7 @@ fn snapshots(fleet: &Fleet) -> Result<()> {
     assert_rejected(
         fleet,
         &["vm", "snapshot", "create", VM, "before"],
-        "there is a snapshot before already",
+        "snapshot before already exists",
     )?;
     let kept: Vec<SnapshotView> = fleet.cli.json(&["vm", "snapshot", "list", VM])?;
     assert_eq!(kept.iter().map(|snapshot| snapshot.name.as_str()).collect::<Vec<_>>(), ["before"]);
@@ -202,11 +200,7 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
             fleet.cli.run(&["vm", "stop", VM, "--force"])?;
         }
         fleet.cli.run(&[&["vm", "clone", VM, clone], flags].concat())?;
-        assert_rejected(
-            fleet,
-            &["vm", "clone", VM, clone],
-            &format!("there is a VM {clone} already"),
-        )?;
+        assert_rejected(fleet, &["vm", "clone", VM, clone], &format!("VM {clone} already exists"))?;
         fleet.cli.run(&["vm", "start", clone])?;
         let has_booted = format!("SCRIPT of {clone}, on a disk with data");
         wait::for_true(&has_booted, BOOT, || Ok(fleet.console(clone)?.contains(&has_booted)))?;
@@ -219,7 +213,7 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
                 console.rsplit_once(guest::FROZEN).context("filesystems were not frozen")?;
             ensure!(frozen.1.contains(guest::THAWED), "its disks stay frozen");
         }
-        let id = fleet.vm(clone)?.id.to_string();
+        let id = fleet.vm(clone)?.meta.id.to_string();
         fleet.cli.run(&["vm", "delete", clone])?;
         for host in &lab.hosts {
             assert_eq!(host.files_about(&id)?, Vec::<std::path::PathBuf>::new());
@@ -232,7 +226,7 @@ fn clones(lab: &Lab, fleet: &Fleet) -> Result<()> {
 fn live_edits(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
     let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
-    let (space, domain) = (&lab.host(&host)?.space, vm.id.to_string());
+    let (space, domain) = (&lab.host(&host)?.space, vm.meta.id.to_string());
     let boots = boots(fleet)?;
     let file = lab.dir().join("larger.toml");
     fs::write(&file, spec(&[("data", "96MiB"), ("more", "32MiB"), ("most", "48MiB")]))?;
@@ -271,7 +265,7 @@ fn balloon(fleet: &Fleet, has_mib: impl Fn(u64) -> Result<bool>) -> Result<()> {
 fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let vm = fleet.vm(VM)?;
     let host = vm.host.as_ref().context("VM has no host")?.name.to_string();
-    let (space, domain, boots) = (&lab.host(&host)?.space, vm.id.to_string(), boots(fleet)?);
+    let (space, domain, boots) = (&lab.host(&host)?.space, vm.meta.id.to_string(), boots(fleet)?);
     fleet.cli.run(&["vm", "disk", "detach", VM, "more"])?;
     ensure!(!fleet.vm(VM)?.needs_restart, "guest did not release the disk");
     ensure!(!virsh(space, &["domblklist", &domain])?.contains("data-more"));
@@ -282,7 +276,7 @@ fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     assert_rejected(
         fleet,
         &["vm", "disk", "attach", VM, "back", "--volume", "verb-one"],
-        "there is no volume",
+        "not found",
     )?;
     assert_rejected(
         fleet,
@@ -296,7 +290,7 @@ fn disks(lab: &Lab, fleet: &Fleet) -> Result<()> {
     wait::for_true("no volume", BOOT, || Ok(volumes()?.is_empty()))?;
     let shown = fleet.cli.run(&["vm", "show", VM])?;
     ensure!(
-        !shown.contains("its definition"),
+        !shown.contains("domain definition"),
         "the agent's own change was reported as drift: {shown}"
     );
     assert_eq!(self::boots(fleet)?, boots);
@@ -343,8 +337,8 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     }
     let theirs = virsh(space, &["dumpxml", "odd"])?;
     let namesake = ["vm", "create", "odd", "--image", "tiny", "--memory", "128MiB"];
-    assert_rejected(fleet, &namesake, "has the name odd; it is left alone")?;
-    let ours = fleet.vm("odd")?.id.to_string();
+    assert_rejected(fleet, &namesake, "has the name odd")?;
+    let ours = fleet.vm("odd")?.meta.id.to_string();
     fleet.cli.run(&["vm", "delete", "odd"])?;
     assert_eq!(
         virsh(space, &["dumpxml", "odd"])?,
@@ -357,8 +351,8 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let (id, before) = (virsh(space, &["domuuid", "Old One"])?, run()?);
     let listed = fleet.cli.run(&["host", "domains", &name])?;
     ensure!(listed.contains(id.trim()) && listed.contains("sound"), "{listed}");
-    assert_rejected(fleet, &["vm", "adopt", &name, "odd"], "a VM cannot have what it has: sound")?;
-    assert_rejected(fleet, &["vm", "adopt", &name, "Old One"], "a name has")?;
+    assert_rejected(fleet, &["vm", "adopt", &name, "odd"], "unsupported features: sound")?;
+    assert_rejected(fleet, &["vm", "adopt", &name, "Old One"], "a name may contain")?;
     virsh(space, &["autostart", "Old One"])?;
     let adopt = ["vm", "adopt", &name, "Old One", "--name", "adopted"];
     assert_rejected(fleet, &adopt, &format!("virsh autostart --disable {}", id.trim()))?;
@@ -366,7 +360,7 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
     ensure!(fleet.vms()?.is_empty(), "a rejected adoption created a VM");
     fleet.cli.run(&adopt)?;
     let vm = fleet.vm("adopted")?;
-    assert_eq!((vm.id.to_string().as_str(), vm.state), (id.trim(), VmStatus::Running));
+    assert_eq!((vm.meta.id.to_string().as_str(), vm.state), (id.trim(), VmStatus::Running));
     assert_eq!(run()?, before, "adoption restarted the domain");
     ensure!(vm.needs_restart, "adopted VM must need a restart");
 
@@ -403,7 +397,7 @@ fn adoption(lab: &Lab, fleet: &Fleet) -> Result<()> {
 fn edits(fleet: &Fleet) -> Result<()> {
     let text =
         fleet.cli.run(&["vm", "resize", VM, "--memory", "192MiB", "--memory-max", "192MiB"])?;
-    ensure!(text.contains("from its next start on: memory"), "{text}");
+    ensure!(text.contains("at the next start: memory"), "{text}");
     ensure!(fleet.vm(VM)?.needs_restart);
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
     ensure!(!fleet.vm(VM)?.needs_restart);
@@ -418,7 +412,7 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     let space = &lab.host(&host)?.space;
     for (done, correction) in [("suspend", "resume"), ("destroy", "start"), ("undefine", "define")]
     {
-        let domain = vm.id.to_string();
+        let domain = vm.meta.id.to_string();
         if done == "undefine" {
             virsh(space, &["destroy", &domain])?;
         }
@@ -431,16 +425,16 @@ fn drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     // QEMU's emulator may crash when a device is plugged into a guest that boots.
     let before = newest_tick(fleet)?;
     wait::for_true("the guest to have booted", BOOT, || Ok(newest_tick(fleet)? != before))?;
-    let domain = vm.id.to_string();
+    let domain = vm.meta.id.to_string();
     let shows = |text: &str| Ok(fleet.cli.run(&["vm", "show", VM])?.contains(text));
     let unmanaged_disk = lab.dir().join("stranger.raw");
     fs::write(&unmanaged_disk, [0; 4096])?;
     virsh(space, &["attach-disk", &domain, &unmanaged_disk.to_string_lossy(), "vdx", "--live"])?;
-    wait::for_true("disk drift to be reported", BOOT, || shows("its definition (live disk)"))?;
+    wait::for_true("disk drift to be reported", BOOT, || shows("domain definition (live disk)"))?;
     virsh(space, &["setvcpus", &domain, "7", "--maximum", "--config"])?;
     wait::for_true("vCPU drift to be reported", BOOT, || shows("(live disk, vcpu)"))?;
     fleet.cli.run(&["vm", "restart", VM, "--force"])?;
-    ensure!(!shows("its definition")?, "the change is shown after it was undone");
+    ensure!(!shows("domain definition")?, "the change is shown after it was undone");
     ensure!(!virsh(space, &["domblklist", &domain])?.contains("stranger"));
     ensure!(!virsh(space, &["vcpucount", &domain, "--maximum", "--config"])?.contains('7'));
     Ok(())
@@ -452,7 +446,7 @@ fn adopted_drift(lab: &Lab, fleet: &Fleet) -> Result<()> {
     fs::write(&file, "name = 'lenient'\nimage = 'tiny'\nmemory = '128MiB'\non_drift = 'adopt'")?;
     fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
     fleet.wait_booted("lenient", BOOT)?;
-    let domain = fleet.vm("lenient")?.id.to_string();
+    let domain = fleet.vm("lenient")?.meta.id.to_string();
     for (done, target, state) in [
         ("suspend", TargetState::Paused, VmStatus::Paused),
         ("resume", TargetState::Running, VmStatus::Running),
@@ -479,7 +473,7 @@ const TEXTS: &[(&str, &str)] = &[
     ("machine = @", "spec.machine"),
     ("firmware = @", "spec.firmware"),
     ("display = @", "spec.display"),
-    ("iso = @", "there is no image"),
+    ("iso = @", "not found"),
     ("root = { bus = @ }", "spec.root.bus"),
     ("root = { cache = @ }", "spec.root.cache"),
     ("root = { pool = @ }", "spec.root.pool"),
@@ -560,5 +554,5 @@ fn newest_tick(fleet: &Fleet) -> Result<u64> {
 }
 
 fn boots(fleet: &Fleet) -> Result<usize> {
-    Ok(guest::boots(&fleet.console(VM)?, &fleet.vm(VM)?.id.to_string()))
+    Ok(guest::boots(&fleet.console(VM)?, &fleet.vm(VM)?.meta.id.to_string()))
 }

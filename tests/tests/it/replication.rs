@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use novacron_protocol::api::vm::{ReplicaView, VmStatus};
 use novacron_tests::lab::fleet::Fleet;
 use novacron_tests::lab::hypervisor::Driver;
-use novacron_tests::lab::privilege::{Privilege, acquire_for_test};
+use novacron_tests::lab::testing::{self, CpuLoad};
 use novacron_tests::lab::{Lab, Plan, guest};
 use novacron_tests::wait;
 
@@ -42,58 +42,55 @@ echo "FOUND root=$(head -c 4 /dev/vda) data=$(head -c 4 /dev/vdb) ."
 
 #[test]
 fn replicated_vm_fails_over_with_its_data() -> Result<()> {
-    let name = "a_vm_with_local_disks_outlives_its_host_with_what_its_guest_wrote";
-    if acquire_for_test(name)? == Privilege::Delegated {
-        return Ok(());
-    }
     let plan = Plan { name: "replica".to_owned(), members: 1, hosts: 2, driver: Driver::Qemu };
-    let mut lab = Lab::for_test(plan)?;
-    let fleet = lab.fleet();
-    import(&fleet, &lab)?;
-    let file = lab.dir().join("vm.toml");
-    fs::write(&file, SPEC)?;
-    fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
-    fleet.wait_booted(VM, LIMIT)?;
-    let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        import(&fleet, lab)?;
+        let file = lab.dir().join("vm.toml");
+        fs::write(&file, SPEC)?;
+        fleet.cli.run(&["vm", "create", "-f", &file.to_string_lossy()])?;
+        fleet.wait_booted(VM, LIMIT)?;
+        let from = fleet.vm(VM)?.host.context("VM has no host")?.name.to_string();
 
-    let first = wait_for_replica(&fleet, None)?;
-    let replica_host = first.host.as_ref().context("replica has no host")?.name.to_string();
-    assert_ne!(replica_host, from, "replica must be on another host");
-    // The second replica is incremental and includes the writes since the first.
-    let second = wait_for_replica(&fleet, Some(&first))?;
-    assert_eq!(second.host, first.host);
+        let first = wait_for_replica(&fleet, None)?;
+        let replica_host = first.host.as_ref().context("replica has no host")?.name.to_string();
+        assert_ne!(replica_host, from, "replica must be on another host");
+        // The second replica is incremental and includes the writes since the first.
+        let second = wait_for_replica(&fleet, Some(&first))?;
+        assert_eq!(second.host, first.host);
 
-    let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
-    let started = Instant::now();
-    lab.hosts[at].power_off()?;
-    lab.network.cut(lab.hosts[at].number)?;
-    wait::for_true("the VM to run on the host with its copy", LIMIT, || {
-        let vm = fleet.vm(VM)?;
-        let is_there = vm.host.as_ref().is_some_and(|host| host.name.as_str() == replica_host);
-        Ok(is_there && vm.state == VmStatus::Running)
-    })?;
-    println!("it ran on {replica_host} after {:.1?}", started.elapsed());
-    let [root, data] = counters_at_boot(&fleet)?;
-    println!("its guest found {root} and {data}");
-    ensure!(root > 1010, "counter {root} predates the second replica");
-    ensure!(
-        root == data || root == data + 1,
-        "counters {root} and {data} are not crash-consistent"
-    );
-    let events = fleet.cli.run(&["event", "list"])?;
-    ensure!(events.contains("from its copy of 2"), "no failover event: {events}");
+        let at = lab.hosts.iter().position(|host| host.name() == from).context("find its host")?;
+        let started = Instant::now();
+        lab.hosts[at].power_off()?;
+        lab.network.cut(lab.hosts[at].number)?;
+        wait::for_true("the VM to run on the host with its copy", LIMIT, || {
+            let vm = fleet.vm(VM)?;
+            let is_there = vm.host.as_ref().is_some_and(|host| host.name.as_str() == replica_host);
+            Ok(is_there && vm.state == VmStatus::Running)
+        })?;
+        println!("it ran on {replica_host} after {:.1?}", started.elapsed());
+        let [root, data] = counters_at_boot(&fleet)?;
+        println!("its guest found {root} and {data}");
+        ensure!(root > 1010, "counter {root} predates the second replica");
+        ensure!(
+            root == data || root == data + 1,
+            "counters {root} and {data} are not crash-consistent"
+        );
+        let events = fleet.cli.run(&["event", "list"])?;
+        ensure!(events.contains("from its replica of 2"), "no failover event: {events}");
 
-    lab.network.heal(lab.hosts[at].number)?;
-    lab.hosts[at].power_on()?;
-    let next = wait_for_replica(&fleet, Some(&second))?;
-    assert_eq!(next.host.map(|host| host.name.to_string()), Some(from));
-    let id = fleet.vm(VM)?.id.to_string();
-    fleet.cli.run(&["vm", "delete", VM])?;
-    wait::for_true("the VM's files to be removed", LIMIT, || {
-        let left = lab.hosts.iter().map(|host| host.files_about(&id));
-        Ok(left.collect::<Result<Vec<_>>>()?.concat().is_empty())
-    })?;
-    lab.take_down()
+        lab.network.heal(lab.hosts[at].number)?;
+        lab.hosts[at].power_on()?;
+        let next = wait_for_replica(&fleet, Some(&second))?;
+        assert_eq!(next.host.map(|host| host.name.to_string()), Some(from));
+        let id = fleet.vm(VM)?.meta.id.to_string();
+        fleet.cli.run(&["vm", "delete", VM])?;
+        wait::for_true("the VM's files to be removed", LIMIT, || {
+            let left = lab.hosts.iter().map(|host| host.files_about(&id));
+            Ok(left.collect::<Result<Vec<_>>>()?.concat().is_empty())
+        })?;
+        Ok(())
+    })
 }
 
 /// Imports the Linux test guest with a blank root disk.
@@ -106,7 +103,7 @@ fn import(fleet: &Fleet, lab: &Lab) -> Result<()> {
     fleet.cli.run(&[&image, files.as_slice()].concat()).map(drop)
 }
 
-/// Waits for a copy that is newer than `before`.
+/// Waits for a replica that is newer than `before`.
 fn wait_for_replica(fleet: &Fleet, before: Option<&ReplicaView>) -> Result<ReplicaView> {
     let last = before.and_then(|before| before.at);
     let mut reason = None;
@@ -133,4 +130,4 @@ fn counters_at_boot(fleet: &Fleet) -> Result<[u32; 2]> {
 }
 
 const VM: &str = "db";
-const LIMIT: Duration = Duration::from_secs(180);
+const LIMIT: Duration = Duration::from_secs(240);

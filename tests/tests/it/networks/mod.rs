@@ -1,0 +1,4 @@
+//! Host networks: inventory, placement and VLANs.
+
+mod inventory;
+mod vlan;

@@ -1,0 +1,65 @@
+//! A host whose certificate expired or whose disk was lost rejoins under its old ID with a rejoin
+//! token.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use novacron_protocol::host::Connectivity;
+use novacron_tests::lab::agent;
+use novacron_tests::lab::hypervisor::Driver;
+use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Lab, Plan};
+use novacron_tests::wait;
+
+#[test]
+fn host_rejoins_under_its_old_id() -> Result<()> {
+    let plan = Plan { name: "rejoin".to_owned(), members: 1, hosts: 2, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        let before = fleet.host("h1")?;
+
+        switch_off(lab)?;
+        let identity = lab.hosts[0].data().join("identity.pem");
+        let first = fs::read(&identity)?;
+        let other = agent::host_token(&lab.cli())?;
+        let refused =
+            lab.hosts[0].join_again(&other).err().context("an ordinary join token was accepted")?;
+        ensure!(
+            format!("{refused:#}").contains("--host h1"),
+            "error lacks the rejoin hint: {refused:#}"
+        );
+        ensure!(fs::read(&identity)? == first, "a rejected join changed the identity");
+
+        let token = agent::rejoin_token(&lab.cli(), "h1")?;
+        lab.hosts[0].join_again(&token)?;
+        ensure!(fs::read(&identity)? != first, "the certificate is the old one");
+        lab.hosts[0].agent.start()?;
+        wait_for(lab, Connectivity::Connected)?;
+        ensure!(fleet.host("h1")?.meta.id == before.meta.id && fleet.hosts()?.len() == 2);
+
+        // After losing its data directory, the host joins from scratch and still keeps its ID.
+        switch_off(lab)?;
+        fs::remove_dir_all(lab.hosts[0].data())?;
+        let token = agent::rejoin_token(&lab.cli(), "h1")?;
+        lab.hosts[0].join(&token)?;
+        lab.hosts[0].agent.start()?;
+        wait_for(lab, Connectivity::Connected)?;
+        ensure!(fleet.host("h1")?.meta.id == before.meta.id && fleet.hosts()?.len() == 2);
+        Ok(())
+    })
+}
+
+fn switch_off(lab: &mut Lab) -> Result<()> {
+    lab.hosts[0].agent.kill()?;
+    wait_for(lab, Connectivity::Disconnected)
+}
+
+fn wait_for(lab: &Lab, connectivity: Connectivity) -> Result<()> {
+    let fleet = lab.fleet();
+    wait::for_true(&format!("h1 to be {connectivity}"), LIMIT, || {
+        Ok(fleet.host("h1")?.connectivity == connectivity)
+    })
+}
+
+const LIMIT: Duration = Duration::from_secs(240);

@@ -1,0 +1,178 @@
+//! Restores the control plane from a stale backup after losing all members. Hosts reconnect and
+//! resync without disturbing any VM, and ignore surviving members of the old cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use novacron_protocol::api::vm::VmStatus;
+use novacron_protocol::host::Connectivity;
+use novacron_tests::lab::fleet::Fleet;
+use novacron_tests::lab::hypervisor::{self, Driver};
+use novacron_tests::lab::testing::{self, CpuLoad};
+use novacron_tests::lab::{Plan, guest};
+use novacron_tests::wait;
+
+#[test]
+fn restore_resyncs_hosts_without_touching_vms() -> Result<()> {
+    let plan = Plan { name: "restore".to_owned(), members: 3, hosts: 3, driver: Driver::Simulated };
+    testing::with_lab(plan, CpuLoad::Low, |lab| {
+        let fleet = lab.fleet();
+        // Random data makes the backup span several encrypted chunks.
+        let disk = lab.dir().join("random.raw");
+        fs::write(&disk, rand::random_iter().take(512 << 10).collect::<Vec<u8>>())?;
+        fleet.cli.run(&["image", "import", "tiny", "--disk", &disk.to_string_lossy()])?;
+        for vm in ["kept-1", "kept-2", "halted", "deleted"] {
+            fleet.create(vm, "tiny")?;
+        }
+
+        // Take the backup while VMs are being created.
+        let maker = fleet.clone();
+        let load = thread::spawn(move || -> Result<()> {
+            (1..=10).try_for_each(|n| maker.create_detached(&format!("busy-{n}"), "tiny"))
+        });
+        let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
+        fs::write(&key, "a key of at least thirty-two characters\n")?;
+        take_backup(&fleet, &backup, &key)?;
+        load.join().ok().context("the load panicked")??;
+        check_refusals(&fleet, &backup, &key)?;
+
+        // These changes are newer than the backup, so only the hosts retain them.
+        fleet.create("late", "tiny")?;
+        fleet.cli.run(&["vm", "stop", "halted"])?;
+        fleet.cli.run(&["vm", "delete", "deleted"])?;
+        fleet.create("deleted", "tiny")?;
+        let before = settled(&fleet, 15)?;
+        let domains = || -> Result<Vec<Vec<u8>>> {
+            lab.hosts.iter().map(|host| Ok(fs::read(host.data().join("simulated.bin"))?)).collect()
+        };
+        let untouched = domains()?;
+
+        for member in &mut lab.members {
+            member.daemon.kill()?;
+        }
+        lab.members[0].wipe()?;
+        let output = lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+        ensure!(
+            output.contains("NO MEMBER OF THE LOST CLUSTER MAY RUN"),
+            "restore output lacks the warning: {output}"
+        );
+        lab.members[0].daemon.start()?;
+
+        let restored = fleet.via(1);
+        wait::for_true("all hosts to be back", LIMIT, || all_connected(&restored))?;
+        let after = settled(&restored, 15)?;
+        ensure!(after == before, "VMs differ after the restore:\n{before:?}\n{after:?}");
+        let domains: Vec<Vec<u8>> = lab
+            .hosts
+            .iter()
+            .map(|host| Ok(fs::read(host.data().join("simulated.bin"))?))
+            .collect::<Result<_>>()?;
+        ensure!(domains == untouched, "hypervisor state changed during the restore");
+        restored.create("new", "tiny")?;
+
+        // Two old members form a quorum and elect a leader, but no host may connect to them.
+        for member in &mut lab.members[1..] {
+            member.daemon.start()?;
+        }
+        let lost = fleet.via(2);
+        wait::for_true("the old members to elect a leader", LIMIT, || {
+            Ok(lost.status()?.leader.is_some() && !lost.hosts()?.is_empty())
+        })?;
+        wait::for_true("the old members to mark all hosts disconnected", LIMIT, || {
+            Ok(lost.hosts()?.iter().all(|host| host.connectivity != Connectivity::Connected))
+        })?;
+        restored.create("newer", "tiny")?;
+        ensure!(all_connected(&restored)?, "a host follows the lost members");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_real_guest_runs_on_while_its_control_plane_is_restored() -> Result<()> {
+    let plan = Plan { name: "revive".to_owned(), members: 1, hosts: 1, driver: Driver::Qemu };
+    testing::with_lab(plan, CpuLoad::High, |lab| {
+        let fleet = lab.fleet();
+        fleet.import_linux("tiny", &lab.guest)?;
+        let (backup, key) = (lab.dir().join("lab.backup"), lab.dir().join("backup.key"));
+        fs::write(&key, "a key of at least thirty-two characters\n")?;
+        take_backup(&fleet, &backup, &key)?;
+        // This VM is newer than the backup, so only its host has a record of it.
+        fleet.create("web", "tiny")?;
+        fleet.wait_booted("web", LIMIT)?;
+        let qemu = hypervisor::qemu_pids(&lab.hosts[0].space)?;
+        let uuid = fleet.vm("web")?.meta.id.to_string();
+
+        lab.members[0].daemon.kill()?;
+        lab.members[0].wipe()?;
+        lab.members[0].restore(&backup, &["--key-file", &key.to_string_lossy()])?;
+        lab.members[0].daemon.start()?;
+        fleet.wait_state("web", VmStatus::Running, LIMIT)?;
+        ensure!(
+            hypervisor::qemu_pids(&lab.hosts[0].space)? == qemu,
+            "the set of QEMU processes changed"
+        );
+        let console = fs::read_to_string(lab.hosts[0].console_file(&uuid)?)?;
+        ensure!(guest::boots(&console, &uuid) == 1, "the guest was restarted");
+        // The image was restored from the backup.
+        fleet.create("web-2", "tiny")?;
+        Ok(())
+    })
+}
+
+fn take_backup(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
+    let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());
+    fleet.cli.run(&["cluster", "backup", "--key-file", &key, &backup])?;
+    let output = fleet.cli.run(&["cluster", "verify", "--key-file", &key, &backup])?;
+    ensure!(output.contains("the backup is valid"), "{output}");
+    Ok(())
+}
+
+/// Checks that verification reports a wrong key, corruption and truncation.
+fn check_refusals(fleet: &Fleet, backup: &Path, key: &Path) -> Result<()> {
+    let verify = |backup: &Path, key: &Path| -> Result<String> {
+        let (backup, key) = (backup.to_string_lossy(), key.to_string_lossy());
+        let output = fleet.cli.output(&["cluster", "verify", "--key-file", &key, &backup])?;
+        ensure!(!output.status.success(), "{backup} passed verification");
+        Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let beside = |name: &str| -> PathBuf { backup.with_file_name(name) };
+    fs::write(beside("other.key"), "another key of at least thirty-two characters")?;
+    let output = verify(backup, &beside("other.key"))?;
+    ensure!(output.contains("wrong passphrase or key file"), "{output}");
+    let mut bytes = fs::read(backup)?;
+    let end = bytes.len() - 100_000;
+    fs::write(beside("short.backup"), &bytes[..end])?;
+    let output = verify(&beside("short.backup"), key)?;
+    ensure!(output.contains("is truncated"), "{output}");
+    bytes[end] ^= 1;
+    fs::write(beside("changed.backup"), &bytes)?;
+    let output = verify(&beside("changed.backup"), key)?;
+    ensure!(output.contains("modified or damaged"), "{output}");
+    Ok(())
+}
+
+fn all_connected(fleet: &Fleet) -> Result<bool> {
+    let hosts = fleet.hosts()?;
+    Ok(hosts.len() == 3 && hosts.iter().all(|host| host.connectivity == Connectivity::Connected))
+}
+
+/// Waits for `count` VMs in a steady state and returns their IDs, names, hosts and states.
+fn settled(fleet: &Fleet, count: usize) -> Result<Vec<(String, String, String, VmStatus)>> {
+    wait::until("all VMs to reach a steady state", LIMIT, || {
+        let vms = fleet.vms()?;
+        let rests = |state| matches!(state, VmStatus::Running | VmStatus::Stopped);
+        let done = vms.len() == count && vms.iter().all(|vm| rests(vm.state));
+        let host = |vm: &novacron_protocol::api::vm::VmView| {
+            vm.host.as_ref().map(|host| host.name.to_string()).unwrap_or_default()
+        };
+        let all = vms
+            .iter()
+            .map(|vm| (vm.meta.id.to_string(), vm.meta.name.to_string(), host(vm), vm.state));
+        Ok(done.then(|| all.collect()))
+    })
+}
+
+const LIMIT: Duration = Duration::from_secs(240);
