@@ -19,7 +19,7 @@ TEST="openvswitch-switch util-linux-extra age"
 CHECK="systemd"
 PACKAGE="dpkg-dev"
 FUZZ="g++"
-DEBIAN="debootstrap e2fsprogs"
+DEBIAN="debootstrap e2fsprogs fdisk grub-pc-bin systemd-container"
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }

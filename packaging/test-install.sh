@@ -1,8 +1,9 @@
 #!/bin/bash
-# Installs the packages for real: boots Debian 12 with its own systemd in a container with a network
-# of its own, and runs install-test.sh there. Needs root, debootstrap and systemd-nspawn.
+# Tests the packages in a Debian 12 container with its own systemd and network, by running
+# install-test.sh there. Needs root, debootstrap and systemd-nspawn.
 #
-#   packaging/test-install.sh [URI]     what the agent drives: qemu:///system (the default), sim://
+#   packaging/test-install.sh [URI]     hypervisor URI: qemu:///system (the default), sim://
+#   packaging/test-install.sh --tutorial   runs the commands of docs/tutorial.md instead
 #
 # The base system is cached in target/nspawn/base; the packages are those in target/debian.
 set -euo pipefail
@@ -10,9 +11,9 @@ cd "$(dirname "$0")/.."
 
 HYPERVISOR=${1:-qemu:///system}
 BASE=target/nspawn/base
-# An hour of emulation would be a hang.
-LIMIT=${LIMIT:-600}
-PACKAGES=systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils
+# Time limit of the test, in seconds.
+LIMIT=${LIMIT:-1800}
+PACKAGES=systemd,systemd-sysv,dbus,libpam-systemd,procps,iproute2,qemu-utils,sudo,curl,openssh-client,dnsmasq-base
 LIBVIRT=libvirt-daemon,libvirt-daemon-system,libvirt-daemon-driver-qemu,libvirt-clients,qemu-system-x86
 
 [ "$(id -u)" -eq 0 ] || { echo "test-install: needs root" >&2; exit 1; }
@@ -20,7 +21,13 @@ for tool in debootstrap systemd-nspawn; do
     command -v $tool >/dev/null || { echo "test-install: $tool is missing (Debian: debootstrap, systemd-container)" >&2; exit 1; }
 done
 ls target/debian/novacron*.deb >/dev/null || { echo "test-install: run packaging/build-debs.sh first" >&2; exit 1; }
-[ -e target/lab/guest/vmlinuz ] || { echo "test-install: run 'make demo ONCE=1' first, for its tiny guest" >&2; exit 1; }
+if [ "${1:-}" = --tutorial ]; then
+    SCRIPT=tests/scripts/tutorial.sh GUEST=target/lab/debian
+    tests/scripts/debian-guest.sh $GUEST
+else
+    SCRIPT=packaging/install-test.sh GUEST=target/lab/guest
+fi
+[ -e $GUEST/vmlinuz ] || { echo "test-install: run 'make demo ONCE=1' first, for its tiny guest" >&2; exit 1; }
 
 if [ ! -d $BASE ]; then
     echo "test-install: making the base system (three minutes, once)" >&2
@@ -36,8 +43,8 @@ trap 'rm -rf "$root"' EXIT
 cp -a --reflink=auto $BASE/. "$root"
 mkdir -p "$root/novacron-test/packages"
 cp target/debian/novacron*.deb "$root/novacron-test/packages"
-cp -r target/lab/guest "$root/novacron-test/guest"
-cp packaging/install-test.sh "$root/novacron-test/run.sh"
+cp docs/tutorial.md "$root/novacron-test"
+cp $SCRIPT "$root/novacron-test/run.sh"
 echo novacron-test >"$root/etc/hostname"
 # QEMU in a container: no device cgroups to set up, no security module to label with.
 cat >>"$root/etc/libvirt/qemu.conf" <<CONF
@@ -62,7 +69,8 @@ ln -s ../novacron-test.service "$root/etc/systemd/system/multi-user.target.wants
 : >"$root/novacron-test/log"
 tail -f --pid=$$ "$root/novacron-test/log" | grep --line-buffered -E '^(step|FAILED|PASSED)' &
 follower=$!
-timeout $((LIMIT + 60)) systemd-nspawn --quiet --directory="$root" --boot --register=no --keep-unit \
+timeout $((LIMIT + 60)) systemd-nspawn --quiet --bind-ro="$PWD/$GUEST:/novacron-test/guest" \
+    --directory="$root" --boot --register=no --keep-unit \
     --private-network --console=pipe --kill-signal=SIGRTMIN+3 </dev/null >"$root/console" 2>&1 || true
 sleep 1
 kill $follower 2>/dev/null || true
